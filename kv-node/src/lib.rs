@@ -23,6 +23,7 @@ mod unary;
 pub mod connections;
 pub mod admission;
 pub mod contention;
+pub mod disk_reads;
 pub mod errors;
 pub mod router;
 pub mod observe;

@@ -110,6 +110,30 @@ async fn first_reads_miss_the_caches_and_repeated_reads_hit_them() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn concurrent_gets_from_disk_find_their_values_and_count_once_each() -> Result<()> {
+    const KEYS: u32 = 1000;
+    let mut cluster = one_node().await?;
+    let client = cluster.client().await?;
+    // The keys lie in both shards, and every tenth is absent.
+    let value = |number: u32| (!number.is_multiple_of(10)).then(|| format!("{number:04}").repeat(500));
+    let client = &client;
+    let put = |number| value(number).map(|value| async move { client.put(format!("key{number}"), value).await });
+    try_join_all((0..KEYS).filter_map(put)).await?;
+    cluster.node_mut(1).stop().await?;
+    cluster.restart(1).await?;
+    let client = &cluster.client().await?;
+    let get = |number| async move {
+        let found = client.get(format!("key{number}")).await?.map(|entry| entry.value);
+        ensure!(found == value(number).map(Into::into), "key {number} has a wrong value");
+        Ok(())
+    };
+    try_join_all((0..KEYS).map(get)).await?;
+    let misses = metric(&cluster, "kv_cache_misses_total", &[("cache", "row")]).await?;
+    ensure!((f64::from(KEYS)..1.5 * f64::from(KEYS)).contains(&misses), "{misses} misses");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_expiry_backlog_lasts_until_the_expired_keys_are_deleted() -> Result<()> {
     let cluster = one_node().await?;
     let client = cluster.client().await?;

@@ -18,7 +18,6 @@ use kv_raft::opaque::Opaque;
 use kv_raft::replica::Replica;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::sync::Semaphore;
 
 use super::backup_runs::BackupRuns;
 use crate::admission::Admission;
@@ -34,6 +33,7 @@ use crate::contention::lock_queue::LockQueue;
 use crate::contention::reservations::Reservations;
 use crate::contention::retry_queue::RetryQueue;
 use crate::data_path::DataPath;
+use crate::disk_reads::DiskReads;
 use crate::errors::cause;
 use crate::identity::Identity;
 use crate::observe::activity::Activity;
@@ -49,10 +49,6 @@ use crate::security::tenants::cipher::TenantCipher;
 use crate::security::tenants::key_store::TenantKeyStore;
 use crate::security::tenants::quotas::Quotas;
 use crate::time::now_ms;
-
-/// Maximum number of concurrent disk reads. Well below the runtime's 512 blocking threads, so that Raft always finds
-/// one.
-pub(super) const DISK_READS_MAX: usize = 128;
 
 /// Retry hint for a tenant at its connection limit: another connection may close soon.
 const CONNECTION_RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -92,8 +88,8 @@ pub struct NodeShared {
     pub reservations: Reservations,
     /// Transactions that wait for locks at shards led here.
     pub lock_queue: LockQueue,
-    /// Permits for reads that need the disk.
-    pub disk_reads: Arc<Semaphore>,
+    /// Runs the reads that need the disk.
+    pub disk_reads: Arc<DiskReads>,
     /// The client for RPCs to other nodes.
     pub peers: Peers,
     /// Applies changes to the catalog.

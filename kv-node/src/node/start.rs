@@ -17,7 +17,7 @@ use kv_client::connection::{ConnectionOptions, NodePool};
 use kv_proto::ids::NodeId;
 use kv_proto::pb::admin::v1::{Replica, ReplicaRole};
 use kv_raft::clock::{Clock, TimeBasis};
-use kv_raft::data_engine::{DataEngine, DataOptions, OpenError as DataOpenError};
+use kv_raft::data_engine::{DataEngine, DataOptions, OpenError as DataOpenError, multi_get};
 use kv_raft::failpoint;
 use kv_raft::log_store::{LogEngine, LogMetrics, LogOptions, OpenError as LogOpenError};
 use kv_raft::metrics::RaftMetrics;
@@ -27,7 +27,7 @@ use kv_raft::storage::Storage;
 use kv_raft::timing::Timing;
 use kv_raft::transport::{Directory, KnownStarts, Registry, Transport, TransportConfig};
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::clock::watch_clock;
@@ -35,7 +35,7 @@ use super::distances::watch_distances;
 use super::enter::JoinContext;
 use super::follow::{follow_catalog, follow_leaders};
 use super::loads::follow_loads;
-use super::shared::{DISK_READS_MAX, NodeShared};
+use super::shared::NodeShared;
 use super::{Node, TaskGroup};
 use super::{key_upkeep, reclaim, reencryption, settings, tenants};
 use crate::admission::Admission;
@@ -56,6 +56,7 @@ use crate::contention::lock_queue::LockQueue;
 use crate::contention::reservations::Reservations;
 use crate::contention::retry_queue::RetryQueue;
 use crate::data_path::DataPath;
+use crate::disk_reads::DiskReads;
 use crate::identity::{DataDirectory, Identity, IdentityError, Stage, random_id, starts};
 use crate::observe::activity::Activity;
 use crate::observe::readiness::{Check, Readiness};
@@ -250,6 +251,7 @@ impl Node {
         host.publish_split_children(&current);
         let changed = Arc::new(Notify::new());
         let editor = Editor::new(Arc::clone(&host), Arc::clone(&leaders), Arc::clone(&changed));
+        let disk_reads = Arc::new(DiskReads::new(multi_get, config.worker_threads()));
         let shared = Arc::new(NodeShared {
             activity: Activity::new(&config),
             forecast: parking_lot::Mutex::default(),
@@ -268,7 +270,7 @@ impl Node {
             retry_queue: RetryQueue::default(),
             reservations: Reservations::default(),
             lock_queue: LockQueue::default(),
-            disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
+            disk_reads,
             peers,
             editor,
             clock,
@@ -307,6 +309,7 @@ impl Node {
         self.controller.supervise("controller", (Arc::clone(shared), Arc::clone(&changed)), run_controller);
         // A node must not serve without the jobs that are not supervised, so their panics end the process.
         self.background.spawn(|cancel| follow_catalog(Arc::clone(shared), changed, cancel));
+        self.background.spawn(|cancel| Arc::clone(&shared.disk_reads).dispatch(cancel));
         self.background.supervise("leader tracking", Arc::clone(shared), follow_leaders);
         self.background.spawn(|cancel| watch_clock(Arc::clone(shared), cancel));
         self.background.supervise("distance measurement", Arc::clone(shared), watch_distances);

@@ -50,14 +50,7 @@ pub(super) async fn read(get: &GetRequest, key: &Bytes, call: &Call<'_>) -> Resu
     let cached = if at.is_none() { view.get_cached(key) } else { Ok(None) };
     let found = match cached.map_err(|error| call.failed(error, at))? {
         Some(found) => found,
-        None => {
-            let key = key.clone();
-            let get = move || match at {
-                None => view.get(&key),
-                Some(at) => view.get_at(&key, at),
-            };
-            Box::pin(call.blocking(get)).await?.map_err(|error| call.failed(error, at))?
-        }
+        None => Box::pin(call.get_from_disk(view, key, at)).await?,
     };
     let expires = found.as_ref().and_then(|found| found.ends.at());
     if expires.is_some() && Box::pin(call.has_expired(at, expires)).await? {

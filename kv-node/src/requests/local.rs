@@ -14,7 +14,7 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::{Consistency, KeyValue, ReadOptions, RequestHeader, ResponseHeader};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::{EncodedCommand, Lifetime, Reply, Versioned};
-use kv_raft::data_engine::{DataError, ReadKeys, ReadView, WaiterGuard};
+use kv_raft::data_engine::{DataError, PointRead, ReadKeys, ReadView, WaiterGuard};
 use kv_raft::metrics::LockWaiter;
 use kv_raft::replica::{ProposeResult, ProposeResults, ReadMode, Replica};
 use kv_raft::transaction::TransactionId;
@@ -210,19 +210,28 @@ impl Call<'_> {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServiceError> {
-        let permits = Arc::clone(&self.shared.disk_reads);
-        let done = async move {
-            // The thread keeps the permit until it finishes, even if the request has timed out.
-            let slot = permits.acquire_owned().await;
-            kv_raft::blocking::spawn_blocking(move || {
-                let _slot = slot;
-                work()
-            })
-            .await
+        self.by_deadline(self.shared.disk_reads.alone(work)).await
+    }
+
+    /// Reads a key from disk. Reads of the latest version are batched with those of other requests.
+    pub async fn get_from_disk(
+        &self,
+        view: ReadView,
+        key: &Bytes,
+        at: Option<Timestamp>,
+    ) -> Result<Option<Versioned>, ServiceError> {
+        let key = key.clone();
+        let found = match at {
+            None => self.by_deadline(self.shared.disk_reads.batched(PointRead { view, key })).await?,
+            Some(at) => self.blocking(move || view.get_at(&key, at)).await?,
         };
-        match timeout_at(self.deadline, done).await {
-            Ok(Ok(done)) => Ok(done),
-            Ok(Err(_)) => Err(internal("a read was cancelled", Outcome::NotApplied)),
+        found.map_err(|error| self.failed(error, at))
+    }
+
+    async fn by_deadline<T>(&self, read: impl Future<Output = Option<T>>) -> Result<T, ServiceError> {
+        match timeout_at(self.deadline, read).await {
+            Ok(Some(done)) => Ok(done),
+            Ok(None) => Err(internal("a read was cancelled", Outcome::NotApplied)),
             Err(_) => Err(errors::deadline("read", Outcome::NotApplied)),
         }
     }

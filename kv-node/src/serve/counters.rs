@@ -193,6 +193,5 @@ async fn read(call: &local::Call<'_>, key: &Bytes) -> Result<Option<Versioned>, 
     if let Some(found) = view.get_cached(key).map_err(|error| call.failed(error, None))? {
         return Ok(found);
     }
-    let key = key.clone();
-    call.blocking(move || view.get(&key)).await?.map_err(|error| call.failed(error, None))
+    call.get_from_disk(view, key, None).await
 }

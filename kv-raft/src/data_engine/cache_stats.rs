@@ -58,11 +58,11 @@ impl CacheCounters {
         self.stripe().row_hits.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a read that RocksDB served. `before` is the result of [`thread_block_lookups`] before that read.
-    pub(super) fn miss(&self, before: CacheLookups) {
+    /// Counts reads that RocksDB served. `before` is the result of [`thread_block_lookups`] before those reads.
+    pub(super) fn miss(&self, reads: u64, before: CacheLookups) {
         let after = thread_block_lookups();
         let stripe = self.stripe();
-        stripe.row_misses.fetch_add(1, Ordering::Relaxed);
+        stripe.row_misses.fetch_add(reads, Ordering::Relaxed);
         stripe.block_hits.fetch_add(after.hits.saturating_sub(before.hits), Ordering::Relaxed);
         stripe.block_misses.fetch_add(after.misses.saturating_sub(before.misses), Ordering::Relaxed);
     }

@@ -7,7 +7,8 @@
 //! Invariants: each call reads one consistent state; a read at a timestamp fails if its versions may have been
 //! garbage-collected, even during the read.
 //!
-//! Not here: range scans (`scan`); ensuring that the state is recent enough (`replica::reads`).
+//! Not here: range scans (`scan`); batches of independent reads (`multi_get`); ensuring that the state is recent enough
+//! (`replica::reads`).
 
 use std::sync::Arc;
 
@@ -24,6 +25,7 @@ use super::layout::areas::Areas;
 use super::layout::parts::RowKind;
 use super::options::Table;
 use super::replica_state::{LocalReplicaState, Progress};
+use super::row_cache::CacheTicket;
 use super::rows::{self, read_version, to_shared, to_versioned};
 use super::session_clock::SessionClock;
 use super::store::Store;
@@ -51,6 +53,14 @@ pub struct ReadView {
     now: Timestamp,
     /// Stops the reads of many keys.
     cancellation: Option<CancellationToken>,
+}
+
+/// A key to read from RocksDB.
+pub(super) struct StoredKey {
+    /// The key in the `latest` table.
+    pub(super) key: Vec<u8>,
+    tier: ReadTier,
+    ticket: Option<CacheTicket>,
 }
 
 impl ReadView {
@@ -157,13 +167,34 @@ impl ReadView {
 
     /// Returns whether a row, which may be newer than the view, is unexpired. It uses the view's time, because in a
     /// later state the key may have been rewritten before it expired.
-    fn is_alive(&self, row: &Versioned) -> bool {
+    pub(super) fn is_alive(&self, row: &Versioned) -> bool {
         row.ends.is_alive(self.now)
     }
 
     /// Reads a row from the write buffer, the row cache or RocksDB. The outer `None` means that `tier` forbids the
     /// necessary disk read.
     pub(super) fn latest_row(&self, key: &[u8], tier: ReadTier) -> Result<Option<Option<Versioned>>, DataError> {
+        self.look_up(key, tier, |stored| {
+            let mut options = ReadOptions::default();
+            options.set_read_tier(stored.tier);
+            let blocks_before = thread_block_lookups();
+            let row = self.store.db().get_pinned_cf_opt(self.store.table(Table::Latest), &stored.key, &options);
+            if row.as_ref().is_err_and(|error| error.kind() == ErrorKind::Incomplete) {
+                // The caller repeats the read, and only the repeat is counted.
+                return Ok(None);
+            }
+            self.store.rows().counters.miss(1, blocks_before);
+            self.accept(&stored, row).map(Some)
+        })
+    }
+
+    /// Like [`ReadView::latest_row`], but leaves the lookup in RocksDB to `read_stored`.
+    pub(super) fn look_up(
+        &self,
+        key: &[u8],
+        tier: ReadTier,
+        read_stored: impl FnOnce(StoredKey) -> Result<Option<Option<Versioned>>, DataError>,
+    ) -> Result<Option<Option<Versioned>>, DataError> {
         self.within(key)?;
         let key = self.latest_key(key);
         let buffered = self.replica_state.write_buffer.read().get(&key);
@@ -180,19 +211,20 @@ impl ReadView {
         // Take the ticket before checking the range, so that a key that has moved to another replica is never cached
         // from here.
         let ticket = self.replica_state.gate.ticket().filter(|_| self.is_current());
-        let mut options = ReadOptions::default();
-        options.set_read_tier(tier);
-        let blocks_before = thread_block_lookups();
-        let row = match self.store.db().get_pinned_cf_opt(self.store.table(Table::Latest), &key, &options) {
-            // The caller repeats the read, and only the repeat is counted.
-            Err(error) if error.kind() == ErrorKind::Incomplete => return Ok(None),
-            row => self.store.checked(row)?.map(|row| to_versioned(&row)).transpose()?,
-        };
-        self.store.rows().counters.miss(blocks_before);
+        read_stored(StoredKey { key, tier, ticket })
+    }
+
+    /// Decodes RocksDB's result for a key, and offers the row to the row cache.
+    pub(super) fn accept(
+        &self,
+        stored: &StoredKey,
+        row: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>,
+    ) -> Result<Option<Versioned>, DataError> {
+        let row = self.store.checked(row)?.map(|row| to_versioned(&row)).transpose()?;
         if let Some(row) = &row {
-            self.store.rows().remember(&self.replica_state.gate, ticket, &key, row);
+            self.store.rows().remember(&self.replica_state.gate, stored.ticket, &stored.key, row);
         }
-        Ok(Some(row))
+        Ok(row)
     }
 
     /// Returns the version of a key at a timestamp.

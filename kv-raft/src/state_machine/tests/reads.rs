@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::command::{Reply, Versioned};
-use crate::data_engine::{DataError, ReadView, ScanAction, ScanPage, ScanSpec, ScanWork, keys};
+use crate::data_engine::{DataError, PointRead, ReadView, ScanAction, ScanPage, ScanSpec, ScanWork, keys, multi_get};
 
 /// State after each commit.
 pub(super) type Versions = BTreeMap<Timestamp, BTreeMap<Vec<u8>, Versioned>>;
@@ -22,6 +22,10 @@ fn contents(page: &ScanPage) -> BTreeMap<Vec<u8>, Versioned> {
     page.entries.iter().map(|entry| (entry.key.to_vec(), entry.versioned.clone())).collect()
 }
 
+fn point_reads(view: &ReadView, keys: &[&[u8]]) -> Vec<PointRead> {
+    keys.iter().map(|key| PointRead { view: view.clone(), key: Bytes::copy_from_slice(key) }).collect()
+}
+
 /// Applies entries one by one; the latest state after each is taken from a scan, and from point reads before and after it has
 /// had all rows written out.
 pub(super) async fn replay(engine: &DataEngine, machine: &mut StateMachine, entries: &[Entry]) -> Versions {
@@ -30,7 +34,9 @@ pub(super) async fn replay(engine: &DataEngine, machine: &mut StateMachine, entr
         apply(machine, std::slice::from_ref(entry)).await;
         let view = engine.view(SHARD).unwrap();
         let keys: Vec<&[u8]> = known.iter().map(Vec::as_slice).collect();
+        let batched: Result<Vec<_>, _> = multi_get(&point_reads(&view, &keys)).into_iter().collect();
         let write_buffer: Vec<_> = keys.iter().map(|key| view.get(key).unwrap()).collect();
+        assert_eq!(batched.unwrap(), write_buffer);
         assert_eq!(view.get_many(&keys, None, usize::MAX).unwrap(), write_buffer);
         let state = contents(&view.scan(&spec(None, false)).unwrap());
         for (key, row) in keys.iter().zip(&write_buffer) {
@@ -193,6 +199,31 @@ async fn many_keys_are_read_until_they_and_their_values_are_too_large() {
     assert_eq!([100, 101, 302, 303].map(found), [0, 1, 2, 3]);
 }
 
+#[tokio::test]
+async fn batched_reads_use_and_fill_the_caches_and_count_once_each() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
+    let keys: [&[u8]; 6] = [b"stored", b"absent", b"buffered", b"cached", b"other", b"stored"];
+    let rows = [put(b"stored", b"1"), put(b"buffered", b"old"), put(b"cached", b"2"), put(b"other", b"3")];
+    apply(&mut machine, &[batch(1, Timestamp(1000), &rows)]).await;
+    engine.flush().await.unwrap();
+    apply(&mut machine, &[batch(2, Timestamp(2000), &[put(b"buffered", b"new")])]).await;
+    let view = engine.view(SHARD).unwrap();
+    view.get(b"cached").unwrap();
+    let read = || {
+        let before = engine.cache_stats();
+        let values: Vec<_> =
+            multi_get(&point_reads(&view, &keys)).into_iter().map(|row| row.unwrap().map(|row| row.value)).collect();
+        assert_eq!(values, [Some("1"), None, Some("new"), Some("2"), Some("3"), Some("1")].map(|v| v.map(Bytes::from)));
+        let after = engine.cache_stats();
+        let used_blocks = after.blocks != before.blocks;
+        (after.rows.hits - before.rows.hits, after.rows.misses - before.rows.misses, used_blocks)
+    };
+    assert_eq!(read(), (1, 4, true));
+    let (hits, misses, _) = read();
+    assert_eq!((hits, misses), (4, 1), "only the absent key misses again");
+}
+
 /// Takes the keys `x4` and `x5` of each letter, and comes to `x3`.
 fn middle(key: &[u8], reverse: bool) -> ScanAction {
     let &[letter, digit] = key else { panic!("{}", key.escape_ascii()) };
@@ -268,7 +299,11 @@ fn point_reads_beside_a_writer_never_go_back() {
             let view = engine.view(SHARD).unwrap();
             let found = engine.store().rows().get(&keys::latest(view.areas().of(b"k"), b"k")).is_some();
             remembered.fetch_add(u64::from(found), Ordering::Relaxed);
-            let commit = view.get(b"k").unwrap().map_or(Timestamp(0), |row| row.commit);
+            let row = match last.millis() % 2 {
+                0 => view.get(b"k"),
+                _ => multi_get(&point_reads(&view, &[b"k", b"l"])).remove(0),
+            };
+            let commit = row.unwrap().map_or(Timestamp(0), |row| row.commit);
             assert!(commit >= view.last_commit(), "it misses what was applied before");
             assert!(commit >= last, "it is older than what was read before");
             last = commit;

@@ -9,7 +9,7 @@ use super::snapshots::{current, receive, rows_under};
 use super::*;
 use crate::admin_command::{AdminCommand, Split};
 use crate::command::{Expiry, Reply};
-use crate::data_engine::{DataError, ScanSpec, Table};
+use crate::data_engine::{DataError, PointRead, ScanSpec, Table, multi_get};
 use crate::types::BIRTH;
 
 pub(super) const CHILD: ShardId = ShardId(8);
@@ -98,6 +98,11 @@ async fn a_view_from_before_a_cut_shows_no_mixture_and_spoils_no_memory() {
     assert_eq!(engine.view(CHILD).unwrap().get(b"k7").unwrap().unwrap().value, "2");
     let keys: [&[u8]; 2] = [b"a", b"k7"];
     assert_eq!(before.get_many(&keys, None, 1 << 20), Err(DataError::RangeChanged));
+    // A batch serves both halves, and a key in the wrong half fails alone.
+    let read = |shard, key: &'static str| PointRead { view: engine.view(shard).unwrap(), key: key.into() };
+    let found = multi_get(&[read(SHARD, "k7"), read(CHILD, "k7"), read(SHARD, "a")]);
+    let values: Vec<_> = found.into_iter().map(|row| row.map(|row| row.unwrap().value)).collect();
+    assert_eq!(values, [Err(DataError::OutsideRange { key: "k7".to_owned() }), Ok("2".into()), Ok("1".into())]);
     assert_eq!(before.get_at(b"k7", before.last_commit()), Err(DataError::RangeChanged));
 }
 

@@ -1,0 +1,220 @@
+//! Limits a node's concurrent disk reads, and batches its concurrent gets that have missed the caches.
+//!
+//! Handing a get to a blocking thread and back costs more CPU time than the search in RocksDB. So the gets that are
+//! queued at the same time, by any client and for any shard, share a thread and one `MultiGet`. A thread reads its keys
+//! one after another. The batch size therefore follows the time that batches take, by additive increase and
+//! multiplicative decrease (AIMD), and on a slow disk each get has its own thread.
+//!
+//! Invariants: a get waits neither for a timer nor for a running batch; each read holds one of [`READS_MAX`] permits
+//! until its thread has finished, also in a batch, which bounds the threads and the values in memory.
+//!
+//! Not here: deadlines and errors (`requests::local`); the lookups (kv-raft, `data_engine::multi_get`).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use kv_raft::blocking::spawn_blocking;
+use kv_raft::command::Versioned;
+use kv_raft::data_engine::{DataError, PointRead};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio_util::sync::CancellationToken;
+
+/// Maximum number of concurrent disk reads. Well below the runtime's 512 blocking threads, so that Raft always finds
+/// one.
+const READS_MAX: usize = 128;
+
+/// The most gets in a batch, and so the most that one unexpectedly slow read delays.
+const BATCH_GETS_MAX: usize = 16;
+
+/// The time that a batch may take, divided by the node's async threads. Within it, [`READS_MAX`] permits allow 64,000
+/// gets per second and async thread, so that batching does not limit the throughput of a larger machine.
+const BATCH_TIME: Duration = Duration::from_millis(2);
+
+/// The disk reads of a node. Tests replace the types of a get and its result.
+pub struct DiskReads<Get = PointRead, Found = Result<Option<Versioned>, DataError>> {
+    permits: Arc<Semaphore>,
+    /// Bounded by the permits.
+    queue: Mutex<Vec<Queued<Get, Found>>>,
+    queued: Notify,
+    /// Reads a batch, and returns the results in its order.
+    read: fn(&[Get]) -> Vec<Found>,
+    batch_time: Duration,
+    batch_limit: AtomicUsize,
+}
+
+struct Queued<Get, Found> {
+    get: Get,
+    result: oneshot::Sender<Found>,
+    permit: OwnedSemaphorePermit,
+}
+
+impl<Get: Send + 'static, Found: Send + 'static> DiskReads<Get, Found> {
+    pub(crate) fn new(read: fn(&[Get]) -> Vec<Found>, async_threads: usize) -> Self {
+        Self {
+            permits: Arc::new(Semaphore::new(READS_MAX)),
+            queue: Mutex::default(),
+            queued: Notify::new(),
+            read,
+            batch_time: BATCH_TIME / u32::try_from(async_threads).unwrap_or(u32::MAX).max(1),
+            batch_limit: AtomicUsize::new(1),
+        }
+    }
+
+    /// Runs a read on a blocking thread of its own. Returns `None` if the read panicked or the runtime is stopping.
+    pub(crate) async fn alone<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
+        let read = move || {
+            let _permit = permit;
+            read()
+        };
+        spawn_blocking(read).await.ok()
+    }
+
+    /// Reads a key in the next batch. Returns `None` if the runtime is stopping.
+    pub(crate) async fn batched(&self, get: Get) -> Option<Found> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
+        let (result, found) = oneshot::channel();
+        let is_first = {
+            let mut queue = self.queue.lock();
+            queue.push(Queued { get, result, permit });
+            queue.len() == 1
+        };
+        if is_first {
+            self.queued.notify_one();
+        }
+        found.await.ok()
+    }
+
+    /// Starts the batches until cancelled. The gets cannot do that themselves, because a pipeline stops polling its
+    /// calls while its client is not reading.
+    pub(crate) async fn dispatch(self: Arc<Self>, cancel: CancellationToken) {
+        while cancel.run_until_cancelled(self.queued.notified()).await.is_some() {
+            // Let runnable tasks add more gets. This is free if there are none.
+            tokio::task::yield_now().await;
+            let mut queue = std::mem::take(&mut *self.queue.lock());
+            queue.retain(|queued| !queued.result.is_closed());
+            let limit = self.batch_limit.load(Ordering::Relaxed);
+            let mut queue = queue.into_iter();
+            while queue.len() > 0 {
+                let batch: Vec<_> = queue.by_ref().take(limit).collect();
+                let reads = Arc::clone(&self);
+                drop(spawn_blocking(move || reads.read_batch(batch)));
+            }
+        }
+    }
+
+    fn read_batch(&self, batch: Vec<Queued<Get, Found>>) {
+        let (gets, waiters): (Vec<_>, Vec<_>) =
+            batch.into_iter().map(|Queued { get, result, permit }| (get, (result, permit))).unzip();
+        let began = Instant::now();
+        let results = (self.read)(&gets);
+        // A race with another batch loses one step.
+        let limit = next_limit(self.batch_limit.load(Ordering::Relaxed), gets.len(), began.elapsed(), self.batch_time);
+        self.batch_limit.store(limit, Ordering::Relaxed);
+        drop(gets);
+        for ((result, _permit), found) in waiters.into_iter().zip(results) {
+            // The request may have timed out.
+            let _ = result.send(found);
+        }
+    }
+}
+
+/// Returns the size limit of the next batches, after a batch of `gets` has taken `elapsed`.
+fn next_limit(limit: usize, gets: usize, elapsed: Duration, allowed: Duration) -> usize {
+    let fits_one_more = elapsed.as_nanos() * (gets as u128 + 1) <= allowed.as_nanos() * gets as u128;
+    if elapsed > allowed {
+        (limit / 2).max(1)
+    } else if gets >= limit && fits_one_more {
+        (limit + 1).min(BATCH_GETS_MAX)
+    } else {
+        limit
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use futures::future::join_all;
+    use futures::poll;
+
+    use super::*;
+
+    /// A get that returns its number and the size of its batch, after it has passed its barrier.
+    type TestGet = (usize, Option<Arc<Barrier>>);
+    type TestReads = Arc<DiskReads<TestGet, (usize, usize)>>;
+
+    fn read(gets: &[TestGet]) -> Vec<(usize, usize)> {
+        for barrier in gets.iter().filter_map(|(_, barrier)| barrier.as_ref()) {
+            barrier.wait();
+        }
+        gets.iter().map(|(number, _)| (*number, gets.len())).collect()
+    }
+
+    async fn with_limit(limit: usize, test: impl AsyncFnOnce(&TestReads)) {
+        let reads = Arc::new(DiskReads::new(read, 1));
+        reads.batch_limit.store(limit, Ordering::Relaxed);
+        let cancel = CancellationToken::new();
+        let test = async {
+            test(&reads).await;
+            cancel.cancel();
+        };
+        tokio::join!(test, Arc::clone(&reads).dispatch(cancel.clone()));
+    }
+
+    #[tokio::test]
+    async fn concurrent_gets_share_batches_and_a_lone_get_waits_for_none() {
+        with_limit(4, async |reads| {
+            let found = join_all((0..6).map(|number| reads.batched((number, None)))).await;
+            assert_eq!(found, [(0, 4), (1, 4), (2, 4), (3, 4), (4, 2), (5, 2)].map(Some));
+            assert_eq!(reads.batched((6, None)).await, Some((6, 1)));
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn a_blocked_read_delays_only_its_own_batch() {
+        with_limit(2, async |reads| {
+            let barrier = Arc::new(Barrier::new(2));
+            let mut blocked = Box::pin(reads.batched((0, Some(Arc::clone(&barrier)))));
+            let mut beside = Box::pin(reads.batched((1, None)));
+            assert!(poll!(&mut blocked).is_pending() && poll!(&mut beside).is_pending());
+            for number in 2..5 {
+                assert_eq!(reads.batched((number, None)).await, Some((number, 1)));
+            }
+            barrier.wait();
+            assert_eq!((blocked.await, beside.await), (Some((0, 2)), Some((1, 2))));
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn gets_beyond_the_permits_stay_unqueued_and_abandoned_gets_are_not_read() {
+        with_limit(BATCH_GETS_MAX, async |reads| {
+            let mut gets: Vec<_> = (0..=READS_MAX).map(|number| Box::pin(reads.batched((number, None)))).collect();
+            for get in &mut gets {
+                assert!(poll!(tokio::task::unconstrained(get)).is_pending());
+            }
+            assert_eq!(reads.queue.lock().len(), READS_MAX);
+            let last = gets.pop().unwrap();
+            drop(gets);
+            assert_eq!(last.await, Some((READS_MAX, 1)));
+        })
+        .await;
+    }
+
+    #[test]
+    fn batches_grow_on_a_fast_disk_and_end_on_a_slow_one() {
+        let settled = |limit, gets_max: usize, read_micros: u64| {
+            (0..100).fold(limit, |limit: usize, _| {
+                let gets = limit.min(gets_max);
+                next_limit(limit, gets, Duration::from_micros(read_micros * gets as u64), BATCH_TIME)
+            })
+        };
+        assert_eq!([20, 250, 1000, 1500].map(|micros| settled(1, READS_MAX, micros)), [BATCH_GETS_MAX, 8, 2, 1]);
+        assert_eq!(settled(BATCH_GETS_MAX, READS_MAX, 10_000), 1);
+        assert_eq!(settled(1, 1, 20), 2, "lone gets say nothing about larger batches");
+    }
+}
