@@ -18,6 +18,7 @@ pub mod spans;
 pub mod start;
 mod enter;
 mod free_memory;
+mod peer_directory;
 mod reclaim;
 mod redundancy;
 mod reencryption;

@@ -6,11 +6,12 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kv_client::Client;
+use kv_proto::pb::admin::v1::UpdateNodeRequest;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 
-use crate::admin::Admin;
+use crate::admin::{Admin, patient};
 use crate::cluster::Cluster;
 use crate::settings::Settings;
 use crate::wait;
@@ -104,6 +105,16 @@ fn word(random: &mut SmallRng) -> String {
 #[must_use]
 pub fn with_short_log() -> Settings {
     Settings::default().shards(1).line("flush_interval = \"1s\"").line("log_entries_kept = 50")
+}
+
+/// Gives each of three nodes its own zone, so that they compress their Raft messages on fast links too.
+pub async fn spread_over_zones(cluster: &Cluster) -> Result<()> {
+    cluster.voters(3).await?;
+    for node_id in 1..=3 {
+        let request = UpdateNodeRequest { node_id, zone: Some(format!("zone{node_id}")), weight: None };
+        cluster.admin().await?.service().update_node(patient(request)).await?;
+    }
+    Ok(())
 }
 
 /// Stops node 3, and writes until it needs a snapshot.

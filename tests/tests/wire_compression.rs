@@ -3,9 +3,11 @@
 //! Not here: requests of other gRPC libraries (`compression`); the other clients (`tests/clients`); REST (`tests/web`).
 
 use anyhow::{Context as _, Result, ensure};
+use futures::future::try_join_all;
 use kv_client::Client;
 use kv_tests::cluster::Cluster;
-use kv_tests::documents::{Documents, await_standby, leave_behind, with_short_log};
+use kv_tests::documents::{Documents, await_standby, leave_behind, spread_over_zones, with_short_log};
+use kv_tests::network::rules::{Party, Rule};
 use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
 use kv_tests::{kvctl, released, replicas, wait};
@@ -28,15 +30,48 @@ async fn compressing_client(cluster: &Cluster) -> Result<Client> {
     Ok(client.keepalive(HANG_TIMEOUT, HANG_TIMEOUT).compression(true).connect().await?)
 }
 
+/// Writes the documents from several writers at once, until the nodes compress their appends.
+async fn write_until_compressed(cluster: &Cluster, client: &Client, documents: &Documents) -> Result<()> {
+    let parts = documents.divide(5);
+    wait::until("appends to be compressed", HANG_TIMEOUT, || async {
+        try_join_all(parts.iter().map(|part| part.write(client))).await?;
+        ensure!(saved(cluster, "raft").await? > 0);
+        Ok(())
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn appends_shrink_to_half_and_responses_only_for_a_client_that_asks() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().shards(1)).await?;
+async fn appends_within_a_zone_are_compressed_only_on_a_slow_link() -> Result<()> {
+    let settings = Settings::default().shards(1).breakable().expect("WARN*the round-trip time to a peer");
+    let cluster = Cluster::start(settings).await?;
     cluster.voters(3).await?;
     let documents = Documents::json(1000);
+    let client = cluster.client().await?;
+    documents.write(&client).await?;
+    let sent = cluster.counted("kv_raft_compression_input_bytes_total").await?;
+    ensure!(sent > documents.bytes() && saved(&cluster, "raft").await? == 0, "a fast link was compressed");
+
+    let rules = cluster.network().context("the cluster has no proxies")?.rules();
+    let slow = Rule { link_bytes_per_second: 400_000, ..Rule::default() };
+    rules.begin((1..=3).flat_map(|from| (1..=3).map(move |to| (Party::Node(from), Party::Node(to), slow))).collect());
+    write_until_compressed(&cluster, &client, &documents).await?;
+    rules.heal();
+    replicas::check_all(&cluster, &Recorder::new(0)).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn appends_between_zones_shrink_to_half_and_responses_only_for_a_client_that_asks() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().shards(1)).await?;
+    spread_over_zones(&cluster).await?;
+    let documents = Documents::json(1000);
     let plain = cluster.client().await?;
+    write_until_compressed(&cluster, &plain, &documents).await?;
+    let before = saved(&cluster, "raft").await?;
     documents.write(&plain).await?;
     replicas::check_all(&cluster, &Recorder::new(0)).await?;
-    ensure!(saved(&cluster, "raft").await? > documents.bytes(), "half of the bytes to each of two followers");
+    ensure!(saved(&cluster, "raft").await? - before > documents.bytes(), "half of the bytes to each of two followers");
 
     documents.verify(&plain).await?;
     kvctl::expect(&cluster.endpoints(), &["scan"], 0).await?;
@@ -52,6 +87,7 @@ async fn appends_shrink_to_half_and_responses_only_for_a_client_that_asks() -> R
 #[tokio::test(flavor = "multi_thread")]
 async fn one_setting_turns_compression_off() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(1).line("compression = \"off\"")).await?;
+    spread_over_zones(&cluster).await?;
     let documents = Documents::json(300);
     let client = compressing_client(&cluster).await?;
     documents.write(&client).await?;
@@ -120,11 +156,18 @@ async fn upgrade_two_nodes(release: &str, rolls_back: bool) -> Result<()> {
     let mut cluster = Cluster::start(Settings { binaries: Some(old.clone()), ..Settings::default().shards(1) }).await?;
     cluster.voters(3).await?;
     let client = compressing_client(&cluster).await?;
+    // The first release has no zones, and the second would refuse the setting after the rollback.
+    if rolls_back {
+        spread_over_zones(&cluster).await?;
+    }
     let rollback = rolls_back.then_some((2, Some(old), false));
     // Only the second step leaves two nodes that compress.
     for (number, binaries, compresses) in [(1, None, false), (2, None, true)].into_iter().chain(rollback) {
         cluster.node_mut(number).stop().await?;
         cluster.node_mut(number).set_binaries(binaries);
+        if !rolls_back {
+            cluster.node(number).add_line("compression = \"eager\"")?;
+        }
         cluster.restart(number).await?;
         let before = saved(&cluster, "raft").await?;
         write_through_each_leader(&cluster, &client, &documents).await?;

@@ -246,8 +246,8 @@ settings! {
     snapshot_bytes_per_second: u64 = 128 << 20, size "SIZE", Live,
         "Rate limit for sending Raft snapshots, per node; 0: no limit";
     compression: Compression = Compression::Auto, compression "MODE", OnRestart,
-        "Compression on the wire: auto (Raft messages that shrink to half), eager (spends more CPU, for slow or \
-         metered links) or off (also for clients that ask for it)";
+        "Compression on the wire: auto (Raft messages between zones or on a busy link), eager (spends more CPU, for \
+         slow or metered links) or off (also for clients that ask for it)";
 
     ["Consistency checks"]
     check_interval: Duration = Duration::from_secs(600), duration "DURATION", OnRestart,

@@ -25,7 +25,7 @@ use kv_raft::opaque::Opaque;
 use kv_raft::replica::{ContextParts, RaftContext};
 use kv_raft::storage::Storage;
 use kv_raft::timing::Timing;
-use kv_raft::transport::{Directory, KnownStarts, Registry, Transport, TransportConfig};
+use kv_raft::transport::{KnownStarts, Registry, Transport, TransportConfig};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -35,6 +35,7 @@ use super::distances::watch_distances;
 use super::enter::JoinContext;
 use super::follow::{follow_catalog, follow_leaders};
 use super::loads::follow_loads;
+use super::peer_directory::PeerDirectory;
 use super::shared::NodeShared;
 use super::{Node, TaskGroup};
 use super::{key_upkeep, reclaim, reencryption, settings, tenants};
@@ -141,19 +142,6 @@ pub struct StartParts {
     pub early: Option<Port>,
     /// Cancels a start that is waiting for the cluster.
     pub cancel: CancellationToken,
-}
-
-/// Resolves node addresses for the Raft transport from the catalog view.
-struct ViewDirectory(Arc<CurrentCatalog>);
-
-impl Directory for ViewDirectory {
-    fn address(&self, node: NodeId) -> Option<String> {
-        self.0.load().address(node).map(str::to_owned)
-    }
-
-    fn found(&self, node: NodeId, address: &str) {
-        self.0.found(node, address);
-    }
 }
 
 /// The two storage engines of a node.
@@ -484,7 +472,7 @@ fn transport(
         tls: keyring.connector().clone(),
         compression: config.compression,
     };
-    let directory = Arc::new(ViewDirectory(Arc::clone(current)));
+    let directory = Arc::new(PeerDirectory(Arc::clone(current)));
     Transport::new(config, directory, Registry::new(), clock.clone(), Arc::clone(metrics))
 }
 

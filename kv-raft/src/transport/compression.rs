@@ -1,43 +1,85 @@
 //! Compresses the frames (Raft messages) of one transport message together, so that many small appends compress as well
-//! as one large append.
+//! as one large append. In the mode `auto`, it does so only between zones and while the link is the bottleneck.
 //!
 //! Invariants: each stream negotiates for itself, so a peer that was rolled back never gets compressed frames; no
 //! message expands beyond the limit of an uncompressed one; the catalog's frames are never compressed, because a
 //! compressed length reveals how much its secrets have in common with user data.
 //!
-//! Not here: deciding what is worth compressing (kv-net); snapshots, whose files are already compressed.
+//! Not here: deciding which messages are worth compressing (kv-net); judging the link (`bottleneck`); snapshots, whose
+//! files are already compressed.
+
+use std::mem::take;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kv_net::compression::{Compression, Compressor, Encoding, decompress_zstd};
 use kv_proto::ids::SYSTEM_SHARD;
-use kv_proto::pb::raft::v1::{CompressedFrames, ExchangeRequest, Frame, Hello};
+use kv_proto::pb::raft::v1::{CompressedFrames, ExchangeRequest, Frame, Hello, TimedRequests};
 use prost::Message as _;
 
 use super::TRANSPORT_MESSAGE_BYTES_MAX;
+use super::bottleneck::{LinkLoad, Sample};
+use super::congestion::Transfer;
 use crate::metrics::CompressionMetrics;
 
-/// Returns the compressor of a stream whose receiver sent this handshake.
-pub(super) fn negotiate(own: Compression, peer: &Hello) -> Compressor {
-    Compressor::new(Encoding::Zstd, if peer.accepts_zstd { own } else { Compression::Off })
+/// Builds the messages of one stream.
+pub(super) struct Packer {
+    compressor: Compressor,
+    is_eager: bool,
+    /// Traffic between zones is often metered.
+    crosses_zones: bool,
+    /// `None` while the peer has not timed any messages. Earlier builds never do, so their link may be slow.
+    load: Option<LinkLoad>,
+    /// The observations since the last heartbeat.
+    input_bytes: u64,
+    arrived: Transfer,
 }
 
-/// Builds the message that carries `frames`.
-pub(super) async fn pack(
-    mut frames: Vec<Frame>,
-    compressor: &mut Compressor,
-    metrics: &CompressionMetrics,
-) -> ExchangeRequest {
-    let catalog: Vec<Frame> = frames.extract_if(.., |frame| frame.shard_id == SYSTEM_SHARD.0).collect();
-    let mut message = ExchangeRequest { frames, ..ExchangeRequest::default() };
-    let bytes = message.encoded_len();
-    let compressed = compressor.compress_with(bytes, || message.encode_to_vec()).await;
-    metrics.count(bytes, compressed.as_ref().map_or(bytes, Vec::len));
-    if let Some(zstd) = compressed {
-        message.frames.clear();
-        message.compressed = Some(CompressedFrames { zstd: zstd.into(), bytes: bytes as u64 });
+impl Packer {
+    /// Creates the packer of a stream whose receiver sent this handshake.
+    pub(super) fn negotiate(own: Compression, peer: &Hello) -> Self {
+        Self {
+            compressor: Compressor::new(Encoding::Zstd, if peer.accepts_zstd { own } else { Compression::Off }),
+            is_eager: own == Compression::Eager,
+            crosses_zones: false,
+            load: None,
+            input_bytes: 0,
+            arrived: Transfer::default(),
+        }
     }
-    message.frames.extend(catalog);
-    message
+
+    /// Records a report of the receiver.
+    pub(super) fn note_timed(&mut self, timed: TimedRequests) {
+        self.load.get_or_insert(LinkLoad::IDLE);
+        self.arrived = self.arrived.plus(Transfer::from_wire(timed));
+    }
+
+    /// Decides whether to compress until the next heartbeat. `elapsed` is the time since the last one.
+    pub(super) fn review(&mut self, elapsed: Duration, is_backlogged: bool, crosses_zones: bool) {
+        let (input_bytes, arrived) = (take(&mut self.input_bytes), take(&mut self.arrived));
+        self.load = self.load.map(|load| load.next(Sample { elapsed, input_bytes, arrived, is_backlogged }));
+        self.crosses_zones = crosses_zones;
+    }
+
+    /// Builds the message that carries `frames`.
+    pub(super) async fn pack(&mut self, mut frames: Vec<Frame>, metrics: &CompressionMetrics) -> ExchangeRequest {
+        let catalog: Vec<Frame> = frames.extract_if(.., |frame| frame.shard_id == SYSTEM_SHARD.0).collect();
+        let mut message = ExchangeRequest { frames, ..ExchangeRequest::default() };
+        let bytes = message.encoded_len();
+        self.input_bytes += bytes as u64;
+        let compressed = if self.is_eager || self.crosses_zones || self.load.is_none_or(LinkLoad::is_bottleneck) {
+            self.compressor.compress_with(bytes, || message.encode_to_vec()).await
+        } else {
+            None
+        };
+        metrics.count(bytes, compressed.as_ref().map_or(bytes, Vec::len));
+        if let Some(zstd) = compressed {
+            message.frames.clear();
+            message.compressed = Some(CompressedFrames { zstd: zstd.into(), bytes: bytes as u64 });
+        }
+        message.frames.extend(catalog);
+        message
+    }
 }
 
 /// Returns all frames of a message.
@@ -64,8 +106,29 @@ mod tests {
     }
 
     async fn packed(frames: Vec<Frame>, own: Compression, accepts_zstd: bool) -> ExchangeRequest {
-        let mut compressor = negotiate(own, &Hello { accepts_zstd, ..Hello::default() });
-        pack(frames, &mut compressor, &CompressionMetrics::default()).await
+        let mut packer = Packer::negotiate(own, &Hello { accepts_zstd, ..Hello::default() });
+        packer.pack(frames, &CompressionMetrics::default()).await
+    }
+
+    #[tokio::test]
+    async fn auto_compresses_unless_the_link_is_known_to_be_fast_and_within_a_zone() {
+        let (fast, slow) = (Some(1000), Some(1_000_000));
+        for (own, duration_us, crosses_zones, expected) in [
+            (Compression::Auto, fast, false, false),
+            (Compression::Auto, fast, true, true),
+            (Compression::Auto, slow, false, true),
+            (Compression::Auto, None, false, true),
+            (Compression::Eager, fast, false, true),
+            (Compression::Off, slow, true, false),
+        ] {
+            let mut packer = Packer::negotiate(own, &Hello { accepts_zstd: true, ..Hello::default() });
+            if let Some(duration_us) = duration_us {
+                packer.note_timed(TimedRequests { bytes: 1 << 20, duration_us });
+            }
+            packer.review(Duration::from_secs(1), false, crosses_zones);
+            let message = packer.pack(frames(2), &CompressionMetrics::default()).await;
+            assert_eq!(message.compressed.is_some(), expected, "{own:?}, {duration_us:?}, {crosses_zones}");
+        }
     }
 
     #[tokio::test]

@@ -14,7 +14,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_net::compression::Compressor;
 use kv_net::dial::{Pings, Settings, dial};
 use kv_proto::ids::NodeId;
 use kv_proto::pb::raft::v1::transport_service_client::TransportServiceClient;
@@ -27,9 +26,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
+use super::compression::Packer;
 use super::congestion::Congestion;
 use super::peers::{PeerCell, PeerStreamGuard};
-use super::{Inner, MESSAGE_BYTES_TARGET, TRANSPORT_MESSAGE_BYTES_MAX, compression};
+use super::{Inner, MESSAGE_BYTES_TARGET, TRANSPORT_MESSAGE_BYTES_MAX};
 use crate::{failpoint, ticks};
 
 /// The maximum queued frames per peer. The appends, heartbeats and votes of a thousand shards fill it only if the peer
@@ -280,7 +280,7 @@ async fn session(
         Ok(opened) => opened,
         Err(reason) => return StreamEnd::before_it_was_up(reason),
     };
-    let (presence, compressor) = match greet(inner, link.node, &outgoing, &mut incoming).await {
+    let (presence, packer) = match greet(inner, link.node, &outgoing, &mut incoming).await {
         Ok(accepted) => accepted,
         Err(ended) => return ended,
     };
@@ -288,7 +288,7 @@ async fn session(
     cell.set_connected(true);
     link.reachable.store(true, Ordering::Relaxed);
     tracing::info!(peer = %link.node, "link to node is up");
-    let reason = exchange(inner, link, &presence, compressor, queue, outgoing, incoming).await;
+    let reason = exchange(inner, link, &presence, packer, queue, outgoing, incoming).await;
     StreamEnd { was_up: true, reason, refusal: None }
 }
 
@@ -298,7 +298,7 @@ async fn greet(
     node: NodeId,
     outgoing: &mpsc::Sender<ExchangeRequest>,
     incoming: &mut Streaming<ExchangeResponse>,
-) -> Result<(PeerStreamGuard, Compressor), StreamEnd> {
+) -> Result<(PeerStreamGuard, Packer), StreamEnd> {
     let within = inner.config.timing.election_max * 2;
     let first = tokio::time::timeout(within, incoming.message()).await;
     let first = first.map_err(|_| StreamEnd::before_it_was_up("the node sent no handshake"))?;
@@ -312,7 +312,7 @@ async fn greet(
     }
     inner.check_hello(&hello, Some(node)).map_err(StreamEnd::before_it_was_up)?;
     match inner.admit(&hello).await {
-        Ok(presence) => Ok((presence, compression::negotiate(inner.config.compression, &hello))),
+        Ok(presence) => Ok((presence, Packer::negotiate(inner.config.compression, &hello))),
         Err(refusal) => {
             let reason = format!("refused: {}", refusal.why);
             let hello = Some(Hello { refusal: Some(refusal), ..inner.hello(node, 0) });
@@ -370,7 +370,7 @@ async fn exchange(
     inner: &Arc<Inner>,
     link: &Arc<Link>,
     presence: &PeerStreamGuard,
-    mut compressor: Compressor,
+    mut packer: Packer,
     queue: &mut mpsc::Receiver<Frame>,
     outgoing: mpsc::Sender<ExchangeRequest>,
     mut incoming: Streaming<ExchangeResponse>,
@@ -382,6 +382,7 @@ async fn exchange(
     let mut hello_due = true;
     let mut hello_sent = Instant::now();
     let mut last_answer = Instant::now();
+    let mut last_tick = Instant::now();
     // The send time of the last heartbeat that the peer has received.
     let mut delivered_us = inner.peers.now_us();
     loop {
@@ -419,6 +420,9 @@ async fn exchange(
                     let round_trip = round_trip.unwrap_or_else(|| hello_sent.elapsed());
                     cell.measured_clock(&hello, own, round_trip);
                 }
+                if let Some(timed) = answer.timed {
+                    packer.note_timed(timed);
+                }
                 for frame in answer.frames {
                     link.answer(frame);
                 }
@@ -435,7 +439,7 @@ async fn exchange(
                 }
                 let frames = take_frames(link, &mut gathered);
                 inner.metrics.frames_sent.inc_by(u64::try_from(frames.len()).unwrap_or(0));
-                let mut message = compression::pack(frames, &mut compressor, &inner.metrics.compression).await;
+                let mut message = packer.pack(frames, &inner.metrics.compression).await;
                 if hello_due {
                     message.hello = Some(inner.hello(link.node, 0));
                     (hello_due, hello_sent) = (false, Instant::now());
@@ -454,9 +458,15 @@ async fn exchange(
                 hello_due = true;
                 let delay = Duration::from_micros(inner.peers.now_us().saturating_sub(delivered_us));
                 let is_waiting = delay > timing.silence() || link.queued_bytes.load(Ordering::Relaxed) > MESSAGE_BYTES_TARGET;
-                if is_waiting && last_answer.elapsed() <= timing.silence() {
+                let is_responding = last_answer.elapsed() <= timing.silence();
+                if is_waiting && is_responding {
                     link.congestion.mark();
                 }
+                let elapsed = std::mem::replace(&mut last_tick, Instant::now()).elapsed();
+                // After a missed tick, the delay may be that of this process.
+                let is_backlogged = delay > timing.silence() && is_responding && elapsed < timing.heartbeat * 2;
+                let crosses_zones = inner.directory.are_in_different_zones(inner.config.node, link.node);
+                packer.review(elapsed, is_backlogged, crosses_zones);
                 if last_answer.elapsed() > timing.silence() * 2 {
                     return format!("the node has not responded for {:?}", last_answer.elapsed());
                 }

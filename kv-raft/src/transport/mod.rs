@@ -35,6 +35,8 @@ mod peers;
 
 mod starts;
 
+mod bottleneck;
+
 mod congestion;
 
 #[doc(hidden)] // Public for tests/fuzz.
@@ -113,6 +115,11 @@ pub trait Directory: Send + Sync + 'static {
 
     /// Records the address that a node advertised.
     fn found(&self, _node: NodeId, _address: &str) {}
+
+    /// Returns whether both nodes have a zone, and their zones differ.
+    fn are_in_different_zones(&self, _one: NodeId, _other: NodeId) -> bool {
+        false
+    }
 }
 
 /// This node's identity and transport settings.

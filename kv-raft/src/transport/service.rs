@@ -18,6 +18,7 @@ use kv_proto::pb::raft::v1::transport_service_server::TransportService;
 use kv_proto::pb::raft::v1::{
     ExchangeRequest, ExchangeResponse, Frame, FrameKind, Hello, Refusal, SendSnapshotRequest, SendSnapshotResponse,
 };
+use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -61,7 +62,7 @@ impl TransportService for Service {
         &self,
         request: Request<Streaming<ExchangeRequest>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let arrivals = Arrivals::new(request.extensions().get::<ArrivalProgress>().cloned().unwrap_or_default());
+        let arrivals = Arrivals::new(request.extensions().get::<ArrivalProgress>().cloned());
         let mut incoming = request.into_inner();
         failpoint!("transport.accept");
         let first = tokio::time::timeout(self.inner.config.timing.election_max * 2, incoming.message())
@@ -86,7 +87,7 @@ impl TransportService for Service {
             Err(refusal) => return Ok(Response::new(refused(introduction, refusal))),
         };
         let (answers, responses) = mpsc::channel(ANSWERS_AHEAD);
-        let introduction = ExchangeResponse { hello: Some(introduction), frames: Vec::new() };
+        let introduction = ExchangeResponse { hello: Some(introduction), ..ExchangeResponse::default() };
         answers.try_send(Ok(introduction)).map_err(|e| Status::internal(e.to_string()))?;
         let stream = Stream { inner: Arc::clone(&self.inner), node, presence };
         let cancel = self.inner.cancel.child_token();
@@ -111,7 +112,7 @@ fn refused(introduction: Hello, refusal: Refusal) -> ResponseStream<ExchangeResp
     let status = Status::failed_precondition(refusal.why.clone());
     let hello = Some(Hello { refusal: Some(refusal), ..introduction });
     let (answers, responses) = mpsc::channel(2);
-    for answer in [Ok(ExchangeResponse { hello, frames: Vec::new() }), Err(status)] {
+    for answer in [Ok(ExchangeResponse { hello, ..ExchangeResponse::default() }), Err(status)] {
         answers.try_send(answer).expect("the channel has capacity for both");
     }
     ReceiverStream::new(responses)
@@ -168,6 +169,9 @@ impl Stream {
         let mut is_receipt_due = false;
         loop {
             let something = is_receipt_due || greeted.is_some() || !in_flight.done.is_empty();
+            if !in_flight.have_room() {
+                arrivals.pause();
+            }
             tokio::select! {
                 message = incoming.message(), if in_flight.have_room() => {
                     let message = match message {
@@ -184,7 +188,7 @@ impl Stream {
                         return;
                     }
                     self.presence.cell().heard();
-                    arrivals.message_arrived();
+                    arrivals.message_arrived(message.encoded_len());
                     if let Some(hello) = &message.hello {
                         if let Some(refusal) = &hello.refusal {
                             // This node's own link to the peer determines whether other rejections are temporary.
@@ -223,7 +227,8 @@ impl Stream {
                     in_flight.finish_ready();
                     failpoint!("transport.answer");
                     let hello = greeted.take().map(|sent_us| self.inner.hello(self.node, sent_us));
-                    permit.send(Ok(ExchangeResponse { hello, frames: take_frames(&mut in_flight.done) }));
+                    let timed = hello.as_ref().and_then(|_| arrivals.report());
+                    permit.send(Ok(ExchangeResponse { hello, frames: take_frames(&mut in_flight.done), timed }));
                     is_receipt_due = false;
                 }
                 _ = polls.tick() => {

@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use kv_client::Client;
 use kv_load::process::usage;
 use kv_tests::cluster::Cluster;
-use kv_tests::documents::{Documents, await_standby, leave_behind, with_short_log};
+use kv_tests::documents::{Documents, await_standby, leave_behind, spread_over_zones, with_short_log};
 use kv_tests::settings::Settings;
 use kv_tests::{kvctl, wait};
 
@@ -31,7 +31,7 @@ pub(crate) async fn measure() -> Result<String> {
         for mode in ["off", "auto", "eager"] {
             let setting = format!("compression = {mode:?}");
             let mut cluster = Cluster::start(with_short_log().line(&setting).breakable()).await?;
-            cluster.voters(3).await?;
+            spread_over_zones(&cluster).await?;
             let mut cells = vec![name.to_owned(), format!("`{mode}`")];
             cells.push(appends(&cluster, &documents).await?);
             cells.push(responses(&cluster, &documents).await?);
@@ -107,6 +107,7 @@ async fn snapshot(cluster: &mut Cluster, documents: &Documents) -> Result<String
 
 async fn throughput(documents: &Documents, setting: &str) -> Result<String> {
     let cluster = Cluster::start(Settings::default().shards(1).line(setting)).await?;
+    spread_over_zones(&cluster).await?;
     let client = cluster.client().await?;
     let parts = documents.divide(WRITERS);
     let began = Instant::now();
