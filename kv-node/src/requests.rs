@@ -263,7 +263,7 @@ pub enum Keys {
     One(Bytes),
     /// The keys of a batch: conditions first, then operations.
     Many(Vec<Bytes>),
-    /// The keys of a batch with range conditions.
+    /// The keys of a batch with range conditions, or the range of a tombstone.
     WithRanges {
         /// Conditions first, then operations. A range is represented by its start key.
         keys: Vec<Bytes>,

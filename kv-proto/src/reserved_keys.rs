@@ -4,6 +4,8 @@
 
 use crate::bookmark;
 use crate::ids::{CONSUMER_PREFIX, LEASE_PREFIX, LOCK_PREFIX, LeaseId};
+use crate::key_range::KeyRange;
+use crate::keys::prefix_end;
 
 const PREFIXES: [(&str, ReservedKey); 3] =
     [(LEASE_PREFIX, ReservedKey::Lease), (LOCK_PREFIX, ReservedKey::Lock), (CONSUMER_PREFIX, ReservedKey::Consumer)];
@@ -31,6 +33,13 @@ impl ReservedKey {
         let (_, feature) = PREFIXES.into_iter().find(|(prefix, _)| key.starts_with(prefix.as_bytes()))?;
         (feature != Self::Lease || LeaseId::of_key(key).is_some()).then_some(feature)
     }
+}
+
+/// Returns ranges of user keys that together contain every reserved key. Only the range of leases has ordinary keys too.
+pub fn reserved_ranges() -> impl Iterator<Item = KeyRange> {
+    let prefixes = PREFIXES.into_iter().map(|(prefix, _)| prefix.as_bytes()).chain([bookmark::UNDO_PREFIX]);
+    let ranges = prefixes.filter_map(|prefix| KeyRange::new(prefix, prefix_end(prefix)?));
+    ranges.chain(KeyRange::new(bookmark::KEY, [bookmark::KEY, &[0]].concat()))
 }
 
 /// Returns whether a prefix, such as `lock:`, selects the reserved keys of a feature in particular.

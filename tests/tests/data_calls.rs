@@ -6,6 +6,7 @@ mod bounded_work;
 mod counters;
 mod deletions;
 mod policies;
+mod tombstones;
 
 use anyhow::{Result, ensure};
 use kv_client::Keyspace;

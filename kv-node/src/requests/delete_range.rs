@@ -1,17 +1,22 @@
 //! The `DeleteRange` request: one step of deleting the keys of a prefix or range.
 //!
-//! Not here: sending its scans and batches (`serve::delete_range`).
+//! The receiving node coordinates a client's step. Only the request of a [`tombstone`] is routed to a shard.
+//!
+//! Not here: sending a step's scans and writes (`serve::delete_range`).
 
 pub mod deletion;
 mod batch_size;
+mod tombstone;
 
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
+use kv_proto::levels::RANGE_TOMBSTONES;
 use kv_proto::limits::DELETE_RANGE_BYTES_MAX;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{DeleteRangeRequest, DeleteRangeResponse, ResponseHeader};
 use kv_proto::timestamp::Timestamp;
+use kv_raft::command::Operation;
 
 use self::deletion::listing;
 use super::key_writes::KeyWrites;
@@ -39,10 +44,14 @@ impl Kind for DeleteRangeRequest {
         self.cursor.len() + DELETE_RANGE_BYTES_MAX
     }
 
-    /// Always fails with `CrossShard`, which makes the receiving node coordinate the request.
+    /// Routes a tombstone by its first key. Any other request fails with `CrossShard`, which makes the receiving node
+    /// coordinate it.
     fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
         input.refuse_redis("SCAN and UNLINK, or FLUSHDB")?;
-        Err(ServiceError::CrossShard { first: ShardId(0), second: ShardId(0) })
+        let range = tombstone::range_of(self).and_then(|range| input.space.range(range.start(), range.end(), 0).ok());
+        let range = range.ok_or(ServiceError::CrossShard { first: ShardId(0), second: ShardId(0) })?;
+        let keys = Keys::WithRanges { keys: vec![range.start().clone()], ends: vec![range.end().clone()] };
+        Ok((input.routing.shard_of(input.header, range.start())?, keys))
     }
 
     /// A range deletion is also a read, because its cursor names keys.
@@ -70,6 +79,11 @@ impl Kind for DeleteRangeRequest {
     fn write(&self) -> Option<&dyn Write> {
         if self.dry_run { None } else { Some(self) }
     }
+
+    /// Only a tombstone enters the Raft log.
+    fn level(&self) -> u32 {
+        RANGE_TOMBSTONES
+    }
 }
 
 impl Write for DeleteRangeRequest {
@@ -85,13 +99,19 @@ impl Write for DeleteRangeRequest {
         false
     }
 
-    /// Fails, because only the deletion's batches enter the Raft log.
-    fn changes<'k>(&'k self, _keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
-        Err(kind_mismatch())
+    fn changes<'k>(&'k self, keys: &'k Keys) -> Result<Changes<'k>, ServiceError> {
+        let Keys::WithRanges { keys, ends } = keys else { return Err(kind_mismatch()) };
+        let (start, end) = keys.first().zip(ends.first()).ok_or_else(kind_mismatch)?;
+        Ok((Vec::new(), vec![Operation::DeleteRange { start, end }]))
     }
 
-    fn applied(&self, _header: ResponseHeader, _commit: Timestamp, _deleted: u32) -> Option<Response> {
-        None
+    fn applied(&self, header: ResponseHeader, commit: Timestamp, deleted: u32) -> Option<Response> {
+        Some(Response::DeleteRange(DeleteRangeResponse {
+            header: Some(header),
+            deleted: deleted.into(),
+            commit_timestamp: commit.0,
+            ..DeleteRangeResponse::default()
+        }))
     }
 }
 

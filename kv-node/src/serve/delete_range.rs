@@ -1,9 +1,9 @@
 //! Runs one step of a range deletion, on the node that received it.
 //!
-//! Invariants: a step commits at most one batch; with a session, that batch comes from the request's cursor, so that a
-//! retry cannot delete other keys.
+//! Invariants: a step commits at most one batch or tombstone; with a session, that write comes from the request's
+//! cursor, so that a retry cannot delete other keys.
 //!
-//! Not here: choosing the scans and batches (`requests::delete_range::deletion`).
+//! Not here: choosing the scans and writes (`requests::delete_range::deletion`).
 
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
@@ -29,17 +29,19 @@ impl Server {
         local::check_level(&self.shared, &view, RANGE_CALLS)?;
         let header = validate::header_of(&request.header);
         let space = self.shared.routing(&view).space(header)?;
-        let mut deletion = Deletion::new(request, space, |range| view.shards_in(range).len(), rand::random())?;
-        let may_delete = header.session.is_none() || deletion.phase() == Phase::Delete;
+        let level = self.shared.host.context().level();
+        let mut deletion = Deletion::new(request, space, level, |range| view.shards_in(range).len(), rand::random())?;
+        let may_delete = header.session.is_none() || deletion.phase() != Phase::List;
         let listed_at = self.list_for_deletion(&mut deletion, deadline).await?;
         let mut response = DeleteRangeResponse::default();
-        if deletion.phase() == Phase::Delete {
-            if request.dry_run {
+        match deletion.phase() {
+            Phase::Delete if request.dry_run => {
                 response.deleted = deletion.batch_keys();
                 deletion.deleted();
-            } else if may_delete {
-                response = self.delete_listed(&mut deletion, deadline).await?;
             }
+            Phase::Delete if may_delete => response = self.delete_listed(&mut deletion, deadline).await?,
+            Phase::Tombstone if may_delete => response = self.send_tombstone(&mut deletion, deadline).await?,
+            Phase::List | Phase::Delete | Phase::Tombstone | Phase::Done => {}
         }
         let timestamp = response.header.map_or(listed_at, |header| header.timestamp);
         Ok(Response::DeleteRange(DeleteRangeResponse {
@@ -50,7 +52,7 @@ impl Server {
         }))
     }
 
-    /// Lists keys until a batch is ready, or for a third of the remaining time. Returns the highest timestamp seen.
+    /// Lists keys until a write is ready, or for a third of the remaining time. Returns the highest timestamp seen.
     async fn list_for_deletion(&self, deletion: &mut Deletion<'_>, deadline: Instant) -> Result<u64, ServiceError> {
         let until = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 3;
         let mut seen = 0;
@@ -86,13 +88,26 @@ impl Server {
                 response.commit_timestamp = if listed == 0 { 0 } else { written.commit_timestamp };
                 response.header = written.header;
                 deletion.adjust_batch_size(self.shared.clock.millis_or_wall());
-                deletion.deleted();
+                deletion.committed(written.commit_timestamp);
             }
             Ok(_) => deletion.conflicted(),
             Err(error) if spans_too_many_shards(&error) => deletion.conflicted(),
             Err(error) => return Err(error),
         }
         Ok(response)
+    }
+
+    async fn send_tombstone(
+        &self,
+        deletion: &mut Deletion<'_>,
+        deadline: Instant,
+    ) -> Result<DeleteRangeResponse, ServiceError> {
+        let tombstone = Request::DeleteRange(deletion.tombstone()?);
+        let Response::DeleteRange(written) = Box::pin(self.execute(&tombstone, deadline, Vec::new())).await? else {
+            return Err(internal("a tombstone had a response of another kind", Outcome::Unknown));
+        };
+        deletion.committed(written.commit_timestamp);
+        Ok(written)
     }
 }
 

@@ -37,10 +37,15 @@ use crate::{replicas, wait};
 
 /// Sorts after all ranges, so that splits move it.
 const COUNTER: &str = "~counter";
+/// The retention that watches from a version need.
+const RETENTION_SECONDS: u64 = 3600;
 /// The keys of a round's first write.
 const RANGE_KEYS: usize = 12;
 /// The calls of a round without its reverse scan: two writes, a count, two deletions, a scan and a watch.
 const ROUND_CALLS: usize = 7;
+/// The keys of a deletion that is too large to be atomic, and the pause after each, which leaves CPU time for other work.
+const LARGE_RANGE_KEYS: usize = 4200;
+const LARGE_RANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// A keyspace with this many shards is not split further.
 const SHARDS_MAX: usize = 3;
 /// Between two increments, rounds or shard changes of one task.
@@ -69,6 +74,8 @@ struct Response {
 struct KeyspaceLoad {
     name: &'static str,
     kind: KeyspaceKind,
+    /// Without retention, the load consists of large deletions, which then use range tombstones.
+    has_retention: bool,
     recorder: Recorder,
     is_over: AtomicBool,
     increments: Mutex<Vec<Timed<counter::Call>>>,
@@ -88,8 +95,9 @@ pub async fn run(
     campaign: &mut Campaign,
 ) -> Result<()> {
     let loads = [
-        KeyspaceLoad::create(cluster, "hashed", KeyspaceKind::Hash).await?,
-        KeyspaceLoad::create(cluster, "sorted", KeyspaceKind::Range).await?,
+        KeyspaceLoad::create(cluster, "hashed", KeyspaceKind::Hash, RETENTION_SECONDS).await?,
+        KeyspaceLoad::create(cluster, "sorted", KeyspaceKind::Range, RETENTION_SECONDS).await?,
+        KeyspaceLoad::create(cluster, "bulk", KeyspaceKind::Range, 0).await?,
     ];
     let addresses: Vec<String> = cluster.nodes().map(NodeProcess::address).collect();
     let work = try_join_all(loads.iter().map(|load| load.run(languages, &addresses)));
@@ -130,12 +138,12 @@ fn explained(error: anyhow::Error) -> Result<Failure> {
 }
 
 impl KeyspaceLoad {
-    async fn create(cluster: &Cluster, name: &'static str, kind: KeyspaceKind) -> Result<Self> {
+    async fn create(cluster: &Cluster, name: &'static str, kind: KeyspaceKind, retention_seconds: u64) -> Result<Self> {
         let request = CreateKeyspaceRequest {
             name: name.to_owned(),
             kind: kind.into(),
             shards: 1,
-            retention_seconds: 3600,
+            retention_seconds,
             ..CreateKeyspaceRequest::default()
         };
         cluster.admin().await?.create_keyspace(request).await?;
@@ -145,6 +153,7 @@ impl KeyspaceLoad {
         Ok(Self {
             name,
             kind,
+            has_retention: retention_seconds > 0,
             recorder: Recorder::new(kv_tier::seed()),
             is_over: AtomicBool::new(false),
             increments: Mutex::default(),
@@ -155,6 +164,10 @@ impl KeyspaceLoad {
     }
 
     async fn run(&self, languages: &[Arc<Language>], addresses: &[String]) -> Result<()> {
+        if !self.has_retention {
+            tokio::try_join!(self.delete_large_ranges(languages), self.reshard(addresses))?;
+            return Ok(());
+        }
         let clients = languages.iter().map(|language| async move {
             tokio::try_join!(self.increment(language), self.increment(language), self.use_ranges(language))
                 .with_context(|| format!("{} in keyspace {}", language.name(), self.name))
@@ -174,8 +187,12 @@ impl KeyspaceLoad {
 
     fn has_enough(&self, languages: &[Arc<Language>]) -> Result<()> {
         let mut required = vec![("shard", "splits", 2), ("shard", "merges", 1)];
-        for name in languages.iter().map(|language| language.name()) {
-            required.extend([(name, "increments", 100), (name, "atomic rounds", 10)]);
+        if self.has_retention {
+            for name in languages.iter().map(|language| language.name()) {
+                required.extend([(name, "increments", 100), (name, "atomic rounds", 10)]);
+            }
+        } else {
+            required.push(("client", "large deletions", 2));
         }
         let tally = self.tally.lock();
         for (actor, work, least) in required {
@@ -259,6 +276,37 @@ impl KeyspaceLoad {
         }
         language.stop(&watch).await?;
         Ok(round)
+    }
+
+    /// The languages take turns.
+    async fn delete_large_ranges(&self, languages: &[Arc<Language>]) -> Result<()> {
+        for (round, language) in languages.iter().cycle().enumerate() {
+            if !self.continues().await {
+                break;
+            }
+            match self.delete_large_range(language, &format!("large/{round}/")).await {
+                Ok((deletion, left)) => {
+                    let is_exact = deletion.deleted == LARGE_RANGE_KEYS && left == 0;
+                    ensure!(is_exact, "{deletion:?} in {} left {left} of {LARGE_RANGE_KEYS} keys", language.name());
+                    self.note("client", "large deletions");
+                }
+                Err(error) => drop(explained(error)?),
+            }
+            sleep(LARGE_RANGE_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Fills and deletes a range. Also returns the number of keys that are left.
+    async fn delete_large_range(&self, language: &Language, prefix: &str) -> Result<(Deletion, usize)> {
+        let key = |number: usize| format!("{prefix}{number:04}");
+        let middle = LARGE_RANGE_KEYS / 2;
+        *self.split_key.lock() = key(middle);
+        for half in [0..middle, middle..LARGE_RANGE_KEYS] {
+            self.write(language, half.map(key).collect()).await?;
+        }
+        let deletion = self.delete(language, prefix).await?;
+        Ok((deletion, self.call(language, "count", json!({"prefix": prefix})).await?.count))
     }
 
     async fn write(&self, language: &Language, keys: Vec<String>) -> Result<Batch> {

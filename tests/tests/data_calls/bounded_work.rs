@@ -163,7 +163,8 @@ async fn concurrent_failed_conditions_on_large_values_take_bounded_memory() -> R
 async fn leases_and_large_deletions_remove_few_large_values_per_commit() -> Result<()> {
     const VALUES: usize = 40;
     let site = Site::start(Settings::default().nodes(1).shards(1)).await?;
-    let keyspace = site.keyspace("docs", "--range").await?;
+    // With retention, a large deletion consists of batches.
+    let keyspace = site.keyspace("docs", "--range --retention 1h").await?;
     let lease = keyspace.lease(HOUR).grant().await?;
     for number in 0..VALUES {
         keyspace.batch().put_leased(format!("leased/{number}"), large_value(), lease).await?;
@@ -193,8 +194,10 @@ async fn pages_end_by_bytes_read_and_by_tombstones_and_scans_continue() -> Resul
     let site = Site::start(Settings::default().nodes(1).shards(1).line("flush_interval = \"1h\"")).await?;
     let keyspace = site.keyspace("docs", "--range").await?;
     keyspace.batch().put("a", "v").put("z", "v").await?;
-    fill(&keyspace, "gone/", 36_000).await?;
-    keyspace.delete_prefix("gone/").await?;
+    let gone = fill(&keyspace, "gone/", 36_000).await?;
+    for part in gone.iter().fold(keyspace.batch(), |batch, key| batch.delete(key)).spread().await? {
+        part.result?;
+    }
     let after_first = keyspace.scan().start("b").limit(1);
     let before_last = keyspace.scan().end("y").reverse().limit(1);
     for (scan, key) in [(after_first, "z"), (before_last, "a")] {

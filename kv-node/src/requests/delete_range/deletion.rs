@@ -1,4 +1,4 @@
-//! Plans a range deletion as scans and conditional batches. Does no I/O, and keeps all state in the client's cursor.
+//! Plans a range deletion as scans, batches and tombstones. Does no I/O, and keeps all state in the client's cursor.
 //!
 //! | the range | its batch requires | isolation |
 //! |---|---|---|
@@ -9,7 +9,12 @@
 //! A deletion that is not atomic ends each batch at its [`BatchSize`], or where a shard cut a page short. A page reads a
 //! bounded number of bytes, so that also bounds the values that a batch deletes in one shard.
 //!
-//! Invariants: one cursor always yields the same batch, so a session deduplicates its retries; even a forged cursor
+//! If such a deletion's keys are contiguous and have no retention, it sends a [`tombstone`] from the first listed key
+//! instead. The shard does not report where it stopped, so the next listing starts at that key again. A listing whose
+//! keys were all written after the deletion's last commit still becomes a batch, which moves past them. Otherwise a
+//! slow writer could supply one more tombstone forever.
+//!
+//! Invariants: one cursor always yields the same write, so a session deduplicates its retries; even a forged cursor
 //! deletes only keys within the request's bounds, and none that [`is_kept`].
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -17,6 +22,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
+use kv_proto::levels::RANGE_TOMBSTONES;
 use kv_proto::limits::{DELETE_RANGE_BYTES_MAX, DELETE_RANGE_KEYS_MAX, KEY_BYTES_MAX, TRANSACTION_SHARDS_MAX};
 use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::write_operation::Operation;
@@ -28,6 +34,7 @@ use kv_proto::reserved_keys::ReservedKey;
 use prost::Message;
 
 use super::batch_size::BatchSize;
+use super::tombstone;
 use crate::requests::scan::cursor::{self, Fingerprint};
 use crate::requests::scan::ranges::{Bounds, user_keys};
 use crate::requests::validate;
@@ -49,6 +56,8 @@ pub enum Phase {
     Delete = 1,
     /// The deletion is complete.
     Done = 2,
+    /// Send [`Deletion::tombstone`].
+    Tombstone = 3,
 }
 
 /// The content of a cursor. Nodes of different builds exchange it through the client, so tags never change.
@@ -56,7 +65,7 @@ pub enum Phase {
 struct Progress {
     #[prost(enumeration = "Phase", tag = "1")]
     phase: i32,
-    /// The keys of the next batch.
+    /// The keys of the next batch, or the first key of the next tombstone.
     #[prost(message, repeated, tag = "2")]
     keys: Vec<ListedKey>,
     /// The scan's cursor after those keys.
@@ -85,6 +94,9 @@ struct Progress {
     /// When the last step that listed keys ended, in Unix milliseconds; 0 from older builds.
     #[prost(uint64, tag = "13")]
     listed_ms: u64,
+    /// The commit timestamp of the last batch or tombstone; 0 before the first.
+    #[prost(uint64, tag = "14")]
+    last_commit: u64,
 }
 
 #[derive(Hash, Message)]
@@ -125,16 +137,19 @@ pub struct Deletion<'r> {
     range: KeyRange,
     /// Whether the keys are stored contiguously, so that one condition can exclude new keys.
     has_range_condition: bool,
+    /// Whether a listing may become a tombstone. A cursor's tombstone is sent regardless, because it may be a retry.
+    plans_tombstones: bool,
     scan_fingerprint: Fingerprint,
     progress: Progress,
 }
 
 impl<'r> Deletion<'r> {
-    /// Starts or resumes a deletion. `shards_in` counts the shards of a range of encoded keys, and `reservation` is a
-    /// random number.
+    /// Starts or resumes a deletion. `level` is the cluster's feature level, `shards_in` counts the shards of a range of
+    /// encoded keys, and `reservation` is a random number.
     pub fn new(
         request: &'r DeleteRangeRequest,
         space: Space,
+        level: u32,
         shards_in: impl FnOnce(&KeyRange) -> usize,
         reservation: u64,
     ) -> Result<Self, ServiceError> {
@@ -149,6 +164,7 @@ impl<'r> Deletion<'r> {
             space,
             range: KeyRange::new(start, end).ok_or_else(|| ServiceError::invalid("end", "must come after start"))?,
             has_range_condition,
+            plans_tombstones: level >= RANGE_TOMBSTONES && !space.keeps_history,
             scan_fingerprint: Bounds::new(space.id, space.layout, &scan).fingerprint(),
             progress: Progress { is_atomic, reservation, ..Progress::default() },
         };
@@ -175,7 +191,9 @@ impl<'r> Deletion<'r> {
     #[must_use]
     pub fn cursor(&self) -> Bytes {
         match self.phase() {
-            Phase::List | Phase::Delete => cursor::encode(self.fingerprint(), &self.progress.encode_to_vec()),
+            Phase::List | Phase::Delete | Phase::Tombstone => {
+                cursor::encode(self.fingerprint(), &self.progress.encode_to_vec())
+            }
             Phase::Done => Bytes::new(),
         }
     }
@@ -241,12 +259,19 @@ impl<'r> Deletion<'r> {
             {
                 progress.scan_cursor = cursor::encode(self.scan_fingerprint, &self.space.encode(&entry.key));
                 progress.is_atomic = false;
-                self.shorten_batch();
-                return self.begin_batch();
+                if !self.begin_tombstone() {
+                    self.shorten_batch();
+                    self.begin_batch();
+                }
+                return;
             }
             progress.keys.push(ListedKey { key: entry.key, version: entry.commit_timestamp });
         }
         progress.scan_cursor = page.cursor;
+        if self.begin_tombstone() {
+            return;
+        }
+        let progress = &mut self.progress;
         if progress.scan_cursor.is_empty() {
             self.end_listing();
         } else if is_cut_short && !progress.is_atomic {
@@ -254,6 +279,35 @@ impl<'r> Deletion<'r> {
         } else if is_cut_short && progress.keys_before_cut == 0 {
             progress.keys_before_cut = progress.keys.len() as u64;
         }
+    }
+
+    /// Replaces the listed keys with a tombstone if that is possible and makes progress. Returns whether it did.
+    fn begin_tombstone(&mut self) -> bool {
+        if !self.plans_tombstones || self.is_atomic() {
+            return false;
+        }
+        let Some(range) = self.tombstone_range() else { return false };
+        let Progress { keys, shards, last_commit, .. } = &self.progress;
+        // A tombstone does not reach the keys of a later shard, nor those after its range.
+        let is_left_over = |listed: &ListedKey| listed.version <= *last_commit && range.contains(&listed.key);
+        let makes_progress = *last_commit == 0 || (*shards <= 1 && keys.iter().any(is_left_over));
+        if makes_progress {
+            self.progress.keys = vec![ListedKey { key: range.start().clone(), version: 0 }];
+            self.progress.scan_cursor = cursor::encode(self.scan_fingerprint, &self.space.encode(range.start()));
+            self.progress.set_phase(Phase::Tombstone);
+        }
+        makes_progress
+    }
+
+    fn tombstone_range(&self) -> Option<KeyRange> {
+        let first = self.keys_to_delete().next().filter(|_| self.has_range_condition && !self.request.dry_run)?;
+        tombstone::range_from(first, self.range.end())
+    }
+
+    /// Returns the write that deletes from the first listed key on. Fails for a forged cursor.
+    pub fn tombstone(&self) -> Result<DeleteRangeRequest, ServiceError> {
+        let range = self.tombstone_range().ok_or(ServiceError::CursorMismatch)?;
+        Ok(tombstone::request(self.header(), &range))
     }
 
     /// Leaves keys for later batches, if they were listed for an atomic deletion that has turned out to be too large.
@@ -337,7 +391,13 @@ impl<'r> Deletion<'r> {
         }
     }
 
-    /// Continues after the batch was applied.
+    /// Continues after the batch or tombstone was applied at the timestamp `commit`.
+    pub fn committed(&mut self, commit: u64) {
+        self.progress.last_commit = commit;
+        self.deleted();
+    }
+
+    /// Continues after the listed keys.
     pub fn deleted(&mut self) {
         self.begin_listing();
         if self.progress.scan_cursor.is_empty() {
@@ -357,108 +417,4 @@ impl<'r> Deletion<'r> {
 }
 
 #[cfg(test)]
-mod tests {
-    use kv_proto::ids::{KeyspaceId, LeaseId};
-    use kv_proto::keys::Layout;
-    use kv_proto::pb::v1::KeyValue;
-
-    use super::*;
-
-    fn request() -> DeleteRangeRequest {
-        DeleteRangeRequest { prefix: "l".into(), ..DeleteRangeRequest::default() }
-    }
-
-    fn resume(request: &DeleteRangeRequest, layout: Layout) -> Result<Deletion<'_>, ServiceError> {
-        Deletion::new(request, Space { id: KeyspaceId(2), layout, keeps_history: false }, |_| 1, 7)
-    }
-
-    fn page(keys: impl IntoIterator<Item = impl Into<Bytes>>, commit_timestamp: u64) -> ScanResponse {
-        let entries = keys.into_iter().map(|key| KeyValue { key: key.into(), commit_timestamp, ..KeyValue::default() });
-        ScanResponse { entries: entries.collect(), ..ScanResponse::default() }
-    }
-
-    #[test]
-    fn a_cursor_yields_the_same_batch_which_keeps_leases() {
-        let first = request();
-        let mut deletion = resume(&first, Layout::Range).unwrap();
-        deletion.listed(page([Bytes::from("la"), LeaseId(1).key()], 1), b"", 1);
-        let second = DeleteRangeRequest { cursor: deletion.cursor(), ..request() };
-        let batch = resume(&second, Layout::Range).unwrap().batch();
-        assert_eq!(batch, deletion.batch());
-        assert_eq!((batch.conditions.len(), batch.operations.len()), (3, 1));
-        assert!(resume(&DeleteRangeRequest { dry_run: true, ..second }, Layout::Range).is_err());
-    }
-
-    #[test]
-    fn a_cursor_with_a_key_outside_the_bounds_is_refused() {
-        let first = request();
-        let mut deletion = resume(&first, Layout::Range).unwrap();
-        deletion.listed(page(["other"], 1), b"", 1);
-        let forged = DeleteRangeRequest { cursor: deletion.cursor(), ..request() };
-        assert_eq!(resume(&forged, Layout::Range).err(), Some(ServiceError::CursorMismatch));
-    }
-
-    #[test]
-    fn hash_slots_are_listed_until_two_listings_agree_or_atomicity_is_given_up() {
-        let request = request();
-        for (versions, is_atomic) in [(&[1, 2, 2][..], true), (&[1, 2, 3, 4, 5, 6, 7], false)] {
-            let mut deletion = resume(&request, Layout::Hash).unwrap();
-            for version in versions {
-                assert_eq!(deletion.phase(), Phase::List);
-                deletion.listed(page(["la"], *version), b"", 1);
-            }
-            assert_eq!((deletion.phase(), deletion.is_atomic()), (Phase::Delete, is_atomic));
-            assert_eq!(deletion.batch().conditions.len(), usize::from(is_atomic));
-        }
-    }
-
-    #[test]
-    fn an_empty_listing_is_verified_by_a_range_condition() {
-        let request = request();
-        let mut deletion = resume(&request, Layout::Range).unwrap();
-        deletion.listed(ScanResponse::default(), b"", 1);
-        let batch = deletion.batch();
-        assert_eq!((deletion.phase(), batch.conditions.len(), batch.operations.len()), (Phase::Delete, 1, 0));
-    }
-
-    #[test]
-    fn one_key_past_a_limit_ends_atomicity() {
-        let request = request();
-        for (width, most) in [(8, DELETE_RANGE_KEYS_MAX), (1023, 1024)] {
-            for (count, next) in [(most, Phase::Done), (most + 1, Phase::List)] {
-                let mut deletion = resume(&request, Layout::Range).unwrap();
-                deletion.listed(page((0..count).map(|number| format!("l{number:0width$}")), 1), b"", 1);
-                let batch_keys = if count == most { most } else { BatchSize::default().keys() };
-                assert_eq!((deletion.batch_keys(), deletion.is_atomic()), (batch_keys as u64, count == most));
-                deletion.deleted();
-                assert_eq!(deletion.phase(), next);
-            }
-        }
-    }
-
-    /// Lists 16 keys from `first` on, as a page that its shard cut short.
-    fn list_short_page(deletion: &mut Deletion<'_>, first: usize) {
-        let key = |number| format!("l{number:05}");
-        let next = deletion.space.encode(key(first + 16).as_bytes());
-        let cursor = cursor::encode(deletion.scan_fingerprint, &next);
-        deletion.listed(ScanResponse { cursor, ..page((first..first + 16).map(key), 1) }, b"", 1);
-    }
-
-    #[test]
-    fn beyond_the_atomic_limits_a_batch_ends_where_a_page_was_cut_short() {
-        let request = request();
-        let mut deletion = resume(&request, Layout::Range).unwrap();
-        for first in (0..DELETE_RANGE_KEYS_MAX).step_by(16) {
-            assert_eq!((deletion.phase(), deletion.is_atomic()), (Phase::List, true));
-            list_short_page(&mut deletion, first);
-        }
-        for first in [16, 32] {
-            assert_eq!((deletion.phase(), deletion.batch_keys()), (Phase::Delete, 16));
-            assert!(deletion.batch().header.unwrap().maintenance);
-            deletion.deleted();
-            let next = cursor::decode(deletion.scan_fingerprint, &deletion.scan().cursor).unwrap();
-            assert_eq!(next, deletion.space.encode(format!("l{first:05}").as_bytes()));
-            list_short_page(&mut deletion, first);
-        }
-    }
-}
+mod tests;
