@@ -7,6 +7,7 @@
 //!
 //! Not here: which replicas are due (tenants, reclaim); measuring usage (tenants).
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,8 +24,6 @@ use super::tenants::measure;
 use crate::security::tenants::reclaim::{Candidate, Schedule};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-const FAILURE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// A pass starts no further compaction after this time.
 const PASS_DURATION_MAX: Duration = Duration::from_secs(2);
@@ -70,22 +69,29 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
 }
 
 async fn collect_blobs(shared: &Arc<NodeShared>) {
+    let mut has_failed = false;
     loop {
         ticks::sleep(POLL_INTERVAL).await;
-        let step = |node: &NodeShared| {
-            node.host.context().data().collect_blobs_step(compaction_free_min(node), node.is_read_only())
-        };
         while shared.host.context().data().may_have_blobs() {
-            match shared.blocking(step).await {
-                Ok(true) => {}
-                Ok(false) => break,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot collect the garbage of blob files");
-                    ticks::sleep(FAILURE_BACKOFF).await;
-                }
+            let step = shared.blocking(collect_blobs_step).await;
+            if let Err(error) = &step
+                && !has_failed
+            {
+                tracing::warn!(%error, "cannot collect the garbage of blob files");
+            }
+            has_failed = step.is_err();
+            if !step.unwrap_or(false) {
+                break;
             }
         }
     }
+}
+
+/// Only a node that is already read-only uses the reserve below `disk_free_min`. Blocking.
+fn collect_blobs_step(node: &NodeShared) -> io::Result<bool> {
+    let (is_full, reserve) = (node.is_read_only(), node.disk_free_min());
+    let free_min = if is_full { compaction_free_min(node).max(floor(reserve)) } else { reserve };
+    node.host.context().data().collect_blobs_step(free_min, is_full)
 }
 
 fn candidates(shared: &NodeShared) -> Vec<Candidate> {

@@ -18,28 +18,26 @@ use super::blobs::BlobStats;
 use super::options::Table;
 use crate::{disk_space, failpoint};
 
-/// Collection runs while garbage makes up 1/N of the blob files and the SST files that refer to them. Each byte of
-/// garbage then costs at most about N - 1 bytes of writing.
+/// Collection runs while garbage makes up 1/N of the blob files and the SST files that refer to them.
 const GARBAGE_DIVISOR: u64 = 4;
 
-/// The same on a full disk, where space matters more.
+/// On a full disk it runs from this share on, and always for this much garbage, which may be all that is missing.
 const URGENT_GARBAGE_DIVISOR: u64 = 64;
+const URGENT_GARBAGE_BYTES: u64 = 16 << 20;
 
 /// Less garbage is not worth a compaction.
 const GARBAGE_BYTES_MIN: u64 = 1 << 20;
 
-/// The oldest 1/N of the blobs are moved together, within these bounds. Each such batch may rewrite all SST files that
-/// refer to blobs, and occupies the disk twice until it is complete.
-const BATCH_DIVISOR: u64 = 16;
+/// The oldest blobs are moved in batches. A batch occupies the disk twice until it is complete, and keeps other
+/// compactions waiting. But it may rewrite all SST files that refer to blobs, so it is N times as large as those.
 const BATCH_BYTES_MIN: u64 = 256 << 20;
-const BATCH_BYTES_MAX: u64 = 4 << 30;
+const BATCH_FACTOR: u64 = 2;
 
 impl DataEngine {
-    /// Runs one step of garbage collection if it is due and leaves `free_min` bytes of disk free. Returns false if there
-    /// is nothing to do now. Blocking, for the time that writing up to [`BATCH_BYTES_MAX`] takes.
+    /// Runs one step of garbage collection if it is due. Returns false if there is nothing to do now, and fails with
+    /// [`io::ErrorKind::StorageFull`] if the step would leave fewer than `free_min` bytes of disk free. Blocking.
     pub fn collect_blobs_step(&self, free_min: u64, is_disk_full: bool) -> io::Result<bool> {
-        let files = self.store().blob_files();
-        if !is_due(&files, if is_disk_full { URGENT_GARBAGE_DIVISOR } else { GARBAGE_DIVISOR }) {
+        if !is_due(&self.store().blob_files(), is_disk_full) {
             return Ok(false);
         }
         let _guard = self.0.compacting.lock();
@@ -49,7 +47,7 @@ impl DataEngine {
         self.store().check_healthy()?;
         // Another compaction may have run while this call waited.
         let files = self.store().blob_files();
-        self.relocate(&files, oldest_batch(&files, self.room(free_min)?))
+        self.relocate(&files, self.next_batch(&files, free_min)?)
     }
 
     /// Runs one step of replacing the blob files that do not use the active storage key. The caller holds the lock for
@@ -57,26 +55,37 @@ impl DataEngine {
     pub(super) fn relocate_stale_blobs(&self) -> io::Result<bool> {
         let store = self.store();
         let files = store.blob_files();
-        let batch = oldest_batch(&files, self.room(0)?).len();
-        // Files can only be replaced from the oldest on, even if that one is not stale.
-        let mut needed = 0;
-        for (file, count) in files.blobs.iter().zip(1..) {
-            if store.environment().is_stale(&store.blob_path(file.number))? {
-                needed = count;
-            }
-            if needed > 0 && count >= batch {
+        let is_stale = |file: &BlobFile| store.environment().is_stale(&store.blob_path(file.number));
+        let mut first_stale = None;
+        for (position, file) in files.blobs.iter().enumerate() {
+            if is_stale(file)? {
+                first_stale = Some(position);
                 break;
             }
         }
-        if needed > 0 && batch == 0 {
-            return Err(io::Error::other("the disk has too little free space to rewrite a blob file"));
+        let Some(first_stale) = first_stale else { return Ok(false) };
+        // Files can only be replaced from the oldest on, even if that one is not stale.
+        let mut batch = self.next_batch(&files, self.free_bytes()? / 2)?;
+        while let [older @ .., newest] = batch
+            && older.len() > first_stale
+            && !is_stale(newest)?
+        {
+            batch = older;
         }
-        self.relocate(&files, files.blobs.get(..needed.min(batch)).unwrap_or_default())
+        self.relocate(&files, batch)
     }
 
-    /// Returns how much a step may write. Half of the free space is left to the writes that go on meanwhile.
-    fn room(&self, free_min: u64) -> io::Result<u64> {
-        Ok(disk_space::space(self.dir())?.free.saturating_sub(free_min) / 2)
+    fn free_bytes(&self) -> io::Result<u64> {
+        Ok(disk_space::space(self.dir())?.free)
+    }
+
+    fn next_batch<'f>(&self, files: &'f BlobFiles, free_min: u64) -> io::Result<&'f [BlobFile]> {
+        match oldest_batch(files, self.free_bytes()?.saturating_sub(free_min)) {
+            [] if !files.blobs.is_empty() => {
+                Err(io::Error::new(io::ErrorKind::StorageFull, "too little free disk space to rewrite a blob file"))
+            }
+            batch => Ok(batch),
+        }
     }
 
     /// Compacts one SST file so that it no longer refers to `batch`, the oldest of the blob files.
@@ -95,21 +104,30 @@ impl DataEngine {
     }
 }
 
-fn is_due(files: &BlobFiles, divisor: u64) -> bool {
-    let BlobStats { bytes, garbage_bytes, .. } = BlobStats::of(files);
-    let referrer_bytes: u64 = files.referrers.iter().map(|file| file.bytes).sum();
-    garbage_bytes >= GARBAGE_BYTES_MIN.max((bytes + referrer_bytes) / divisor)
+fn referrer_bytes(files: &BlobFiles) -> u64 {
+    files.referrers.iter().map(|file| file.bytes).sum()
 }
 
-/// Returns the oldest blob files that are moved together. Their live values and one SST file fit into `room`.
+fn is_due(files: &BlobFiles, is_disk_full: bool) -> bool {
+    let BlobStats { bytes, garbage_bytes, .. } = BlobStats::of(files);
+    let total = bytes + referrer_bytes(files);
+    let due_from =
+        if is_disk_full { (total / URGENT_GARBAGE_DIVISOR).min(URGENT_GARBAGE_BYTES) } else { total / GARBAGE_DIVISOR };
+    garbage_bytes >= due_from.max(GARBAGE_BYTES_MIN)
+}
+
+/// Returns the oldest blob files that are moved together. Their live values and any one of their SST files fit into
+/// `room`. A batch of several files takes at most half of it, which leaves the rest to concurrent writes.
 fn oldest_batch(files: &BlobFiles, room: u64) -> &[BlobFile] {
-    let bytes_max = (BlobStats::of(files).bytes / BATCH_DIVISOR).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
-    let (mut bytes, mut written) = (0, files.referrers.iter().map(|file| file.bytes).max().unwrap_or(0));
+    let bytes_max = (referrer_bytes(files) * BATCH_FACTOR).max(BATCH_BYTES_MIN);
+    let (mut bytes, mut live_bytes) = (0, 0);
     let fits = |file: &&BlobFile| {
-        let has_space = bytes < bytes_max;
+        let limit = if bytes == 0 { room } else { room / 2 };
+        let is_small = bytes < bytes_max;
         bytes += file.bytes;
-        written += file.bytes.saturating_sub(file.garbage_bytes);
-        has_space && written <= room
+        live_bytes += file.bytes.saturating_sub(file.garbage_bytes);
+        let referrers = files.referrers.iter().filter(|referrer| referrer.oldest_blob_file <= file.number);
+        is_small && live_bytes + referrers.map(|referrer| referrer.bytes).max().unwrap_or(0) <= limit
     };
     files.blobs.get(..files.blobs.iter().take_while(fits).count()).unwrap_or_default()
 }
@@ -143,18 +161,20 @@ mod tests {
 
     #[test]
     fn garbage_is_collected_when_it_outweighs_the_cost() {
-        assert!(!is_due(&files(&[], &[]), GARBAGE_DIVISOR));
-        assert!(!is_due(&files(&[30, 0], &[1]), GARBAGE_DIVISOR));
-        assert!(is_due(&files(&[30, 3], &[1]), GARBAGE_DIVISOR));
-        assert!(!is_due(&files(&[30, 3], &[64, 64]), GARBAGE_DIVISOR));
-        assert!(is_due(&files(&[3, 0], &[1]), URGENT_GARBAGE_DIVISOR));
+        assert!(!is_due(&files(&[], &[]), false));
+        assert!(!is_due(&files(&[30, 0], &[1]), false));
+        assert!(is_due(&files(&[30, 3], &[1]), false));
+        assert!(!is_due(&files(&[30, 3], &[64, 64]), false));
+        assert!(is_due(&files(&[3, 0], &[1]), true));
+        let in_a_terabyte = |garbage_mib| files(&[vec![0; 16_383], vec![garbage_mib]].concat(), &[64]);
+        assert_eq!([15, 16].map(|garbage_mib| is_due(&in_a_terabyte(garbage_mib), true)), [false, true]);
     }
 
     #[test]
     fn a_batch_is_bounded_by_its_size_and_by_the_free_space() {
         let batch = |files: &BlobFiles, room_mib: u64| oldest_batch(files, room_mib << 20).len();
         assert_eq!(batch(&files(&[0; 10], &[1]), 10_000), 4);
-        assert_eq!(batch(&files(&[0; 160], &[1]), 10_000), 10);
-        assert_eq!([4, 5, 12, 13].map(|room| batch(&files(&[60, 56, 0], &[1]), room)), [0, 1, 1, 2]);
+        assert_eq!(batch(&files(&[0; 160], &[64; 5]), 10_000), 10);
+        assert_eq!([4, 5, 25, 26].map(|room| batch(&files(&[60, 56, 0], &[1]), room)), [0, 1, 1, 2]);
     }
 }

@@ -17,6 +17,7 @@ use super::DataEngine;
 use super::error::{DataError, OpenError};
 use super::options::Table;
 use super::store::Store;
+use crate::blocking::off_async_threads;
 use crate::storage::Storage;
 
 /// What a store uses of separation. The flags only ever become true. They spare the many nodes without large values all
@@ -132,7 +133,8 @@ impl Store {
         let has_blobs = table == Table::Latest
             && (separation.has_blobs.load(Ordering::Relaxed) || separation.has_headers.load(Ordering::Relaxed));
         // Like RocksDB's own estimate, this one ignores unreadable files.
-        let blob_bytes = if has_blobs { self.blob_bytes_between(start, end).unwrap_or(0) } else { 0 };
+        let blob_bytes =
+            if has_blobs { off_async_threads(|| self.blob_bytes_between(start, end)).unwrap_or(0) } else { 0 };
         sizes.into_iter().sum::<u64>() + blob_bytes
     }
 }

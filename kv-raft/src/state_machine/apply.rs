@@ -275,8 +275,10 @@ impl Core {
                         let before = changed.latest.len();
                         let put_bytes = put(&mut changed, &command_index, written, edits, &mut overlay)?;
                         written_bytes += put_bytes;
-                        if let Some(deletion) = deletion.as_ref().filter(|_| changed.latest.len() > before) {
-                            changed.deleted_ranges.extend(deletion.tombstones(&areas));
+                        if let Some(deletion) = &deletion {
+                            if changed.latest.len() > before {
+                                changed.deleted_ranges.extend(deletion.tombstones(&areas));
+                            }
                             written_bytes += deletion.cost_bytes();
                             value_bytes += deletion.cost_bytes();
                         }

@@ -26,6 +26,8 @@ pub(crate) fn log() -> Vec<Entry> {
             Operation::Delete { key: b"b" },
         ],
         vec![Operation::PutUntil { key: b"c", value: b"3", expiry: Expiry::With(LeaseId(1)) }],
+        vec![Operation::Ingest, Operation::Put { key: b"g", value: b"5" }],
+        vec![Operation::DeleteRange { start: b"g", end: b"h" }],
         vec![Operation::PinSnapshot { keep_ms: 9000 }],
         vec![Operation::Step(prepare), Operation::Put { key: b"d", value: b"4" }],
     ];

@@ -134,6 +134,26 @@ async fn full_disks_accept_deletions_backups_and_administration_and_become_writa
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn deleted_values_that_share_blob_files_with_live_ones_free_their_space() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let lines = [FREE_MIN, "disk_check_interval = \"100ms\""];
+    let Some((mut node, disk)) = lone_node(folder.path(), 400, &lines).await? else { return Ok(()) };
+    let client = Client::builder().endpoints([node.address()]).timeout(WITHIN).connect().await?;
+    let keyspace = client.keyspace("default");
+    write_megabytes(&keyspace, 60).await?;
+    fill_to_reserve(std::slice::from_ref(&node), std::slice::from_ref(&disk), 60, JUST_BELOW_MINIMUM_MIB).await?;
+    for number in (0..60).step_by(2) {
+        keyspace.delete(format!("old/{number}")).await?;
+    }
+    served(&node, 1).await?;
+    for number in (1..60).step_by(2) {
+        ensure!(keyspace.get(format!("old/{number}")).await?.is_some_and(|entry| entry.value.len() == 1_000_000));
+    }
+    ensure!(node.stop().await?.success(), "the node did not stop cleanly");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn deletions_with_retention_do_not_fill_the_disk_and_the_advice_frees_their_space() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let lines = [FREE_MIN, "disk_check_interval = \"100ms\""];

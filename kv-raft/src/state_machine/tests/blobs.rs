@@ -190,7 +190,7 @@ async fn garbage_is_collected_and_a_crash_after_any_step_loses_nothing() {
     assert!(!engine.collect_blobs_step(0, false).unwrap(), "little garbage is tolerated");
     write((&engine, &mut machine), next, (1..256).step_by(2), LARGE_BYTES).await;
     engine.compact(SHARD).unwrap();
-    assert!(!engine.collect_blobs_step(u64::MAX, true).unwrap(), "no step begins without space for its output");
+    assert_eq!(engine.collect_blobs_step(u64::MAX, true).unwrap_err().kind(), io::ErrorKind::StorageFull);
 
     let expected = engine.checksum(SHARD).unwrap();
     let mut crashed_after = 0;
