@@ -13,10 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_env::{BoundedIterator, IteratorOptions};
 use kv_proto::ids::{ExtentId, JournalId};
 use kv_proto::key_range::KeyRange;
 use parking_lot::Mutex;
-use rocksdb::{ReadOptions, WriteBatch};
+use rocksdb::WriteBatch;
 
 use super::keys;
 use super::parts::RowKind;
@@ -210,13 +211,19 @@ fn ids_in(
     start_of: impl Fn(u64) -> Vec<u8>,
     found: &mut Vec<u64>,
 ) -> Result<(), DataError> {
-    let mut rows = store.db().raw_iterator_cf_opt(store.table(table), ReadOptions::default());
-    rows.seek(start_of(0));
-    while let Some(id) = rows.key().and_then(&id_of) {
+    let mut rows = keys_between(store, table, &start_of(0), &start_of(u64::MAX));
+    rows.seek(&start_of(0));
+    while let Some(id) = rows.row().and_then(|(key, _)| id_of(key)) {
         found.push(id);
-        rows.seek(start_of(id.saturating_add(1)));
+        rows.seek(&start_of(id.saturating_add(1)));
     }
-    store.checked(rows.status())
+    store.checked(rows.stop_key()).map(drop)
+}
+
+/// Returns an iterator without a position that leaves blobs unread.
+fn keys_between<'s>(store: &'s Store, table: Table, start: &[u8], end: &[u8]) -> BoundedIterator<'s> {
+    let options = IteratorOptions { omits_blobs: true, ..IteratorOptions::default() };
+    BoundedIterator::new((store.db(), store.table(table)), None, (start, end), options)
 }
 
 /// Deletes the unclaimed rows under `id`. Returns whether there were any.
@@ -253,29 +260,22 @@ fn delete_unclaimed(store: &Store, id: u64, claims: &[ClaimScope]) -> Result<boo
         }
     } else if has_gap_rows {
         // The expiry index is sorted by time, not by key, so it needs point deletes.
-        let mut marks = store.db().raw_iterator_cf_opt(store.table(Table::Meta), bounded(&start, &end));
-        marks.seek_to_first();
-        while let Some(mark) = marks.key() {
+        let mut marks = keys_between(store, Table::Meta, &start, &end);
+        marks.seek(&start);
+        while let Some((mark, _)) = marks.row() {
             let (_, key) = keys::decode_expiry(mark).ok_or_else(|| damaged("key in the expiry index"))?;
             if gaps.iter().any(|gap| gap.contains(key)) {
                 batch.delete_cf(store.table(Table::Meta), mark);
             }
-            marks.next();
+            marks.step();
             if batch.len() >= DELETED_AT_ONCE {
                 store.write(std::mem::take(&mut batch))?;
                 is_any = true;
             }
         }
-        store.checked(marks.status())?;
+        store.checked(marks.stop_key())?;
     }
     if batch.is_empty() { Ok(is_any) } else { store.write(batch).map(|()| true) }
-}
-
-fn bounded(start: &[u8], end: &[u8]) -> ReadOptions {
-    let mut options = ReadOptions::default();
-    options.set_iterate_lower_bound(start);
-    options.set_iterate_upper_bound(end);
-    options
 }
 
 /// Deletes a key range. Returns whether it contained a row.
@@ -288,11 +288,11 @@ fn delete_range(
 ) -> Result<bool, DataError> {
     // RocksDB would not count the blobs of a dropped file as garbage. It does when it compacts the range tombstone.
     let may_drop_files = table != Table::Latest || store.checked(store.blob_bytes_between(start, end))? == 0;
+    let mut rows = keys_between(store, table, start, end);
+    rows.seek_before(end);
+    let last = rows.row().map(|(key, _)| key.to_vec());
+    store.checked(rows.stop_key())?;
     let table = store.table(table);
-    let mut rows = store.db().raw_iterator_cf_opt(table, bounded(start, end));
-    rows.seek_to_last();
-    let last = rows.key().map(<[u8]>::to_vec);
-    store.checked(rows.status())?;
     drop(rows);
     if let Some(last) = &last {
         // Drop whole files immediately; the end bound of this call is inclusive. A range tombstone covers the rows in
