@@ -58,8 +58,8 @@ impl<'a> RangeDeletion<'a> {
         if let Some(range) = KeyRange::new(start.clone(), end.to_vec()).and_then(|range| range.intersection(shard)) {
             overlay.walk_headers(&range, false, &mut |key, header| {
                 let is_locked = overlay.transactions().is_locked(key, Access::Write);
-                // A locked first key stays in the command, which is then refused until the lock is released.
-                if !is_locked || found.is_empty() {
+                // The leader waits only for locks on the start key, so no other lock may cause a refusal.
+                if !is_locked || *key == start[..] {
                     found.push((&arena.alloc(Bytes::copy_from_slice(key))[..], header.stamp));
                     key_bytes += key.len();
                     value_bytes += header.value_bytes;

@@ -4,7 +4,7 @@
 //! that holds its start deletes the first keys of its range, as many as one log entry may.
 //!
 //! Invariants: a tombstone's range is exactly the bounds for which its request is authorized, and has no reserved key. A
-//! client therefore gains nothing by sending one itself.
+//! client that sends one itself therefore deletes nothing that it could not delete otherwise.
 //!
 //! Not here: choosing between a tombstone and a batch (`deletion`); applying it (kv-raft).
 
@@ -42,8 +42,9 @@ pub(super) fn request(header: RequestHeader, range: &KeyRange) -> DeleteRangeReq
 
 /// Returns the user keys of a request if it is a valid tombstone.
 pub(super) fn range_of(request: &DeleteRangeRequest) -> Option<KeyRange> {
-    // A lease caller would add conditions to the command.
-    let is_plain_write = !request.dry_run && validate::header_of(&request.header).lease_caller.is_none();
+    let header = validate::header_of(&request.header);
+    // A lease caller would add conditions to the command. Flow control must treat it as bulk work.
+    let is_plain_write = !request.dry_run && header.lease_caller.is_none() && header.maintenance;
     if request.cursor != CURSOR || request.start.is_empty() || !is_plain_write {
         return None;
     }
@@ -91,6 +92,7 @@ mod tests {
             DeleteRangeRequest { end: Bytes::new(), ..valid.clone() },
             DeleteRangeRequest { start: Bytes::new(), ..valid.clone() },
             DeleteRangeRequest { cursor: Bytes::new(), ..valid.clone() },
+            DeleteRangeRequest { header: None, ..valid.clone() },
             DeleteRangeRequest { dry_run: true, ..valid },
         ] {
             assert_eq!(range_of(&altered), None, "{altered:?}");

@@ -122,6 +122,8 @@ async fn it_stops_at_a_locked_key() {
     reply_to(&machine, &batch(1, at(1), &[put(b"a", b"1"), put(b"b", b"1"), put(b"c", b"1"), prepare]));
     let all = [command(Operation::DeleteRange { start: b"", end: b"" })];
     assert_eq!(deleted(&machine, &batch(2, at(2), &all)), 1);
-    assert_eq!(reply_to(&machine, &batch(3, at(3), &all)).0, [Reply::Locked]);
+    assert_eq!(deleted(&machine, &batch(3, at(3), &all)), 0);
+    let from_locked = [command(Operation::DeleteRange { start: b"b", end: b"" })];
+    assert_eq!(reply_to(&machine, &batch(4, at(4), &from_locked)).0, [Reply::Locked]);
     assert_eq!(keys_of(&engine), [b"b", b"c"]);
 }
