@@ -12,7 +12,9 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kv_client::{Keyspace, ShardId};
+use kv_client::latest::admin::GetCatalogRequest;
+use kv_client::{Client, Keyspace, ShardId};
+use kv_proto::levels::INGESTION;
 
 use crate::encryption::KeyspaceFiles;
 use crate::error::{ErrorContext as _, Result};
@@ -20,6 +22,7 @@ use crate::forward::ArchivedChanges;
 use crate::listing::file;
 use crate::manifest::{KeyspaceBackup, Manifest, PartListing};
 use crate::part::Entry;
+use crate::progress::Progress;
 use crate::verify::{KeySpans, read_listed};
 use crate::write::{Writer, Written};
 
@@ -49,7 +52,7 @@ impl Fill<'_> {
             Some((routes.shard_of(&span.first)?.shard(), routes.shard_of(&span.last)?.shard()))
         });
         let queued_groups = if lanes.len() == 1 { 2 * QUEUED_GROUPS } else { QUEUED_GROUPS };
-        let changed = &self.keys_of_increments().await?;
+        let changed = &self.keys_of_increments(writer.progress()).await?;
         let lanes = stream::iter(lanes).map(|lane| self.write_lane(lane, changed, writer, queued_groups));
         let mut lanes = lanes.buffer_unordered(CONCURRENT_LANES);
         let mut written = Written::default();
@@ -74,11 +77,13 @@ impl Fill<'_> {
         writer.write_sorted(files, queued_groups).await
     }
 
-    async fn keys_of_increments(&self) -> Result<HashSet<Bytes>> {
+    async fn keys_of_increments(&self, progress: &Progress) -> Result<HashSet<Bytes>> {
         let mut keys = HashSet::new();
         for (manifest, backup) in self.increments {
             for part in &backup.parts {
-                for entry in read_listed(self.files, manifest, part).await?.entries() {
+                let part = read_listed(self.files, manifest, part).await?;
+                progress.paced(part.end.bytes).await;
+                for entry in part.entries() {
                     // The entry's own key would keep its whole block in memory.
                     keys.insert(Bytes::copy_from_slice(&entry?.key));
                 }
@@ -86,6 +91,12 @@ impl Fill<'_> {
         }
         Ok(keys)
     }
+}
+
+/// Returns false if the cluster is known to be too old for ingestion, where writing in order would only be slower.
+pub(crate) async fn may_ingest(client: &Client) -> bool {
+    let catalog = client.admin().latest().get_catalog(GetCatalogRequest {}).await;
+    catalog.ok().and_then(|response| response.catalog).is_none_or(|catalog| catalog.feature_level >= INGESTION)
 }
 
 /// Divides files into lanes. `shards` returns the shards of a file's first and last key, if it has any.

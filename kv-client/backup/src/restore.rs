@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use crate::destinations::{Destination, Destinations, Work};
 use crate::encryption::{Decryptor, KeyspaceFiles};
 use crate::error::{BackupError, ErrorContext as _, Result};
-use crate::fill::Fill;
+use crate::fill::{Fill, may_ingest};
 use crate::forward::ArchivedChanges;
 use crate::inventory;
 use crate::listing::{BackupSelector, baselines, chain, find};
@@ -396,7 +396,8 @@ async fn write(client: &Client, job: &Job<'_>, progress: &Progress) -> Result<Wr
     if destination != Destination::Absent {
         writer.keep_consumers().await?;
     }
-    let written = copy(source, &writer, (work != Work::Overwrite).then_some(&keyspace)).await?;
+    let is_sorted = work != Work::Overwrite && may_ingest(client).await;
+    let written = copy(source, &writer, is_sorted.then_some(&keyspace)).await?;
     if destination != Destination::Configured {
         let settled = client.admin().latest().copying().update_keyspace(source.last.settings.complete(source.to)).await;
         settled.doing(|| format!("restore the settings of keyspace {}", source.to))?;

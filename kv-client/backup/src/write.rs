@@ -138,6 +138,10 @@ impl<'a> Writer<'a> {
         self.write_selected(self.select(entries, is_last).await?).await
     }
 
+    pub(crate) fn progress(&self) -> &Progress {
+        self.progress
+    }
+
     /// Writes files whose keys ascend from each entry to the next, and that mask no older files. It reads the next file
     /// while up to `queued_groups` of the previous one are written.
     pub(crate) async fn write_sorted(

@@ -272,7 +272,7 @@ impl Context {
         loader.can_resume = can_resume;
         while let Some(chunk) = loader.drive_until(chunks.recv()).await? {
             if let Some(file_bytes) = sortable_bytes.take() {
-                sorting = self.begin_sorting(&args.sort, file_bytes, &chunk).await?;
+                sorting = self.begin_sorting(&args.sort, file_bytes, &chunk, prefix.len()).await?;
                 if sorting.is_some() {
                     loader.expect_sorted();
                 }

@@ -23,6 +23,9 @@ use super::record::Record;
 /// A stored entry begins with the lengths of its sort key and value, its position and its expiry time.
 const HEADER_BYTES: usize = 4 + 4 + 8 + 8;
 
+/// The most that a stored entry adds to its key and value. A sort key begins with a keyspace and a slot.
+pub(super) const ENTRY_OVERHEAD: usize = HEADER_BYTES + 4 + 2;
+
 /// The size of one read or write of the file.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 const BUFFER_BYTES_MIN: usize = 4 << 10;

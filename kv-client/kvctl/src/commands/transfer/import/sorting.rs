@@ -20,7 +20,7 @@ use kv_proto::levels::INGESTION;
 use kv_view::human;
 use tokio::task::spawn_blocking;
 
-use super::external_sort::{Merge, Sorter, sort_key};
+use super::external_sort::{ENTRY_OVERHEAD, Merge, Sorter, sort_key};
 use super::load::Loader;
 use super::record::{Chunk, Record};
 use crate::context::Context;
@@ -33,7 +33,7 @@ const SORTED_FILE_BYTES_MIN: u64 = 16 << 20;
 /// The entries that are sorted in memory at once.
 const RUN_BYTES: usize = 32 << 20;
 
-/// The default directory must have this multiple of the file's size free, since short entries grow in a run.
+/// The default directory must have this multiple of the temporary file's estimated size free.
 const FREE_SPACE_FACTOR: u64 = 2;
 
 /// The arguments of `import` that concern sorting.
@@ -75,12 +75,14 @@ impl Context {
         Ok(Some(FirstKey { layout, sort_key: sort_key(layout, key) }))
     }
 
-    /// Begins to sort a file if that makes its import cheaper. `first` is the file's first chunk.
+    /// Begins to sort a file if that makes its import cheaper. `first` is the file's first chunk, whose keys will
+    /// get a prefix of `prefix_bytes`.
     pub(super) async fn begin_sorting(
         &self,
         args: &SortArgs,
         file_bytes: u64,
         first: &Chunk,
+        prefix_bytes: usize,
     ) -> Result<Option<Sorting>, Failure> {
         let sample = first.found.iter().flatten();
         let sample_bytes = sample.clone().map(|record| entry_bytes(record) as u64).sum();
@@ -93,7 +95,8 @@ impl Context {
             return Ok(None);
         }
         let directory = args.temp_dir.clone().unwrap_or_else(std::env::temp_dir);
-        let needed_bytes = if args.temp_dir.is_some() { 0 } else { file_bytes.saturating_mul(FREE_SPACE_FACTOR) };
+        let estimate = temporary_bytes(file_bytes, first, prefix_bytes);
+        let needed_bytes = if args.temp_dir.is_some() { 0 } else { estimate.saturating_mul(FREE_SPACE_FACTOR) };
         match temporary_file(&directory, needed_bytes) {
             Ok(file) => Ok(Some(Sorting { sorter: Sorter::new(self.layout().await?, file), directory })),
             Err(error) if args.temp_dir.is_some() => Err(unwritable(&directory, &error)),
@@ -189,6 +192,13 @@ fn next_group(mut merge: Merge) -> io::Result<(Merge, Vec<Record>)> {
     Ok((merge, group.into_writes()))
 }
 
+/// Estimates the size of the temporary file. Short or compressed entries take several times their size in the input.
+fn temporary_bytes(file_bytes: u64, first: &Chunk, prefix_bytes: usize) -> u64 {
+    let stored = first.found.iter().flatten().map(|record| ENTRY_OVERHEAD + prefix_bytes + entry_bytes(record));
+    let scaled = (stored.sum::<usize>() as u128 * u128::from(file_bytes)).checked_div(first.read.into());
+    scaled.map_or(0, |bytes| u64::try_from(bytes).unwrap_or(u64::MAX)).max(file_bytes)
+}
+
 fn entry_bytes(record: &Record) -> usize {
     record.key.len() + record.value.len()
 }
@@ -224,6 +234,13 @@ mod tests {
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(directory.path().read_dir().unwrap().count(), 0);
         assert!(temporary_file(directory.path(), u64::MAX).unwrap_err().to_string().contains("are free"));
+    }
+
+    #[test]
+    fn short_entries_need_more_temporary_space_than_the_input() {
+        let record = Record { position: 1, key: "k123456".into(), value: "1".into(), expires_ms: None };
+        let chunk = |read| Chunk { found: vec![Ok(record.clone())], warnings: Vec::new(), read, shares_lines: false };
+        assert_eq!([10, 100, 0].map(|read| temporary_bytes(1000, &chunk(read), 2)), [4000, 1000, 1000]);
     }
 
     #[cfg(target_os = "linux")]
