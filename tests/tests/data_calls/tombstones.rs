@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kv_client::{Entry, Event, Keyspace};
 use kv_proto::levels::RANGE_TOMBSTONES;
-use kv_proto::pb::v1::{DeleteRangeRequest, DeleteRangeResponse};
+use kv_proto::pb::v1::{DeleteRangeRequest, DeleteRangeResponse, RequestHeader};
 use kv_tests::files::files_below;
 use kv_tests::node::NodeProcess;
 use kv_tests::settings::Settings;
@@ -105,7 +105,9 @@ fn step(sequence: u64, cursor: Bytes) -> DeleteRangeRequest {
 }
 
 fn tombstone(start: &'static str, end: &'static str) -> DeleteRangeRequest {
-    DeleteRangeRequest { start: start.into(), end: end.into(), prefix: Bytes::new(), ..step(1, "tombstone".into()) }
+    let header = in_session("sorted", 1).map(|header| RequestHeader { maintenance: true, ..header });
+    let cursor = "tombstone".into();
+    DeleteRangeRequest { header, start: start.into(), end: end.into(), cursor, ..DeleteRangeRequest::default() }
 }
 
 /// Sends a step until it succeeds, and returns the response without its header.
