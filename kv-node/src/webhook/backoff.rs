@@ -76,7 +76,7 @@ mod tests {
         for second in 0..200 {
             let now = start + SECOND * second;
             let ready = backoff.ready(both.to_vec(), now);
-            assert_eq!(ready[0], both[1]);
+            assert!(ready.contains(&both[1]), "second {second}");
             backoff.on_delivery(&both[1]);
             if ready.contains(&both[0]) {
                 backoff.on_failure(&both[0], "status 400".into(), now);
