@@ -52,6 +52,12 @@ pub(crate) enum Target<'a> {
 }
 
 impl Target<'_> {
+    /// Returns the target of the next attempt. If a split divides the keys of a write that may have been applied, the
+    /// caller cannot regroup them. The write then spans both shards, which have inherited its session.
+    fn after(self, outcome: Outcome) -> Self {
+        if let (Self::Keys(keys), Outcome::Unknown) = (self, outcome) { Self::Spread(keys) } else { self }
+    }
+
     fn names_shard(self) -> bool {
         !matches!(self, Self::Near(_))
     }
@@ -267,7 +273,7 @@ impl Scope {
         started: Instant,
     ) -> Result<RoutedResponse, AttemptError> {
         let deadline = operation.deadline.at.min(started + state.attempt_timeout);
-        let route = self.find(operation.target, deadline).await?;
+        let route = self.find(operation.target.after(state.outcome), deadline).await?;
         let before = PreviousAttempts { avoid: state.avoid.as_ref(), turn: state.turn };
         let choice = self.choose(&route, operation.kind, before).ok_or_else(|| AttemptError::no_replica(&route))?;
         let session = (operation.kind == Kind::Write)

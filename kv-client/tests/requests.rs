@@ -253,6 +253,20 @@ async fn a_batch_get_and_a_spread_batch_follow_a_split() {
 }
 
 #[tokio::test]
+async fn a_spread_batch_with_an_unknown_outcome_keeps_its_session_through_a_split() {
+    let cluster = Fake::hashed(1, 1);
+    let client = cluster.client().await;
+    fill(&client, 1).await;
+    cluster.split(10, keys::encode(fake::KEYSPACE, Layout::Hash, &sorted_by_slot(100)[50]));
+    cluster.with(|inner| inner.sent.clear());
+    cluster.script(1, [Act::DropBefore]);
+    fill(&client, 100).await;
+    let sessions: Vec<_> = cluster.sent().into_iter().filter_map(|sent| sent.session).collect();
+    assert!(sessions.len() > 1 && sessions.iter().all(|session| *session == sessions[0]), "{sessions:?}");
+    assert!(client.batch_get((0..100).map(name)).await.unwrap().iter().all(Option::is_some));
+}
+
+#[tokio::test]
 async fn a_foreign_cursor_and_impossible_pages_are_refused() {
     let cluster = Fake::hashed(1, 1);
     let client = cluster.client().await;
