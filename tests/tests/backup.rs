@@ -137,7 +137,7 @@ async fn a_snapshot_outlasts_an_election_and_an_interruption_but_expires_soon_af
 
     let endpoints = cluster.endpoints();
     let election = async {
-        let at = Timestamp(planned(Path::new(&slow)).await?["at"].as_u64().context("a timestamp")?);
+        let at = Timestamp(planned(Path::new(&slow)).await?["content"]["at"].as_u64().context("a timestamp")?);
         client.put("k9/499", "later").await?;
         let mut admin = cluster.admin().await?;
         let shard = *admin.shard_ids("default").await?.first().context("a shard")?;
