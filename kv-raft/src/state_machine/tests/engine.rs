@@ -149,12 +149,14 @@ async fn a_table_cut_short_removed_or_altered_is_named_and_nothing_is_deleted() 
 /// RocksDB names its manifest in CURRENT before it adds one table after the other to it.
 #[test]
 fn a_folder_whose_first_opening_was_cut_short_is_begun_anew() {
-    for tables in 0..=Table::ALL.len() {
+    // The table `Headers` is the column family that RocksDB creates by itself.
+    let created: Vec<_> = Table::ALL.into_iter().filter(|table| *table != Table::Headers).collect();
+    for tables in 0..=created.len() {
         let dir = tempfile::tempdir().unwrap();
         let mut begun = rocksdb::Options::default();
         begun.create_if_missing(true);
         let mut database = rocksdb::DB::open(&begun, dir.path()).unwrap();
-        for table in &Table::ALL[..tables] {
+        for table in &created[..tables] {
             database.create_cf(table.name(), &begun).unwrap();
         }
         drop(database);
