@@ -91,7 +91,9 @@ impl DataEngine {
 
     /// Sizes the levels for flushes of this many bytes of log. Compactions adapt the files gradually. Blocking.
     pub(crate) fn set_flush_bytes(&self, bytes: u64) {
-        self.0.flush_bytes.store(bytes, Ordering::Relaxed);
+        if self.0.flush_bytes.swap(bytes, Ordering::Relaxed) == bytes {
+            return;
+        }
         for table in Table::ALL {
             self.store().set_option(table, "max_bytes_for_level_base", &(bytes * BASE_LEVEL_FLUSHES).to_string());
         }

@@ -55,7 +55,7 @@ pub(super) async fn flush(shared: Arc<Shared>) {
     let mut flushed_bytes = 0;
     // Entries that were in the log at the last flush, but not yet applied, need another one.
     let mut has_leftovers = false;
-    let mut flush_bytes = resize_flushes(&shared, FLUSH_BYTES_DEFAULT).await;
+    let mut flush_bytes = resize_flushes(&shared).await;
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         let written = shared.log_bytes().saturating_sub(flushed_bytes);
         let due = flushed_at.elapsed() >= shared.timing.flush_interval && (written > 0 || has_leftovers);
@@ -67,14 +67,14 @@ pub(super) async fn flush(shared: Arc<Shared>) {
             shared.fail(&format!("flush: {error}"));
             return;
         }
-        flush_bytes = resize_flushes(&shared, flush_bytes).await;
+        flush_bytes = resize_flushes(&shared).await;
         flushed_at = Instant::now();
         has_leftovers = shared.replicas().iter().any(|replica| has_unflushed_entries(replica));
     }
 }
 
-/// Returns the growth of the log that triggers the next flush, and sizes the levels for it unless it is `current`.
-async fn resize_flushes(shared: &Shared, current: u64) -> u64 {
+/// Returns the growth of the log that triggers the next flush, and sizes the levels for it.
+async fn resize_flushes(shared: &Shared) -> u64 {
     let bytes_max = shared.timing.flush_log_bytes;
     if bytes_max <= FLUSH_BYTES_DEFAULT {
         return bytes_max;
@@ -82,12 +82,10 @@ async fn resize_flushes(shared: &Shared, current: u64) -> u64 {
     let data = shared.data.clone();
     let resize = move || {
         let bytes = fitting_flush_bytes(bytes_max, disk_space::space(data.dir()).map_or(0, |space| space.free));
-        if bytes != current {
-            data.set_flush_bytes(bytes);
-        }
+        data.set_flush_bytes(bytes);
         bytes
     };
-    crate::blocking::spawn_blocking(resize).await.unwrap_or(current)
+    crate::blocking::spawn_blocking(resize).await.unwrap_or(FLUSH_BYTES_DEFAULT)
 }
 
 /// Returns the size of flushes on a disk with this much free space. It changes in powers of two, and so rarely.
