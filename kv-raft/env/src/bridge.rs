@@ -103,7 +103,7 @@ pub(crate) mod ffi {
 
         fn new_env(self: &Files) -> *mut RawEnv;
         fn new_env_without_syncs(self: &Files) -> *mut RawEnv;
-        fn set_urgent(self: &Files, threads: u16) -> Result<()>;
+        fn set_urgent(self: &Files, threads: u16, has_compactions: bool) -> Result<()>;
         fn wait_for_new_files(self: &Files);
         fn create(self: &Files, path: &[u8]) -> Result<UniquePtr<Writer>>;
         fn open(self: &Files, path: &[u8]) -> Result<UniquePtr<Reader>>;

@@ -55,10 +55,11 @@ impl Environment {
         rocksdb_env_without_syncs(&self.files)
     }
 
-    /// With a number of threads, RocksDB's new flushes and compactions run in a second pool, which has the priority of
-    /// the first caller. With `None` they return to RocksDB's own pools. Fails if a thread cannot be created.
-    pub fn set_urgent(&self, threads: Option<u16>) -> io::Result<()> {
-        self.files.set_urgent(threads.unwrap_or(0)).map_err(io::Error::other)
+    /// With a number of threads, RocksDB's new flushes, and its compactions if `has_compactions`, run in a second pool,
+    /// which has the priority of the first caller. With `None` they return to RocksDB's own pools. Fails if a thread
+    /// cannot be created.
+    pub fn set_urgent(&self, threads: Option<u16>, has_compactions: bool) -> io::Result<()> {
+        self.files.set_urgent(threads.unwrap_or(0), has_compactions).map_err(io::Error::other)
     }
 
     /// Creates a file, or truncates an existing one.

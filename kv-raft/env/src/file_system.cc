@@ -226,14 +226,16 @@ rocksdb_env_t* Files::new_env_without_syncs() const {
   return new rocksdb_env_t{rocksdb::NewCompositeEnv(std::make_shared<UnsyncedFileSystem>(system)).release(), false};
 }
 
-void Files::set_urgent(uint16_t threads) const {
+void Files::set_urgent(uint16_t threads, bool has_compactions) const {
   if (threads == 0) {
-    urgent->store(nullptr);
+    urgent->flushes.store(nullptr);
+    urgent->compactions.store(nullptr);
     return;
   }
   // Like RocksDB's own pools, it lives as long as the process. Its threads inherit the priority of the first caller.
   static rocksdb::ThreadPool* const pool = rocksdb::NewThreadPool(threads);
-  urgent->store(pool);
+  urgent->flushes.store(pool);
+  urgent->compactions.store(has_compactions ? pool : nullptr);
 }
 
 void Files::wait_for_new_files() const { const std::lock_guard lock(*creating); }

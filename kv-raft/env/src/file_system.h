@@ -52,7 +52,7 @@ struct Files {
   rocksdb_env_t* new_env() const;
   rocksdb_env_t* new_env_without_syncs() const;
   // With 0 threads, new background jobs return to RocksDB's own pools.
-  void set_urgent(uint16_t threads) const;
+  void set_urgent(uint16_t threads, bool has_compactions) const;
   // Returns once every file whose creation has begun exists and has its header.
   void wait_for_new_files() const;
   std::unique_ptr<Writer> create(Bytes path) const;

@@ -10,8 +10,11 @@
 
 namespace kv {
 
-// The pool for new jobs, or null for RocksDB's own pools.
-using UrgentPool = std::atomic<rocksdb::ThreadPool*>;
+// The pool for new jobs of each kind, or null for RocksDB's own pools.
+struct UrgentPool {
+  std::atomic<rocksdb::ThreadPool*> flushes{nullptr};
+  std::atomic<rocksdb::ThreadPool*> compactions{nullptr};
+};
 
 // RocksDB's own pools have a low priority, which a thread cannot raise again without privileges. Urgent jobs therefore
 // run in a second pool. They cannot be unscheduled, which RocksDB handles like jobs that have already started.
@@ -27,7 +30,7 @@ class SchedulingEnv final : public rocksdb::EnvWrapper {
   [[nodiscard]] const char* Name() const override { return "SchedulingEnv"; }
 
   void Schedule(void (*job)(void*), void* argument, Priority priority, void* tag, void (*unschedule)(void*)) override {
-    if (rocksdb::ThreadPool* pool = urgent_->load()) {
+    if (rocksdb::ThreadPool* pool = (priority == HIGH ? urgent_->flushes : urgent_->compactions).load()) {
       pool->SubmitJob([job, argument] { job(argument); });
     } else {
       EnvWrapper::Schedule(job, argument, priority, tag, unschedule);

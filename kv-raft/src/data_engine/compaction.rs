@@ -9,7 +9,7 @@ use rocksdb::properties::{self, PropName};
 use super::DataEngine;
 use super::options::{BASE_LEVEL_FLUSHES, Table, table_memtable_bytes, urgent_threads};
 use super::store::Store;
-use crate::flow::backlog::Backlog;
+use crate::flow::backlog::{Backlog, Urgency};
 
 /// The property with the counts of RocksDB's write stalls, as `name: count` separated by commas.
 const WRITE_STALLS: &str = "rocksdb.cf-write-stall-stats";
@@ -99,10 +99,11 @@ impl DataEngine {
         }
     }
 
-    /// Sets whether new flushes and compactions run at the priority of the calling thread, or at a low one.
-    pub(crate) fn set_urgent(&self, is_urgent: bool) {
+    /// Sets which new flushes and compactions run at the priority of the calling thread instead of a low one.
+    pub(crate) fn set_urgent(&self, urgency: Urgency) {
         let store = self.store();
-        if let Err(error) = store.environment().set_urgent(is_urgent.then(|| urgent_threads(store.options()))) {
+        let threads = (urgency != Urgency::None).then(|| urgent_threads(store.options()));
+        if let Err(error) = store.environment().set_urgent(threads, urgency == Urgency::All) {
             tracing::debug!(%error, "cannot raise the priority of flushes and compactions");
         }
     }

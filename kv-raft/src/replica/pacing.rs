@@ -229,7 +229,7 @@ pub(super) async fn measure(shared: Arc<Shared>) {
         shared.transport.set_write_rates(pressure.rates);
         let refuse_from = pressure.append_bytes_max.map_or(0, |bytes| (log_bytes + bytes).max(1));
         shared.pacer.refuse_from.store(refuse_from, Ordering::Relaxed);
-        shared.data.set_urgent(pressure.urgency != Urgency::None);
+        shared.data.set_urgent(pressure.urgency);
         if warning.update(pressure.rates.regular.is_some(), measured_at) {
             log_change(warning.is_active, backlog);
         }

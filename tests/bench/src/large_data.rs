@@ -218,7 +218,7 @@ async fn measure_build(
 
 /// Stops at the first failure that leaves the data or the cluster in an unknown state.
 ///
-/// The backup comes last, because its snapshot stays pinned for minutes, and writes copy the old values meanwhile.
+/// The backup comes last, because its snapshot stays pinned for a while, and writes copy the old values meanwhile.
 async fn load_and_back_up(
     nodes: &mut Nodes,
     selected: &[Selectable],
