@@ -25,7 +25,11 @@ fn load(index: u64, part: u64) -> Entry {
     });
     let session = SessionTag { client: ClientId(1), sequence: Sequence(index), lowest_unfinished: Sequence(index) };
     let operations = [Operation::Ingest].into_iter().chain(puts).collect();
-    batch(index, Timestamp::from_millis(index), &[Command { session: Some(session), conditions: Vec::new(), operations }])
+    batch(
+        index,
+        Timestamp::from_millis(index),
+        &[Command { session: Some(session), conditions: Vec::new(), operations }],
+    )
 }
 
 /// Applies an entry, and drains the write buffer as if it were full.
@@ -75,7 +79,8 @@ async fn every_kind_of_read_sees_the_rows_of_an_unfinished_file() {
     assert_eq!((view().scan(&super::reads::spec(None, false)).unwrap().entries.len(), ingested()), (60, 3));
 
     apply_and_spill(&engine, &mut machine, &load(4, 4)).await;
-    let replies = reply_to(&machine, &batch(5, Timestamp::from_millis(5), &[command(Operation::Delete { key: &key(90) })]));
+    let replies =
+        reply_to(&machine, &batch(5, Timestamp::from_millis(5), &[command(Operation::Delete { key: &key(90) })]));
     assert!(matches!(replies.0[..], [crate::command::Reply::Written { deleted: 1, .. }]), "{replies:?}");
     assert_eq!((view().get(&key(90)).unwrap(), ingested()), (None, 4));
 }
