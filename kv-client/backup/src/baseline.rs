@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use crate::create::{Options, create};
 use crate::error::Result;
+use crate::keyspaces::serving;
 use crate::listing::{Backup, baselines, of_cluster};
 use crate::manifest::Manifest;
 use crate::progress::Progress;
@@ -52,6 +53,11 @@ fn need(backups: &[Backup], name: &str, since: Timestamp) -> BackupNeed {
     } else {
         BackupNeed::FirstBackup
     }
+}
+
+/// Returns false also if the cluster does not respond.
+async fn is_deleted(client: &Client, name: &str) -> bool {
+    serving(client).await.is_ok_and(|keyspaces| keyspaces.iter().all(|keyspace| keyspace.name != name))
 }
 
 impl<'t> Baselines<'t> {
@@ -107,8 +113,12 @@ impl<'t> Baselines<'t> {
                     let made =
                         create(client, &baselines(target), &options, &Progress::new(self.bytes_per_second)).await;
                     let is_made = made.is_ok();
-                    report(made);
-                    is_made
+                    // A keyspace that was deleted meanwhile needs no baseline.
+                    let is_obsolete = !is_made && is_deleted(client, &name).await;
+                    if !is_obsolete {
+                        report(made);
+                    }
+                    is_made || is_obsolete
                 }
             };
             // A later request may have replaced this one.
