@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_client::Admin;
 use kv_client::latest::access::{CreateDataKeyRequest, OpenDataKeyRequest, Tenant};
-use kv_client::latest::admin::{Catalog, GetCatalogRequest, Keyspace};
+use kv_client::latest::admin::Keyspace;
 use kv_client::latest::{Latest, ServiceError};
 use kv_proto::levels::ENCRYPTION_AT_REST;
 use parking_lot::Mutex;
@@ -22,6 +22,7 @@ use self::key_files::KeyFiles;
 use crate::cipher::DataKey;
 use crate::error::{BackupError, ErrorContext as _, Result, keyspace_not_found};
 use crate::key_names::KeyNameCipher;
+use crate::keyspaces::catalog;
 use crate::part::Part;
 use crate::target::Target;
 
@@ -53,11 +54,6 @@ pub(crate) async fn find_encrypting_tenant(
     let own = catalog.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == keyspace_id);
     let gone = || BackupError::cluster("read the catalog", keyspace_not_found(name));
     encrypting_tenant(own.ok_or_else(gone)?, &catalog.tenants)
-}
-
-async fn catalog(admin: &Admin<Latest>) -> Result<Catalog> {
-    let response = admin.get_catalog(GetCatalogRequest {}).await.doing(|| "read the catalog".to_owned())?;
-    Ok(response.catalog.unwrap_or_default())
 }
 
 /// The keys with which new files are written.

@@ -12,13 +12,13 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kv_client::latest::admin::GetCatalogRequest;
 use kv_client::{Client, Keyspace, ShardId};
 use kv_proto::levels::INGESTION;
 
 use crate::encryption::KeyspaceFiles;
 use crate::error::{ErrorContext as _, Result};
 use crate::forward::ArchivedChanges;
+use crate::keyspaces::catalog;
 use crate::listing::file;
 use crate::manifest::{KeyspaceBackup, Manifest, PartListing};
 use crate::part::Entry;
@@ -95,8 +95,7 @@ impl Fill<'_> {
 
 /// Returns false if the cluster is known to be too old for ingestion, where writing in order would only be slower.
 pub(crate) async fn may_ingest(client: &Client) -> bool {
-    let catalog = client.admin().latest().get_catalog(GetCatalogRequest {}).await;
-    catalog.ok().and_then(|response| response.catalog).is_none_or(|catalog| catalog.feature_level >= INGESTION)
+    catalog(&client.admin().latest()).await.ok().is_none_or(|catalog| catalog.feature_level >= INGESTION)
 }
 
 /// Divides files into lanes. `shards` returns the shards of a file's first and last key, if it has any.

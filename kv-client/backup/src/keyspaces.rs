@@ -1,8 +1,9 @@
 //! Lists a cluster's keyspaces and tenants, and selects the keyspaces that a backup or archive covers.
 
-use kv_client::Client;
+use kv_client::latest::Latest;
 use kv_client::latest::access::Tenant;
-use kv_client::latest::admin::{GetCatalogRequest, Keyspace, KeyspaceState, ListKeyspacesRequest};
+use kv_client::latest::admin::{Catalog, GetCatalogRequest, Keyspace, KeyspaceState, ListKeyspacesRequest};
+use kv_client::{Admin, Client};
 
 use crate::error::{BackupError, ErrorContext as _, Result};
 
@@ -23,10 +24,10 @@ pub(crate) fn serves(keyspace: &Keyspace) -> bool {
     matches!(keyspace.state(), KeyspaceState::Creating | KeyspaceState::Ready)
 }
 
-/// Returns all tenants, without their encryption keys.
-async fn tenants(client: &Client) -> Result<Vec<Tenant>> {
-    let catalog = client.admin().latest().get_catalog(GetCatalogRequest {}).await;
-    Ok(catalog.doing(|| "read the catalog".to_owned())?.catalog.unwrap_or_default().tenants)
+/// Returns the catalog, whose tenants lack their encryption keys.
+pub(crate) async fn catalog(admin: &Admin<Latest>) -> Result<Catalog> {
+    let response = admin.get_catalog(GetCatalogRequest {}).await.doing(|| "read the catalog".to_owned())?;
+    Ok(response.catalog.unwrap_or_default())
 }
 
 /// Returns all tenants if any of these keyspaces has one. Otherwise it returns none, without a request.
@@ -34,7 +35,10 @@ async fn tenants(client: &Client) -> Result<Vec<Tenant>> {
 /// # Errors
 /// If the cluster does not respond.
 pub async fn tenants_of(client: &Client, keyspaces: &[Keyspace]) -> Result<Vec<Tenant>> {
-    if keyspaces.iter().any(|keyspace| keyspace.tenant_id != 0) { tenants(client).await } else { Ok(Vec::new()) }
+    if keyspaces.iter().all(|keyspace| keyspace.tenant_id == 0) {
+        return Ok(Vec::new());
+    }
+    Ok(catalog(&client.admin().latest()).await?.tenants)
 }
 
 /// Keeps the named keyspaces or, if none are named, all except those of erased tenants, which are unreadable.

@@ -12,7 +12,6 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use kv_client::latest::admin::GetCatalogRequest;
 use kv_client::{Client, Error, Snapshot, Timestamp};
 use kv_proto::levels::SCHEDULES;
 use kv_proto::limits::SNAPSHOT_MS_MAX;
@@ -20,6 +19,7 @@ use kv_proto::timestamp::now_ms;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::error::{ErrorContext as _, Result};
+use crate::keyspaces::catalog;
 use crate::listing::{PLAN, file};
 use crate::manifest::to_file;
 use crate::plan::{Plan, PlannedKeyspace};
@@ -150,8 +150,7 @@ fn millis(duration: Duration) -> u64 {
 }
 
 async fn can_renew(client: &Client) -> Result<bool> {
-    let catalog = client.admin().latest().get_catalog(GetCatalogRequest {}).await;
-    Ok(catalog.doing(|| "read the catalog".to_owned())?.catalog.is_some_and(|known| known.feature_level >= SCHEDULES))
+    Ok(catalog(&client.admin().latest()).await?.feature_level >= SCHEDULES)
 }
 
 async fn pin_all(client: &Client, keyspaces: &[PlannedKeyspace], keep: Duration) -> Result<Timestamp> {
