@@ -475,9 +475,9 @@ mod tests {
         let unknown = || Failure::interrupted_write("import").ending(Exit::Unknown);
         let (position, failure) = worse(Some((700, unknown())), (300, Failure::unavailable("no leader")));
         assert_eq!((position, failure.exit), (300, Exit::Unknown));
-        let told =
+        let printed =
             stopped(failure, WriteCounts { written: 1000, existed: 0 }, 0, Some("--from-line 300")).json().to_string();
-        assert!(told.contains("at least 1,000 entries written") && told.contains("--from-line 300"), "{told}");
+        assert!(printed.contains("at least 1,000 entries written") && printed.contains("--from-line 300"), "{printed}");
     }
 
     #[test]
