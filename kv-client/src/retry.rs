@@ -119,7 +119,7 @@ fn on_answer(error: &ServiceError, attempt: Attempt) -> Decision {
         _ if leads_on => follow(attempt),
         _ if is_broken => Decision::Fail,
         Retry::Never => Decision::Fail,
-        Retry::Here | Retry::Anew => backoff(RetryStep::Same, least, attempt),
+        Retry::Here | Retry::NEW_SEQUENCE => backoff(RetryStep::Same, least, attempt),
         Retry::Elsewhere => backoff(elsewhere(attempt), least, attempt),
         Retry::Refresh if is_stale && attempt.number <= REDIRECTS_FREE => at_once(RetryStep::Refresh),
         Retry::Refresh => backoff(RetryStep::Refresh, least, attempt),

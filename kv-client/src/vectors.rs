@@ -54,7 +54,7 @@ fn word(variant: impl std::fmt::Debug) -> String {
 
 /// The released variant cannot be renamed, because programs may import it.
 fn retry_word(retry: Retry) -> String {
-    if retry == Retry::Anew { "new_sequence".to_owned() } else { word(retry) }
+    if retry == Retry::NEW_SEQUENCE { "new_sequence".to_owned() } else { word(retry) }
 }
 
 /// `google.rpc.ErrorInfo`, with its metadata in the same order each time.

@@ -62,6 +62,9 @@ pub enum Retry {
 }
 
 impl Retry {
+    /// The preferred name of [`Retry::Anew`]. It also works as a pattern.
+    pub const NEW_SEQUENCE: Self = Self::Anew;
+
     /// Returns whether retrying the unchanged request may help.
     #[must_use]
     pub fn helps(self) -> bool {

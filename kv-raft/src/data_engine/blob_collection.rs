@@ -47,6 +47,9 @@ impl DataEngine {
         self.store().check_healthy()?;
         // Another compaction may have run while this call waited.
         let files = self.store().blob_files();
+        if !is_due(&files, is_disk_full) {
+            return Ok(false);
+        }
         self.relocate(&files, self.next_batch(&files, free_min)?)
     }
 

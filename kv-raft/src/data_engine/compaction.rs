@@ -84,9 +84,9 @@ impl DataEngine {
         })
     }
 
-    /// Returns the size at which a memtable is flushed.
-    pub(crate) fn memtable_bytes(&self) -> u64 {
-        table_memtable_bytes(self.store().options()) as u64
+    /// Returns the amount of writes that one flush holds. It shrinks with the free disk space.
+    pub(crate) fn flush_bytes(&self) -> u64 {
+        self.0.flush_bytes.load(Ordering::Relaxed).min(table_memtable_bytes(self.store().options()) as u64)
     }
 
     /// Sizes the levels for flushes of this many bytes of log. Compactions adapt the files gradually. Blocking.

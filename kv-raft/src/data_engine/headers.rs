@@ -118,8 +118,8 @@ impl Store {
     /// Returns the headers of the `latest` table from `start` up to, but excluding, `end`. The caller holds the
     /// replica's writer lock, and has drained its write buffer. Blocking.
     pub(crate) fn scan_headers(&self, start: &[u8], end: &[u8], fills_cache: bool) -> HeaderCursor<'_> {
-        let options = IteratorOptions { skipped_max: 0, fills_cache, omits_blobs: true };
-        let mut rows = BoundedIterator::new((self.db(), self.table(Table::Latest)), None, (start, end), options);
+        let options = IteratorOptions { fills_cache, ..IteratorOptions::default() };
+        let mut rows = self.scan_without_blobs(Table::Latest, (start, end), options);
         rows.seek(start);
         HeaderCursor { store: self, rows }
     }

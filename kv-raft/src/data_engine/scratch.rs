@@ -1,5 +1,5 @@
-//! Temporary directories for snapshot files in transit, and for sorted runs. Their files are stored like the database's own: encrypted, or
-//! in memory.
+//! Temporary directories for snapshot files in transit, and for sorted runs. Their files are stored like the database's
+//! own: encrypted, or in memory.
 //!
 //! Not here: the contents of the files (`state_machine`).
 

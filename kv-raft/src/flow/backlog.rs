@@ -171,6 +171,12 @@ impl RateController {
         Self { backlogs, flushes_urgent_until: now, all_urgent_until: now }
     }
 
+    /// Follows a change in the amount of writes that one flush holds.
+    pub(crate) fn set_flush_bytes(&mut self, bytes: u64) {
+        let [memtables, level0, _] = &mut self.backlogs;
+        (memtables.unit_bytes, level0.unit_bytes) = (bytes, bytes);
+    }
+
     pub(crate) fn update(&mut self, backlog: Backlog, now: Instant) -> Pressure {
         let levels = [backlog.memtables, backlog.level0_files, backlog.debt_bytes >> 30];
         self.backlogs.iter_mut().zip(levels).for_each(|(sawtooth, level)| sawtooth.update(level, now));
@@ -225,6 +231,17 @@ mod tests {
 
     fn files(level0_files: u64) -> Backlog {
         Backlog { level0_files, ..Backlog::default() }
+    }
+
+    #[test]
+    fn smaller_flushes_leave_less_room_for_writes() {
+        let now = Instant::now();
+        let mut resized = RateController::new(8 * MEMTABLE_BYTES, now);
+        let before = resized.update(files(30), now);
+        resized.set_flush_bytes(MEMTABLE_BYTES);
+        let after = resized.update(files(30), now);
+        assert_ne!(after, before);
+        assert_eq!(after, RateController::new(MEMTABLE_BYTES, now).update(files(30), now));
     }
 
     /// Models level 0 for an hour. Each compaction takes all files, and also rewrites a base level of 256 MiB. Returns

@@ -24,7 +24,6 @@ use crate::flow::backlog::{Backlog, Pressure, RateController, Urgency};
 use crate::flow::queue::{FairQueue, Ticket};
 use crate::flow::{WriteClass, WriteRates};
 use crate::ticks;
-use crate::timing::FLUSH_BYTES_DEFAULT;
 use crate::types::Membership;
 
 /// How often the backlog is measured while it can change quickly.
@@ -208,8 +207,7 @@ pub(super) async fn admit(shared: Arc<Shared>) {
 
 /// Measures this node's backlog and publishes its write rates until shutdown.
 pub(super) async fn measure(shared: Arc<Shared>) {
-    let flush_bytes = shared.data.memtable_bytes().min(shared.timing.flush_log_bytes.max(FLUSH_BYTES_DEFAULT));
-    let mut controller = RateController::new(flush_bytes, Instant::now());
+    let mut controller = RateController::new(shared.data.flush_bytes(), Instant::now());
     let mut warning = PacingWarning::default();
     let mut pressure = Pressure::default();
     let (mut measured_bytes, mut measured_at) = (0, Instant::now());
@@ -225,6 +223,7 @@ pub(super) async fn measure(shared: Arc<Shared>) {
         let data = shared.data.clone();
         let Ok(backlog) = crate::blocking::spawn_blocking(move || data.backlog()).await else { continue };
         (measured_bytes, measured_at) = (measured_bytes + written, Instant::now());
+        controller.set_flush_bytes(shared.data.flush_bytes());
         pressure = controller.update(backlog, measured_at);
         shared.transport.set_write_rates(pressure.rates);
         let refuse_from = pressure.append_bytes_max.map_or(0, |bytes| (log_bytes + bytes).max(1));

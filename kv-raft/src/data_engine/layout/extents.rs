@@ -220,10 +220,8 @@ fn ids_in(
     store.checked(rows.stop_key()).map(drop)
 }
 
-/// Returns an iterator without a position that leaves blobs unread.
 fn keys_between<'s>(store: &'s Store, table: Table, start: &[u8], end: &[u8]) -> BoundedIterator<'s> {
-    let options = IteratorOptions { omits_blobs: true, ..IteratorOptions::default() };
-    BoundedIterator::new((store.db(), store.table(table)), None, (start, end), options)
+    store.scan_without_blobs(table, (start, end), IteratorOptions::default())
 }
 
 /// Deletes the unclaimed rows under `id`. Returns whether there were any.
@@ -286,23 +284,19 @@ fn delete_range(
     end: &[u8],
     batch: &mut WriteBatch,
 ) -> Result<bool, DataError> {
-    // RocksDB would not count the blobs of a dropped file as garbage. It does when it compacts the range tombstone.
-    let may_drop_files = table != Table::Latest || store.checked(store.blob_bytes_between(start, end))? == 0;
     let mut rows = keys_between(store, table, start, end);
     rows.seek_before(end);
     let last = rows.row().map(|(key, _)| key.to_vec());
     store.checked(rows.stop_key())?;
-    let table = store.table(table);
     drop(rows);
-    if let Some(last) = &last {
-        // Drop whole files immediately; the end bound of this call is inclusive. A range tombstone covers the rows in
-        // shared files.
-        if may_drop_files {
-            store.checked(store.db().delete_file_in_range_cf(table, start, last))?;
-        }
-        batch.delete_range_cf(table, start, end);
+    let Some(last) = last else { return Ok(false) };
+    // Drop whole files immediately, unless they refer to blobs: RocksDB counts those as garbage only when it compacts the
+    // range tombstone. The end bound of this call is inclusive. The tombstone covers the rows in shared files.
+    if table != Table::Latest || store.checked(store.blob_bytes_between(start, end))? == 0 {
+        store.checked(store.db().delete_file_in_range_cf(store.table(table), start, &last))?;
     }
-    Ok(last.is_some())
+    batch.delete_range_cf(store.table(table), start, end);
+    Ok(true)
 }
 
 /// Returns the key ranges that `ranges` does not cover.
