@@ -113,12 +113,12 @@ impl<'t> Baselines<'t> {
                     let made =
                         create(client, &baselines(target), &options, &Progress::new(self.bytes_per_second)).await;
                     let is_made = made.is_ok();
-                    // A keyspace that was deleted meanwhile needs no baseline.
-                    let is_obsolete = !is_made && is_deleted(client, &name).await;
-                    if !is_obsolete {
+                    // A deleted keyspace needs no baseline. But a lagging node may not know a new one yet, so the
+                    // request stays until the archiver cancels it.
+                    if is_made || !is_deleted(client, &name).await {
                         report(made);
                     }
-                    is_made || is_obsolete
+                    is_made
                 }
             };
             // A later request may have replaced this one.
