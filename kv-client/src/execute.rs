@@ -389,7 +389,8 @@ impl Scope {
                 let (Some(routes), Some(asked)) = (self.routes.known(), asked) else { return };
                 // A leader that this client cannot reach may still be the leader.
                 let may_lead = self.core.pool.get(&asked.address).reachability() == Reachability::Unreachable;
-                if let (Ok(Some(route)), Some(node)) = (locate(&routes, operation.target), asked.node)
+                let target = operation.target.after(Outcome::Unknown);
+                if let (Ok(Some(route)), Some(node)) = (locate(&routes, target), asked.node)
                     && !may_lead
                 {
                     route.forget_leader(node);
