@@ -24,6 +24,7 @@ use super::tenants::measure;
 use crate::security::tenants::reclaim::{Candidate, Schedule};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// A pass starts no further compaction after this time.
 const PASS_DURATION_MAX: Duration = Duration::from_secs(2);
@@ -69,17 +70,22 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
 }
 
 async fn collect_blobs(shared: &Arc<NodeShared>) {
-    let mut has_failed = false;
+    let mut last_failure = None;
     loop {
         ticks::sleep(POLL_INTERVAL).await;
         while shared.host.context().data().may_have_blobs() {
             let step = shared.blocking(collect_blobs_step).await;
+            let failure = step.as_ref().err().map(io::Error::kind);
             if let Err(error) = &step
-                && !has_failed
+                && failure != last_failure
             {
                 tracing::warn!(%error, "cannot collect the garbage of blob files");
             }
-            has_failed = step.is_err();
+            last_failure = failure;
+            // A lack of space is cheap to detect, and may end at any time.
+            if failure.is_some_and(|kind| kind != io::ErrorKind::StorageFull) {
+                ticks::sleep(FAILURE_BACKOFF).await;
+            }
             if !step.unwrap_or(false) {
                 break;
             }

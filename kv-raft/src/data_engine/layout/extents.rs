@@ -290,8 +290,8 @@ fn delete_range(
     store.checked(rows.stop_key())?;
     drop(rows);
     let Some(last) = last else { return Ok(false) };
-    // Drop whole files immediately, unless they refer to blobs: RocksDB counts those as garbage only when it compacts the
-    // range tombstone. The end bound of this call is inclusive. The tombstone covers the rows in shared files.
+    // Drop whole files immediately, unless they refer to blobs: RocksDB counts those as garbage only when it compacts
+    // the range tombstone. The end bound of this call is inclusive. The tombstone covers the rows in shared files.
     if table != Table::Latest || store.checked(store.blob_bytes_between(start, end))? == 0 {
         store.checked(store.db().delete_file_in_range_cf(store.table(table), start, &last))?;
     }

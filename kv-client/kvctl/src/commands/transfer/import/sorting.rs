@@ -192,7 +192,8 @@ fn next_group(mut merge: Merge) -> io::Result<(Merge, Vec<Record>)> {
     Ok((merge, group.into_writes()))
 }
 
-/// Estimates the size of the temporary file. Short or compressed entries take several times their size in the input.
+/// Estimates the size of the temporary file. Short entries take several times their size in the input. If the reader
+/// reports no position, the estimate is only the size of the input, and a full disk ends the import before it writes.
 fn temporary_bytes(file_bytes: u64, first: &Chunk, prefix_bytes: usize) -> u64 {
     let stored = first.found.iter().flatten().map(|record| ENTRY_OVERHEAD + prefix_bytes + entry_bytes(record));
     let scaled = (stored.sum::<usize>() as u128 * u128::from(file_bytes)).checked_div(first.read.into());
