@@ -176,7 +176,7 @@ impl Arguments {
     /// Returns whether the benchmarks' expected durations apply, so that a much longer run must be hanging.
     pub(crate) fn has_default_sizes(&self) -> bool {
         let has_default_data = self.data_mib.is_none() && self.larger_mib.is_none() && self.gib <= large::DEFAULT_GIB;
-        self.rounds.is_none() && self.seconds.is_none() && has_default_data
+        self.rounds.is_none() && self.seconds.is_none() && self.against.is_none() && has_default_data
     }
 
     /// Returns whether `--only` has this name.

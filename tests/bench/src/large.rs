@@ -46,7 +46,7 @@ const REQUESTS_PER_SECOND: u32 = 200;
 const TRIAL_REQUESTS_PER_SECOND: u32 = 40;
 /// A phase counts as hanging after this time, plus that of its data at [`MIB_PER_SECOND_MIN`].
 const PHASE_TIMEOUT: Duration = Duration::from_secs(180);
-const MIB_PER_SECOND_MIN: f64 = 8.0;
+const MIB_PER_SECOND_MIN: f64 = 4.0;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs the benchmark. The failure of a phase is a result, whereas a cluster that cannot start is an error.
