@@ -8,6 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use kv_proto::levels::BLOB_FILES;
 use kv_proto::pb::v1::{Consistency, GetRequest, PutRequest, ReadOptions, ScanRequest};
 use kv_tests::bad_disk::{BadDisk, Fault, Rule};
 use kv_tests::campaign::{Campaign, setting};
@@ -28,6 +30,8 @@ const LONG_ROUNDS: u64 = 10;
 const GATE_SHARE: usize = 5;
 /// In the long tier, a node that ends because of a fault does so within this time.
 const ENDS_WITHIN: Duration = Duration::from_secs(2);
+/// A value of this size is stored in a blob file.
+const LARGE_VALUE_BYTES: usize = 16 << 10;
 
 /// What the node with the disk does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +52,7 @@ enum Then {
 
 const LOG: (&str, &str) = ("/data/log/", ".log");
 const TABLES: (&str, &str) = ("/data/data/", ".sst");
+const BLOBS: (&str, &str) = ("/data/data/", ".blob");
 const NOTE: (&str, &str) = ("/data/log/", "ACKNOWLEDGED");
 const ALL: (&str, &str) = ("/data/", "");
 
@@ -131,7 +136,7 @@ impl Nodes {
     async fn read_all(&self, number: usize) -> Result<()> {
         let Ok(mut kv) = raw::kv(&self.cluster.node(number).address()).await else { return Ok(()) };
         let read = Some(ReadOptions { consistency: Consistency::Stale.into(), ..ReadOptions::default() });
-        let mut cursor = bytes::Bytes::new();
+        let mut cursor = Bytes::new();
         loop {
             let request = ScanRequest { header: header(), page_size: 500, cursor, read, ..ScanRequest::default() };
             let Ok(page) = kv.scan(request).await else { return Ok(()) };
@@ -230,6 +235,80 @@ async fn inject_faults(rounds: u64, is_encrypted: bool) -> Result<()> {
     load.stop().await?;
     cluster.finish_storm().await?;
     campaign.finish()
+}
+
+/// Reads a key from the node's own replica.
+async fn stale_get(node: &NodeProcess, key: &str) -> Result<Option<Bytes>> {
+    let read = Some(ReadOptions { consistency: Consistency::Stale.into(), ..ReadOptions::default() });
+    let request = GetRequest { header: header(), key: key.to_owned().into(), read };
+    Ok(raw::kv(&node.address()).await?.get(request).await?.into_inner().entry.map(|entry| entry.value))
+}
+
+async fn await_value(node: &NodeProcess, key: &str, value: &[u8]) -> Result<()> {
+    let found = wait::until("the replica to have the key", HANG_TIMEOUT, || async {
+        stale_get(node, key).await?.context("the key is missing")
+    });
+    ensure!(found.await? == value, "node {} returned a wrong value", node.number());
+    Ok(())
+}
+
+/// Injects a fault into node 1 while it writes or reads the blob of a new key, and restarts the node after its exit.
+async fn inject_blob_fault(cluster: &mut Cluster, disk: &BadDisk, fault: Fault) -> Result<()> {
+    let rule = Rule { fault, part: BLOBS.0, suffix: BLOBS.1, skip: 0, times: u32::MAX };
+    let key = format!("{fault:?}");
+    // Decompression does not notice a flipped bit in an incompressible value.
+    let mut value = vec![0_u8; LARGE_VALUE_BYTES];
+    StdRng::seed_from_u64(kv_tier::seed()).fill(&mut value[..]);
+    let client = cluster.client().await?;
+    if matches!(fault, Fault::Rot | Fault::ShortRead | Fault::ReadFails) {
+        client.put(key.clone(), value.clone()).await?;
+        await_value(cluster.node(1), &key, &value).await?;
+        // A restart flushes the value and empties the caches.
+        cluster.node_mut(1).stop().await?;
+        cluster.restart(1).await?;
+        disk.arm(rule)?;
+        let node = cluster.node(1);
+        let response = wait::until("a read of the blob file", HANG_TIMEOUT, || async {
+            let response = stale_get(node, &key).await;
+            ensure!(disk.hits()? > 0, "no read has reached the file");
+            Ok(response)
+        });
+        if let Ok(found) = response.await? {
+            ensure!(found.is_some_and(|found| found == value), "the node returned a wrong value");
+        }
+    } else {
+        disk.arm(rule)?;
+        client.put(key.clone(), value.clone()).await?;
+    }
+    let status = cluster.node_mut(1).end_within(HANG_TIMEOUT).await?.context("the node did not exit")?;
+    ensure!(disk.hits()? > 0, "the node exited before the fault");
+    ensure!(status.code() == (fault != Fault::Torn).then_some(1), "the node exited with {status}");
+    let found = client.get(key.clone()).await?.context("the other nodes lost the key")?;
+    ensure!(found.value == value, "the other nodes returned a wrong value");
+    disk.disarm()?;
+    cluster.restart(1).await?;
+    await_value(cluster.node(1), &key, &value).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_blob_file_fails_exits_and_the_cluster_serves_the_right_value() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let disk = BadDisk::new(folder.path())?;
+    let mut cluster = Cluster::start(Settings::default().shards(1).line("flush_interval = \"200ms\"")).await?;
+    cluster.voters(3).await?;
+    wait::until("the feature level of blob files", HANG_TIMEOUT, || async {
+        let level = cluster.admin().await?.catalog().await?.feature_level;
+        ensure!(level >= BLOB_FILES, "the level is {level}");
+        Ok(())
+    })
+    .await?;
+    // The first fault is a read fault, which restarts the node and so loads the library.
+    cluster.node_mut(1).preload(Some(disk.library()));
+    let faults = [Fault::Rot, Fault::WriteFails, Fault::ShortRead, Fault::ReadFails, Fault::SyncFails, Fault::Torn];
+    for fault in faults.into_iter().take(choose(2, faults.len())) {
+        inject_blob_fault(&mut cluster, &disk, fault).await.with_context(|| format!("{fault:?}"))?;
+    }
+    cluster.finish_storm().await
 }
 
 fn put(number: u32) -> PutRequest {

@@ -1,15 +1,16 @@
 //! Large values in blob files: reading without them, measuring, collecting and encrypting them.
 
+use kv_proto::ids::ExtentId;
 use kv_proto::levels::BLOB_FILES;
 
-use super::super::SnapshotData;
+use super::super::{SnapshotData, SnapshotSource};
 use super::crash::copy_folder;
 use super::reads::spec;
 use super::snapshots::{current, eventually};
 use super::storage::{reencrypt, reveals, set_keys};
 use super::*;
 use crate::command::Reply;
-use crate::data_engine::{OpenError, ScanSpec, Table};
+use crate::data_engine::{OpenError, PointRead, ScanSpec, Table, multi_get};
 use crate::direct::tests::disk_dir;
 use crate::encryption::StorageKeys;
 use crate::storage::Storage;
@@ -140,6 +141,70 @@ async fn listing_checking_and_deleting_keys_reads_no_blob() {
     assert!(matches!(replies[..], [Reply::Written { deleted: 1, .. }, Reply::Written { deleted: 10, .. }]));
     assert_eq!((listed().entries.len(), header_count(&engine)), (9, 9));
     assert!(engine.view(SHARD).unwrap().get(&key(1)).is_err(), "the values are unreadable");
+}
+
+/// Opens a copy of the engine, without verification, in which one bit of the oldest blob is flipped.
+fn damaged_copy(engine: &DataEngine) -> (tempfile::TempDir, DataEngine) {
+    let dir = tempfile::tempdir().unwrap();
+    copy_folder(engine, dir.path());
+    let path = blob_files(dir.path()).into_iter().min().unwrap();
+    let mut content = std::fs::read(&path).unwrap();
+    // The value is incompressible, so it still decompresses and only its checksum reveals the damage.
+    content[LARGE_BYTES / 2] ^= 0x10;
+    std::fs::write(&path, content).unwrap();
+    let damaged = DataEngine::open(dir.path(), &DataOptions { verify_bytes: 0, ..options() }).unwrap();
+    (dir, damaged)
+}
+
+#[track_caller]
+fn assert_checksum_mismatch<T>(result: Result<T, impl std::fmt::Display>) {
+    let error = result.err().map(|error| error.to_string());
+    assert!(error.as_ref().is_some_and(|error| error.contains("Blob CRC mismatch")), "{error:?}");
+}
+
+#[tokio::test]
+async fn a_flipped_bit_in_a_blob_fails_every_kind_of_read_and_the_engine() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut writer) = newest_replica(dir.path(), Duration::ZERO);
+    write((&engine, &mut writer), 1, 0..3, LARGE_BYTES).await;
+    let reads: [fn(&DataEngine); 6] = [
+        |engine| assert_checksum_mismatch(engine.view(SHARD).unwrap().get(&key(0))),
+        |engine| assert_checksum_mismatch(engine.view(SHARD).unwrap().get_many(&[key(0).as_slice()], None, usize::MAX)),
+        |engine| {
+            let read = |number| PointRead { view: engine.view(SHARD).unwrap(), key: key(number).into() };
+            assert_checksum_mismatch(multi_get(&[read(0), read(1)]).remove(0));
+        },
+        |engine| assert_checksum_mismatch(engine.view(SHARD).unwrap().scan(&spec(None, false))),
+        |engine| assert_checksum_mismatch(engine.view(SHARD).unwrap().scan(&spec(None, true))),
+        |engine| assert_checksum_mismatch(engine.checksum(SHARD)),
+    ];
+    for read in reads {
+        let (_dir, damaged) = damaged_copy(&engine);
+        read(&damaged);
+        assert_checksum_mismatch(damaged.store().check_healthy());
+    }
+}
+
+/// A copy would get a new checksum, which would hide the damage.
+#[tokio::test]
+async fn a_flipped_bit_in_a_blob_is_not_copied_by_a_snapshot_or_a_collection() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut writer) = newest_replica(dir.path(), Duration::ZERO);
+    let next = write((&engine, &mut writer), 1, 0..160, LARGE_BYTES).await;
+    write((&engine, &mut writer), next, (1..160).step_by(2), LARGE_BYTES).await;
+    engine.compact(SHARD).unwrap();
+
+    let (_sender_dir, sender) = damaged_copy(&engine);
+    let (_, view) = current(&mut machine(&sender, SHARD)).await;
+    let mut source = SnapshotSource::new(view, ExtentId(99)).unwrap();
+    let mut file = source.next_file().await;
+    while matches!(file, Ok(Some(_))) {
+        file = source.next_file().await;
+    }
+    assert_checksum_mismatch(file);
+
+    let (_collector_dir, collector) = damaged_copy(&engine);
+    assert_checksum_mismatch(collector.collect_blobs_step(0, false));
 }
 
 #[tokio::test]
