@@ -6,7 +6,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
-use kv_client::{Client, Keyspace};
+use kv_backup::baseline::Baselines;
+use kv_backup::error::BackupError;
+use kv_backup::keyspaces::serving;
+use kv_backup::manifest::Manifest;
+use kv_backup::target::Target;
+use kv_client::{Client, Keyspace, Timestamp};
 use kv_proto::datetime;
 use kv_proto::levels::MERGED_JOURNALS;
 use kv_tests::cluster::Cluster;
@@ -16,6 +21,7 @@ use kv_tests::{kvctl, wait};
 use kv_tier::HANG_TIMEOUT;
 use serde_json::Value;
 use tokio::process::Child;
+use tokio::sync::SetOnce;
 use tokio::time::timeout;
 
 /// Before each dry run, which starts a process and reads the whole target.
@@ -147,6 +153,35 @@ async fn deleted_recreated_new_and_stalled_keyspaces_hold_no_other_back() -> Res
     ensure!(other.client.keyspace("scratch").get("k0").await?.is_some(), "a deleted keyspace comes back by name");
     site.cluster.finish().await?;
     other.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_baseline_of_a_deleted_keyspace_is_not_reported_as_failed() -> Result<()> {
+    let site = Site::start().await?;
+    site.run(&["backup", "create", &site.target]).await?;
+    let baselines = Baselines::default();
+    for name in ["deleted", "kept"] {
+        put(&site.create(name, "1").await?, 0..1).await?;
+        baselines.request(name, Timestamp::from_millis(1));
+    }
+    // The request is not cancelled, as if the archiver had not yet noticed the deletion.
+    site.run(&["keyspace", "delete", "deleted", "--yes"]).await?;
+    wait::until("the keyspace to be deleted", HANG_TIMEOUT, || async {
+        ensure!(serving(&site.client).await?.iter().all(|keyspace| keyspace.name != "deleted"));
+        Ok(())
+    })
+    .await?;
+
+    let target = Target::open(&site.target, true)?;
+    let first_report = SetOnce::new();
+    let report = |made: Result<Manifest, BackupError>| drop(first_report.set(made));
+    let made = tokio::select! {
+        never = baselines.run(&site.client, &target, &report) => match never {},
+        made = timeout(HANG_TIMEOUT, first_report.wait()) => made?,
+    };
+    // Baselines are made in the order of their names, so a report for the deleted keyspace would come first.
+    ensure!(made.as_ref().is_ok_and(|manifest| manifest.keyspaces.contains_key("kept")), "{made:?}");
+    site.cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
