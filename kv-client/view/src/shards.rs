@@ -115,10 +115,20 @@ pub fn role<'a>(listing: &'a ShardListing, replica: &Replica) -> &'a str {
     }
 }
 
-/// Returns a follower's lag if it is known. A new leader counts the whole log as lag until the follower first responds.
+/// Returns the status that a follower has reported itself.
+fn own_status<'a>(listing: &'a ShardListing, follower: &ReplicaLag) -> Option<&'a ReplicaStatus> {
+    listing.replicas.iter().find(|status| status.replica_id == follower.replica_id && status.role != "down")
+}
+
+/// Returns a follower's lag in log entries. A new leader counts its whole log until the follower accepts an append,
+/// which one with a full disk does not. The follower's own log is used meanwhile.
+pub(crate) fn follower_lag(listing: &ShardListing, follower: &ReplicaLag) -> u64 {
+    let unmatched = own_status(listing, follower).filter(|_| follower.matched_index == 0);
+    follower.lag.saturating_sub(unmatched.map_or(0, |status| status.last_index))
+}
+
 fn known_lag(listing: &ShardListing, follower: &ReplicaLag) -> Option<u64> {
-    let answers = |status: &ReplicaStatus| status.replica_id == follower.replica_id && status.role != "down";
-    (follower.matched_index > 0 || listing.replicas.iter().any(answers)).then_some(follower.lag)
+    (follower.matched_index > 0 || own_status(listing, follower).is_some()).then(|| follower_lag(listing, follower))
 }
 
 /// Returns a replica's lag in log entries; `None` for the leader, without a leader, or if the lag is unknown.
@@ -166,7 +176,8 @@ document! {
         hibernated: bool = leader.is_some_and(|leader| leader.hibernated),
         creating: bool = shard.creating,
         /// The largest lag of any replica, in log entries.
-        lag: Option<u64> = leader.map(|leader| leader.followers.iter().map(|lag| lag.lag).max().unwrap_or(0)),
+        lag: Option<u64> =
+            leader.map(|leader| leader.followers.iter().map(|lag| follower_lag(listing, lag)).max().unwrap_or(0)),
         data_bytes: Option<u64> = leader.map(|leader| leader.data_bytes),
         replicas: Vec<ReplicaView> = shard.replicas.iter().map(|replica| ReplicaView::of(listing, replica)).collect(),
     }
@@ -202,7 +213,7 @@ document! {
         data_bytes: Option<u64> = status.map(|status| status.data_bytes),
         lag: Option<u64> = leader_of(listing)
             .and_then(|leader| leader.followers.iter().find(|lag| lag.replica_id == replica.replica_id))
-            .map(|lag| lag.lag),
+            .map(|lag| follower_lag(listing, lag)),
         hibernated: Option<bool> = status.map(|status| status.hibernated),
         quarantined: Option<bool> = status.map(|status| status.quarantined),
         /// The log index of the replica's last consistency check.
@@ -223,6 +234,15 @@ document! {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_follower_that_has_accepted_no_append_lags_by_what_its_log_lacks() {
+        let followers = vec![ReplicaLag { replica_id: 2, matched_index: 0, lag: 98, lag_bytes: 0 }];
+        let leader = ReplicaStatus { replica_id: 1, role: "leader".into(), followers, ..Default::default() };
+        let full = ReplicaStatus { replica_id: 2, role: "follower".into(), last_index: 96, ..Default::default() };
+        let listing = ShardListing { replicas: vec![leader, full], ..Default::default() };
+        assert_eq!((lag_of(&listing, 2), ShardView::of(&listing, &Kinds::new()).lag), (Some(2), Some(2)));
+    }
 
     #[test]
     fn the_lag_of_a_dead_replica_that_the_leader_never_heard_is_unknown() {

@@ -14,6 +14,7 @@ use kv_proto::pb::admin::v1::{KeyspaceState, Replica, ReplicaRole, ReplicaStatus
 
 use super::{ClusterState, Finding, Severity, drain, finding, leader_of};
 use crate::human;
+use crate::shards::follower_lag;
 
 /// In log entries. A follower under full load is a few hundred behind; this many take noticeable time to catch up.
 const LAG_MAX: u64 = 1000;
@@ -347,15 +348,13 @@ fn lags(cluster: &ClusterState<'_>, listing: &ShardListing, shard: &Shard) -> Ve
         let id = shard.shard_id;
         if let Some(follower) = follower {
             let stands_still = before.is_some_and(|before| before.matched_index == follower.matched_index);
-            if follower.lag >= LAG_STALLED && stands_still {
-                lags.push((
-                    replica.node_id,
-                    format!("shard {id} by {} entries, stalled", human::grouped(follower.lag)),
-                ));
+            let lag = follower_lag(listing, follower);
+            if lag >= LAG_STALLED && stands_still {
+                lags.push((replica.node_id, format!("shard {id} by {} entries, stalled", human::grouped(lag))));
                 continue;
             }
-            if follower.lag >= LAG_MAX {
-                lags.push((replica.node_id, format!("shard {id} by {} entries", human::grouped(follower.lag))));
+            if lag >= LAG_MAX {
+                lags.push((replica.node_id, format!("shard {id} by {} entries", human::grouped(lag))));
                 continue;
             }
         }
