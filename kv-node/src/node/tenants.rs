@@ -1,7 +1,7 @@
 //! A background job that fetches and destroys tenants' encryption keys to match the catalog, and measures their storage
 //! use for quotas.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,6 +30,7 @@ const SIZES_EVERY: u32 = 10;
 pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut version = shared.current.watch();
     let mut unknown = BTreeMap::new();
+    let mut measured_shards = BTreeSet::new();
     for round in 0_u32.. {
         shared.quotas.tick();
         let view = shared.view.load_full();
@@ -39,8 +40,14 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
                 return;
             }
         }
-        if view.policies().tenants().next().is_some() && round.is_multiple_of(SIZES_EVERY) {
-            measure(&shared).await;
+        if view.policies().tenants().next().is_some() {
+            // Only leaders count, so a shard escapes its quota until its new leader has measured it.
+            let leaders = shared.host.replicas().into_iter().filter(|replica| replica.is_leader());
+            let led_shards: BTreeSet<_> = leaders.map(|replica| replica.shard()).collect();
+            if round.is_multiple_of(SIZES_EVERY) || led_shards != measured_shards {
+                measured_shards = led_shards;
+                measure(&shared).await;
+            }
         }
         let next = async { drop(tokio::time::timeout_at(ticks::deadline(POLL_INTERVAL), version.changed()).await) };
         if cancel.run_until_cancelled(next).await.is_none() {
