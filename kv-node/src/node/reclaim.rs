@@ -177,7 +177,11 @@ async fn compact(shared: &Arc<NodeShared>, schedule: &mut Schedule, due: Vec<Sha
             Ok(Ok((churn, true))) => schedule.note_compacted(shard, churn, Instant::now()),
             Ok(Ok((churn, false))) => {
                 if schedule.note_aborted(shard, churn, Instant::now()) {
-                    tracing::warn!(%shard, "too little disk space to compact a replica: delete more data, or grow the disk");
+                    tracing::warn!(
+                        %shard,
+                        "too little disk space to compact a replica, so its deleted data stays: grow the disk or \
+                         remove other files until 200 MiB are free, or delete more data"
+                    );
                 }
             }
             // The replica was removed, or the engine failed, which the engine reports.

@@ -27,7 +27,7 @@ pub enum OpenError {
     Damaged {
         /// The directory.
         dir: PathBuf,
-        /// RocksDB's description, which names the file.
+        /// RocksDB's description. It names the file, unless the damage is inside a blob file.
         what: String,
     },
     /// Written by another version of this program.

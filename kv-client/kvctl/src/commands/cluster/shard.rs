@@ -71,7 +71,7 @@ pub(crate) enum ShardCommand {
         #[command(flatten)]
         options: ShardChangeArgs,
     },
-    /// Compare the content of all replicas (exit code 0 or 5)
+    /// Compare the content of all replicas (exit code 5 if one differs within 3 s; large ones take longer)
     Check {
         /// Shard ID, from `shard list`
         shard: u64,
@@ -261,7 +261,10 @@ impl Context {
         say(&equal, "equal");
         say(&wrong, "wrong, quarantined and being replaced");
         say(&undecided, "different, with no majority to decide which is correct");
-        say(&missing, "pending; large replicas take longer, so check shard describe later");
+        say(&missing, "not compared yet");
+        if !missing.is_empty() {
+            lines.push("the check continues in the background; kvctl doctor reports a replica that differs".to_owned());
+        }
         self.output.show(json, |_| format!("shard {shard} at index {}\n{}", found.index, lines.join("\n")))?;
         Ok(if wrong.is_empty() && undecided.is_empty() { Exit::Ok } else { Exit::Problems })
     }
