@@ -92,7 +92,8 @@ fn table(results: &LargeData, set: &DataSetResults) -> String {
     };
     let mut table = header(1, &["measure", THIS_BUILD, baseline, "ratio"]);
     for ((title, this), (_, other)) in this.into_iter().zip(column(results, set, &set.baseline)) {
-        let ratio = ratio(this, other).map_or_else(|_| String::new(), |ratio| format!("{ratio:.2} x"));
+        let digits = |ratio: f64| if ratio > 0.0 && ratio < 0.01 { 3 } else { 2 };
+        let ratio = ratio(this, other).map_or_else(|_| String::new(), |ratio| format!("{ratio:.*} x", digits(ratio)));
         line(&mut table, &[title, text(this), text(other), ratio]);
     }
     table
