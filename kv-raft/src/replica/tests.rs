@@ -204,13 +204,15 @@ async fn a_process_that_just_began_confirms_no_index_by_the_vote_it_finds() {
     let timing = Timing { election_max: Duration::from_secs(5), hibernate_after: None, ..Timing::default() };
     let first = context(&engines, &timing);
     let replica = lead(&first).await;
-    assert!(replica.confirmed_index().await.is_some());
+    let of_old_term = replica.confirmed_index().await.unwrap();
     end(first, replica).await;
 
     let second = context(&engines, &Timing { election_max: HOUR, ..timing });
     let replica = Replica::start(&second, spec(1, 0)).await.unwrap();
     assert_eq!(replica.log.vote().map(|vote| vote.leader_id.node_id), Some(1));
-    assert_eq!(replica.confirmed_index().await, None, "it was not elected yet");
+    // The only voter campaigns at once. If it has already won, it confirms the first entry of its new term.
+    let confirmed = replica.confirmed_index().await;
+    assert!(confirmed.is_none_or(|index| index > of_old_term), "it confirmed {confirmed:?} in its old term");
     end(second, replica).await;
 }
 
