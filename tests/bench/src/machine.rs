@@ -69,7 +69,7 @@ impl fmt::Display for Machine {
         if !self.commit.is_empty() {
             write!(formatter, " of commit `{}`", self.commit)?;
         }
-        write!(formatter, " on {} cores of {}", self.cores, self.cpu)
+        write!(formatter, " on {} cores of {}", self.cores, self.cpu.replace(" Processor", ""))
     }
 }
 
