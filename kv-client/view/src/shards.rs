@@ -101,7 +101,12 @@ pub fn lacks_quorum(listing: &ShardListing) -> bool {
 
 /// Returns a replica's status unless it is down.
 pub fn status_of<'a>(listing: &'a ShardListing, replica: &Replica) -> Option<&'a ReplicaStatus> {
-    listing.replicas.iter().find(|status| status.replica_id == replica.replica_id && status.role != "down")
+    status_by_id(listing, replica.replica_id)
+}
+
+/// Like [`status_of`], for a replica's ID.
+pub(crate) fn status_by_id(listing: &ShardListing, replica_id: u64) -> Option<&ReplicaStatus> {
+    listing.replicas.iter().find(|status| status.replica_id == replica_id && status.role != "down")
 }
 
 /// The role a replica has, or is to have: `leader`, `follower`, `candidate`, `learner`, `down`.
@@ -115,20 +120,16 @@ pub fn role<'a>(listing: &'a ShardListing, replica: &Replica) -> &'a str {
     }
 }
 
-/// Returns the status that a follower has reported itself.
-fn own_status<'a>(listing: &'a ShardListing, follower: &ReplicaLag) -> Option<&'a ReplicaStatus> {
-    listing.replicas.iter().find(|status| status.replica_id == follower.replica_id && status.role != "down")
-}
-
 /// Returns a follower's lag in log entries. A new leader counts its whole log until the follower accepts an append,
 /// which one with a full disk does not. The follower's own log is used meanwhile.
 pub(crate) fn follower_lag(listing: &ShardListing, follower: &ReplicaLag) -> u64 {
-    let unmatched = own_status(listing, follower).filter(|_| follower.matched_index == 0);
+    let unmatched = status_by_id(listing, follower.replica_id).filter(|_| follower.matched_index == 0);
     follower.lag.saturating_sub(unmatched.map_or(0, |status| status.last_index))
 }
 
 fn known_lag(listing: &ShardListing, follower: &ReplicaLag) -> Option<u64> {
-    (follower.matched_index > 0 || own_status(listing, follower).is_some()).then(|| follower_lag(listing, follower))
+    (follower.matched_index > 0 || status_by_id(listing, follower.replica_id).is_some())
+        .then(|| follower_lag(listing, follower))
 }
 
 /// Returns a replica's lag in log entries; `None` for the leader, without a leader, or if the lag is unknown.

@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kv_proto::ids::SYSTEM_SHARD;
-use kv_proto::pb::admin::v1::{KeyspaceState, Replica, ReplicaRole, ReplicaStatus, Shard, ShardListing};
+use kv_proto::pb::admin::v1::{KeyspaceState, Replica, ReplicaRole, Shard, ShardListing};
 
 use super::{ClusterState, Finding, Severity, drain, finding, leader_of};
 use crate::human;
-use crate::shards::follower_lag;
+use crate::shards::{follower_lag, status_by_id};
 
 /// In log entries. A follower under full load is a few hundred behind; this many take noticeable time to catch up.
 const LAG_MAX: u64 = 1000;
@@ -123,10 +123,6 @@ fn voters_of(shard: &Shard) -> impl Iterator<Item = &Replica> {
     shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter)
 }
 
-fn status_of(listing: &ShardListing, replica_id: u64) -> Option<&ReplicaStatus> {
-    listing.replicas.iter().find(|status| status.replica_id == replica_id && status.role != "down")
-}
-
 /// Whether [`findings`] reports an outage of this shard.
 pub(super) fn is_unavailable(listing: &ShardListing) -> bool {
     listing.shard.as_ref().is_some_and(|shard| !shard.creating && leadership(listing, shard).is_some())
@@ -135,7 +131,7 @@ pub(super) fn is_unavailable(listing: &ShardListing) -> bool {
 /// Checks that a shard has a quorum and a leader.
 fn leadership(listing: &ShardListing, shard: &Shard) -> Option<ShardProblem> {
     let (alive, gone): (Vec<&Replica>, Vec<&Replica>) =
-        voters_of(shard).partition(|voter| status_of(listing, voter.replica_id).is_some());
+        voters_of(shard).partition(|voter| status_by_id(listing, voter.replica_id).is_some());
     let voters = alive.len() + gone.len();
     if alive.len() * 2 <= voters && voters > 0 {
         let mut missing: Vec<u64> = gone.iter().map(|voter| voter.node_id).collect();
@@ -173,7 +169,7 @@ fn down_replicas(cluster: &ClusterState<'_>, listing: &ShardListing, shard: &Sha
     let unreachable = shard
         .replicas
         .iter()
-        .filter(|replica| cluster.is_alive(replica.node_id) && status_of(listing, replica.replica_id).is_none());
+        .filter(|replica| cluster.is_alive(replica.node_id) && status_by_id(listing, replica.replica_id).is_none());
     unreachable.map(|replica| ShardProblem::ReplicaDown { node: replica.node_id }).collect()
 }
 
@@ -343,7 +339,7 @@ fn lags(cluster: &ClusterState<'_>, listing: &ShardListing, shard: &Shard) -> Ve
         }
         let follower = leader.followers.iter().find(|follower| follower.replica_id == replica.replica_id);
         let before = earlier.and_then(|leader| leader.followers.iter().find(|f| f.replica_id == replica.replica_id));
-        let status = status_of(listing, replica.replica_id);
+        let status = status_by_id(listing, replica.replica_id);
         let unapplied = status.map_or(0, |status| status.committed_index.saturating_sub(status.applied_index));
         let id = shard.shard_id;
         if let Some(follower) = follower {
