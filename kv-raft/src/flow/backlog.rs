@@ -123,7 +123,8 @@ struct Sawtooth {
 }
 
 impl Sawtooth {
-    fn update(&mut self, level: u64, now: Instant) {
+    fn update(&mut self, level: u64, unit_bytes: u64, now: Instant) {
+        self.unit_bytes = unit_bytes;
         let previous = std::mem::replace(&mut self.level, level);
         if level < previous && level <= previous - previous / 4 {
             self.last_cycle = now.saturating_duration_since(self.cycle_start);
@@ -154,32 +155,23 @@ pub(crate) struct RateController {
 }
 
 impl RateController {
-    /// `memtable_bytes` is the amount of writes that one flush holds.
-    pub(crate) fn new(memtable_bytes: u64, now: Instant) -> Self {
-        let sawtooth = |limits, unit_bytes| Sawtooth {
-            limits,
-            unit_bytes,
-            level: 0,
-            cycle_start: now,
-            last_cycle: Duration::ZERO,
-        };
-        let backlogs = [
-            sawtooth(&MEMTABLES, memtable_bytes),
-            sawtooth(&LEVEL0_FILES, memtable_bytes),
-            sawtooth(&DEBT_GIBIBYTES, (1 << 30) / DEBT_AMPLIFICATION),
-        ];
+    pub(crate) fn new(now: Instant) -> Self {
+        let sawtooth =
+            |limits| Sawtooth { limits, unit_bytes: 0, level: 0, cycle_start: now, last_cycle: Duration::ZERO };
+        let backlogs = [&MEMTABLES, &LEVEL0_FILES, &DEBT_GIBIBYTES].map(sawtooth);
         Self { backlogs, flushes_urgent_until: now, all_urgent_until: now }
     }
 
-    /// Follows a change in the amount of writes that one flush holds.
-    pub(crate) fn set_flush_bytes(&mut self, bytes: u64) {
-        let [memtables, level0, _] = &mut self.backlogs;
-        (memtables.unit_bytes, level0.unit_bytes) = (bytes, bytes);
-    }
-
-    pub(crate) fn update(&mut self, backlog: Backlog, now: Instant) -> Pressure {
-        let levels = [backlog.memtables, backlog.level0_files, backlog.debt_bytes >> 30];
-        self.backlogs.iter_mut().zip(levels).for_each(|(sawtooth, level)| sawtooth.update(level, now));
+    /// `flush_bytes` is the amount of writes that one flush currently holds.
+    pub(crate) fn update(&mut self, backlog: Backlog, flush_bytes: u64, now: Instant) -> Pressure {
+        let levels = [
+            (backlog.memtables, flush_bytes),
+            (backlog.level0_files, flush_bytes),
+            (backlog.debt_bytes >> 30, (1 << 30) / DEBT_AMPLIFICATION),
+        ];
+        for (sawtooth, (level, unit_bytes)) in self.backlogs.iter_mut().zip(levels) {
+            sawtooth.update(level, unit_bytes, now);
+        }
         let urgency = self.update_urgency(now);
         let backlogs = self.backlogs.iter();
         let regular = backlogs.clone().filter_map(|of| of.rate(of.limits.regular_from, of.limits.regular_max, now));
@@ -236,26 +228,25 @@ mod tests {
     #[test]
     fn smaller_flushes_leave_less_room_for_writes() {
         let now = Instant::now();
-        let mut resized = RateController::new(8 * MEMTABLE_BYTES, now);
-        let before = resized.update(files(30), now);
-        resized.set_flush_bytes(MEMTABLE_BYTES);
-        let after = resized.update(files(30), now);
+        let mut resized = RateController::new(now);
+        let before = resized.update(files(30), 8 * MEMTABLE_BYTES, now);
+        let after = resized.update(files(30), MEMTABLE_BYTES, now);
         assert_ne!(after, before);
-        assert_eq!(after, RateController::new(MEMTABLE_BYTES, now).update(files(30), now));
+        assert_eq!(after, RateController::new(now).update(files(30), MEMTABLE_BYTES, now));
     }
 
     /// Models level 0 for an hour. Each compaction takes all files, and also rewrites a base level of 256 MiB. Returns
     /// the most files, and the share of the time in which a compaction ran.
     fn simulate(class: WriteClass, leaders: u64, compaction_rate: u64) -> (u64, f64) {
         let mut now = Instant::now();
-        let mut controller = RateController::new(MEMTABLE_BYTES, now);
+        let mut controller = RateController::new(now);
         let (mut level0_bytes, mut most_files, mut busy_steps) = (0, 0, 0_u32);
         let mut compaction: Option<(u64, u64)> = None;
         for _ in 0..36_000 {
             now += STEP;
             let count = level0_bytes / MEMTABLE_BYTES;
             most_files = most_files.max(count);
-            let rate = controller.update(files(count), now).rates.of(class);
+            let rate = controller.update(files(count), MEMTABLE_BYTES, now).rates.of(class);
             level0_bytes += rate.map_or(u64::MAX, |rate| rate.get() * leaders).min(200 * MIB) / 10;
             compaction = match compaction {
                 None => (count >= 8).then_some((count * MEMTABLE_BYTES, count * MEMTABLE_BYTES + 256 * MIB)),
@@ -284,16 +275,16 @@ mod tests {
     #[test]
     fn the_rate_is_the_headroom_over_three_compactions() {
         let start = Instant::now();
-        let mut controller = RateController::new(MEMTABLE_BYTES, start);
-        assert_eq!(controller.update(files(13), start), Pressure::default());
-        let rates = controller.update(files(30), start + Duration::from_secs(12)).rates;
+        let mut controller = RateController::new(start);
+        assert_eq!(controller.update(files(13), MEMTABLE_BYTES, start), Pressure::default());
+        let rates = controller.update(files(30), MEMTABLE_BYTES, start + Duration::from_secs(12)).rates;
         assert_eq!(rates.to_wire(), [3 * MIB, 3 * MIB / BULK_SHARE_DIVISOR]);
     }
 
     #[test]
     fn bulk_writes_are_paced_first_and_no_rate_falls_to_zero() {
         let now = Instant::now();
-        let pressure = |backlog| RateController::new(MEMTABLE_BYTES, now).update(backlog, now);
+        let pressure = |backlog| RateController::new(now).update(backlog, MEMTABLE_BYTES, now);
         let early = pressure(files(LEVEL0_FILES.bulk_from));
         assert!(early.rates.bulk.is_some() && early.rates.regular.is_none() && early.urgency == Urgency::All);
         let memtables = Backlog { memtables: MEMTABLES.refuse_from, ..Backlog::default() };
@@ -307,24 +298,24 @@ mod tests {
     #[test]
     fn background_work_stays_urgent_for_a_while_after_pacing_ends() {
         let start = Instant::now();
-        let mut controller = RateController::new(MEMTABLE_BYTES, start);
-        controller.update(files(30), start);
+        let mut controller = RateController::new(start);
+        controller.update(files(30), MEMTABLE_BYTES, start);
         assert!(controller.is_busy());
         assert_eq!(
-            controller.update(files(0), start + STEP),
+            controller.update(files(0), MEMTABLE_BYTES, start + STEP),
             Pressure { urgency: Urgency::All, ..Pressure::default() }
         );
-        assert_eq!(controller.update(files(0), start + URGENT_FOR), Pressure::default());
+        assert_eq!(controller.update(files(0), MEMTABLE_BYTES, start + URGENT_FOR), Pressure::default());
         assert!(!controller.is_busy());
     }
 
     #[test]
     fn flushes_that_fell_behind_stay_urgent_while_further_flushes_follow() {
         let start = Instant::now();
-        let mut controller = RateController::new(MEMTABLE_BYTES, start);
+        let mut controller = RateController::new(start);
         let mut urgency = |second: u64, memtables| {
             let backlog = Backlog { memtables, ..files(LEVEL0_FILES.bulk_from - 1) };
-            controller.update(backlog, start + Duration::from_secs(second)).urgency
+            controller.update(backlog, MEMTABLE_BYTES, start + Duration::from_secs(second)).urgency
         };
         assert_eq!([urgency(0, 1), urgency(1, 2)], [Urgency::None, Urgency::Flushes]);
         assert!((2..=60).all(|second| urgency(second, u64::from(second % 5 == 0)) == Urgency::Flushes));

@@ -207,7 +207,7 @@ pub(super) async fn admit(shared: Arc<Shared>) {
 
 /// Measures this node's backlog and publishes its write rates until shutdown.
 pub(super) async fn measure(shared: Arc<Shared>) {
-    let mut controller = RateController::new(shared.data.flush_bytes(), Instant::now());
+    let mut controller = RateController::new(Instant::now());
     let mut warning = PacingWarning::default();
     let mut pressure = Pressure::default();
     let (mut measured_bytes, mut measured_at) = (0, Instant::now());
@@ -223,8 +223,7 @@ pub(super) async fn measure(shared: Arc<Shared>) {
         let data = shared.data.clone();
         let Ok(backlog) = crate::blocking::spawn_blocking(move || data.backlog()).await else { continue };
         (measured_bytes, measured_at) = (measured_bytes + written, Instant::now());
-        controller.set_flush_bytes(shared.data.flush_bytes());
-        pressure = controller.update(backlog, measured_at);
+        pressure = controller.update(backlog, shared.data.flush_bytes(), measured_at);
         shared.transport.set_write_rates(pressure.rates);
         let refuse_from = pressure.append_bytes_max.map_or(0, |bytes| (log_bytes + bytes).max(1));
         shared.pacer.refuse_from.store(refuse_from, Ordering::Relaxed);
