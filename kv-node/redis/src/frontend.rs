@@ -51,6 +51,7 @@ impl Frontend {
             receivers: request.publications.iter().map(|message| channels.deliver(message)).collect(),
             subscriptions: if request.asks_subscriptions { channels.subscriptions() } else { Vec::new() },
             cluster_address: relay.own_address(),
+            ..RelayResponse::default()
         }
     }
 }

@@ -101,7 +101,7 @@ impl Relay {
 
     async fn empty(self: Arc<Self>, other: u64) {
         while let Some((publications, tallies)) = self.next(other) {
-            let Some(response) = self.ask(other, RelayRequest { publications, asks_subscriptions: false }).await else {
+            let Some(response) = self.ask(other, RelayRequest { publications, ..RelayRequest::default() }).await else {
                 self.lost.fetch_add(tallies.len() as u64, Ordering::Relaxed);
                 continue;
             };
@@ -140,7 +140,7 @@ impl Relay {
 
     /// Queries all reachable nodes, and returns the responses that arrive.
     pub(crate) async fn ask_all(&self, asks_subscriptions: bool) -> Vec<RelayResponse> {
-        let ask = |other| self.ask(other, RelayRequest { publications: Vec::new(), asks_subscriptions });
+        let ask = |other| self.ask(other, RelayRequest { asks_subscriptions, ..RelayRequest::default() });
         join_all(self.node.reachable_nodes().into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 

@@ -20,6 +20,7 @@ impl Redis {
             let flags = self.notifications();
             // Subscribe only while needed, because leaders do extra work to report the keys that they remove.
             let listens = flags.contains(['x', 'A']) && flags.contains(['K', 'E']);
+            self.shared().host.context().hurry_expiry(listens);
             removed = listens.then(|| removed.take().unwrap_or_else(|| self.shared().host.context().expired_keys()));
             tokio::select! {
                 Some(keys) = next(&mut removed) => self.publish_expired(&frontend, &flags, &keys),

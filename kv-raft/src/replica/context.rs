@@ -76,6 +76,8 @@ pub(super) struct Shared {
     /// The read rate limit of checksums, in bytes per second.
     check_rate: AtomicU64,
     pub(super) expired_keys: broadcast::Sender<Arc<[Bytes]>>,
+    /// Whether clients wait for the notifications about expired keys.
+    pub(super) hurries_expiry: AtomicBool,
     pub(super) replicas: ReplicaSet<Replica>,
     pub(super) surplus: PurgeCandidates,
     /// The groups in which leaders confirm their reads.
@@ -125,6 +127,7 @@ impl RaftContext {
             metrics,
             check_rate: timing.check_bytes_per_second.into(),
             expired_keys: broadcast::Sender::new(EXPIRED_UNREAD),
+            hurries_expiry: AtomicBool::new(false),
             timing,
             started: Instant::now(),
             cancel: CancellationToken::new(),
@@ -228,6 +231,11 @@ impl RaftContext {
     #[must_use]
     pub fn expired_keys(&self) -> broadcast::Receiver<Arc<[Bytes]>> {
         self.shared.expired_keys.subscribe()
+    }
+
+    /// Sets whether leaders remove expired keys in the largest commands, so that subscribers learn of them sooner.
+    pub fn hurry_expiry(&self, hurries: bool) {
+        self.shared.hurries_expiry.store(hurries, Ordering::Relaxed);
     }
 
     /// The node's clock.

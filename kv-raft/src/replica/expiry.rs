@@ -91,7 +91,11 @@ impl Replica {
         while let Some((oldest, _)) = remaining.peek() {
             let lag_ms = self.stamp()?.millis().saturating_sub(oldest.millis());
             // Subscribers are notified after the last command, so small commands would delay them.
-            let count = if is_heard { COMMAND_KEYS_MAX } else { command_keys(lag_ms) };
+            let count = if self.context.hurries_expiry.load(Ordering::Relaxed) {
+                COMMAND_KEYS_MAX
+            } else {
+                command_keys(lag_ms)
+            };
             let operations: Vec<_> =
                 remaining.by_ref().take(count).map(|(at, key)| Operation::Collect { key, expired: *at }).collect();
             self.collect(&operations, count).await?;

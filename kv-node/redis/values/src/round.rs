@@ -92,13 +92,14 @@ impl JobResponse {
             publications,
             wait,
             scans,
+            ..pb::Answer::default()
         };
         answer.map(sent).unwrap_or_default()
     }
 
     /// Converts a response from its protobuf form. Returns `None` for a job that was not evaluated.
     #[must_use]
-    pub fn from_pb(pb::Answer { reply, publications, wait, scans }: pb::Answer) -> Option<Self> {
+    pub fn from_pb(pb::Answer { reply, publications, wait, scans, .. }: pb::Answer) -> Option<Self> {
         Some(Self { reply: reply?.into(), publications, wait, scans })
     }
 }
