@@ -11,7 +11,7 @@ import socketserver
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -37,7 +37,7 @@ class Recording:
     offset: int
     snapshot: str
     stream: str
-    # The server's keys at the end.
+    # The keys of the server's databases 0 and 1 at the end.
     state: dict[str, object]
 
 
@@ -59,6 +59,16 @@ def state(server: Connection) -> dict[str, object]:
         fields = field_expiry_times(server, key, value) if kind.text == b"hash" else []
         found[key.decode(ENCODING)] = as_json([kind, content, expiry_time, stream or fields])
     return found
+
+
+def in_databases(server: Connection, read: Callable[[Connection], dict[str, object]], *more: int) -> dict[str, object]:
+    """The states of database 0, which stays selected, and of more databases, whose keys are named as in a report."""
+    found: dict[str, object] = {}
+    for database in more:
+        server.ask("SELECT", database)
+        found |= {f"{key} (database {database})": value for key, value in read(server).items()}
+    server.ask("SELECT", 0)
+    return found | read(server)
 
 
 def field_expiry_times(server: Connection, key: bytes, pairs: Reply) -> list[tuple[Reply, Reply]]:
@@ -109,7 +119,8 @@ def record(program: str) -> None:
         offset = int(next(lines).split()[2])
         snapshot = replica.input.read(int(next(lines)[1:]))
         workload.run()
-        keys, info = settled_state(server), server.ask("INFO", "server", "replication", "keyspace").text.decode()
+        keys = in_databases(server, settled_state, 1)
+        info = server.ask("INFO", "server", "replication", "keyspace").text.decode()
         kept = (f"{product}_version:", "redis_version:", "role:", "master_repl_offset:", "db")
         info = "".join(line for line in info.splitlines(keepends=True) if line.startswith(kept))
         stream = replica.input.read(int(info.split("master_repl_offset:")[1].split()[0]) - offset)

@@ -1,12 +1,13 @@
 """Live imports from real Redis 8 and Valkey 9, whose programs REDIS_8_SERVER and VALKEY_9_SERVER name."""
 
 import os
+import signal
 import unittest
 from pathlib import Path
 
 from containers import cluster_of, until
-from recorded_primary import settled_state
-from test_import_versions import IDEMPOTENCY, Case, missed_keys, nodes, url
+from recorded_primary import in_databases, settled_state
+from test_import_versions import IDEMPOTENCY, Case, commands_of, missed_keys, nodes, url
 from tiers import long_tier, seed
 from wire import Address, Connection, redis_server
 from write_commands import Workload, write_commands
@@ -41,14 +42,14 @@ class RealServers(Case):
     def assert_exact_import(self, source: Address, workload: Workload) -> None:
         workload.run()
         with self.following(source, 0):
-            for command in ("SELECT 2", "SET flushed 1", "FLUSHDB", "SET kept 1", "SELECT 0"):
+            for command in ("SELECT 2", "SET flushed 1", "FLUSHDB", "SET kept 1", "SWAPDB 2 3", "SELECT 0"):
                 workload.changes(command.encode().split())
             for _ in range(ROUNDS):
                 workload.run()
-            expected = settled_state(workload.server)
-        found = self.differences(expected)
+            expected = in_databases(workload.server, settled_state, 1)
+        found = self.differences(expected, 1)
         self.assertEqual({key: (workload.episodes[int(key.split(":")[0])], found[key]) for key in found}, {})
-        self.assertEqual(self.kvctl(0, "redis", "-n", "2", "KEYS", "*"), "kept\n")
+        self.assertEqual(self.kvctl(0, "redis", "-n", "3", "KEYS", "*"), "kept\n")
         print(f"{workload.product}: {len(expected)} keys are equal after {len(workload.episodes)} episodes")
 
     def assert_losses_are_named(self, source: Address, workload: Workload) -> None:
@@ -62,7 +63,6 @@ class RealServers(Case):
             if is_redis:
                 workload.server.ask_all([("XADD", "retried", "IDMP", "p", message, "*", "f", "v") for message in "aab"])
             workload.run(lossy=True)
-            workload.changes([b"SWAPDB", b"3", b"4"])
             workload.changes([b"FUNCTION", b"LOAD", library])
             functions = workload.server.ask("FUNCTION", "DUMP").text
             for arguments in ([b"DELETE", b"library"], [b"RESTORE", functions], [b"FLUSH"]):
@@ -72,7 +72,6 @@ class RealServers(Case):
         self.assertIsNone(report["paused_until_ms"])
         self.assertEqual(self.ours.ask("FCALL", "f", 0).text, b"1")
         self.assertEqual([why for why in missed if why.startswith("FUNCTION")], [])
-        self.assertIn("SWAPDB: it spans two databases", missed)
         if is_redis:
             self.assertIn("set-up", missed[IDEMPOTENCY])
             entries = ("XRANGE", "retried", "-", "+")
@@ -96,11 +95,11 @@ class RealServers(Case):
     def assert_every_write_command(self, product: str, variable: str) -> None:
         source, exact = self.start(product, variable)
         self.assert_exact_import(source, exact)
+        findings = self.report(5, "redis", "check", url(source))["findings"]
+        self.assertIn("database_commands", [finding["id"] for finding in findings])
         source, lossy = self.start(product, variable)
         self.assert_losses_are_named(source, lossy)
         self.assertEqual(write_commands(lossy.server) - exact.used - lossy.used - EXCLUDED.keys(), set())
-        findings = self.report(5, "redis", "check", url(source))["findings"]
-        self.assertIn("database_commands", [finding["id"] for finding in findings])
         self.assert_check_names_missing_commands(source, lossy.server)
 
     def test_a_field_expires_only_after_the_cut_over_and_at_its_own_time(self) -> None:
@@ -112,6 +111,34 @@ class RealServers(Case):
             until(lambda: self.assertEqual(self.ours.ask("GET", "wide").text, b"string"))
             self.assertGreater(int(self.ours.ask("HTTL", "renamed", "FIELDS", 1, 0).items[0].text), 10**10)
         self.assertEqual(self.differences(settled_state(server)), {})
+
+    def assert_lag_behind_deadlines_is_harmless(self, product: str, variable: str) -> None:
+        """The import stands still until deadlines have passed, most of which the source has replaced in time."""
+        source, workload = self.start(product, variable)
+        server = workload.server
+        fields = "PX 5000 FIELDS 5 a 1 b 2 c 3 d 4 e 5"
+        self.send(server, commands_of(f"HSETEX snapshot {fields}"))
+        with self.following(source, 0):
+            self.send(server, commands_of(f"HSETEX stream {fields}; HSETEX moved {fields}; HSETEX emptied {fields}"))
+            until(lambda: self.assertEqual(self.ours.ask("EXISTS", "emptied").text, b"1"))
+            self.importer.send_signal(signal.SIGSTOP)
+            for key, before in (("snapshot", ""), ("stream", ""), ("moved", "MOVE moved 1; SELECT 1")):
+                changes = f"""
+                    {before}; HEXPIRE {key} 9000 GT FIELDS 1 a; HPERSIST {key} FIELDS 1 b
+                    HGETEX {key} EX 9000 FIELDS 1 c; HGETEX {key} PERSIST FIELDS 1 d; SELECT 0
+                """
+                self.send(server, commands_of(changes))
+            until(lambda: self.assertEqual(server.ask("EXISTS", "emptied").text, b"0"))
+            expected = in_databases(server, settled_state, 1)
+            self.importer.send_signal(signal.SIGCONT)
+        self.assertLessEqual({"stream", "moved (database 1)"}, expected.keys())
+        self.assertEqual(self.differences(expected, 1), {})
+
+    def test_the_import_may_lag_behind_field_deadlines_of_redis_8(self) -> None:
+        self.assert_lag_behind_deadlines_is_harmless("redis", "REDIS_8_SERVER")
+
+    def test_the_import_may_lag_behind_field_deadlines_of_valkey_9(self) -> None:
+        self.assert_lag_behind_deadlines_is_harmless("valkey", "VALKEY_9_SERVER")
 
     def test_every_write_command_of_redis_8_is_imported_or_named(self) -> None:
         self.assert_every_write_command("redis", "REDIS_8_SERVER")

@@ -349,17 +349,18 @@ class Import(Case):
         self.assertIsNotNone(report["paused_until_ms"])
 
     def test_a_change_that_cannot_be_applied_is_named_and_those_around_it_are(self) -> None:
-        source = self.source(lines("SELECT 11\nSET flushed 1"))
+        source = self.source(lines("SELECT 11\nSET flushed 1"), "--databases", "20")
         theirs, ours = self.connect(source, 11), self.connect((HOSTS[2], REDIS_PORT), 11)
 
         def change(_: subprocess.Popen[str]) -> None:
             until(lambda: self.assertEqual(ours.ask("EXISTS", "flushed").text, b"1"))
             restore: Command = ("RESTORE", "restored", 0, theirs.ask("DUMP", "flushed").text)
             many: Command = ("MSET", *range(10_000))
-            self.send(theirs, [("FLUSHDB",), ("INCR", "n"), restore, ("INCR", "n"), many, ("MOVE", "restored", 12)])
+            far: Command = ("COPY", "restored", "far", "DB", 16)
+            self.send(theirs, [("FLUSHDB",), ("INCR", "n"), restore, ("INCR", "n"), many, far])
 
         report = self.follow(source, change, code=5)
-        self.assertEqual([one["why"] for one in report["missed"]], ["MOVE: it spans two databases"])
+        self.assertEqual([one["why"] for one in report["missed"]], ["COPY: a database above 15"])
         self.assertIsNone(report["paused_until_ms"])
         self.assertEqual([ours.ask("GET", "n").text, ours.ask("DBSIZE").text], [b"2", b"5002"])
         self.assertEqual(ours.ask("GET", "restored").text, b"1")

@@ -23,7 +23,11 @@ WORDS: dict[str, Sequence[str | bytes]] = {
     "lex": ["[b"],
     "json": ["{}"],
     "side": ["LEFT", "RIGHT"],
+    # The reply to DIGEST for the string `1`.
+    "digest": ["65cd25028f98f158"],
 }
+# The lines that take a key to database 1.
+ACROSS = "MOVE {a} 1; COPY {a} {c} DB 1 [REPLACE]"
 # The commands that create each value for RESTORE.
 DUMPED = [
     "SET dumped value",
@@ -44,6 +48,8 @@ class Family:
     lines: str
     # The import must name a key of the episode as not imported.
     lossy: str = ""
+    # Whether the lines of `ACROSS` run too.
+    crosses_databases: bool = True
 
 
 FAMILIES = [
@@ -53,6 +59,7 @@ FAMILIES = [
         SET {{a}} {{v}} [XX] [GET] [({EXPIRY}|KEEPTTL)]; SET {{c}} {{v}} NX [({EXPIRY})]; SET {{a}} {{v}} (PXAT|PX) 1
         SET {{a}} {{v}} IFEQ 1; SET {{a}} {{v}} IFEQ {{v}} [GET] ({EXPIRY}|KEEPTTL); SET {{a}} 2 ({EXPIRY}) IFEQ 1
         redis: SET {{a}} {{v}} (IFNE ex|IFDNE 0123456789abcdef) [KEEPTTL]
+        redis: SET {{a}} 2 IFDEQ {{digest}} [GET] [({EXPIRY}|KEEPTTL)]; redis: DELEX {{a}} IFDEQ {{digest}}
         SETNX {{c}} {{v}}; SETEX {{a}} 2000000000 {{v}}; PSETEX {{a}} 2000000000123 {{v}}; GETSET {{a}} {{v}}
         GETDEL {{a}}; GETEX {{a}} ({EXPIRY}|PERSIST); MSET {{a}} {{v}} {{c}} {{v}}; MSETNX {{c}} {{v}}
         MSETEX 2 {{a}} {{v}} {{b}} {{v}} [XX] [({EXPIRY}|KEEPTTL)]; MSETEX 1 {{c}} {{v}} ({EXPIRY}) NX
@@ -70,7 +77,6 @@ FAMILIES = [
         EXPIREAT {{a}} 4102444800 [GT]; PEXPIREAT {{a}} 4102444800123; MIGRATE 127.0.0.1 {{port}} {{a}} 0 60000
         """,
         """
-        MOVE {a} 1; COPY {a} {c} DB 1
         redis: BITOP (DIFF|DIFF1|ANDOR) {a} {a} {b}; redis: BITOP ONE {c} {a} {b} {c}
         """,
     ),
@@ -96,6 +102,15 @@ FAMILIES = [
     Family(
         "HSET {a} a 1 b 2; HPEXPIREAT {a} 4102444800123 FIELDS 1 a",
         "HPERSIST {a} FIELDS 1 a; HINCRBY {a} a {n}; HINCRBYFLOAT {a} a {float}; HPEXPIRE {a} 1 FIELDS 1 a",
+    ),
+    # Each line replaces a deadline that has passed by the time that a recording is replayed.
+    Family(
+        "HSET {a} a 1 [b 2]; HPEXPIRE {a} 200 FIELDS 1 a",
+        f"""
+        HPERSIST {{a}} FIELDS 1 a; HEXPIRE {{a}} 2000000000 [(XX|GT)] FIELDS 1 a; HGETEX {{a}} PERSIST FIELDS 1 a
+        HGETEX {{a}} ({EXPIRY}) FIELDS 1 a; HSETEX {{a}} FXX [({EXPIRY})] FIELDS 1 a {{v}}
+        """,
+        crosses_databases=False,
     ),
     Family(
         "RPUSH {a} c a b a; RPUSH {b} 3 1 2",
@@ -169,7 +184,9 @@ FAMILIES = [
         redis: ARSET {a} {n} {v}; redis: ARMSET {a} 9000 {v}; redis: ARINSERT {a} {v}; redis: ARRING {a} 2 {v}
         redis: ARSEEK {a} {n}; redis: ARDEL {a} 1; redis: ARDELRANGE {a} 0 1
         redis: VADD {b} VALUES 2 1 1 c; redis: VREM {b} a; redis: VSETATTR {b} a {json}
+        redis: MOVE {a} 1; redis: COPY {a} {c} DB 1
         """,
+        crosses_databases=False,
     ),
 ]
 
@@ -243,5 +260,6 @@ class Workload:
     def run(self, lossy: bool = False) -> None:
         """Runs each line, or each lossy line, until it has an effect."""
         for family in FAMILIES:
-            for line in lines_for(self.product, family.lossy if lossy else family.lines):
+            exact = f"{family.lines}; {ACROSS}" if family.crosses_databases else family.lines
+            for line in lines_for(self.product, family.lossy if lossy else exact):
                 self.run_line(family, line)

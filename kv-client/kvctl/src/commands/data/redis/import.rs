@@ -13,6 +13,8 @@
 // The modules follow the path of a key; the report comes last.
 mod cut_over;
 mod follow;
+mod cross_database;
+mod read_back;
 mod replica;
 mod snapshot;
 pub(crate) mod changes;
@@ -141,6 +143,7 @@ impl Context {
         // Check the targets before the server starts a snapshot, but empty them only after it has arrived.
         writer.check_all(&databases).await?;
         writer.warn_of_hidden_keys(&databases).await;
+        writer.warn_of_remaining_keys(&databases).await;
         let (replica, dump) = Replica::attach(server, &Progress::endless(&self.output)).await?;
         self.if_stopped(Failure::interrupted("interrupted").advise(args.restart_hint()));
         writer.claim_all(databases).await?;

@@ -11,7 +11,11 @@ const UNSUPPORTED: [(&str, Topic); 7] = [
     ("restore-asking migrate", calls("dump_commands", "key migration", "use DUMP and RESTORE, or kvctl replicate")),
     (
         "move swapdb",
-        calls("database_commands", "cross-database commands", "keep such keys in one database, and RENAME them"),
+        calls(
+            "database_commands",
+            "cross-database commands",
+            "an import applies them, but applications must keep such keys in one database and RENAME them",
+        ),
     ),
     ("debug", calls("debug", "DEBUG", "remove it from the application")),
     ("acl|setuser acl|deluser acl|load acl|save", calls("acl", "ACL user management", "use kvctl user and kvctl role")),

@@ -1,7 +1,7 @@
 //! Classifies the commands of a Redis replication stream, and rewrites them as commands that a client may send.
 //!
 //! Not here: commands newer than Redis 7.2 (`equivalents`), sending commands (`writer`), why expiry times are shifted
-//! (`deferred_expiry`).
+//! (`deferred_expiry`), applying writes that span databases (`cross_database`).
 
 use bytes::Bytes;
 
@@ -105,16 +105,67 @@ fn expiry_ms(unit: &[u8], amount: &[u8], now_ms: u64) -> Option<u64> {
     Some(from.saturating_add_signed(parsed::<i64>(amount)?.saturating_mul(factor)))
 }
 
-/// Returns whether a write of this database also reads or changes another one.
-pub(super) fn spans_databases(words: &[Bytes], database: u64) -> bool {
-    match words.first().map(|name| &**name) {
-        Some(b"MOVE" | b"SWAPDB") => true,
-        Some(b"COPY") => {
-            let mut options = words.iter().skip(3).zip(words.iter().skip(4));
-            options.any(|(option, number)| option.eq_ignore_ascii_case(b"DB") && parsed(number) != Some(database))
-        }
-        Some(_) | None => false,
+/// A write that names another database than the selected one.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum CrossDatabaseWrite {
+    Transfer(Transfer),
+    Swap([u64; 2]),
+    /// The command has unknown arguments, so it may change any database.
+    Unknown,
+}
+
+/// A MOVE or COPY. It always replaces the target key, because a primary replicates it only if it was applied.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Transfer {
+    pub(super) is_move: bool,
+    /// The database of the source key.
+    pub(super) from: u64,
+    pub(super) source: Bytes,
+    /// The database of the target key.
+    pub(super) to: u64,
+    pub(super) target: Bytes,
+}
+
+impl Transfer {
+    pub(super) fn name(&self) -> &'static str {
+        if self.is_move { "MOVE" } else { "COPY" }
     }
+}
+
+/// Parses a write of this database. Returns `None` if it involves no other database.
+pub(super) fn cross_database_write(words: &[Bytes], database: u64) -> Option<CrossDatabaseWrite> {
+    let transfer = |is_move: bool, source: &Bytes, target: &Bytes, to: u64| {
+        let (source, target) = (source.clone(), target.clone());
+        CrossDatabaseWrite::Transfer(Transfer { is_move, from: database, source, to, target })
+    };
+    let (name, arguments) = words.split_first()?;
+    let write = match (&**name, arguments) {
+        (b"MOVE", [key, to]) => parsed(to).map(|to| transfer(true, key, key, to)),
+        (b"SWAPDB", [first, second]) => {
+            parsed(first).zip(parsed(second)).map(|(first, second)| CrossDatabaseWrite::Swap([first, second]))
+        }
+        (b"MOVE" | b"SWAPDB", _) => None,
+        (b"COPY", [source, target, options @ ..]) => match copy_databases(options) {
+            Some(named) if named.iter().all(|to| *to == database) => return None,
+            named => named.and_then(|mut named| named.pop()).map(|to| transfer(false, source, target, to)),
+        },
+        _ => return None,
+    };
+    Some(write.unwrap_or(CrossDatabaseWrite::Unknown))
+}
+
+/// Returns the databases in the options of COPY, of which the last counts. Returns `None` if an option is unknown.
+fn copy_databases(options: &[Bytes]) -> Option<Vec<u64>> {
+    let mut databases = Vec::new();
+    let mut options = options.iter();
+    while let Some(option) = options.next() {
+        match option.to_ascii_uppercase().as_slice() {
+            b"DB" => databases.push(parsed(options.next()?)?),
+            b"REPLACE" => {}
+            _ => return None,
+        }
+    }
+    Some(databases)
 }
 
 fn parsed<T: std::str::FromStr>(word: &[u8]) -> Option<T> {
@@ -150,10 +201,22 @@ mod tests {
         assert_eq!(sent("XADD s 1-1 limit 3"), "XADD s 1-1 limit 3");
     }
 
+    fn in_database_3(line: &'static str) -> Option<CrossDatabaseWrite> {
+        cross_database_write(&Vec::from_iter(line.split(' ').map(Bytes::from)), 3)
+    }
+
     #[test]
     fn a_copy_spans_databases_only_if_it_names_another() {
-        assert!(spans_databases(&["COPY", "a", "b", "REPLACE", "db", "4"].map(Bytes::from), 3));
-        assert!(!spans_databases(&["COPY", "a", "b", "DB", "3", "REPLACE"].map(Bytes::from), 3));
-        assert!(!spans_databases(&["COPY", "db", "db"].map(Bytes::from), 3));
+        let copy = Transfer { is_move: false, from: 3, source: "a".into(), to: 4, target: "b".into() };
+        assert_eq!(in_database_3("COPY a b DB 5 REPLACE db 4"), Some(CrossDatabaseWrite::Transfer(copy)));
+        assert_eq!(in_database_3("COPY a b DB 3 REPLACE"), None);
+        assert_eq!(in_database_3("COPY db db"), None);
+    }
+
+    #[test]
+    fn unknown_arguments_may_name_any_database() {
+        for line in ["COPY a b NEW", "COPY a b DB", "MOVE a 1 NEW", "MOVE a b", "SWAPDB 1"] {
+            assert_eq!(in_database_3(line), Some(CrossDatabaseWrite::Unknown), "{line}");
+        }
     }
 }

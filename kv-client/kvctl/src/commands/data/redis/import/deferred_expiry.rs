@@ -35,25 +35,28 @@ const PAGE_HASHES: usize = 50;
 pub(crate) struct DeferredExpiries(BTreeMap<u64, BTreeMap<Bytes, bool>>);
 
 impl DeferredExpiries {
+    /// Records a key that has a shifted expiry time, or with `has_fields` a hash whose fields have one.
+    pub(super) fn record(&mut self, database: u64, key: &[u8], has_fields: bool) {
+        // A copy, so that the key does not keep a whole buffer alive.
+        *self.0.entry(database).or_default().entry(Bytes::copy_from_slice(key)).or_default() |= has_fields;
+    }
+
     /// Records the key and returns the shifted expiry time to write.
     pub(super) fn defer(&mut self, database: u64, key: &[u8], at_ms: u64) -> u64 {
-        // A copy, so that the key does not keep a whole buffer alive.
-        self.0.entry(database).or_default().entry(Bytes::copy_from_slice(key)).or_default();
+        self.record(database, key, false);
         at_ms.checked_add(SHIFT_MS).filter(|later| *later <= EXPIRES_MS_MAX).unwrap_or(at_ms.min(SHIFT_MS - 1))
     }
 
     /// Records a hash and returns the shifted expiry time to write for one of its fields.
     pub(super) fn defer_field(&mut self, database: u64, key: &[u8], at_ms: u64) -> u64 {
-        self.0.entry(database).or_default().insert(Bytes::copy_from_slice(key), true);
+        self.record(database, key, true);
         at_ms.min(FIELD_SHIFT_MS - 1) + FIELD_SHIFT_MS
     }
 
     /// Records that `to` inherits the expiry of `from`, as after RENAME or COPY.
     pub(super) fn pass_on(&mut self, database: u64, from: &[u8], to: &[u8]) {
-        if let Some(keys) = self.0.get_mut(&database)
-            && let Some(&has_fields) = keys.get(from)
-        {
-            *keys.entry(Bytes::copy_from_slice(to)).or_default() |= has_fields;
+        if let Some(&has_fields) = self.0.get(&database).and_then(|keys| keys.get(from)) {
+            self.record(database, to, has_fields);
         }
     }
 

@@ -14,10 +14,12 @@ use kv_proto::timestamp;
 use kv_view::human;
 use tokio::time::{Instant, timeout_at};
 
-use super::changes::{ReplicatedCommand, classify, rewritten, spans_databases};
+use super::changes::{CrossDatabaseWrite, ReplicatedCommand, classify, cross_database_write, rewritten};
+use super::cross_database::{Transfers, swap};
 use super::deferred_expiry::DeferredExpiries;
 use super::equivalents::Translation;
 use super::replica::Spool;
+use super::report::reason;
 use super::writer::Writer;
 use crate::commands::data::redis::replies::{Words, bytes, items};
 use crate::commands::data::redis::server::RedisConnection;
@@ -44,6 +46,8 @@ pub(super) struct Follower<'a> {
     pub(super) writes: u64,
     /// The writes since MULTI, all for the selected database; `None` outside a transaction.
     transaction: Option<Vec<Words>>,
+    /// The latest writes, if they are transfers to another database.
+    transfers: Transfers,
 }
 
 impl<'a> Follower<'a> {
@@ -64,6 +68,7 @@ impl<'a> Follower<'a> {
             selected: 0,
             writes: 0,
             transaction: None,
+            transfers: Transfers::default(),
         }
     }
 
@@ -137,6 +142,7 @@ impl<'a> Follower<'a> {
                 boundary = self.offset;
             }
         }
+        self.flush_transfers().await?;
         self.writer.flush().await?;
         self.applied.set(boundary);
         Ok(())
@@ -146,10 +152,11 @@ impl<'a> Follower<'a> {
         if !matches!(change, ReplicatedCommand::Write(_) | ReplicatedCommand::None) {
             self.flush_transaction().await?;
         }
-        self.writes += u64::from(matches!(
-            change,
-            ReplicatedCommand::Write(_) | ReplicatedCommand::FlushDatabase | ReplicatedCommand::FlushAll
-        ));
+        let empties_database = matches!(change, ReplicatedCommand::FlushDatabase | ReplicatedCommand::FlushAll);
+        if empties_database {
+            self.flush_transfers().await?;
+        }
+        self.writes += u64::from(empties_database || matches!(change, ReplicatedCommand::Write(_)));
         match change {
             ReplicatedCommand::None => {}
             ReplicatedCommand::Select(database) => self.selected = database,
@@ -169,10 +176,11 @@ impl<'a> Follower<'a> {
 
     async fn write(&mut self, words: Words) -> Result<(), Failure> {
         let database = self.selected;
-        // Report these even from an unselected database, since they may affect a selected one.
-        if spans_databases(&words, database) {
-            self.writer.miss(database, &words, "it spans two databases");
+        // These may change a selected database even from an unselected one.
+        if let Some(write) = cross_database_write(&words, database) {
+            self.write_across_databases(write, &words).await?;
         } else if self.writer.takes(database) {
+            self.flush_transfers().await?;
             self.writer.report.changes += 1;
             let Translation { commands, losses } = rewritten(words, database, &mut self.expiries, timestamp::now_ms());
             for (why, key) in losses {
@@ -183,9 +191,37 @@ impl<'a> Follower<'a> {
                 None => self.writer.add(database, commands).await?,
             }
         } else if self.writer.wants(database) {
-            self.writer.miss(database, &words, "a database above 15");
+            self.writer.miss(database, &words, reason::HIGH_DATABASE);
         }
         Ok(())
+    }
+
+    async fn write_across_databases(&mut self, write: CrossDatabaseWrite, words: &Words) -> Result<(), Failure> {
+        self.flush_transaction().await?;
+        match write {
+            CrossDatabaseWrite::Transfer(transfer) => {
+                self.count_change([transfer.from, transfer.to]);
+                self.transfers.add(transfer, &mut self.writer, &mut self.expiries).await
+            }
+            CrossDatabaseWrite::Swap(databases) => {
+                self.count_change(databases);
+                self.flush_transfers().await?;
+                swap(databases, &mut self.writer, &mut self.expiries).await
+            }
+            CrossDatabaseWrite::Unknown => {
+                self.writer.miss(self.selected, words, "it has an unknown option");
+                Ok(())
+            }
+        }
+    }
+
+    fn count_change(&mut self, databases: [u64; 2]) {
+        let is_imported = databases.iter().any(|database| self.writer.takes(*database));
+        self.writer.report.changes += u64::from(is_imported);
+    }
+
+    async fn flush_transfers(&mut self) -> Result<(), Failure> {
+        self.transfers.apply(&mut self.writer, &mut self.expiries).await
     }
 
     /// Passes a transaction's buffered writes to the writer, because a transaction cannot span databases.

@@ -128,7 +128,7 @@ async fn download(server: &mut RedisConnection, dump: &mut File, progress: &Prog
     }
 }
 
-fn temp_file_failure(error: io::Error) -> Failure {
+pub(super) fn temp_file_failure(error: io::Error) -> Failure {
     Failure::local("use a file in", &std::env::temp_dir(), &error).advise("set TMPDIR to use another directory")
 }
 

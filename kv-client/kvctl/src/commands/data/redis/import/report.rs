@@ -27,6 +27,9 @@ pub(super) mod reason {
     pub(crate) const IDEMPOTENCY: &str = "the idempotency state of a stream (IDMP)";
     pub(crate) const TRIM_POLICY: &str = "the policy DELREF or ACKED of a stream's trim";
     pub(crate) const UNKNOWN_PAYLOAD: &str = "RESTORE: its value has an unknown format";
+    pub(crate) const HIGH_DATABASE: &str = "a database above 15";
+    pub(crate) const UNSELECTED_DATABASE: &str = "its data comes from a database that is not selected";
+    pub(crate) const MISSING_SOURCE: &str = "its source key was not imported";
 }
 
 /// The statistics of an import.

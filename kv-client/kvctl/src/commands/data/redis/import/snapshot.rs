@@ -18,6 +18,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::deferred_expiry::DeferredExpiries;
 use super::rebuild::{commands, losses, obstacle};
+use super::report::reason;
 use super::writer::{ExistingKeys, Writer};
 use crate::commands::data::redis::replies::words;
 use crate::io::exit::Failure;
@@ -127,7 +128,7 @@ async fn import_key(
         writer.report.expired += 1;
         return Ok(());
     }
-    if let Some(why) = obstacle(&name, &value).or((!writer.takes(database)).then_some("a database above 15")) {
+    if let Some(why) = obstacle(&name, &value).or((!writer.takes(database)).then_some(reason::HIGH_DATABASE)) {
         writer.report.miss(why, database, &name);
         return Ok(());
     }

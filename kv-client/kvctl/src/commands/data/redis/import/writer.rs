@@ -131,6 +131,27 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// Warns of each database that `--overwrite` does not empty because the source has no keys in it. An interrupted
+    /// import may have left keys there that the source has since moved or deleted.
+    pub(super) async fn warn_of_remaining_keys(&self, databases: &BTreeSet<u64>) {
+        if self.existing != ExistingKeys::Deleted {
+            return;
+        }
+        for database in (0..DATABASES.into()).filter(|database| self.wants(*database) && !databases.contains(database))
+        {
+            let redis = self.redis(database).timeout(self.context.global.timeout);
+            // A scan would create the database.
+            if self.context.client.keyspace(&format!("redis{database}")).routes().await.is_ok()
+                && matches!(Scan::new(&redis, "*").next().await, Ok(Some(_)))
+            {
+                self.context.output.note(&format!(
+                    "database {database} of this cluster keeps its keys while the source has none in it; if they are \
+                     from an earlier import, delete them with `kvctl redis -n {database} FLUSHDB` and start again"
+                ));
+            }
+        }
+    }
+
     /// Prepares the databases for writing. All are checked before any is emptied.
     pub(super) async fn claim_all(&mut self, mut databases: BTreeSet<u64>) -> Result<(), Failure> {
         databases.retain(|database| self.takes(*database) && !self.batches.contains_key(database));
@@ -213,6 +234,13 @@ impl<'a> Writer<'a> {
             self.flush_one(database).await?;
         }
         Ok(())
+    }
+
+    /// Claims a database and sends its buffered commands, so that reads from the returned database see them.
+    pub(super) async fn flushed(&mut self, database: u64) -> Result<Redis, Failure> {
+        self.claim_all(BTreeSet::from([database])).await?;
+        self.flush_one(database).await?;
+        Ok(self.redis(database))
     }
 
     async fn flush_one(&mut self, database: u64) -> Result<(), Failure> {
