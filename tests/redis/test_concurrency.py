@@ -1,13 +1,15 @@
-"""Commands that run at the same time as slow or large ones."""
+"""Commands that run at the same time as slow or large ones, and the order between connections."""
 
 import select
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 
+from containers import Node, until
 from doors import OK, cluster, connect, create_database, lead
 from large_workloads import MIB, expect, number
-from wire import Reply
+from wire import Connection, Reply
 
 
 class Concurrency(unittest.TestCase):
@@ -95,3 +97,37 @@ class Concurrency(unittest.TestCase):
                 values = [floor, *(int(reader.read().text or 0) for _ in keys)]
                 self.assertEqual(values, sorted(values))
             writing.result()
+
+
+class OrderBetweenConnections(unittest.TestCase):
+    """Orders that Redis has because it runs on one thread."""
+
+    nodes: list[Node]
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        cls.nodes = cls.enterClassContext(cluster())
+        with connect(cls.nodes[0]) as server:
+            create_database(server)
+
+    def test_a_message_reaches_a_subscription_that_was_sent_before_it(self) -> None:
+        with connect(self.nodes[0]) as subscriber, connect(self.nodes[0]) as publisher:
+            for client in (subscriber, publisher):
+                client.ask("PING")
+            for channel in range(1000):
+                subscriber.send(["SUBSCRIBE", channel])
+                expect(publisher, ["PUBLISH", channel, "x"], number(1))
+                self.assertEqual([subscriber.read().items[0].text for _ in range(2)], [b"subscribe", b"message"])
+
+    def test_a_worker_of_any_node_takes_a_job_before_its_producer_sees_it(self) -> None:
+        def assert_blocked(observer: Connection) -> None:
+            self.assertIn(b"blocked_clients:1\r", observer.ask("INFO", "clients").text)
+
+        for node in self.nodes:
+            queue = f"queue of {node.host}"
+            with connect(node) as worker, connect(node) as observer, connect(self.nodes[0]) as producer:
+                for job in range(5):
+                    worker.send(["BLMOVE", queue, "running", "LEFT", "RIGHT", 0])
+                    until(partial(assert_blocked, observer))
+                    self.assertEqual(producer.ask_all([["RPUSH", queue, job], ["LLEN", queue]]), [number(1), number(0)])
+                    self.assertEqual(worker.read(), Reply("$", b"%d" % job))

@@ -46,11 +46,17 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
     let deadline = began + Duration::from_millis(timeout_ms).min(TIMEOUT_MAX);
     let (unblock, mut unblocked) = oneshot::channel();
     let _blocked = Blocked(client);
-    client.state.lock().unblock = Some(unblock);
+    let mut unblock = Some(unblock);
+    let mut announced = waiter.announce();
     loop {
         tokio::select! {
             biased;
             () = client.gone.cancelled() => return Err(Failure::Close),
+            // Once INFO counts the client as blocked, pushes on all nodes take it into account.
+            () = &mut announced, if unblock.is_some() => {
+                client.state.lock().unblock = unblock.take();
+                continue;
+            }
             is_error = &mut unblocked => {
                 return if is_error == Ok(true) { Err(error("UNBLOCKED client unblocked via CLIENT UNBLOCK")) } else { Ok(nothing) };
             }

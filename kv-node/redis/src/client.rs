@@ -92,6 +92,8 @@ pub(crate) struct State {
     pub(crate) unblock: Option<oneshot::Sender<bool>>,
     /// Set by CLIENT CACHING until the next command or transaction starts.
     pub(crate) is_caching_set: bool,
+    /// Set by a push to an awaited key outside a script, until the client's next handoff.
+    pub(crate) has_pushed: bool,
     /// Encoded pushes that the connection task has not collected yet.
     pushes: BytesMut,
 }
@@ -176,6 +178,7 @@ impl Client {
             subscription_bytes: 0,
             unblock: None,
             is_caching_set: false,
+            has_pushed: false,
             pushes: BytesMut::new(),
         });
         let (waker, has_pushes, is_killed) = Default::default();

@@ -11,6 +11,7 @@
 
 mod begin;
 mod caching;
+mod ordering;
 mod repeat;
 mod wire;
 
@@ -30,9 +31,11 @@ use kv_values::spec::Effect;
 use tokio::time::{interval, sleep};
 
 use self::caching::CachedKeys;
+use self::ordering::Gate;
 use self::repeat::LARGE_REPLY_BYTES;
 pub use self::wire::Stream;
 use self::wire::{Backlog, Wire};
+use crate::awaited::Push;
 use crate::client::{Port, Settings, UNREAD_BYTES_MAX};
 use crate::commands::{Command, Handler};
 use crate::failure::{Failure, Result};
@@ -81,6 +84,7 @@ struct Connection {
     node: Option<u64>,
     /// A parsed request that must wait for earlier ones.
     next: Option<Decoded>,
+    gate: Gate,
     pipeline: Pipeline,
     in_flight: VecDeque<InFlightRequest>,
     transaction: Transaction,
@@ -106,6 +110,8 @@ struct InFlightRequest {
     is_muted: bool,
     /// Set only while a client of this node tracks keys.
     cached: Option<Box<CachedKeys>>,
+    /// Set if the request may add elements to keys that clients block on.
+    push: Option<Box<Push>>,
 }
 
 impl InFlightRequest {
@@ -191,6 +197,7 @@ impl Connection {
             session,
             settings,
             next: None,
+            gate: Gate::default(),
             pipeline: Pipeline::default(),
             in_flight: VecDeque::new(),
             transaction: Transaction::default(),
@@ -229,7 +236,8 @@ impl Connection {
             // Read first, so that a disconnect is noticed before a blocked command retries.
             let backlog = self.backlog();
             let mut has_moved = self.copying(self.wire.buffered(), |this| this.wire.read(context, backlog));
-            while self.answer(context) | self.begin_all() {
+            self.gate.note_input(has_moved);
+            while self.answer(context) | self.begin_all() | self.gate.poll(context) {
                 has_moved = true;
             }
             let unsent_bytes = if self.wire.is_full() { self.unsent(context) } else { 0 };
@@ -254,7 +262,7 @@ impl Connection {
 
     /// Returns whether no request of any kind can start yet.
     fn is_paused(&self) -> bool {
-        self.pipeline.is_blocked() || self.wire.is_full() || self.is_repeating
+        self.pipeline.is_blocked() || self.wire.is_full() || self.is_repeating || self.gate.is_closed()
     }
 
     fn backlog(&self) -> Backlog {

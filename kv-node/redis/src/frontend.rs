@@ -9,6 +9,7 @@ use kv_proto::pb::redis::v1::{Publication, RelayRequest, RelayResponse};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::awaited::Location;
 use crate::client::Port;
 use crate::connection::{self, Stream};
 use crate::node::{Caller, Node};
@@ -35,7 +36,7 @@ impl Frontend {
     ) -> BoxFuture<'static, ()> {
         let connection = connection::serve(stream, self.0.enter(port, addresses, caller));
         // A panic closes the connection, which is how RESP reports an unknown outcome.
-        self.0.node.contain(connection.boxed()).map(drop).boxed()
+        self.0.node.contain(self.0.arrivals.track(connection.boxed())).map(drop).boxed()
     }
 
     /// Sends messages to subscribers on all nodes, in order, without waiting for delivery.
@@ -44,8 +45,14 @@ impl Frontend {
     }
 
     /// Handles a relay request from another node's frontend.
-    #[must_use]
-    pub fn handle_relay(&self, request: RelayRequest) -> RelayResponse {
+    pub async fn handle_relay(&self, request: RelayRequest) -> RelayResponse {
+        self.0.awaited.record(Location::Peer(request.node_id), &request.awaited_keys);
+        if !request.ready_keys.is_empty() {
+            self.0.waits.serve(&request.ready_keys).await;
+        }
+        if !request.publications.is_empty() {
+            self.0.arrivals.barrier().await;
+        }
         let FrontendState { channels, relay, .. } = &*self.0;
         RelayResponse {
             receivers: request.publications.iter().map(|message| channels.deliver(message)).collect(),

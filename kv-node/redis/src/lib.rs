@@ -12,6 +12,8 @@ mod blocking;
 mod session;
 mod pipeline;
 mod waits;
+mod awaited;
+mod arrivals;
 mod tracking;
 mod monitors;
 mod sizes;

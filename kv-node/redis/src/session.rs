@@ -17,6 +17,8 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::arrivals::Arrivals;
+use crate::awaited::AwaitedKeys;
 use crate::channels::Channels;
 use crate::client::{Client, Port};
 use crate::failure::{Failure, Result, refusal};
@@ -50,6 +52,8 @@ pub(crate) struct FrontendState {
     pub(crate) channels: Channels,
     pub(crate) relay: Arc<Relay>,
     pub(crate) waits: Arc<BlockedClients>,
+    pub(crate) awaited: Arc<AwaitedKeys>,
+    pub(crate) arrivals: Arrivals,
     pub(crate) tracking: Arc<Tracking>,
     pub(crate) monitors: Monitors,
     pub(crate) stats: Statistics,
@@ -81,7 +85,8 @@ impl FrontendState {
     /// Creates the state. `commands` is the size of the command table.
     pub(crate) fn new(node: Arc<dyn Node>, tasks: TaskTracker, stop: CancellationToken, commands: usize) -> Self {
         let relay = Arc::new(Relay::new(Arc::clone(&node), tasks.clone()));
-        let waits = Arc::new(BlockedClients::new(Arc::clone(&node), tasks.clone(), stop.clone()));
+        let awaited = Arc::default();
+        let waits = Arc::new(BlockedClients::new(Arc::clone(&node), Arc::clone(&awaited), tasks.clone(), stop.clone()));
         let tracking = Arc::new(Tracking::new(Arc::clone(&node), tasks.clone(), stop.clone()));
         let (clients, channels, monitors, sizes, local_sizes, last_id) = Default::default();
         let stats = Statistics::new(commands);
@@ -94,6 +99,8 @@ impl FrontendState {
             channels,
             relay,
             waits,
+            awaited,
+            arrivals: Arrivals::default(),
             tracking,
             monitors,
             stats,

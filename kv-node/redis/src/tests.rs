@@ -3,6 +3,7 @@
 mod connections;
 mod memory;
 mod waiting;
+mod ordering;
 mod messages;
 mod tracking;
 mod monitoring;

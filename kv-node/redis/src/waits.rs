@@ -7,22 +7,25 @@
 //! Invariants: after a key changes, one client in each of its queues starts an attempt. That includes a change between
 //! a client's first attempt and its joining the queue.
 //!
-//! Not here: running the attempts (`blocking`).
+//! Not here: running the attempts (`blocking`); the keys that clients of other nodes block on (`awaited`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
+use futures::future::{BoxFuture, join_all};
+use futures::{FutureExt as _, StreamExt as _};
+use kv_proto::pb::redis::v1::{DatabaseKey, RelayRequest};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::awaited::{ANNOUNCEMENT_TTL, AwaitedKeys, Location, key_hash};
 use crate::failure::{Result, error};
 use crate::node::Node;
 
@@ -30,6 +33,11 @@ use crate::node::Node;
 const WATCH_LINGER: Duration = Duration::from_secs(10);
 /// The delay before restarting a watch that has ended.
 const WATCH_BACKOFF: Duration = Duration::from_millis(250);
+/// The least time between two announcements of all watched keys. The most is `WATCH_LINGER` longer.
+const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(5);
+const _: () = assert!(ANNOUNCEMENT_INTERVAL.as_secs() + WATCH_LINGER.as_secs() < ANNOUNCEMENT_TTL.as_secs());
+/// How long a command waits for blocked clients to take their elements. It is below the timeout of a relay request.
+const SERVE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The most keys that one command may block on.
 const COMMAND_KEYS_MAX: usize = 1024;
 /// The most watched keys on a node. Each needs a task and a stream.
@@ -40,6 +48,10 @@ type Key = (u32, Bytes);
 
 pub(crate) struct BlockedClients {
     node: Arc<dyn Node>,
+    node_id: OnceLock<u64>,
+    awaited: Arc<AwaitedKeys>,
+    /// When all watched keys were last announced.
+    announced: Mutex<Instant>,
     tasks: TaskTracker,
     stop: CancellationToken,
     /// A logical clock that orders key changes and the starts of waits.
@@ -53,6 +65,8 @@ struct WatchedKey {
     queues: BTreeMap<Bytes, WaitQueue>,
     /// When a waiter last left.
     left: Instant,
+    /// Signals that a waiter has left or found nothing.
+    progress: watch::Sender<()>,
 }
 
 #[derive(Default)]
@@ -60,6 +74,8 @@ struct WaitQueue {
     /// The waiters, ordered by ticket.
     waiters: BTreeMap<u64, watch::Sender<()>>,
     turn: Option<u64>,
+    /// The logical time at which the last attempt started that ended a chain of wake-ups.
+    drained: u64,
 }
 
 impl WaitQueue {
@@ -74,6 +90,11 @@ impl WaitQueue {
     fn wake(&mut self) {
         self.wake_from(Bound::Unbounded);
     }
+
+    /// Returns whether the clients that were waiting at a logical time have taken what the key held then.
+    fn has_served(&self, time: u64) -> bool {
+        self.drained > time || self.waiters.first_key_value().is_none_or(|(ticket, _)| *ticket > time)
+    }
 }
 
 /// A client's membership in the wait queues of its keys. Dropping it leaves the queues.
@@ -83,11 +104,22 @@ pub(crate) struct Waiter {
     keys: Vec<Key>,
     queue: Bytes,
     wakeup: watch::Receiver<()>,
+    /// The logical time at which the current attempt started.
+    attempt: u64,
+    /// The hashes of the keys that were not watched before this client joined.
+    new_keys: Vec<u64>,
 }
 
 impl BlockedClients {
-    pub(crate) fn new(node: Arc<dyn Node>, tasks: TaskTracker, stop: CancellationToken) -> Self {
-        Self { node, tasks, stop, clock: AtomicU64::new(1), keys: Mutex::default() }
+    pub(crate) fn new(
+        node: Arc<dyn Node>,
+        awaited: Arc<AwaitedKeys>,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+    ) -> Self {
+        let (node_id, keys) = Default::default();
+        let announced = Mutex::new(Instant::now());
+        Self { node, node_id, awaited, announced, tasks, stop, clock: AtomicU64::new(1), keys }
     }
 
     /// Returns the next logical time. A client must take its ticket before its first attempt.
@@ -113,10 +145,17 @@ impl BlockedClients {
         }
         let queue = queue.unwrap_or_else(|| ticket.to_string().into());
         let (waker, wakeup) = watch::channel(());
+        let mut new_keys = Vec::new();
         for key in &keys {
             let waited = all.entry(key.clone()).or_insert_with(|| {
+                new_keys.push(key_hash(database, &key.1));
                 self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(Arc::clone(self).follow(key.clone())));
-                WatchedKey { changed: 0, queues: BTreeMap::new(), left: Instant::now() }
+                WatchedKey {
+                    changed: 0,
+                    queues: BTreeMap::new(),
+                    left: Instant::now(),
+                    progress: watch::Sender::new(()),
+                }
             });
             let own = waited.queues.entry(queue.clone()).or_default();
             own.waiters.insert(ticket, waker.clone());
@@ -124,7 +163,56 @@ impl BlockedClients {
                 own.wake();
             }
         }
-        Ok(Waiter { waits: Arc::clone(self), ticket, keys, queue, wakeup })
+        Ok(Waiter { waits: Arc::clone(self), ticket, keys, queue, wakeup, attempt: ticket, new_keys })
+    }
+
+    /// Wakes the clients that are blocked on these keys, and waits until they have taken what they can.
+    pub(crate) async fn serve(&self, keys: &[DatabaseKey]) {
+        let keys: Vec<Key> = keys.iter().map(|DatabaseKey { database, key }| (*database, key.clone())).collect();
+        let began = self.ticket();
+        keys.iter().for_each(|key| self.changed(key));
+        let served = async {
+            for key in &keys {
+                while let Some(mut progress) = self.unserved(key, began) {
+                    let _ = progress.changed().await;
+                }
+            }
+        };
+        let _ = timeout(SERVE_TIMEOUT, served).await;
+    }
+
+    /// Subscribes to a key's progress, unless its clients have been served since a logical time.
+    fn unserved(&self, key: &Key, time: u64) -> Option<watch::Receiver<()>> {
+        let all = self.keys.lock();
+        let waited = all.get(key).filter(|waited| !waited.queues.values().all(|queue| queue.has_served(time)))?;
+        Some(waited.progress.subscribe())
+    }
+
+    /// Informs all nodes that clients of this node block on these keys. The calls proceed even if the result is dropped.
+    fn announce(self: &Arc<Self>, awaited_keys: Vec<u64>) -> BoxFuture<'static, ()> {
+        if awaited_keys.is_empty() {
+            return std::future::ready(()).boxed();
+        }
+        self.awaited.record(Location::Local, &awaited_keys);
+        let node_id = *self.node_id.get_or_init(|| self.node.node_info().node);
+        let request = RelayRequest { node_id, awaited_keys, ..RelayRequest::default() };
+        let node = Arc::clone(&self.node);
+        let calls = async move {
+            join_all(node.reachable_nodes().into_iter().map(|peer| node.relay(peer, request.clone()))).await;
+        };
+        self.tasks
+            .spawn(self.stop.clone().run_until_cancelled_owned(self.node.contain(calls.boxed())))
+            .map(drop)
+            .boxed()
+    }
+
+    fn renew_announcements(self: &Arc<Self>) {
+        let mut announced = self.announced.lock();
+        if announced.elapsed() >= ANNOUNCEMENT_INTERVAL {
+            *announced = Instant::now();
+            let hashes = self.keys.lock().keys().map(|(database, key)| key_hash(*database, key)).collect();
+            drop(self.announce(hashes));
+        }
     }
 
     /// Returns the number of keys that have waiters.
@@ -151,6 +239,7 @@ impl BlockedClients {
         let keep = async {
             while let Some(until) = self.kept_until(&key) {
                 sleep_until(until).await;
+                self.renew_announcements();
             }
         };
         tokio::select! { () = listen => {}, () = keep => {} }
@@ -176,12 +265,18 @@ impl BlockedClients {
 }
 
 impl Waiter {
+    /// Announces the keys that this client is the first to block on. Call this once, after joining.
+    pub(crate) fn announce(&mut self) -> BoxFuture<'static, ()> {
+        self.waits.announce(std::mem::take(&mut self.new_keys))
+    }
+
     /// Waits until this client should retry.
     pub(crate) async fn woken(&mut self) {
         // The queues own the senders, so this fails only if the waiter has no keys.
         if self.wakeup.changed().await.is_err() {
             std::future::pending().await
         }
+        self.attempt = self.waits.ticket();
     }
 
     /// Records that an attempt found nothing. Later waiters would find nothing either, so the next one is woken only if
@@ -189,16 +284,19 @@ impl Waiter {
     pub(crate) fn rest(&self, was_hindered: bool) {
         let mut all = self.waits.keys.lock();
         // If the waiter was woken again in the meantime, it keeps its turn for the next attempt.
-        if self.wakeup.has_changed().unwrap_or(false) {
-            return;
-        }
+        let keeps_turn = self.wakeup.has_changed().unwrap_or(false);
         for key in &self.keys {
-            match all.get_mut(key).and_then(|waited| waited.queues.get_mut(&self.queue)) {
-                Some(queue) if queue.turn == Some(self.ticket) && was_hindered => {
-                    queue.wake_from(Bound::Excluded(self.ticket))
+            let Some(waited) = all.get_mut(key) else { continue };
+            let Some(queue) = waited.queues.get_mut(&self.queue) else { continue };
+            if queue.turn == Some(self.ticket) && !keeps_turn {
+                queue.turn = None;
+                if was_hindered {
+                    queue.wake_from(Bound::Excluded(self.ticket));
                 }
-                Some(queue) if queue.turn == Some(self.ticket) => queue.turn = None,
-                Some(_) | None => {}
+            }
+            if !was_hindered || queue.turn.is_none() {
+                queue.drained = queue.drained.max(self.attempt);
+                waited.progress.send_replace(());
             }
         }
     }
@@ -217,6 +315,7 @@ impl Drop for Waiter {
                 queue.wake();
             }
             waited.left = Instant::now();
+            waited.progress.send_replace(());
         }
     }
 }

@@ -187,6 +187,6 @@ impl RedisPeerService for Api {
     }
 
     async fn relay(&self, request: Request<RelayRequest>) -> Result<Response<RelayResponse>, Status> {
-        Ok(Response::new(self.frontend.handle_relay(request.into_inner())))
+        Ok(Response::new(self.frontend.handle_relay(request.into_inner()).await))
     }
 }

@@ -10,6 +10,7 @@ use kv_values::spec::Effect;
 
 use super::caching::CachedKeys;
 use super::{Connection, InFlightRequest, RequestState};
+use crate::awaited::Push;
 use crate::blocking;
 use crate::client::ReplyMode;
 use crate::commands::{self, Command, Handler};
@@ -48,7 +49,13 @@ impl Connection {
 
     fn refuse(&mut self, failure: Failure) {
         self.transaction.abort();
-        self.track(RequestState::Refused(failure), None, (Dependency::Free, 0), (Bytes::new(), Instant::now()), None);
+        self.track(
+            RequestState::Refused(failure),
+            None,
+            (Dependency::Free, 0),
+            (Bytes::new(), Instant::now()),
+            (None, None),
+        );
     }
 
     /// Starts a request, or returns it if it must wait for earlier ones.
@@ -69,12 +76,16 @@ impl Connection {
         if is_throttled || !self.pipeline.allows(dependency, bytes) {
             return Some(request);
         }
+        if !is_queued && self.must_yield(command, &request.words) {
+            return Some(request);
+        }
         let mut cached = None;
         if !is_queued && self.session.shared.tracking.is_active() {
             let Some(keys) = self.register_keys(command, &request.words) else { return Some(request) };
             cached = Some(keys);
         }
         let Request { words, frame } = request;
+        let push = if is_queued { None } else { self.record_push(command, &words) };
         let began = Instant::now();
         let work = self
             .permit(command, is_queued)
@@ -86,7 +97,7 @@ impl Connection {
         let mut state = self.session.client.state.lock();
         (state.last, state.queued) = ((command.spec.name, began), self.transaction.queued());
         drop(state);
-        self.track(work, Some(command), (dependency, bytes), (frame, began), cached);
+        self.track(work, Some(command), (dependency, bytes), (frame, began), (cached, push));
         None
     }
 
@@ -96,7 +107,7 @@ impl Connection {
         command: Option<&'static Command>,
         (dependency, bytes): (Dependency, usize),
         (frame, began): (Bytes, Instant),
-        cached: Option<Box<CachedKeys>>,
+        (cached, push): (Option<Box<CachedKeys>>, Option<Box<Push>>),
     ) {
         let is_about_replies = command.is_some_and(|command| matches!(command.spec.name, "client|reply" | "reset"));
         let is_muted = self.settings.replies != ReplyMode::On && !is_about_replies;
@@ -105,7 +116,17 @@ impl Connection {
             self.session.client.state.lock().settings.replies = ReplyMode::On;
         }
         self.pipeline.begin(dependency, bytes);
-        self.in_flight.push_back(InFlightRequest { work, command, dependency, bytes, frame, began, is_muted, cached });
+        self.in_flight.push_back(InFlightRequest {
+            work,
+            command,
+            dependency,
+            bytes,
+            frame,
+            began,
+            is_muted,
+            cached,
+            push,
+        });
     }
 
     fn dependency(&self, command: &Command, words: &[Bytes]) -> Dependency {

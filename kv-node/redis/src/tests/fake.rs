@@ -160,7 +160,7 @@ impl Node for Fake {
     async fn relay(&self, node: u64, request: RelayRequest) -> Option<RelayResponse> {
         tokio::task::yield_now().await;
         let frontend = self.1.frontends.lock().get(&node)?.upgrade()?;
-        Some(frontend.handle_relay(request))
+        Some(frontend.handle_relay(request).await)
     }
 
     async fn slots(&self) -> Result<Vec<ShardSlots>, ServiceError> {

@@ -74,7 +74,7 @@ async fn messages_reach_only_those_who_may_hear_them() {
     cluster.world.is_revoked.store(true, SeqCst);
     let publications = vec![Default::default()];
     let request = kv_proto::pb::redis::v1::RelayRequest { publications, ..Default::default() };
-    assert_eq!(cluster.frontends[0].handle_relay(request).receivers, [0]);
+    assert_eq!(cluster.frontends[0].handle_relay(request).await.receivers, [0]);
 }
 
 #[tokio::test]
