@@ -42,6 +42,7 @@ use kv_redis::node::ShardQueueId;
 use kv_redis::{BufferBudgets, Frontend};
 use kv_values::limits::LARGE_REQUEST_BYTES;
 use kv_values::sweep::LinkedValues;
+use kv_values::version::RedisVersion;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -50,6 +51,7 @@ use self::large_rounds::LargeRounds;
 use self::queues::Queues;
 use self::threads::Threads;
 use crate::admission::{Admission, Permit};
+use crate::config::live::REDIS_VERSION;
 use crate::node::NodeShared;
 use crate::panics::supervise;
 use crate::serve::Server;
@@ -209,6 +211,16 @@ impl Redis {
         let view = self.shared().view.load();
         let set = view.catalog().settings.iter().find(|setting| setting.name == NOTIFICATIONS);
         set.map_or(&self.shared().config.redis_notifications, |setting| &setting.value).clone()
+    }
+
+    /// Returns the Redis version to announce: that of the setting, or else the newest that the feature level allows.
+    fn announced_version(&self) -> RedisVersion {
+        let shared = self.shared();
+        let view = shared.view.load();
+        let set = view.catalog().settings.iter().find(|setting| setting.name == REDIS_VERSION);
+        let text = set.map_or(&shared.config.redis_version, |setting| &setting.value);
+        let chosen = Some(text).filter(|text| !text.is_empty()).and_then(|text| text.parse().ok());
+        chosen.unwrap_or_else(|| RedisVersion::at_level(shared.host.context().level()))
     }
 }
 

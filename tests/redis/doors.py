@@ -57,6 +57,12 @@ def connect(node: Node) -> closing[Connection]:
     return closing(Connection((node.host, REDIS_PORT)))
 
 
+def info(server: Connection, *sections: str) -> dict[str, str]:
+    """Returns the fields of INFO."""
+    lines = server.ask("INFO", *sections).text.decode().splitlines()
+    return dict(line.split(":", 1) for line in lines if ":" in line)
+
+
 def empty(server: Connection) -> None:
     """Has the selected database exist, without keys."""
     answers = [server.ask("SET", "first", "use"), server.ask("FLUSHDB")]

@@ -10,7 +10,7 @@ from redis import Redis
 from redis.sentinel import Sentinel
 
 from containers import WITHIN_SECONDS, Node, until
-from doors import OK, cluster, connect, control, create_database, dead, empty
+from doors import OK, cluster, connect, control, create_database, dead, empty, info
 from ports import REDIS_CLUSTER_PORT, REDIS_PORT
 from programs import FOLDER
 from wire import Connection, Reply
@@ -160,6 +160,31 @@ class Inspection(Emptied):
             self.assertEqual(self.writer.ask("SET", "a", 'say "hi"'), OK)
             line = monitor.next_command()
         self.assertEqual((line["db"], line["command"]), (0, 'SET a say "hi"'))
+
+    def test_the_announced_version_follows_its_setting(self) -> None:
+        def assert_announced(version: str, number: int) -> None:
+            script = "return {redis.REDIS_VERSION, redis.call('INFO'):match('version:(%S+)'), redis.REDIS_VERSION_NUM}"
+            replies = [self.writer.ask("HELLO").items[3], *self.writer.ask("EVAL", script, 0).items]
+            self.assertEqual([reply.text.decode() for reply in replies], [version] * 3 + [str(number)])
+            self.assertEqual(info(self.writer, "server")["redis_version"], version)
+
+        assert_announced("7.4.0", 0x070400)
+        control(nodes, "settings", "set", "redis_version=8.2")
+        until(lambda: assert_announced("8.2.0", 0x080200))
+        control(nodes, "settings", "reset", "redis_version")
+        until(lambda: assert_announced("7.4.0", 0x070400))
+
+    def test_lookups_and_expired_keys_add_up_over_the_nodes(self) -> None:
+        servers = [self.enterContext(connect(node)) for node in nodes]
+
+        def counts(field: str) -> list[int]:
+            return [int(info(server, "stats")[field]) for server in servers]
+
+        self.assertEqual([server.ask("CONFIG", "RESETSTAT") for server in servers], [OK] * 3)
+        for key in KEYS:
+            self.writer.ask_all([("GET", key), ("SET", key, 1), ("EXISTS", key, key), ("PEXPIRE", key, 50)])
+        self.assertEqual((counts("keyspace_hits"), counts("keyspace_misses")), ([6, 0, 0], [3, 0, 0]))
+        until(lambda: self.assertEqual(sum(counts("expired_keys")), 3))
 
     def test_the_counts_of_the_cluster_ports_add_up(self) -> None:
         tagged = [f"{{a}}{number}" for number in range(1500)]

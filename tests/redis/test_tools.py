@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import unittest
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 from redis import Redis, WatchError
@@ -13,13 +13,32 @@ from redis.client import PubSub
 from redis.exceptions import NoScriptError
 
 from containers import NET, WITHIN_SECONDS, Node, await_catalog, get, until
-from doors import cluster, connect, create_database, empty, lead, url
+from doors import cluster, connect, control, create_database, empty, info, lead, url
 from ports import REDIS_CLUSTER_PORT, REDIS_PORT, spare_port
 from tiers import long_tier
+from wire import Connection, needs_redis, redis_server
 
 # A node that is silent for an election's timeout, as on a busy machine, loses its leaders and PUBLISH's count.
 PATIENT = ("--election-timeout-min=4s", "--election-timeout-max=5s")
+LOOKUP_SETUP = """
+    FLUSHDB; MSET s 1 s2 2; RPUSH l 1 2 3; SADD t 1 2; ZADD z 1 a 2 b; HSET h f 1; PFADD p a; GEOADD g 1 1 a;
+    XADD x 1-1 f v; XGROUP CREATE x g 0; CONFIG RESETSTAT"""
+# A comma and a space separate the commands of one case.
+LOOKUP_COMMANDS = """
+    GET s; GET no; GET l; MGET s no s; SET s 1; SET s 1 NX; SET s 1 GET; SET no 1 GET; SET s get; GETSET s 1; GETDEL s;
+    GETEX no EX 10; APPEND s 1; INCR s; STRLEN s; GETRANGE s x 1; LCS s no; EXISTS s no s; TOUCH s no; TYPE s; TTL no;
+    EXPIRE s 100; DEL s no; RENAME s d; COPY s s2; COPY no d; DUMP s; OBJECT ENCODING no; MEMORY USAGE s;
+    WATCH s no, UNWATCH; KEYS *; SCAN 0; RANDOMKEY; SETBIT s 1 1; BITCOUNT s; BITOP AND d s no; BITOP OR s s s2;
+    BITFIELD s GET u8 0; BITFIELD s GET u8 0 INCRBY u8 0 1; PFADD p c; PFCOUNT p no; PFMERGE d p no; LRANGE l 0 1;
+    LINDEX no 0; LPOP l; BLPOP l 1; SORT l STORE d; SORT l BY w* GET s*; SORT_RO l GET s* GET #; SMISMEMBER t 1 2;
+    SPOP t; SSCAN t 0; SINTER no t; SUNION t no; SDIFF no t; SINTERCARD 2 t no; SINTERSTORE d t t; SUNIONSTORE t t no;
+    SDIFFSTORE d t no; SMOVE t d 1; ZSCORE z no; ZRANGESTORE d z 0 1; ZUNION 2 z no; ZUNIONSTORE d 2 z no;
+    ZINTERSTORE d 2 z t; ZDIFFSTORE d 2 z t; ZPOPMIN z; HGET h no; HGETALL no; HSET h g 1; GEODIST g a a;
+    GEOSEARCHSTORE d g FROMMEMBER a BYRADIUS 1 km; GEORADIUS g 1 1 1 km STORE d; GEORADIUSBYMEMBER g a 1 km;
+    XRANGE x - +; XACK x g 1-1; XPENDING x g; XCLAIM x g c 0 1-1; XAUTOCLAIM x g c 0 0; XINFO GROUPS no; XDEL x 1-1;
+    EVAL return(redis.call('MGET','s','no')) 1 l; MULTI, GET no, SET no 1, GET no, EXEC; MULTI, GET s, DISCARD"""
 nodes: list[Node] = []
+needs_exporter = unittest.skipUnless(shutil.which("prometheus-redis-exporter"), "redis_exporter is missing")
 
 
 def setUpModule() -> None:
@@ -175,18 +194,72 @@ class Tools(Emptied):
         self.assertLessEqual({"PING_INLINE", "SET", "INCR", "SPOP", "ZPOPMIN", "LRANGE_600", "MSET"}, tests)
         self.assertEqual(self.cli("GET", "counter:__rand_int__"), "200\n")
 
-    @unittest.skipUnless(shutil.which("prometheus-redis-exporter"), "redis_exporter is missing")
-    def test_the_exporter_scrapes_without_an_error(self) -> None:
-        self.server.ask("RPUSH", "queue", "a", "b", "c")
+    def scrape(self, *options: str) -> list[str]:
+        """Returns the lines of redis_exporter for the first node."""
         address = f"{NET}.58:{spare_port()}"
-        options = [f"--redis.addr={url(nodes[0])}", f"--web.listen-address={address}", "--check-keys=db0=que*"]
-        with subprocess.Popen(["prometheus-redis-exporter", *options], stderr=subprocess.PIPE, text=True) as exporter:
+        command = ["prometheus-redis-exporter", f"--redis.addr={url(nodes[0])}", f"--web.listen-address={address}"]
+        with subprocess.Popen([*command, *options], stderr=subprocess.PIPE, text=True) as exporter:
             try:
                 until(lambda: get(f"http://{address}/metrics"))
                 metrics = get(f"http://{address}/metrics").splitlines()
             finally:
                 exporter.kill()
             self.assertNotIn("level=error", exporter.communicate()[1])
+        return metrics
+
+    @needs_exporter
+    def test_the_exporter_scrapes_without_an_error(self) -> None:
+        self.server.ask("RPUSH", "queue", "a", "b", "c")
+        metrics = self.scrape("--check-keys=db0=que*")
         self.assertIn("redis_up 1", metrics)
         self.assertIn('redis_exporter_last_scrape_error{err=""} 0', metrics)
         self.assertIn('redis_key_size{db="db0",key="queue"} 3', metrics)
+
+    @needs_exporter
+    def test_the_exporter_has_the_series_of_the_usual_dashboards(self) -> None:
+        lead(nodes, nodes[0])
+        self.server.ask_all([("CONFIG", "RESETSTAT"), ("SET", "a", 1, "PX", 50), ("SET", "b", 1)])
+        self.server.ask_all([("GET", "b"), ("MGET", "b", "c"), ("LPOP", "b")])
+        until(lambda: self.assertEqual(info(self.server, "stats")["expired_keys"], "1"))
+        lines = [line.rsplit(" ", 1) for line in self.scrape("--include-system-metrics") if line.startswith("redis_")]
+        values = {name.removeprefix("redis_"): float(value) for name, value in lines}
+        counts = {
+            "keyspace_hits_total": 2,
+            "keyspace_misses_total": 1,
+            "expired_keys_total": 1,
+            "evicted_keys_total": 0,
+            "rejected_connections_total": 0,
+            'errors_total{err="WRONGTYPE"}': 1,
+            'commands_total{cmd="set"}': 2,
+        }
+        self.assertEqual({name: values.get(name) for name in counts}, counts)
+        for name in ("cpu_user_seconds_total", "cpu_sys_seconds_total", "total_system_memory_bytes"):
+            self.assertGreater(values[name], 0, name)
+        self.assertTrue(any(name.startswith('latency_percentiles_usec{cmd="get"') for name in values))
+
+
+class Statistics(Emptied):
+    """The counters of INFO that monitoring tools read."""
+
+    @needs_redis
+    def test_commands_count_the_same_hits_and_misses_as_in_redis(self) -> None:
+        def lookups(server: Connection, command: str) -> tuple[str, str]:
+            server.ask_all([line.split() for line in [*LOOKUP_SETUP.split(";"), *command.split(", ")]])
+            fields = info(server, "stats")
+            return fields["keyspace_hits"], fields["keyspace_misses"]
+
+        with redis_server() as address, closing(Connection(address)) as redis:
+            for command in LOOKUP_COMMANDS.split(";"):
+                with self.subTest(command.strip()):
+                    self.assertEqual(lookups(self.server, command), lookups(redis, command))
+
+    def test_a_connection_above_the_limit_counts_as_rejected(self) -> None:
+        def connect_once_more() -> None:
+            reply = self.enterContext(connect(nodes[0])).ask("PING")
+            self.assertEqual(reply.text, b"ERR max number of clients reached")
+
+        self.server.ask("CONFIG", "RESETSTAT")
+        control(nodes, "settings", "set", "connections_max=8")
+        self.addCleanup(control, nodes[1:], "settings", "reset", "connections_max")
+        until(connect_once_more)
+        self.assertEqual(info(self.server, "stats")["rejected_connections"], "1")

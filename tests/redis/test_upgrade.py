@@ -11,7 +11,7 @@ from threading import Event
 
 from compare import contents
 from containers import ROOT, Node, await_catalog, until
-from doors import OK, cluster, connect, control, create_database, lead
+from doors import OK, cluster, connect, control, create_database, info, lead
 from large_workloads import MIB, QUICK, expect, noise, number, transaction
 from tiers import long_tier
 from wire import Connection, Reply, Word
@@ -90,6 +90,7 @@ class RollingUpgrade(unittest.TestCase):
 
         server = self.enterContext(connect(nodes[0]))
         self.check_writes(server, writers)
+        self.assertEqual(info(server, "server")["redis_version"], "7.4.0")
         lead(nodes, nodes[1])
         self.grow_old_values(server, writers[0].prefix)
         for workload in QUICK:
@@ -108,6 +109,7 @@ class RollingUpgrade(unittest.TestCase):
                 yield f"a leader transfer to {leader.host}"
             with connect(node) as server:
                 self.assertIn(b"feature level", server.ask("SET", "early", noise(2 * MIB)).text)
+                self.assertEqual(info(server, "server")["redis_version"], "7.2.4")
         until(lambda: control(nodes, "upgrade", "finish"))
         await_catalog(nodes)
         yield "the end of the upgrade"

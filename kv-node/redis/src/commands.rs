@@ -33,9 +33,6 @@ use crate::client::Port;
 use crate::failure::{Failure, Result};
 use crate::session::Session;
 
-/// The Redis version whose command set is implemented.
-const VERSION: &str = "7.2.4";
-
 type Now = fn(&Session, Args<'_>) -> Result<Reply>;
 type Later = for<'a> fn(&'a Session, Args<'a>) -> BoxFuture<'a, Result<Reply>>;
 

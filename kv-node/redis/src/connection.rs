@@ -11,6 +11,7 @@
 
 mod begin;
 mod caching;
+mod count;
 mod ordering;
 mod repeat;
 mod wire;
@@ -27,7 +28,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kv_resp::Reply;
 use kv_values::limits::LARGE_REQUEST_BYTES;
-use kv_values::spec::Effect;
+use kv_values::round::{JobResponse, Lookups};
 use tokio::time::{interval, sleep};
 
 use self::caching::CachedKeys;
@@ -37,11 +38,11 @@ pub use self::wire::Stream;
 use self::wire::{Backlog, Wire};
 use crate::awaited::Push;
 use crate::client::{Port, Settings, UNREAD_BYTES_MAX};
-use crate::commands::{Command, Handler};
+use crate::commands::Command;
 use crate::failure::{Failure, Result};
 use crate::node::PendingJob;
 use crate::pipeline::{Dependency, Pipeline};
-use crate::request::{Decoded, words_of};
+use crate::request::Decoded;
 use crate::session::Session;
 use crate::transaction::Transaction;
 
@@ -112,6 +113,8 @@ struct InFlightRequest {
     cached: Option<Box<CachedKeys>>,
     /// Set if the request may add elements to keys that clients block on.
     push: Option<Box<Push>>,
+    /// The lookups of the job's latest evaluation, so that a repeated read counts once.
+    lookups: Lookups,
 }
 
 impl InFlightRequest {
@@ -128,6 +131,8 @@ enum RequestState {
     Job(PendingJob),
     /// A WATCH command and its keys.
     Watch(PendingJob, Vec<Bytes>),
+    /// A read that runs again, for lack of memory.
+    Repeat(BoxFuture<'static, Result<JobResponse>>),
     Task(BoxFuture<'static, Result<Reply>>),
 }
 
@@ -183,8 +188,14 @@ async fn run(parked: ParkedConnection, session: &Session, is_busy: bool) -> Opti
     None
 }
 
-fn evaluated(session: &Session, pending: &mut PendingJob, context: &mut Context<'_>) -> Poll<Result<Reply>> {
+fn evaluated(
+    session: &Session,
+    pending: &mut PendingJob,
+    lookups: &mut Lookups,
+    context: &mut Context<'_>,
+) -> Poll<Result<Reply>> {
     let answer = ready!(Pin::new(pending).poll(context)).map_err(|_| Failure::Close)??;
+    *lookups = answer.lookups;
     session.shared.publish(answer.publications);
     Poll::Ready(Ok(answer.reply))
 }
@@ -320,7 +331,7 @@ impl Connection {
         let mut bytes = 0;
         for in_flight in &mut self.in_flight {
             if let RequestState::Job(pending) = &mut in_flight.work
-                && let Poll::Ready(result) = evaluated(&self.session, pending, context)
+                && let Poll::Ready(result) = evaluated(&self.session, pending, &mut in_flight.lookups, context)
             {
                 in_flight.work = RequestState::Done(result);
             }
@@ -330,17 +341,21 @@ impl Connection {
     }
 
     fn poll_first(&mut self, context: &mut Context<'_>) -> Poll<Result<Reply>> {
-        match self.in_flight.front_mut().map(|in_flight| &mut in_flight.work) {
-            None => Poll::Pending,
-            Some(RequestState::Refused(failure)) => Poll::Ready(Err(failure.clone())),
-            Some(RequestState::Done(result)) => Poll::Ready(std::mem::replace(result, Err(Failure::Silent))),
-            Some(RequestState::Job(pending)) => evaluated(&self.session, pending, context),
-            Some(RequestState::Watch(pending, keys)) => {
-                let reply: Result<Reply> = ready!(evaluated(&self.session, pending, context));
+        let Some(InFlightRequest { work, lookups, .. }) = self.in_flight.front_mut() else { return Poll::Pending };
+        match work {
+            RequestState::Refused(failure) => Poll::Ready(Err(failure.clone())),
+            RequestState::Done(result) => Poll::Ready(std::mem::replace(result, Err(Failure::Silent))),
+            RequestState::Job(pending) => evaluated(&self.session, pending, lookups, context),
+            RequestState::Watch(pending, keys) => {
+                let reply: Result<Reply> = ready!(evaluated(&self.session, pending, lookups, context));
                 self.watches -= 1;
                 Poll::Ready(self.transaction.watch(self.settings.database, keys, reply?))
             }
-            Some(RequestState::Task(task)) => task.poll_unpin(context),
+            RequestState::Repeat(read) => read.poll_unpin(context).map_ok(|answer| {
+                *lookups = answer.lookups;
+                answer.reply
+            }),
+            RequestState::Task(task) => task.poll_unpin(context),
         }
     }
 
@@ -378,30 +393,5 @@ impl Connection {
     fn end(&mut self) {
         (self.is_closing, self.next) = (true, None);
         self.wire.stop_reading();
-    }
-
-    fn count(&self, in_flight: &InFlightRequest, reply: Option<&Reply>) {
-        let Session { shared, client } = &self.session;
-        let error = if let Some(Reply::Error(text)) = reply { Some(text) } else { None };
-        error.iter().for_each(|text| shared.stats.error(text));
-        let Some((command, calls)) =
-            in_flight.command.and_then(|command| Some((command, shared.stats.of(command.number)?)))
-        else {
-            return;
-        };
-        if matches!(in_flight.work, RequestState::Refused(_)) {
-            return calls.rejected.add(client.id, 1);
-        }
-        error.iter().for_each(|_| calls.failed.add(client.id, 1));
-        // Time spent blocked, or queued behind other commands with a ready reply, does not count as latency.
-        let is_timed = !command.spec.effect.blocks() && !matches!(command.run, Handler::Quick(_) | Handler::Multi);
-        let now = if is_timed { Instant::now() } else { in_flight.began };
-        let took = now.duration_since(in_flight.began);
-        calls.ran(client.id, took);
-        // Commands that the frontend handles are not logged, because some carry passwords.
-        let is_logged = command.spec.effect != Effect::None || matches!(command.run, Handler::Exec | Handler::Publish);
-        if is_timed && is_logged && shared.stats.is_slow(&*shared.node, now, took) {
-            shared.stats.note_slow(client, &words_of(&in_flight.frame), took);
-        }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -42,6 +43,16 @@ impl Frontend {
     /// Sends messages to subscribers on all nodes, in order, without waiting for delivery.
     pub fn publish(&self, publications: Vec<Publication>) {
         self.0.publish(publications);
+    }
+
+    /// Counts a connection that was refused instead of being served.
+    pub fn count_rejected_connection(&self) {
+        self.0.stats.rejected_connections.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts expired Redis keys that this node has removed as the leader of their shard.
+    pub fn count_expired_keys(&self, keys: usize) {
+        self.0.stats.expired_keys.fetch_add(keys as u64, Ordering::Relaxed);
     }
 
     /// Handles a relay request from another node's frontend.

@@ -14,6 +14,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
 use kv_proto::slot::Slot;
 use kv_values::round::JobResponse;
+use kv_values::version::RedisVersion;
 use tokio::sync::oneshot;
 
 use crate::budget::BufferBudgets;
@@ -83,6 +84,11 @@ pub trait Node: Send + Sync {
 
     /// Returns the values that INFO and CONFIG GET report.
     fn node_info(&self) -> NodeInfo;
+
+    /// Returns the version that INFO and HELLO announce.
+    fn redis_version(&self) -> RedisVersion {
+        RedisVersion::default()
+    }
 
     /// Returns the memory budgets that all connections share.
     fn buffer_budgets(&self) -> &BufferBudgets;
@@ -194,6 +200,12 @@ pub struct NodeInfo {
     pub memory: u64,
     /// The memory budget in bytes.
     pub memory_budget: u64,
+    /// The memory of the machine, or the limit of the container if that is lower, in bytes.
+    pub system_memory: Option<u64>,
+    /// The CPU time that the process has used in user mode, in seconds.
+    pub cpu_user_seconds: f64,
+    /// The CPU time that the kernel has used for the process, in seconds.
+    pub cpu_system_seconds: f64,
     /// The limit on concurrent connections.
     pub connections_max: u32,
     /// The slow log threshold.

@@ -249,9 +249,14 @@ impl Session {
         Ok(self.shared.node.submit(queue_id, job).await.map_err(|_| Failure::Close)??)
     }
 
-    /// Admits and evaluates a command, and publishes its messages.
+    /// Admits and evaluates a command, publishes its messages, and counts its lookups.
     pub(crate) async fn ask(&self, database: u32, words: Vec<Bytes>) -> Result<JobResponse> {
-        self.evaluate_and_publish(database, self.admit(database, job(words))?).await
+        let answer = self.evaluate_and_publish(database, self.admit(database, job(words))?).await?;
+        // A blocked command is evaluated many times, and counts when it completes.
+        if answer.wait.is_none() {
+            self.shared.stats.count_lookups(self.client.id, answer.lookups);
+        }
+        Ok(answer)
     }
 
     /// Evaluates a command that was admitted before. Its permissions are checked again, but it is not charged or audited

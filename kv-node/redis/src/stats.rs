@@ -2,21 +2,23 @@
 //!
 //! Invariants: recording a successful command that is not slow takes no lock.
 
+mod histogram;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use kv_values::round::Lookups;
 use parking_lot::Mutex;
 
+use self::histogram::Histogram;
 use crate::client::Client;
 use crate::node::Node;
 
 /// Counters are striped to avoid cache line contention between CPUs.
 const STRIPES: usize = 8;
-/// Histogram buckets are powers of two of microseconds. The last one is unbounded.
-const BUCKETS: usize = 25;
 pub(crate) const SLOW_MAX: usize = 128;
 const SECONDS_MAX: usize = 160;
 /// The slow log truncates a command to this many words.
@@ -56,33 +58,53 @@ pub(crate) struct CommandStats {
     /// Calls that were rejected before execution.
     pub(crate) rejected: StripedCounter,
     pub(crate) failed: StripedCounter,
-    buckets: [StripedCounter; BUCKETS],
+    /// Calls that ran and have no meaningful latency.
+    pub(crate) untimed: StripedCounter,
+    pub(crate) latencies: Histogram,
 }
 
 impl CommandStats {
     pub(crate) fn ran(&self, client: u64, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.micros.add(client, micros);
-        let bucket = (u64::BITS - micros.saturating_sub(1).leading_zeros()) as usize;
-        self.buckets.get(bucket.min(BUCKETS - 1)).iter().for_each(|bucket| bucket.add(client, 1));
+        self.latencies.record(client, micros);
     }
 
     pub(crate) fn count(&self) -> u64 {
-        self.buckets.iter().map(StripedCounter::get).sum()
+        self.latencies.count() + self.untimed.get()
     }
 
-    /// Returns the cumulative histogram as pairs of an upper bound in microseconds and a call count.
-    pub(crate) fn histogram(&self) -> Vec<(u64, u64)> {
-        let filled = self.buckets.iter().map(StripedCounter::get).enumerate().filter(|(_, count)| *count > 0);
-        let summed = filled.scan(0, |sum, (power, count)| {
-            *sum += count;
-            Some((1 << power, *sum))
-        });
-        summed.collect()
+    fn reset(&self) {
+        [&self.micros, &self.rejected, &self.failed, &self.untimed].into_iter().for_each(StripedCounter::reset);
+        self.latencies.reset();
     }
+}
 
-    pub(crate) fn reset(&self) {
-        self.buckets.iter().chain([&self.micros, &self.rejected, &self.failed]).for_each(StripedCounter::reset);
+/// The traffic of all connections in one direction.
+#[derive(Default)]
+pub(crate) struct Traffic {
+    pub(crate) bytes: StripedCounter,
+    /// The number of reads or writes of a socket.
+    pub(crate) transfers: StripedCounter,
+}
+
+impl Traffic {
+    pub(crate) fn count(&self, client: u64, bytes: usize) {
+        self.bytes.add(client, bytes as u64);
+        self.transfers.add(client, 1);
+    }
+}
+
+/// The totals of commands, input bytes and output bytes at one time, and their rates since the previous sample.
+struct RateSample {
+    at: Instant,
+    totals: [u64; 3],
+    per_second: [f64; 3],
+}
+
+impl RateSample {
+    fn zero() -> Self {
+        Self { at: Instant::now(), totals: [0; 3], per_second: [0.0; 3] }
     }
 }
 
@@ -112,16 +134,19 @@ pub(crate) struct Statistics {
     /// Indexed by command number.
     calls: Vec<OnceLock<Box<CommandStats>>>,
     pub(crate) connections: StripedCounter,
-    pub(crate) bytes_in: StripedCounter,
-    pub(crate) bytes_out: StripedCounter,
+    pub(crate) rejected_connections: AtomicU64,
+    pub(crate) input: Traffic,
+    pub(crate) output: Traffic,
+    pub(crate) hits: StripedCounter,
+    pub(crate) misses: StripedCounter,
+    pub(crate) expired_keys: AtomicU64,
     pub(crate) errors: Mutex<BTreeMap<String, u64>>,
     pub(crate) delays: Mutex<LatencyLog>,
     /// The highest memory usage that INFO has sampled.
     pub(crate) memory_peak: AtomicU64,
     /// The cached slow log threshold in microseconds, and the second of uptime at which it is refreshed.
     slow: (AtomicU64, AtomicU64),
-    /// The time, command total and commands per second at the last rate sample.
-    rate: Mutex<(Instant, u64, u64)>,
+    rates: Mutex<RateSample>,
 }
 
 pub(crate) fn unix_time() -> Duration {
@@ -130,20 +155,21 @@ pub(crate) fn unix_time() -> Duration {
 
 impl Statistics {
     pub(crate) fn new(commands: usize) -> Self {
-        let since = Instant::now();
-        let calls = (0..commands).map(|_| OnceLock::new()).collect();
-        let (connections, bytes_in, bytes_out, errors, delays, memory_peak, slow) = Default::default();
         Self {
-            since,
-            calls,
-            connections,
-            bytes_in,
-            bytes_out,
-            errors,
-            delays,
-            memory_peak,
-            slow,
-            rate: Mutex::new((since, 0, 0)),
+            since: Instant::now(),
+            calls: (0..commands).map(|_| OnceLock::new()).collect(),
+            connections: StripedCounter::default(),
+            rejected_connections: AtomicU64::new(0),
+            input: Traffic::default(),
+            output: Traffic::default(),
+            hits: StripedCounter::default(),
+            misses: StripedCounter::default(),
+            expired_keys: AtomicU64::new(0),
+            errors: Mutex::default(),
+            delays: Mutex::default(),
+            memory_peak: AtomicU64::new(0),
+            slow: Default::default(),
+            rates: Mutex::new(RateSample::zero()),
         }
     }
 
@@ -157,15 +183,29 @@ impl Statistics {
         known.filter(|(_, calls)| calls.count() + calls.rejected.get() > 0)
     }
 
-    /// Returns the total number of commands, and the rate per second since the previous sample.
-    pub(crate) fn total_and_rate(&self) -> (u64, u64) {
-        let total = self.called().map(|(_, calls)| calls.count()).sum::<u64>();
-        let mut rate = self.rate.lock();
-        let seconds = rate.0.elapsed().as_secs_f64();
+    /// Returns the total number of commands, and the commands, input bytes and output bytes per second since the
+    /// previous sample.
+    pub(crate) fn total_and_rates(&self) -> (u64, [f64; 3]) {
+        let total = self.calls.iter().filter_map(OnceLock::get).map(|calls| calls.count()).sum::<u64>();
+        let totals = [total, self.input.bytes.get(), self.output.bytes.get()];
+        let sample = &mut *self.rates.lock();
+        let seconds = sample.at.elapsed().as_secs_f64();
         if seconds >= 0.5 {
-            *rate = (Instant::now(), total, (total.saturating_sub(rate.1) as f64 / seconds) as u64);
+            for ((rate, before), now) in sample.per_second.iter_mut().zip(sample.totals).zip(totals) {
+                *rate = now.saturating_sub(before) as f64 / seconds;
+            }
+            (sample.at, sample.totals) = (Instant::now(), totals);
         }
-        (total, rate.2)
+        (total, sample.per_second)
+    }
+
+    pub(crate) fn count_lookups(&self, client: u64, Lookups { hits, misses }: Lookups) {
+        if hits > 0 {
+            self.hits.add(client, hits);
+        }
+        if misses > 0 {
+            self.misses.add(client, misses);
+        }
     }
 
     pub(crate) fn error(&self, text: &str) {
@@ -208,7 +248,11 @@ impl Statistics {
 
     pub(crate) fn reset(&self) {
         self.called().for_each(|(_, calls)| calls.reset());
-        [&self.connections, &self.bytes_in, &self.bytes_out].into_iter().for_each(StripedCounter::reset);
+        let traffic = [&self.input, &self.output].into_iter().flat_map(|traffic| [&traffic.bytes, &traffic.transfers]);
+        traffic.chain([&self.connections, &self.hits, &self.misses]).for_each(StripedCounter::reset);
+        self.rejected_connections.store(0, Relaxed);
+        self.expired_keys.store(0, Relaxed);
+        *self.rates.lock() = RateSample::zero();
         self.errors.lock().clear();
     }
 }

@@ -7,6 +7,7 @@ mod ordering;
 mod messages;
 mod tracking;
 mod monitoring;
+mod statistics;
 mod replies;
 mod reference;
 mod fake;

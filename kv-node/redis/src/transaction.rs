@@ -158,6 +158,7 @@ impl Transaction {
         } else {
             session.evaluate(database, session.admit(database, job)?).await?
         };
+        session.shared.stats.count_lookups(session.client.id, answer.lookups);
         let counted =
             answer.publications.into_iter().map(|message| (session.shared.publish_counted(&message), message));
         let mut counted = counted.collect::<Vec<_>>().into_iter();

@@ -7,6 +7,7 @@ use kv_proto::address::{HTTP_PORT, PORT};
 use kv_proto::duration::TIMER_MAX;
 use kv_proto::limits::{KEYSPACE_SHARDS_MAX, MESSAGE_BYTES_MAX};
 use kv_proto::placement::zone_error;
+use kv_values::version::RedisVersion;
 
 use super::layers::SettingError;
 use super::{Config, Memory};
@@ -55,6 +56,11 @@ pub(super) fn check(config: &Config) -> Vec<SettingError> {
         "redis_notifications",
         "may contain only K, E, and either A or letters from g$lshzxt".to_owned(),
     );
+    if !config.redis_version.is_empty()
+        && let Err(why) = config.redis_version.parse::<RedisVersion>()
+    {
+        need(false, "redis_version", why);
+    }
     if !config.otlp_endpoint.is_empty() {
         address(&mut need, "otlp_endpoint", config.otlp_endpoint.trim_start_matches("http://"), OTLP_PORT);
     }

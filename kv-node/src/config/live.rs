@@ -21,6 +21,9 @@ const RATE_MIN: u64 = 1 << 20;
 /// The name of the setting that turns encryption at rest on.
 pub const ENCRYPT_AT_REST: &str = "encrypt_at_rest";
 
+/// The name of the setting for the announced Redis version.
+pub const REDIS_VERSION: &str = "redis_version";
+
 /// Settings that nodes before feature level [`kv_proto::levels::LIVE_LIMITS`] read only when they start.
 pub const LIMITS: [&str; 2] = ["connections_max", "disk_free_min"];
 
@@ -174,6 +177,7 @@ mod tests {
             ("slow_request", "20", "as in 100ms"),
             ("memory_budget", "1GiB", "restart them one by one with --memory-budget"),
             ("requests_max", "0", "at least 1"),
+            ("redis_version", "latest", "as in 7.4.0"),
             ("log", "debgu", "names no level"),
             ("snapshot_bytes_per_second", "64", "at least 1MiB"),
             ("merge_after", "2h", "named twice"),

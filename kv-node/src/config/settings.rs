@@ -135,6 +135,9 @@ settings! {
         "Service names (master names) under which Redis Sentinel clients find this node";
     redis_notifications: String = String::new(), plain "LETTERS", Live,
         "Redis keyspace notifications to publish, as in notify-keyspace-events: Ex, KEA";
+    redis_version: String = String::new(), plain "VERSION", Live,
+        "Redis version to announce, by which client libraries choose their commands [default: 7.4.0, or 7.2.4 below \
+         feature level 13]";
 
     ["Bootstrap and placement"]
     bootstrap: bool = false, plain "BOOL", OnRestart,

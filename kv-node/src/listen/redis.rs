@@ -88,8 +88,10 @@ impl RedisPorts {
                     let shared = redis.shared();
                     let addresses = (peer.address, address);
                     if is_kept_out(peer.address.ip(), shared.view.load().access().is_required(), &shared.config) {
+                        frontend.count_rejected_connection();
                         tasks.spawn_boxed(refuse(connection, REMOTE_DENIED));
                     } else if peer.permit.is_overflow() {
+                        frontend.count_rejected_connection();
                         tasks.spawn_boxed(refuse(connection, TOO_MANY_CLIENTS));
                     } else {
                         let caller = Arc::new(ConnectionCaller::new(Arc::clone(&redis), routes.clone(), peer));

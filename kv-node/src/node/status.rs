@@ -45,7 +45,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         version: VERSION.to_owned(),
         uptime_seconds: shared.started.elapsed().as_secs(),
         resident_bytes: process.resident_bytes,
-        processor_seconds: process.processor_seconds,
+        processor_seconds: process.cpu_seconds(),
         disk_total_bytes,
         disk_free_bytes,
         disk_forecast: *shared.forecast.lock(),
@@ -149,7 +149,7 @@ fn refused(Refused { node, address, why, help }: Refused) -> RefusedProcess {
 
 /// Returns the CPU time that this process has used, if available.
 pub(super) fn cpu_time() -> Option<Duration> {
-    let seconds = Process::read().processor_seconds;
+    let seconds = Process::read().cpu_seconds();
     (seconds > 0.0).then(|| Duration::from_secs_f64(seconds))
 }
 
@@ -161,13 +161,14 @@ pub fn resident_bytes() -> u64 {
 
 /// This process's resource use from /proc; zero where unavailable, and in the deterministic simulation.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Process {
-    resident_bytes: u64,
-    processor_seconds: f64,
+pub(crate) struct Process {
+    pub(crate) resident_bytes: u64,
+    pub(crate) user_seconds: f64,
+    pub(crate) system_seconds: f64,
 }
 
 impl Process {
-    fn read() -> Self {
+    pub(crate) fn read() -> Self {
         if cfg!(kv_sim) {
             return Self::default();
         }
@@ -179,13 +180,16 @@ impl Process {
         let pages: u64 = statm.split_whitespace().nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
         // The process name may contain parentheses and spaces, so fields are counted from the last closing parenthesis.
         let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
-        let ticks = |at: usize| fields.split_whitespace().nth(at).and_then(|ticks| ticks.parse().ok()).unwrap_or(0_u32);
-        let user = ticks(11);
-        let system = ticks(12);
+        let ticks = |at: usize| fields.split_whitespace().nth(at).and_then(|ticks| ticks.parse().ok()).unwrap_or(0_u64);
         Self {
             resident_bytes: pages * PAGE_BYTES,
-            processor_seconds: (f64::from(user) + f64::from(system)) / TICKS_PER_SECOND,
+            user_seconds: ticks(11) as f64 / TICKS_PER_SECOND,
+            system_seconds: ticks(12) as f64 / TICKS_PER_SECOND,
         }
+    }
+
+    fn cpu_seconds(self) -> f64 {
+        self.user_seconds + self.system_seconds
     }
 }
 
@@ -197,7 +201,7 @@ mod tests {
     fn memory_and_processor_time_are_read_whatever_the_process_is_called() {
         let stat = "7 (a b) (c) S 1 7 7 0 -1 4194560 1 0 0 0 250 50 0 0 20 0 9 0 100 1000 20";
         let process = Process::parse("5000 1000 300 1 0 200 0\n", stat);
-        assert_eq!(process, Process { resident_bytes: 4_096_000, processor_seconds: 3.0 });
+        assert_eq!(process, Process { resident_bytes: 4_096_000, user_seconds: 2.5, system_seconds: 0.5 });
         assert_eq!(Process::parse("", ""), Process::default());
     }
 }

@@ -1,5 +1,5 @@
-//! Publishes Redis `expired` keyspace notifications when a shard's leader removes expired keys, if the setting
-//! `redis_notifications` enables them.
+//! Reports the expired Redis keys that this node removes as a shard's leader: counts them for INFO, and publishes
+//! `expired` keyspace notifications if the setting `redis_notifications` enables them.
 
 use std::sync::Arc;
 
@@ -15,29 +15,33 @@ use super::Redis;
 impl Redis {
     pub(super) async fn notify_expired(self: Arc<Self>, frontend: Arc<Frontend>) {
         let mut catalog = self.shared().current.watch();
+        let config = &self.shared().config;
+        let has_port = config.redis_listen.is_some() || config.redis_cluster_listen.is_some();
         let mut removed = None;
         loop {
             let flags = self.notifications();
+            let notifies = flags.contains(['x', 'A']) && flags.contains(['K', 'E']);
+            self.shared().host.context().hurry_expiry(notifies);
             // Subscribe only while needed, because leaders do extra work to report the keys that they remove.
-            let listens = flags.contains(['x', 'A']) && flags.contains(['K', 'E']);
-            self.shared().host.context().hurry_expiry(listens);
+            let listens = has_port || notifies;
             removed = listens.then(|| removed.take().unwrap_or_else(|| self.shared().host.context().expired_keys()));
             tokio::select! {
-                Some(keys) = next(&mut removed) => self.publish_expired(&frontend, &flags, &keys),
+                Some(keys) = next(&mut removed) => self.report_expired(&frontend, &flags, &keys),
                 changed = catalog.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    fn publish_expired(&self, frontend: &Frontend, flags: &str, encoded: &[Bytes]) {
+    fn report_expired(&self, frontend: &Frontend, flags: &str, encoded: &[Bytes]) {
         for (database, space) in
             (0..DATABASES).filter_map(|database| Some((database, self.space(keyspace(database)).ok()?)))
         {
             let range = keys::keyspace_range(space.id);
             let own = encoded.iter().filter(|key| range.contains(key));
-            let own = own.filter_map(|key| user_key(&keys::decode(Layout::Hash, key)?));
-            frontend
-                .publish(own.flat_map(|key| Effects::notifications(flags, database, ('x', "expired"), &key)).collect());
+            let own: Vec<_> = own.filter_map(|key| user_key(&keys::decode(Layout::Hash, key)?)).collect();
+            frontend.count_expired_keys(own.len());
+            let notifications = |key| Effects::notifications(flags, database, ('x', "expired"), key);
+            frontend.publish(own.iter().flat_map(notifications).collect());
         }
     }
 }

@@ -23,6 +23,7 @@ use kv_raft::panics::{Scope, contain_future};
 use kv_redis::node::{Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots};
 use kv_redis::{BufferBudgets, Frontend};
 use kv_values::rows::{DATABASES, head_key, keyspace, user_key};
+use kv_values::version::RedisVersion;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -33,6 +34,7 @@ use super::{COMMAND_TIMEOUT, Redis};
 use crate::catalog::ShardInfo;
 use crate::cluster::peers::STATUS_TIMEOUT;
 use crate::config::live;
+use crate::node::status::Process;
 use crate::security::access::caller::Caller;
 use crate::version::VERSION;
 use crate::watch::stream::{UNSENT, run};
@@ -209,6 +211,7 @@ impl Node for NodeAdapter {
         let view = self.redis.shared().view.load();
         let config = live::apply(&shared.config, &view.catalog().settings);
         let host = config.advertise.rsplit_once(':').map_or("", |(host, _)| host);
+        let process = Process::read();
         NodeInfo {
             node: shared.node().0,
             cluster: shared.cluster_id().to_owned(),
@@ -225,12 +228,19 @@ impl Node for NodeAdapter {
                 .map(|keyspace| keyspace.replicas)
                 .or(self.redis.replicas())
                 .unwrap_or(1),
-            memory: crate::node::status::resident_bytes(),
+            memory: process.resident_bytes,
             memory_budget: shared.config.memory_budget(),
+            system_memory: shared.config.memory_limit.as_ref().map(|limit| limit.bytes),
+            cpu_user_seconds: process.user_seconds,
+            cpu_system_seconds: process.system_seconds,
             connections_max: shared.connection_limit(),
             slow: config.slow_request,
             notifications: config.redis_notifications,
         }
+    }
+
+    fn redis_version(&self) -> RedisVersion {
+        self.redis.announced_version()
     }
 
     fn buffer_budgets(&self) -> &BufferBudgets {

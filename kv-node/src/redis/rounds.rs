@@ -216,6 +216,7 @@ impl Redis {
         Context {
             database: queue_id.database,
             notifications: self.notifications(),
+            redis_version: self.announced_version(),
             uses_old_formats: self.shared().host.context().level() < LARGE_REDIS,
             encryption_bytes: if database.cipher.is_some() { ENCRYPTION_OVERHEAD_BYTES } else { 0 },
             ..Context::default()

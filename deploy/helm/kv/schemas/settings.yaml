@@ -10,6 +10,7 @@ redis_listen: { type: list }
 redis_cluster_listen: { type: list }
 redis_sentinel_names: { type: list }
 redis_notifications: { type: list, live: true }
+redis_version: { type: list, live: true }
 bootstrap: { type: flag }
 bootstrap_nodes: { type: count }
 default_shards: { type: count }

@@ -1,5 +1,5 @@
-//! INFO, and the commands about replication and persistence, such as WAIT and SAVE. INFO omits Redis fields that have
-//! no meaning here.
+//! INFO, and the commands about replication and persistence, such as WAIT and SAVE. A field of INFO is either
+//! measured, or constant because kv lacks its mechanism, such as eviction or forks. All other fields of Redis are omitted.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,7 +11,7 @@ use kv_values::args::{Args, integer, quoted};
 
 use super::Handler::Now;
 use super::session::mode;
-use super::{VERSION, all, cluster, commands, help, later};
+use super::{all, cluster, commands, help, later};
 use crate::client::{Port, reads_all};
 use crate::failure::{Result, error};
 use crate::node::NodeInfo;
@@ -48,15 +48,17 @@ macro_rules! fields {
 type Section = fn(&Session, &NodeInfo) -> Fields;
 
 /// The INFO sections, each with whether it is included by default. The Keyspace section is appended separately.
-const SECTIONS: [(&str, bool, Section); 9] = [
+const SECTIONS: [(&str, bool, Section); 11] = [
     ("Server", true, server),
     ("Clients", true, clients),
     ("Memory", true, memory),
     ("Persistence", true, persistence),
     ("Stats", true, stats),
     ("Replication", true, replication),
+    ("CPU", true, cpu),
     ("Commandstats", false, command_stats),
     ("Errorstats", true, error_stats),
+    ("Latencystats", false, latency_stats),
     ("Cluster", true, |session, _| fields!["cluster_enabled": u8::from(session.client.port == Port::Cluster)]),
 ];
 
@@ -84,7 +86,7 @@ fn text(name: &str, fields: &Fields) -> String {
 
 fn server(session: &Session, node_info: &NodeInfo) -> Fields {
     fields![
-        "redis_version": VERSION,
+        "redis_version": session.shared.node.redis_version(),
         "redis_mode": mode(session),
         "kv_version": node_info.version,
         "kv_cluster": node_info.cluster,
@@ -114,17 +116,23 @@ fn clients(session: &Session, node_info: &NodeInfo) -> Fields {
 
 fn memory(session: &Session, node_info: &NodeInfo) -> Fields {
     let peak = memory_peak(session, node_info);
-    fields![
+    let mut fields = fields![
         "used_memory": node_info.memory,
         "used_memory_human": human(node_info.memory),
         "used_memory_rss": node_info.memory,
         "used_memory_rss_human": human(node_info.memory),
         "used_memory_peak": peak,
         "used_memory_peak_human": human(peak),
+        "used_memory_peak_perc": format!("{:.2}%", 100.0 * node_info.memory as f64 / peak.max(1) as f64),
         "maxmemory": node_info.memory_budget,
         "maxmemory_human": human(node_info.memory_budget),
         "maxmemory_policy": "noeviction",
-    ]
+        "active_defrag_running": 0,
+    ];
+    if let Some(bytes) = node_info.system_memory {
+        fields.extend(fields!["total_system_memory": bytes, "total_system_memory_human": human(bytes)]);
+    }
+    fields
 }
 
 fn memory_peak(session: &Session, node_info: &NodeInfo) -> u64 {
@@ -156,30 +164,63 @@ fn persistence(_: &Session, _: &NodeInfo) -> Fields {
         "rdb_bgsave_in_progress": 0,
         "rdb_last_save_time": unix_time().as_secs(),
         "rdb_last_bgsave_status": "ok",
+        "rdb_last_bgsave_time_sec": -1,
+        "rdb_current_bgsave_time_sec": -1,
+        "rdb_saves": 0,
+        "rdb_last_cow_size": 0,
         "aof_enabled": 1,
         "aof_rewrite_in_progress": 0,
         "aof_rewrite_scheduled": 0,
+        "aof_last_rewrite_time_sec": -1,
+        "aof_current_rewrite_time_sec": -1,
         "aof_last_bgrewrite_status": "ok",
+        "aof_last_cow_size": 0,
+        "module_fork_in_progress": 0,
+        "module_fork_last_cow_size": 0,
     ]
 }
 
 fn stats(Session { shared, .. }: &Session, _: &NodeInfo) -> Fields {
     let stats = &shared.stats;
     let names = shared.channels.counts();
-    let (total, rate) = shared.stats.total_and_rate();
+    let (total, [command_rate, input_rate, output_rate]) = stats.total_and_rates();
     fields![
         "total_connections_received": stats.connections.get(),
         "total_commands_processed": total,
-        "instantaneous_ops_per_sec": rate,
-        "total_net_input_bytes": stats.bytes_in.get(),
-        "total_net_output_bytes": stats.bytes_out.get(),
+        "instantaneous_ops_per_sec": command_rate as u64,
+        "total_net_input_bytes": stats.input.bytes.get(),
+        "total_net_output_bytes": stats.output.bytes.get(),
+        "instantaneous_input_kbps": format!("{:.2}", input_rate / 1024.0),
+        "instantaneous_output_kbps": format!("{:.2}", output_rate / 1024.0),
+        "rejected_connections": stats.rejected_connections.load(Ordering::Relaxed),
+        "expired_keys": stats.expired_keys.load(Ordering::Relaxed),
         "evicted_keys": 0,
+        "keyspace_hits": stats.hits.get(),
+        "keyspace_misses": stats.misses.get(),
         "pubsub_channels": names.channels,
         "pubsub_patterns": names.patterns,
         "pubsubshard_channels": names.shards,
         "kv_pubsub_lost_messages": shared.relay.lost.load(Ordering::Relaxed),
+        "latest_fork_usec": 0,
+        "total_forks": 0,
+        "migrate_cached_sockets": 0,
+        "active_defrag_hits": 0,
+        "active_defrag_misses": 0,
+        "active_defrag_key_hits": 0,
+        "active_defrag_key_misses": 0,
         "tracking_total_keys": shared.tracking.key_count(),
         "total_error_replies": stats.errors.lock().values().sum::<u64>(),
+        "total_reads_processed": stats.input.transfers.get(),
+        "total_writes_processed": stats.output.transfers.get(),
+    ]
+}
+
+fn cpu(_: &Session, node_info: &NodeInfo) -> Fields {
+    fields![
+        "used_cpu_sys": format!("{:.6}", node_info.cpu_system_seconds),
+        "used_cpu_user": format!("{:.6}", node_info.cpu_user_seconds),
+        "used_cpu_sys_children": "0.000000",
+        "used_cpu_user_children": "0.000000",
     ]
 }
 
@@ -204,6 +245,15 @@ fn command_stats(session: &Session, _: &NodeInfo) -> Fields {
             "calls={count},usec={micros},usec_per_call={mean:.2},rejected_calls={rejected},failed_calls={failed}"
         );
         Some((format!("cmdstat_{}", all().get(number)?.spec.name), figures))
+    });
+    entries.collect()
+}
+
+fn latency_stats(session: &Session, _: &NodeInfo) -> Fields {
+    let entries = session.shared.stats.called().filter_map(|(number, calls)| {
+        let [median, high, highest] = calls.latencies.quantiles([500, 990, 999])?;
+        let figures = format!("p50={median}.000,p99={high}.000,p99.9={highest}.000");
+        Some((format!("latency_percentiles_usec_{}", all().get(number)?.spec.name), figures))
     });
     entries.collect()
 }

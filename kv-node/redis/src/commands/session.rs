@@ -6,7 +6,7 @@ use kv_resp::{Protocol, Reply};
 use kv_values::args::{Args, integer, quoted, wrong_number};
 
 use super::Handler::{Discard, Exec, Multi, Now, Quit, Reset, Unwatch};
-use super::{VERSION, clients, commands, later};
+use super::{clients, commands, later};
 use crate::client::{DATABASES, Port, Settings};
 use crate::failure::{Failure, Result, error, refusal};
 use crate::session::Session;
@@ -80,7 +80,7 @@ async fn hello(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     name.into_iter().for_each(|name| state.name = name);
     Ok(Reply::record([
         ("server", "redis".into()),
-        ("version", VERSION.into()),
+        ("version", session.shared.node.redis_version().to_string().into()),
         ("proto", Reply::Integer(if protocol == Protocol::Resp3 { 3 } else { 2 })),
         ("id", session.client.id.into()),
         ("mode", mode(session).into()),

@@ -17,7 +17,7 @@ commands! { "server":
         "parameter [parameter ...]", "Returns the settings whose names match the patterns.";
     "config|set" -4 User => later!(set),
         "parameter value [parameter value ...]", "Changes notify-keyspace-events on all nodes.";
-    "config|resetstat" 2 Operator => Now(reset), "", "Resets this node's command, error and traffic counters.";
+    "config|resetstat" 2 Operator => Now(reset), "", "Resets the counters and latencies in this node's INFO.";
     "config|help" 2 User => Now(help), "", "Lists the subcommands of CONFIG.";
 }
 

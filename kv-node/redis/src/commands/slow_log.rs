@@ -84,9 +84,11 @@ fn histograms(session: &Session, args: Args<'_>) -> Result<Reply> {
     let reported = session.shared.stats.called().filter_map(|(number, calls)| {
         let name = all().get(number)?.spec.name;
         let is_asked = args.is_empty() || asked.contains(name) || asked.contains(name.split('|').next()?);
-        let buckets = calls.histogram().into_iter().map(|(micros, count)| (micros.into(), count.into()));
-        let figures = [("calls", calls.count().into()), ("histogram_usec", Reply::Map(buckets.collect()))];
-        (is_asked && calls.count() > 0).then(|| (name, Reply::record(figures)))
+        let buckets = calls.latencies.by_powers_of_two();
+        let &(_, timed) = buckets.last()?;
+        let buckets = buckets.into_iter().map(|(micros, count)| (micros.into(), count.into()));
+        let figures = [("calls", timed.into()), ("histogram_usec", Reply::Map(buckets.collect()))];
+        is_asked.then(|| (name, Reply::record(figures)))
     });
     Ok(Reply::record(reported))
 }

@@ -6,6 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use kv_proto::slot::Slot;
 use kv_resp::Reply;
+use kv_values::round::Lookups;
 use kv_values::spec::Effect;
 
 use super::caching::CachedKeys;
@@ -126,6 +127,7 @@ impl Connection {
             is_muted,
             cached,
             push,
+            lookups: Lookups::default(),
         });
     }
 

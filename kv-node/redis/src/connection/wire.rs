@@ -137,7 +137,7 @@ impl Wire {
         match read {
             Ok(bytes @ 1..) => {
                 memory.note_moved(bytes);
-                self.session.shared.stats.bytes_in.add(self.session.client.id, bytes as u64);
+                self.session.shared.stats.input.count(self.session.client.id, bytes);
             }
             Ok(0) | Err(_) => {
                 self.is_reading = false;
@@ -268,7 +268,7 @@ impl Wire {
         }
         self.output_memory.note_moved(bytes);
         self.count_output();
-        self.session.shared.stats.bytes_out.add(self.session.client.id, bytes as u64);
+        self.session.shared.stats.output.count(self.session.client.id, bytes);
     }
 
     pub(super) async fn close(&mut self) {

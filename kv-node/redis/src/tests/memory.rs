@@ -60,6 +60,7 @@ async fn a_repeated_read_is_not_charged_again_and_keeps_its_permissions() {
     assert_eq!(waiting.next().await.len(), VALUE_BYTES);
     assert!(waiting.next().await.starts_with("NOPERM"));
     assert_eq!(cluster.world.state.lock().evaluated, 7, "both reads ran twice");
+    writer.check("INFO stats", "..keyspace_hits:2\r..").await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -14,7 +14,7 @@ async fn dialogue(mut client: Client, lines: &str) {
 #[tokio::test]
 async fn a_connection_is_told_of_itself() {
     let lines = "
-        HELLO; HELLO 4; HELLO 3 X => [server redis version 7.2.4 proto 2 id 1 mode standalone role master modules []]; NOPROTO..; ERR Syntax..
+        HELLO; HELLO 4; HELLO 3 X => [server redis version 7.4.0 proto 2 id 1 mode standalone role master modules []]; NOPROTO..; ERR Syntax..
         PING a; ECHO b; TIME; SELECT 16; SELECT 15 => a; b; [1.. ..]; ERR DB index..; OK
         CLIENT GETNAME; CLIENT SETNAME \u{1}; CLIENT SETNAME n; CLIENT SETINFO lib-name l => nil; ERR Client names..; OK; OK
         CLIENT INFO; CLIENT LIST TYPE pubsub; CLIENT LIST ID 1 => id=1 ..name=n ..db=15 ..lib-name=l ..; ; id=1 ..
@@ -29,7 +29,7 @@ async fn a_connection_is_told_of_itself() {
 async fn a_node_tells_of_its_settings_and_figures() {
     let lines = "
         SET a 1; SET b 1 EX 1000; LPOP a; GET; WAIT 2 0; WAITAOF 1 2 0 => OK; OK; WRONGTYPE..; ERR..; 1; [1 1]
-        INFO => # Server..redis_version:7.2.4..noeviction..loading:0..connected_slaves:1..errorstat_WRONGTYPE:count=1..cluster_enabled:0..
+        INFO => # Server..redis_version:7.4.0..noeviction..loading:0..connected_slaves:1..errorstat_WRONGTYPE:count=1..cluster_enabled:0..
         INFO commandstats => # Commandstats..cmdstat_lpop:calls=1,..failed_calls=1..cmdstat_set:calls=2,..
         SLOWLOG LEN; SLOWLOG GET 1; SLOWLOG RESET; SLOWLOG GET => 3; [[2 .. [LPOP a] 127.0.0.1:1 ]]; OK; []
         LATENCY LATEST; LATENCY HISTORY command; LATENCY RESET; LATENCY LATEST => [[command ..]]; [[..]]; 1; []

@@ -18,6 +18,7 @@ mod strings;
 mod expiry;
 mod keys;
 mod server;
+mod lookups;
 
 use std::sync::LazyLock;
 
@@ -107,7 +108,10 @@ pub(crate) fn call(db: &mut Db, words: &[Bytes]) -> Reply {
             return Err(denied(key));
         }
         db.needs_storage = spec.needs_storage(words);
-        run(db, Args::new(spec.name, words.get(spec.name_words()..).unwrap_or_default()))
+        db.begin_command();
+        let reply = run(db, Args::new(spec.name, words.get(spec.name_words()..).unwrap_or_default()));
+        lookups::count(db, spec, words);
+        reply
     });
     let settled = db.settle().and(ran);
     db.needs_storage = caller_needs_storage;

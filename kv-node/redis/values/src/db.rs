@@ -12,6 +12,7 @@ mod effects;
 mod flush;
 mod field_expiry;
 mod functions;
+mod lookups;
 mod reuse;
 mod scan;
 mod script_clock;
@@ -29,6 +30,8 @@ use kv_proto::pb::v1::UserRange;
 
 pub use self::effects::Effects;
 pub(crate) use self::functions::{FunctionEntry, LibraryEntry};
+use self::lookups::Access;
+pub use self::lookups::Lookups;
 pub(crate) use self::script_clock::ScriptClock;
 use crate::args::quoted;
 use crate::errors::{CommandError, Result, WRONG_TYPE, damaged, needs_upgrade, too_many_keys};
@@ -36,6 +39,7 @@ use crate::limits::{KEYS_ACCESSED_MAX, KEYS_CHANGED_MAX};
 use crate::rows::{Edit, Rows, Sort, head_key};
 use crate::value::pages::{Mismatch, RowSource};
 use crate::value::{Collection, Kind, Value};
+use crate::version::RedisVersion;
 
 /// The parameters of an execution round.
 #[derive(Clone, Debug, Default)]
@@ -59,6 +63,8 @@ pub struct Context {
     pub uses_old_formats: bool,
     /// The number of bytes that encryption adds to each row of this database.
     pub encryption_bytes: usize,
+    /// The version that scripts see.
+    pub redis_version: RedisVersion,
 }
 
 /// How a write affects a key's TTL.
@@ -88,6 +94,7 @@ struct KeyState {
     is_renamed: bool,
     /// The row holds a hash whose fields have all expired, because another API extended the row's expiry.
     outlived_fields: bool,
+    access: Access,
 }
 
 /// A transactional view of a Redis database, which records reads and buffers writes.
@@ -106,6 +113,8 @@ pub struct Db {
     saw_expired: bool,
     /// The running command may use more storage.
     pub(crate) needs_storage: bool,
+    /// The number of commands that have started.
+    commands: u32,
     permissions: Option<Rights>,
     effects: Effects,
     functions: Option<functions::RegistryState>,
@@ -126,6 +135,7 @@ impl Db {
             edits,
             saw_expired: false,
             needs_storage: true,
+            commands: 0,
             permissions: None,
             effects,
             functions: None,
@@ -147,6 +157,10 @@ impl Db {
     #[must_use]
     pub fn database(&self) -> u32 {
         self.context.database
+    }
+
+    pub(crate) fn redis_version(&self) -> RedisVersion {
+        self.context.redis_version
     }
 
     /// Returns whether the cluster has reached feature level [`kv_proto::levels::LARGE_REDIS`].
@@ -322,7 +336,12 @@ impl Db {
     }
 
     fn load(&mut self, key: &Bytes) -> Result<usize> {
-        if self.may_read(key) { self.load_unchecked(key) } else { Err(denied(key)) }
+        if !self.may_read(key) {
+            return Err(denied(key));
+        }
+        let index = self.load_unchecked(key)?;
+        self.note_access(index);
+        Ok(index)
     }
 
     /// Loads a key without checking the permission to read it.

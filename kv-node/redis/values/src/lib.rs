@@ -23,3 +23,4 @@ pub mod value;
 pub mod rows;
 pub mod errors;
 pub mod limits;
+pub mod version;

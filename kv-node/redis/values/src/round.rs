@@ -26,8 +26,8 @@ pub use self::deduplication::{is_job_batch_name, job_batch_name};
 pub use self::reads::{CurrentRows, evaluate_reads};
 use crate::args::quoted;
 use crate::commands::{call, find};
-pub use crate::db::Context;
 use crate::db::Db;
+pub use crate::db::{Context, Lookups};
 use crate::errors::{CommandError, Result, needs_upgrade};
 use crate::limits::DATA_BYTES_MAX;
 use crate::rows::{Batch, Edit, Rows, head_key};
@@ -75,11 +75,13 @@ pub struct JobResponse {
     pub wait: Option<Wait>,
     /// The cost of the job's scans.
     pub scans: Vec<ScanCost>,
+    /// The job's hits and misses. A stored response has none.
+    pub lookups: Lookups,
 }
 
 impl From<Reply> for JobResponse {
     fn from(reply: Reply) -> Self {
-        Self { reply, publications: Vec::new(), wait: None, scans: Vec::new() }
+        Self { reply, publications: Vec::new(), wait: None, scans: Vec::new(), lookups: Lookups::default() }
     }
 }
 
@@ -87,20 +89,21 @@ impl JobResponse {
     /// Converts a response to its protobuf form. `None` represents a job that was not evaluated.
     #[must_use]
     pub fn to_pb(answer: Option<Self>) -> pb::Answer {
-        let sent = |Self { reply, publications, wait, scans }| pb::Answer {
+        let sent = |Self { reply, publications, wait, scans, lookups }| pb::Answer {
             reply: Some(reply.into()),
             publications,
             wait,
             scans,
-            ..pb::Answer::default()
+            hits: lookups.hits,
+            misses: lookups.misses,
         };
         answer.map(sent).unwrap_or_default()
     }
 
     /// Converts a response from its protobuf form. Returns `None` for a job that was not evaluated.
     #[must_use]
-    pub fn from_pb(pb::Answer { reply, publications, wait, scans, .. }: pb::Answer) -> Option<Self> {
-        Some(Self { reply: reply?.into(), publications, wait, scans })
+    pub fn from_pb(pb::Answer { reply, publications, wait, scans, hits, misses }: pb::Answer) -> Option<Self> {
+        Some(Self { reply: reply?.into(), publications, wait, scans, lookups: Lookups { hits, misses } })
     }
 }
 
@@ -374,7 +377,8 @@ fn run(db: &mut Db, job: &Job) -> JobResult {
     let effects = db.end_job();
     let blocks = || !job.is_transaction && self::effects(job).any(Effect::blocks);
     let wait = effects.wait.filter(|_| blocks());
-    let answer = JobResponse { reply, publications: effects.publications, wait, scans: effects.scans };
+    let answer =
+        JobResponse { reply, publications: effects.publications, wait, scans: effects.scans, lookups: effects.lookups };
     (effects.fault.map_or(Ok(answer), Err), effects.wrote)
 }
 

@@ -105,10 +105,7 @@ impl Keys {
     pub fn of(self, words: &[Bytes]) -> Vec<&Bytes> {
         match self {
             Self::None => Vec::new(),
-            Self::Range(first, last, step) => {
-                let last = usize::try_from(last).unwrap_or(words.len().saturating_sub(last.unsigned_abs() as usize));
-                words.iter().take(last + 1).skip(first).step_by(step).collect()
-            }
+            Self::Range(first, last, step) => in_range(words, first, last, step).collect(),
             Self::Counted { before, at } => {
                 let count = words.get(at).and_then(|count| usize::try_from(integer(count)?).ok()).unwrap_or(0);
                 words.iter().skip(1).take(before).chain(words.iter().skip(at + 1).take(count)).collect()
@@ -117,11 +114,26 @@ impl Keys {
         }
     }
 
+    /// Like [`Self::of`], but allocates nothing for a range.
+    pub(crate) fn iter(self, words: &[Bytes]) -> impl Iterator<Item = &Bytes> {
+        let (ranged, others) = if let Self::Range(first, last, step) = self {
+            (Some(in_range(words, first, last, step)), Vec::new())
+        } else {
+            (None, self.of(words))
+        };
+        ranged.into_iter().flatten().chain(others)
+    }
+
     /// Returns the first key among `words`.
     #[must_use]
     pub fn first(self, words: &[Bytes]) -> Option<&Bytes> {
         if let Self::Range(first, ..) = self { words.get(first) } else { self.of(words).first().copied() }
     }
+}
+
+fn in_range(words: &[Bytes], first: usize, last: i32, step: usize) -> impl Iterator<Item = &Bytes> {
+    let last = usize::try_from(last).unwrap_or(words.len().saturating_sub(last.unsigned_abs() as usize));
+    words.iter().take(last + 1).skip(first).step_by(step)
 }
 
 impl Spec {

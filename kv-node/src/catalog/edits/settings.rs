@@ -25,6 +25,10 @@ pub fn update(
     if settings.iter().any(|setting| live::LIMITS.contains(&setting.name.as_str())) {
         require_level(records, LIVE_LIMITS, "changes of disk_free_min and connections_max without a restart")?;
     }
+    if settings.iter().any(|setting| setting.name == live::REDIS_VERSION) {
+        // Nodes that support only lower levels would ignore the setting.
+        require_level(records, LIVE_LIMITS, "changes of redis_version without a restart")?;
+    }
     for warning in live::warnings(request) {
         tracing::warn!("{warning}");
     }

@@ -115,7 +115,7 @@ fn eval(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let keys = take_keys(args.integer()?, &mut args)?;
     let (name, text) = if is_by_name { stored(db, given)?.ok_or(NO_SCRIPT)? } else { (sha1(given), given.clone()) };
     let mut script = parse(&name, &text)?;
-    sandbox::with(*db.script_clock(), db.memory_account(), SCRIPT_SOURCE, |sandbox| {
+    sandbox::with(db, SCRIPT_SOURCE, |db, sandbox| {
         let function = sandbox.compiled(&script)?;
         if !is_by_name {
             db.keep_script(&name, &text, false)?;
@@ -132,9 +132,7 @@ fn eval(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 fn load(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let text = args.take()?;
     let name = sha1(text);
-    sandbox::with(*db.script_clock(), db.memory_account(), SCRIPT_SOURCE, |sandbox| {
-        sandbox.compiled(&parse(&name, text)?).map(drop)
-    })?;
+    sandbox::with(db, SCRIPT_SOURCE, |_, sandbox| sandbox.compiled(&parse(&name, text)?).map(drop))?;
     db.keep_script(&name, text, true)?;
     Ok(name.into())
 }

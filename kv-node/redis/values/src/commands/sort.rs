@@ -71,7 +71,9 @@ impl<'a> Pattern<'a> {
         if head_key(&key).len() > KEY_BYTES_MAX {
             return Ok(None);
         }
-        match (db.kind(&key)?, field) {
+        let kind = db.kind(&key)?;
+        db.count_lookup(&key);
+        match (kind, field) {
             (Some(Kind::String), None) => db.string(&key),
             (Some(Kind::Hash), Some(field)) => hashes::get(db, &key, field),
             _ => Ok(None),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kv_proto::pb::redis::v1::{Command, Publication, Rights, ScanCost, Wait};
 
-use super::{Db, ScriptClock};
+use super::{Db, Lookups, ScriptClock};
 use crate::errors::{CommandError, Result};
 
 /// The number of scans whose cost a job reports. A script may run any number.
@@ -15,6 +15,7 @@ pub struct Effects {
     pub(crate) publications: Vec<Publication>,
     pub(crate) wait: Option<Wait>,
     pub(crate) scans: Vec<ScanCost>,
+    pub(crate) lookups: Lookups,
     pub(crate) wrote: bool,
     /// The total size of the string ranges that the job has read.
     pub(super) scanned_bytes: u64,

@@ -13,7 +13,7 @@ use kv_proto::pb::redis::v1::EvaluateResponse;
 use kv_proto::slot::Slot;
 use prost::Message as _;
 
-use super::{Context, JobBatch, JobResponse, may_write};
+use super::{Context, JobBatch, JobResponse, Lookups, may_write};
 use crate::errors::{CommandError, Result};
 use crate::limits::ROW_BYTES_MAX;
 use crate::rows::{Batch, Edit, Rows, Sort};
@@ -70,7 +70,7 @@ pub(super) fn store(job_batch: &JobBatch, answers: &[(JobResponse, bool)], conte
     for ((job, (answer, wrote)), entry) in job_batch.jobs.iter().zip(answers).zip(&mut kept).rev() {
         if *wrote || (job_batch.is_repeat && may_write(job)) || writers.contains(&job.connection) {
             writers.insert(job.connection);
-            *entry = JobResponse::to_pb(Some(answer.clone()));
+            *entry = JobResponse::to_pb(Some(JobResponse { lookups: Lookups::default(), ..answer.clone() }));
         }
     }
     // Older builds know only the longer size, which an encrypted keyspace refuses.

@@ -66,7 +66,7 @@ fn call(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
         return Err(NOT_READ_ONLY);
     }
     let invocation = Invocation { name: &function.name, is_function: true, may_write, keys, arguments: args.rest() };
-    sandbox::with(*db.script_clock(), db.memory_account(), LIBRARY_SOURCE, |sandbox| {
+    sandbox::with(db, LIBRARY_SOURCE, |db, sandbox| {
         let compiled = library::compiled(db, sandbox, library)?;
         sandbox.run(db, compiled, &invocation)
     })

@@ -26,7 +26,7 @@ pub(super) fn describe(db: &mut Db, source: &[u8]) -> Result<LibraryEntry> {
     }
     let (name, code) = parse(source)?;
     let sha1 = sha1(source);
-    let functions = sandbox::with(*db.script_clock(), db.memory_account(), LIBRARY_SOURCE, |sandbox| {
+    let functions = sandbox::with(db, LIBRARY_SOURCE, |db, sandbox| {
         let compiled = sandbox.compile(&cache_key(db, &sha1), code, "function")?;
         let mut by_name = BTreeMap::new();
         let mut bytes = 0;

@@ -12,6 +12,7 @@ use crate::commands::{self, find};
 use crate::db::Db;
 use crate::errors::{self, CommandError, error};
 use crate::spec::Effect;
+use crate::version::RedisVersion;
 
 /// Commands that scripts cannot call because they need a connection.
 const NOT_ALLOWED: [&str; 16] = [
@@ -33,7 +34,7 @@ const NOT_ALLOWED: [&str; 16] = [
     "watch",
 ];
 
-const CONSTANTS: [(&str, i64); 10] = [
+const CONSTANTS: [(&str, i64); 9] = [
     ("LOG_DEBUG", 0),
     ("LOG_VERBOSE", 1),
     ("LOG_NOTICE", 2),
@@ -43,7 +44,6 @@ const CONSTANTS: [(&str, i64); 10] = [
     ("REPL_SLAVE", 2),
     ("REPL_REPLICA", 2),
     ("REPL_ALL", 3),
-    ("REDIS_VERSION_NUM", 0x07_02_04),
 ];
 
 /// An error reply that is raised in a script.
@@ -63,9 +63,10 @@ pub(super) fn refuse<T>(text: impl Into<String>) -> Result<T> {
 }
 
 /// Registers the library, except for `call` and `pcall`. Those are added per run, because they borrow the database.
-pub(super) fn add(redis: &Library<'_>) -> Result<()> {
+pub(super) fn add(redis: &Library<'_>, version: RedisVersion) -> Result<()> {
     CONSTANTS.into_iter().try_for_each(|(name, number)| redis.table.raw_set(name, number))?;
-    redis.table.raw_set("REDIS_VERSION", server::VERSION)?;
+    redis.table.raw_set("REDIS_VERSION", version.to_string())?;
+    redis.table.raw_set("REDIS_VERSION_NUM", version.number())?;
     redis.add("error_reply", |call| line_reply(call, "err"))?;
     redis.add("status_reply", |call| line_reply(call, "ok"))?;
     redis.add("sha1hex", |call| match call.values.len() {

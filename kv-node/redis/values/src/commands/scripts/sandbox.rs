@@ -19,9 +19,10 @@ use super::memory::MEMORY_BYTES_MAX;
 use super::native::{BUFFER_BYTES_MAX, Call, Library, OUT_OF_MEMORY, ScriptRun, line, type_name};
 use super::redis::{self, Refusal};
 use super::{NO_SCRIPT, json, long_strings, message_pack, numbers, replies, sha1, strings, structs};
-use crate::db::{Db, ScriptClock};
+use crate::db::Db;
 use crate::errors::{CommandError, Result};
-use crate::value::pages::{NOT_ADMITTED, RowSource};
+use crate::value::pages::NOT_ADMITTED;
+use crate::version::RedisVersion;
 
 /// The number of Lua instructions between timeout checks. It is small because one instruction may copy a long string.
 const INSTRUCTIONS: u32 = 100;
@@ -62,23 +63,27 @@ pub(super) struct Sandbox {
     lister: Function,
     json_settings: Rc<Cell<JsonSettings>>,
     run: Rc<ScriptRun>,
+    /// The version in the constants of the `redis` library.
+    version: RedisVersion,
     lua: Lua,
 }
 
-/// Runs `work` with this thread's sandbox, and charges its memory to `round`. `source` is the chunk name of the code that
-/// it compiles or runs.
+/// Runs `work` with this thread's sandbox, and charges its memory to the round. `source` is the chunk name of the code
+/// that it compiles or runs.
 pub(super) fn with<T>(
-    clock: ScriptClock,
-    round: Rc<RowSource>,
+    db: &mut Db,
     source: &'static str,
-    work: impl FnOnce(&Sandbox) -> Result<T>,
+    work: impl FnOnce(&mut Db, &Sandbox) -> Result<T>,
 ) -> Result<T> {
-    let sandbox = SANDBOX.take().map_or_else(Sandbox::new, Ok).map_err(|error| format!("ERR {}", explain(&error).0))?;
-    sandbox.run.begin(clock, source);
+    let version = db.redis_version();
+    let kept = SANDBOX.take().filter(|sandbox| sandbox.version == version);
+    let sandbox =
+        kept.map_or_else(|| Sandbox::new(version), Ok).map_err(|error| format!("ERR {}", explain(&error).0))?;
+    sandbox.run.begin(*db.script_clock(), source);
     sandbox.json_settings.set(JsonSettings::DEFAULT);
     let lua = &sandbox.lua;
-    sandbox.run.memory.begin(lua, round);
-    let result = work(&sandbox);
+    sandbox.run.memory.begin(lua, db.memory_account());
+    let result = work(db, &sandbox);
     if !sandbox.run.memory.end(sandbox.run.hit_memory_limit.get()) {
         return Err(CommandError::Abort(NOT_ADMITTED.to_owned()));
     }
@@ -92,14 +97,14 @@ pub(super) fn with<T>(
 }
 
 impl Sandbox {
-    fn new() -> mlua::Result<Self> {
+    fn new(version: RedisVersion) -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
         let run = Rc::new(ScriptRun::new(&lua));
         let library = |name: &str| {
             let table = lua.globals().raw_get::<Option<Table>>(name)?.map_or_else(|| lua.create_table(), Ok)?;
             lua.globals().raw_set(name, &table).map(|()| Library { lua: &lua, run: &run, table })
         };
-        redis::add(&library("redis")?)?;
+        redis::add(&library("redis")?, version)?;
         let json_settings = json::add(&library("cjson")?)?;
         message_pack::add(&library("cmsgpack")?)?;
         structs::add(&library("struct")?)?;
@@ -116,7 +121,7 @@ impl Sandbox {
         let hook = move |_: &Lua, _: &mlua::debug::Debug| watched.check().map(|()| VmState::Continue);
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS), hook)?;
         lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-        Ok(Self { compiled: lua.create_table()?, compiler, runner, lister, json_settings, run, lua })
+        Ok(Self { compiled: lua.create_table()?, compiler, runner, lister, json_settings, run, version, lua })
     }
 
     pub(super) fn compiled(&self, script: &Script<'_>) -> Result<Function> {

@@ -11,9 +11,6 @@ use crate::db::Db;
 use crate::errors::{NOT_INTEGER, Result, error};
 use crate::rows::DATABASES;
 
-/// The Redis version that scripts see.
-pub(super) const VERSION: &str = "7.2.4";
-
 pub(super) fn select(db: &Db, database: &[u8]) -> Result<Reply> {
     match u32::try_from(integer(database).ok_or(NOT_INTEGER)?) {
         Ok(number) if number == db.database() => Ok(Reply::OK),
@@ -25,7 +22,7 @@ pub(super) fn select(db: &Db, database: &[u8]) -> Result<Reply> {
 pub(super) fn info(db: &Db, names: &[Bytes]) -> Reply {
     let is_named = |section: &str| names.iter().any(|name| name.eq_ignore_ascii_case(section.as_bytes()));
     let wants_all = names.is_empty() || ["default", "all", "everything"].into_iter().any(is_named);
-    let version = format!("redis_version:{VERSION}");
+    let version = format!("redis_version:{}", db.redis_version());
     let time = format!("server_time_usec:{}", db.now().saturating_mul(1000));
     // As on a standalone server, a script may use the keys of all slots.
     let sections: [(&str, &[&str]); 5] = [

@@ -1,0 +1,48 @@
+//! Adds a completed request to the node's statistics and slow log.
+
+use std::time::Instant;
+
+use kv_resp::Reply;
+use kv_values::spec::Effect;
+
+use super::{Connection, InFlightRequest, RequestState};
+use crate::commands::Handler;
+use crate::pipeline::Dependency;
+use crate::request::words_of;
+use crate::session::Session;
+
+impl Connection {
+    pub(super) fn count(&self, in_flight: &InFlightRequest, reply: Option<&Reply>) {
+        let Session { shared, client } = &self.session;
+        let stats = &shared.stats;
+        stats.count_lookups(client.id, in_flight.lookups);
+        let error = reply.and_then(error_text);
+        error.iter().for_each(|text| stats.error(text));
+        let Some(command) = in_flight.command else { return };
+        let Some(calls) = stats.of(command.number) else { return };
+        if matches!(in_flight.work, RequestState::Refused(_)) {
+            return calls.rejected.add(client.id, 1);
+        }
+        error.iter().for_each(|_| calls.failed.add(client.id, 1));
+        if let (Handler::Exec, Some(Reply::Array(replies))) = (command.run, reply) {
+            replies.iter().filter_map(error_text).for_each(|text| stats.error(text));
+        }
+        // Time spent blocked is not latency. Neither is the time for which a reply that was ready at once, such as PONG
+        // or QUEUED, waited behind other commands.
+        if command.spec.effect.blocks() || in_flight.dependency == Dependency::Free {
+            return calls.untimed.add(client.id, 1);
+        }
+        let now = Instant::now();
+        let took = now.duration_since(in_flight.began);
+        calls.ran(client.id, took);
+        // Commands that the frontend handles are not logged, because some carry passwords.
+        let is_logged = command.spec.effect != Effect::None || matches!(command.run, Handler::Exec | Handler::Publish);
+        if is_logged && stats.is_slow(&*shared.node, now, took) {
+            stats.note_slow(client, &words_of(&in_flight.frame), took);
+        }
+    }
+}
+
+fn error_text(reply: &Reply) -> Option<&str> {
+    if let Reply::Error(text) = reply { Some(text) } else { None }
+}
