@@ -5,15 +5,17 @@ REDIS_SEQUENCES is the number of fresh sequences of each table: none in the gate
 
 import os
 import random
+import re
 import unittest
+from contextlib import closing
 
-from compare import REDIS_7, SERVERS, differences, program, sequence, tables
+from compare import REDIS_7, SERVERS, VALKEY_9, differences, program, sequence, tables
 from compare_newer import newer_differences
 from containers import Node
 from doors import cluster, connect, create_database
 from ports import REDIS_PORT
 from tiers import choose, long_tier, seed
-from wire import needs_redis, redis_server
+from wire import Address, Connection, needs_redis, redis_server
 
 # A fresh sequence may reach a documented difference that its table does not exclude yet, which is no fault of the
 # change under test. So the gate draws from these seeds, and the long tier runs all of them before its fresh ones.
@@ -28,6 +30,12 @@ NOT_COMPARED = {
     "ssubscribe": "it is answered by more than one reply: the tests of kv-redis",
     "sunsubscribe": "the same",
 }
+
+# Each is also sent with the prefix NOT-.
+CLIENT_FILTERS = """
+    TYPE pubsub; TYPE primary; TYPE x; USER default; ADDR x; LADDR x; IP x; NAME worker; NAME idle NAME worker;
+    LIB-NAME l; LIB-VER 7; DB 0; DB 16; DB x; FLAGS N; FLAGS P; FLAGS NP; FLAGS S; FLAGS q; CAPA r; CAPA x;
+    MAXAGE 9999; MAXAGE 0; MAXAGE x; IDLE 9999; IDLE -1; SKIPME yes; SKIPME x; ID 999998 999999; DB 0 NOT-FLAGS P; DB"""
 
 
 def seeds() -> list[int]:
@@ -68,6 +76,29 @@ class Compared(unittest.TestCase):
                 found = newer_differences(table, addresses, (self.nodes[0].host, REDIS_PORT), seeds())
                 if first := next(found, None):
                     self.fail(first)
+
+    def filtered_clients(self, address: Address) -> dict[str, object]:
+        """The error of each filter of CLIENT LIST, or the names of the connections that it selects."""
+        caller, worker, subscriber = (self.enterContext(closing(Connection(address))) for _ in range(3))
+        for client, lines in [
+            (caller, "CLIENT SETNAME caller"),
+            (worker, "CLIENT SETNAME worker; CLIENT SETINFO LIB-NAME l; CLIENT SETINFO LIB-VER 7; SELECT 2"),
+            (subscriber, "CLIENT SETNAME subscriber; CLIENT CAPA x redirect; SUBSCRIBE news"),
+        ]:
+            client.ask_all([line.split() for line in lines.split(";")])
+        filters = [prefix + line.strip() for line in CLIENT_FILTERS.split(";") for prefix in ("", "NOT-")]
+        replies = caller.ask_all([["CLIENT", "LIST", *line.split()] for line in filters])
+        return {
+            line: reply if reply.kind == "-" else set(re.findall(rb" name=(\w+)", reply.text))
+            for line, reply in zip(filters, replies, strict=True)
+        }
+
+    @long_tier("it needs Valkey 9, which the gate does not install")
+    def test_client_filters_select_the_same_connections_as_in_valkey_9(self) -> None:
+        with redis_server(program=program(VALKEY_9) or self.skipTest("Valkey 9 is not installed")) as valkey:
+            expected = self.filtered_clients(valkey)
+        self.assertEqual(expected["NOT-CAPA r"], {b"caller", b"worker"})
+        self.assertEqual(self.filtered_clients((self.nodes[0].host, REDIS_PORT)), expected)
 
     def test_each_command_that_takes_keys_is_compared_or_has_a_reason(self) -> None:
         with connect(self.nodes[0]) as server:

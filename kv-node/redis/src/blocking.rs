@@ -12,9 +12,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_proto::pb::redis::v1::{Command, Job, Wait};
 use kv_resp::Reply;
+use kv_values::commands::claim_timeout_ms;
 use kv_values::round::JobResponse;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::client::Client;
 use crate::failure::{Failure, Result, error};
@@ -43,6 +44,9 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
     let Some(Wait { keys, timeout_ms, retry, consumes }) = wait else { return Ok(nothing) };
     let mut waiter = waits.join(ticket, (database, &keys), consumes.then(|| wait_queue_name(group, &words)))?;
     let mut words = retry.map_or(words, |retry| retry.words);
+    let claim_timeout_ms = claim_timeout_ms(&words);
+    let mut retry_ms = timeout_ms;
+    let timeout_ms = claim_timeout_ms.unwrap_or(timeout_ms);
     let deadline = began + Duration::from_millis(timeout_ms).min(TIMEOUT_MAX);
     let (unblock, mut unblocked) = oneshot::channel();
     let _blocked = Blocked(client);
@@ -62,10 +66,12 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
             }
             () = sleep_until(deadline), if timeout_ms > 0 => return Ok(nothing),
             () = waiter.woken() => {}
+            () = sleep(Duration::from_millis(retry_ms).min(TIMEOUT_MAX)), if claim_timeout_ms.is_some() => {}
         }
         let JobResponse { reply, wait, .. } = session.ask(database, words.clone()).await?;
         if let Some(wait) = wait {
             words = wait.retry.map_or(words, |retry| retry.words);
+            retry_ms = wait.timeout_ms;
             waiter.rest(false);
             continue;
         }

@@ -82,6 +82,8 @@ pub(crate) struct State {
     pub(crate) name: String,
     pub(crate) library: String,
     pub(crate) library_version: String,
+    /// Set by CLIENT CAPA REDIRECT. It is only reported, because every node accepts writes.
+    pub(crate) follows_redirects: bool,
     /// The name and start time of the last command.
     pub(crate) last: (&'static str, Instant),
     /// The number of commands queued since MULTI, if a transaction is open.
@@ -158,6 +160,29 @@ impl Settings {
     }
 }
 
+impl State {
+    /// Returns the `flags` field of CLIENT LIST.
+    pub(crate) fn flags(&self) -> String {
+        let settings = self.settings;
+        let flags = [
+            (settings.is_monitor, 'O'),
+            (settings.is_subscribed, 'P'),
+            (self.queued.is_some(), 'x'),
+            (self.unblock.is_some(), 'b'),
+            (settings.tracking.is_some(), 't'),
+            (settings.tracking.is_some_and(|options| options.mode == TrackingMode::Broadcast), 'B'),
+            (settings.reads_anywhere, 'r'),
+        ];
+        let flags: String = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
+        if flags.is_empty() { "N".to_owned() } else { flags }
+    }
+
+    /// Returns the `capa` field of CLIENT LIST.
+    pub(crate) fn capabilities(&self) -> &'static str {
+        if self.follows_redirects { "r" } else { "" }
+    }
+}
+
 impl Client {
     pub(crate) fn new(
         (id, port): (u64, Port),
@@ -172,6 +197,7 @@ impl Client {
             name: String::new(),
             library: String::new(),
             library_version: String::new(),
+            follows_redirects: false,
             last: ("NULL", since),
             queued: None,
             subscriptions: ByKind::default(),
@@ -191,6 +217,11 @@ impl Client {
 
     pub(crate) fn settings(&self) -> Settings {
         self.state.lock().settings
+    }
+
+    /// Returns the name of the connection's user, if it is authenticated.
+    pub(crate) fn user(&self) -> Option<String> {
+        self.caller().identity().ok().map(|identity| identity.user)
     }
 
     /// Returns whether both connections are authenticated as the same user.

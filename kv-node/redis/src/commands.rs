@@ -7,6 +7,7 @@ mod info;
 mod session;
 mod tracking;
 mod clients;
+mod client_filter;
 mod pubsub;
 mod sentinel;
 mod cluster;
@@ -166,6 +167,12 @@ pub(crate) fn find(words: &[Bytes]) -> Result<&'static Command> {
             Err(kv_values::errors::error(
                 "ERR this ACL command is not supported: manage users and permissions with `kvctl user`",
             ))
+        }
+        [name, other, ..]
+            if name.eq_ignore_ascii_case(b"MODULE")
+                && ["LOAD", "LOADEX", "UNLOAD"].iter().any(|one| other.eq_ignore_ascii_case(one.as_bytes())) =>
+        {
+            Err(kv_values::errors::error("ERR modules are not supported: use Lua scripts or functions"))
         }
         _ => Err(fault),
     });

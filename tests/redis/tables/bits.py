@@ -15,6 +15,9 @@ def begin(chance: random.Random) -> list[Command]:
 
 def skips(command: Command) -> bool:
     """A value that has slipped to where an offset stands may lie beyond our longest string."""
+    # Only Valkey accepts a start without an end, which `conditional_strings` compares.
+    if command[0] == b"BITCOUNT" and len(command) == 3:
+        return True
     offsets = [command[at + 2] for at, word in enumerate(command[:-2]) if word in (b"SET", b"INCRBY", b"SETBIT")]
     return any(word.isdigit() and 1 << 20 < int(word) < 1 << 32 for word in offsets)
 

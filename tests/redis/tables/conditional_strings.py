@@ -1,4 +1,4 @@
-"""The conditional string writes of Valkey 9: SET IFEQ, DELIFEQ and MSETEX."""
+"""The conditional string writes of Valkey 9: SET IFEQ, DELIFEQ and MSETEX. Also its BITCOUNT without an end."""
 
 from compare import VALKEY_9, Command, Table
 from wire import Reply
@@ -15,9 +15,12 @@ TABLE = Table(
         "DELIFEQ {key} (x|y)",
         "MSETEX (1 {key} x|2 {key} x {key} y) [NX|XX] [EXAT 9000000002|KEEPTTL]",
         "(GET|EXPIRETIME) {key}",
+        "BITCOUNT string (0|1|2|-1|-9)",
         "RPUSH {key} x",
     ],
     words={"key": ["a", "b", "c"]},
     normal=normal,
+    # Valkey checks the range before it reads the key.
+    skips=lambda command: command[0] == b"BITCOUNT" and not (len(command) == 3 and command[2].lstrip(b"-").isdigit()),
     servers=[VALKEY_9],
 )

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use kv_resp::{Protocol, Reply};
-use kv_values::args::{Args, integer, quoted};
+use kv_values::args::{Args, quoted};
 
 use super::Handler::Now;
+use super::client_filter::{ClientFilter, Purpose};
 use super::{commands, help};
-use crate::client::{ByKind, Client, ReplyMode, TrackingMode};
+use crate::client::{ByKind, Client, ReplyMode};
 use crate::failure::{Failure, Result, SYNTAX, error};
 use crate::session::Session;
 
@@ -19,14 +19,16 @@ commands! { "connection":
     "client|getname" 2 User => Now(get_name), "", "Returns the name of this connection.";
     "client|setinfo" 4 User => Now(set_info),
         "<LIB-NAME libname|LIB-VER libver>", "Records the name or version of the client library.";
+    "client|capa" -3 User => Now(set_capabilities),
+        "capability [capability ...]", "Records that the client follows redirects. Other capabilities are ignored.";
     "client|info" 2 User => Now(|session, _| Ok(Reply::Text(describe(&session.client)))),
         "", "Describes this connection.";
     "client|list" -2 User => Now(|session, args| session.shared.scanning_clients(|| list(session, args))),
-        "[TYPE <NORMAL|PUBSUB>] [ID client-id [client-id ...]]",
-        "Lists this node's connections. Without the observe permission, lists only the user's own.";
+        "[ID client-id [client-id ...]] [TYPE <NORMAL|PUBSUB>] [USER username] [ADDR address] [LADDR address] [IP ip] [NAME name] [LIB-NAME libname] [LIB-VER libver] [DB db] [FLAGS flags] [CAPA capa] [MAXAGE seconds] [IDLE seconds] [SKIPME <YES|NO>]",
+        "Lists this node's connections. The prefix NOT- negates a filter from ID to CAPA. Without the observe permission, lists only the user's own.";
     "client|kill" -3 User => Now(|session, args| session.shared.scanning_clients(|| kill(session, args))),
-        "[ID client-id] [TYPE <NORMAL|PUBSUB>] [USER username] [ADDR address] [LADDR address] [SKIPME <YES|NO>]",
-        "Closes connections to this node. Without the operate permission, closes only the user's own.";
+        "[ID client-id [client-id ...]] [TYPE <NORMAL|PUBSUB>] [USER username] [ADDR address] [LADDR address] [IP ip] [NAME name] [LIB-NAME libname] [LIB-VER libver] [DB db] [FLAGS flags] [CAPA capa] [MAXAGE seconds] [IDLE seconds] [SKIPME <YES|NO>]",
+        "Closes connections to this node, with the filters of CLIENT LIST. Without the operate permission, closes only the user's own.";
     "client|unblock" -3 User => Now(unblock),
         "client-id [TIMEOUT|ERROR]", "Interrupts a blocking command of another connection to this node.";
     "client|reply" 3 User => Now(reply), "<ON|OFF|SKIP>", "Turns replies on or off, or skips the next one.";
@@ -69,8 +71,10 @@ fn set_info(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     Ok(Reply::OK)
 }
 
-fn user(client: &Client) -> Option<String> {
-    client.caller().identity().ok().map(|identity| identity.user)
+fn set_capabilities(session: &Session, args: Args<'_>) -> Result<Reply> {
+    let follows_redirects = args.rest().iter().any(|name| name.eq_ignore_ascii_case(b"REDIRECT"));
+    session.client.state.lock().follows_redirects |= follows_redirects;
+    Ok(Reply::OK)
 }
 
 /// Percent-encodes spaces and control characters, which a token's subject may have: they separate the fields and lines
@@ -88,28 +92,19 @@ fn escape_field(text: &str) -> String {
 }
 
 fn describe(client: &Client) -> String {
-    let user = escape_field(&user(client).unwrap_or_default());
+    let user = escape_field(&client.user().unwrap_or_default());
     let state = client.state.lock();
     let settings = state.settings;
     let ByKind { channels, patterns, shards } = &state.subscriptions;
-    let flags = [
-        (settings.is_monitor, 'O'),
-        (settings.is_subscribed, 'P'),
-        (state.queued.is_some(), 'x'),
-        (state.unblock.is_some(), 'b'),
-        (settings.tracking.is_some(), 't'),
-        (settings.tracking.is_some_and(|options| options.mode == TrackingMode::Broadcast), 'B'),
-        (settings.reads_anywhere, 'r'),
-    ];
-    let flags: String = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
-    let fields: [(&str, &dyn ToString); 18] = [
+    let fields: [(&str, &dyn ToString); 19] = [
         ("id", &client.id),
         ("addr", &client.address),
         ("laddr", &client.local),
         ("name", &state.name),
         ("age", &client.since.elapsed().as_secs()),
         ("idle", &state.last.1.elapsed().as_secs()),
-        ("flags", &if flags.is_empty() { "N" } else { &flags }),
+        ("flags", &state.flags()),
+        ("capa", &state.capabilities()),
         ("db", &settings.database),
         ("sub", &channels.len()),
         ("psub", &patterns.len()),
@@ -134,62 +129,19 @@ fn reachable(session: &Session, may: bool) -> Vec<Arc<Client>> {
     clients
 }
 
-fn keep_type(clients: &mut Vec<Arc<Client>>, name: &Bytes) -> Result<()> {
-    let is_subscribed = match quoted(name).to_lowercase().as_str() {
-        "normal" => Some(false),
-        "pubsub" => Some(true),
-        "master" | "replica" | "slave" => None,
-        _ => return Err(format!("ERR Unknown client type '{}'", quoted(name)).into()),
-    };
-    clients.retain(|client| Some(client.settings().is_subscribed) == is_subscribed);
-    Ok(())
-}
-
-fn list(session: &Session, mut args: Args<'_>) -> Result<Reply> {
+fn list(session: &Session, args: Args<'_>) -> Result<Reply> {
+    let filter = ClientFilter::parse(args, Purpose::List)?;
     let mut clients = reachable(session, session.identity()?.may_observe);
-    if args.keyword("TYPE") {
-        keep_type(&mut clients, args.take()?)?;
-        args.end()?;
-    } else if args.rest().len() > 1 && args.keyword("ID") {
-        let ids: Option<std::collections::BTreeSet<_>> = args.rest().iter().map(|id| integer(id)).collect();
-        let ids = ids.ok_or(error("ERR Invalid client ID"))?;
-        clients.retain(|client| ids.contains(&(client.id as i64)));
-    } else {
-        args.end()?;
-    }
+    clients.retain(|client| filter.matches(client, &session.client));
     Ok(Reply::Text(clients.iter().map(|client| describe(client)).collect()))
 }
 
 fn kill(session: &Session, mut args: Args<'_>) -> Result<Reply> {
-    let mut clients = reachable(session, session.identity()?.may_operate);
     let is_by_address = args.rest().len() == 1;
-    let mut skips_own = args.rest().len() > 1;
-    // Limit the number of filters, because each one scans all clients.
-    if args.rest().len() > 32 {
-        return Err(SYNTAX);
-    }
-    while !args.is_empty() {
-        if is_by_address || args.keyword("ADDR") {
-            let address = args.take()?;
-            clients.retain(|client| client.address.to_string() == *address);
-        } else if args.keyword("LADDR") {
-            let address = args.take()?;
-            clients.retain(|client| client.local.to_string() == *address);
-        } else if args.keyword("ID") {
-            let id = args.at_least(1, "ERR client-id should be greater than 0")?;
-            clients.retain(|client| client.id == id);
-        } else if args.keyword("USER") {
-            let name = args.take()?;
-            clients.retain(|client| user(client).is_some_and(|user| user == *name));
-        } else if args.keyword("TYPE") {
-            keep_type(&mut clients, args.take()?)?;
-        } else if args.keyword("SKIPME") {
-            skips_own = choice(&mut args, ["NO", "YES"]).ok_or(SYNTAX)?;
-        } else {
-            return Err(SYNTAX);
-        }
-    }
-    clients.retain(|client| !skips_own || client.id != session.client.id);
+    let filter =
+        if is_by_address { ClientFilter::of_address(args.take()?) } else { ClientFilter::parse(args, Purpose::Kill)? };
+    let mut clients = reachable(session, session.identity()?.may_operate);
+    clients.retain(|client| filter.matches(client, &session.client));
     for client in &clients {
         if client.id == session.client.id { client.state.lock().settings.is_quitting = true } else { client.kill() }
     }

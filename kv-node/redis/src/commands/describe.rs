@@ -1,4 +1,4 @@
-//! The COMMAND and ACL commands, which report command metadata to clients.
+//! The COMMAND, ACL and MODULE commands, which report command metadata to clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -29,6 +29,9 @@ commands! { "server":
         "", "Returns the name of this connection's user.";
     "acl|cat" -2 User => Now(category), "[category]", "Lists the command categories, or the commands in one category.";
     "acl|help" 2 User => Now(help), "", "Lists the subcommands of ACL. Manage users and permissions with `kvctl user`.";
+    "module|list" 2 User => Now(|_, _| Ok(Reply::Array(Vec::new()))),
+        "", "Returns an empty list: modules are not supported.";
+    "module|help" 2 User => Now(help), "", "Lists the subcommands of MODULE.";
 }
 
 /// The most names that COMMAND INFO accepts, because each adds a few kilobytes to the reply.

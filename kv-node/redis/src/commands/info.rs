@@ -34,7 +34,8 @@ commands! { "server":
     "lastsave" 1 User => Now(|_, _| Ok(unix_time().as_secs().into())),
         "", "Returns the current time, because every acknowledged write is already on disk.";
     "save" 1 User => Now(|_, _| Ok(Reply::OK)), "", "Has no effect: every acknowledged write is already on disk.";
-    "bgsave" -1 User => Now(save), "[SCHEDULE]", "Has no effect: every acknowledged write is already on disk.";
+    "bgsave" -1 User => Now(save),
+        "[SCHEDULE|CANCEL]", "Has no effect: every acknowledged write is already on disk.";
     "bgrewriteaof" 1 User => Now(|_, _| Ok(Reply::Status("Background append only file rewriting started".into()))),
         "", "Has no effect: logs are compacted automatically.";
 }
@@ -300,6 +301,9 @@ fn wait(session: &Session, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn save(_: &Session, mut args: Args<'_>) -> Result<Reply> {
+    if args.rest().len() == 1 && args.keyword("CANCEL") {
+        return Err(error("ERR Background saving is currently not in progress or scheduled"));
+    }
     args.keyword("SCHEDULE");
     args.end()?;
     Ok(Reply::Status("Background saving started".into()))

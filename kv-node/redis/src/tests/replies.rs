@@ -37,6 +37,7 @@ async fn a_node_tells_of_its_settings_and_figures() {
         CONFIG GET APPEND* databases; CONFIG SET save x => [appendfsync always appendonly yes databases 16]; ERR CONFIG SET failed..
         CONFIG SET notify-keyspace-events Q; CONFIG SET notify-keyspace-events Exg; CONFIG GET notify* => ERR..; OK; [notify-keyspace-events gxE]
         ROLE; SAVE; BGSAVE; LASTSAVE; CLUSTER SLOTS => [master 0 []]; OK; Background..; 1..; ERR This instance has cluster support disabled
+        MODULE LIST; MODULE LOAD x; BGSAVE CANCEL => []; ERR modules are not supported..; ERR Background saving is currently not..
         ACL WHOAMI; ACL SETUSER x; ACL CAT; ACL CAT blocking => default; ERR ..kvctl user..; [admin ..]; [..blpop..]";
     let cluster = Cluster::new();
     dialogue(cluster.client(1), lines).await;

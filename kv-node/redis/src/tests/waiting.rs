@@ -115,6 +115,19 @@ async fn the_consumers_of_a_group_take_turns_and_the_others_sleep() {
 }
 
 #[tokio::test]
+async fn a_reader_with_claim_is_woken_when_another_consumers_entry_becomes_idle() {
+    let cluster = Cluster::new();
+    let mut writer = cluster.client(2);
+    writer.check("XGROUP CREATE s g $ MKSTREAM; XREADGROUP GROUP g c BLOCK 5 CLAIM 99999 STREAMS s >", "OK; nil").await;
+    let reads = ["XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "XREADGROUP GROUP g d BLOCK 0 CLAIM 50 STREAMS s >"];
+    let mut waiters = blocked(&cluster, &reads).await;
+    // The first waiter finds nothing after this change, so it does not wake the second.
+    writer.check("MULTI; XADD s 1-1 f v; XREADGROUP GROUP g e STREAMS s >; EXEC", "OK; QUEUED; QUEUED; [1-1 ..").await;
+    waiters[1].expect("[[s [[1-1 [f v] .. 1]]]]").await;
+    writer.check("XREADGROUP GROUP g e BLOCK 0 CLAIM 50 STREAMS s >", "[[s [[1-1 [f v] .. 2]]]]").await;
+}
+
+#[tokio::test]
 async fn a_wrong_destination_or_a_replaced_group_ends_the_wait() {
     let cluster = Cluster::new();
     let mut writer = cluster.client(2);

@@ -25,6 +25,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use kv_resp::Reply;
 
+pub use self::streams::claim_timeout_ms;
 use crate::args::Args;
 use crate::db::{Db, denied};
 use crate::errors::{CommandError, Result, TOO_LONG};
@@ -169,7 +170,7 @@ mod tests {
             hdel lmpop lpop lrem ltrim move pexpire pexpireat rpop rpoplpush script|exists script|flush script|help
             script|kill spop srem swapdb unlink xack xdel xgroup|delconsumer xgroup|destroy xtrim zmpop zpopmax
             zpopmin zrem zremrangebylex zremrangebyrank zremrangebyscore
-            delifeq";
+            delex delifeq";
         for (_, spec) in specs() {
             let may_write = spec.effect.writes() || spec.effect == Effect::Script;
             let is_exempt = exempt.split_whitespace().any(|name| name == spec.name);

@@ -29,7 +29,7 @@ pub const DATA_BYTES_MAX: usize = 256 << 20;
 /// The most memory for the pages that a job loads to find or change single elements.
 pub const LOOKUP_BYTES_MAX: usize = 1 << 30;
 
-/// The most bytes of strings that a job scans or copies by range. This bounds the time of a transaction.
+/// The most bytes of strings and pending stream entries that a job scans. This bounds the time of a transaction.
 pub const SCANNED_BYTES_MAX: u64 = 8 << 30;
 
 /// The longest row value that also fits in an encrypted keyspace.

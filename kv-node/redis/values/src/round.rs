@@ -173,7 +173,7 @@ pub fn read_keys(job: &Job) -> impl Iterator<Item = &Bytes> {
 
 /// Returns whether a command writes its keys without reading them.
 fn is_blind(name: &str, words: &[Bytes]) -> bool {
-    let reading_options = ["nx", "xx", "get", "keepttl", "ifeq", "ifne"];
+    let reading_options = ["nx", "xx", "get", "keepttl", "ifeq", "ifne", "ifdeq", "ifdne"];
     let looks = |word: &Bytes| reading_options.iter().any(|option| word.eq_ignore_ascii_case(option.as_bytes()));
     matches!(name, "mset" | "setex" | "psetex") || (name == "set" && !words.iter().skip(3).any(looks))
 }

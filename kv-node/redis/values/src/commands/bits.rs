@@ -19,11 +19,11 @@ commands! {
     "setbit" 4 Writes + DenyOom Keys::FIRST => set,
         "key offset value", "Sets or clears a bit, and returns its previous value.";
     "getbit" 3 Reads Keys::FIRST => get, "key offset", "Returns the bit at an offset.";
-    "bitcount" -2 Reads Keys::FIRST => count, "key [start end [BYTE|BIT]]", "Counts the bits that are set.";
+    "bitcount" -2 Reads Keys::FIRST => count, "key [start [end [BYTE|BIT]]]", "Counts the bits that are set.";
     "bitpos" -3 Reads Keys::FIRST => position,
         "key bit [start [end [BYTE|BIT]]]", "Returns the offset of the first bit with the given value.";
     "bitop" -4 Writes + DenyOom Keys::Range(2, -1, 1) => combine,
-        "<AND|OR|XOR|NOT> destination key [key ...]", "Combines strings bit by bit, and stores the result.";
+        "<AND|OR|XOR|NOT|DIFF|DIFF1|ANDOR|ONE> destination key [key ...]", "Combines strings bit by bit, and stores the result.";
     "bitfield" -2 Writes + DenyOom Keys::FIRST => fields::run,
         "key [GET encoding offset|OVERFLOW <WRAP|SAT|FAIL>|SET encoding offset value|INCRBY encoding offset increment ...]",
         "Reads, sets or increments integer fields of up to 64 bits within a string.";
@@ -109,6 +109,7 @@ fn count(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let Some(length) = db.string_len(key)? else { return Ok(Reply::Integer(0)) };
     let (first, last) = match args.rest().len() {
         0 => (0, -1),
+        1 => (args.integer()?, -1),
         2 | 3 => (args.integer()?, args.integer()?),
         _ => return Err(SYNTAX),
     };
@@ -147,10 +148,14 @@ fn position(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 }
 
 fn combine(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let operation = ["AND", "OR", "XOR", "NOT"].into_iter().find(|word| args.keyword(word)).ok_or(SYNTAX)?;
+    let operations = ["AND", "OR", "XOR", "NOT", "DIFF", "DIFF1", "ANDOR", "ONE"];
+    let operation = operations.into_iter().find(|word| args.keyword(word)).ok_or(SYNTAX)?;
     let destination = args.take()?;
     if operation == "NOT" && args.rest().len() != 1 {
         return Err(error("ERR BITOP NOT must be called with a single source key."));
+    }
+    if matches!(operation, "DIFF" | "DIFF1" | "ANDOR") && args.rest().len() < 2 {
+        return Err(format!("ERR BITOP {operation} must be called with at least two source keys.").into());
     }
     let sources = args.rest().iter().map(|key| Ok(db.string(key)?.unwrap_or_default())).collect::<Result<Vec<_>>>()?;
     // Bound the work, because one string may be passed many times. Longer ones were charged each time they were read.
@@ -158,10 +163,16 @@ fn combine(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let lengths = sources.iter().map(|source| source.len());
     let shortest = lengths.clone().min().unwrap_or(0);
     let longest = lengths.max().unwrap_or(0);
+    let union = |sources: &[Bytes]| folded(vec![0; longest], sources, |left, right| left | right);
+    let (first, others) = sources.split_at_checked(1).ok_or(SYNTAX)?;
     let mut result = match operation {
         "AND" => folded(vec![0xff; shortest], &sources, |left, right| left & right),
-        "OR" => folded(vec![0; longest], &sources, |left, right| left | right),
+        "OR" => union(&sources),
         "XOR" => folded(vec![0; longest], &sources, |left, right| left ^ right),
+        "DIFF" => folded(union(first), others, |kept, other| kept & !other),
+        "DIFF1" => folded(union(others), first, |any, first| any & !first),
+        "ANDOR" => folded(union(first), &[union(others).into()], |first, any| first & any),
+        "ONE" => set_in_one(&sources, longest),
         _ => folded(vec![0; longest], &sources, |_, only| !only),
     };
     result.resize(longest, 0);
@@ -181,11 +192,39 @@ fn folded(mut result: Vec<u8>, sources: &[Bytes], with: impl Fn(u8, u8) -> u8) -
     result
 }
 
+/// Returns the bits that are set in exactly one source.
+fn set_in_one(sources: &[Bytes], length: usize) -> Vec<u8> {
+    let mut once = vec![0; length];
+    let mut seen = vec![0; length];
+    for source in sources {
+        for ((once, seen), byte) in once.iter_mut().zip(&mut seen).zip(source.iter()) {
+            *once = (*once & !byte) | (byte & !*seen);
+            *seen |= byte;
+        }
+    }
+    once
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::limits::STRING_BYTES_MAX;
     use crate::memory::Memory;
+
+    #[test]
+    fn set_operations_pad_shorter_sources_with_zeros() {
+        let memory = Memory::default();
+        memory.run("MSET x \x0f\x0f y \x33 z \x55\x55\x55");
+        for (operation, expected) in
+            [("DIFF", "\x08\x0a\0"), ("DIFF1", "\x70\x50\x55"), ("ANDOR", "\x07\x05\0"), ("ONE", "\x68\x5a\x55")]
+        {
+            assert_eq!(memory.run(&format!("BITOP {operation} to x y z missing")), Reply::Integer(3));
+            assert_eq!(memory.run("GET to"), expected.into(), "{operation}");
+        }
+        let refusal = Reply::error("ERR BITOP DIFF1 must be called with at least two source keys.");
+        assert_eq!(memory.run("BITOP diff1 to x"), refusal);
+        assert_eq!(memory.run("BITCOUNT z 1"), Reply::Integer(8));
+    }
 
     #[test]
     fn bits_are_written_as_far_as_a_string_goes_and_read_beyond() {

@@ -85,18 +85,18 @@ commands! {
         "timeout numkeys key [key ...] <MIN|MAX> [COUNT count]",
         "Pops members from one end of the first non-empty sorted set, blocking while all are empty.";
     "zunion" -3 Reads COUNTED => |db, args| combining::list(db, args, Union),
-        "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>] [WITHSCORES]",
+        "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX|COUNT>] [WITHSCORES]",
         "Computes the union of sorted sets.";
     "zinter" -3 Reads COUNTED => |db, args| combining::list(db, args, Intersection),
-        "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>] [WITHSCORES]",
+        "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX|COUNT>] [WITHSCORES]",
         "Computes the intersection of sorted sets.";
     "zdiff" -3 Reads COUNTED => |db, args| combining::list(db, args, Difference),
         "numkeys key [key ...] [WITHSCORES]", "Computes the difference between the first sorted set and the others.";
     "zunionstore" -4 Writes + DenyOom STORED => |db, args| combining::keep(db, args, Union),
-        "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>]",
+        "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX|COUNT>]",
         "Writes the result of ZUNION to a key.";
     "zinterstore" -4 Writes + DenyOom STORED => |db, args| combining::keep(db, args, Intersection),
-        "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>]",
+        "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX|COUNT>]",
         "Writes the result of ZINTER to a key.";
     "zdiffstore" -4 Writes + DenyOom STORED => |db, args| combining::keep(db, args, Difference),
         "destination numkeys key [key ...]", "Writes the result of ZDIFF to a key.";

@@ -6,6 +6,7 @@ pub(super) mod serialized;
 mod info;
 mod pending;
 mod read;
+mod idle;
 mod groups;
 mod entries;
 mod references;
@@ -15,6 +16,7 @@ mod id;
 
 use kv_resp::Reply;
 
+pub use self::read::claim_timeout_ms;
 use super::commands;
 use crate::spec::Keys;
 
@@ -46,8 +48,8 @@ commands! {
         "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]",
         "Returns the entries after the given IDs, optionally blocking until there are any.";
     "xreadgroup" -7 BlocksToWrite + DenyOom Keys::Found(read::keys) => read::read,
-        "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]",
-        "Delivers new entries to a member of a consumer group, or redelivers its pending entries.";
+        "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] STREAMS key [key ...] id [id ...]",
+        "Delivers new entries, and optionally idle ones, to a member of a consumer group, or redelivers its pending entries.";
     "xgroup|create" -5 Writes + DenyOom SECOND => groups::create,
         "key group <id|$> [MKSTREAM] [ENTRIESREAD count]", "Creates a consumer group that starts reading after an ID.";
     "xgroup|setid" -5 Writes SECOND => groups::set_id,

@@ -6,11 +6,13 @@
 //! Not here: bitmaps (`bits`) and HyperLogLogs (`hyperloglog`), which are also strings.
 
 mod common;
+mod conditions;
 pub(crate) mod decimal;
 
 use bytes::Bytes;
 use kv_resp::Reply;
 
+use self::conditions::Condition;
 use super::commands;
 use super::expiry::{Unit, expire_at, invalid_time, persist};
 use crate::args::{Args, integer};
@@ -22,7 +24,7 @@ use crate::value::Kind;
 commands! {
     "get" 2 Reads + Fast Keys::FIRST => |db, mut args| Ok(db.string(args.take()?)?.into()), "key", "Reads a string.";
     "set" -3 Writes + DenyOom + Fast Keys::FIRST => set,
-        "key value [NX|XX|IFEQ expected|IFNE unexpected] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]",
+        "key value [NX|XX|IFEQ expected|IFNE unexpected|IFDEQ expected-digest|IFDNE unexpected-digest] [GET] [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]",
         "Sets a key to a string, replacing a value of any type.";
     "setnx" 3 Writes + DenyOom + Fast Keys::FIRST => set_all_new,
         "key value", "Sets a key to a string unless the key exists.";
@@ -32,7 +34,13 @@ commands! {
         "key milliseconds value", "Sets a key to a string with a TTL in milliseconds.";
     "getset" 3 Writes + DenyOom Keys::FIRST => swap, "key value", "Replaces a string, and returns the old value.";
     "getdel" 2 Writes + Fast Keys::FIRST => take, "key", "Reads a string and deletes its key.";
-    "delifeq" 3 Writes Keys::FIRST => delete_if_equal, "key value", "Deletes a key if it holds this string.";
+    "delifeq" 3 Writes Keys::FIRST => conditions::delete_if_equal,
+        "key value", "Deletes a key if it holds this string.";
+    "delex" -2 Writes Keys::FIRST => conditions::delete,
+        "key [IFEQ expected|IFNE unexpected|IFDEQ expected-digest|IFDNE unexpected-digest]",
+        "Deletes a key, optionally only if its string or the string's digest passes a comparison.";
+    "digest" 2 Reads Keys::FIRST => |db, mut args| Ok(conditions::digest(db, args.take()?)?.into()),
+        "key", "Returns the XXH3 hash of a string, as 16 hexadecimal digits.";
     "getex" -2 Writes + Fast Keys::FIRST => get_and_expire,
         "key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]",
         "Reads a string and changes its TTL.";
@@ -110,44 +118,9 @@ fn store(db: &mut Db, key: &Bytes, string: &Bytes, expiry: Expiry) -> Result<()>
     Ok(())
 }
 
-/// The option of SET or MSETEX that makes the write conditional.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum SetCondition<'a> {
-    Absent,
-    Exists,
-    Equal(&'a Bytes),
-    NotEqual(&'a Bytes),
-}
-
-impl<'a> SetCondition<'a> {
-    /// Parses the next argument if it is a condition.
-    fn parse(args: &mut Args<'a>, may_compare: bool) -> Result<Option<Self>> {
-        Ok(Some(if args.keyword("NX") {
-            Self::Absent
-        } else if args.keyword("XX") {
-            Self::Exists
-        } else if may_compare && args.keyword("IFEQ") {
-            Self::Equal(args.take()?)
-        } else if may_compare && args.keyword("IFNE") {
-            Self::NotEqual(args.take()?)
-        } else {
-            return Ok(None);
-        }))
-    }
-
-    fn holds(self, db: &mut Db, key: &Bytes) -> Result<bool> {
-        Ok(match self {
-            Self::Absent => db.kind(key)?.is_none(),
-            Self::Exists => db.kind(key)?.is_some(),
-            Self::Equal(value) => db.string_len(key)? == Some(value.len()) && db.string(key)?.as_ref() == Some(value),
-            Self::NotEqual(value) => !Self::Equal(value).holds(db, key)?,
-        })
-    }
-}
-
 /// The options of SET, or the fewer ones of MSETEX.
 struct SetOptions<'a> {
-    condition: Option<SetCondition<'a>>,
+    condition: Option<Condition<'a>>,
     returns_old: bool,
     expiry: Expiry,
 }
@@ -159,7 +132,7 @@ impl<'a> SetOptions<'a> {
         let mut returns_old = false;
         let mut expiry_option = ExpiryOption::Unset;
         while !args.is_empty() {
-            if let Some(next) = SetCondition::parse(&mut args, is_set)? {
+            if let Some(next) = Condition::parse(&mut args, is_set)? {
                 if *condition.get_or_insert(next) != next {
                     return Err(SYNTAX);
                 }
@@ -213,15 +186,6 @@ fn set_all_expiring(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     }
     pairs.iter().try_for_each(|[key, string]| store(db, key, string, options.expiry))?;
     Ok(true.into())
-}
-
-fn delete_if_equal(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
-    let key = args.take()?;
-    let is_deleted = SetCondition::Equal(args.take()?).holds(db, key)? && db.delete(key)?;
-    if is_deleted {
-        db.notify('g', "del", key);
-    }
-    Ok(is_deleted.into())
 }
 
 fn set_for(db: &mut Db, mut args: Args<'_>, unit: Unit) -> Result<Reply> {

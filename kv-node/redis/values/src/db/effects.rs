@@ -5,6 +5,7 @@ use kv_proto::pb::redis::v1::{Command, Publication, Rights, ScanCost, Wait};
 
 use super::{Db, Lookups, ScriptClock};
 use crate::errors::{CommandError, Result};
+use crate::limits::SCANNED_BYTES_MAX;
 
 /// The number of scans whose cost a job reports. A script may run any number.
 const SCANS_MAX: usize = 64;
@@ -17,8 +18,8 @@ pub struct Effects {
     pub(crate) scans: Vec<ScanCost>,
     pub(crate) lookups: Lookups,
     pub(crate) wrote: bool,
-    /// The total size of the string ranges that the job has read.
-    pub(super) scanned_bytes: u64,
+    /// The total that the job has passed to [`Db::count_scan`].
+    scanned_bytes: u64,
     /// Started by the job's first script.
     script_clock: Option<ScriptClock>,
     /// The error that aborted the job. No further command runs, even if a script catches it.
@@ -65,6 +66,18 @@ impl Db {
     pub fn wait(&mut self, keys: &[Bytes], timeout_ms: u64, consumes: bool, retry: Option<Vec<Bytes>>) {
         let retry = retry.map(|words| Command { words });
         self.effects.wait = Some(Wait { keys: keys.to_vec(), timeout_ms, retry, consumes });
+    }
+
+    /// Counts bytes that are read without staying in memory, and aborts the job above [`SCANNED_BYTES_MAX`].
+    pub(crate) fn count_scan(&mut self, bytes: u64) -> Result<()> {
+        self.effects.scanned_bytes = self.effects.scanned_bytes.saturating_add(bytes);
+        if self.effects.scanned_bytes > SCANNED_BYTES_MAX {
+            let most = SCANNED_BYTES_MAX >> 30;
+            return Err(CommandError::Abort(format!(
+                "ERR a transaction or script may scan at most {most} GiB: split it up"
+            )));
+        }
+        Ok(())
     }
 
     /// Reports the cost of a scan, for `kvctl advise`.

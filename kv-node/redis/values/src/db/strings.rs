@@ -6,10 +6,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use kv_proto::limits::VALUE_BYTES_MAX;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::{Db, Expiry};
 use crate::errors::{CommandError, Result, TOO_LONG, damaged, needs_upgrade};
-use crate::limits::{SCANNED_BYTES_MAX, STRING_BYTES_MAX};
+use crate::limits::STRING_BYTES_MAX;
 use crate::value::long_string::{LongString, overwrite};
 use crate::value::{Collection, Kind, Value, marking_bytes};
 
@@ -40,18 +41,24 @@ impl Db {
     pub fn string_range(&mut self, key: &Bytes, range: Range<usize>) -> Result<Bytes> {
         let end = range.end.min(self.string_len(key)?.unwrap_or(0));
         let range = range.start.min(end)..end;
-        self.effects.scanned_bytes += range.len() as u64;
-        if self.effects.scanned_bytes > SCANNED_BYTES_MAX {
-            let most = SCANNED_BYTES_MAX >> 30;
-            return Err(CommandError::Abort(format!(
-                "ERR a transaction or script may scan at most {most} GiB: split it up"
-            )));
-        }
+        self.count_scan(range.len() as u64)?;
         match &self.head(key)?.value {
             None => Ok(Bytes::new()),
             Some(Value::String(string)) => Ok(Bytes::copy_from_slice(&string.slice(range))),
             Some(Value::Collection(_)) => self.long_string(key)?.read(range),
         }
+    }
+
+    /// Returns the 64-bit XXH3 hash of a string. A string in pages is hashed one page at a time.
+    pub fn string_hash(&mut self, key: &Bytes) -> Result<Option<u64>> {
+        let Some(length) = self.string_len(key)? else { return Ok(None) };
+        self.count_scan(length as u64)?;
+        if let Some(Value::String(string)) = &self.head(key)?.value {
+            return Ok(Some(xxh3_64(string)));
+        }
+        let mut hasher = Xxh3::new();
+        self.long_string(key)?.visit(|piece| hasher.update(piece))?;
+        Ok(Some(hasher.digest()))
     }
 
     /// Sets a key to a string, replacing a value of any type. The key is read only for `Expiry::Keep`, or if the string

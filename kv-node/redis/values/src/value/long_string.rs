@@ -35,6 +35,20 @@ impl LongString<'_> {
         Ok(bytes.into())
     }
 
+    /// Calls `visitor` with consecutive pieces of the whole string, without keeping them in memory.
+    pub(crate) fn visit(&self, mut visitor: impl FnMut(&[u8])) -> Result<()> {
+        static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
+        let mut left = self.len();
+        self.0.main.visit(0..left.div_ceil(CHUNK_BYTES) as u64, |(_, chunk)| {
+            let size = left.min(CHUNK_BYTES);
+            left -= size;
+            visitor(chunk.get(..size).unwrap_or(&chunk));
+            visitor(ZEROS.get(chunk.len()..size).unwrap_or_default());
+            Ok(())
+        })?;
+        if left == 0 { Ok(()) } else { Err(damaged()) }
+    }
+
     /// Overwrites the bytes at `offset`, and extends the string with zeros if it ends before that.
     pub(crate) fn write(&mut self, offset: usize, mut bytes: Bytes) -> Result<()> {
         let end = offset + bytes.len();

@@ -87,14 +87,16 @@ impl Child {
         charge: fn(&Node, &RowSource) -> Result<()>,
     ) -> Result<&mut Node> {
         if let (None, Some(stored)) = (&self.node, self.stored) {
-            let node = Node::decode(&mut pages.read(stored)?)?;
-            if node.height() + 1 != above || node.count() != self.count {
-                return Err(damaged());
-            }
+            let node = self.read(stored, above, pages)?;
             charge(&node, &pages.source)?;
             self.node = Some(Box::new(node));
         }
         self.node.as_deref_mut().ok_or_else(damaged)
+    }
+
+    fn read(&self, stored: PagePointer, above: u64, pages: &Pages) -> Result<Node> {
+        let node = Node::decode(&mut pages.read(stored)?)?;
+        if node.height() + 1 == above && node.count() == self.count { Ok(node) } else { Err(damaged()) }
     }
 
     /// Frees the child's page, and returns its node for use elsewhere in the tree.
@@ -216,6 +218,24 @@ impl Node {
             }
         }
         Ok(())
+    }
+
+    pub(super) fn visit(
+        &self,
+        wanted: &Range<u64>,
+        pages: &Pages,
+        visitor: &mut dyn FnMut(Entry) -> Result<()>,
+    ) -> Result<()> {
+        match self {
+            Self::Leaf(entries) => entries.entries(within(wanted, entries.len())).try_for_each(visitor),
+            Self::Inner(height, children) => parts(children, wanted).into_iter().try_for_each(|(at, part)| {
+                let child = children.get(at).ok_or_else(damaged)?;
+                match &child.node {
+                    Some(loaded) => loaded.visit(&part, pages, visitor),
+                    None => child.read(child.stored.ok_or_else(damaged)?, *height, pages)?.visit(&part, pages, visitor),
+                }
+            }),
+        }
     }
 
     pub(super) fn remove(&mut self, unwanted: &Range<u64>, pages: &Pages) -> Result<()> {

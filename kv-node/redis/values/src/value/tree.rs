@@ -75,6 +75,11 @@ impl Tree {
         Ok(found)
     }
 
+    /// Calls `visitor` with each entry in a range of positions. Unlike [`Self::range`], it keeps no page in memory.
+    pub fn visit(&self, range: Range<u64>, mut visitor: impl FnMut(Entry) -> Result<()>) -> Result<()> {
+        self.root.visit(&range, &self.pages, &mut visitor)
+    }
+
     /// Sets a key, and returns its previous value.
     pub fn put(&mut self, key: Bytes, value: Bytes) -> Result<Option<Bytes>> {
         let before = self.get(&key)?;

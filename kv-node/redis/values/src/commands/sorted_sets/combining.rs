@@ -1,4 +1,4 @@
-//! ZUNION, ZINTER, ZDIFF and their variants. Members of a plain set have the score 1.
+//! ZUNION, ZINTER, ZDIFF and their variants. Members of a plain set have the score 1, as do all with AGGREGATE COUNT.
 //!
 //! Invariants:
 //! - Scores are summed from the smallest input to the largest, as in Redis, because the order affects rounding.
@@ -23,7 +23,7 @@ const STEP: u64 = 256;
 type Scores = HashMap<Bytes, f64, foldhash::fast::RandomState>;
 type Aggregate = fn(f64, f64) -> f64;
 
-const AGGREGATES: [(&str, Aggregate); 3] = [("SUM", sum), ("MIN", f64::min), ("MAX", f64::max)];
+const AGGREGATES: [(&str, Aggregate); 4] = [("SUM", sum), ("MIN", f64::min), ("MAX", f64::max), ("COUNT", sum)];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Operation {
@@ -45,17 +45,18 @@ struct Input<'a> {
     kind: Kind,
     length: u64,
     weight: f64,
+    ignores_scores: bool,
 }
 
 impl<'a> Input<'a> {
     fn open(db: &mut Db, key: &'a Bytes) -> Result<Self> {
         let kind = if db.kind(key)? == Some(Kind::Set) { Kind::Set } else { Kind::SortedSet };
         let length = db.collection(key, kind)?.map_or(0, |collection| collection.main.len());
-        Ok(Self { key, kind, length, weight: 1.0 })
+        Ok(Self { key, kind, length, weight: 1.0, ignores_scores: false })
     }
 
     fn weighted(&self, value: &[u8]) -> Result<f64> {
-        Ok(self.weight * if self.kind == Kind::Set { 1.0 } else { decode(value)? })
+        Ok(self.weight * if self.kind == Kind::Set || self.ignores_scores { 1.0 } else { decode(value)? })
     }
 
     fn score(&self, db: &mut Db, member: &[u8]) -> Result<Option<f64>> {
@@ -100,7 +101,9 @@ impl<'a> Query<'a> {
                     input.weight = float(weight).ok_or(error("ERR weight value is not a float"))?;
                 }
             } else if weighs && args.keyword("AGGREGATE") {
-                query.aggregate = AGGREGATES.into_iter().find(|(word, _)| args.keyword(word)).ok_or(SYNTAX)?.1;
+                let (name, aggregate) = AGGREGATES.into_iter().find(|(word, _)| args.keyword(word)).ok_or(SYNTAX)?;
+                query.aggregate = aggregate;
+                query.inputs.iter_mut().for_each(|input| input.ignores_scores = name == "COUNT");
             } else if output == Output::Listed && args.keyword("WITHSCORES") {
                 query.with_scores = true;
             } else if output == Output::Counted && args.keyword("LIMIT") {

@@ -73,3 +73,17 @@ fn only_changes_are_told_to_subscribers() {
     let told: Vec<_> = memory.execute(job(&lines), &context).publications.into_iter().map(|one| one.payload).collect();
     assert_eq!(told, ["zincr", "zunionstore", "del", "zpopmin", "del"]);
 }
+
+#[test]
+fn aggregate_count_sums_the_weights_of_the_inputs_that_have_a_member() {
+    let memory = Memory::default();
+    memory.run("ZADD x 50 a 60 b");
+    memory.run("ZADD y 70 a");
+    let scores = |line| {
+        memory.run(line);
+        memory.run("ZMSCORE to a b")
+    };
+    assert_eq!(scores("ZUNIONSTORE to 2 x y AGGREGATE COUNT"), Reply::array([2.0, 1.0].map(Reply::Double)));
+    let weighted = scores("ZINTERSTORE to 2 x y AGGREGATE COUNT WEIGHTS 2 3");
+    assert_eq!(weighted, Reply::array([Reply::Double(5.0), Reply::Null]));
+}

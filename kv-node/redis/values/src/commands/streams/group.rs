@@ -131,7 +131,7 @@ impl Consumer {
 }
 
 impl PendingEntry {
-    fn decode(id: Id, mut value: Bytes) -> Result<Self> {
+    pub(super) fn decode(id: Id, mut value: Bytes) -> Result<Self> {
         Ok(Self { id, delivered: take_number(&mut value)?, deliveries: take_number(&mut value)?, consumer: value })
     }
 

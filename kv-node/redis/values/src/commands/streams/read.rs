@@ -9,6 +9,7 @@ use kv_resp::Reply;
 use super::entries::counted;
 use super::group::{self, Activity, Group, PendingEntry, now};
 use super::id::Id;
+use super::idle::{Delivery, IdleClaim};
 use super::stream::{Entry, Stream, entry_replies};
 use crate::args::{Args, integer};
 use crate::db::Db;
@@ -24,6 +25,8 @@ struct Request<'a> {
     reader: Option<(&'a Bytes, &'a Bytes)>,
     count: u64,
     timeout_ms: Option<u64>,
+    /// The CLAIM option.
+    min_idle_ms: Option<i64>,
     needs_no_ack: bool,
     keys: &'a [Bytes],
     ids: &'a [Bytes],
@@ -59,6 +62,14 @@ impl<'a> Request<'a> {
             } else if args.keyword("GROUP") {
                 request.reader = Some((args.take()?, args.take()?));
                 in_group("GROUP")?;
+            } else if args.keyword("CLAIM") {
+                let ms = integer(args.take()?);
+                in_group("CLAIM")?;
+                let ms = ms.ok_or(error("ERR min-idle-time is not an integer or out of range"))?;
+                if ms < 0 {
+                    return Err(error("ERR min-idle-time must be a positive integer"));
+                }
+                request.min_idle_ms = Some(ms);
             } else if args.keyword("NOACK") {
                 request.needs_no_ack = true;
                 in_group("NOACK")?;
@@ -99,19 +110,25 @@ impl<'a> Request<'a> {
     }
 
     /// Reads one stream. Returns `None` if the stream is omitted from the reply.
-    fn serve(&self, db: &mut Db, key: &Bytes, after: Id) -> Result<Option<Vec<Entry>>> {
+    fn serve(&self, db: &mut Db, key: &Bytes, after: Id, claim: Option<&mut IdleClaim>) -> Result<Option<Vec<Reply>>> {
         let Some((name, consumer)) = self.reader else {
             let entries = Stream::open(db, key)?.map(|mut stream| stream.after(after, self.count)).transpose()?;
-            return Ok(entries.filter(|entries| !entries.is_empty()));
+            return entries.filter(|entries| !entries.is_empty()).map(|entries| entry_replies(db, entries)).transpose();
         };
+        // CLAIM has no effect on a read of the consumer's own pending entries.
+        let claim = claim.filter(|_| after == Id::MAX);
+        let claimed = claim.map(|claim| claim.take(db, key, (name, consumer), self.count)).transpose()?;
+        let claimed_count = claimed.as_ref().map_or(0, Vec::len) as u64;
         let now = now(db);
         let empty_poll = Activity::of_empty_poll(db, key);
         let (mut stream, mut group) = group::open(db, key, name, ERROR_SUFFIX)?;
         let entries = match after.next() {
             Some(start) => self.deliver_again(&mut stream, &group, start, now)?,
-            None => self.deliver(&mut stream, &mut group, consumer, now)?,
+            None => self.deliver(&mut stream, &mut group, consumer, self.count - claimed_count, now)?,
         };
-        let activity = if entries.is_empty() {
+        let activity = if claimed_count > 0 {
+            Activity::Acquired
+        } else if entries.is_empty() {
             empty_poll
         } else if after == Id::MAX && !self.needs_no_ack {
             Activity::Acquired
@@ -120,11 +137,24 @@ impl<'a> Request<'a> {
         };
         let is_new = stream.touch_consumer(&group, consumer, now, activity)?;
         counted(db, is_new.into(), "xgroup-createconsumer", key);
-        Ok(Some(entries).filter(|entries| after != Id::MAX || !entries.is_empty()))
+        let replies = match claimed {
+            Some(claimed) => {
+                delivery_replies(db, claimed.into_iter().chain(entries.into_iter().map(Delivery::from)).collect())?
+            }
+            None => entry_replies(db, entries)?,
+        };
+        Ok(Some(replies).filter(|replies| after != Id::MAX || !replies.is_empty()))
     }
 
-    fn deliver(&self, stream: &mut Stream<'_>, group: &mut Group, consumer: &Bytes, now: i64) -> Result<Vec<Entry>> {
-        let entries = stream.after(group.last, self.count)?;
+    fn deliver(
+        &self,
+        stream: &mut Stream<'_>,
+        group: &mut Group,
+        consumer: &Bytes,
+        count: u64,
+        now: i64,
+    ) -> Result<Vec<Entry>> {
+        let entries = stream.after(group.last, count)?;
         for &(id, _) in &entries {
             // The counter misses entries that were trimmed or deleted before the group read them.
             let may_have_skipped = group.last < stream.id_at(0)? || stream.has_gap_from(group.last);
@@ -158,6 +188,29 @@ impl<'a> Request<'a> {
     }
 }
 
+/// Converts deliveries to entries with two more elements: the idle time and the number of earlier deliveries.
+fn delivery_replies(db: &Db, deliveries: Vec<Delivery>) -> Result<Vec<Reply>> {
+    let (entries, counters): (Vec<_>, Vec<_>) =
+        deliveries.into_iter().map(|one| (one.entry, [one.idle_ms, one.deliveries])).unzip();
+    db.hold(entries.len() * 2 * size_of::<Reply>())?;
+    let mut replies = entry_replies(db, entries)?;
+    for (reply, counters) in replies.iter_mut().zip(counters) {
+        if let Reply::Array(elements) = reply {
+            elements.extend(counters.map(Reply::Integer));
+        }
+    }
+    Ok(replies)
+}
+
+/// Returns the BLOCK timeout of an XREADGROUP with CLAIM, and `None` for any other command. Pending entries become idle
+/// without a change of their key, so the timeout in this command's `Wait` only says when to attempt it again.
+#[must_use]
+pub fn claim_timeout_ms(words: &[Bytes]) -> Option<u64> {
+    let (_, rest) = words.split_first().filter(|(name, _)| name.eq_ignore_ascii_case(b"XREADGROUP"))?;
+    let request = Request::parse(Args::new("xreadgroup", rest), 0).ok()?;
+    request.min_idle_ms.and(request.timeout_ms)
+}
+
 fn meaningless_in_group(id: char) -> CommandError {
     format!(
         "ERR The {id} ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by \
@@ -177,10 +230,11 @@ pub(super) fn read(db: &mut Db, args: Args<'_>) -> Result<Reply> {
     let ids = request.keys.iter().zip(request.ids).map(|(key, id)| request.resolve(db, key, id));
     let ids = ids.collect::<Result<Vec<_>>>()?;
     let mut found = Vec::new();
+    let mut claim = request.min_idle_ms.map(IdleClaim::new);
     for (key, after) in request.keys.iter().zip(&ids) {
-        if let Some(entries) = request.serve(db, key, *after)? {
+        if let Some(entries) = request.serve(db, key, *after, claim.as_mut())? {
             db.hold(entries.len() * size_of::<Reply>())?;
-            found.push((key.clone().into(), Reply::Array(entry_replies(db, entries)?)));
+            found.push((key.clone().into(), Reply::Array(entries)));
         }
     }
     if !found.is_empty() {
@@ -192,6 +246,7 @@ pub(super) fn read(db: &mut Db, args: Args<'_>) -> Result<Reply> {
             let before = args.rest().iter().take(args.rest().len() - ids.len()).cloned();
             ["XREAD".into()].into_iter().chain(before).chain(ids.iter().map(|id| id.to_string().into())).collect()
         });
+        let timeout_ms = claim.map_or(timeout_ms, |claim| claim.sleep_ms(timeout_ms));
         db.wait(request.keys, timeout_ms, request.reader.is_some(), retry);
     }
     Ok(Reply::NullArray)

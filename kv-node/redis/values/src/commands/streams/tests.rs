@@ -164,3 +164,42 @@ fn trimming_acknowledged_entries_keeps_pending_and_unread_ones() {
     let lines = ["XTRIM s MAXLEN ~ 0 LIMIT 2 ACKED", "XTRIM s MAXLEN 0 ACKED", "XDEL s 2 5 8 9"];
     assert_eq!(lines.map(|line| memory.run(line)), [2, 3, 4].map(Reply::Integer));
 }
+
+/// Returns the reply for the stream `s` with entries given as their ID, idle time and number of deliveries.
+fn claimed(entries: &[(&'static str, i64, i64)]) -> Reply {
+    let entry = |&(id, idle, deliveries): &(&'static str, i64, i64)| {
+        Reply::Array(vec![id.into(), Reply::array(["a", "b"]), idle.into(), deliveries.into()])
+    };
+    Reply::NestedMap(vec![("s".into(), Reply::array(entries.iter().map(entry)))])
+}
+
+#[test]
+fn a_read_claims_the_longest_idle_entries_before_new_ones() {
+    let memory = with_group();
+    (1..=502).for_each(|id| drop(memory.run(&format!("XADD s {id} a b"))));
+    at(&memory, 900, "XREADGROUP GROUP g c COUNT 500 STREAMS s >");
+    for (id, time) in [(2, 300), (7, 100), (250, 400), (499, 200)] {
+        memory.run(&format!("XCLAIM s g c 0 {id} TIME {time}"));
+    }
+    memory.run("XDEL s 7");
+    let read = |options| memory.run(&format!("XREADGROUP GROUP g d CLAIM 600 {options} STREAMS s >"));
+    assert_eq!(read("COUNT 2"), claimed(&[("499-0", 800, 2), ("2-0", 700, 2)]));
+    assert_eq!(read("COUNT 2 NOACK"), claimed(&[("250-0", 600, 2), ("501-0", 0, 0)]));
+    let owned = |id: &'static str| Reply::Array(vec![id.into(), "d".into(), Reply::Integer(0), Reply::Integer(3)]);
+    assert_eq!(memory.run("XPENDING s g - + 9 d"), Reply::array(["2-0", "250-0", "499-0"].map(owned)));
+    let history = ["", "CLAIM 0 "].map(|claim| memory.run(&format!("XREADGROUP GROUP g d {claim}STREAMS s 0")));
+    assert_eq!(history[0], history[1]);
+}
+
+#[test]
+fn a_blocked_claim_sleeps_until_an_entry_can_be_idle() {
+    let memory = with_group();
+    let line = |options| format!("XREADGROUP GROUP g d {options} STREAMS s >");
+    let sleep = |options| at(&memory, 400, &line(options)).wait.unwrap().timeout_ms;
+    assert_eq!(["BLOCK 0 CLAIM 9000", "BLOCK 0 CLAIM 0", "BLOCK 70 CLAIM 9000"].map(sleep), [9000, 500, 70]);
+    memory.run("XADD s 1 a b");
+    at(&memory, 100, "XREADGROUP GROUP g c STREAMS s >");
+    assert_eq!(["BLOCK 0 CLAIM 9000", "BLOCK 0 CLAIM 301", "BLOCK 0"].map(sleep), [8700, 1, 0]);
+    let timeout = |options| super::claim_timeout_ms(&job(&[&line(options)]).commands[0].words);
+    assert_eq!(["BLOCK 70 CLAIM 9", "BLOCK 70", "CLAIM 9"].map(timeout), [Some(70), None, None]);
+}

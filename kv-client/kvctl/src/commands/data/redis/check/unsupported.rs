@@ -20,7 +20,7 @@ const UNSUPPORTED: [(&str, Topic); 7] = [
     ("debug", calls("debug", "DEBUG", "remove it from the application")),
     ("acl|setuser acl|deluser acl|load acl|save", calls("acl", "ACL user management", "use kvctl user and kvctl role")),
     (
-        "delex digest increx xnack xcfgset xidmprecord",
+        "increx xnack xcfgset xidmprecord",
         calls("newer_commands", "some commands of Redis 8", "do the same in a transaction or a script"),
     ),
     (
