@@ -75,9 +75,8 @@ FAMILIES = [
         DEL {{a}} {{c}}; UNLINK {{a}} {{b}}; RENAME {{a}} {{b}}; RENAMENX {{a}} {{c}}; COPY {{a}} {{b}} [DB 0] REPLACE
         EXPIRE {{a}} 2000000000 [(NX|XX|GT|LT)]; PEXPIRE {{a}} (2000000000123|1|-1); PERSIST {{a}}
         EXPIREAT {{a}} 4102444800 [GT]; PEXPIREAT {{a}} 4102444800123; MIGRATE 127.0.0.1 {{port}} {{a}} 0 60000
-        """,
-        """
-        redis: BITOP (DIFF|DIFF1|ANDOR) {a} {a} {b}; redis: BITOP ONE {c} {a} {b} {c}
+        redis: BITOP DIFF {{a}} {{a}} {{b}}; redis: BITOP DIFF1 {{a}} {{a}} {{b}}; redis: BITOP ANDOR {{a}} {{a}} {{b}}
+        redis: BITOP ONE {{c}} {{a}} {{b}} {{a}}
         """,
     ),
     Family(
@@ -138,8 +137,8 @@ FAMILIES = [
         ZREMRANGEBYRANK {a} 1 {n}; ZREMRANGEBYSCORE {a} -inf {n}; ZREMRANGEBYLEX {b} {lex} +
         ZUNIONSTORE {c} 2 {a} {b} [WEIGHTS {float} {n}] [AGGREGATE (SUM|MIN|MAX)]; ZDIFFSTORE {c} 2 {a} {b}
         ZINTERSTORE {c} 2 {a} {b} [AGGREGATE (SUM|MIN|MAX)]; ZRANGESTORE {c} {a} 0 {n} [(BYSCORE|REV)]
+        redis: (ZUNIONSTORE|ZINTERSTORE) {c} 2 {a} {b} AGGREGATE COUNT
         """,
-        "redis: (ZUNIONSTORE|ZINTERSTORE) {c} 2 {a} {b} AGGREGATE COUNT",
     ),
     Family(
         "GEOADD {a} 13.36 38.11 a 15.08 37.5 b 2.35 48.85 c",

@@ -131,7 +131,8 @@ fn restore(key: &Bytes, arguments: &[Bytes]) -> Option<Translation> {
     Some(translation)
 }
 
-/// Returns the BITOP operators of Redis 8.2 as steps of AND, OR and XOR. None if the steps would need a temporary key.
+/// Returns the BITOP operators of Redis 8.2 as steps of AND, OR and XOR, because nodes up to 07e7b54f lack them. Returns
+/// `None` if the steps would need a temporary key.
 fn combine_bits(arguments: &[Bytes]) -> Option<Translation> {
     let [operator, target, sources @ ..] = arguments else { return None };
     let (first, others) = sources.split_first()?;
@@ -342,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bit_operation_that_needs_a_temporary_key_is_left_for_the_cluster_to_refuse() {
+    fn a_bit_operation_that_needs_a_temporary_key_stays_unchanged() {
         for line in ["BITOP DIFF a a b", "BITOP ONE d a b c"] {
             assert_eq!(translated(line), line);
         }
