@@ -172,7 +172,7 @@ FAMILIES = [
         """,
         """
         redis: XADD {a} (IDMP p {n}|IDMPAUTO p) * f {v}; redis: XCFGSET {a} IDMP-DURATION 9000
-        redis: XIDMPRECORD {a} p i 5-1; redis: XNACK {a} g (SILENT|FAIL|FATAL) IDS 1 {id}
+        redis: XIDMPRECORD {a} p i 2-5; redis: XNACK {a} g (SILENT|FAIL|FATAL) IDS 1 {id}
         redis: XTRIM {a} MAXLEN {n} (DELREF|ACKED); redis: XADD {a} (DELREF|ACKED) MAXLEN {n} * f {v}
         """,
     ),
