@@ -131,8 +131,8 @@ fn restore(key: &Bytes, arguments: &[Bytes]) -> Option<Translation> {
     Some(translation)
 }
 
-/// Returns the BITOP operators of Redis 8.2 as steps of AND, OR and XOR, because nodes up to 07e7b54f lack them. Returns
-/// `None` if the steps would need a temporary key.
+/// Returns the BITOP operators of Redis 8.2 as steps of AND, OR and XOR, because nodes up to 07e7b54f lack them.
+/// Returns `None` if the steps would need a temporary key.
 fn combine_bits(arguments: &[Bytes]) -> Option<Translation> {
     let [operator, target, sources @ ..] = arguments else { return None };
     let (first, others) = sources.split_first()?;
