@@ -13,6 +13,7 @@ pub mod permissions;
 pub mod service;
 
 mod frontend;
+mod availability;
 mod expired;
 mod sweep;
 mod job_batches;

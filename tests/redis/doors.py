@@ -78,10 +78,15 @@ def shards(nodes: Sequence[Node], *keyspace: str) -> list[dict[str, Any]]:
     return list(json.loads(control(nodes, "-o", "json", "shard", "list", *keyspace))["shards"])
 
 
+def node_id(nodes: Sequence[Node], node: Node) -> int:
+    listed = json.loads(control(nodes, "-o", "json", "node", "list"))["nodes"]
+    (number,) = (one["node"] for one in listed if one["address"] == f"{node.host}:{GRPC_PORT}")
+    return int(number)
+
+
 def lead(nodes: Sequence[Node], leader: Node) -> None:
     """Has one node lead all shards that the ports of Redis need."""
-    listed = json.loads(control(nodes, "-o", "json", "node", "list"))["nodes"]
-    (number,) = (one["node"] for one in listed if one["address"] == f"{leader.host}:{GRPC_PORT}")
+    number = node_id(nodes, leader)
 
     def hand_over() -> None:
         for shard in shards(nodes):

@@ -1,6 +1,7 @@
 """Client-side caching, Sentinel discovery, MONITOR and per-node counts, on three nodes."""
 
 import os
+import re
 import subprocess
 import unittest
 from contextlib import closing
@@ -140,6 +141,16 @@ class Discovery(Emptied):
                 until(lambda: self.assertEqual(self.writer.ask("SET", "a", 2), OK))
                 until(lambda: self.assertEqual(self.writer.ask("SENTINEL", "CKQUORUM", "shop"), OK))
                 self.assertEqual(primary.get("a"), b"2")
+
+    def test_a_surviving_node_announces_itself_for_each_name(self) -> None:
+        subscriber = self.enterContext(connect(nodes[0]))
+        subscriber.ask("SUBSCRIBE", "+switch-master")
+        # The old address is unknown if the node died before it was polled. A busy machine can cause other events.
+        switch = f"(.*) (?:{nodes[2].host} {REDIS_PORT}|0.0.0.0 0) {nodes[0].host} {REDIS_PORT}"
+        names: set[str] = set()
+        with dead(nodes, nodes[2]):
+            while names != {"mymaster", "shop"}:
+                names.update(re.findall(switch, subscriber.read().items[2].text.decode()))
 
     @unittest.skipUnless(os.environ.get("NODE_PATH"), "the packages of npm are missing")
     def test_ioredis_finds_another_node_when_its_own_dies(self) -> None:

@@ -15,7 +15,7 @@ use kv_proto::pb::redis::v1::{Publication, Subscription};
 use kv_resp::Reply;
 use parking_lot::RwLock;
 
-use crate::client::{ByKind, Client, DATABASES, State, SubscriptionKind, reads_all};
+use crate::client::{ByKind, Client, DATABASES, Port, State, SubscriptionKind, reads_all};
 use crate::failure::{Result, error};
 
 /// Fits the longest key plus the keyspace notification prefix. Together with the pattern limit, it bounds matching
@@ -29,12 +29,38 @@ const SUBSCRIPTION_OVERHEAD_BYTES: usize = 256;
 /// The subscription list sent to another node is truncated to this size, so that it fits one gRPC message.
 const REPORTED_BYTES_MAX: usize = 3 << 20;
 
+/// The channels from which Sentinel clients take addresses, or which they subscribe to together with those. Only the
+/// node itself publishes there, because a message can redirect the clients and credentials of other users.
+const SENTINEL_CHANNELS: [&str; 10] = [
+    "+switch-master",
+    "+sdown",
+    "-sdown",
+    "+odown",
+    "-odown",
+    "+sentinel",
+    "+slave",
+    "+reboot",
+    "+slave-reconf-done",
+    "+replica-reconf-done",
+];
+
 #[derive(Default)]
 pub(crate) struct Channels(RwLock<ByKind<BTreeMap<Bytes, Subscribers>>>);
 
 struct Subscribers {
     glob: Option<Glob>,
     clients: BTreeMap<u64, Arc<Client>>,
+}
+
+/// The subscribers that may receive a message.
+#[derive(Clone, Copy)]
+enum Audience {
+    /// Those that pass [`may_listen`].
+    Listeners,
+    /// Those that may read every key of this database.
+    Readers(u32),
+    /// Those that may use the SENTINEL commands.
+    SentinelClients,
 }
 
 pub(crate) fn glob(pattern: &[u8]) -> Result<Glob> {
@@ -117,19 +143,38 @@ impl Channels {
     }
 
     /// Delivers a message to local subscribers, and returns the number of deliveries.
-    pub(crate) fn deliver(&self, Publication { channel, payload, is_sharded }: &Publication) -> u64 {
+    pub(crate) fn deliver(&self, message: &Publication) -> u64 {
+        if is_reserved(message) {
+            return 0;
+        }
+        self.deliver_to(notified_database(&message.channel).map_or(Audience::Listeners, Audience::Readers), message)
+    }
+
+    pub(crate) fn deliver_sentinel_event(&self, channel: &'static str, payload: String) {
+        let message = Publication { channel: channel.into(), payload: payload.into(), is_sharded: false };
+        self.deliver_to(Audience::SentinelClients, &message);
+    }
+
+    /// Returns whether a Sentinel event on this channel has a receiver.
+    pub(crate) fn has_sentinel_subscribers(&self, channel: &str) -> bool {
+        let (all, channel) = (self.0.read(), channel.as_bytes());
+        let matching = all.patterns.values().filter(|one| one.glob.as_ref().is_some_and(|glob| glob.matches(channel)));
+        let mut clients = all.channels.get(channel).into_iter().chain(matching).flat_map(|one| one.clients.values());
+        clients.any(|client| client.port == Port::Ordinary)
+    }
+
+    fn deliver_to(&self, audience: Audience, Publication { channel, payload, is_sharded }: &Publication) -> u64 {
         let all = self.0.read();
-        let about = notified_database(channel);
         let (named, word) = if *is_sharded { (&all.shards, "smessage") } else { (&all.channels, "message") };
         let mut count = named.get(channel).map_or(0, |subscribers| {
-            subscribers.send(about, &[word.into(), channel.clone().into(), payload.clone().into()])
+            subscribers.send(audience, &[word.into(), channel.clone().into(), payload.clone().into()])
         });
         for (pattern, subscribers) in
             all.patterns.iter().take_while(|_| !is_sharded && channel.len() <= CHANNEL_BYTES_MAX)
         {
             if subscribers.glob.as_ref().is_some_and(|glob| glob.matches(channel)) {
                 let words = [&Bytes::from("pmessage"), pattern, channel, payload];
-                count += subscribers.send(about, &words.map(|word| word.clone().into()));
+                count += subscribers.send(audience, &words.map(|word| word.clone().into()));
             }
         }
         count
@@ -164,13 +209,14 @@ impl Channels {
 
 impl Subscribers {
     /// Pushes a message to the subscribers. Permissions are checked for every message, because they can be revoked.
-    fn send(&self, about: Option<u32>, items: &[Reply]) -> u64 {
+    fn send(&self, audience: Audience, items: &[Reply]) -> u64 {
         let mut count = 0;
         for client in self.clients.values() {
             let mut state = client.state.lock();
-            let may_hear = match about {
-                Some(database) => reads_all(&*state.caller, database),
-                None => may_listen(&state).is_ok(),
+            let may_hear = match audience {
+                Audience::Listeners => may_listen(&state).is_ok(),
+                Audience::Readers(database) => reads_all(&*state.caller, database),
+                Audience::SentinelClients => client.port == Port::Ordinary && state.caller.identity().is_ok(),
             };
             if may_hear && !client.is_killed() {
                 client.push(&mut state, items);
@@ -186,6 +232,15 @@ pub(crate) fn may_listen(state: &State) -> Result<()> {
     let permissions = state.caller.permissions(state.settings.database)?;
     let may = permissions.is_none_or(|permissions| !permissions.read.is_empty());
     may.then_some(()).ok_or(error("NOPERM this user has no permissions to subscribe"))
+}
+
+pub(crate) fn is_sentinel_channel(channel: &[u8]) -> bool {
+    SENTINEL_CHANNELS.iter().any(|reserved| reserved.as_bytes() == channel)
+}
+
+/// Returns whether clients must not publish this message.
+pub(crate) fn is_reserved(message: &Publication) -> bool {
+    !message.is_sharded && is_sentinel_channel(&message.channel)
 }
 
 /// Returns the database that a keyspace notification channel refers to.

@@ -55,6 +55,11 @@ impl Frontend {
         self.0.stats.expired_keys.fetch_add(keys as u64, Ordering::Relaxed);
     }
 
+    /// Sends Sentinel clients to another node. Call it before the ports close.
+    pub async fn announce_shutdown(&self) {
+        self.0.failover.leave(&self.0.channels).await;
+    }
+
     /// Handles a relay request from another node's frontend.
     pub async fn handle_relay(&self, request: RelayRequest) -> RelayResponse {
         self.0.awaited.record(Location::Peer(request.node_id), &request.awaited_keys);
@@ -69,7 +74,7 @@ impl Frontend {
             receivers: request.publications.iter().map(|message| channels.deliver(message)).collect(),
             subscriptions: if request.asks_subscriptions { channels.subscriptions() } else { Vec::new() },
             cluster_address: relay.own_address(),
-            ..RelayResponse::default()
+            ..self.0.failover.status()
         }
     }
 }

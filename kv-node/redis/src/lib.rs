@@ -17,6 +17,7 @@ mod arrivals;
 mod tracking;
 mod monitors;
 mod sizes;
+mod failover;
 mod relay;
 mod channels;
 mod stats;

@@ -90,6 +90,11 @@ pub trait Node: Send + Sync {
         RedisVersion::default()
     }
 
+    /// Returns whether Sentinel clients should use this node. Every relay request calls it.
+    fn availability(&self) -> Availability {
+        if self.node_info().is_ready { Availability::Available } else { Availability::Unavailable }
+    }
+
     /// Returns the memory budgets that all connections share.
     fn buffer_budgets(&self) -> &BufferBudgets;
 
@@ -107,6 +112,17 @@ pub trait Node: Send + Sync {
     fn contain(&self, task: BoxFuture<'static, ()>) -> BoxFuture<'static, bool> {
         task.map(|()| true).boxed()
     }
+}
+
+/// Whether Sentinel clients should use a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Availability {
+    /// The node is ready and in contact with a majority.
+    Available,
+    /// The node is ready, but drains or has just lost contact. Clients should use it only if no other is available.
+    Fallback,
+    /// The node is not ready, or is cut off from the majority.
+    Unavailable,
 }
 
 /// The authentication state of a connection.

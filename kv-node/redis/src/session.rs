@@ -21,6 +21,7 @@ use crate::arrivals::Arrivals;
 use crate::awaited::AwaitedKeys;
 use crate::channels::Channels;
 use crate::client::{Client, Port};
+use crate::failover::Failover;
 use crate::failure::{Failure, Result, refusal};
 use crate::monitors::Monitors;
 use crate::node::{Caller, Identity, Node, PendingJob, ShardQueueId};
@@ -50,6 +51,7 @@ pub(crate) struct FrontendState {
     /// The result and start time of the last scan for INFO.
     client_counts: Mutex<(ClientCounts, Instant)>,
     pub(crate) channels: Channels,
+    pub(crate) failover: Failover,
     pub(crate) relay: Arc<Relay>,
     pub(crate) waits: Arc<BlockedClients>,
     pub(crate) awaited: Arc<AwaitedKeys>,
@@ -91,6 +93,7 @@ impl FrontendState {
         let (clients, channels, monitors, sizes, local_sizes, last_id) = Default::default();
         let stats = Statistics::new(commands);
         Self {
+            failover: Failover::new(Arc::clone(&node)),
             node,
             tasks,
             stop,

@@ -6,6 +6,7 @@ mod memory;
 mod waiting;
 mod ordering;
 mod messages;
+mod failover;
 mod tracking;
 mod monitoring;
 mod statistics;

@@ -116,6 +116,7 @@ async fn refuse(mut connection: Connection, why: &str) {
 #[tonic::async_trait]
 impl Listener for RedisPorts {
     async fn stop_accepting(&self) {
+        self.frontend.announce_shutdown().await;
         self.serving.stop_accepting().cancel();
     }
 

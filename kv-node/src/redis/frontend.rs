@@ -20,7 +20,7 @@ use kv_proto::slot::{SLOTS, Slot};
 use kv_raft::clock::TimeBasis;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain_future};
-use kv_redis::node::{Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots};
+use kv_redis::node::{Availability, Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots};
 use kv_redis::{BufferBudgets, Frontend};
 use kv_values::rows::{DATABASES, head_key, keyspace, user_key};
 use kv_values::version::RedisVersion;
@@ -30,7 +30,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{COMMAND_TIMEOUT, Redis};
+use super::{COMMAND_TIMEOUT, Redis, availability};
 use crate::catalog::ShardInfo;
 use crate::cluster::peers::STATUS_TIMEOUT;
 use crate::config::live;
@@ -241,6 +241,10 @@ impl Node for NodeAdapter {
 
     fn redis_version(&self) -> RedisVersion {
         self.redis.announced_version()
+    }
+
+    fn availability(&self) -> Availability {
+        availability::of(self.redis.shared(), RELAY_GRACE_PERIOD)
     }
 
     fn buffer_budgets(&self) -> &BufferBudgets {

@@ -9,8 +9,8 @@ use kv_resp::Reply;
 use kv_values::args::Args;
 
 use super::Handler::Now;
-use super::{commands, help, later};
-use crate::channels::{glob, may_listen, notified_database};
+use super::{commands, help, later, sentinel};
+use crate::channels::{glob, is_reserved, is_sentinel_channel, may_listen, notified_database};
 use crate::client::{Port, SubscriptionKind, reads_all};
 use crate::failure::{Failure, Result, TOO_LONG, error};
 use crate::relay::{RELAY_BYTES_MAX, weight};
@@ -49,8 +49,13 @@ fn kind(args: &Args<'_>) -> SubscriptionKind {
 }
 
 fn subscribe(Session { shared, client }: &Session, args: Args<'_>) -> Result<Reply> {
-    may_listen(&client.state.lock())?;
-    shared.channels.subscribe(client, (kind(&args), args.name()), args.rest())?;
+    let kind = kind(&args);
+    // Sentinel connections never select a database, and the events reveal no more than the SENTINEL commands.
+    if kind != SubscriptionKind::Channel || !args.rest().iter().all(|name| is_sentinel_channel(name)) {
+        may_listen(&client.state.lock())?;
+    }
+    shared.channels.subscribe(client, (kind, args.name()), args.rest())?;
+    sentinel::monitor_if_needed(shared, kind, args.rest());
     Err(Failure::Silent)
 }
 
@@ -67,6 +72,9 @@ pub(crate) fn publish(session: &Session, mut args: Args<'_>) -> Result<BoxFuture
     let message = Publication { channel, payload, is_sharded: kind(&args) == SubscriptionKind::Shard };
     if weight(&message) > RELAY_BYTES_MAX {
         return Err(TOO_LONG);
+    }
+    if is_reserved(&message) {
+        return Err(error("ERR this channel is reserved for Sentinel events: publish to another channel"));
     }
     if session
         .admit(session.client.settings().database, as_job)?

@@ -1,26 +1,35 @@
 //! The read-only SENTINEL commands. Every node accepts writes, so each acts as a sentinel that names itself as the
-//! primary while it is ready. A client finds a live node by trying the sentinels in its configuration.
+//! primary while it is available, and otherwise a peer. A client finds a live node by trying the sentinels in its
+//! configuration.
+//!
+//! Not here: the events that move connected clients (`failover`).
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
 use kv_resp::Reply;
 use kv_values::args::Args;
+use tokio::time::sleep;
 
 use super::Handler::Now;
 use super::cluster::id;
-use super::{commands, help};
-use crate::client::Port;
+use super::{commands, help, later};
+use crate::client::{Port, SubscriptionKind};
+use crate::failover::{Address, receives_events};
 use crate::failure::{Failure, Result, error};
-use crate::node::NodeInfo;
-use crate::session::Session;
+use crate::node::{Availability, NodeInfo};
+use crate::session::{FrontendState, Session};
 
 commands! { "server":
-    "sentinel|get-master-addr-by-name" 3 User => Now(address),
-        "name", "Returns this node's address, or null while the node is not ready.";
-    "sentinel|get-primary-addr-by-name" 3 User => Now(address), "name", "Same as SENTINEL GET-MASTER-ADDR-BY-NAME.";
-    "sentinel|masters" 2 User => Now(primaries),
-        "", "Describes this node as the primary of each name in the setting redis_sentinel_names.";
-    "sentinel|primaries" 2 User => Now(primaries), "", "Same as SENTINEL MASTERS.";
-    "sentinel|master" 3 User => Now(primary), "name", "Describes this node as the primary.";
-    "sentinel|primary" 3 User => Now(primary), "name", "Same as SENTINEL MASTER.";
+    "sentinel|get-master-addr-by-name" 3 User => later!(address),
+        "name", "Returns the primary's address: this node's if it is available, or else a peer's, or null.";
+    "sentinel|get-primary-addr-by-name" 3 User => later!(address), "name", "Same as SENTINEL GET-MASTER-ADDR-BY-NAME.";
+    "sentinel|masters" 2 User => later!(primaries),
+        "", "Describes the primary of each name in the setting redis_sentinel_names.";
+    "sentinel|primaries" 2 User => later!(primaries), "", "Same as SENTINEL MASTERS.";
+    "sentinel|master" 3 User => later!(primary), "name", "Describes the primary.";
+    "sentinel|primary" 3 User => later!(primary), "name", "Same as SENTINEL MASTER.";
     "sentinel|replicas" 3 User => Now(none), "name", "Returns an empty list, because every node accepts writes.";
     "sentinel|slaves" 3 User => Now(none), "name", "Same as SENTINEL REPLICAS.";
     "sentinel|sentinels" 3 User => Now(none), "name", "Returns an empty list: configure clients with all nodes.";
@@ -29,6 +38,7 @@ commands! { "server":
     "sentinel|help" 2 User => Now(help), "", "Lists the subcommands of SENTINEL.";
 }
 
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 const UNKNOWN_NAME: Failure = error("ERR No such master with that name: add it to the setting redis_sentinel_names");
 
 fn node_info(session: &Session) -> Result<NodeInfo> {
@@ -46,22 +56,34 @@ fn service(session: &Session, mut args: Args<'_>) -> Result<(NodeInfo, String)> 
     Ok((node_info, name))
 }
 
-/// Returns the host and port for clients. The advertised host is used only if the node listens on all its addresses.
-fn endpoint(session: &Session, node_info: &NodeInfo) -> [String; 2] {
-    let local = session.client.local;
-    let is_advertised = node_info.listen.is_some_and(|listen| listen.ip().is_unspecified());
-    let host = if is_advertised { node_info.host.trim_matches(['[', ']']).to_owned() } else { local.ip().to_string() };
-    [host, local.port().to_string()]
+/// The node that this sentinel names.
+struct Primary {
+    address: Address,
+    run_id: String,
+    is_down: bool,
 }
 
-fn describe(session: &Session, node_info: &NodeInfo, name: &str) -> Reply {
-    let [host, port] = endpoint(session, node_info);
+async fn find_primary(Session { shared, client }: &Session, node_info: &NodeInfo) -> Primary {
+    let availability = shared.node.availability();
+    if availability != Availability::Available
+        && let Some((node, address)) = shared.failover.available_peer().await
+    {
+        return Primary { address, run_id: id(node), is_down: false };
+    }
+    Primary {
+        address: Address::new(client.local, &node_info.host),
+        run_id: format!("{:040x}", shared.run),
+        is_down: availability == Availability::Unavailable,
+    }
+}
+
+fn describe(session: &Session, node_info: &NodeInfo, primary: &Primary, name: &str) -> Reply {
     Reply::record([
         ("name", name.to_owned().into()),
-        ("ip", host.into()),
-        ("port", port.into()),
-        ("runid", format!("{:040x}", session.shared.run).into()),
-        ("flags", if node_info.is_ready { "master" } else { "s_down,master" }.into()),
+        ("ip", primary.address.host.clone().into()),
+        ("port", primary.address.port.to_string().into()),
+        ("runid", primary.run_id.clone().into()),
+        ("flags", if primary.is_down { "s_down,master" } else { "master" }.into()),
         ("role-reported", "master".into()),
         ("num-slaves", "0".into()),
         ("num-other-sentinels", session.shared.node.reachable_nodes().len().to_string().into()),
@@ -69,18 +91,22 @@ fn describe(session: &Session, node_info: &NodeInfo, name: &str) -> Reply {
     ])
 }
 
-fn address(session: &Session, args: Args<'_>) -> Result<Reply> {
+async fn address(session: &Session, args: Args<'_>) -> Result<Reply> {
     let (node_info, _) = service(session, args)?;
-    Ok(if node_info.is_ready { Reply::array(endpoint(session, &node_info)) } else { Reply::NullArray })
+    let Primary { address, is_down, .. } = find_primary(session, &node_info).await;
+    Ok(if is_down { Reply::NullArray } else { Reply::array([address.host, address.port.to_string()]) })
 }
 
-fn primaries(session: &Session, _: Args<'_>) -> Result<Reply> {
+async fn primaries(session: &Session, _: Args<'_>) -> Result<Reply> {
     let node_info = node_info(session)?;
-    Ok(Reply::array(node_info.sentinel_names.iter().map(|name| describe(session, &node_info, name))))
+    let primary = find_primary(session, &node_info).await;
+    Ok(Reply::array(node_info.sentinel_names.iter().map(|name| describe(session, &node_info, &primary, name))))
 }
 
-fn primary(session: &Session, args: Args<'_>) -> Result<Reply> {
-    service(session, args).map(|(node_info, name)| describe(session, &node_info, &name))
+async fn primary(session: &Session, args: Args<'_>) -> Result<Reply> {
+    let (node_info, name) = service(session, args)?;
+    let primary = find_primary(session, &node_info).await;
+    Ok(describe(session, &node_info, &primary, &name))
 }
 
 fn none(session: &Session, args: Args<'_>) -> Result<Reply> {
@@ -90,4 +116,21 @@ fn none(session: &Session, args: Args<'_>) -> Result<Reply> {
 fn check_quorum(session: &Session, args: Args<'_>) -> Result<Reply> {
     let (node_info, _) = service(session, args)?;
     if node_info.is_ready { Ok(Reply::OK) } else { Err(error("NOQUORUM this node is not ready: see /readyz?verbose")) }
+}
+
+/// Starts to monitor the nodes if a new subscription to `names` is the first that receives Sentinel events.
+pub(super) fn monitor_if_needed(shared: &Arc<FrontendState>, kind: SubscriptionKind, names: &[Bytes]) {
+    if !names.iter().any(|name| receives_events(kind, name)) || !shared.failover.claim_monitor(&shared.channels) {
+        return;
+    }
+    let monitor = |shared: Arc<FrontendState>| async move {
+        shared.stop.run_until_cancelled(shared.failover.monitor(&shared.channels)).await;
+    };
+    let state = Arc::clone(shared);
+    // No other task is started while this one holds the claim, so it continues after a panic.
+    shared.tasks.spawn(async move {
+        while !state.node.contain(Box::pin(monitor(Arc::clone(&state)))).await {
+            sleep(RESTART_DELAY).await;
+        }
+    });
 }

@@ -1,7 +1,7 @@
 //! Nodes 1 and 2 over one memory. Slots below 8192 are shard 1, which node 1 leads; the others are shard 2.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -19,7 +19,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::node::{Caller, Identity, Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots, UserPermissions};
+use crate::node::{
+    Availability, Caller, Identity, Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots, UserPermissions,
+};
 use crate::{BufferBudgets, Frontend};
 
 type Asked = (ShardQueueId, Job, oneshot::Sender<Result<JobResponse, ServiceError>>);
@@ -36,6 +38,10 @@ pub(crate) struct World {
     pub(crate) is_rate_limited: AtomicBool,
     /// Neither node has heard of the other for a moment.
     pub(crate) is_silent: AtomicBool,
+    /// The ID of a node that has just become unreachable, or 0.
+    pub(crate) dead_node: AtomicU64,
+    /// The ID of a node that drains, or 0.
+    pub(crate) draining_node: AtomicU64,
     /// Ample, unless a test sets them first.
     pub(crate) budgets: OnceLock<BufferBudgets>,
     frontends: Mutex<BTreeMap<u64, Weak<Frontend>>>,
@@ -150,7 +156,8 @@ impl Node for Fake {
     }
 
     fn reachable_nodes(&self) -> Vec<u64> {
-        if self.1.is_silent.load(SeqCst) { Vec::new() } else { self.recently_reachable() }
+        let is_silent = self.1.is_silent.load(SeqCst) || self.1.dead_node.load(SeqCst) == 3 - self.0;
+        if is_silent { Vec::new() } else { self.recently_reachable() }
     }
 
     fn recently_reachable(&self) -> Vec<u64> {
@@ -180,6 +187,8 @@ impl Node for Fake {
         let state = self.1.state.lock();
         NodeInfo {
             node: self.0,
+            listen: Some(([127, 0, 0, 1], self.0 as u16).into()),
+            host: "127.0.0.1".to_owned(),
             cluster_address: format!("127.0.0.1:{}", 21_042 + self.0),
             is_secure: self.1.is_secure.load(SeqCst),
             replicas: 3,
@@ -191,12 +200,23 @@ impl Node for Fake {
         }
     }
 
+    fn availability(&self) -> Availability {
+        if self.1.is_silent.load(SeqCst) {
+            Availability::Unavailable
+        } else if self.1.draining_node.load(SeqCst) == self.0 {
+            Availability::Fallback
+        } else {
+            Availability::Available
+        }
+    }
+
     fn buffer_budgets(&self) -> &BufferBudgets {
         self.1.budgets()
     }
 }
 
-/// `root` may do all, `reader` read all, and `a` read and write the keys that begin so. The password is `secret`.
+/// `root` may do all, `guest` nothing, `reader` read all, and `a` read and write the keys that begin so. The password is
+/// `secret`.
 struct User(Option<String>, Arc<World>);
 
 fn unauthenticated() -> ServiceError {
@@ -225,6 +245,7 @@ impl Caller for User {
         let own = || vec![UserRange { start: "a".into(), end: "b".into() }];
         Ok(match self.identity()?.user.as_str() {
             "reader" => Some(Rights { read: vec![UserRange::default()], write: Vec::new(), ..Rights::default() }),
+            "guest" => Some(Rights::default()),
             "a" => Some(Rights { read: own(), write: own(), ..Rights::default() }),
             _ => None,
         })

@@ -1,0 +1,204 @@
+//! Failover for Sentinel clients. Every available node names itself as the primary, so nodes need not agree, and a
+//! sentinel cannot know which node a client uses. It therefore announces the failure of any node, with the primary that
+//! it would name itself.
+//!
+//! Invariants:
+//! - Events go to local subscribers only. Clients subscribe at several nodes, and each node reports its own view.
+//! - A node polls its peers only while it has a subscriber to the events.
+//!
+//! Not here: the SENTINEL commands (`commands::sentinel`); when a node counts as failed (`detector`).
+
+mod detector;
+mod events;
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures::future::join_all;
+use kv_proto::glob::Glob;
+use kv_proto::pb::redis::v1::{RelayRequest, RelayResponse};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use self::detector::{Detector, Observation, Observations, primary};
+pub(crate) use self::events::Address;
+use self::events::{CHANNELS, Event};
+use crate::channels::Channels;
+use crate::client::SubscriptionKind;
+use crate::node::{Availability, Node};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A slower peer is not named as the primary, but has not failed while it is reachable.
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long announced failures are remembered without a subscriber. ioredis subscribes again after each event, and
+/// would otherwise get the same event forever.
+const HISTORY_TTL: Duration = Duration::from_secs(30);
+/// How long a stopping node lets its clients move before it refuses connections.
+const SHUTDOWN_DELAY: Duration = Duration::from_millis(250);
+
+pub(crate) struct Failover {
+    node: Arc<dyn Node>,
+    settings: OnceLock<Settings>,
+    state: Mutex<State>,
+}
+
+/// The properties of this node that do not change while it runs.
+struct Settings {
+    node: u64,
+    names: Vec<String>,
+    /// `None` without a port for standalone clients.
+    address: Option<Address>,
+    /// The address that other nodes may give to their clients, or empty.
+    shared_address: String,
+}
+
+#[derive(Default)]
+struct State {
+    detector: Detector,
+    is_monitoring: bool,
+    stopped_at: Option<Instant>,
+}
+
+impl Failover {
+    pub(crate) fn new(node: Arc<dyn Node>) -> Self {
+        Self { node, settings: OnceLock::new(), state: Mutex::default() }
+    }
+
+    fn settings(&self) -> &Settings {
+        self.settings.get_or_init(|| {
+            let node_info = self.node.node_info();
+            let address = |listen| Address::new(listen, &node_info.host);
+            let shared = node_info.listen.filter(|listen| is_shareable(*listen, &node_info.host));
+            Settings {
+                node: node_info.node,
+                names: node_info.sentinel_names.clone(),
+                address: node_info.listen.map(address),
+                shared_address: shared.map(|listen| address(listen).to_string()).unwrap_or_default(),
+            }
+        })
+    }
+
+    /// Returns a response with the fields that peers poll.
+    pub(crate) fn status(&self) -> RelayResponse {
+        RelayResponse {
+            address: self.settings().shared_address.clone(),
+            is_ready: self.node.availability() == Availability::Available,
+            ..RelayResponse::default()
+        }
+    }
+
+    async fn poll_peers(&self) -> Observations {
+        let poll = |peer| async move {
+            let response = timeout(POLL_TIMEOUT, self.node.relay(peer, RelayRequest::default())).await;
+            (peer, response.ok().flatten().map_or(Observation::Reachable, |response| Observation::from(&response)))
+        };
+        join_all(self.node.reachable_nodes().into_iter().map(poll)).await.into_iter().collect()
+    }
+
+    /// Returns the ID and address of the peer to which this node sends clients while it is not available itself.
+    pub(crate) async fn available_peer(&self) -> Option<(u64, Address)> {
+        let peers = self.poll_peers().await;
+        primary(self.settings().node, &peers).map(|(node, address)| (node, address.clone()))
+    }
+
+    /// Returns whether the caller must now run [`Self::monitor`]. Call it after a client has subscribed.
+    pub(crate) fn claim_monitor(&self, channels: &Channels) -> bool {
+        let Settings { names, address, .. } = self.settings();
+        let mut state = self.state.lock();
+        if state.is_monitoring || names.is_empty() || address.is_none() || !has_subscribers(channels) {
+            return false;
+        }
+        if state.stopped_at.is_some_and(|stopped_at| stopped_at.elapsed() > HISTORY_TTL) {
+            state.detector = Detector::default();
+        }
+        state.is_monitoring = true;
+        true
+    }
+
+    /// Polls the peers and announces changes, until no subscriber is left.
+    pub(crate) async fn monitor(&self, channels: &Channels) {
+        loop {
+            let observations = self.observe().await;
+            let events = self.state.lock().detector.observe(self.settings().node, &observations);
+            events.iter().for_each(|event| self.announce(channels, event));
+            sleep(POLL_INTERVAL).await;
+            let mut state = self.state.lock();
+            if !has_subscribers(channels) {
+                state.is_monitoring = false;
+                state.stopped_at = Some(Instant::now());
+                return;
+            }
+        }
+    }
+
+    async fn observe(&self) -> Observations {
+        let Settings { node, address, .. } = self.settings();
+        let mut observations = self.poll_peers().await;
+        // A client may use a node that failed just before this node began to poll.
+        for peer in self.node.recently_reachable() {
+            observations.entry(peer).or_insert(Observation::Silent);
+        }
+        let is_available = self.node.availability() == Availability::Available;
+        observations.insert(*node, Observation::new(address.clone(), is_available));
+        observations
+    }
+
+    /// Sends the subscribers to a peer, because this node is about to stop.
+    pub(crate) async fn leave(&self, channels: &Channels) {
+        if !self.state.lock().is_monitoring {
+            return;
+        }
+        let Some((_, primary)) = self.available_peer().await else { return };
+        let Settings { node, address, .. } = self.settings();
+        if self.state.lock().detector.leave(*node) {
+            self.announce(channels, &Event::Failed { address: address.clone(), primary });
+            sleep(SHUTDOWN_DELAY).await;
+        }
+    }
+
+    fn announce(&self, channels: &Channels, event: &Event) {
+        if let Event::Failed { address, primary } = event {
+            let from = address.as_ref().map(Address::to_string);
+            tracing::info!(from, to = %primary, "redirecting Sentinel clients");
+        }
+        for (channel, payload) in self.settings().names.iter().flat_map(|name| event.messages(name)) {
+            channels.deliver_sentinel_event(channel, payload);
+        }
+    }
+}
+
+/// Returns whether a subscription receives any of the events.
+pub(crate) fn receives_events(kind: SubscriptionKind, name: &[u8]) -> bool {
+    match kind {
+        SubscriptionKind::Channel => CHANNELS.iter().any(|channel| channel.as_bytes() == name),
+        SubscriptionKind::Pattern => {
+            let glob = Glob::new(name);
+            CHANNELS.iter().any(|channel| glob.matches(channel.as_bytes()))
+        }
+        SubscriptionKind::Shard => false,
+    }
+}
+
+fn has_subscribers(channels: &Channels) -> bool {
+    CHANNELS.into_iter().any(|channel| channels.has_sentinel_subscribers(channel))
+}
+
+/// Returns whether the clients of other nodes can use this port. A loopback port serves only clusters on one machine.
+fn is_shareable(listen: SocketAddr, advertised_host: &str) -> bool {
+    let host = advertised_host.trim_matches(['[', ']']);
+    !listen.ip().is_loopback() || host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loopback_port_is_not_offered_to_the_clients_of_other_machines() {
+        let shares = |listen: &str, host| is_shareable(listen.parse().unwrap(), host);
+        assert!(shares("[::]:1", "kv-0.kv") && shares("10.0.0.1:1", "10.0.1.1"));
+        assert!(shares("127.0.0.1:1", "localhost") && shares("[::1]:1", "[::1]"));
+        assert!(!shares("127.0.0.1:1", "10.0.0.1") && !shares("[::1]:1", "kv-0.kv"));
+    }
+}

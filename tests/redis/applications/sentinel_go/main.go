@@ -1,0 +1,39 @@
+// Runs go-redis as a Sentinel client. test_sentinel.py says how it is run.
+package main
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+)
+
+const (
+	writesMax = 20_000
+	pause     = 50 * time.Millisecond
+)
+
+func main() {
+	name := os.Args[1]
+	timeout, err := time.ParseDuration(os.Args[2] + "ms")
+	if err != nil {
+		log.Fatal(err)
+	}
+	client := redis.NewFailoverClient(&redis.FailoverOptions{
+		MasterName:    "mymaster",
+		SentinelAddrs: strings.Split(os.Getenv("REDIS_URL"), ","),
+		ReadTimeout:   timeout,
+	})
+	for range writesMax {
+		if err := client.Incr(context.Background(), name).Err(); err != nil {
+			fmt.Println("error", err)
+		} else {
+			fmt.Println("done", time.Now().UnixMilli())
+		}
+		time.Sleep(pause)
+	}
+}
