@@ -15,7 +15,11 @@ pub mod service;
 mod frontend;
 mod availability;
 mod expired;
+mod field_expiry;
+mod head_search;
 mod sweep;
+mod sweep_workers;
+mod local_shards;
 mod job_batches;
 mod progress;
 mod observations;
@@ -144,6 +148,12 @@ impl Redis {
     pub fn start(self: &Arc<Self>, feeds: Arc<Feeds>, frontend: Arc<Frontend>) {
         self.feeds.get_or_init(|| feeds);
         self.spawn(supervise("Redis sweep", Arc::clone(self), self.stop.clone(), |redis, _| redis.sweep()));
+        self.spawn(supervise("Redis head search", Arc::clone(self), self.stop.clone(), |redis, _| {
+            redis.search_heads()
+        }));
+        let publisher = Arc::clone(&frontend);
+        let expire = move |redis: Arc<Self>, _| redis.expire_fields(Arc::clone(&publisher));
+        self.spawn(supervise("Redis field expiry", Arc::clone(self), self.stop.clone(), expire));
         let notify = move |redis: Arc<Self>, _| redis.notify_expired(Arc::clone(&frontend));
         self.spawn(supervise("Redis expiry notifications", Arc::clone(self), self.stop.clone(), notify));
     }

@@ -21,6 +21,7 @@ mod policy;
 mod proposal;
 mod queries;
 mod record;
+mod redis_deadlines;
 mod routes;
 mod txn;
 
@@ -44,6 +45,7 @@ use self::counters::CounterQueues;
 pub use self::policy::RequestUsage;
 use self::proposal::{check_write, propose, response};
 use self::queries::QueryOrigin;
+use self::redis_deadlines::RedisDeadlines;
 use self::txn::resolve::Coordinator;
 use self::txn::wait::Waiter;
 use crate::admission::Permit;
@@ -68,6 +70,7 @@ pub struct Server {
     metrics: Arc<EdgeMetrics>,
     coordinator: Arc<Coordinator>,
     counters: Arc<CounterQueues>,
+    redis_deadlines: Arc<RedisDeadlines>,
     /// The client that this handle serves, for the query statistics.
     client_address: Option<IpAddr>,
 }
@@ -138,6 +141,7 @@ impl Server {
     #[must_use]
     pub fn new(shared: Arc<NodeShared>, metrics: Arc<EdgeMetrics>) -> Self {
         Self {
+            redis_deadlines: Arc::new(RedisDeadlines::new(shared.config.memory_budget())),
             shared,
             metrics,
             coordinator: Arc::new(Coordinator::new()),
@@ -156,6 +160,10 @@ impl Server {
     #[must_use]
     pub fn metrics(&self) -> &Arc<EdgeMetrics> {
         &self.metrics
+    }
+
+    pub(crate) fn redis_deadlines(&self) -> &RedisDeadlines {
+        &self.redis_deadlines
     }
 
     /// Serves one call.
@@ -251,6 +259,11 @@ impl Server {
 
     fn served(&self, AdmittedRequest { request, arrived, admission }: AdmittedRequest, response: Response) -> Served {
         panic_failpoint!("request.served", request);
+        if let (Request::BatchWrite(batch), Response::BatchWrite(written)) = (&*request, &response)
+            && written.succeeded
+        {
+            self.redis_deadlines.add_published(batch, admission.cipher.as_deref(), written.commit_timestamp);
+        }
         let mut served = charge_response(&request, admission.permit, admission.cipher, response);
         let is_sampled = self.record_end(&request, arrived, &served);
         self.record_query(&admission.origin, &request, &mut served, is_sampled);

@@ -1,5 +1,6 @@
 """Hash fields expire by the clocks of real nodes: across shards, after a failover, a restore, and on a standby."""
 
+import itertools
 import subprocess
 import tempfile
 import unittest
@@ -9,7 +10,7 @@ from containers import BINARIES, NET, Node, plain, until
 from doors import cluster, connect, control, create_database, dead
 from ports import GRPC_PORT, REDIS_PORT
 from tiers import long_tier
-from wire import Connection
+from wire import Connection, Word
 
 FAR_MS = "9000000000000"
 # Enough for several pages.
@@ -21,6 +22,13 @@ def ask(server: Connection, line: str) -> str:
     return b" ".join(item.text for item in reply.items or [reply]).decode()
 
 
+def expiring_hashes(keys: list[str], ttl_ms: int) -> list[list[Word]]:
+    """The commands that give each key a lasting field and one that expires."""
+    writes: list[list[Word]] = [["HSET", key, "stays", 1, "ends", 1] for key in keys]
+    expiries: list[list[Word]] = [["HPEXPIRE", key, ttl_ms, "FIELDS", 1, "ends"] for key in keys]
+    return writes + expiries
+
+
 class FieldExpiry(unittest.TestCase):
     """Three nodes and three shards."""
 
@@ -28,7 +36,7 @@ class FieldExpiry(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.nodes = cls.enterClassContext(cluster())
+        cls.nodes = cls.enterClassContext(cluster("--redis-notifications=Eh"))
 
     def setUp(self) -> None:
         self.server = self.enterContext(connect(self.nodes[0]))
@@ -48,6 +56,54 @@ class FieldExpiry(unittest.TestCase):
         self.assertEqual(ask(server, "HPEXPIRETIME mixed FIELDS 2 lasting f1"), f"{FAR_MS} -2")
         self.assertEqual(ask(server, "TTL mixed"), "-1")
 
+    def listen(self, node: Node, database: int = 0) -> Connection:
+        listener = self.enterContext(connect(node))
+        listener.ask("SUBSCRIBE", f"__keyevent@{database}__:hexpired", "end")
+        listener.read()
+        return listener
+
+    def assert_one_event_each(self, listener: Connection, server: Connection, keys: list[str]) -> None:
+        """Uses no hash until all events have arrived."""
+        events = (listener.read().items[2].text.decode() for _ in itertools.count())
+        events = (key for key in events if key not in ("mixed", "brief", "short"))
+        self.assertCountEqual(itertools.islice(events, len(keys)), keys)
+        self.assertEqual({ask(server, f"HKEYS {key}") for key in keys}, {"stays"})
+        server.ask("PUBLISH", "end", "no further event")
+        self.assertEqual(next(events), "no further event")
+
+    def test_idle_hashes_publish_one_event_whichever_node_wrote_them(self) -> None:
+        listener = self.listen(self.nodes[0])
+        keys = [f"idle{number}" for number in range(12)]
+        # This pipeline continues in cross-shard transactions on the client's node.
+        self.server.ask_all(expiring_hashes(keys, 300))
+        moves: list[list[Word]] = [["COPY", "source", "copy"], ["RENAME", "source", "renamed"]]
+        self.server.ask_all([["MULTI"], *expiring_hashes(["source"], 300), *moves, ["EXEC"]])
+        self.assert_one_event_each(listener, self.server, [*keys, "copy", "renamed"])
+
+    @long_tier("it waits for an election and a restart")
+    def test_a_new_leader_finds_idle_hashes(self) -> None:
+        listener = self.listen(self.nodes[0])
+        keys = [f"idle{number}" for number in range(12)]
+
+        def write(leader: Node) -> None:
+            with connect(leader) as server:
+                # The search must pass large values and pages.
+                server.ask_all([["SET", f"{{{key}}}", "x" * 20_000] for key in keys])
+                server.ask_all([["RPUSH", f"{{{key}}}list", "x" * 20_000] for key in keys])
+                server.ask_all([["MULTI"], *expiring_hashes(keys, 4000), ["EXEC"]])
+
+        with dead(self.nodes, self.nodes[1], write):
+            self.assert_one_event_each(listener, self.server, keys)
+
+    @long_tier("it waits for a search")
+    def test_restored_hashes_are_found(self) -> None:
+        listener = self.listen(self.nodes[0], 2)
+        self.server.ask_all(expiring_hashes(["restored"], 5000))
+        control(self.nodes, "backup", "create", self.directory, "--only=redis0")
+        control(self.nodes, "backup", "restore", self.directory, "--only=redis0", "--rename=redis0=redis2")
+        self.server.ask("SELECT", 2)
+        self.assert_one_event_each(listener, self.server, ["restored"])
+
     def test_every_node_hides_expired_fields_also_after_a_restore(self) -> None:
         control(self.nodes, "backup", "create", self.directory, "--only=redis0")
         control(self.nodes, "backup", "restore", self.directory, "--only=redis0", "--rename=redis0=redis1")
@@ -63,16 +119,25 @@ class FieldExpiry(unittest.TestCase):
             until(lambda: self.assert_only_the_lasting_field(self.server))
 
     @long_tier("it needs a second cluster")
-    def test_a_standby_hides_fields_that_the_primary_still_stores(self) -> None:
+    def test_a_standby_hides_expired_fields_and_deletes_them_once_it_is_promoted(self) -> None:
         host = f"{NET}.57"
-        standby = plain(host, self.directory, ["--bootstrap", f"--redis-listen={host}:{REDIS_PORT}"], {})
+        options = ["--bootstrap", f"--redis-listen={host}:{REDIS_PORT}", "--redis-notifications=Eh"]
+        standby = plain(host, self.directory, options, {})
         self.addCleanup(standby.kill)
         standby.start()
         standby.await_probes()
         arguments = ["replicate", "run", f"--from={self.nodes[0].host}:{GRPC_PORT}", "--only=redis0"]
         command = [str(BINARIES / "kvctl"), f"--endpoints={host}:{GRPC_PORT}", *arguments]
-        self.addCleanup(self.enterContext(subprocess.Popen(command, stdout=subprocess.DEVNULL)).kill)
+        replication = self.enterContext(subprocess.Popen(command, stdout=subprocess.DEVNULL))
+        self.addCleanup(replication.kill)
         until(lambda: self.assertIn("redis0", control([standby], "keyspace", "list")))
         with connect(standby) as server:
             until(lambda: self.assert_only_the_lasting_field(server))
             self.assertIn("READONLY", ask(server, "HPERSIST mixed FIELDS 1 lasting"))
+            listener = self.listen(standby)
+            self.server.ask_all([["MULTI"], *expiring_hashes(["copied"], 5000), ["EXEC"]])
+            until(lambda: self.assertEqual(ask(server, "HGET copied stays"), "1"))
+            replication.kill()
+            until(lambda: self.assertEqual(ask(server, "HKEYS copied"), "stays"))
+            control([standby], "replicate", "promote", "--yes")
+            self.assert_one_event_each(listener, server, ["copied"])

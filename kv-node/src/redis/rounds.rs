@@ -24,6 +24,7 @@ use kv_proto::limits::BATCH_OPERATIONS_MAX;
 use kv_raft::panic_failpoint;
 use kv_raft::replica::{ReadMode, Replica};
 use kv_redis::node::ShardQueueId;
+use kv_values::deadlines::HeadDeadlines;
 use kv_values::errors::CommandError;
 use kv_values::round::{self, Context, ExecutionRound, JobBatch, JobResponse};
 use kv_values::rows::{Batch, Rows};
@@ -306,7 +307,7 @@ impl Redis {
     }
 
     /// Commits a round's batch if its conditions hold. The sweep learns of the large values in it, because they may
-    /// expire or be overwritten before it sees their heads.
+    /// expire or be overwritten before it sees their heads, and the deadlines of its heads are scheduled.
     async fn commit_round(
         &self,
         queue_id: ShardQueueId,
@@ -315,10 +316,14 @@ impl Redis {
         batch: Batch,
     ) -> Result<bool, RoundFailure> {
         let values = written_values(&batch);
+        let heads =
+            batch.edits.iter().filter_map(|edit| HeadDeadlines::of(&edit.key, edit.value.as_ref()?, edit.expires));
+        let heads: Vec<_> = heads.collect();
         let holds = database.commit(batch).await.map_err(refused)?;
-        if holds && !values.is_empty() {
+        if holds && !(values.is_empty() && heads.is_empty()) {
             let now = self.shared().clock.now();
             let version = local.map_or(now, |local| now.max(local.replica.last_commit())).0;
+            heads.into_iter().for_each(|head| self.server.redis_deadlines().add(queue_id.database, head, version));
             let mut written = self.written_values.lock();
             let linked = written.entry(queue_id.database).or_default();
             for id in values {

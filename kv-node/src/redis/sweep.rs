@@ -1,29 +1,29 @@
-//! Schedules garbage collection of the rows (pages) left behind by large Redis values. The leader of each shard sweeps
-//! its slots.
+//! Schedules garbage collection of the rows (pages) left behind by large Redis values. Three loops run independently,
+//! so that a long search delays neither deleted nor expired values:
+//!
+//! - The leader of each shard collects its garbage rows.
+//! - Any node frees the values in its schedule when they expire.
+//! - The leader searches its slots for the remaining orphans.
 //!
 //! Invariants: a shard that has not changed since its last sweep is read only once an hour, so it can hibernate.
 //!
 //! Not here: deciding which pages are garbage (kv-values, `sweep`).
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kv_proto::ids::ShardId;
 use kv_proto::keys::{self, SLOT_PREFIX_BYTES};
+use kv_proto::redis_rows::ValueId;
 use kv_proto::slot::{SLOTS, Slot};
 use kv_proto::timestamp::Timestamp;
-use kv_values::errors::CommandError;
-use kv_values::rows::{Batch, DATABASES, Rows, keyspace};
-use kv_values::sweep::{LinkedValues, garbage, orphans};
+use kv_values::sweep::{LinkedValues, LiveHead, ROWS_AT_ONCE, collect, free_expired, garbage_keys, orphans};
 use tokio::time::{Instant, sleep};
 
-use super::blocking::spawn_blocking;
-use super::calls::Database;
-use super::rows::RowReader;
+use super::local_shards::LocalShard;
+use super::sweep_workers::{Swept, Workers};
 use super::{COMMAND_TIMEOUT, Redis};
 use crate::catalog::ShardInfo;
 
@@ -35,6 +35,9 @@ const IDLE_SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// A search for orphans reads the head row of every large value, so the node pauses for this multiple of its duration.
 const SEARCH_PAUSE_FACTOR: u32 = 20;
+
+/// The least delay before an expiry is checked again. The leader's clock may be behind this node's.
+const RECHECK_DELAY_MS: u64 = 1000;
 
 /// The latest commits that this node has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,8 +78,72 @@ fn slots_of(shard: &ShardInfo) -> Option<RangeInclusive<Slot>> {
     Some(Slot::new(first)?..=Slot::new(end.checked_sub(1)?)?)
 }
 
+/// Collects the garbage rows of some slots, and returns whether nothing interrupted that.
+async fn collect_slots(workers: &Workers, slots: &RangeInclusive<Slot>) -> bool {
+    let mut from = None;
+    loop {
+        let listed = workers.run(Some(slots.clone()), move |rows, _| garbage_keys(rows, from.as_ref())).await;
+        let Ok((keys, next)) = listed.result else { return false };
+        if workers.run_each(keys, collect).await.iter().any(|(_, collected)| collected.is_err()) {
+            tracing::debug!("a Redis sweep was interrupted; the next one will continue");
+            return false;
+        }
+        if next.is_none() {
+            return true;
+        }
+        from = next;
+    }
+}
+
 impl Redis {
     pub(super) async fn sweep(self: Arc<Self>) {
+        tokio::join!(self.collect_garbage(), self.free_expired_values(), self.search_orphans());
+    }
+
+    async fn collect_garbage(&self) {
+        // The last commit of each shard before its last complete collection.
+        let mut collected = BTreeMap::<ShardId, Timestamp>::new();
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            let shards = self.led_shards();
+            collected.retain(|shard, _| shards.contains_key(shard));
+            for (id, LedShard { database, slots, commits }) in shards {
+                if collected.get(&id) != Some(&commits.shard)
+                    && let Some(workers) = self.workers(database).await
+                    && collect_slots(&workers, &slots).await
+                {
+                    collected.insert(id, commits.shard);
+                }
+            }
+        }
+    }
+
+    async fn free_expired_values(&self) {
+        let (schedule, clock) = (&self.server.redis_deadlines().values, &self.shared().clock);
+        loop {
+            let mut by_database = BTreeMap::<u32, Vec<(ValueId, u64)>>::new();
+            for ((database, id), version) in schedule.take_due(clock, ROWS_AT_ONCE).await {
+                by_database.entry(database).or_default().push((id, version));
+            }
+            for (database, values) in by_database {
+                let Some(workers) = self.workers(database).await else { continue };
+                let freed =
+                    workers.run_each(values, |rows, (id, version), commit| free_expired(rows, id, version, commit));
+                for ((id, version), result) in freed.await {
+                    let now = clock.millis_or_wall();
+                    match result {
+                        Ok(Some(LiveHead { version: current, expires: Some(at) })) => {
+                            schedule.insert((database, id), at.max(now + RECHECK_DELAY_MS), version.max(current));
+                        }
+                        Ok(Some(LiveHead { expires: None, .. }) | None) => {}
+                        Err(_) => schedule.insert((database, id), now + SWEEP_INTERVAL.as_millis() as u64, version),
+                    }
+                }
+            }
+        }
+    }
+
+    async fn search_orphans(&self) {
         let mut searches = BTreeMap::<ShardId, Search>::new();
         let mut linked_values = BTreeMap::<ShardId, LinkedValues>::new();
         let mut paused_until = Instant::now();
@@ -94,15 +161,20 @@ impl Redis {
                     linked.merge(written, &slots);
                 }
                 let began = Instant::now();
-                if searches.get(&id).is_some_and(|last| !last.is_outdated(commits, began)) {
+                if !may_search || searches.get(&id).is_some_and(|last| !last.is_outdated(commits, began)) {
                     continue;
                 }
-                let Ok(database) = self.open(database, began + COMMAND_TIMEOUT).await else { continue };
-                let (found, time) = self.sweep_slots(database, slots, may_search.then(|| linked.clone())).await;
-                search_time += time;
-                if let Some(found) = found {
+                let Some(workers) = self.workers(database).await else { continue };
+                let (now, earlier) = (self.shared().clock.millis().unwrap_or(0), linked.clone());
+                let Swept { result, commit_time } =
+                    workers.run(Some(slots.clone()), move |rows, commit| orphans(rows, now, &earlier, commit)).await;
+                search_time += began.elapsed().saturating_sub(commit_time.unwrap_or_default());
+                if let Ok(found) = result {
                     searches.insert(id, Search { began, commits, has_renamed_values: found.has_renamed() });
                     *linked = found;
+                }
+                if commit_time.is_some() {
+                    collect_slots(&workers, &slots).await;
                 }
             }
             if may_search {
@@ -112,58 +184,23 @@ impl Redis {
     }
 
     fn led_shards(&self) -> BTreeMap<ShardId, LedShard> {
-        let shared = self.shared();
-        let mut led = BTreeMap::new();
-        for database in 0..DATABASES {
-            let Ok(space) = self.space(keyspace(database)) else { continue };
-            let shards = shared.view.load().shards_of(space.id);
-            let replicas = || shards.iter().filter_map(|shard| Some((shard, shared.host.replica(shard.id())?)));
-            let Some(latest) = replicas().map(|(_, replica)| replica.last_commit()).max() else { continue };
-            for (shard, replica) in replicas().filter(|(_, replica)| replica.is_leader()) {
-                let commits = Commits { shard: replica.last_commit(), database: latest };
-                led.extend(slots_of(shard).map(|slots| (shard.id(), LedShard { database, slots, commits })));
-            }
+        let shards = self.local_shards();
+        let mut latest = BTreeMap::<u32, Timestamp>::new();
+        for LocalShard { database, replica, .. } in shards.values() {
+            let commit = latest.entry(*database).or_default();
+            *commit = replica.last_commit().max(*commit);
         }
-        led
+        let led = |(id, LocalShard { database, info, replica, .. })| {
+            let commits = Commits { shard: replica.last_commit(), database: *latest.get(&database)? };
+            replica.is_leader().then_some((id, LedShard { database, slots: slots_of(&info)?, commits }))
+        };
+        shards.into_iter().filter_map(led).collect()
     }
 
-    /// Deletes the garbage of some slots, after a search for orphans if `earlier` is set. Returns the linked values
-    /// after a complete sweep, and the time that the search spent reading.
-    async fn sweep_slots(
-        &self,
-        database: Database,
-        slots: RangeInclusive<Slot>,
-        earlier: Option<LinkedValues>,
-    ) -> (Option<LinkedValues>, Duration) {
-        let mut reader = RowReader::new(database.clone(), None);
-        reader.limit_scans(slots);
-        let now = self.shared().clock.millis().unwrap_or(0);
-        let swept = spawn_blocking(move || {
-            let reader = Rc::new(reader);
-            let commit_time = Cell::new(Duration::ZERO);
-            let commit = |batch: Batch| {
-                let began = Instant::now();
-                let database = Database { until: began + COMMAND_TIMEOUT, ..database.clone() };
-                let committed = reader.wait(async {
-                    database.commit(batch).await.map_err(|_| CommandError::Unreadable)?;
-                    // Throttle to a 50% duty cycle, to leave time for client requests.
-                    sleep(began.elapsed()).await;
-                    Ok(())
-                });
-                commit_time.update(|time| time + began.elapsed());
-                committed
-            };
-            let rows = Rc::clone(&reader) as Rc<dyn Rows>;
-            let began = Instant::now();
-            let found = earlier.map(|earlier| orphans(&rows, now, &earlier, &commit)).transpose();
-            let search_time = began.elapsed().saturating_sub(commit_time.get());
-            let swept = garbage(&rows, &commit).and(found);
-            if swept.is_err() {
-                tracing::debug!("a Redis sweep was interrupted; the next one will continue");
-            }
-            (swept.ok().flatten(), search_time)
-        });
-        swept.await.unwrap_or_default()
+    /// Returns `None` for a database that cannot be swept now. Opening a deleted one would create it again.
+    async fn workers(&self, database: u32) -> Option<Workers> {
+        self.writable_space(database)?;
+        Some(Workers::new(self.open(database, Instant::now() + COMMAND_TIMEOUT).await.ok()?))
     }
 }
 

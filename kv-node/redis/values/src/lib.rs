@@ -12,6 +12,7 @@
 //!
 //! Not here: connections (kv-redis); routing jobs and committing the batch (kv-node, `redis`).
 
+pub mod deadlines;
 pub mod memory;
 pub mod round;
 pub mod sweep;

@@ -24,12 +24,12 @@ use kv_proto::slot::Slot;
 use kv_proto::timestamp::Timestamp;
 
 use crate::errors::Result;
-use crate::rows::{Batch, Edit, Row, Rows, Sort, ValueId, below, head_key};
+use crate::rows::{Batch, Edit, Position, Row, Rows, Sort, ValueId, below, head_key};
 use crate::value::Value;
 use crate::value::pages::RowSource;
 
 /// The most rows deleted per batch, because other writes wait behind it.
-const ROWS_AT_ONCE: usize = 512;
+pub const ROWS_AT_ONCE: usize = 512;
 
 /// How long pages may exist before a head in their slot.
 const GRACE_MS: u64 = 3600 * 1000;
@@ -87,8 +87,13 @@ pub fn garbage(rows: &Rc<dyn Rows>, commit: Commit<'_>) -> Result<()> {
     each(rows, Sort::Garbage.prefix(), &mut |keys| keys.into_iter().try_for_each(|key| collect(rows, key, commit)))
 }
 
+/// Returns the keys of some garbage rows for [`collect`], and the position of the next unless the scan is complete.
+pub fn garbage_keys(rows: &Rc<dyn Rows>, from: Option<&Position>) -> Result<(Vec<Bytes>, Option<Position>)> {
+    rows.keys(&below(Sort::Garbage.prefix()), from, ROWS_AT_ONCE)
+}
+
 /// Deletes the pages that one garbage row names, and then that row.
-fn collect(rows: &Rc<dyn Rows>, key: Bytes, commit: Commit<'_>) -> Result<()> {
+pub fn collect(rows: &Rc<dyn Rows>, key: Bytes, commit: Commit<'_>) -> Result<()> {
     let Some((id, garbage)) = ValueId::of(&key).zip(rows.get(&key)?) else { return Ok(()) };
     // Empty for all pages of the value.
     let listed: Vec<u64> = garbage.value.as_chunks().0.iter().map(|page| u64::from_be_bytes(*page)).collect();
@@ -172,36 +177,87 @@ fn deletion(rows: Vec<(Bytes, u64)>) -> Batch {
 pub fn orphans(rows: &Rc<dyn Rows>, now: u64, earlier: &LinkedValues, commit: Commit<'_>) -> Result<LinkedValues> {
     let mut linked = LinkedValues::default();
     each(rows, Sort::Owner.prefix(), &mut |keys| {
-        keys.into_iter().try_for_each(|key| {
-            let Some((id, owner)) = ValueId::of(&key).zip(rows.get(&key)?) else { return Ok(()) };
-            let head_key = head_key(&owner.value);
-            let head = rows.get(&head_key)?;
-            let head_version = head.as_ref().map(|head| head.version);
-            let is_linked = match head.map(|head| Value::decode(head.value, &RowSource::new(Rc::clone(rows)))) {
-                Some(Ok(Value::Collection(held))) => held.id() == id,
-                // Keep the pages of an undecodable head, which a newer version may have written.
-                Some(Err(_)) => return Ok(()),
-                Some(Ok(Value::String(_))) | None => false,
-            };
-            let is_renamed = Slot::of(&owner.value) != id.slot;
-            let linked_version = earlier.versions.get(&id).copied().max(head_version.filter(|_| is_linked));
-            if let Some(version) = linked_version {
+        for id in keys.iter().filter_map(|key| ValueId::of(key)) {
+            let Some(found) = examine(rows, id, now, earlier.versions.get(&id).copied(), commit)? else { continue };
+            if let Some(version) = found.linked_version {
                 linked.insert(id, version);
-                linked.has_renamed |= is_renamed;
+                linked.has_renamed |= found.is_renamed;
             }
-            let awaits_head = |version: u64, grace_ms: u64| {
-                linked_version < Some(version) && Timestamp(version).millis() + grace_ms > now
-            };
-            let owner_grace_ms = if is_renamed { RENAMED_GRACE_MS } else { GRACE_MS };
-            if is_linked || awaits_head(owner.version, owner_grace_ms) || awaits_head(newest_page(rows, id)?, GRACE_MS)
-            {
-                return Ok(());
-            }
-            let conditions = vec![(key, Some(owner.version)), (head_key, head_version)];
-            commit(Batch { conditions, edits: vec![Edit::put(id.key(Sort::Garbage, None), "")] })
-        })
+        }
+        Ok(())
     })?;
     Ok(linked)
+}
+
+/// The head of a value that is still live.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LiveHead {
+    /// The version of the head row.
+    pub version: u64,
+    /// Its expiry, as Unix time in milliseconds.
+    pub expires: Option<u64>,
+}
+
+/// Frees a value that was due to expire, without a search. A head must have linked its rows up to `linked_version`.
+/// Returns the head if the value is still live.
+pub fn free_expired(
+    rows: &Rc<dyn Rows>,
+    id: ValueId,
+    linked_version: u64,
+    commit: Commit<'_>,
+) -> Result<Option<LiveHead>> {
+    // At time 0 no grace period has ended, so rows that were written later are left to the search.
+    let Some(found) = examine(rows, id, 0, Some(linked_version), commit)? else { return Ok(None) };
+    if found.head.is_none() {
+        collect(rows, id.key(Sort::Garbage, None), commit)?;
+    }
+    Ok(found.head)
+}
+
+/// A value that has an owner row.
+struct Examined {
+    head: Option<LiveHead>,
+    /// A head has linked the value's rows up to this version.
+    linked_version: Option<u64>,
+    is_renamed: bool,
+}
+
+/// Writes a garbage row for a value if its key no longer references it, and no head can be on its way.
+fn examine(
+    rows: &Rc<dyn Rows>,
+    id: ValueId,
+    now: u64,
+    linked_version: Option<u64>,
+    commit: Commit<'_>,
+) -> Result<Option<Examined>> {
+    let owner_key = id.key(Sort::Owner, None);
+    let Some(owner) = rows.get(&owner_key)? else { return Ok(None) };
+    let head_key = head_key(&owner.value);
+    let row = rows.get(&head_key)?;
+    let stored = row.as_ref().map(|row| LiveHead { version: row.version, expires: row.expires });
+    let head = match row.map(|row| Value::decode(row.value, &RowSource::new(Rc::clone(rows)))) {
+        Some(Ok(Value::Collection(held))) => stored.filter(|_| held.id() == id),
+        // Keep the pages of an undecodable head, which a newer version may have written.
+        Some(Err(_)) => return Ok(None),
+        Some(Ok(Value::String(_))) | None => None,
+    };
+    let is_renamed = Slot::of(&owner.value) != id.slot;
+    let linked_version = linked_version.max(head.map(|head| head.version));
+    let found = Some(Examined { head, linked_version, is_renamed });
+    let awaits_head =
+        |version: u64, grace_ms: u64| linked_version < Some(version) && Timestamp(version).millis() + grace_ms > now;
+    if head.is_some() || awaits_head(owner.version, if is_renamed { RENAMED_GRACE_MS } else { GRACE_MS }) {
+        return Ok(found);
+    }
+    let newest = newest_page(rows, id)?;
+    let garbage_key = id.key(Sort::Garbage, None);
+    // Rewriting a garbage row that covers all rows would fail the last batch of a sweep that is collecting it.
+    let is_covered = rows.get(&garbage_key)?.is_some_and(|garbage| garbage.version >= newest.max(owner.version));
+    if !is_covered && !awaits_head(newest, GRACE_MS) {
+        let conditions = vec![(owner_key, Some(owner.version)), (head_key, stored.map(|head| head.version))];
+        commit(Batch { conditions, edits: vec![Edit::put(garbage_key, "")] })?;
+    }
+    Ok(found)
 }
 
 /// Returns the version of the value's page that was written last.

@@ -6,7 +6,8 @@
 //!
 //! Invariants: while commands run, `KeyState::expires` is the key's own expiry and not that of its row.
 //!
-//! Not here: the layout of deadlines (`value::hash`); the commands (`commands::hashes`).
+//! Not here: the layout of deadlines (`value::hash`); the commands (`commands::hashes`); opening idle hashes
+//! in the background (kv-node, `redis::field_expiry`).
 
 use bytes::Bytes;
 
@@ -87,7 +88,8 @@ impl Db {
 }
 
 fn purge(mut hash: Hash<'_>, source: &RowSource) -> Result<()> {
-    while source.held() < PURGING_BYTES_MAX && hash.purge_one()? {}
+    // Even a round that holds much data removes one field, so that no `hexpired` is published for nothing.
+    while hash.purge_one()? && source.held() < PURGING_BYTES_MAX {}
     hash.save()
 }
 

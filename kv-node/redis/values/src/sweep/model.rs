@@ -58,6 +58,8 @@ struct World {
     transfer: Option<Transfer>,
     published: usize,
     copying: Copying,
+    /// The values that a head has linked, each with the version of the last such head that was seen.
+    scheduled: BTreeMap<ValueId, u64>,
 }
 
 /// How a restore or an import writes.
@@ -123,6 +125,8 @@ impl World {
             _ if self.copying == Copying::Rows => self.copy_rows(),
             _ => self.advance_transfer(),
         }
+        let heads = KEYS.iter().filter_map(|key| self.memory.get(&Bytes::from_static(key.as_bytes())).unwrap());
+        self.scheduled.extend(heads.filter_map(|head| Some((PagedHead::parse(&head.value)?.id, head.version))));
         self.expire_keys();
     }
 
@@ -306,6 +310,9 @@ fn sweep_between_steps(world: &RefCell<World>) {
         world.memory.commit(&batch);
         if world.random.random_bool(0.1) { Err(crate::errors::CommandError::Unreadable) } else { Ok(()) }
     };
+    // A schedule may name any value at any time, live or not.
+    let scheduled = std::mem::take(&mut world.borrow_mut().scheduled);
+    let _ = scheduled.into_iter().try_for_each(|(id, version)| free_expired(&rows, id, version, &commit).map(drop));
     let _ = orphans(&rows, if is_late { LATE_MS } else { 0 }, &super::LinkedValues::default(), &commit)
         .and_then(|_| garbage(&rows, &commit));
 }
@@ -323,6 +330,7 @@ fn run_history(seed: u64, copying: Copying) -> usize {
         transfer: None,
         published: 0,
         copying,
+        scheduled: BTreeMap::new(),
     });
     for _ in 0..60 {
         (0..4).for_each(|_| world.borrow_mut().step());

@@ -184,6 +184,65 @@ fn the_next_sweep_frees_an_overwritten_value_that_a_command_reported() {
     }
 }
 
+/// Returns the ID of the large value `a`, and the version of its head.
+fn linked_head(memory: &Memory) -> (ValueId, u64) {
+    let head = memory.get(&"a".into()).unwrap().unwrap();
+    (PagedHead::parse(&head.value).unwrap().id, head.version)
+}
+
+fn free(memory: &Memory, (id, version): (ValueId, u64)) -> Option<LiveHead> {
+    let commit = |batch: Batch| {
+        memory.commit(&batch);
+        Ok(())
+    };
+    free_expired(&(Rc::new(memory.clone()) as Rc<dyn Rows>), id, version, &commit).unwrap()
+}
+
+fn advance_to(memory: &Memory, now: u64) {
+    memory.execute(job(&["PING"]), &Context { now, ..Context::default() });
+}
+
+#[test]
+fn a_scheduled_value_is_freed_once_it_has_expired_also_under_another_key() {
+    for key in ["a", "b"] {
+        let memory = with_list();
+        memory.run("PEXPIREAT a 2000");
+        let (id, version) = linked_head(&memory);
+        memory.run(&format!("RENAME a {key}"));
+        memory.run(&format!("PEXPIREAT {key} 3000"));
+        advance_to(&memory, 2000);
+        let head = free(&memory, (id, version)).unwrap();
+        assert_eq!((head.expires, length(&memory, key)), (Some(3000), Ok(ELEMENTS)));
+        advance_to(&memory, 3000);
+        assert_eq!((free(&memory, (id, head.version)), memory.count(b"")), (None, 0));
+    }
+}
+
+#[test]
+fn a_scheduled_value_keeps_rows_that_a_restore_wrote_after_its_head() {
+    for order in [[Sort::Owner, Sort::Page], [Sort::Page, Sort::Owner]] {
+        let memory = with_list();
+        let (heads, rest): (Vec<Edit>, Vec<Edit>) = dump(&memory).into_iter().partition(|edit| edit.key == "a");
+        memory.run("PEXPIREAT a 2000");
+        let scheduled = linked_head(&memory);
+        advance_to(&memory, 2000);
+        for sort in order {
+            write(&memory, &rest.iter().filter(|edit| sort.matches(&edit.key)).cloned().collect::<Vec<_>>());
+            assert_eq!(free(&memory, scheduled), None);
+        }
+        write(&memory, &heads);
+        assert_eq!(length(&memory, "a"), Ok(ELEMENTS), "{order:?}");
+    }
+}
+
+#[test]
+fn a_search_does_not_rewrite_the_garbage_row_of_a_flushed_value() {
+    let memory = with_list();
+    let linked = sweep_knowing(&memory, 0, &LinkedValues::default());
+    memory.run("FLUSHDB");
+    orphans(&(Rc::new(memory.clone()) as Rc<dyn Rows>), 0, &linked, &|batch| panic!("{batch:?}")).unwrap();
+}
+
 #[test]
 fn restored_pages_wait_an_hour_for_their_head_even_if_an_earlier_head_was_seen() {
     for removal in ["DEL a", "SET a x"] {

@@ -13,7 +13,9 @@
 //! Not here: when fields are purged, and the expiry of the head row (`db::field_expiry`).
 
 use bytes::{Buf as _, Bytes};
+use kv_proto::redis_rows::TYPED;
 
+use super::codec::{take_bytes, take_number};
 use super::table::{HASH_BYTES, hashed};
 use super::tree::Entry;
 use super::{Collection, Kind};
@@ -41,7 +43,23 @@ impl ExpirySummary {
         if collection.kind != Kind::Hash {
             return None;
         }
-        let mut bytes: &[u8] = collection.summary();
+        Self::parse(collection.summary())
+    }
+
+    /// Reads the summary from a head row, without decoding its trees.
+    pub(crate) fn of_head(head: &[u8]) -> Option<Self> {
+        let rest = &mut head.strip_prefix(TYPED)?;
+        if take_number(rest)? != Kind::Hash.collection_number() {
+            return None;
+        }
+        // The slot and number of the ID, and the counts of pages and writes.
+        for _ in 0..4 {
+            take_number(rest)?;
+        }
+        Self::parse(take_bytes(rest)?)
+    }
+
+    fn parse(mut bytes: &[u8]) -> Option<Self> {
         let mut next = || bytes.try_get_u64().ok();
         let optional = |time: u64| (time != 0).then_some(time);
         Some(Self {

@@ -157,6 +157,17 @@ fn many_expired_fields_are_purged_in_steps_and_stay_expired_meanwhile() {
 }
 
 #[test]
+fn a_round_that_has_no_room_left_for_purging_publishes_no_event_twice() {
+    let memory = with_backlog();
+    memory.run("HSET other a 1 b 2");
+    memory.run("HPEXPIREAT other 2000 FIELDS 1 a");
+    let context = Context { notifications: "Eh".to_owned(), ..time(2000) };
+    let jobs = [job(&["HLEN h", "HLEN other"]), job(&["HLEN other"])];
+    let events = jobs.into_iter().flat_map(|job| memory.execute(job, &context).publications);
+    assert_eq!(events.filter(|event| event.payload == "other").count(), 1);
+}
+
+#[test]
 fn deleting_the_last_live_field_deletes_the_expired_ones() {
     let memory = with_backlog();
     assert_eq!(run(&memory, &time(2000), &["HDEL h b", "EXISTS h"]), "1 0");

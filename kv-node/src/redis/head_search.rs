@@ -1,0 +1,276 @@
+//! Searches the head rows of this node's replicas for deadlines that its schedules lack: after a restart, a change of
+//! leader, a split or a promotion, after writes that were no round of this node, and after a schedule was full.
+//!
+//! Followers search too, but only for large values that expire. Nothing else would show a new leader that the pages of
+//! a value that expired during the election once had a head.
+//!
+//! Invariants: a search reads only the local replica, so it wakes no shard; it skips large rows and bypasses the block
+//! cache; a shard that has not changed is not searched again unless a schedule has dropped entries.
+//!
+//! Not here: the search for pages without a head (`sweep`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_proto::ids::{KeyspaceId, ShardId};
+use kv_proto::key_range::KeyRange;
+use kv_proto::keys::{self, Layout, SLOT_PREFIX_BYTES};
+use kv_proto::redis_rows::HEADS_END;
+use kv_proto::slot::Slot;
+use kv_proto::timestamp::Timestamp;
+use kv_raft::data_engine::{DataError, ReadView, ScanAction, ScanEntry, ScanSpec, ScanWork};
+use kv_raft::replica::ReadMode;
+use kv_values::deadlines::HeadDeadlines;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::Redis;
+use super::blocking::spawn_blocking;
+use super::local_shards::LocalShard;
+use crate::security::tenants::cipher::TenantCipher;
+
+/// How often the node looks for shards that need a search.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The least time between the searches of a shard that changes.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The pause after a step, as a multiple of its duration, in the first search of a replica or leader and in others.
+const FIRST_PAUSE_FACTOR: u32 = 10;
+const REPEATED_PAUSE_FACTOR: u32 = 100;
+
+/// A step that took very long has waited for a thread or the disk.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// A step ends after this many rows, including deleted ones, or after rows of this size.
+const STEP_ROWS_MAX: usize = 2048;
+const STEP_BYTES_MAX: usize = 4 << 20;
+
+/// The head of a hash holds two tree nodes of about 2 KiB at most. Rows from this size on may be in blob files.
+const LARGE_ROW_BYTES: usize = 8 << 10;
+
+/// Entries that a schedule has dropped are searched for this long before they are due.
+const OVERFLOW_LEAD_MS: u64 = 60_000;
+
+/// A follower leaves an expired value to the leader for this long.
+const FOLLOWER_DELAY_MS: u64 = 20_000;
+
+/// The state of a replica that decides whether to search it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ReplicaFacts {
+    is_leader: bool,
+    last_commit: Timestamp,
+}
+
+/// The current or last search of one replica.
+#[derive(Debug)]
+struct Search {
+    /// The replica at the start of the search.
+    facts: ReplicaFacts,
+    began: Instant,
+    /// The encoded key at which to continue, or `None` once the search is complete.
+    next: Option<Bytes>,
+    is_first: bool,
+    has_overflowed: bool,
+}
+
+impl Search {
+    fn new(facts: ReplicaFacts, now: Instant) -> Self {
+        Self { facts, began: now, next: Some(Bytes::new()), is_first: true, has_overflowed: false }
+    }
+
+    /// Starts another search if the schedules may lack deadlines of the replica.
+    fn restart_if_outdated(&mut self, facts: ReplicaFacts, now: Instant) {
+        let may_lack_deadlines = self.has_overflowed || facts.last_commit != self.facts.last_commit;
+        if facts.is_leader && !self.facts.is_leader {
+            *self = Self::new(facts, now);
+        } else if may_lack_deadlines && self.next.is_none() && now >= self.began + SEARCH_INTERVAL {
+            *self = Self { is_first: self.has_overflowed && facts.is_leader, ..Self::new(facts, now) };
+        }
+        self.facts.is_leader = facts.is_leader;
+    }
+}
+
+impl Redis {
+    pub(super) async fn search_heads(self: Arc<Self>) {
+        let mut searches = BTreeMap::<ShardId, Search>::new();
+        loop {
+            let began = Instant::now();
+            let shards = self.local_shards();
+            searches.retain(|id, _| shards.contains_key(id));
+            let until = self.shared().clock.millis_or_wall() + OVERFLOW_LEAD_MS;
+            let has_overflowed = self.server.redis_deadlines().take_overflow(until);
+            for (id, LocalShard { replica, .. }) in &shards {
+                let facts = ReplicaFacts { is_leader: replica.is_leader(), last_commit: replica.last_commit() };
+                let search = searches.entry(*id).or_insert_with(|| Search::new(facts, began));
+                search.has_overflowed |= has_overflowed;
+                search.restart_if_outdated(facts, began);
+            }
+            let mut open: Vec<_> = shards.values().zip(searches.values_mut()).collect();
+            open.sort_by_key(|(_, search)| (!search.is_first, search.began));
+            for (shard, search) in open {
+                while Instant::now() < began + POLL_INTERVAL
+                    && let Some(from) = search.next.clone()
+                {
+                    let step_began = Instant::now();
+                    let Some(next) = self.search_step(shard, search.facts.is_leader, from).await else { break };
+                    search.next = next;
+                    let factor = if search.is_first { FIRST_PAUSE_FACTOR } else { REPEATED_PAUSE_FACTOR };
+                    sleep((step_began.elapsed() * factor).min(PAUSE_MAX)).await;
+                }
+            }
+            sleep_until(began + POLL_INTERVAL).await;
+        }
+    }
+
+    /// Schedules the deadlines of some heads. Returns where to continue, or `None` if the replica cannot be read now.
+    async fn search_step(&self, shard: &LocalShard, is_leader: bool, from: Bytes) -> Option<Option<Bytes>> {
+        let keyspace = shard.space.id;
+        let cipher = self.shared().cipher(keyspace.0).ok()?;
+        let view = shard.replica.read(ReadMode::Stale { max_staleness: None }).await.ok()?.without_caching();
+        let step = spawn_blocking(move || read_heads(&view, keyspace, cipher.as_deref(), from));
+        let Step { heads, next } = step.await.ok()?.ok()?;
+        for (mut head, version) in heads {
+            if !is_leader {
+                let pages = head.pages.map(|(id, at)| (id, at.saturating_add(FOLLOWER_DELAY_MS)));
+                head = HeadDeadlines { fields: None, pages };
+            }
+            self.server.redis_deadlines().add(shard.database, head, version);
+        }
+        Some(next)
+    }
+}
+
+/// The result of one step of a search.
+struct Step {
+    /// The heads that have deadlines, each with its version.
+    heads: Vec<(HeadDeadlines, u64)>,
+    next: Option<Bytes>,
+}
+
+fn scan_spec(range: KeyRange, keys_only: bool) -> ScanSpec {
+    // Rows may be added between the two scans of a step. Any that are cut off make the shard due for another search.
+    ScanSpec {
+        range,
+        limit_entries: 2 * STEP_ROWS_MAX,
+        limit_bytes: 2 * STEP_BYTES_MAX,
+        keys_only,
+        at: None,
+        reverse: false,
+    }
+}
+
+/// Reads the small heads among the next rows. A scan of values cannot skip single values, so a scan of keys first finds
+/// the runs of small heads.
+fn read_heads(
+    view: &ReadView,
+    keyspace: KeyspaceId,
+    cipher: Option<&TenantCipher>,
+    from: Bytes,
+) -> Result<Step, DataError> {
+    let Some(rest) = KeyRange::new(from, Bytes::new()) else { return Ok(Step { heads: Vec::new(), next: None }) };
+    let mut runs = Runs::new(keyspace);
+    let next = view.scan_some(&scan_spec(rest, true), &mut |key, work| runs.visit(key, work))?.next;
+    runs.close(next.clone().unwrap_or_default());
+    let deadlines = |ScanEntry { key, versioned }| {
+        let key = keys::decode(Layout::Hash, &key)?;
+        let expires = versioned.ends.at().map(|at| at.millis());
+        let value = match cipher {
+            Some(cipher) => cipher.decrypt(&key, &versioned.value)?,
+            None => versioned.value,
+        };
+        Some((HeadDeadlines::of(&key, &value, expires)?, versioned.commit.0))
+    };
+    let mut heads = Vec::new();
+    for range in runs.ranges {
+        heads.extend(view.scan(&scan_spec(range, false))?.entries.into_iter().filter_map(deadlines));
+    }
+    Ok(Step { heads, next })
+}
+
+/// Collects the ranges of consecutive small heads in one step.
+struct Runs {
+    keyspace: KeyspaceId,
+    ranges: Vec<KeyRange>,
+    /// The first key of the current run.
+    start: Option<Bytes>,
+    visited: usize,
+    /// The size of the rows up to the previous key.
+    bytes: usize,
+}
+
+impl Runs {
+    fn new(keyspace: KeyspaceId) -> Self {
+        Self { keyspace, ranges: Vec::new(), start: None, visited: 0, bytes: 0 }
+    }
+
+    fn visit(&mut self, encoded: &Bytes, work: ScanWork) -> ScanAction {
+        if self.visited > 0 && (self.visited + work.skipped >= STEP_ROWS_MAX || self.bytes >= STEP_BYTES_MAX) {
+            return ScanAction::Pause(encoded.clone());
+        }
+        self.visited += 1;
+        let row_bytes = work.bytes.saturating_sub(std::mem::replace(&mut self.bytes, work.bytes));
+        let is_head = encoded.get(SLOT_PREFIX_BYTES..).is_some_and(|key| key < HEADS_END);
+        if is_head && row_bytes < LARGE_ROW_BYTES {
+            self.start.get_or_insert_with(|| encoded.clone());
+            return ScanAction::Leave;
+        }
+        self.close(encoded.clone());
+        if is_head {
+            return ScanAction::Leave;
+        }
+        let next_slot = keys::slot_of(encoded).and_then(|slot| Slot::new(slot.get() + 1));
+        next_slot.map_or(ScanAction::End, |slot| ScanAction::Skip(keys::encode_at(self.keyspace, Some(slot), b"")))
+    }
+
+    /// Ends the current run before this key. An empty key is the end of the replica.
+    fn close(&mut self, end: Bytes) {
+        self.ranges.extend(self.start.take().and_then(|start| KeyRange::new(start, end)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn facts(is_leader: bool, commit: u64) -> ReplicaFacts {
+        ReplicaFacts { is_leader, last_commit: Timestamp(commit) }
+    }
+
+    #[test]
+    fn a_replica_is_searched_again_only_after_a_change_an_election_or_an_overflow() {
+        let began = Instant::now();
+        let later = began + SEARCH_INTERVAL;
+        for (current, now, has_overflowed, restarts) in [
+            (facts(false, 1), later, false, false),
+            (facts(false, 2), began, false, false),
+            (facts(false, 2), later, false, true),
+            (facts(false, 1), later, true, true),
+            (facts(true, 1), began, false, true),
+        ] {
+            let mut search = Search { next: None, has_overflowed, ..Search::new(facts(false, 1), began) };
+            search.restart_if_outdated(current, now);
+            assert_eq!(search.next.is_some(), restarts, "{current:?}, {has_overflowed}");
+        }
+    }
+
+    #[test]
+    fn runs_leave_out_large_values_and_pages() {
+        let keyspace = KeyspaceId(7);
+        let key = |slot, key: &[u8]| keys::encode_at(keyspace, Slot::new(slot), key);
+        let mut runs = Runs::new(keyspace);
+        let mut work = ScanWork::default();
+        let mut visit = |name: &[u8], bytes| {
+            work.bytes += bytes;
+            runs.visit(&key(1, name), work)
+        };
+        for (name, bytes) in [(b"a", 9), (b"b", 9), (b"c", LARGE_ROW_BYTES), (b"d", 9)] {
+            assert_eq!(visit(name, bytes), ScanAction::Leave);
+        }
+        assert_eq!(visit(b"\xffp", STEP_BYTES_MAX), ScanAction::Skip(key(2, b"")));
+        assert_eq!(visit(b"\xffq", 9), ScanAction::Pause(key(1, b"\xffq")));
+        let range = |start: &[u8], end: &[u8]| KeyRange::new(key(1, start), key(1, end)).unwrap();
+        assert_eq!(runs.ranges, [range(b"a", b"c"), range(b"d", b"\xffp")]);
+    }
+}

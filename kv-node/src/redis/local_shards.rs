@@ -1,0 +1,42 @@
+//! Lists the shards of Redis databases in which this node may do background work.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kv_proto::ids::ShardId;
+use kv_raft::replica::Replica;
+use kv_values::rows::{DATABASES, keyspace};
+
+use super::Redis;
+use crate::catalog::ShardInfo;
+use crate::router::Space;
+
+/// A shard of which this node has a replica.
+pub(super) struct LocalShard {
+    pub(super) database: u32,
+    pub(super) space: Space,
+    pub(super) info: Arc<ShardInfo>,
+    pub(super) replica: Arc<Replica>,
+}
+
+impl Redis {
+    /// Returns the keyspace of a database, unless it does not exist or accepts only replicated writes.
+    pub(super) fn writable_space(&self, database: u32) -> Option<Space> {
+        let space = self.space(keyspace(database)).ok()?;
+        self.shared().view.load().links().refusal(space.id.0, 0).is_none().then_some(space)
+    }
+
+    /// Returns this node's shards of all writable databases.
+    pub(super) fn local_shards(&self) -> BTreeMap<ShardId, LocalShard> {
+        let mut local = BTreeMap::new();
+        for database in 0..DATABASES {
+            let Some(space) = self.writable_space(database) else { continue };
+            for info in self.shared().view.load().shards_of(space.id) {
+                if let Some(replica) = self.shared().host.replica(info.id()) {
+                    local.insert(info.id(), LocalShard { database, space, info, replica });
+                }
+            }
+        }
+        local
+    }
+}
