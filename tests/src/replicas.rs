@@ -23,7 +23,7 @@ const REPORTED_WITHIN: Duration = Duration::from_secs(60);
 /// Checks one shard once.
 pub async fn check(admin: &mut Admin, listing: &ShardListing, recorder: &Recorder) -> Result<CheckShardResponse> {
     let shard = listing.shard.as_ref().context("a listing is of a shard")?;
-    let request = CheckShardRequest { shard_id: shard.shard_id };
+    let request = CheckShardRequest { shard_id: shard.shard_id, index: 0 };
     let found = admin.service().check_shard(request).await?.into_inner();
     record(shard, &found, recorder);
     Ok(found)
@@ -34,7 +34,7 @@ pub async fn check(admin: &mut Admin, listing: &ShardListing, recorder: &Recorde
 pub async fn check_complete(admin: &Admin, listing: &ShardListing, recorder: &Recorder) -> Result<CheckShardResponse> {
     let shard = listing.shard.as_ref().context("a listing is of a shard")?;
     let found = gate::eventually(&format!("all replicas of shard {} to report", shard.shard_id), || async {
-        let request = CheckShardRequest { shard_id: shard.shard_id };
+        let request = CheckShardRequest { shard_id: shard.shard_id, index: 0 };
         let found = admin.clone().service().check_shard(request).await?.into_inner();
         ensure!(found.missing_replica_ids.is_empty(), "{found:?}");
         Ok(found)

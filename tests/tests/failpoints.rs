@@ -151,7 +151,8 @@ impl Storm {
             self.voters(&[1, 2, VICTIM as u64]).await?;
             for listing in self.cluster.admin().await?.shards("").await? {
                 let shard_id = listing.shard.as_ref().map_or(0, |shard| shard.shard_id);
-                let found = self.client.admin().latest().check_shard(pb::CheckShardRequest { shard_id }).await?;
+                let found =
+                    self.client.admin().latest().check_shard(pb::CheckShardRequest { shard_id, index: 0 }).await?;
                 ensure!(found.equal_replica_ids.len() == 3, "shard {shard_id}: {found:?}");
             }
             Ok(())

@@ -10,7 +10,7 @@ use kv_proto::pb::admin::v1::{CheckShardResponse, ShardListing};
 use kv_tests::cluster::Cluster;
 use kv_tests::recorder::Recorder;
 use kv_tests::settings::Settings;
-use kv_tests::{http, logs, replicas, wait};
+use kv_tests::{http, kvctl, logs, replicas, wait};
 
 /// Detection takes a moment; the replacement is three changes of the group, on a loaded machine.
 const REPLACED_WITHIN: Duration = Duration::from_secs(60);
@@ -111,5 +111,24 @@ async fn a_flipped_bit_is_found_and_the_replica_is_replaced_by_one_that_is_right
         let found = users.get(format!("key-{i}")).await?.map(|entry| entry.value);
         assert_eq!(found.as_deref(), Some(format!("value-{i}").as_bytes()), "key-{i}");
     }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kvctl_waits_for_a_check_that_outlasts_one_request() -> Result<()> {
+    let settings = Settings::default().shards(1).line("check_interval = \"0s\"");
+    let cluster = Cluster::start(settings.line("check_bytes_per_second = \"256KiB\"")).await?;
+    let users = cluster.client().await?.keyspace("default");
+    // At this rate, each value takes a second.
+    for key in 0..5 {
+        users.put(format!("key-{key}"), vec![b'x'; 256 << 10]).await?;
+    }
+    let listings = cluster.admin().await?.shards("default").await?;
+    let shard = listings[0].shard.as_ref().context("the shard")?.shard_id.to_string();
+    let endpoints = cluster.endpoints();
+    let waited = kvctl::expect(&endpoints, &["shard", "check", &shard, "--wait", "5m"], 0).await?;
+    assert!(waited.stdout.contains("equal: ") && !waited.stdout.contains("not compared"), "{}", waited.stdout);
+    let overdue = kvctl::expect(&endpoints, &["shard", "check", &shard, "--wait", "1s"], 5).await?;
+    assert!(overdue.stdout.contains("not compared yet"), "{}", overdue.stdout);
     cluster.finish().await
 }

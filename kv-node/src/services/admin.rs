@@ -169,7 +169,10 @@ impl AdminApi {
             cluster_id: self.shared.cluster_id().to_owned(),
             shard_id: shard.0,
             planned_epoch: info.descriptor.epoch,
-            step: Some(Step::Check(CheckStep { wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX) })),
+            step: Some(Step::Check(CheckStep {
+                wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
+                index: message.index,
+            })),
         };
         let response = self.shared.peers.replica_step(NodeId(leader), request, within).await?;
         Ok(response.check.unwrap_or_default())

@@ -211,7 +211,12 @@ impl PeerApi {
         };
         let replica = self.shared.host.replica(shard).filter(|replica| replica.is_leader()).ok_or_else(not_leader)?;
         if let Some(Step::Check(step)) = &request.step {
-            let outcome = replica.check(Duration::from_millis(step.wait_ms.into())).await;
+            let within = Duration::from_millis(step.wait_ms.into());
+            let outcome = if step.index == 0 {
+                replica.check(within).await
+            } else {
+                Ok(replica.await_check(step.index, within).await)
+            };
             let view = self.shared.view.load();
             let routing = self.shared.routing(&view);
             let outcome = outcome.map_err(|error| crate::errors::propose(error, &routing, &info))?;

@@ -179,17 +179,25 @@ impl Replica {
 
     /// Runs a check, and returns its outcome when all members have reported or `within` has passed.
     pub async fn check(&self, within: Duration) -> Result<CheckOutcome, ProposeError> {
+        let began = tokio::time::Instant::now();
+        let index = self.propose_admin(&AdminCommand::Check { algorithm: CHECKSUM_ALGORITHM }).await?;
+        Ok(self.await_check(index, within.saturating_sub(began.elapsed())).await)
+    }
+
+    /// Returns the outcome of the check at `index`, or of a later one that has replaced it, when all members have
+    /// reported or `within` has passed.
+    pub async fn await_check(&self, index: u64, within: Duration) -> CheckOutcome {
         let deadline = tokio::time::Instant::now() + within;
         let mut reports = self.checks.reports.subscribe();
-        let index = self.propose_admin(&AdminCommand::Check { algorithm: CHECKSUM_ALGORITHM }).await?;
         loop {
             reports.mark_unchanged();
-            let outcome = self.check_outcome(index);
-            if outcome.missing.is_empty() || self.stopping.is_cancelled() {
-                return Ok(outcome);
-            }
-            if !matches!(tokio::time::timeout_at(deadline, reports.changed()).await, Ok(Ok(()))) {
-                return Ok(self.check_outcome(index));
+            let newest = self.checks.tally.lock().index.max(index);
+            let outcome = self.check_outcome(newest);
+            if outcome.missing.is_empty()
+                || self.stopping.is_cancelled()
+                || !matches!(tokio::time::timeout_at(deadline, reports.changed()).await, Ok(Ok(())))
+            {
+                return outcome;
             }
         }
     }

@@ -10,5 +10,6 @@ pub(crate) mod node_view;
 pub(crate) mod shard;
 pub(crate) mod shard_view;
 pub(crate) mod shard_top;
+pub(crate) mod shard_check;
 pub(crate) mod dry_run;
 pub(crate) mod action;

@@ -153,7 +153,7 @@ async fn get_shard(call: Arc<Call>, ShardPath { shard }: ShardPath) -> RestResul
 
 async fn check_shard(call: Arc<Call>, ShardPath { shard }: ShardPath) -> RestResult<CheckView> {
     let record = listing(&call, shard).await?.shard.unwrap_or_default();
-    Ok(CheckView::of(&record, &call.ask(pb::CheckShardRequest { shard_id: shard }).await?))
+    Ok(CheckView::of(&record, &call.ask(pb::CheckShardRequest { shard_id: shard, index: 0 }).await?))
 }
 
 async fn transfer_leader(call: Arc<Call>, Transfer { shard, to_node, epoch }: Transfer) -> RestResult<Leader> {

@@ -265,7 +265,7 @@ impl Nodes {
         let count = |name| self.cluster.counted(name);
         let (computed_before, equal_before) = (count(CHECKSUMS_COMPUTED).await?, count(CHECKS_EQUAL).await?);
         wait::until("the check to start", WAIT_TIMEOUT, || async {
-            Ok(self.cluster.admin().await?.service().check_shard(CheckShardRequest { shard_id }).await?)
+            Ok(self.cluster.admin().await?.service().check_shard(CheckShardRequest { shard_id, index: 0 }).await?)
         })
         .await?;
         let mut last_computing = Instant::now();

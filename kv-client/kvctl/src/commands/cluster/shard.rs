@@ -1,22 +1,23 @@
 //! `kvctl shard`: lists, splits and merges shards, and changes their replicas and leaders. A shard is a key range with
 //! its own Raft group.
 //!
-//! Not here: waiting for these changes (`action`), formatting (`shard_view`), shard load (`shard_top`).
+//! Not here: waiting for these changes (`action`), formatting (`shard_view`), shard load (`shard_top`),
+//! consistency checks (`shard_check`).
 
 use clap::Subcommand;
 use kv_client::Admin;
 use kv_client::latest::Latest;
 use kv_proto::pb::admin::v1::{
-    Action, AddLearnerRequest, ChangeVotersRequest, CheckShardRequest, MergeShardsRequest, MoveReplicaRequest,
-    PromoteLearnerRequest, RemoveReplicaRequest, SplitShardRequest, TransferLeaderRequest,
+    Action, AddLearnerRequest, ChangeVotersRequest, MergeShardsRequest, MoveReplicaRequest, PromoteLearnerRequest,
+    RemoveReplicaRequest, SplitShardRequest, TransferLeaderRequest,
 };
-use kv_view::human;
+use kv_view::shards::ShardView;
 use kv_view::shards::leader_of;
-use kv_view::shards::{CheckView, ShardView};
 use serde_json::json;
 
 use crate::commands::cluster::action::WaitArgs;
 use crate::commands::cluster::dry_run::DryRun;
+use crate::commands::cluster::shard_check::CheckArgs;
 use crate::commands::cluster::shard_top::TopArgs;
 use crate::commands::cluster::shard_view;
 use crate::context::Context;
@@ -71,11 +72,8 @@ pub(crate) enum ShardCommand {
         #[command(flatten)]
         options: ShardChangeArgs,
     },
-    /// Compare the content of all replicas (exit code 5 if one differs within 3 s; large ones take longer)
-    Check {
-        /// Shard ID, from `shard list`
-        shard: u64,
-    },
+    /// Compare the content of all replicas (exit code 5 if one differs)
+    Check(CheckArgs),
     /// Transfer leadership to another replica
     TransferLeader {
         /// Shard ID, from `shard list`
@@ -150,7 +148,7 @@ impl Context {
         match command {
             ShardCommand::List { of } => self.list_shards(of.as_deref().unwrap_or_default()).await,
             ShardCommand::Describe { shard } => self.describe_shard(*shard).await,
-            ShardCommand::Check { shard } => self.check_shard(*shard).await,
+            ShardCommand::Check(args) => self.check_shard(args).await,
             ShardCommand::TransferLeader { shard, to } => self.transfer_leader(*shard, *to).await,
             ShardCommand::Top(args) => self.busiest_shards(args).await,
             ShardCommand::Split { shard, at, options } => self.split_shard(*shard, at.as_deref(), *options).await,
@@ -228,45 +226,13 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    async fn one_shard(&self, shard: u64) -> Result<kv_proto::pb::admin::v1::ShardListing, Failure> {
+    pub(super) async fn one_shard(&self, shard: u64) -> Result<kv_proto::pb::admin::v1::ShardListing, Failure> {
         let listings = self.shards("", shard).await?;
         let is_it = |record: &kv_proto::pb::admin::v1::Shard| record.shard_id == shard;
         listings.into_iter().find(|listing| listing.shard.as_ref().is_some_and(is_it)).ok_or_else(|| {
             Failure::no("SHARD_NOT_FOUND", format!("shard {shard} does not exist"))
                 .advise("kvctl shard list shows the shards")
         })
-    }
-
-    async fn check_shard(&self, shard: u64) -> Result<Exit, Failure> {
-        let listing = self.one_shard(shard).await?;
-        let doing = format!("compare the replicas of shard {shard}");
-        let found = self.admin().check_shard(CheckShardRequest { shard_id: shard }).await;
-        let found = found.map_err(|error| error.write(&doing))?;
-        let found = CheckView::of(&listing.shard.unwrap_or_default(), &found);
-        let json = json!(found);
-        let CheckView {
-            equal_nodes: equal,
-            wrong_nodes: wrong,
-            missing_nodes: missing,
-            undecided_nodes: undecided,
-            ..
-        } = found;
-        let named = |nodes: &[u64]| human::list(&nodes.iter().map(|node| format!("node {node}")).collect::<Vec<_>>());
-        let mut lines = Vec::new();
-        let mut say = |nodes: &[u64], what: &str| {
-            if !nodes.is_empty() {
-                lines.push(format!("{what}: {}", named(nodes)));
-            }
-        };
-        say(&equal, "equal");
-        say(&wrong, "wrong, quarantined and being replaced");
-        say(&undecided, "different, with no majority to decide which is correct");
-        say(&missing, "not compared yet");
-        if !missing.is_empty() {
-            lines.push("the check continues in the background; kvctl doctor reports a replica that differs".to_owned());
-        }
-        self.output.show(json, |_| format!("shard {shard} at index {}\n{}", found.index, lines.join("\n")))?;
-        Ok(if wrong.is_empty() && undecided.is_empty() { Exit::Ok } else { Exit::Problems })
     }
 
     async fn transfer_leader(&self, shard: u64, to: Option<u64>) -> Result<Exit, Failure> {
@@ -348,7 +314,7 @@ impl Context {
             }
             ShardCommand::List { .. }
             | ShardCommand::Describe { .. }
-            | ShardCommand::Check { .. }
+            | ShardCommand::Check(_)
             | ShardCommand::Top(_)
             | ShardCommand::Split { .. }
             | ShardCommand::Merge { .. }
