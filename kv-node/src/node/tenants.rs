@@ -11,6 +11,7 @@ use kv_proto::ids::NodeId;
 use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::admin::v1::LinkRole;
 use kv_proto::pb::v1::RequestHeader;
+use kv_raft::replica::Replica;
 use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
@@ -42,8 +43,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
         }
         if view.policies().tenants().next().is_some() {
             // Only leaders count, so a shard escapes its quota until its new leader has measured it.
-            let leaders = shared.host.replicas().into_iter().filter(|replica| replica.is_leader());
-            let led_shards: BTreeSet<_> = leaders.map(|replica| replica.shard()).collect();
+            let led_shards: BTreeSet<_> = leaders(&shared).map(|replica| replica.shard()).collect();
             if round.is_multiple_of(SIZES_EVERY) || led_shards != measured_shards {
                 measured_shards = led_shards;
                 measure(&shared).await;
@@ -54,6 +54,10 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
             return;
         }
     }
+}
+
+fn leaders(shared: &NodeShared) -> impl Iterator<Item = Arc<Replica>> {
+    shared.host.replicas().into_iter().filter(|replica| replica.is_leader())
 }
 
 /// Destroys the keys that have no record in the catalog, such as those of a tenant that was erased and deleted while this
@@ -105,7 +109,7 @@ pub(super) async fn measure(shared: &Arc<NodeShared>) {
     let view = shared.view.load_full();
     let sizes = move || {
         let mut bytes = BTreeMap::new();
-        for replica in node.host.replicas().into_iter().filter(|replica| replica.is_leader()) {
+        for replica in leaders(&node) {
             let Some(shard) = view.shard(replica.shard()) else { continue };
             let Some(policy) = view.policies().of(shard.keyspace().0) else { continue };
             if let Some(tenant) = &policy.tenant {
