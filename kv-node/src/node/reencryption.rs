@@ -140,7 +140,7 @@ fn step(shared: &NodeShared) -> io::Result<bool> {
         return Err(io::Error::other("the disk has too little free space to rewrite files"));
     }
     let context = shared.host.context();
-    Ok(context.log().reencrypt_step()? | context.data().reencrypt_step()?)
+    Ok(context.log().reencrypt_step()? | context.data().reencrypt_step(shared.disk_free_min())?)
 }
 
 /// Returns the node's progress for its status report. Blocking.

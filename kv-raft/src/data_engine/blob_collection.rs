@@ -55,7 +55,7 @@ impl DataEngine {
 
     /// Runs one step of replacing the blob files that do not use the active storage key. The caller holds the lock for
     /// compactions.
-    pub(super) fn relocate_stale_blobs(&self) -> io::Result<bool> {
+    pub(super) fn relocate_stale_blobs(&self, free_min: u64) -> io::Result<bool> {
         let store = self.store();
         let files = store.blob_files();
         let is_stale = |file: &BlobFile| store.environment().is_stale(&store.blob_path(file.number));
@@ -68,7 +68,7 @@ impl DataEngine {
         }
         let Some(first_stale) = first_stale else { return Ok(false) };
         // Files can only be replaced from the oldest on, even if that one is not stale.
-        let mut batch = self.next_batch(&files, self.free_bytes()? / 2)?;
+        let mut batch = self.next_batch(&files, free_min.max(self.free_bytes()? / 2))?;
         while let [older @ .., newest] = batch
             && older.len() > first_stale
             && !is_stale(newest)?
@@ -78,7 +78,7 @@ impl DataEngine {
         self.relocate(&files, batch)
     }
 
-    fn free_bytes(&self) -> io::Result<u64> {
+    pub(super) fn free_bytes(&self) -> io::Result<u64> {
         Ok(disk_space::space(self.dir())?.free)
     }
 

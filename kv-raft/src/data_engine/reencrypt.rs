@@ -30,15 +30,16 @@ impl DataEngine {
     }
 
     /// Rewrites one file with the active key, or in plaintext if there is none. Returns false if no file can be
-    /// rewritten now. Blocking.
-    pub fn reencrypt_step(&self) -> io::Result<bool> {
+    /// rewritten now, and fails with [`io::ErrorKind::StorageFull`] if the step would leave fewer than `free_min` bytes
+    /// of disk free. Blocking.
+    pub fn reencrypt_step(&self, free_min: u64) -> io::Result<bool> {
         let _guard = self.0.compacting.lock();
         if self.0.writing_out.is_closed() {
             return Ok(false);
         }
         self.store().check_healthy()?;
         // The manifest comes first, because it keeps receiving the first and last key of every new file.
-        Ok(self.rewrite_manifest()? || self.rewrite_data_file()?)
+        Ok(self.rewrite_manifest()? || self.rewrite_data_file(free_min)?)
     }
 
     fn rewrite_manifest(&self) -> io::Result<bool> {
@@ -61,7 +62,7 @@ impl DataEngine {
         Ok(store.manifest()? != manifest)
     }
 
-    fn rewrite_data_file(&self) -> io::Result<bool> {
+    fn rewrite_data_file(&self, free_min: u64) -> io::Result<bool> {
         let store = self.store();
         let mut files = store.db().live_files().map_err(io::Error::other)?;
         // A rewrite takes the place of an automatic compaction, and writes would stall if those fell behind.
@@ -69,7 +70,7 @@ impl DataEngine {
             return Ok(false);
         }
         // Moving blobs also rewrites the SST files that refer to them.
-        if self.relocate_stale_blobs()? {
+        if self.relocate_stale_blobs(free_min)? {
             return Ok(true);
         }
         // Oldest first, so that the search usually ends at the first file.
@@ -77,9 +78,13 @@ impl DataEngine {
         for file in files {
             let name = file.name.trim_start_matches('/');
             let table = Table::of_name(&file.column_family_name).ok_or(io::ErrorKind::NotFound)?;
-            if store.environment().is_stale(&self.dir().join(name))?
-                && rewrite::table_file(store.db(), store.table(table), name, file.level)?
-            {
+            if !store.environment().is_stale(&self.dir().join(name))? {
+                continue;
+            }
+            if self.free_bytes()?.saturating_sub(free_min) < file.size as u64 {
+                return Err(io::Error::new(io::ErrorKind::StorageFull, "too little free disk space to rewrite a file"));
+            }
+            if rewrite::table_file(store.db(), store.table(table), name, file.level)? {
                 return Ok(true);
             }
         }

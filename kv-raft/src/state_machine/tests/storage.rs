@@ -56,7 +56,7 @@ fn keys_in_use(engine: &DataEngine) -> Vec<Option<KeyId>> {
 
 pub(super) async fn reencrypt(engine: &DataEngine, active: Option<KeyId>) {
     let finished = tokio::time::timeout(Duration::from_secs(120), async {
-        while engine.reencrypt_step().unwrap() || keys_in_use(engine) != [active] {
+        while engine.reencrypt_step(0).unwrap() || keys_in_use(engine) != [active] {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
@@ -85,6 +85,18 @@ async fn existing_files_are_encrypted_rotated_and_decrypted() {
 }
 
 #[tokio::test]
+async fn reencryption_leaves_the_disk_reserve_alone() {
+    let (dir, keys) = (tempfile::tempdir().unwrap(), StorageKeys::default());
+    let (engine, mut machine) = replica_on(&Storage::Disk(keys.clone()), dir.path());
+    fill(&engine, &mut machine).await;
+    set_keys(&keys, &[1], Some(1));
+    // The manifest is small, and is rewritten regardless.
+    let refusal = (0..2).find_map(|_| engine.reencrypt_step(u64::MAX).err());
+    assert_eq!(refusal.map(|error| error.kind()), Some(std::io::ErrorKind::StorageFull));
+    reencrypt(&engine, Some(1)).await;
+}
+
+#[tokio::test]
 async fn a_crash_after_any_step_of_reencryption_loses_nothing() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), StorageKeys::default());
     let storage = Storage::Disk(keys.clone());
@@ -93,7 +105,7 @@ async fn a_crash_after_any_step_of_reencryption_loses_nothing() {
     let expected = engine.checksum(SHARD).unwrap();
     set_keys(&keys, &[1], Some(1));
     let mut steps = 0;
-    while engine.reencrypt_step().unwrap() {
+    while engine.reencrypt_step(0).unwrap() {
         let crashed = tempfile::tempdir().unwrap();
         copy_folder(&engine, crashed.path());
         // A file whose header was cut off by the crash.
@@ -261,7 +273,7 @@ async fn a_snapshot_passes_between_all_kinds_of_storage() {
         assert_eq!(engine.checksum(SHARD).unwrap(), first.checksum(SHARD).unwrap(), "{name}");
         assert_eq!(reveals(&dir, KEY), name == "plain", "{name}");
         assert_eq!(dir.exists(), name != "memory");
-        assert!(engine.bytes_by_key().unwrap().values().sum::<u64>() > 0 && !engine.reencrypt_step().unwrap());
+        assert!(engine.bytes_by_key().unwrap().values().sum::<u64>() > 0 && !engine.reencrypt_step(0).unwrap());
         sender = receiver;
     }
 }
@@ -275,7 +287,7 @@ async fn a_snapshot_in_transit_keeps_its_key_in_use() {
     let (meta, view) = current(&mut leading).await;
     let received = receive(&follower, &meta, view).await;
     set_keys(&keys, &[1], Some(1));
-    while follower.reencrypt_step().unwrap() {}
+    while follower.reencrypt_step(0).unwrap() {}
     assert_eq!(keys_in_use(&follower), [None, Some(1)]);
     following.install_snapshot(&meta, SnapshotData::Received(received)).await.unwrap();
     reencrypt(&follower, Some(1)).await;
