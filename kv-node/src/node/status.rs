@@ -105,6 +105,7 @@ pub(super) fn storage_status(shared: &NodeShared) -> StorageStatus {
         paced_bytes_per_second: rates.regular.map_or(0, NonZeroU64::get),
         bulk_bytes_per_second: rates.bulk.map_or(0, NonZeroU64::get),
         is_stalled: compactions.is_stalled,
+        blob_garbage_bytes: if shared.is_read_only() { context.data().blob_stats().garbage_bytes } else { 0 },
     }
 }
 

@@ -88,6 +88,17 @@ fn is_one_disk(one: &NodeStatus, other: &NodeStatus) -> bool {
     total == other.disk_total_bytes && one.disk_free_bytes.abs_diff(other.disk_free_bytes) <= total / SAME_FRACTION
 }
 
+/// Describes deleted values that still occupy a full disk.
+fn pending(garbage_bytes: u64) -> String {
+    if garbage_bytes == 0 {
+        return String::new();
+    }
+    format!(
+        "; deleted values still take {}, and freeing them can need 200 MiB of free space",
+        human::size(garbage_bytes)
+    )
+}
+
 /// Describes the shortage of `ids`, which are all or one of the disk's nodes.
 fn finding_of(cluster: &ClusterState<'_>, disk: &LowDisk<'_>, ids: &[u64]) -> Finding {
     let statuses = || ids.iter().filter_map(|id| cluster.status(*id));
@@ -112,9 +123,16 @@ fn finding_of(cluster: &ClusterState<'_>, disk: &LowDisk<'_>, ids: &[u64]) -> Fi
     let found = match disk.shortage {
         Shortage::Refuses => {
             let refuse = if is_alone { "refuses writes, because its" } else { "refuse writes, because their" };
-            finding(Severity::Critical, "disk-full", "", format!("{names} {refuse} disk is full: {space}"))
-                .help("free disk space on its machine; writes resume automatically", df_command)
-                .help("or delete keys or a keyspace; see which are the largest", "kvctl shard list")
+            let garbage =
+                statuses().filter_map(|status| status.storage).map(|storage| storage.blob_garbage_bytes).sum();
+            finding(
+                Severity::Critical,
+                "disk-full",
+                "",
+                format!("{names} {refuse} disk is full: {space}{}", pending(garbage)),
+            )
+            .help("free disk space on its machine; writes resume automatically", df_command)
+            .help("or delete keys or a keyspace; see which are the largest", "kvctl shard list")
         }
         Shortage::Near => {
             let what = format!("{names} will soon refuse writes for lack of disk space: {space}");
@@ -135,7 +153,18 @@ fn finding_of(cluster: &ClusterState<'_>, disk: &LowDisk<'_>, ids: &[u64]) -> Fi
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::pb::admin::v1::StorageStatus;
+
     use super::super::tests::{healthy, names, status, text};
+
+    #[test]
+    fn a_full_disk_names_the_deleted_values_that_it_has_not_freed() {
+        let mut facts = healthy();
+        status(&mut facts, 2).read_only = true;
+        assert!(!text(&facts, "disk-full").0.contains("deleted values"));
+        status(&mut facts, 2).storage = Some(StorageStatus { blob_garbage_bytes: 3 << 30, ..Default::default() });
+        assert!(text(&facts, "disk-full").0.contains("deleted values still take 3.0 GiB"));
+    }
 
     #[test]
     fn nodes_that_share_a_disk_are_one_finding_that_names_them() {
