@@ -87,7 +87,7 @@ pub const CALLER_RATE_LIMITS: u32 = 17;
 /// The catalog may hold a webhook for alerts.
 pub const ALERT_WEBHOOK: u32 = 17;
 
-/// All nodes follow the cluster settings `disk_free_min` and `connections_max`.
+/// All nodes follow the cluster settings `disk_free_min`, `connections_max` and `redis_version`.
 pub const LIVE_LIMITS: u32 = 17;
 
 /// Log entries may be bounded batches, which end early once they have rewritten or returned many large values.

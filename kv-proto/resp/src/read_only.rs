@@ -5,7 +5,7 @@
 
 /// The read-only commands. A subcommand follows its command after `|`.
 const READ_ONLY: &str = "
-    bitcount bitfield_ro bitpos dbsize dump echo eval_ro evalsha_ro exists expiretime fcall_ro function|dump
+    bitcount bitfield_ro bitpos dbsize digest dump echo eval_ro evalsha_ro exists expiretime fcall_ro function|dump
     function|help function|list function|stats geodist geohash geopos georadius_ro georadiusbymember_ro geosearch
     get getbit getrange hexists hexpiretime hget hgetall hkeys hlen hmget hpexpiretime hpttl hrandfield hscan
     hstrlen httl hvals keys lcs lindex llen lpos lrange memory|usage mget object|encoding object|fieldttl
