@@ -21,7 +21,7 @@ use crate::commands::cluster::shard_check::CheckArgs;
 use crate::commands::cluster::shard_top::TopArgs;
 use crate::commands::cluster::shard_view;
 use crate::context::Context;
-use crate::io::exit::{Exit, Explain as _, Failure};
+use crate::io::exit::{Exit, Failure};
 use crate::io::style::Tone;
 
 /// Subcommands of `shard`.

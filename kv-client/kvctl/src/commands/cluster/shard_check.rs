@@ -22,26 +22,43 @@ pub(crate) struct CheckArgs {
     wait: Option<Duration>,
 }
 
+/// The pause between two polls of a check.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A running check. A new leader lacks the reports that the old one received, and a new replica never reports, so either
+/// needs a new check.
+#[derive(Default)]
+struct Check {
+    index: u64,
+    leader: Option<u64>,
+    epoch: u64,
+}
+
 impl Context {
-    /// Runs a check, and polls its result until all replicas have reported or `wait` has passed.
-    async fn compare_replicas(&self, shard_id: u64, wait: Duration) -> Result<CheckView, Failure> {
-        let began = Instant::now();
-        let doing = format!("compare the replicas of shard {shard_id}");
-        let (mut index, mut leader) = (0, None);
-        loop {
-            let listing = self.one_shard(shard_id).await?;
-            // A new leader lacks the reports that the old one received, so it needs a new check.
-            let current = leader_of(&listing).map(|leader| leader.replica_id);
-            if std::mem::replace(&mut leader, current) != current {
-                index = 0;
-            }
-            let found = self.admin().check_shard(CheckShardRequest { shard_id, index }).await;
-            let found = found.map_err(|error| error.write(&doing))?;
-            if found.missing_replica_ids.is_empty() || began.elapsed() >= wait {
-                return Ok(CheckView::of(&listing.shard.unwrap_or_default(), &found));
-            }
-            index = found.index;
+    /// Starts a check or continues it, and returns its result so far.
+    async fn poll_check(&self, shard_id: u64, check: &mut Check) -> Result<CheckView, Failure> {
+        let listing = self.one_shard(shard_id).await?;
+        let leader = leader_of(&listing).map(|leader| leader.replica_id).or(check.leader);
+        let shard = listing.shard.unwrap_or_default();
+        if (leader, shard.epoch) != (check.leader, check.epoch) {
+            *check = Check { index: 0, leader, epoch: shard.epoch };
         }
+        let found = self.admin().check_shard(CheckShardRequest { shard_id, index: check.index }).await;
+        let found = found.map_err(|error| error.write(&format!("compare the replicas of shard {shard_id}")))?;
+        check.index = found.index;
+        Ok(CheckView::of(&shard, &found))
+    }
+
+    /// Polls a check until all replicas have reported or `wait` has passed. A check that has started outlasts errors.
+    async fn compare_replicas(&self, shard: u64, wait: Duration) -> Result<CheckView, Failure> {
+        let began = Instant::now();
+        let mut check = Check::default();
+        let mut found = Ok(self.poll_check(shard, &mut check).await?);
+        while began.elapsed() < wait && !found.as_ref().is_ok_and(|found| found.missing_nodes.is_empty()) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            found = self.poll_check(shard, &mut check).await;
+        }
+        found
     }
 
     pub(super) async fn check_shard(&self, &CheckArgs { shard, wait }: &CheckArgs) -> Result<Exit, Failure> {
