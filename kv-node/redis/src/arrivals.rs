@@ -11,11 +11,17 @@
 use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Wake, Waker};
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+/// How long a message waits for a connection that is busy, for example with copying a large value. It is below the
+/// timeout of a relay request, after which the message would be lost.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The current epoch of a node's connections.
 #[derive(Clone, Default)]
@@ -90,18 +96,20 @@ impl Arrivals {
         }))
     }
 
-    /// Returns a future that completes once every connection that has been woken so far has run.
+    /// Returns a future that completes once every connection that has been woken so far has run, or after a timeout.
     pub(crate) fn barrier(&self) -> impl Future<Output = ()> + use<> {
         let (sender, dropped) = oneshot::channel();
         let next = Arc::<Epoch>::default();
         let ended = std::mem::replace(&mut *self.0.write(), Arc::clone(&next));
         ended.0.get_or_init(|| (sender, next));
-        dropped.map(drop)
+        timeout(BARRIER_TIMEOUT, dropped).map(drop)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::task::unconstrained;
+
     use super::*;
 
     /// Returns a tracked task that has been polled once and then woken.
@@ -113,15 +121,24 @@ mod tests {
         task
     }
 
-    #[test]
-    fn a_barrier_waits_for_the_tasks_that_were_woken_before_it_and_no_others() {
+    #[tokio::test(start_paused = true)]
+    async fn a_barrier_waits_for_the_tasks_that_were_woken_before_it_and_no_others() {
         let arrivals = Arrivals::default();
         let (mut polled, cancelled) = (woken(&arrivals), woken(&arrivals));
-        let mut barriers: Vec<_> = (0..100_000).map(|_| arrivals.barrier().boxed()).collect();
+        let mut barriers: Vec<_> = (0..100_000).map(|_| unconstrained(arrivals.barrier()).boxed()).collect();
         let _later = woken(&arrivals);
         drop(cancelled);
         assert!(barriers.iter_mut().all(|barrier| barrier.now_or_never().is_none()));
         assert!((&mut polled).now_or_never().is_none());
         assert!(barriers.into_iter().all(|barrier| barrier.now_or_never().is_some()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_barrier_gives_up_on_a_task_that_does_not_run() {
+        let arrivals = Arrivals::default();
+        let _stuck = woken(&arrivals);
+        let began = tokio::time::Instant::now();
+        arrivals.barrier().await;
+        assert_eq!(began.elapsed(), BARRIER_TIMEOUT);
     }
 }

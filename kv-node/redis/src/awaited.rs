@@ -5,7 +5,7 @@
 //!
 //! Not here: the blocked clients themselves (`waits`); which commands wait for them (`connection::ordering`).
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,6 +16,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// How long an announcement is valid.
 pub(crate) const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(20);
+
+/// The most keys in the table, at about 200 bytes each. Further keys are not tracked.
+const KEYS_MAX: usize = 32_768;
 
 /// Identifies a key of a database. All builds must agree on it.
 pub(crate) fn key_hash(database: u32, key: &[u8]) -> u64 {
@@ -39,20 +42,27 @@ pub(crate) struct AwaitedKeys {
 #[derive(Default)]
 struct Table {
     keys: HashMap<u64, AwaitedKey>,
-    /// A logical clock that orders pushes and handoffs.
+    /// A logical clock that orders announcements, pushes and handoffs.
     clock: u64,
     pruned: Option<Instant>,
 }
 
 #[derive(Default)]
 struct AwaitedKey {
-    /// When each node last announced the key.
-    announced: BTreeMap<Location, Instant>,
+    /// The last announcement of each node.
+    announcements: Vec<Announcement>,
     pushes_in_flight: usize,
     /// The logical time at which the last push completed.
     pushed: u64,
     /// The logical time at which the last completed handoff was planned.
     served: u64,
+}
+
+struct Announcement {
+    node: Location,
+    expires: Instant,
+    /// The logical time of its arrival.
+    arrived: u64,
 }
 
 /// A request in flight that may add elements to awaited keys. Dropping it records its completion.
@@ -82,8 +92,8 @@ impl AwaitedKeys {
         if table.pruned.is_none_or(|pruned| now - pruned >= ANNOUNCEMENT_TTL / 4) {
             table.pruned = Some(now);
             table.keys.retain(|_, key| {
-                key.announced.retain(|_, announced| now - *announced < ANNOUNCEMENT_TTL);
-                !key.announced.is_empty() || key.pushes_in_flight > 0
+                key.announcements.retain(|announcement| now < announcement.expires);
+                !key.announcements.is_empty() || key.pushes_in_flight > 0
             });
             self.is_active.store(!table.keys.is_empty(), Ordering::Release);
         }
@@ -95,10 +105,15 @@ impl AwaitedKeys {
         if hashes.is_empty() {
             return;
         }
-        let mut table = self.lock();
-        let now = Instant::now();
+        let Table { keys, clock, .. } = &mut *self.lock();
+        *clock += 1;
+        let expires = Instant::now() + ANNOUNCEMENT_TTL;
         for hash in hashes {
-            table.keys.entry(*hash).or_default().announced.insert(node, now);
+            if keys.len() < KEYS_MAX || keys.contains_key(hash) {
+                let announcements = &mut keys.entry(*hash).or_default().announcements;
+                announcements.retain(|announcement| announcement.node != node);
+                announcements.push(Announcement { node, expires, arrived: *clock });
+            }
         }
         self.is_active.store(true, Ordering::Release);
     }
@@ -111,16 +126,27 @@ impl AwaitedKeys {
     }
 
     /// Returns the handoff that must precede a command on these keys, if any.
-    pub(crate) fn plan_handoff(&self, hashes: &[u64]) -> Option<Handoff> {
+    pub(crate) fn plan_handoff(&self, hashes: impl Iterator<Item = u64>) -> Option<Handoff> {
         let table = self.lock();
         let mut handoff = Handoff { hashes: BTreeSet::new(), nodes: BTreeSet::new(), planned: table.clock };
         for hash in hashes {
-            if let Some(key) = table.keys.get(hash).filter(|key| key.pushes_in_flight > 0 || key.pushed > key.served) {
-                handoff.hashes.insert(*hash);
-                handoff.nodes.extend(key.announced.keys());
+            if let Some(key) = table.keys.get(&hash).filter(|key| key.pushes_in_flight > 0 || key.pushed > key.served) {
+                handoff.hashes.insert(hash);
+                handoff.nodes.extend(key.announcements.iter().map(|announcement| announcement.node));
             }
         }
         (!handoff.nodes.is_empty()).then_some(handoff)
+    }
+
+    /// Records that a handoff found no more clients of a node on these keys. A later announcement stays valid.
+    pub(crate) fn withdraw(&self, handoff: &Handoff, node: Location, hashes: &[u64]) {
+        let mut table = self.lock();
+        for hash in hashes {
+            if let Some(key) = table.keys.get_mut(hash) {
+                key.announcements
+                    .retain(|announcement| announcement.node != node || announcement.arrived > handoff.planned);
+            }
+        }
     }
 
     pub(crate) fn complete(&self, handoff: &Handoff) {
@@ -130,6 +156,12 @@ impl AwaitedKeys {
                 key.served = key.served.max(handoff.planned);
             }
         }
+    }
+}
+
+impl Push {
+    pub(crate) fn hashes(&self) -> &[u64] {
+        &self.hashes
     }
 }
 

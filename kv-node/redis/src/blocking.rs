@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use kv_proto::pb::redis::v1::{Command, Job, Wait};
 use kv_resp::Reply;
 use kv_values::commands::claim_timeout_ms;
@@ -50,15 +51,17 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
     let deadline = began + Duration::from_millis(timeout_ms).min(TIMEOUT_MAX);
     let (unblock, mut unblocked) = oneshot::channel();
     let _blocked = Blocked(client);
-    let mut unblock = Some(unblock);
-    let mut announced = waiter.announce();
+    {
+        let mut state = client.state.lock();
+        (state.unblock, state.is_announcing) = (Some(unblock), true);
+    }
+    let mut announced = waiter.announce().fuse();
     loop {
         tokio::select! {
             biased;
             () = client.gone.cancelled() => return Err(Failure::Close),
-            // Once INFO counts the client as blocked, pushes on all nodes take it into account.
-            () = &mut announced, if unblock.is_some() => {
-                client.state.lock().unblock = unblock.take();
+            () = &mut announced => {
+                client.state.lock().is_announcing = false;
                 continue;
             }
             is_error = &mut unblocked => {

@@ -92,10 +92,12 @@ pub(crate) struct State {
     pub(crate) subscription_bytes: usize,
     /// Set while the client is blocked. Sending `true` unblocks it with an error, `false` as if it had timed out.
     pub(crate) unblock: Option<oneshot::Sender<bool>>,
+    /// The blocked client is announcing its keys to the other nodes. INFO counts it only once their commands wait for it.
+    pub(crate) is_announcing: bool,
     /// Set by CLIENT CACHING until the next command or transaction starts.
     pub(crate) is_caching_set: bool,
-    /// Set by a push to an awaited key outside a script, until the client's next handoff.
-    pub(crate) has_pushed: bool,
+    /// The hashes of awaited keys that the client has pushed to, outside a script, since its last handoff of them.
+    pub(crate) pushed_keys: Vec<u64>,
     /// Encoded pushes that the connection task has not collected yet.
     pushes: BytesMut,
 }
@@ -203,8 +205,9 @@ impl Client {
             subscriptions: ByKind::default(),
             subscription_bytes: 0,
             unblock: None,
+            is_announcing: false,
             is_caching_set: false,
-            has_pushed: false,
+            pushed_keys: Vec::new(),
             pushes: BytesMut::new(),
         });
         let (waker, has_pushes, is_killed) = Default::default();

@@ -246,7 +246,8 @@ impl Connection {
         loop {
             // Read first, so that a disconnect is noticed before a blocked command retries.
             let backlog = self.backlog();
-            let mut has_moved = self.copying(self.wire.buffered(), |this| this.wire.read(context, backlog));
+            let mut has_moved =
+                self.gate.allows_input() && self.copying(self.wire.buffered(), |this| this.wire.read(context, backlog));
             self.gate.note_input(has_moved);
             while self.answer(context) | self.begin_all() | self.gate.poll(context) {
                 has_moved = true;

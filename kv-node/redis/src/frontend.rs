@@ -63,9 +63,8 @@ impl Frontend {
     /// Handles a relay request from another node's frontend.
     pub async fn handle_relay(&self, request: RelayRequest) -> RelayResponse {
         self.0.awaited.record(Location::Peer(request.node_id), &request.awaited_keys);
-        if !request.ready_keys.is_empty() {
-            self.0.waits.serve(&request.ready_keys).await;
-        }
+        let unawaited_keys =
+            if request.ready_keys.is_empty() { Vec::new() } else { self.0.waits.serve(&request.ready_keys).await };
         if !request.publications.is_empty() {
             self.0.arrivals.barrier().await;
         }
@@ -74,6 +73,7 @@ impl Frontend {
             receivers: request.publications.iter().map(|message| channels.deliver(message)).collect(),
             subscriptions: if request.asks_subscriptions { channels.subscriptions() } else { Vec::new() },
             cluster_address: relay.own_address(),
+            unawaited_keys,
             ..self.0.failover.status()
         }
     }

@@ -167,7 +167,7 @@ impl FrontendState {
         self.scanning_clients(|| {
             for client in self.clients() {
                 let state = client.state.lock();
-                counts.blocked += usize::from(state.unblock.is_some());
+                counts.blocked += usize::from(state.unblock.is_some() && !state.is_announcing);
                 counts.subscribed += usize::from(state.settings.is_subscribed);
                 counts.tracking += usize::from(state.settings.tracking.is_some());
             }

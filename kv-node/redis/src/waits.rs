@@ -33,7 +33,7 @@ use crate::node::Node;
 const WATCH_LINGER: Duration = Duration::from_secs(10);
 /// The delay before restarting a watch that has ended.
 const WATCH_BACKOFF: Duration = Duration::from_millis(250);
-/// The least time between two announcements of all watched keys. The most is `WATCH_LINGER` longer.
+/// The least time between two announcements of all keys with waiters. The most is `WATCH_LINGER` longer.
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(5);
 const _: () = assert!(ANNOUNCEMENT_INTERVAL.as_secs() + WATCH_LINGER.as_secs() < ANNOUNCEMENT_TTL.as_secs());
 /// How long a command waits for blocked clients to take their elements. It is below the timeout of a relay request.
@@ -65,8 +65,18 @@ struct WatchedKey {
     queues: BTreeMap<Bytes, WaitQueue>,
     /// When a waiter last left.
     left: Instant,
+    /// Whether the nodes know that clients block on the key. If not, the next client announces it.
+    is_announced: bool,
     /// Signals that a waiter has left or found nothing.
     progress: watch::Sender<()>,
+}
+
+impl WatchedKey {
+    /// Returns whether the key has waiters, and otherwise lets its announcement lapse.
+    fn stays_announced(&mut self) -> bool {
+        self.is_announced = !self.queues.is_empty();
+        self.is_announced
+    }
 }
 
 #[derive(Default)]
@@ -106,7 +116,7 @@ pub(crate) struct Waiter {
     wakeup: watch::Receiver<()>,
     /// The logical time at which the current attempt started.
     attempt: u64,
-    /// The hashes of the keys that were not watched before this client joined.
+    /// The hashes of the keys that this client must announce.
     new_keys: Vec<u64>,
 }
 
@@ -148,15 +158,18 @@ impl BlockedClients {
         let mut new_keys = Vec::new();
         for key in &keys {
             let waited = all.entry(key.clone()).or_insert_with(|| {
-                new_keys.push(key_hash(database, &key.1));
                 self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(Arc::clone(self).follow(key.clone())));
                 WatchedKey {
                     changed: 0,
                     queues: BTreeMap::new(),
                     left: Instant::now(),
+                    is_announced: false,
                     progress: watch::Sender::new(()),
                 }
             });
+            if !std::mem::replace(&mut waited.is_announced, true) {
+                new_keys.push(key_hash(database, &key.1));
+            }
             let own = waited.queues.entry(queue.clone()).or_default();
             own.waiters.insert(ticket, waker.clone());
             if waited.changed > ticket {
@@ -166,8 +179,9 @@ impl BlockedClients {
         Ok(Waiter { waits: Arc::clone(self), ticket, keys, queue, wakeup, attempt: ticket, new_keys })
     }
 
-    /// Wakes the clients that are blocked on these keys, and waits until they have taken what they can.
-    pub(crate) async fn serve(&self, keys: &[DatabaseKey]) {
+    /// Wakes the clients that are blocked on these keys, and waits until they have taken what they can. Returns the
+    /// hashes of the keys on which no client blocks any longer.
+    pub(crate) async fn serve(&self, keys: &[DatabaseKey]) -> Vec<u64> {
         let keys: Vec<Key> = keys.iter().map(|DatabaseKey { database, key }| (*database, key.clone())).collect();
         let began = self.ticket();
         keys.iter().for_each(|key| self.changed(key));
@@ -179,6 +193,9 @@ impl BlockedClients {
             }
         };
         let _ = timeout(SERVE_TIMEOUT, served).await;
+        let mut all = self.keys.lock();
+        let unawaited = keys.iter().filter(|key| !all.get_mut(*key).is_some_and(WatchedKey::stays_announced));
+        unawaited.map(|(database, key)| key_hash(*database, key)).collect()
     }
 
     /// Subscribes to a key's progress, unless its clients have been served since a logical time.
@@ -210,7 +227,9 @@ impl BlockedClients {
         let mut announced = self.announced.lock();
         if announced.elapsed() >= ANNOUNCEMENT_INTERVAL {
             *announced = Instant::now();
-            let hashes = self.keys.lock().keys().map(|(database, key)| key_hash(*database, key)).collect();
+            let hashes = (self.keys.lock().iter_mut())
+                .filter_map(|((database, key), waited)| waited.stays_announced().then(|| key_hash(*database, key)))
+                .collect();
             drop(self.announce(hashes));
         }
     }

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
 use kv_proto::pb::redis::v1::{DatabaseKey, RelayRequest};
+use kv_values::db::allows;
 use kv_values::spec::{Effect, Flag};
 
 use super::Connection;
@@ -24,6 +25,9 @@ use crate::session::Session;
 
 /// A handoff covers at most this many keys, so that they fit one relay request.
 const HANDOFF_KEYS_MAX: usize = 512;
+
+/// A connection remembers its own pushes to this many keys.
+const PUSHED_KEYS_MAX: usize = 32;
 
 /// Holds back a connection's next request.
 #[derive(Default)]
@@ -43,6 +47,12 @@ impl Gate {
     /// Returns whether the gate has just opened.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> bool {
         self.wait.take_if(|wait| wait.poll_unpin(context).is_ready()).is_some()
+    }
+
+    /// Returns whether the connection may read. Input that arrives during a barrier would need another one, so a steady
+    /// publisher would never get ahead.
+    pub(super) fn allows_input(&self) -> bool {
+        !self.is_closed() || self.has_handed_off
     }
 
     pub(super) fn note_input(&mut self, has_read: bool) {
@@ -66,25 +76,39 @@ fn pushed_keys<'w>(command: &Command, words: &'w [Bytes]) -> Vec<&'w Bytes> {
     }
 }
 
-/// Returns whether a command waits for a handoff of its keys. Those that producers and workers send for every job do
-/// not, which keeps their pipelines full. `has_pushed` is set if the connection itself has pushed outside a script.
-fn awaits_handoff(command: &Command, has_pushed: bool) -> bool {
+/// The pushes whose handoff a command waits for.
+#[derive(PartialEq, Eq)]
+enum AwaitedPushes {
+    None,
+    /// Those of its own connection, outside scripts.
+    Own,
+    All,
+}
+
+/// The commands that producers and workers send for every job wait for less, which keeps their pipelines full.
+fn awaited_pushes(command: &Command) -> AwaitedPushes {
     match command.spec.name {
-        "lpush" | "rpush" | "lpushx" | "rpushx" | "zadd" | "zincrby" | "xadd" | "xack" | "expire" | "pexpire" => false,
-        _ => has_pushed || !(command.spec.effect.blocks() || command.spec.effect == Effect::Script),
+        "lpush" | "rpush" | "lpushx" | "rpushx" | "zadd" | "zincrby" | "xadd" => AwaitedPushes::None,
+        "ltrim" | "xtrim" | "xack" | "xackdel" | "xdel" | "xdelex" | "expire" | "pexpire" => AwaitedPushes::None,
+        _ if command.spec.effect.blocks() || command.spec.effect == Effect::Script => AwaitedPushes::Own,
+        _ => AwaitedPushes::All,
     }
 }
 
 async fn hand_off(Session { shared, .. }: Session, handoff: Handoff, ready_keys: Vec<DatabaseKey>) {
     let reachable = shared.node.reachable_nodes();
-    let serve = async |node: &Location| match *node {
-        Location::Local => shared.waits.serve(&ready_keys).await,
-        Location::Peer(peer) if reachable.contains(&peer) => {
-            shared.node.relay(peer, RelayRequest { ready_keys: ready_keys.clone(), ..RelayRequest::default() }).await;
-        }
-        Location::Peer(_) => {}
+    let serve = async |node: Location| {
+        let unawaited = match node {
+            Location::Local => shared.waits.serve(&ready_keys).await,
+            Location::Peer(peer) if reachable.contains(&peer) => {
+                let request = RelayRequest { ready_keys: ready_keys.clone(), ..RelayRequest::default() };
+                shared.node.relay(peer, request).await.map(|response| response.unawaited_keys).unwrap_or_default()
+            }
+            Location::Peer(_) => Vec::new(),
+        };
+        shared.awaited.withdraw(&handoff, node, &unawaited);
     };
-    let served: Vec<_> = handoff.nodes.iter().map(|node| serve(node).boxed()).collect();
+    let served: Vec<_> = handoff.nodes.iter().map(|node| serve(*node).boxed()).collect();
     join_all(served).await;
     shared.awaited.complete(&handoff);
 }
@@ -93,6 +117,10 @@ impl Connection {
     /// Returns whether a request must wait for other connections. It is offered again once that may have changed.
     pub(super) fn must_yield(&mut self, command: &'static Command, words: &[Bytes]) -> bool {
         let publishes = |command: &Command| matches!(command.run, Handler::Publish);
+        // A request that has had its handoff had its barrier before.
+        if self.gate.has_handed_off {
+            return false;
+        }
         if !self.gate.has_barrier
             && (publishes(command) || self.transaction.run_by(command).any(|(queued, _)| publishes(queued)))
         {
@@ -100,31 +128,40 @@ impl Connection {
             self.gate.wait = Some(self.session.shared.arrivals.barrier().boxed());
             return true;
         }
-        !self.gate.has_handed_off && self.session.shared.awaited.is_active() && self.needs_handoff(command, words)
+        self.session.shared.awaited.is_active() && self.needs_handoff(command, words)
     }
 
     /// Starts a handoff if the request needs one, as soon as the connection's own pushes have completed.
     fn needs_handoff(&mut self, command: &'static Command, words: &[Bytes]) -> bool {
         let database = self.settings.database;
-        let has_pushed = || self.session.client.state.lock().has_pushed;
-        let keys: Vec<&Bytes> = (self.queue_commands(command, words))
-            .filter(|(command, _)| awaits_handoff(command, has_pushed()))
-            .flat_map(|(command, words)| command.spec.keys.of(words))
-            .collect();
+        let Session { shared, client } = &self.session;
+        let mut keys = Vec::new();
+        for (command, words) in self.queue_commands(command, words) {
+            let pushes = awaited_pushes(command);
+            if pushes != AwaitedPushes::None {
+                let named = command.spec.keys.of(words).into_iter().map(|key| (key_hash(database, key), key));
+                keys.extend(named.filter(|(hash, _)| {
+                    pushes == AwaitedPushes::All || client.state.lock().pushed_keys.contains(hash)
+                }));
+            }
+        }
         if keys.is_empty() {
             return false;
         }
-        let hashes: Vec<u64> = keys.iter().map(|key| key_hash(database, key)).collect();
-        let handoff = self.session.shared.awaited.plan_handoff(&hashes);
-        let Some(handoff) = handoff.filter(|_| self.session.identity().is_ok()) else { return false };
+        let Some(handoff) = shared.awaited.plan_handoff(keys.iter().map(|(hash, _)| *hash)) else { return false };
+        let ready: BTreeSet<&Bytes> =
+            keys.into_iter().filter_map(|(hash, key)| handoff.hashes.contains(&hash).then_some(key)).collect();
+        // A command that will be refused must neither wake the clients of a key nor reveal them.
+        let Ok(permissions) = client.caller().permissions(database) else { return false };
+        if permissions.is_some_and(|permissions| !ready.iter().all(|key| allows(&permissions.read, key))) {
+            return false;
+        }
         if self.in_flight.iter().all(|request| request.push.is_none()) {
-            let ready = keys.into_iter().zip(hashes).filter(|(_, hash)| handoff.hashes.contains(hash));
-            let ready: BTreeSet<&Bytes> = ready.map(|(key, _)| key).collect();
+            client.state.lock().pushed_keys.retain(|hash| !handoff.hashes.contains(hash));
             let ready = ready.into_iter().take(HANDOFF_KEYS_MAX).map(|key| DatabaseKey { database, key: key.clone() });
             let ready = ready.collect();
             self.gate.wait = Some(hand_off(self.session.clone(), handoff, ready).boxed());
             self.gate.has_handed_off = true;
-            self.session.client.state.lock().has_pushed = false;
         }
         true
     }
@@ -145,7 +182,14 @@ impl Connection {
         }
         let push =
             Some(hashes).filter(|hashes| !hashes.is_empty()).and_then(|hashes| shared.awaited.begin_push(hashes))?;
-        client.state.lock().has_pushed |= is_outside_script;
+        if is_outside_script {
+            let own = &mut client.state.lock().pushed_keys;
+            for hash in push.hashes().iter().take(PUSHED_KEYS_MAX) {
+                own.retain(|earlier| earlier != hash);
+                own.push(*hash);
+            }
+            own.drain(..own.len().saturating_sub(PUSHED_KEYS_MAX));
+        }
         Some(Box::new(push))
     }
 

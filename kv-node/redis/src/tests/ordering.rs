@@ -69,7 +69,7 @@ async fn another_connection_of_the_node_does_not_see_the_element_even_after_an_h
 
 #[tokio::test]
 async fn pushes_and_scripts_on_an_awaited_key_stay_pipelined() {
-    for command in ["RPUSH q a", "EVAL return(1) 1 q"] {
+    for command in ["RPUSH q a", "RPUSH q a; LTRIM q 0 9", "EVAL return(1) 1 q"] {
         let cluster = Cluster::new();
         let _waiter = blocked(&cluster, 2, "BLPOP q 0").await;
         cluster.world.state.lock().paused = Some(Default::default());
@@ -94,4 +94,39 @@ async fn a_blocked_client_that_cannot_take_its_element_delays_a_command_only_bri
     cluster.until(|state| is_queued(state, "BLPOP")).await;
     assert!(!is_queued(&cluster.world.state.lock(), "LLEN"));
     cluster.until(|state| is_queued(state, "LLEN")).await;
+}
+
+#[tokio::test]
+async fn a_key_whose_clients_have_left_is_pipelined_until_a_client_blocks_again() {
+    for node in [1, 2] {
+        let cluster = Cluster::new();
+        let mut producer = cluster.client(1);
+        for _ in 0..2 {
+            let mut waiter = blocked(&cluster, node, "BLPOP q 0").await;
+            producer.check("RPUSH q a; LLEN q", "1; 0").await;
+            waiter.expect("[q a]").await;
+        }
+        cluster.world.state.lock().paused = Some(Default::default());
+        producer.send(&["RPUSH q a; LLEN q"; 50].join("; ")).await;
+        cluster.until(|state| state.paused.as_ref().is_some_and(|jobs| jobs.len() >= 100)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_handoff_of_one_key_does_not_excuse_another() {
+    let cluster = Cluster::new();
+    let _waiters = [blocked(&cluster, 2, "BLPOP p 0").await, blocked(&cluster, 2, "BLPOP q 0").await];
+    let _streams = std::mem::take(&mut cluster.world.state.lock().streams);
+    cluster.client(1).check("RPUSH p a; RPUSH q a; LLEN p; BLPOP q 0.001", "1; 1; 0; nil").await;
+}
+
+#[tokio::test]
+async fn a_user_without_permission_for_a_key_does_not_wake_its_clients() {
+    let cluster = Cluster::new();
+    let _waiter = blocked(&cluster, 2, "BLPOP q 0").await;
+    let _streams = std::mem::take(&mut cluster.world.state.lock().streams);
+    let mut root = cluster.user("root").await;
+    root.check("RPUSH q a", "1").await;
+    cluster.user("a").await.check("LLEN q", "NOPERM..").await;
+    root.check("KEYS q; LLEN q", "[q]; 0").await;
 }
