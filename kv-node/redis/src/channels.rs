@@ -30,7 +30,7 @@ const SUBSCRIPTION_OVERHEAD_BYTES: usize = 256;
 const REPORTED_BYTES_MAX: usize = 3 << 20;
 
 /// The channels from which Sentinel clients take addresses, or which they subscribe to together with those. Only the
-/// node itself publishes there, because a message can redirect the clients and credentials of other users.
+/// node and operators publish there, because a message can redirect the clients and credentials of other users.
 const SENTINEL_CHANNELS: [&str; 10] = [
     "+switch-master",
     "+sdown",
@@ -144,9 +144,6 @@ impl Channels {
 
     /// Delivers a message to local subscribers, and returns the number of deliveries.
     pub(crate) fn deliver(&self, message: &Publication) -> u64 {
-        if is_reserved(message) {
-            return 0;
-        }
         self.deliver_to(notified_database(&message.channel).map_or(Audience::Listeners, Audience::Readers), message)
     }
 
@@ -238,7 +235,7 @@ pub(crate) fn is_sentinel_channel(channel: &[u8]) -> bool {
     SENTINEL_CHANNELS.iter().any(|reserved| reserved.as_bytes() == channel)
 }
 
-/// Returns whether clients must not publish this message.
+/// Returns whether only an operator may publish this message.
 pub(crate) fn is_reserved(message: &Publication) -> bool {
     !message.is_sharded && is_sentinel_channel(&message.channel)
 }

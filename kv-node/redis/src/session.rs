@@ -19,10 +19,10 @@ use tokio_util::task::TaskTracker;
 
 use crate::arrivals::Arrivals;
 use crate::awaited::AwaitedKeys;
-use crate::channels::Channels;
+use crate::channels::{Channels, is_reserved};
 use crate::client::{Client, Port};
 use crate::failover::Failover;
-use crate::failure::{Failure, Result, refusal};
+use crate::failure::{Failure, Result, error, refusal};
 use crate::monitors::Monitors;
 use crate::node::{Caller, Identity, Node, PendingJob, ShardQueueId};
 use crate::relay::{ReceiverCount, Relay};
@@ -193,18 +193,11 @@ impl FrontendState {
     pub(crate) fn publish(&self, messages: Vec<Publication>) {
         if !messages.is_empty() {
             let others = self.node.recently_reachable();
-            for message in &messages {
+            for message in messages.iter().filter(|message| !is_reserved(message)) {
                 self.channels.deliver(message);
                 self.relay.send(&others, message, None);
             }
         }
-    }
-
-    /// Publishes immediately. The returned channel later yields the number of receivers.
-    pub(crate) fn publish_counted(&self, message: &Publication) -> oneshot::Receiver<u64> {
-        let (tally, sum) = ReceiverCount::new(self.channels.deliver(message));
-        self.relay.send(&self.node.recently_reachable(), message, Some(&tally));
-        sum
     }
 
     /// Returns the queue for a job with this first key.
@@ -222,6 +215,19 @@ pub(crate) fn job(words: Vec<Bytes>) -> Job {
 impl Session {
     pub(crate) fn identity(&self) -> Result<Identity> {
         self.client.caller().identity().map_err(|failed| refusal(&failed))
+    }
+
+    /// Publishes immediately. The returned channel later yields the number of receivers.
+    pub(crate) fn publish_counted(&self, message: &Publication) -> Result<oneshot::Receiver<u64>> {
+        if is_reserved(message) && !self.identity()?.may_operate {
+            return Err(error(
+                "NOPERM this channel redirects Sentinel clients, so publishing needs the operate permission",
+            ));
+        }
+        let FrontendState { node, channels, relay, .. } = &*self.shared;
+        let (tally, sum) = ReceiverCount::new(channels.deliver(message));
+        relay.send(&node.recently_reachable(), message, Some(&tally));
+        Ok(sum)
     }
 
     /// Attaches the connection's ID and the caller's current permissions to a job.

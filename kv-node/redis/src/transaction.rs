@@ -159,8 +159,7 @@ impl Transaction {
             session.evaluate(database, session.admit(database, job)?).await?
         };
         session.shared.stats.count_lookups(session.client.id, answer.lookups);
-        let counted =
-            answer.publications.into_iter().map(|message| (session.shared.publish_counted(&message), message));
+        let counted = answer.publications.into_iter().map(|message| (session.publish_counted(&message), message));
         let mut counted = counted.collect::<Vec<_>>().into_iter();
         let Reply::Array(evaluated) = answer.reply else { return Ok(answer.reply) };
         let mut evaluated = evaluated.into_iter();
@@ -177,7 +176,11 @@ impl Transaction {
                         [&message.channel, &message.payload].into_iter().eq(words.iter().skip(1))
                     };
                     let (sum, _) = counted.find(|(_, message)| is_it(message)).ok_or(Failure::Close)?;
-                    sum.await.unwrap_or(0).into()
+                    match sum {
+                        Ok(sum) => sum.await.unwrap_or(0).into(),
+                        Err(Failure::Error(text)) => Reply::Error(text),
+                        Err(failure) => return Err(failure),
+                    }
                 }
                 (Ok(reply), _) => reply,
                 (Err(Failure::Error(text)), _) => Reply::Error(text),

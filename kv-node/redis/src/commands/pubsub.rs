@@ -10,7 +10,7 @@ use kv_values::args::Args;
 
 use super::Handler::Now;
 use super::{commands, help, later, sentinel};
-use crate::channels::{glob, is_reserved, is_sentinel_channel, may_listen, notified_database};
+use crate::channels::{glob, is_sentinel_channel, may_listen, notified_database};
 use crate::client::{Port, SubscriptionKind, reads_all};
 use crate::failure::{Failure, Result, TOO_LONG, error};
 use crate::relay::{RELAY_BYTES_MAX, weight};
@@ -73,9 +73,6 @@ pub(crate) fn publish(session: &Session, mut args: Args<'_>) -> Result<BoxFuture
     if weight(&message) > RELAY_BYTES_MAX {
         return Err(TOO_LONG);
     }
-    if is_reserved(&message) {
-        return Err(error("ERR this channel is reserved for Sentinel events: publish to another channel"));
-    }
     if session
         .admit(session.client.settings().database, as_job)?
         .rights
@@ -83,7 +80,7 @@ pub(crate) fn publish(session: &Session, mut args: Args<'_>) -> Result<BoxFuture
     {
         return Err(error("NOPERM this user has no permissions to publish"));
     }
-    let sum = session.shared.publish_counted(&message);
+    let sum = session.publish_counted(&message)?;
     Ok(Box::pin(async { Ok(sum.await.unwrap_or(0).into()) }))
 }
 

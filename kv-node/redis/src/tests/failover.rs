@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use kv_proto::pb::redis::v1::{Publication, RelayRequest};
 use tokio::time::sleep;
 
 use super::{Client, Cluster};
@@ -92,16 +91,15 @@ async fn only_subscribers_to_the_events_keep_a_task_running() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn applications_cannot_publish_sentinel_events() {
+async fn only_operators_publish_sentinel_events() {
     let cluster = Cluster::new();
     let mut events = subscriber(&cluster).await;
-    let mut client = cluster.client(1);
-    client.check("PUBLISH +switch-master x", "ERR ..reserved..").await;
+    let mut client = cluster.user("a").await;
+    client.check("PUBLISH +switch-master x", "NOPERM ..operate..").await;
+    client.check("MULTI; PUBLISH +switch-master x; EXEC", "OK; QUEUED; [NOPERM ..operate..]").await;
     client.check("EVAL redis.call('publish','+switch-master','x') 0", "nil").await;
-    // An older node relays such a message.
-    let message = Publication { channel: "+switch-master".into(), ..Publication::default() };
-    let request = RelayRequest { publications: vec![message], ..RelayRequest::default() };
-    assert_eq!(cluster.frontends[0].handle_relay(request).await.receivers, [0]);
+    cluster.user("root").await.check("PUBLISH +switch-master y", "1").await;
+    events.expect("[message +switch-master y]").await;
     assert_no_event(&mut events).await;
 }
 
