@@ -144,7 +144,12 @@ impl Channels {
 
     /// Delivers a message to local subscribers, and returns the number of deliveries.
     pub(crate) fn deliver(&self, message: &Publication) -> u64 {
-        self.deliver_to(notified_database(&message.channel).map_or(Audience::Listeners, Audience::Readers), message)
+        let audience = match notified_database(&message.channel) {
+            Some(database) => Audience::Readers(database),
+            None if is_reserved(message) => Audience::SentinelClients,
+            None => Audience::Listeners,
+        };
+        self.deliver_to(audience, message)
     }
 
     pub(crate) fn deliver_sentinel_event(&self, channel: &'static str, payload: String) {

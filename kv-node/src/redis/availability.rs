@@ -17,23 +17,56 @@ pub(super) fn of(shared: &NodeShared, grace_period: Duration) -> Availability {
     }
     let view = shared.view.load();
     let transport = shared.host.context().transport();
-    // The catalog's replicas move off dead nodes, which remain members. Data shards can serve without the catalog.
-    let has_majority = |is_heard: &dyn Fn(NodeId) -> bool| {
-        is_majority(view.members().map(|node| is_heard(NodeId(node.node_id))))
-            || view.shard(SYSTEM_SHARD).is_some_and(|catalog| is_majority(catalog.nodes().map(is_heard)))
+    let margins = |is_heard: &dyn Fn(NodeId) -> bool| Margins {
+        members: margin(view.members().map(|node| is_heard(NodeId(node.node_id)))),
+        catalog: view.shard(SYSTEM_SHARD).map_or(0, |catalog| margin(catalog.nodes().map(is_heard))),
     };
     let was_heard = |node| transport.alive(node) || transport.last_heard(node).is_some_and(|ago| ago <= grace_period);
     let drains =
         view.node(shared.node()).is_some_and(|node| matches!(node.state(), NodeState::Draining | NodeState::Drained));
-    if !drains && has_majority(&|node| transport.alive(node)) {
+    if !drains && margins(&|node| transport.alive(node)).is_majority() {
         Availability::Available
-    } else if has_majority(&was_heard) {
+    } else if margins(&was_heard).may_serve() {
         Availability::Fallback
     } else {
         Availability::Unavailable
     }
 }
 
-fn is_majority(votes: impl Iterator<Item = bool>) -> bool {
-    votes.map(|vote| if vote { 1 } else { -1 }).sum::<i64>() > 0
+/// How many more nodes are heard than are silent, among all members and among those with a replica of the catalog.
+struct Margins {
+    members: i64,
+    catalog: i64,
+}
+
+impl Margins {
+    /// The catalog only breaks a tie, so that at most one side of a partition attracts clients.
+    fn is_majority(&self) -> bool {
+        (self.members, self.catalog) > (0, 0)
+    }
+
+    /// Replicas move off dead nodes, which remain members. Data shards can serve without the catalog.
+    fn may_serve(&self) -> bool {
+        self.members > 0 || self.catalog > 0
+    }
+}
+
+fn margin(votes: impl Iterator<Item = bool>) -> i64 {
+    votes.map(|vote| if vote { 1 } else { -1 }).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_side_of_every_partition_is_the_majority() {
+        for members in -9..=9 {
+            for catalog in [-3, -1, 1, 3] {
+                let other = Margins { members: -members, catalog: -catalog };
+                assert_ne!(Margins { members, catalog }.is_majority(), other.is_majority());
+            }
+        }
+        assert!(!Margins { members: -5, catalog: 1 }.is_majority());
+    }
 }
