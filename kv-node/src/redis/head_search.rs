@@ -5,7 +5,8 @@
 //! a value that expired during the election once had a head.
 //!
 //! Invariants: a search reads only the local replica, so it wakes no shard; it skips large rows and bypasses the block
-//! cache; a shard that has not changed is not searched again unless a schedule has dropped entries.
+//! cache; it drains the write buffer only once, at its start; a shard that has not changed is not searched again unless a
+//! schedule has dropped entries.
 //!
 //! Not here: the search for pages without a head (`sweep`).
 
@@ -35,6 +36,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The least time between the searches of a shard that changes.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(15);
+
+/// After a search that found no deadlines, the next one waits for this multiple of its duration, up to a maximum.
+const EMPTY_SEARCH_PAUSE_FACTOR: u32 = 10;
+const EMPTY_SEARCH_PAUSE_MAX: Duration = Duration::from_secs(3600);
 
 /// The pause after a step, as a multiple of its duration, in the first search of a replica or leader and in others.
 const FIRST_PAUSE_FACTOR: u32 = 10;
@@ -69,6 +74,9 @@ struct Search {
     /// The replica at the start of the search.
     facts: ReplicaFacts,
     began: Instant,
+    /// The time that its steps and their pauses have taken.
+    duration: Duration,
+    has_found: bool,
     /// The encoded key at which to continue, or `None` once the search is complete.
     next: Option<Bytes>,
     is_first: bool,
@@ -77,7 +85,21 @@ struct Search {
 
 impl Search {
     fn new(facts: ReplicaFacts, now: Instant) -> Self {
-        Self { facts, began: now, next: Some(Bytes::new()), is_first: true, has_overflowed: false }
+        Self {
+            facts,
+            began: now,
+            duration: Duration::ZERO,
+            has_found: false,
+            next: Some(Bytes::new()),
+            is_first: true,
+            has_overflowed: false,
+        }
+    }
+
+    /// Returns the least time until the next search. A large shard without deadlines is searched rarely.
+    fn interval(&self) -> Duration {
+        let factor = if self.has_found || self.has_overflowed { 0 } else { EMPTY_SEARCH_PAUSE_FACTOR };
+        SEARCH_INTERVAL.max(self.duration + (self.duration * factor).min(EMPTY_SEARCH_PAUSE_MAX))
     }
 
     /// Starts another search if the schedules may lack deadlines of the replica.
@@ -85,7 +107,7 @@ impl Search {
         let may_lack_deadlines = self.has_overflowed || facts.last_commit != self.facts.last_commit;
         if facts.is_leader && !self.facts.is_leader {
             *self = Self::new(facts, now);
-        } else if may_lack_deadlines && self.next.is_none() && now >= self.began + SEARCH_INTERVAL {
+        } else if may_lack_deadlines && self.next.is_none() && now >= self.began + self.interval() {
             *self = Self { is_first: self.has_overflowed && facts.is_leader, ..Self::new(facts, now) };
         }
         self.facts.is_leader = facts.is_leader;
@@ -108,37 +130,42 @@ impl Redis {
                 search.restart_if_outdated(facts, began);
             }
             let mut open: Vec<_> = shards.values().zip(searches.values_mut()).collect();
-            open.sort_by_key(|(_, search)| (!search.is_first, search.began));
+            open.sort_by_key(|(_, search)| (!search.is_first, !search.facts.is_leader, search.began));
             for (shard, search) in open {
                 while Instant::now() < began + POLL_INTERVAL
                     && let Some(from) = search.next.clone()
                 {
                     let step_began = Instant::now();
-                    let Some(next) = self.search_step(shard, search.facts.is_leader, from).await else { break };
+                    let Some(Step { heads, next }) = self.search_step(shard, from).await else { break };
                     search.next = next;
+                    search.has_found |= !heads.is_empty();
+                    self.schedule_heads(shard.database, heads, search.facts.is_leader);
                     let factor = if search.is_first { FIRST_PAUSE_FACTOR } else { REPEATED_PAUSE_FACTOR };
                     sleep((step_began.elapsed() * factor).min(PAUSE_MAX)).await;
+                    search.duration += step_began.elapsed();
                 }
             }
             sleep_until(began + POLL_INTERVAL).await;
         }
     }
 
-    /// Schedules the deadlines of some heads. Returns where to continue, or `None` if the replica cannot be read now.
-    async fn search_step(&self, shard: &LocalShard, is_leader: bool, from: Bytes) -> Option<Option<Bytes>> {
+    /// Reads some heads. Returns `None` if the replica cannot be read now.
+    async fn search_step(&self, shard: &LocalShard, from: Bytes) -> Option<Step> {
         let keyspace = shard.space.id;
         let cipher = self.shared().cipher(keyspace.0).ok()?;
         let view = shard.replica.read(ReadMode::Stale { max_staleness: None }).await.ok()?.without_caching();
-        let step = spawn_blocking(move || read_heads(&view, keyspace, cipher.as_deref(), from));
-        let Step { heads, next } = step.await.ok()?.ok()?;
+        let view = if from.is_empty() { view } else { view.without_recent_writes() };
+        spawn_blocking(move || read_heads(view, keyspace, cipher.as_deref(), from)).await.ok()?.ok()
+    }
+
+    fn schedule_heads(&self, database: u32, heads: Vec<(HeadDeadlines, u64)>, is_leader: bool) {
         for (mut head, version) in heads {
             if !is_leader {
                 let pages = head.pages.map(|(id, at)| (id, at.saturating_add(FOLLOWER_DELAY_MS)));
                 head = HeadDeadlines { fields: None, pages };
             }
-            self.server.redis_deadlines().add(shard.database, head, version);
+            self.server.redis_deadlines().add(database, head, version);
         }
-        Some(next)
     }
 }
 
@@ -164,7 +191,7 @@ fn scan_spec(range: KeyRange, keys_only: bool) -> ScanSpec {
 /// Reads the small heads among the next rows. A scan of values cannot skip single values, so a scan of keys first finds
 /// the runs of small heads.
 fn read_heads(
-    view: &ReadView,
+    view: ReadView,
     keyspace: KeyspaceId,
     cipher: Option<&TenantCipher>,
     from: Bytes,
@@ -173,6 +200,7 @@ fn read_heads(
     let mut runs = Runs::new(keyspace);
     let next = view.scan_some(&scan_spec(rest, true), &mut |key, work| runs.visit(key, work))?.next;
     runs.close(next.clone().unwrap_or_default());
+    let view = view.without_recent_writes();
     let deadlines = |ScanEntry { key, versioned }| {
         let key = keys::decode(Layout::Hash, &key)?;
         let expires = versioned.ends.at().map(|at| at.millis());
@@ -253,6 +281,16 @@ mod tests {
             search.restart_if_outdated(current, now);
             assert_eq!(search.next.is_some(), restarts, "{current:?}, {has_overflowed}");
         }
+    }
+
+    #[test]
+    fn a_long_search_that_finds_nothing_is_repeated_rarely() {
+        let interval = |seconds, has_found| {
+            let duration = Duration::from_secs(seconds);
+            Search { duration, has_found, ..Search::new(facts(true, 1), Instant::now()) }.interval().as_secs()
+        };
+        assert_eq!([interval(1, false), interval(60, false), interval(1000, false)], [15, 660, 4600]);
+        assert_eq!(interval(60, true), 60);
     }
 
     #[test]

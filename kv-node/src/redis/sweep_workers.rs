@@ -98,7 +98,7 @@ impl Worker {
         let database = Database { until: began + COMMAND_TIMEOUT, ..self.database.clone() };
         let committed = self.reader.wait(async {
             database.commit(batch).await.map_err(|_| CommandError::Unreadable)?;
-            // Throttle to a 50% duty cycle, to leave time for client requests.
+            // Throttle each worker to a 50% duty cycle, to leave time for client requests.
             sleep(began.elapsed()).await;
             Ok(())
         });

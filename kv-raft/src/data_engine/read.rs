@@ -49,6 +49,7 @@ pub struct ReadView {
     heeds_locks: bool,
     /// Whether scans add the blocks that they read to the block cache.
     fills_cache: bool,
+    drains_buffer: bool,
     /// The time against which expiry is evaluated.
     now: Timestamp,
     /// Stops the reads of many keys.
@@ -67,7 +68,16 @@ impl ReadView {
     pub(crate) fn new(store: Arc<Store>, replica_state: Arc<LocalReplicaState>) -> Self {
         let progress = replica_state.progress();
         let now = progress.last_commit;
-        Self { store, replica_state, now, progress, heeds_locks: false, fills_cache: true, cancellation: None }
+        Self {
+            store,
+            replica_state,
+            now,
+            progress,
+            heeds_locks: false,
+            fills_cache: true,
+            drains_buffer: true,
+            cancellation: None,
+        }
     }
 
     /// Evaluates expiry at `now` even if the log has not reached that time. For stale reads, whose replica may be
@@ -89,6 +99,13 @@ impl ReadView {
     #[must_use]
     pub fn without_caching(self) -> Self {
         Self { fills_cache: false, ..self }
+    }
+
+    /// Makes scans leave the write buffer as it is, so that they may miss recent writes and deletions. For a background
+    /// search for hints, which would otherwise keep the buffer from combining writes and cut sorted runs short.
+    #[must_use]
+    pub fn without_recent_writes(self) -> Self {
+        Self { drains_buffer: false, ..self }
     }
 
     pub(super) fn fills_cache(&self) -> bool {
@@ -303,7 +320,9 @@ impl ReadView {
 
     /// Drains the write buffer and returns a RocksDB snapshot.
     pub(super) fn snapshot(&self) -> Result<Snapshot<'_>, DataError> {
-        self.replica_state.write_out(&self.store)?;
+        if self.drains_buffer {
+            self.replica_state.write_out(&self.store)?;
+        }
         let snapshot = self.store.db().snapshot();
         self.check_current()?;
         Ok(snapshot)

@@ -276,3 +276,13 @@ async fn a_scan_without_caching_adds_no_blocks_to_the_cache() {
     let with = cached_after(engine.view(SHARD).unwrap());
     assert!(with >= without + (256 << 10), "{without} bytes are cached, and {with} after an ordinary scan");
 }
+
+#[tokio::test]
+async fn a_scan_without_recent_writes_leaves_them_in_the_buffer() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = replica(dir.path(), HOUR);
+    apply(&mut machine, &[entry(1, vec![Operation::Put { key: &names(1)[0], value: b"v" }])]).await;
+    let view = engine.view(SHARD).unwrap();
+    let hints = view.clone().without_recent_writes();
+    assert_eq!([&hints, &view, &hints].map(|view| value_sizes(view, None).len()), [0, 1, 1]);
+}
