@@ -14,6 +14,8 @@ use kv_tests::settings::Settings;
 use crate::footprint;
 use crate::ours::{Guard, KvCluster};
 use crate::record::{Sample, median};
+use crate::redis::Systems;
+use crate::redis::loads::Load;
 use crate::shapes::{Keyspace, Shape};
 use crate::versus::{self, Rounds};
 
@@ -54,8 +56,14 @@ impl Builds {
         })
     }
 
-    /// Measures the workloads, then idle shards if requested. Returns a text table.
-    pub(crate) async fn compare(self, shapes: &[Shape], rounds: Rounds, idle: bool) -> Result<String> {
+    /// Measures the gRPC workloads, the Redis workloads, and then idle shards if requested. Returns a text table.
+    pub(crate) async fn compare(
+        mut self,
+        shapes: &[Shape],
+        loads: &[Load],
+        rounds: Rounds,
+        idle: bool,
+    ) -> Result<String> {
         let mut rows = Vec::new();
         if !shapes.is_empty() {
             self.load(shapes, rounds).await.context("loading the keys")?;
@@ -68,13 +76,10 @@ impl Builds {
             }
         }
         for (shape, samples) in shapes.iter().zip(samples) {
-            let row = |what: &str, more, of: fn(&Sample) -> f64| {
-                let pairs = samples.iter().map(|(this, other)| (of(this), of(other))).collect();
-                Row { what: format!("{}: {what}", shape.title), more, pairs }
-            };
-            rows.push(row("keys/s", true, |sample| sample.keys_per_second));
-            rows.push(row("p99 us", false, |sample| sample.p99_us));
-            rows.push(row("nodes' CPU us", false, |sample| sample.nodes_us));
+            rows.extend(Row::of_samples(shape.title, &samples));
+        }
+        if !loads.is_empty() {
+            rows.extend(self.compare_redis(loads, rounds).await?);
         }
         if idle {
             eprintln!("{SHARDS} idle shards");
@@ -88,6 +93,23 @@ impl Builds {
         Ok(table(&rows))
     }
 
+    async fn compare_redis(&mut self, loads: &[Load], rounds: Rounds) -> Result<Vec<Row>> {
+        let (this, other) = (Systems::of(&mut self.this).await?, Systems::of(&mut self.other).await?);
+        for systems in [&this, &other] {
+            systems.fill(rounds).await.context("loading the keys")?;
+        }
+        let mut samples = vec![Vec::new(); loads.len()];
+        for round in 0..rounds.count {
+            eprintln!("round {} of {}", round + 1, rounds.count);
+            for (load, samples) in loads.iter().zip(&mut samples) {
+                let pair =
+                    (this.sample_ours("this", load, rounds, round), other.sample_ours("other", load, rounds, round));
+                samples.push(in_turn(round, pair).await?);
+            }
+        }
+        Ok(loads.iter().zip(samples).flat_map(|(load, samples)| Row::of_samples(load.title, &samples)).collect())
+    }
+
     async fn load(&self, shapes: &[Shape], rounds: Rounds) -> Result<()> {
         for keyspace in [Keyspace::Default, Keyspace::Spread] {
             let Some(shape) = shapes.iter().find(|shape| shape.keyspace == keyspace) else { continue };
@@ -99,20 +121,36 @@ impl Builds {
         Ok(())
     }
 
-    /// Every other round begins with the other build.
     async fn round(&self, shape: &Shape, rounds: Rounds, round: u64) -> Result<(Sample, Sample)> {
-        let plan = || shape.plan(rounds.warm_up, rounds.duration, round);
-        if round.is_multiple_of(2) {
-            let this = versus::measure_kv("this", &self.this, shape, plan()).await?;
-            Ok((this, versus::measure_kv("other", &self.other, shape, plan()).await?))
-        } else {
-            let other = versus::measure_kv("other", &self.other, shape, plan()).await?;
-            Ok((versus::measure_kv("this", &self.this, shape, plan()).await?, other))
-        }
+        let measure =
+            |name, ours| versus::measure_kv(name, ours, shape, shape.plan(rounds.warm_up, rounds.duration, round));
+        in_turn(round, (measure("this", &self.this), measure("other", &self.other))).await
+    }
+}
+
+/// Runs the measurements of both builds one after the other. Every other round begins with the other build.
+async fn in_turn<F: Future<Output = Result<Sample>>>(round: u64, (this, other): (F, F)) -> Result<(Sample, Sample)> {
+    if round.is_multiple_of(2) {
+        Ok((this.await?, other.await?))
+    } else {
+        let other = other.await?;
+        Ok((this.await?, other))
     }
 }
 
 impl Row {
+    fn of_samples(title: &str, samples: &[(Sample, Sample)]) -> [Self; 3] {
+        let row = |what: &str, more, of: fn(&Sample) -> f64| {
+            let pairs = samples.iter().map(|(this, other)| (of(this), of(other))).collect();
+            Self { what: format!("{title}: {what}"), more, pairs }
+        };
+        [
+            row("keys/s", true, |sample| sample.keys_per_second),
+            row("p99 us", false, |sample| sample.p99_us),
+            row("nodes' CPU us", false, |sample| sample.nodes_us),
+        ]
+    }
+
     /// Returns the verdict. A difference counts only if every round shows it.
     fn verdict(&self) -> &'static str {
         let better = |(this, other): &(f64, f64)| if self.more { this > other } else { this < other };

@@ -29,7 +29,7 @@ const KEYSPACE: &str = "redis0";
 const REPLICAS: usize = 2;
 
 /// The systems under test. The Redis servers are optional.
-struct Systems<'o> {
+pub(crate) struct Systems<'o> {
     ours: &'o KvCluster,
     /// Where each node serves RESP, by its number.
     redis_addresses: Vec<String>,
@@ -48,8 +48,7 @@ pub(crate) async fn measure(lines: &[String], rounds: Rounds, peers: &Peers) -> 
 }
 
 async fn compare(ours: &mut KvCluster, rounds: Rounds, peers: &Peers) -> Result<Redis> {
-    let redis_addresses = ours.cluster.enable_redis_ports().await?;
-    let mut systems = Systems { ours, redis_addresses, single: None, replicated: None, kvrocks: None };
+    let mut systems = Systems::of(ours).await?;
     let mut found = Redis::default();
     if let Some(program) = &peers.redis {
         found.version.clone_from(&program.version);
@@ -77,9 +76,21 @@ fn grpc_shape(load: &Load) -> Option<Shape> {
     SHAPES.into_iter().find(|shape| Some(shape.name) == load.grpc)
 }
 
-impl Systems<'_> {
+impl<'o> Systems<'o> {
+    /// Restarts a cluster with Redis ports.
+    pub(crate) async fn of(ours: &'o mut KvCluster) -> Result<Self> {
+        let redis_addresses = ours.cluster.enable_redis_ports().await?;
+        Ok(Self { ours, redis_addresses, single: None, replicated: None, kvrocks: None })
+    }
+
+    /// Measures one round of a load on kv's Redis port, and prints it under this name.
+    pub(crate) async fn sample_ours(&self, name: &str, load: &Load, rounds: Rounds, round: u64) -> Result<Sample> {
+        let target = self.target(Served::Resp, load).await?.context("kv takes every load")?;
+        measure_target(name, load, &target, rounds, round).await
+    }
+
     /// Writes all keys wherever they are read or replaced.
-    async fn fill(&self, rounds: Rounds) -> Result<()> {
+    pub(crate) async fn fill(&self, rounds: Rounds) -> Result<()> {
         let shape = LOADS.iter().find_map(grpc_shape).context("some load is compared with gRPC")?;
         versus::load(self.ours, Keyspace::Default, &shape.plan(rounds.warm_up, rounds.duration, 0)).await?;
         // The first command creates the keyspace, which must exist before its leader can be looked up.
@@ -123,13 +134,7 @@ impl Systems<'_> {
             return versus::measure_kv(served.name(), self.ours, &shape, plan).await.map(Some);
         }
         let Some(target) = self.target(served, load).await? else { return Ok(None) };
-        if load.command == Command::Push {
-            // Every round begins with an empty list.
-            Connection::open(target.addresses.first().context("there are servers")?).await?.ask(&["DEL", LIST]).await?;
-        }
-        settle().await?;
-        let report = generator::run(load, &target, rounds, round).await?;
-        Ok(Some(versus::print_sample(served.name(), load.name, &report)))
+        measure_target(served.name(), load, &target, rounds, round).await.map(Some)
     }
 
     async fn target(&self, served: Served, load: &Load) -> Result<Option<RespTarget>> {
@@ -148,4 +153,14 @@ impl Systems<'_> {
             Served::Grpc | Served::Single | Served::Kvrocks | Served::Replicated => None,
         })
     }
+}
+
+async fn measure_target(name: &str, load: &Load, target: &RespTarget, rounds: Rounds, round: u64) -> Result<Sample> {
+    if load.command == Command::Push {
+        // Every round begins with an empty list.
+        Connection::open(target.addresses.first().context("there are servers")?).await?.ask(&["DEL", LIST]).await?;
+    }
+    settle().await?;
+    let report = generator::run(load, target, rounds, round).await?;
+    Ok(versus::print_sample(name, load.name, &report))
 }

@@ -20,6 +20,7 @@ use crate::goals::goals;
 use crate::machine::Machine;
 use crate::record::Record;
 use crate::record::large_data::LargeData;
+use crate::redis::loads::LOADS;
 use crate::shapes::SHAPES;
 use crate::smoke::{self, Size};
 use crate::{connections, large_data, limits, page, table};
@@ -100,7 +101,8 @@ async fn dispatch(arguments: &Arguments) -> Result<()> {
 async fn against(arguments: &Arguments, builds: Builds) -> Result<()> {
     let asked = |name: &str, usual| if arguments.only.is_empty() { usual } else { arguments.names(name) };
     let shapes: Vec<_> = SHAPES.into_iter().filter(|shape| asked(shape.name, shape.against)).collect();
-    println!("\n{}", builds.compare(&shapes, arguments.rounds(6, 2.0)?, asked("idle", true)).await?);
+    let loads: &[_] = if asked("redis", false) { &LOADS } else { &[] };
+    println!("\n{}", builds.compare(&shapes, loads, arguments.rounds(6, 2.0)?, asked("idle", true)).await?);
     Ok(())
 }
 
