@@ -18,6 +18,7 @@ use super::{
     kind_mismatch, level_of, level_of_condition, put,
 };
 use crate::requests::validate::Violations;
+use crate::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
 
 /// A batch: its conditions, the operations to apply if all hold, and those to apply otherwise.
 pub(super) struct Writes<'a> {
@@ -227,7 +228,8 @@ pub(super) fn for_each_expiry(operations: &mut [WriteOperation], visit: ExpiryVi
 
 /// Returns whether a put is a garbage marker, which makes the sweeper delete a Redis value's pages and then the marker.
 fn frees_pages(put: &PutOperation, keyspace: &str) -> bool {
-    put.value.is_empty()
+    // The marker is empty, but may have been encrypted.
+    matches!(put.value.len(), 0 | ENCRYPTION_OVERHEAD_BYTES)
         && Sort::Garbage.matches(&put.key)
         && ValueId::of(&put.key).is_some_and(|id| id.key(Sort::Garbage, None) == put.key)
         && database(keyspace).is_some()
@@ -243,14 +245,15 @@ mod tests {
 
     #[test]
     fn only_an_exact_garbage_row_of_a_redis_database_passes_a_space_quota() {
-        let put_adds = |key: &Bytes, value: &'static str, keyspace| {
-            let put = PutOperation { key: key.clone(), value: value.into(), expiry: None };
+        let put_adds = |key: &Bytes, value: &str, keyspace| {
+            let put = PutOperation { key: key.clone(), value: value.to_owned().into(), expiry: None };
             let operations = vec![WriteOperation { operation: Some(WireOperation::Put(put)) }];
             adds_data(&Request::BatchWrite(BatchWriteRequest { operations, ..Default::default() }), keyspace)
         };
         let id = ValueId { slot: Slot::of(b"a"), number: 7 };
         let garbage = id.key(Sort::Garbage, None);
         assert!(!put_adds(&garbage, "", "redis0"));
+        assert!(!put_adds(&garbage, &"x".repeat(ENCRYPTION_OVERHEAD_BYTES), "redis0"));
         assert!(put_adds(&garbage, "data", "redis0") && put_adds(&garbage, "", "default"));
         assert!(put_adds(&[&garbage[..], b"more data than an id"].concat().into(), "", "redis0"));
         assert!(put_adds(&id.key(Sort::Owner, None), "", "redis0"));
