@@ -195,6 +195,9 @@ async fn pages_end_by_bytes_read_and_by_tombstones_and_scans_continue() -> Resul
     let keyspace = site.keyspace("docs", "--range").await?;
     keyspace.batch().put("a", "v").put("z", "v").await?;
     let gone = fill(&keyspace, "gone/", 36_000).await?;
+    // A scan drains the write buffer, which would otherwise merge puts with their deletions. Each key then leaves two
+    // rows to skip, which together exceed the limit of a page.
+    ensure!(keyspace.scan().prefix("gone/").count().await? == gone.len() as u64);
     for part in gone.iter().fold(keyspace.batch(), |batch, key| batch.delete(key)).spread().await? {
         part.result?;
     }
