@@ -291,8 +291,11 @@ async fn run_storm(port: Port, length: Duration) -> Result<()> {
     let (mut cluster, addresses) = start(&schedule, port).await?;
     let seen = Arc::new(Seen::default());
     let client = |number| Client { port, ..Client::new(number, &addresses, &seen, seed) };
+    // Each attempt chooses a node at random, because the cluster port redirects commands to their leader.
+    let attempts = AtomicU64::new(0);
+    let connect = || client(attempts.fetch_add(1, Ordering::Relaxed)).connect();
     wait::until("a stream with a group", WITHIN, || async {
-        let made = cmd("XGROUP").arg(&["CREATE", "stream", "all", "0", "MKSTREAM"]).exec(&mut client(0).connect()?);
+        let made = cmd("XGROUP").arg(&["CREATE", "stream", "all", "0", "MKSTREAM"]).exec(&mut connect()?);
         Ok(made.or_else(|error| if error.code() == Some("BUSYGROUP") { Ok(()) } else { Err(error) })?)
     })
     .await?;
@@ -303,7 +306,7 @@ async fn run_storm(port: Port, length: Duration) -> Result<()> {
         habits.push(Client::check_slot_map);
         // A node needs keys to choose a split point.
         let filler: Vec<(String, u8)> = (0..1000).map(|number| (format!("filler:{number}"), 0)).collect();
-        let fill = || async { Ok(cmd("MSET").arg(&filler).exec(&mut client(0).connect()?)?) };
+        let fill = || async { Ok(cmd("MSET").arg(&filler).exec(&mut connect()?)?) };
         wait::until("keys in every shard", WITHIN, fill).await?;
     }
     let work = |(number, habit): (u64, Habit)| {
