@@ -68,19 +68,19 @@ class Running:
     events: Path
     some: int
 
-    def told(self, kind: str) -> list[str]:
+    def reported(self, kind: str) -> list[str]:
         whole_lines = self.events.read_text().split("\n")[:-1]
         return [line.removeprefix(f"{kind} ") for line in whole_lines if line.startswith(f"{kind} ")]
 
     def await_work(self) -> None:
         """Until jobs that were sent from now on are done."""
-        earlier = set(self.told("sent"))
+        earlier = set(self.reported("sent"))
 
         def has_worked() -> None:
             if ended := [process for process in self.processes if process.poll() is not None]:
                 raise RuntimeError(f"ended too early: {ended}")
-            sent = set(self.told("sent")) - earlier
-            done = sent.intersection(self.told("done"))
+            sent = set(self.reported("sent")) - earlier
+            done = sent.intersection(self.reported("done"))
             assert len(done) >= self.some, f"it is stuck: {len(sent)} more jobs were sent, and {len(done)} done"
 
         until(has_worked)
@@ -90,7 +90,7 @@ class Running:
         assert self.processes[0].returncode == 0, "its own checks have failed"
 
     def assert_done(self, but_for: int) -> None:
-        lost = sorted(set(self.told("sent")).difference(self.told("done")))
+        lost = sorted(set(self.reported("sent")).difference(self.reported("done")))
         assert len(lost) <= but_for and not any(job.startswith("backlog") for job in lost), f"lost: {lost}"
 
 
@@ -116,7 +116,7 @@ def started(application: Application, url: str, connections: Connections) -> Ite
         try:
             yield running
         except Exception as error:
-            error.add_note(f"its errors: {Counter(running.told('error')).most_common(5)}")
+            error.add_note(f"its errors: {Counter(running.reported('error')).most_common(5)}")
             error.add_note((folder / "log").read_text()[-4000:])
             raise
 
@@ -132,6 +132,6 @@ def lives_through(application: Application, url: str, connections: Connections, 
         running.finish()
         until(lambda: running.assert_done(0 if connections == "kept" else application.in_hand * len(deaths)))
         if connections == "kept":
-            assert not running.told("error"), "it has noticed a death"
-            twice = Counter(running.told("done")) - Counter(running.told("sent"))
+            assert not running.reported("error"), "it has noticed a death"
+            twice = Counter(running.reported("done")) - Counter(running.reported("sent"))
             assert not twice, f"done more often than sent: {twice}"

@@ -48,10 +48,10 @@ def build(folder: Path) -> dict[str, list[str]]:
 
 def await_writes(clients: dict[str, Running]) -> None:
     """Waits until each client has completed a write that it began after this call."""
-    earlier = {name: len(client.told("done")) for name, client in clients.items()}
+    earlier = {name: len(client.reported("done")) for name, client in clients.items()}
 
     def all_have_written() -> None:
-        stuck = [name for name, client in clients.items() if len(client.told("done")) < earlier[name] + 2]
+        stuck = [name for name, client in clients.items() if len(client.reported("done")) < earlier[name] + 2]
         assert not stuck, f"these clients do not continue: {stuck}"
 
     until(all_have_written)
@@ -123,15 +123,17 @@ class Failover(unittest.TestCase):
         """Checks that all clients continue on other nodes, and returns those that had to move."""
         lead(self.nodes, victim)
         affected = users(victim, clients)
-        before = {name: (len(client.told("done")), len(client.told("error"))) for name, client in clients.items()}
+        before = {
+            name: (len(client.reported("done")), len(client.reported("error"))) for name, client in clients.items()
+        }
         others = [node for node in self.nodes if node is not victim]
         with fault(victim):
             await_writes(clients)
             until(lambda: self.assertEqual(set().union(*(users(node, clients) for node in others)), set(clients)))
             for name, client in clients.items():
                 writes, earlier_errors = before[name]
-                gap_ms = max(later - time for time, later in pairwise(map(int, client.told("done")[writes - 1 :])))
-                errors = client.told("error")[earlier_errors:]
+                gap_ms = max(later - time for time, later in pairwise(map(int, client.reported("done")[writes - 1 :])))
+                errors = client.reported("error")[earlier_errors:]
                 whose = "its own" if name in affected else "another"
                 print(f"    {name:22} {whose} node: gap {gap_ms / 1000:4.1f} s, {len(errors)} errors", flush=True)
                 # An event can move MasterReplica back to its first sentinel, which fails its commands in flight.
