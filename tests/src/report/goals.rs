@@ -290,13 +290,14 @@ const GOALS: &[Goal] = &[
     },
     Goal {
         name: "leaks",
-        target: "a node under Valgrind loses no memory; planted leaks of Rust and RocksDB are found",
+        target: "an encrypted node under Valgrind loses no memory; planted leaks of Rust, RocksDB and kv-env are found",
         part: "leaks",
         kinds: &["leaks", "memcheck"],
         reached: |sum| {
             let [lost, allocations, errors] =
                 ["lost_bytes", "allocations", "memory_errors"].map(|name| sum.entry("checked", name));
-            let is_sensitive = ["rust_leaks", "rocksdb_leaks"].iter().all(|name| sum.entry("control", name) > 0);
+            let is_sensitive =
+                ["rust_leaks", "rocksdb_leaks", "env_leaks"].iter().all(|name| sum.entry("control", name) > 0);
             let figure = listed(&[(allocations, "allocation"), (lost, "lost byte"), (errors, "memory error")]);
             let control = if is_sensitive { "found" } else { "not found" };
             (format!("{figure}; planted leaks {control}"), is_sensitive && lost + errors == 0)

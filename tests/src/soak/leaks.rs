@@ -1,7 +1,8 @@
 //! The leak check: one node of an encrypted cluster runs under Valgrind through the soak's load and steps, and must exit
 //! without a lost block or an invalid memory access.
 //!
-//! A negative control follows, in which some blocks are not freed: Valgrind must report those of Rust and of RocksDB.
+//! A negative control follows, in which some blocks are not freed: Valgrind must report those of Rust, of RocksDB and of
+//! kv-env.
 //!
 //! Not here: memory that grows but stays reachable (resources); Valgrind itself (memcheck).
 
@@ -21,7 +22,7 @@ use super::{grpc, redis, steps};
 use crate::cluster::Cluster;
 use crate::recorder::Recorder;
 use crate::settings::Settings;
-use crate::{http, kvctl, replicas, runs, secured};
+use crate::{http, kvctl, replicas, runs};
 
 const CHECKED_NODE: usize = 1;
 /// Valgrind runs one thread at a time, and slowly.
@@ -35,15 +36,45 @@ const STEPS: [Step; 6] = [
     Step::Merge(redis::KEYSPACE),
     Step::Backup,
 ];
-/// Commands of kvctl for features that the load does not use.
-const COMMANDS: [&str; 5] = [
-    "keyspace create temporary",
-    "--keyspace temporary put key value",
-    "--keyspace temporary lock name -- true",
-    "--keyspace temporary scan",
-    "keyspace delete temporary --yes",
+/// Commands of kvctl for features that the load does not use, above all those that run the C++ of kv-env. `FILE` is a
+/// temporary file, and `SHARD` is the shard of the keyspace `copy`.
+const COMMANDS: [&str; 22] = [
+    // Blob files, and their garbage.
+    "keyspace create large --range --shards 1",
+    "-k large bench put --keys 64 --value-bytes 16384 --clients 2 --warm-up 0s --duration 10s --keep",
+    "-k large lock name -- true",
+    // Ingestion.
+    "keyspace create small --range --shards 1",
+    "-k small bench get --keys 8000 --clients 2 --warm-up 0s --duration 1s --keep",
+    "-k small export FILE",
+    "keyspace create copy --range --shards 1",
+    "-k copy import FILE",
+    // A snapshot that the checked node receives, and one that it sends.
+    "shard remove-replica SHARD --node 1 --force quorum",
+    "shard add-learner SHARD --node 1",
+    "shard promote SHARD --node 1",
+    "shard transfer-leader SHARD --to 1",
+    "shard remove-replica SHARD --node 3 --force quorum",
+    "shard add-learner SHARD --node 3",
+    "shard promote SHARD --node 3",
+    // A range tombstone, which a scan skips.
+    "-k copy del --all --yes",
+    "-k copy scan",
+    "redis EVAL return(cjson.encode({cmsgpack.pack(1)})) 0",
+    // All files are read and written again.
+    "encryption rotate",
+    "encryption status --wait",
+    "-k large scan",
+    "keyspace delete small --yes",
 ];
-const HTTP_PATHS: [&str; 2] = ["/metrics", "/v1/keyspaces/soak/keys?limit=10"];
+/// Metrics of the checked node that show that the commands reached the code that they are meant for.
+const EVIDENCE: [&str; 4] = [
+    "kv_data_blob_files",
+    "kv_data_ingested_files_total",
+    "kv_snapshots_installed_total",
+    "kv_snapshot_sent_bytes_total",
+];
+const HTTP_PATHS: [&str; 2] = ["/", "/v1/keyspaces/soak/keys?limit=10"];
 
 /// Runs the check, and writes `leaks.jsonl` and Valgrind's reports to `output`.
 pub async fn run(output: &Path) -> Result<()> {
@@ -82,16 +113,31 @@ pub async fn run(output: &Path) -> Result<()> {
     println!("control: {planted:?}");
     runs.push(json!({"kind": "memcheck", "control": planted}));
     runs::replace(&output.join("leaks.jsonl"), &runs)?;
-    ensure!(planted.rust_leaks > 0 && planted.rocksdb_leaks > 0, "Valgrind missed the planted leaks");
+    ensure!(
+        planted.rust_leaks > 0 && planted.rocksdb_leaks > 0 && planted.env_leaks > 0,
+        "Valgrind missed the planted leaks"
+    );
     ensure!(tally.is_clean(), "the leak check failed: {tally}");
     cluster.finish_storm().await
 }
 
 async fn use_other_features(cluster: &Cluster) -> Result<()> {
     let node = cluster.node(CHECKED_NODE);
-    secured::rotate_storage_keys(&cluster.client().await?).await?;
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("keys.jsonl");
     for command in COMMANDS {
-        kvctl::expect(&[node.address()], &Vec::from_iter(command.split(' ')), 0).await?;
+        let mut arguments = Vec::new();
+        for word in command.split(' ') {
+            arguments.push(match word {
+                "FILE" => file.to_string_lossy().into_owned(),
+                "SHARD" => steps::first_shard(cluster, "copy").await?.to_string(),
+                _ => word.to_owned(),
+            });
+        }
+        kvctl::expect(&[node.address()], &Vec::from_iter(arguments.iter().map(String::as_str)), 0).await?;
+    }
+    for metric in EVIDENCE {
+        ensure!(cluster.counted_on(CHECKED_NODE, metric).await? > 0, "{metric} is 0");
     }
     for path in HTTP_PATHS {
         let (status, body) = http::get(&node.http_address(), path).await?;

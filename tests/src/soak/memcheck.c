@@ -12,8 +12,8 @@
 // The fields of jemalloc's flags.
 enum { LOG_ALIGNMENT = 0x3f, ZEROED = 0x40 };
 
-// With -DPLANT_LEAKS, one in this many blocks is not freed.
-enum { LEAK_ONE_IN = 101 };
+// With -DPLANT_LEAKS, one in this many blocks is not freed. kv-env frees only a few dozen in a short run.
+enum { LEAK_ONE_IN = 5 };
 
 static void release(void *block) {
 #ifdef PLANT_LEAKS
@@ -47,7 +47,7 @@ void I_REPLACE_SONAME_FNNAME_ZU(NONE, sdallocx)(void *block, size_t size, int fl
 }
 
 #ifdef PLANT_LEAKS
-// operator delete(void *, size_t), with which RocksDB frees its objects.
+// operator delete(void *, size_t), with which RocksDB and kv-env free their objects.
 void _ZdlPvm(void *block, size_t size) {
     release(block);
 }

@@ -25,6 +25,11 @@ const OPTIONS: [&str; 8] = [
     "--num-callers=16",
 ];
 
+// How the names of functions begin in a call stack.
+const RUST: &str = ": kv_";
+const ROCKSDB: &str = ": rocksdb::";
+const ENV: &str = ": kv::";
+
 /// Writes a `kv-node` into `directory` that runs the real one under Valgrind. `flags` are for the C compiler.
 pub(super) fn install(directory: &Path, flags: &[&str]) -> Result<()> {
     fs::create_dir_all(directory)?;
@@ -58,6 +63,8 @@ pub(super) struct Report {
     pub(super) rust_leaks: usize,
     /// The call stacks at which RocksDB allocated lost blocks.
     pub(super) rocksdb_leaks: usize,
+    /// The call stacks at which the C++ of kv-env allocated lost blocks.
+    pub(super) env_leaks: usize,
 }
 
 impl Report {
@@ -72,24 +79,26 @@ impl Report {
             let (_, rest) = text.rsplit_once(label).with_context(|| format!("the report lacks {label:?}"))?;
             Ok(rest.split_whitespace().next().unwrap_or_default().replace(',', "").parse()?)
         };
-        // The call stacks of RocksDB's blocks have frames of Rust too.
-        let leaks = |caller: &str, is_of_rocksdb: bool| {
-            let records = text.split("are definitely lost in").skip(1);
-            let stacks =
-                records.map(|record| Vec::from_iter(record.lines().skip(1).take_while(|line| line.contains(" 0x"))));
-            let has = |stack: &[&str], name: &str| stack.iter().any(|frame| frame.contains(name));
-            stacks.filter(|stack| has(stack, caller) && has(stack, "rocksdb::") == is_of_rocksdb).count()
-        };
+        let records = text.split("are definitely lost in").skip(1);
+        let owners = Vec::from_iter(records.filter_map(owner));
+        let leaks = |wanted: &str| owners.iter().filter(|owner| **owner == wanted).count();
         Ok(Self {
             allocations: after("total heap usage:")?,
             lost_bytes: after("definitely lost:")? + after("indirectly lost:")?,
             possibly_lost_bytes: after("possibly lost:")?,
             reachable_bytes: after("still reachable:")?,
             memory_errors: after("ERROR SUMMARY:")?,
-            rust_leaks: leaks(": kv_", false),
-            rocksdb_leaks: leaks("operator new", true),
+            rust_leaks: leaks(RUST),
+            rocksdb_leaks: leaks(ROCKSDB),
+            env_leaks: leaks(ENV),
         })
     }
+}
+
+/// The code that allocated the blocks of a loss record. Rust, RocksDB and kv-env call each other, so the innermost frame decides.
+fn owner(record: &str) -> Option<&'static str> {
+    let mut frames = record.lines().skip(1).take_while(|line| line.contains(" 0x"));
+    frames.find_map(|frame| [RUST, ROCKSDB, ENV].into_iter().find(|prefix| frame.contains(prefix)))
 }
 
 #[cfg(test)]
@@ -104,6 +113,10 @@ mod tests {
 ==7== 890 bytes in 66 blocks are definitely lost in loss record 247 of 286
 ==7==    at 0x48417B4: malloc (in vgpreload_memcheck-amd64-linux.so)
 ==7==    by 0x14AC36E: kv_node::config::layers::command (in kv-node)
+==7== 8 bytes in 1 blocks are definitely lost in loss record 248 of 286
+==7==    at 0x48417B4: operator new(unsigned long) (in vgpreload_memcheck-amd64-linux.so)
+==7==    by 0x14AC370: kv::(anonymous namespace)::EncryptingFileSystem::NewWritableFile(rocksdb::FileOptions const&) (in kv-node)
+==7==    by 0x25791FF: rocksdb::BuildTable() (in kv-node)
 ==7==    definitely lost: 890 bytes in 66 blocks
 ==7==    indirectly lost: 1,000 bytes in 1 blocks
 ==7==      possibly lost: 700 bytes in 9 blocks
@@ -121,6 +134,7 @@ mod tests {
             memory_errors: 2,
             rust_leaks: 1,
             rocksdb_leaks: 0,
+            env_leaks: 1,
         };
         assert_eq!(Report::parse(REPORT).unwrap(), expected);
         assert!(Report::parse(REPORT.split("ERROR").next().unwrap()).is_err());

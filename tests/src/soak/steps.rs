@@ -74,7 +74,7 @@ async fn carry_out(cluster: &mut Cluster, step: Step, tally: &Tally) -> Result<(
     }
 }
 
-async fn first_shard(cluster: &Cluster, keyspace: &str) -> Result<u64> {
+pub(super) async fn first_shard(cluster: &Cluster, keyspace: &str) -> Result<u64> {
     cluster.admin().await?.shard_ids(keyspace).await?.first().copied().context("the keyspace has no shard")
 }
 
