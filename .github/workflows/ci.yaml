@@ -34,7 +34,7 @@ jobs:
     uses: ./.github/workflows/script.yaml
     with:
       name: ${{ matrix.part }}
-      command: scripts/proof ${{ matrix.part }}
+      command: scripts/proof ${{ matrix.part }} --restart
       results: tests/proof/${{ matrix.part }}.json*
       runner: ${{ vars.LONG_TIER_RUNNER }}
 

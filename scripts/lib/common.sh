@@ -79,6 +79,12 @@ build_tests() {
     (cd "$ROOT" && cargo build "${TEST_BUILD[@]}" --bins --examples --tests)
 }
 
+# The same without the tests. Without the examples, dependencies would get other features, and be compiled again.
+build_test_programs() {
+    link_rocksdb
+    (cd "$ROOT" && cargo build "${TEST_BUILD[@]}" --bins --examples)
+}
+
 # Cargo's options for the optimised build of a local cluster (docs/adr/0008). kv-node is the largest crate and the last,
 # so it gets a codegen unit for each core.
 LOCAL_BUILD=(--release --config "$ROOT/.cargo/local.toml")
@@ -103,7 +109,7 @@ use_long_tier() {
 
 build_long_tier() {
     build_release
-    build_tests
+    build_test_programs
     rm -rf -- "$LONG_BINARIES"
     mkdir "$LONG_BINARIES"
     find "$CARGO_TARGET_DIR/debug" -mindepth 1 -maxdepth 1 -exec ln -s -t "$LONG_BINARIES" {} +

@@ -35,7 +35,14 @@ class ProofResults(unittest.TestCase):
         shutil.copytree(LIBRARY, self.root / "scripts/lib")
         (self.root / "tests/proof").mkdir(parents=True)
         (self.root / ".gitignore").write_text("/target\n")
-        self.bash("git init && git add . && git -c user.name=test -c user.email=test@localhost commit -m first")
+        self.bash("git init")
+        self.first = self.commit("first.rs")
+
+    def commit(self, file: str) -> str:
+        """Commits a new file, and returns the commit."""
+        (self.root / file).touch()
+        self.bash("git add . && git -c user.name=test -c user.email=test@localhost commit -m change")
+        return self.bash("git rev-parse --short=10 HEAD").strip()
 
     def bash(self, script: str, **variables: str) -> str:
         environment = {"PATH": os.environ["PATH"], "HOME": str(self.root), **variables}
@@ -67,12 +74,44 @@ class ProofResults(unittest.TestCase):
         self.assertRegex(self.field("earlier"), r"^failed on \S+ \(step:b\)$")
         self.assertEqual(self.runs(), [("a", 0, False), ("b", 0, False), ("b", 1, True), ("c", 0, False)])
 
-    def test_a_change_of_code_or_a_restart_repeats_all_stages(self) -> None:
+    def test_a_restart_repeats_all_stages(self) -> None:
         self.attempt(FAIL="b")
         self.assertEqual(self.attempt(FAIL="b", RESTART="true"), ["a", "b", "c"])
-        (self.root / "fix.rs").touch()
-        self.assertEqual(self.attempt(), ["a", "b", "c"])
-        self.assertEqual((self.field("earlier"), len(self.runs())), ("", 3))
+        self.commit("fix.rs")
+        self.assertEqual(self.attempt(RESTART="true"), ["a", "b", "c"])
+        self.assertEqual((self.field("earlier"), self.field("older_steps"), len(self.runs())), ("", "", 3))
+
+    def test_after_a_fix_only_the_failed_stage_runs_and_the_others_stand_for_their_commit(self) -> None:
+        self.attempt(FAIL="b")
+        self.attempt(FAIL="b")
+        fix = self.commit("fix.rs")
+        self.assertEqual(self.attempt(), ["b"])
+        self.assertEqual((self.field("result"), self.field("commit"), self.field("earlier")), ("passed", fix, ""))
+        self.assertEqual(self.field("older_steps"), f"step:a@{self.first} step:c@{self.first}")
+        self.assertEqual(self.runs(), [("a", 0, False), ("b", 0, False), ("c", 0, False)])
+
+        self.commit("README.md")
+        last = self.commit("other.rs")
+        self.assertEqual(self.attempt(ONLY_STAGES="step:c"), ["c"])
+        self.assertEqual(self.field("older_steps"), f"step:a@{self.first} step:b@{fix}")
+        (now, _), *ages = map(str.split, (self.root / "tests/proof/ages.txt").read_text().splitlines())
+        self.assertEqual(now, last)
+        self.assertEqual({commit: changes for commit, _, changes in ages}, {self.first: "2", fix: "1", last: "0"})
+
+    def test_repeating_one_stage_hides_no_failure_of_another(self) -> None:
+        self.attempt(FAIL="a")
+        self.attempt(FAIL="b", RESTART="true")
+        self.commit("fix.rs")
+        self.assertEqual(self.attempt(ONLY_STAGES="step:c"), ["c"])
+        self.assertEqual((self.field("result"), self.field("failed_steps")), ("failed", "step:b"))
+        self.assertRegex(self.field("earlier"), r"^failed on \S+ \(step:a\)$")
+        self.assertEqual(self.runs(), [("a", 0, False), ("a", 1, True), ("b", 1, False), ("c", 0, False)])
+
+    def test_one_stage_does_not_pass_a_part(self) -> None:
+        self.assertEqual(self.attempt(ONLY_STAGES="step:b"), ["b"])
+        self.assertEqual(self.field("result"), "unfinished")
+        self.assertEqual(self.attempt(), ["a", "c"])
+        self.assertEqual(self.field("result"), "passed")
 
     def test_an_interrupted_part_resumes_and_counts_no_run_twice(self) -> None:
         self.attempt(STOP="b")

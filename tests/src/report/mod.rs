@@ -7,6 +7,7 @@
 mod summary;
 mod goals;
 mod sections;
+mod ages;
 mod kinds;
 mod parts;
 mod sums;
@@ -17,6 +18,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
+use self::ages::Ages;
 use self::parts::Part;
 use self::summary::summary;
 use self::sums::Sum;
@@ -36,7 +38,7 @@ pub fn write(directory: &Path, workspace: &Path) -> Result<()> {
     let parts = parts::read(directory)?;
     let readme = workspace.join("README.md");
     let text = with_summary(&fs::read_to_string(&readme)?, &parts)?;
-    fs::write(workspace.join("docs/proof.md"), page(&parts))?;
+    fs::write(workspace.join("docs/proof.md"), page(&parts, &Ages::read(directory)?))?;
     fs::write(readme, text)?;
     Ok(())
 }
@@ -49,14 +51,14 @@ fn with_summary(readme: &str, parts: &[Part]) -> Result<String> {
     Ok(format!("{before}{begin}{}{end}{after}", summary(parts)))
 }
 
-fn page(parts: &[Part]) -> String {
+fn page(parts: &[Part], ages: &Ages) -> String {
     format!(
         "{INTRODUCTION}\n{}{}\n## Goals\n\n{}\n\n{}{}",
         summary(parts),
         lines(&highlights(&parts::runs(parts))),
         goals::tally(parts),
         goals::table(parts),
-        sections::all(parts)
+        sections::all(parts, ages)
     )
 }
 

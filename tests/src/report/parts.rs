@@ -5,7 +5,7 @@
 //!
 //! Not here: what the runs add up to (sums, goals).
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
@@ -69,9 +69,9 @@ pub(super) struct Part {
     #[serde(rename = "part")]
     pub(super) name: String,
     pub(super) commit: String,
-    /// A hash of all files except documentation and results.
+    /// `STAGE@COMMIT` for each stage whose result comes from other code than `commit`.
     #[serde(default)]
-    code: String,
+    pub(super) older_steps: String,
     #[serde(default)]
     pub(super) seed: String,
     pub(super) date: String,
@@ -100,9 +100,13 @@ pub(super) struct Part {
 }
 
 impl Part {
-    /// Equal for parts that tested the same code.
-    fn version(&self) -> &str {
-        if self.code.is_empty() { &self.commit } else { &self.code }
+    /// The stages that ran on other code than the part's last attempt, by commit.
+    pub(super) fn older_stages(&self) -> BTreeMap<&str, Vec<&str>> {
+        let mut stages: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (stage, commit) in self.older_steps.split_whitespace().filter_map(|entry| entry.split_once('@')) {
+            stages.entry(commit).or_default().push(stage);
+        }
+        stages
     }
 }
 
@@ -144,11 +148,6 @@ fn read_part(file: &Path) -> Result<Part> {
 /// The runs whose figures count.
 pub(super) fn runs<'p>(parts: impl IntoIterator<Item = &'p Part>) -> Sum<'p> {
     Sum::of(parts.into_iter().flat_map(|part| &part.runs).filter(|run| !run.superseded))
-}
-
-/// The number of different versions of the code that the parts tested.
-pub(super) fn versions(parts: &[Part]) -> u64 {
-    parts.iter().map(Part::version).collect::<BTreeSet<_>>().len() as u64
 }
 
 /// The names of the parts that meet a condition.

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use super::ages::Ages;
 use super::kinds;
 use super::parts::{self, Outcome, Part};
 use super::sums::{Run, Sum};
@@ -16,7 +17,7 @@ are simulated.";
 const UNJUDGED_LEGEND: &str = "\"Not counted\" marks runs whose histories were checked, but whose recorded totals also include requests that no checker
 judged. The summary at the top of this page counts their faults, but not their operations.";
 
-pub(super) fn all(parts: &[Part]) -> String {
+pub(super) fn all(parts: &[Part], ages: &Ages) -> String {
     let runs = parts::runs(parts);
     [
         operations(&runs),
@@ -26,7 +27,7 @@ pub(super) fn all(parts: &[Part]) -> String {
         fuzzing(&runs.of_kind("fuzz")),
         mutants(&runs.of_kind("mutants")),
         coverage(&runs.of_kind("coverage")),
-        results(parts),
+        results(parts, ages),
     ]
     .concat()
 }
@@ -183,8 +184,8 @@ fn coverage(runs: &Sum<'_>) -> String {
     section("Coverage", introduction, &table(["crate", "lines:", "covered:"], rows))
 }
 
-fn results(parts: &[Part]) -> String {
-    let rows = parts.iter().map(|part| {
+fn results(parts: &[Part], ages: &Ages) -> String {
+    let rows = parts.iter().flat_map(|part| {
         let mut result = match part.result {
             Outcome::Passed => "passed",
             Outcome::Failed => "**failed**",
@@ -202,13 +203,25 @@ fn results(parts: &[Part]) -> String {
         for (label, detail) in details.into_iter().filter(|(_, detail)| !detail.is_empty()) {
             result.push_str(&format!("; {label}: {detail}"));
         }
-        [part.name.clone(), part.commit.clone(), part.date.clone(), part.seed.clone(), minutes(part.seconds), result]
+        let row = |name: String, commit: &str, [date, seed, minutes, result]: [String; 4]| {
+            [name, commit.to_owned(), ages.of(commit).to_owned(), date, seed, minutes, result]
+        };
+        let last_attempt = [part.date.clone(), part.seed.clone(), minutes(part.seconds), result];
+        let mut rows = vec![row(part.name.clone(), &part.commit, last_attempt)];
+        for (commit, stages) in part.older_stages() {
+            let name = format!("{}, {}", part.name, counted(stages.len() as u64, "stage"));
+            rows.push(row(name, commit, [String::new(), String::new(), String::new(), stages.join(", ")]));
+        }
+        rows
     });
     let machines: BTreeSet<String> = parts.iter().map(|part| format!("`{}`", part.machine)).collect();
     let introduction = format!(
-        "These commits hold {} of the code, documentation aside. The parts ran on\n{}.",
-        counted(parts::versions(parts), "version"),
+        "A result stands for the commit that it ran on. After a fix only the affected stages are repeated, and further rows then \
+         list\nthe stages that ran on older commits. A commit's age is the time since it was made, and the number of later commits \
+         that changed\nmore than documentation, both as of {} on {}. The parts ran on\n{}.",
+        ages.commit,
+        ages.date,
         list(&Vec::from_iter(machines))
     );
-    section("Parts", &introduction, &table(["part", "commit", "date", "seed", "minutes:", "result"], rows))
+    section("Parts", &introduction, &table(["part", "commit", "age", "date", "seed", "minutes:", "result"], rows))
 }

@@ -51,9 +51,16 @@ fn tested(parts: &[Part]) -> String {
     format!("The latest long runs ({dates}, on earlier commits) found **{found}** in:\n\n- {}.\n", items.join(";\n- "))
 }
 
-/// The size of a part that injects faults; `None` for other parts, and if it injected none.
+/// The size of the fuzzing, or of a part that injects faults; `None` for other parts, and if it injected none.
 fn figures(part: &Part) -> Option<String> {
     let runs = parts::runs([part]);
+    if part.name == "fuzz" && runs.count() > 0 {
+        return Some(format!(
+            "{} of {}",
+            counted(runs.total("inputs"), "generated input"),
+            counted(runs.count(), "fuzz target")
+        ));
+    }
     if runs.faults() == 0 {
         return None;
     }

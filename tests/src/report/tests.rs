@@ -30,6 +30,10 @@ fn parts_of(parts: &[(&str, &str, &[&str])]) -> Vec<Part> {
     read_files(&files).unwrap()
 }
 
+fn page(parts: &[Part]) -> String {
+    super::page(parts, &Ages::default())
+}
+
 #[track_caller]
 fn assert_shows(text: &str, expected: &str) {
     assert!(text.contains(expected), "{expected:?} is not in:\n{text}");
@@ -40,8 +44,9 @@ fn the_committed_pages_are_generated_from_the_committed_results() {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let parts = parts::read(&workspace.join("tests/proof")).unwrap();
     let readme = fs::read_to_string(workspace.join("README.md")).unwrap();
-    let remedy = "run `nemesis report tests/proof`";
-    assert_eq!(fs::read_to_string(workspace.join("docs/proof.md")).unwrap(), page(&parts), "{remedy}");
+    let page = super::page(&parts, &Ages::read(&workspace.join("tests/proof")).unwrap());
+    let remedy = "run `scripts/proof report`";
+    assert_eq!(fs::read_to_string(workspace.join("docs/proof.md")).unwrap(), page, "{remedy}");
     assert_eq!(readme, with_summary(&readme, &parts).unwrap(), "{remedy}");
 }
 
@@ -157,9 +162,23 @@ fn the_summary_names_dates_old_builds_and_parts_that_did_not_pass() {
     assert_shows(&page, " missed (storms, load during faults,");
     assert_shows(
         &page,
-        "| storms | c1 | 2026-01-01 |  | 1.5 | **failed**; failed stages: saturation; predates: transactions |",
+        "| storms | c1 | unknown | 2026-01-01 |  | 1.5 | **failed**; failed stages: saturation; predates: transactions |",
     );
-    assert_shows(&page, "| disks | c1 | 2026-01-02 |  | 1.5 | incomplete; not run: growth; scope: on a busy machine |");
+    assert_shows(
+        &page,
+        "| disks | c1 | unknown | 2026-01-02 |  | 1.5 | incomplete; not run: growth; scope: on a busy machine |",
+    );
+}
+
+#[test]
+fn each_commit_of_a_part_is_shown_with_its_age() {
+    let mut parts = parts_of(&[("fuzz", "passed", &[])]);
+    parts[0].older_steps = "fuzz:a@c0 fuzz:b@c0".to_owned();
+    let page = super::page(&parts, &Ages::parse("c2 2026-01-03\nc0 30 1200\nc1 1 0\n").unwrap());
+    assert_shows(&page, "as of c2 on 2026-01-03");
+    assert_shows(&page, "| fuzz | c1 | 1 day, 0 commits | 2026-01-02 |  | 1.5 | passed |\n");
+    assert_shows(&page, "| fuzz, 2 stages | c0 | 30 days, 1,200 commits |  |  |  | fuzz:a, fuzz:b |\n");
+    assert!(Ages::parse("c2 2026-01-03\nc0 30\n").is_err());
 }
 
 #[test]
@@ -260,9 +279,11 @@ fn operations_under_pressure_reach_their_goal_only_at_full_size_and_within_their
 }
 
 #[test]
-fn a_leak_check_counts_only_if_its_control_found_both_kinds_of_leaks() {
+fn a_leak_check_counts_only_if_its_control_found_every_kind_of_leak() {
     for (rocksdb_leaks, end) in [(0, "not found | **no** |"), (1, "found | yes |")] {
-        let run = json!({"kind": "memcheck", "control": {"rust_leaks": 1, "rocksdb_leaks": rocksdb_leaks}}).to_string();
+        let run =
+            json!({"kind": "memcheck", "control": {"rust_leaks": 1, "env_leaks": 1, "rocksdb_leaks": rocksdb_leaks}})
+                .to_string();
         assert_shows(
             &goals::table(&parts_of(&[("leaks", "passed", &[run.as_str()])])),
             &format!("planted leaks {end}"),
@@ -285,6 +306,7 @@ fn fuzz_targets_mutants_and_coverage_are_listed() {
         ("coverage", "passed", &crates),
     ]));
     assert_shows(&page, "| `a` | 900 | 5 | 0 |");
+    assert_shows(&page, "- 5 generated inputs of 2 fuzz targets;");
     assert_shows(&page, "| kv-raft | 2 | 1 | two |");
     assert_shows(&page, "| kv-raft | 3,000 | 66.6% |");
     assert_shows(&page, "2 missed (fuzzing, mutants).");
