@@ -22,11 +22,13 @@ use super::{grpc, redis, steps};
 use crate::cluster::Cluster;
 use crate::recorder::Recorder;
 use crate::settings::Settings;
-use crate::{http, kvctl, replicas, runs};
+use crate::{http, kvctl, replicas, runs, wait};
 
 const CHECKED_NODE: usize = 1;
 /// Valgrind runs one thread at a time, and slowly.
 const PACE: Pace = Pace { rate: 5, timeout: HANG_TIMEOUT };
+/// Valgrind first translates the program, which takes half a minute of CPU time.
+const START_TIMEOUT: Duration = Duration::from_secs(600);
 const STEP_INTERVAL: Duration = Duration::from_secs(4);
 const STEPS: [Step; 6] = [
     Step::Split(grpc::KEYSPACE),
@@ -36,19 +38,19 @@ const STEPS: [Step; 6] = [
     Step::Merge(redis::KEYSPACE),
     Step::Backup,
 ];
-/// Commands of kvctl for features that the load does not use, above all those that run the C++ of kv-env. `FILE` is a
-/// temporary file, and `SHARD` is the shard of the keyspace `copy`.
+/// Commands of kvctl for features that the load does not use, above all those that run the C++ of kv-env. `DIRECTORY` is
+/// temporary, and `SHARD` is the shard of the keyspace `copy`.
 const COMMANDS: [&str; 22] = [
-    // Blob files, and their garbage.
-    "keyspace create large --range --shards 1",
-    "-k large bench put --keys 64 --value-bytes 16384 --clients 2 --warm-up 0s --duration 10s --keep",
-    "-k large lock name -- true",
     // Ingestion.
-    "keyspace create small --range --shards 1",
-    "-k small bench get --keys 8000 --clients 2 --warm-up 0s --duration 1s --keep",
-    "-k small export FILE",
-    "keyspace create copy --range --shards 1",
-    "-k copy import FILE",
+    "keyspace create small --range",
+    "-k small bench get --keys 6000 --value-bytes 1024 --clients 2 --warm-up 0s --duration 1s --keep",
+    "backup create DIRECTORY --only small",
+    "backup restore DIRECTORY --rename small=copy",
+    "-k copy scan",
+    // Blob files, and their garbage. Meanwhile the nodes purge the log of `copy`.
+    "keyspace create large --range",
+    "-k large bench put --keys 64 --value-bytes 16384 --clients 2 --rate 20 --warm-up 0s --duration 20s --keep",
+    "-k large lock name -- true",
     // A snapshot that the checked node receives, and one that it sends.
     "shard remove-replica SHARD --node 1 --force quorum",
     "shard add-learner SHARD --node 1",
@@ -74,7 +76,7 @@ const EVIDENCE: [&str; 4] = [
     "kv_snapshots_installed_total",
     "kv_snapshot_sent_bytes_total",
 ];
-const HTTP_PATHS: [&str; 2] = ["/", "/v1/keyspaces/soak/keys?limit=10"];
+const HTTP_PATHS: [&str; 2] = ["/metrics", "/v1/keyspaces/soak/keys?limit=10"];
 
 /// Runs the check, and writes `leaks.jsonl` and Valgrind's reports to `output`.
 pub async fn run(output: &Path) -> Result<()> {
@@ -82,13 +84,20 @@ pub async fn run(output: &Path) -> Result<()> {
     let control = output.join("control");
     memcheck::install(&checked, &[])?;
     memcheck::install(&control, &["-DPLANT_LEAKS"])?;
-    let lines = ["flush_interval = \"5s\"", "shutdown_timeout = \"60s\""];
+    // With so short a log, a new replica needs a snapshot. With so small a write buffer, a small restore is ingested.
+    let lines = [
+        "flush_interval = \"5s\"",
+        "shutdown_timeout = \"60s\"",
+        "log_entries_kept = 2",
+        "data_write_buffer = \"4MiB\"",
+    ];
     let settings = lines.into_iter().fold(Settings::default().shards(1).encrypted().rare_elections(), Settings::line);
     let mut cluster = Cluster::start(settings).await?;
     // The load has no credentials.
     kvctl::expect(&cluster.endpoints(), &["security", "disable"], 0).await?;
-    cluster.node_mut(CHECKED_NODE).set_binaries(Some(checked.clone()));
     let redis_addresses = cluster.enable_redis_ports().await?;
+    cluster.node_mut(CHECKED_NODE).kill().await?;
+    start(&mut cluster, &checked).await?;
 
     let load = Load::start(&cluster, redis_addresses, PACE, output).await?;
     let tally = Arc::clone(&load.tally);
@@ -107,8 +116,7 @@ pub async fn run(output: &Path) -> Result<()> {
     let mut runs = vec![tally.summary("leaks"), json!({"kind": "memcheck", "checked": report})];
     runs::replace(&output.join("leaks.jsonl"), &runs)?;
 
-    cluster.node_mut(CHECKED_NODE).set_binaries(Some(control.clone()));
-    cluster.restart(CHECKED_NODE).await?;
+    start(&mut cluster, &control).await?;
     let planted = stop(&mut cluster, &control).await?;
     println!("control: {planted:?}");
     runs.push(json!({"kind": "memcheck", "control": planted}));
@@ -124,12 +132,11 @@ pub async fn run(output: &Path) -> Result<()> {
 async fn use_other_features(cluster: &Cluster) -> Result<()> {
     let node = cluster.node(CHECKED_NODE);
     let directory = tempfile::tempdir()?;
-    let file = directory.path().join("keys.jsonl");
     for command in COMMANDS {
         let mut arguments = Vec::new();
         for word in command.split(' ') {
             arguments.push(match word {
-                "FILE" => file.to_string_lossy().into_owned(),
+                "DIRECTORY" => directory.path().to_string_lossy().into_owned(),
                 "SHARD" => steps::first_shard(cluster, "copy").await?.to_string(),
                 _ => word.to_owned(),
             });
@@ -144,6 +151,13 @@ async fn use_other_features(cluster: &Cluster) -> Result<()> {
         ensure!(status == 200, "{path} answers {status}: {body}");
     }
     replicas::check_all(cluster, &Recorder::new(0)).await
+}
+
+async fn start(cluster: &mut Cluster, directory: &Path) -> Result<()> {
+    let node = cluster.node_mut(CHECKED_NODE);
+    node.set_binaries(Some(directory.to_owned()));
+    node.start().await?;
+    wait::until("the checked node to start", START_TIMEOUT, || cluster.ready()).await
 }
 
 async fn stop(cluster: &mut Cluster, directory: &Path) -> Result<Report> {
