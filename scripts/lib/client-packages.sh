@@ -7,14 +7,21 @@ copy_tracked() {
     git archive HEAD "${@:2}" | tar --extract --directory "$1"
 }
 
-# A workspace of kv-client and the crates that it needs. A .crate file would look for those crates on crates.io, where
-# their names do not belong to this project.
+# Prints the name and the directory of each public crate: kv-client, and the project's crates that it needs.
+rust_client_crates() {
+    cargo tree --locked --package kv-client --edges no-dev --prefix none | grep -F "($PWD/" | sed 's/ (\*)$//' | sort -u |
+        while read -r name _ directory; do
+            directory="${directory#"($PWD/"}"
+            say "$name ${directory%)}"
+        done
+}
+
+# A workspace of the public crates. A .crate file would look for them on crates.io, where their names do not belong to
+# this project.
 pack_rust() {
     local name="kv-client-rust-${VERSION%+*}" crates crate files=(Cargo.toml LICENSE) members=
-    crates="$(cargo tree --locked --package kv-client --edges no-dev --prefix none | grep -F "($PWD/" | sed 's/ (\*)$//' | sort -u)"
-    while read -r crate; do
-        crate="${crate#*"($PWD/"}"
-        crate="${crate%)}"
+    crates="$(rust_client_crates)"
+    while read -r _ crate; do
         members+="\"$crate\", "
         mapfile -t -O "${#files[@]}" files < <(git ls-files "$crate"/{Cargo.toml,README.md,build.rs,proto,src})
     done <<<"$crates"
@@ -40,7 +47,8 @@ pack_go() {
 }
 
 pack_java() {
-    mvn --batch-mode --quiet --file kv-client/java "-Dkv.build=$WORK/java" package
+    # In so short a run, the JVM's optimising compiler costs more CPU time than it saves.
+    MAVEN_OPTS="${MAVEN_OPTS:-} -XX:TieredStopAtLevel=1" mvn --batch-mode --quiet --file kv-client/java "-Dkv.build=$WORK/java" package
     cp "$WORK/java/kv-client-${VERSION%+*}"{,-sources,-javadoc}.jar "$PACKAGES"
     cp kv-client/java/pom.xml "$PACKAGES/kv-client-${VERSION%+*}.pom"
 }

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Packs kv-node and kvctl for scripts/release, with their man pages and completions, the .proto files, the manual and
-# deploy/. It builds in WORK and writes to PACKAGES.
+# Packs kv-node and kvctl for scripts/release, with their man pages and completions, the .proto files, the manual,
+# deploy/ and scripts/cluster. It builds in WORK and writes to PACKAGES.
 
 # Prints the name of the archive, without its suffix.
 server_name() {
@@ -17,13 +17,13 @@ archive() {
 }
 
 pack_server() {
-    local name
+    local name reported
     name="$(server_name)"
+    reported="$("$KV_BINARIES/kv-node" --version)"
+    [[ "${reported%+*}" == "kv-node ${VERSION%+*}" ]] || die "$KV_BINARIES has '$reported', but the source is version ${VERSION%+*}"
+    [[ "$reported" == *"+$(git rev-parse --short=10 HEAD)" ]] || note "'$reported' does not name the commit that the other files come from"
     gather "$KV_BINARIES" "$WORK/$name"
-    # For the README's tour. Nodes of the Debian package are started by systemd.
-    (cd "$ROOT" && cp --parents -t "$WORK/$name" scripts/cluster scripts/lib/{common,nodes}.sh)
     archive "$name"
-    rm -r "$WORK/$name/scripts"
     lay_out "$WORK/$name" "$WORK/debian/kv"
     dpkg-deb --root-owner-group -Zgzip -z6 --build "$WORK/debian/kv" "$PACKAGES/$(debian_name)" >/dev/null
 }
@@ -38,7 +38,9 @@ gather() {
         git ls-files -z ':(glob)*.md' LICENSE docs deploy :^deploy/debian kv-proto/proto \
             kv-client/README.md ':(glob)kv-client/*/README.md' kv-client/examples ':(glob)kv-client/*/cookbook/**' |
             xargs -0 cp --parents --no-preserve=mode -t "$2"
+        cp --parents --no-preserve=mode -t "$2" scripts/cluster scripts/lib/{common,nodes}.sh
     )
+    chmod +x "$2/scripts/cluster"
     cp -r "$2/kv-proto/proto" "$2/include"
     unlink_sources "$2"
     write_help "$2"
@@ -71,7 +73,10 @@ write_help() {
 # lay_out DIR TREE: moves the archive's contents to their Debian paths.
 lay_out() {
     local depends
-    mkdir -p "$2/usr" "$1/share/doc"
+    mkdir -p "$2/usr" "$1/share/doc" "$1/share/kv/bin"
+    # Not with the manual, which a system may leave out. scripts/cluster finds the programs in `bin`, as in the archive.
+    mv "$1/scripts" "$1/share/kv"
+    ln -s -t "$1/share/kv/bin" ../../../bin/{kv-node,kvctl}
     install -D -m 0644 -t "$2/lib/systemd/system" "$1/deploy/systemd/kv-node.service"
     install -D -m 0644 -t "$2/etc/kv" "$1/deploy/systemd/kv.toml"
     install -D -t "$2/DEBIAN" "$ROOT"/deploy/debian/*

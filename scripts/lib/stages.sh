@@ -3,7 +3,7 @@
 #
 # A stage NAME is the function stage_NAME, with dashes as underscores. It runs in a process group of its own, after the stages that
 # NEEDS[NAME] lists. A failed stage stops only the stages that need it, so that one run shows all failures. Nothing is retried.
-# A stage NAME:ARGUMENT passes the argument to that function.
+# A stage NAME:ARGUMENT passes the argument to that function, and may have needs of its own.
 
 declare -A NEEDS=() RESULTS=() RUNNING=()
 FAILED_STAGES=()
@@ -42,7 +42,7 @@ stop_stages() {
 plan() {
     local stage needed
     for stage in "$@"; do
-        read -ra needed <<<"${NEEDS[${stage%%:*}]:-}"
+        read -ra needed <<<"${NEEDS[$stage]:-${NEEDS[${stage%%:*}]:-}}"
         plan "${needed[@]}"
         [[ " ${PLAN[*]} " == *" $stage "* ]] || PLAN+=("$stage")
     done
@@ -51,7 +51,7 @@ plan() {
 # Prints `ready`, `waiting` or `blocked`, by the results of the stages that this one needs.
 readiness() {
     local needed state=ready
-    for needed in ${NEEDS[${1%%:*}]:-}; do
+    for needed in ${NEEDS[$1]:-${NEEDS[${1%%:*}]:-}}; do
         case "${RESULTS[$needed]:-}" in
             passed) ;;
             '' | running) [[ "$state" == blocked ]] || state=waiting ;;

@@ -1,11 +1,11 @@
 """The programs of the cookbook print what it shows, and those of each client's README work for a new user."""
 
 import os
-import re
 import unittest
 
 from containers import BINARIES, ROOT, run
 from drivers import BUILT, CHOSEN, clients, endpoints, nodes
+from recipes import recipes
 from tiers import long_tier
 
 LANGUAGES = [language for language in CHOSEN if language != "python-blocking"]
@@ -20,12 +20,9 @@ class Programs(unittest.TestCase):
     """One after the other, since all languages use the same keys."""
 
     def test_each_recipe_prints_what_the_cookbook_shows_and_leaves_nothing_for_the_next(self) -> None:
-        text = (ROOT / "docs/cookbook.md").read_text()
-        recipes = re.findall(r"^## (\w+)$.*?^```text\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-        self.assertEqual(len(recipes), 6)
         for language in LANGUAGES:
             program = BINARIES / "examples/cookbook" if language == "rust" else BUILT / language / "cookbook"
-            for name, shown in recipes:
+            for name, shown in recipes(ROOT):
                 with self.subTest(language, recipe=name):
                     self.assertEqual(run(program, name, env=variables()), shown)
 

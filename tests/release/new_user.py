@@ -13,15 +13,19 @@ from containers import ROOT
 
 PACKAGES = Path(os.environ["KV_PACKAGES"]).resolve()
 VERSION: str = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
-# The slowest command compiles the Rust client with its dependencies.
-COMMAND_TIMEOUT_SECONDS = 3600
+# The slowest command is `cargo install`, which compiles both programs.
+COMMAND_TIMEOUT_SECONDS = 4 * 3600
+MANUAL = ROOT / "docs/releases.md"
+
+
+def code_blocks(page: Path, language: str, heading: str = "") -> list[str]:
+    """The page's code blocks in a language, from the first heading that starts with this text."""
+    _, rest = re.split(rf"^#+ {heading}", page.read_text(), maxsplit=1, flags=re.MULTILINE)
+    return re.findall(rf"^```{language}\b[^\n]*\n(.*?)^```", rest, re.MULTILINE | re.DOTALL)
 
 
 def code_block(page: Path, language: str, heading: str = "") -> str:
-    """The page's first code block in a language, after the first heading that contains this text."""
-    found = re.search(rf"^#+ [^\n]*{heading}.*?^```{language}\b[^\n]*\n(.*?)^```", page.read_text(), re.M | re.S)
-    assert found, f"{page} has no {language} block after a heading with {heading!r}"
-    return found[1]
+    return code_blocks(page, language, heading)[0]
 
 
 def package(pattern: str) -> Path:
@@ -36,11 +40,13 @@ class NewUser(unittest.TestCase):
         self.directory = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
         self.env = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
         self.env["RELEASE"] = str(PACKAGES)
+        # The prefix of each command, with which it enters a sandbox.
+        self.sandbox: list[str] = []
 
     def shell(self, commands: str, exit_code: int = 0) -> str:
         ran = subprocess.run(
-            ["bash", "-euo", "pipefail", "-c", commands],
-            cwd=self.directory,
+            [*self.sandbox, "env", f"--chdir={self.directory}", "bash", "-euo", "pipefail", "-c", commands],
+            stdin=subprocess.DEVNULL,
             env=self.env,
             capture_output=True,
             text=True,
@@ -50,9 +56,8 @@ class NewUser(unittest.TestCase):
         self.assertEqual(ran.returncode, exit_code, f"{commands}\n{ran.stdout}{ran.stderr}")
         return ran.stdout
 
-    def install(self, heading: str) -> None:
-        """Runs the manual's commands for a package, and keeps the variables that they export."""
-        commands = code_block(ROOT / "docs/releases.md", "sh", heading)
+    def follow(self, commands: str) -> None:
+        """Runs commands of the manual, and keeps their working directory and the variables that they export."""
         variables = self.shell(f"{{ {commands} }} >&2; env -0").split("\0")[:-1]
         self.env = dict(variable.split("=", 1) for variable in variables)
         self.directory = Path(self.env["PWD"])
