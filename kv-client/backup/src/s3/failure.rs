@@ -133,6 +133,8 @@ pub(super) struct ErrorResponse {
 }
 
 /// STS nests the fields in an element `Error`, and container agents send them as JSON.
+///
+/// The type is not recursive, because quick-xml does not limit the depth and would overflow the stack.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct ErrorBody {
@@ -140,7 +142,16 @@ struct ErrorBody {
     code: String,
     #[serde(alias = "message")]
     message: String,
-    error: Option<Box<ErrorBody>>,
+    error: Option<NestedError>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct NestedError {
+    #[serde(alias = "code")]
+    code: String,
+    #[serde(alias = "message")]
+    message: String,
 }
 
 impl ErrorResponse {
@@ -148,13 +159,15 @@ impl ErrorResponse {
     pub(super) fn parse(response: &Response<Bytes>, secret: Option<&str>) -> Self {
         let text = String::from_utf8_lossy(response.body());
         let body = quick_xml::de::from_str::<ErrorBody>(&text).ok().or_else(|| serde_json::from_str(&text).ok());
-        let mut body = body.unwrap_or_default();
-        let ErrorBody { code, message, .. } = body.error.take().map_or(body, |nested| *nested);
+        let ErrorBody { code, message, error } = body.unwrap_or_default();
+        let NestedError { code, message } = error.unwrap_or(NestedError { code, message });
         let mut detail = if message.is_empty() { code.clone() } else { format!("{code}: {message}") };
-        if let Some(secret) = secret.filter(|secret| !secret.is_empty()) {
+        // Removing a line break after the redaction could join the parts of a token.
+        detail.retain(|c| !c.is_control());
+        if let Some(secret) = secret.map(str::trim).filter(|secret| !secret.is_empty()) {
             detail = detail.replace(secret, "[redacted]");
         }
-        let mut detail: String = detail.chars().filter(|c| !c.is_control()).take(MESSAGE_CHARS_MAX).collect();
+        let mut detail: String = detail.chars().take(MESSAGE_CHARS_MAX).collect();
         let status = response.status();
         let region = response.headers().get("x-amz-bucket-region").and_then(|region| region.to_str().ok());
         if let Some(region) = region.filter(|_| status.is_redirection() || code == "AuthorizationHeaderMalformed") {
@@ -220,6 +233,18 @@ mod tests {
         assert!(
             failure(301, "<Error><Code>PermanentRedirect</Code></Error>").message.ends_with("AWS_REGION=eu-west-1")
         );
+    }
+
+    #[test]
+    fn a_token_that_is_echoed_across_lines_is_redacted() {
+        let echo = "<Error><Code>InvalidToken</Code><Message>hid\nden</Message></Error>";
+        assert_eq!(failure(400, echo).message, "400 Bad Request: InvalidToken: [redacted]");
+    }
+
+    #[test]
+    fn a_deeply_nested_error_does_not_overflow_the_stack() {
+        let nested = ["<Error>", "</Error>"].map(|tag| tag.repeat(30_000)).concat();
+        assert_eq!(failure(500, nested.leak()).kind, Kind::Transient);
     }
 
     #[test]
