@@ -2,6 +2,8 @@
 //!
 //! Not here: accepting and limiting connections (`connections`); request handlers (`services`).
 
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod grpc;
 mod compress;
 mod gate;

@@ -7,6 +7,7 @@ use crate::key_counts::KeyCounts;
 use crate::manifest::{Manifest, from_file};
 use crate::part::{self, Entry, Footer, Part, PartWriter};
 use crate::plan::Plan;
+pub use crate::s3::fuzzing::{error_message, issued_credentials};
 use crate::s3_settings::S3Settings;
 
 const NAME: &str = "file";

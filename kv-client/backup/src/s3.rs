@@ -5,6 +5,7 @@
 //!
 //! Not here: what is requested (target); which variables and files configure the client (`s3_settings`).
 
+pub(crate) mod fuzzing;
 pub(crate) mod post;
 mod service;
 mod credentials;

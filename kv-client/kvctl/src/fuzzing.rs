@@ -5,6 +5,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use crate::commands::apply::manifest::Manifest;
+use crate::commands::backup::restore::parse_restore_time;
 use crate::commands::data::redis::address::Address;
 use crate::commands::data::redis::import::changes::{self, ReplicatedCommand};
 use crate::commands::data::txn;
@@ -37,6 +38,11 @@ pub fn is_transaction_step(line: &str) -> bool {
 /// Returns whether the text is a TTL or an expiry time.
 pub fn is_lifetime(text: &str) -> bool {
     lifetime::parse_ttl(text).is_ok() || lifetime::parse_expiry_time(text).is_ok()
+}
+
+/// Returns whether the text is a value of `backup restore --at`.
+pub fn is_restore_time(text: &str) -> bool {
+    parse_restore_time(text).is_ok()
 }
 
 /// Returns whether the content is a valid file for `kvctl apply`.

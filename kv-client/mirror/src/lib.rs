@@ -9,6 +9,8 @@
 //!
 //! Not here: backups (kv-backup).
 
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod postgres;
 pub mod switch;
 pub mod standby;

@@ -58,7 +58,7 @@ impl CgroupMount {
         let (_, path) =
             hierarchies.find(|(names, _)| if self.is_v2 { names.is_empty() } else { lists(names, controller) })?;
         let path = Path::new(path).strip_prefix(&self.cgroup).ok()?;
-        path.components().all(|part| part != Component::ParentDir).then_some(path)
+        path.components().all(|part| matches!(part, Component::Normal(_))).then_some(path)
     }
 }
 

@@ -32,7 +32,7 @@ impl MemoryLimit {
     }
 
     /// Reads the limit from the file system at `root`.
-    fn below(root: &Path) -> Option<Self> {
+    pub(super) fn below(root: &Path) -> Option<Self> {
         let machine = Self::read(root.join("proc/meminfo"), "MemTotal:");
         let machine = machine.map(|total| Self { bytes: total.bytes.saturating_mul(1024), ..total });
         let cgroups = cgroups::of_process(root, "memory").into_iter().flat_map(limits);

@@ -13,6 +13,8 @@
 mod check;
 mod connections;
 mod file;
+#[doc(hidden)]
+pub mod fuzzing;
 mod in_memory;
 mod layers;
 pub mod live;

@@ -1,5 +1,8 @@
 //! The list of fuzz targets.
 
+mod certificates;
+mod encrypted_files;
+mod other_formats;
 mod resp;
 mod redis_port;
 mod commands;
@@ -45,4 +48,7 @@ pub const TARGETS: &[Target] = &[
     config::TARGET,
     credentials::TARGET,
     node_files::TARGET,
+    certificates::TARGET,
+    encrypted_files::TARGET,
+    other_formats::TARGET,
 ];

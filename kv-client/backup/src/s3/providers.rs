@@ -182,11 +182,11 @@ async fn run_process(command_line: &str) -> Result<Issued, Failure> {
     from_json(&String::from_utf8_lossy(&output.stdout))
 }
 
-fn from_json(text: &str) -> Result<Issued, Failure> {
+pub(super) fn from_json(text: &str) -> Result<Issued, Failure> {
     validate(serde_json::from_str(text).ok())
 }
 
-fn from_xml(text: &str) -> Result<Issued, Failure> {
+pub(super) fn from_xml(text: &str) -> Result<Issued, Failure> {
     validate(quick_xml::de::from_str::<StsResponse>(text).ok().map(|response| response.result.credentials))
 }
 

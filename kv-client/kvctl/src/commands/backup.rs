@@ -6,7 +6,7 @@
 mod archive;
 mod delete;
 pub(crate) mod schedule;
-mod restore;
+pub(crate) mod restore;
 mod restore_report;
 mod verify;
 pub(crate) mod target;

@@ -247,7 +247,7 @@ fn mirrored_entry(cells: Vec<Cell>, is_json: bool) -> MirroredEntry {
 }
 
 /// Decodes the `\x` and hexadecimal digits in which a mirror writes a key that is not text.
-fn decode_key(text: Bytes) -> Bytes {
+pub(super) fn decode_key(text: Bytes) -> Bytes {
     let digit = |digit: &u8| char::from(*digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let byte = |pair: &[u8]| Some((digit(pair.first()?)? << 4) | digit(pair.get(1)?)?);
     let decoded: Option<Vec<u8>> = text.strip_prefix(b"\\x").and_then(|digits| digits.chunks(2).map(byte).collect());
@@ -256,7 +256,7 @@ fn decode_key(text: Bytes) -> Bytes {
 
 /// Removes the spaces that `jsonb` prints after commas and colons. With them, a value near the size limit would exceed
 /// it.
-fn compact_json(json: &[u8]) -> Bytes {
+pub(super) fn compact_json(json: &[u8]) -> Bytes {
     let mut is_in_string = false;
     let mut is_escaped = false;
     let keeps = |byte: &u8| {

@@ -74,7 +74,7 @@ pub(crate) fn key_text(key: &[u8]) -> Option<Cow<'_, str>> {
 }
 
 /// Returns whether text is valid `jsonb`, which is stricter than JSON.
-fn is_jsonb(text: &str) -> bool {
+pub(super) fn is_jsonb(text: &str) -> bool {
     serde_json::from_str::<Value>(text).is_ok() && !has_nul(text) && numbers(text).all(is_short)
 }
 

@@ -4,6 +4,7 @@
 //!
 //! Not here: TLS to nodes (kv-net), and when a connection does without TLS (server).
 
+pub(super) mod fuzzing;
 mod settings;
 mod chain;
 mod certificate;
@@ -75,7 +76,7 @@ impl Tls {
         };
         config.enable_sni = settings.sends_sni;
         config.alpn_protocols = vec![PROTOCOL.to_vec()];
-        let name = ServerName::try_from(host.to_owned()).unwrap_or_else(|_| address.into());
+        let name = server_name(host, address);
         Ok(Self { connector: TlsConnector::from(Arc::new(config)), name, started: Arc::default() })
     }
 
@@ -83,6 +84,11 @@ impl Tls {
     pub(super) fn was_started(&self) -> bool {
         self.started.load(Ordering::Relaxed)
     }
+}
+
+/// The address stands in for a host that is neither a DNS name nor an IP address.
+fn server_name(host: &str, address: IpAddr) -> ServerName<'static> {
+    ServerName::try_from(host.to_owned()).unwrap_or_else(|_| address.into())
 }
 
 impl From<Invalid> for Error {

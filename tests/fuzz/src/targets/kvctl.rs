@@ -75,7 +75,7 @@ fn option(input: &[u8]) -> Option<()> {
 }
 
 /// Records come in the order of their lines, which `--from-line` relies on, and these lines exist.
-fn import(options: &str, input: &[u8]) -> Option<()> {
+pub(super) fn import(options: &str, input: &[u8]) -> Option<()> {
     let (_directory, path) = temporary_file("input", input);
     let import = Import::parse_from(["import", path.to_str().unwrap()].into_iter().chain(options.split(' ')));
     let lines: Vec<u64> = block_on(import.records())?.iter().map(|(line, ..)| *line).collect();

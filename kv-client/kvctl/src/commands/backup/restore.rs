@@ -91,7 +91,7 @@ impl RestoreTime {
 }
 
 /// Parses `--at`. The result includes every commit within the given millisecond, or second if there is no fraction.
-fn parse_restore_time(text: &str) -> Result<At, String> {
+pub(crate) fn parse_restore_time(text: &str) -> Result<At, String> {
     match text.trim().to_ascii_lowercase().as_str() {
         "backup" => return Ok(At::Backup),
         "latest" => return Ok(At::Latest),
