@@ -11,6 +11,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kv_client::latest::{LocalRetry, RetryPolicy, WriteSequencer};
 use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::ids::ShardId;
 use kv_proto::keys::{self, Layout};
 use kv_proto::levels::{REDIS, STAGED_TRANSACTIONS};
 use kv_proto::limits::KEY_BYTES_MAX;
@@ -23,6 +24,7 @@ use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{self as pb, RequestHeader};
 use kv_proto::redis_rows::BlockingSetting;
+use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::Replica;
 use kv_values::rows::{Among, Batch, Edit, Position, Row, keyspace};
 use tokio::time::{Instant, sleep};
@@ -190,8 +192,8 @@ impl Database {
         self.server.shared().host.context().level() >= STAGED_TRANSACTIONS
     }
 
-    /// Commits a batch, and returns whether its conditions held.
-    pub(super) async fn commit(&self, batch: Batch) -> Result<bool, ServiceError> {
+    /// Commits a batch, and returns its commit timestamp, or `None` if a condition did not hold.
+    pub(super) async fn commit(&self, batch: Batch) -> Result<Option<Timestamp>, ServiceError> {
         let is_large = !batch.fits_encrypted() || cfg!(kv_sim) && batch.edits.len() > SIMULATED_EDITS_MAX;
         let is_staged = is_large && self.can_stage();
         let condition = |(key, version): (Bytes, Option<u64>)| pb::Condition {
@@ -209,7 +211,7 @@ impl Database {
         else {
             return Err(mismatched());
         };
-        Ok(written.succeeded)
+        Ok(written.succeeded.then_some(Timestamp(written.commit_timestamp)))
     }
 
     /// Returns the header for the next attempt of a request.
@@ -224,10 +226,14 @@ impl Database {
         }
     }
 
+    /// Returns the shard that owns an encoded key.
+    pub(super) fn shard_of(&self, encoded: &Bytes) -> Option<ShardId> {
+        self.server.shared().view.load().shard_of_key(encoded).map(|shard| shard.id())
+    }
+
     /// Returns this node's replica of the shard that owns an encoded key.
     pub(super) fn replica_of(&self, encoded: &Bytes) -> Option<Arc<Replica>> {
-        let shared = self.server.shared();
-        shared.host.replica(shared.view.load().shard_of_key(encoded)?.id())
+        self.server.shared().host.replica(self.shard_of(encoded)?)
     }
 
     /// Boxes the future, so that the whole request path is not compiled into each caller.

@@ -21,6 +21,7 @@ use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::levels::LARGE_REDIS;
 use kv_proto::limits::BATCH_OPERATIONS_MAX;
+use kv_proto::timestamp::Timestamp;
 use kv_raft::panic_failpoint;
 use kv_raft::replica::{ReadMode, Replica};
 use kv_redis::node::ShardQueueId;
@@ -290,7 +291,7 @@ impl Redis {
                     Outcome::Unknown => RoundFailure::Conflict,
                 })?;
             }
-            self.commit_round(queue_id, database, local.as_ref(), std::mem::take(&mut round.batch)).await?
+            self.commit_round(queue_id, database, std::mem::take(&mut round.batch)).await?
         } else if is_scan {
             true
         } else if !followers.is_empty()
@@ -312,17 +313,14 @@ impl Redis {
         &self,
         queue_id: ShardQueueId,
         database: &Database,
-        local: Option<&LocalReplica>,
         batch: Batch,
     ) -> Result<bool, RoundFailure> {
         let values = written_values(&batch);
         let heads =
             batch.edits.iter().filter_map(|edit| HeadDeadlines::of(&edit.key, edit.value.as_ref()?, edit.expires));
         let heads: Vec<_> = heads.collect();
-        let holds = database.commit(batch).await.map_err(refused)?;
-        if holds && !(values.is_empty() && heads.is_empty()) {
-            let now = self.shared().clock.now();
-            let version = local.map_or(now, |local| now.max(local.replica.last_commit())).0;
+        let Some(Timestamp(version)) = database.commit(batch).await.map_err(refused)? else { return Ok(false) };
+        if !(values.is_empty() && heads.is_empty()) {
             heads.into_iter().for_each(|head| self.server.redis_deadlines().add(queue_id.database, head, version));
             let mut written = self.written_values.lock();
             let linked = written.entry(queue_id.database).or_default();
@@ -330,7 +328,7 @@ impl Redis {
                 linked.insert(id, version);
             }
         }
-        Ok(holds)
+        Ok(true)
     }
 }
 
@@ -369,7 +367,7 @@ async fn confirm(
     };
     if needs_log {
         match database.commit(round.batch.clone()).await {
-            Ok(holds) => return Ok(holds),
+            Ok(committed) => return Ok(committed.is_some()),
             Err(error) if error.outcome() == Outcome::Unknown => return Ok(false),
             // The batch was refused, so fall back to rereading.
             Err(_) => {}

@@ -57,9 +57,14 @@ enum Failure {
 }
 
 impl Server {
-    /// Commits a batch of any size with this node's permissions, and returns whether its conditions held. The batch
-    /// must have no range conditions. It is not deduplicated, so it must not be sent again after an unknown outcome.
-    pub async fn commit_staged(&self, batch: BatchWriteRequest, deadline: Instant) -> Result<bool, ServiceError> {
+    /// Commits a batch of any size with this node's permissions, and returns its commit timestamp, or `None` if a
+    /// condition did not hold. The batch must have no range conditions. It is not deduplicated, so it must not be sent
+    /// again after an unknown outcome.
+    pub async fn commit_staged(
+        &self,
+        batch: BatchWriteRequest,
+        deadline: Instant,
+    ) -> Result<Option<Timestamp>, ServiceError> {
         let batch = Arc::new(batch);
         let began = self.shared.clock.stamp().ok_or_else(no_time)?;
         let mut attempts = 0;
@@ -73,8 +78,8 @@ impl Server {
                 planned.map_err(|_| internal("dividing a transaction failed", Outcome::NotApplied))??;
             let result = self.with_heartbeats(&transaction, self.run_staged(&transaction, prepares, deadline)).await;
             let (outcome, result) = match result {
-                Ok(()) => ("committed", Ok(true)),
-                Err(Failure::Refused) => ("refused", Ok(false)),
+                Ok(at) => ("committed", Ok(Some(at))),
+                Err(Failure::Refused) => ("refused", Ok(None)),
                 Err(Failure::Aborted(error)) => ("yielded", Err(abort_error(error, began))),
                 Err(Failure::Undecided(error)) => ("failed", Err(error)),
             };
@@ -128,7 +133,7 @@ impl Server {
         transaction: &TransactionRef,
         prepares: Vec<ParticipateRequest>,
         deadline: Instant,
-    ) -> Result<(), Failure> {
+    ) -> Result<Timestamp, Failure> {
         let prepared = self.prepare_all(prepares, deadline).await;
         after_all_votes();
         let resolution = match &prepared {
@@ -136,14 +141,14 @@ impl Server {
             Err(Failure::Refused | Failure::Aborted(_)) => Resolution::Abort,
             Err(Failure::Undecided(_)) => Resolution::Query,
         };
-        if let Err(failure) = prepared {
+        if prepared.is_err() {
             // A shard may be unavailable, so do not wait.
             self.spawn_resolution(transaction.clone(), resolution);
-            return Err(failure);
+            return prepared;
         }
         // The outcome does not depend on this phase. If it fails or takes too long, recovery completes it.
         let _ = timeout_at(deadline, self.resolve(transaction, resolution)).await;
-        Ok(())
+        prepared
     }
 
     /// Prepares all parts, and returns the commit timestamp.
