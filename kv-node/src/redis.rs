@@ -19,6 +19,7 @@ mod field_expiry;
 mod head_search;
 mod sweep;
 mod sweep_workers;
+mod stalled_shards;
 mod local_shards;
 mod job_batches;
 mod progress;
@@ -54,6 +55,7 @@ use tokio_util::task::TaskTracker;
 
 use self::large_rounds::LargeRounds;
 use self::queues::Queues;
+use self::stalled_shards::StalledShards;
 use self::threads::Threads;
 use crate::admission::{Admission, Permit};
 use crate::config::live::REDIS_VERSION;
@@ -99,6 +101,7 @@ pub struct Redis {
     large_rounds: LargeRounds,
     /// The large values that this node's rounds have written since the last sweep, by database.
     written_values: Mutex<BTreeMap<u32, LinkedValues>>,
+    stalled_shards: Arc<StalledShards>,
     queue_threads: Threads,
     unqueued_threads: Threads,
     read_threads: Threads,
@@ -134,6 +137,7 @@ impl Redis {
             request_bytes,
             large_requests,
             written_values: Mutex::default(),
+            stalled_shards: Arc::default(),
             queue_threads: Threads::default(),
             unqueued_threads: Threads::default(),
             read_threads: Threads::default(),

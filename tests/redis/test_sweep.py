@@ -1,13 +1,17 @@
 """The pages of large values that expire or are flushed are freed long before the hourly sweep."""
 
+import base64
 import json
 import tempfile
 import unittest
 from collections.abc import Iterable
+from contextlib import closing
 from pathlib import Path
 
 from containers import Node, until
 from doors import cluster, connect, control, create_database, dead, lead
+from large_workloads import transaction
+from ports import REDIS_CLUSTER_PORT
 from tiers import long_tier
 from wire import Connection
 
@@ -24,6 +28,13 @@ def fill(server: Connection, keys: Iterable[str], ttl_ms: int | None = None) -> 
     assert {reply.kind for reply in server.ask_all(commands)} == {":"}
 
 
+def row_keys(nodes: list[Node], prefix: str) -> list[str]:
+    """Lists internal rows too. The prefix and the keys are hexadecimal."""
+    options = ["--keyspace=redis0", "--key-encoding=hex", "--output=json"]
+    page = json.loads(control(nodes, *options, "scan", "--keys-only", f"--prefix={prefix}"))
+    return [base64.b64decode(entry["key_base64"]).hex() for entry in page["entries"]]
+
+
 @long_tier("it waits for sweeps")
 class Sweep(unittest.TestCase):
     """Three nodes and three shards. The second node leads, and the client uses the first."""
@@ -36,13 +47,8 @@ class Sweep(unittest.TestCase):
         create_database(self.server)
         lead(self.nodes, self.nodes[1])
 
-    def count_rows(self, prefix: str) -> int:
-        """`--count` would leave out the internal rows."""
-        options = ["--keyspace=redis0", "--key-encoding=hex", "--output=json"]
-        return len(json.loads(control(self.nodes, *options, "scan", "--keys-only", f"--prefix={prefix}"))["entries"])
-
     def await_no_pages(self) -> None:
-        until(lambda: self.assertEqual([self.count_rows(f"ff{sort.encode().hex()}") for sort in "gop"], [0, 0, 0]))
+        until(lambda: self.assertEqual([row_keys(self.nodes, f"ff{sort.encode().hex()}") for sort in "gop"], [[]] * 3))
 
     def test_values_that_a_follower_wrote_and_no_sweep_saw(self) -> None:
         fill(self.server, KEYS, 1500)
@@ -74,7 +80,41 @@ class Sweep(unittest.TestCase):
 
     def test_values_that_were_flushed_before_their_leader_was_killed(self) -> None:
         fill(self.server, KEYS)
-        self.assertGreater(self.count_rows("ff70"), len(KEYS))
+        self.assertGreater(len(row_keys(self.nodes, "ff70")), len(KEYS))
         self.server.ask("FLUSHALL")
         with dead(self.nodes, self.nodes[1]):
             self.await_no_pages()
+
+
+@long_tier("it writes thousands of large values")
+class ShardWithoutLeader(unittest.TestCase):
+    """Each node has the only replica of one shard. The hash tags b, c and a are in the first, second and third."""
+
+    def test_its_expired_values_do_not_delay_those_of_other_shards(self) -> None:
+        nodes = self.enterContext(cluster())
+        control(nodes, "keyspace", "create", "redis0", "--shards=3", "--replicas=1")
+        with connect(nodes[0]) as server:
+            create_database(server)
+        with closing(Connection((nodes[0].host, REDIS_CLUSTER_PORT))) as server:
+            hosts = [shard.items[2].items[0].text.decode() for shard in server.ask("CLUSTER", "SLOTS").items]
+        self.assertCountEqual(hosts, [node.host for node in nodes])
+        _, writer, victim = sorted(nodes, key=lambda node: hosts.index(node.host))
+        server = self.enterContext(connect(writer))
+        server.ask("RPUSH", "{b}kept", *ELEMENTS)
+        (kept_owner,) = row_keys(nodes, "ff6f")
+
+        # The first key makes the writer's node run each transaction, so that node schedules all values. Trying each of
+        # these once would take two minutes.
+        keys = [f"{{a}}{number}" for number in range(2000)]
+        for start in range(0, len(keys), 200):
+            transaction(server, [["INCR", "{c}"], *(["RPUSH", key, *ELEMENTS] for key in keys[start : start + 200])])
+        transaction(server, [["PEXPIRE", key, 5000] for key in ["{c}", *keys]])
+        victim.kill()
+        try:
+            until(lambda: self.assertEqual(server.ask("EXISTS", "{c}").text, b"0"))
+            transaction(server, [["INCR", "{c}"], ["RPUSH", "{b}", *ELEMENTS], ["PEXPIRE", "{b}", 200]])
+            slot_prefix = kept_owner[:12]
+            until(lambda: self.assertEqual(row_keys([writer], slot_prefix), [kept_owner]))
+        finally:
+            victim.start()
+            victim.await_probes()

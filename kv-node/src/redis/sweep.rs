@@ -23,12 +23,15 @@ use kv_values::sweep::{LinkedValues, LiveHead, ROWS_AT_ONCE, collect, free_expir
 use tokio::time::{Instant, sleep};
 
 use super::local_shards::LocalShard;
+use super::stalled_shards::STALL_PAUSE;
 use super::sweep_workers::{Swept, Workers};
 use super::{COMMAND_TIMEOUT, Redis};
 use crate::catalog::ShardInfo;
 
 /// The interval between the sweeps of a shard that changes.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
+// A value that was skipped is due again only after the pause of its shard.
+const _: () = assert!(STALL_PAUSE.as_secs() < SWEEP_INTERVAL.as_secs());
 
 /// The interval between the sweeps of an unchanged shard, which find the pages whose grace period has ended.
 const IDLE_SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
@@ -200,7 +203,8 @@ impl Redis {
     /// Returns `None` for a database that cannot be swept now. Opening a deleted one would create it again.
     async fn workers(&self, database: u32) -> Option<Workers> {
         self.writable_space(database)?;
-        Some(Workers::new(self.open(database, Instant::now() + COMMAND_TIMEOUT).await.ok()?))
+        let database = self.open(database, Instant::now() + COMMAND_TIMEOUT).await.ok()?;
+        Some(Workers::new(database, Arc::clone(&self.stalled_shards)))
     }
 }
 

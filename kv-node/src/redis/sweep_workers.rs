@@ -23,6 +23,7 @@ use super::COMMAND_TIMEOUT;
 use super::blocking::spawn_blocking;
 use super::calls::Database;
 use super::rows::{READS_AT_ONCE, RowReader};
+use super::stalled_shards::StalledShards;
 
 /// The most values that are swept concurrently.
 const WORKERS: usize = 16;
@@ -32,6 +33,7 @@ pub(super) struct Workers {
     database: Database,
     /// Has a permit for each row of the largest batch.
     row_permits: Arc<Semaphore>,
+    stalled_shards: Arc<StalledShards>,
 }
 
 /// The result of one step.
@@ -42,8 +44,8 @@ pub(super) struct Swept<T> {
 }
 
 impl Workers {
-    pub(super) fn new(database: Database) -> Self {
-        Self { database, row_permits: Arc::new(Semaphore::new(ROWS_AT_ONCE)) }
+    pub(super) fn new(database: Database, stalled_shards: Arc<StalledShards>) -> Self {
+        Self { database, row_permits: Arc::new(Semaphore::new(ROWS_AT_ONCE)), stalled_shards }
     }
 
     /// Runs one step, whose scans cover only `slots` if they are set.
@@ -57,8 +59,10 @@ impl Workers {
             reader.limit_scans(slots);
         }
         let (database, row_permits) = (self.database.clone(), Arc::clone(&self.row_permits));
+        let stalled_shards = Arc::clone(&self.stalled_shards);
         let swept = spawn_blocking(move || {
-            let worker = Rc::new(Worker { reader, database, row_permits, commit_time: Cell::new(None) });
+            let worker =
+                Rc::new(Worker { reader, database, row_permits, stalled_shards, commit_time: Cell::new(None) });
             let result = step(&(Rc::clone(&worker) as Rc<dyn Rows>), &|batch| worker.commit(batch));
             Swept { result, commit_time: worker.commit_time.get() }
         });
@@ -83,6 +87,7 @@ struct Worker {
     reader: RowReader,
     database: Database,
     row_permits: Arc<Semaphore>,
+    stalled_shards: Arc<StalledShards>,
     commit_time: Cell<Option<Duration>>,
 }
 
@@ -109,7 +114,8 @@ impl Worker {
 
 impl Rows for Worker {
     fn get(&self, key: &Bytes) -> Result<Option<Row>> {
-        self.reader.get(key)
+        let shard = self.database.shard_of(&self.database.space.encode(key)).ok_or(CommandError::Unreadable)?;
+        self.stalled_shards.read(shard, Instant::now, || self.reader.get(key))
     }
 
     fn versions(&self, keys: &[Bytes]) -> Result<Vec<Option<u64>>> {
