@@ -7,16 +7,18 @@
 //!
 //! Not here: the order in which blocked clients are woken (`waits`).
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use futures::future::OptionFuture;
 use kv_proto::pb::redis::v1::{Command, Job, Wait};
 use kv_resp::Reply;
-use kv_values::commands::claim_timeout_ms;
+use kv_values::commands::BlockingClaim;
 use kv_values::round::JobResponse;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use crate::client::Client;
 use crate::failure::{Failure, Result, error};
@@ -45,10 +47,13 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
     let Some(Wait { keys, timeout_ms, retry, consumes }) = wait else { return Ok(nothing) };
     let mut waiter = waits.join(ticket, (database, &keys), consumes.then(|| wait_queue_name(group, &words)))?;
     let mut words = retry.map_or(words, |retry| retry.words);
-    let claim_timeout_ms = claim_timeout_ms(&words);
-    let mut retry_ms = timeout_ms;
-    let timeout_ms = claim_timeout_ms.unwrap_or(timeout_ms);
-    let deadline = began + Duration::from_millis(timeout_ms).min(TIMEOUT_MAX);
+    let claim = BlockingClaim::of(&words);
+    let mut retry_at = after(Instant::now(), timeout_ms);
+    let timeout_ms = claim.map_or(timeout_ms, |claim| claim.timeout_ms);
+    let deadline = after(began, timeout_ms);
+    let claim_lock = claim.map(|claim| waiter.claim_lock(claim.min_idle_ms));
+    let mut next_claimer = pin!(OptionFuture::from(claim_lock.as_deref().map(|lock| lock.lock())).fuse());
+    let mut claim_guard = None;
     let (unblock, mut unblocked) = oneshot::channel();
     let _blocked = Blocked(client);
     {
@@ -69,12 +74,16 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
             }
             () = sleep_until(deadline), if timeout_ms > 0 => return Ok(nothing),
             () = waiter.woken() => {}
-            () = sleep(Duration::from_millis(retry_ms).min(TIMEOUT_MAX)), if claim_timeout_ms.is_some() => {}
+            guard = &mut next_claimer => {
+                claim_guard = guard;
+                continue;
+            }
+            () = sleep_until(retry_at), if claim_guard.is_some() => {}
         }
         let JobResponse { reply, wait, .. } = session.ask(database, words.clone()).await?;
         if let Some(wait) = wait {
             words = wait.retry.map_or(words, |retry| retry.words);
-            retry_ms = wait.timeout_ms;
+            retry_at = after(Instant::now(), wait.timeout_ms);
             waiter.rest(false);
             continue;
         }
@@ -87,6 +96,10 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
             None => waiter.rest(true),
         }
     }
+}
+
+fn after(start: Instant, ms: u64) -> Instant {
+    start + Duration::from_millis(ms).min(TIMEOUT_MAX)
 }
 
 fn is_wrong_type(reply: &Reply) -> bool {

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -45,6 +45,9 @@ const NODE_KEYS_MAX: usize = 65_536;
 
 /// A database number and a key.
 type Key = (u32, Bytes);
+
+/// Its holder is the one reader that checks for idle entries. Tokio's mutex is granted in FIFO order.
+type ClaimLock = tokio::sync::Mutex<()>;
 
 pub(crate) struct BlockedClients {
     node: Arc<dyn Node>,
@@ -86,6 +89,8 @@ struct WaitQueue {
     turn: Option<u64>,
     /// The logical time at which the last attempt started that ended a chain of wake-ups.
     drained: u64,
+    /// The lock of each set of streams and minimum idle time. Only the queue of a client's first key has its lock.
+    claim_locks: BTreeMap<(Vec<Key>, i64), Weak<ClaimLock>>,
 }
 
 impl WaitQueue {
@@ -287,6 +292,19 @@ impl Waiter {
     /// Announces the keys that this client is the first to block on. Call this once, after joining.
     pub(crate) fn announce(&mut self) -> BoxFuture<'static, ()> {
         self.waits.announce(std::mem::take(&mut self.new_keys))
+    }
+
+    /// Returns the lock that this client shares with the readers of its group that would claim the same entries. Each
+    /// check for idle entries scans all pending ones, so only the holder of the lock makes it.
+    pub(crate) fn claim_lock(&self, min_idle_ms: i64) -> Arc<ClaimLock> {
+        let mut all = self.waits.keys.lock();
+        let waited = self.keys.first().and_then(|key| all.get_mut(key));
+        let Some(queue) = waited.and_then(|waited| waited.queues.get_mut(&self.queue)) else { return Arc::default() };
+        queue.claim_locks.retain(|_, lock| lock.strong_count() > 0);
+        let shared = queue.claim_locks.entry((self.keys.clone(), min_idle_ms)).or_default();
+        let lock = shared.upgrade().unwrap_or_default();
+        *shared = Arc::downgrade(&lock);
+        lock
     }
 
     /// Waits until this client should retry.

@@ -119,12 +119,31 @@ async fn a_reader_with_claim_is_woken_when_another_consumers_entry_becomes_idle(
     let cluster = Cluster::new();
     let mut writer = cluster.client(2);
     writer.check("XGROUP CREATE s g $ MKSTREAM; XREADGROUP GROUP g c BLOCK 5 CLAIM 99999 STREAMS s >", "OK; nil").await;
-    let reads = ["XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "XREADGROUP GROUP g d BLOCK 0 CLAIM 50 STREAMS s >"];
+    let reads = [
+        "XREADGROUP GROUP g c BLOCK 0 CLAIM 9999999 STREAMS s >",
+        "XREADGROUP GROUP g c BLOCK 0 STREAMS s >",
+        "XREADGROUP GROUP g d BLOCK 0 CLAIM 50 STREAMS s >",
+    ];
     let mut waiters = blocked(&cluster, &reads).await;
-    // The first waiter finds nothing after this change, so it does not wake the second.
+    // The first waiter finds nothing after this change, so it does not wake the others.
     writer.check("MULTI; XADD s 1-1 f v; XREADGROUP GROUP g e STREAMS s >; EXEC", "OK; QUEUED; QUEUED; [1-1 ..").await;
-    waiters[1].expect("[[s [[1-1 [f v] .. 1]]]]").await;
+    waiters[2].expect("[[s [[1-1 [f v] .. 1]]]]").await;
     writer.check("XREADGROUP GROUP g e BLOCK 0 CLAIM 50 STREAMS s >", "[[s [[1-1 [f v] .. 2]]]]").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_of_the_readers_with_the_same_claim_checks_for_idle_entries() {
+    let cluster = Cluster::new();
+    cluster.client(2).check("XGROUP CREATE s g $ MKSTREAM", "OK").await;
+    let mut waiters = blocked(&cluster, &["XREADGROUP GROUP g c BLOCK 0 CLAIM 1000 STREAMS s >"; 20]).await;
+    // The next reader takes over when the first has left.
+    for _ in 0..2 {
+        let before = cluster.world.state.lock().evaluated;
+        sleep(Duration::from_secs(10)).await;
+        let attempts = cluster.world.state.lock().evaluated - before;
+        assert!((9..=12).contains(&attempts), "{attempts} attempts");
+        waiters.remove(0);
+    }
 }
 
 #[tokio::test]

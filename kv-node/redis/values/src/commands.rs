@@ -25,7 +25,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use kv_resp::Reply;
 
-pub use self::streams::claim_timeout_ms;
+pub use self::streams::BlockingClaim;
 use crate::args::Args;
 use crate::db::{Db, denied};
 use crate::errors::{CommandError, Result, TOO_LONG};

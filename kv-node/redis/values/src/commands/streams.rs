@@ -16,7 +16,7 @@ mod id;
 
 use kv_resp::Reply;
 
-pub use self::read::claim_timeout_ms;
+pub use self::read::BlockingClaim;
 use super::commands;
 use crate::spec::Keys;
 

@@ -202,13 +202,24 @@ fn delivery_replies(db: &Db, deliveries: Vec<Delivery>) -> Result<Vec<Reply>> {
     Ok(replies)
 }
 
-/// Returns the BLOCK timeout of an XREADGROUP with CLAIM, and `None` for any other command. Pending entries become idle
-/// without a change of their key, so the timeout in this command's `Wait` only says when to attempt it again.
-#[must_use]
-pub fn claim_timeout_ms(words: &[Bytes]) -> Option<u64> {
-    let (_, rest) = words.split_first().filter(|(name, _)| name.eq_ignore_ascii_case(b"XREADGROUP"))?;
-    let request = Request::parse(Args::new("xreadgroup", rest), 0).ok()?;
-    request.min_idle_ms.and(request.timeout_ms)
+/// The options of an XREADGROUP with both BLOCK and CLAIM. Pending entries become idle without a change of their key, so
+/// the timeout in this command's `Wait` only says when to attempt it again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlockingClaim {
+    /// The argument of BLOCK.
+    pub timeout_ms: u64,
+    /// The argument of CLAIM.
+    pub min_idle_ms: i64,
+}
+
+impl BlockingClaim {
+    /// Returns `None` for any other command.
+    #[must_use]
+    pub fn of(words: &[Bytes]) -> Option<Self> {
+        let (_, rest) = words.split_first().filter(|(name, _)| name.eq_ignore_ascii_case(b"XREADGROUP"))?;
+        let request = Request::parse(Args::new("xreadgroup", rest), 0).ok()?;
+        Some(Self { timeout_ms: request.timeout_ms?, min_idle_ms: request.min_idle_ms? })
+    }
 }
 
 fn meaningless_in_group(id: char) -> CommandError {

@@ -200,6 +200,7 @@ fn a_blocked_claim_sleeps_until_an_entry_can_be_idle() {
     memory.run("XADD s 1 a b");
     at(&memory, 100, "XREADGROUP GROUP g c STREAMS s >");
     assert_eq!(["BLOCK 0 CLAIM 9000", "BLOCK 0 CLAIM 301", "BLOCK 0"].map(sleep), [8700, 1, 0]);
-    let timeout = |options| super::claim_timeout_ms(&job(&[&line(options)]).commands[0].words);
-    assert_eq!(["BLOCK 70 CLAIM 9", "BLOCK 70", "CLAIM 9"].map(timeout), [Some(70), None, None]);
+    let claim = |options| super::BlockingClaim::of(&job(&[&line(options)]).commands[0].words);
+    let both = super::BlockingClaim { timeout_ms: 70, min_idle_ms: 9 };
+    assert_eq!(["BLOCK 70 CLAIM 9", "BLOCK 70", "CLAIM 9"].map(claim), [Some(both), None, None]);
 }
