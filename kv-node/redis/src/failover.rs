@@ -4,7 +4,8 @@
 //!
 //! Invariants:
 //! - Events go to local subscribers only. Clients subscribe at several nodes, and each node reports its own view.
-//! - A node polls its peers only while it has a subscriber to the events.
+//! - A node polls its peers only while it has a subscriber to the events, or is asked for the primary while it is not
+//!   available. Both share their polls, so a peer gets fewer polls than heartbeats with the default settings.
 //!
 //! Not here: the SENTINEL commands (`commands::sentinel`); when a node counts as failed (`detector`).
 
@@ -41,6 +42,8 @@ pub(crate) struct Failover {
     node: Arc<dyn Node>,
     settings: OnceLock<Settings>,
     state: Mutex<State>,
+    /// The latest poll of the peers, and when it ended. It is locked during a poll.
+    latest_poll: tokio::sync::Mutex<Option<(Instant, Observations)>>,
 }
 
 /// The properties of this node that do not change while it runs.
@@ -62,7 +65,7 @@ struct State {
 
 impl Failover {
     pub(crate) fn new(node: Arc<dyn Node>) -> Self {
-        Self { node, settings: OnceLock::new(), state: Mutex::default() }
+        Self { node, settings: OnceLock::new(), state: Mutex::default(), latest_poll: tokio::sync::Mutex::default() }
     }
 
     fn settings(&self) -> &Settings {
@@ -79,8 +82,11 @@ impl Failover {
         })
     }
 
-    /// Returns a response with the fields that peers poll.
-    pub(crate) fn status(&self) -> RelayResponse {
+    /// Returns a response with the fields that peers poll. They are set only for a poll, which is an empty request.
+    pub(crate) fn status(&self, request: &RelayRequest) -> RelayResponse {
+        if *request != RelayRequest::default() {
+            return RelayResponse::default();
+        }
         RelayResponse {
             address: self.settings().shared_address.clone(),
             is_ready: self.node.availability() == Availability::Available,
@@ -96,9 +102,21 @@ impl Failover {
         join_all(self.node.reachable_nodes().into_iter().map(poll)).await.into_iter().collect()
     }
 
+    /// Polls the peers, unless a poll has ended within [`POLL_INTERVAL`].
+    async fn recent_poll(&self) -> Observations {
+        let mut latest = self.latest_poll.lock().await;
+        if let Some((_, peers)) = latest.as_ref().filter(|(ended, _)| ended.elapsed() < POLL_INTERVAL) {
+            let still_reachable = self.node.reachable_nodes().into_iter();
+            return still_reachable.filter_map(|peer| Some((peer, peers.get(&peer)?.clone()))).collect();
+        }
+        let peers = self.poll_peers().await;
+        *latest = Some((Instant::now(), peers.clone()));
+        peers
+    }
+
     /// Returns the ID and address of the peer to which this node sends clients while it is not available itself.
     pub(crate) async fn available_peer(&self) -> Option<(u64, Address)> {
-        let peers = self.poll_peers().await;
+        let peers = self.recent_poll().await;
         primary(self.settings().node, &peers).map(|(node, address)| (node, address.clone()))
     }
 
@@ -134,7 +152,7 @@ impl Failover {
 
     async fn observe(&self) -> Observations {
         let Settings { node, address, .. } = self.settings();
-        let mut observations = self.poll_peers().await;
+        let mut observations = self.recent_poll().await;
         // A client may use a node that failed just before this node began to poll.
         for peer in self.node.recently_reachable() {
             observations.entry(peer).or_insert(Observation::Silent);
@@ -149,10 +167,12 @@ impl Failover {
         if !self.state.lock().is_monitoring {
             return;
         }
-        let Some((_, primary)) = self.available_peer().await else { return };
         let Settings { node, address, .. } = self.settings();
+        // A recent poll may name a peer that is stopping too, and no later event would correct that.
+        let peers = self.poll_peers().await;
+        let Some((_, primary)) = primary(*node, &peers) else { return };
         if self.state.lock().detector.leave(*node) {
-            self.announce(channels, &Event::Failed { address: address.clone(), primary });
+            self.announce(channels, &Event::Failed { address: address.clone(), primary: primary.clone() });
             sleep(SHUTDOWN_DELAY).await;
         }
     }

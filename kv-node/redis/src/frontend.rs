@@ -74,7 +74,7 @@ impl Frontend {
             subscriptions: if request.asks_subscriptions { channels.subscriptions() } else { Vec::new() },
             cluster_address: relay.own_address(),
             unawaited_keys,
-            ..self.0.failover.status()
+            ..self.0.failover.status(&request)
         }
     }
 }

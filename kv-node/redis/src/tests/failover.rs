@@ -62,6 +62,32 @@ async fn a_draining_node_names_a_peer_if_one_is_available() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn commands_share_a_poll_until_it_is_outdated() {
+    let cluster = Cluster::new();
+    cluster.world.draining_node.store(1, SeqCst);
+    let mut clients = [(); 5].map(|()| cluster.client(1));
+    for polls in 1..=2 {
+        for client in &mut clients {
+            client.send("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster; SENTINEL MASTER mymaster").await;
+        }
+        for client in &mut clients {
+            client.expect("[127.0.0.1 2]; [.. port 2 ..]").await;
+        }
+        assert_eq!(cluster.world.relayed.load(SeqCst), polls);
+        sleep(SETTLE_TIME).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relayed_message_does_not_compute_the_availability() {
+    let cluster = Cluster::new();
+    let mut subscriber = cluster.client(2);
+    subscriber.check("SUBSCRIBE news", "[subscribe news 1]").await;
+    cluster.client(1).check("PUBLISH news x", "1").await;
+    assert_eq!(cluster.world.availability_checks.load(SeqCst), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stopping_node_sends_its_subscribers_to_a_peer() {
     let cluster = Cluster::new();
     let mut events = subscriber(&cluster).await;

@@ -42,6 +42,10 @@ pub(crate) struct World {
     pub(crate) dead_node: AtomicU64,
     /// The ID of a node that drains, or 0.
     pub(crate) draining_node: AtomicU64,
+    /// The number of times that a node has computed its availability.
+    pub(crate) availability_checks: AtomicU64,
+    /// The number of relay requests.
+    pub(crate) relayed: AtomicU64,
     /// Ample, unless a test sets them first.
     pub(crate) budgets: OnceLock<BufferBudgets>,
     frontends: Mutex<BTreeMap<u64, Weak<Frontend>>>,
@@ -165,6 +169,7 @@ impl Node for Fake {
     }
 
     async fn relay(&self, node: u64, request: RelayRequest) -> Option<RelayResponse> {
+        self.1.relayed.fetch_add(1, SeqCst);
         tokio::task::yield_now().await;
         let frontend = self.1.frontends.lock().get(&node)?.upgrade()?;
         Some(frontend.handle_relay(request).await)
@@ -201,6 +206,7 @@ impl Node for Fake {
     }
 
     fn availability(&self) -> Availability {
+        self.1.availability_checks.fetch_add(1, SeqCst);
         if self.1.is_silent.load(SeqCst) {
             Availability::Unavailable
         } else if self.1.draining_node.load(SeqCst) == self.0 {
