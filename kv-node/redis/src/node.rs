@@ -82,15 +82,25 @@ pub trait Node: Send + Sync {
     /// Returns the numbers of the databases that exist.
     fn databases(&self) -> Vec<u32>;
 
-    /// Returns the values that INFO and CONFIG GET report.
+    /// Returns the values that INFO and CONFIG GET report. It must do no I/O, because logins call it too.
     fn node_info(&self) -> NodeInfo;
+
+    /// Measures the resident memory of the process.
+    fn resident_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Measures the CPU time of the process.
+    fn cpu_time(&self) -> CpuTime {
+        CpuTime::default()
+    }
 
     /// Returns the version that INFO and HELLO announce.
     fn redis_version(&self) -> RedisVersion {
         RedisVersion::default()
     }
 
-    /// Returns whether Sentinel clients should use this node. Every relay request calls it.
+    /// Returns whether Sentinel clients should use this node.
     fn availability(&self) -> Availability {
         if self.node_info().is_ready { Availability::Available } else { Availability::Unavailable }
     }
@@ -187,6 +197,15 @@ pub struct ShardSlots {
     pub nodes: Vec<u64>,
 }
 
+/// The CPU time that a process has used.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CpuTime {
+    /// In user mode.
+    pub user_seconds: f64,
+    /// In the kernel.
+    pub system_seconds: f64,
+}
+
 /// Node properties for INFO and CONFIG GET.
 #[derive(Clone, Debug, Default)]
 pub struct NodeInfo {
@@ -212,16 +231,10 @@ pub struct NodeInfo {
     pub is_secure: bool,
     /// The replication factor of database 0, or the default if it does not exist yet.
     pub replicas: u32,
-    /// Memory usage in bytes.
-    pub memory: u64,
     /// The memory budget in bytes.
     pub memory_budget: u64,
     /// The memory of the machine, or the limit of the container if that is lower, in bytes.
     pub system_memory: Option<u64>,
-    /// The CPU time that the process has used in user mode, in seconds.
-    pub cpu_user_seconds: f64,
-    /// The CPU time that the kernel has used for the process, in seconds.
-    pub cpu_system_seconds: f64,
     /// The limit on concurrent connections.
     pub connections_max: u32,
     /// The slow log threshold.

@@ -157,7 +157,11 @@ pub(super) fn cpu_time() -> Option<Duration> {
 /// Returns the resident set size of this process.
 #[must_use]
 pub fn resident_bytes() -> u64 {
-    Process::read().resident_bytes
+    Process::parse(&read_proc("/proc/self/statm"), "").resident_bytes
+}
+
+fn read_proc(path: &str) -> String {
+    if cfg!(kv_sim) { String::new() } else { std::fs::read_to_string(path).unwrap_or_default() }
 }
 
 /// This process's resource use from /proc; zero where unavailable, and in the deterministic simulation.
@@ -170,11 +174,7 @@ pub(crate) struct Process {
 
 impl Process {
     pub(crate) fn read() -> Self {
-        if cfg!(kv_sim) {
-            return Self::default();
-        }
-        let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-        Self::parse(&read("/proc/self/statm"), &read("/proc/self/stat"))
+        Self::parse(&read_proc("/proc/self/statm"), &read_proc("/proc/self/stat"))
     }
 
     fn parse(statm: &str, stat: &str) -> Self {

@@ -9,9 +9,17 @@ use kv_redis::node::Availability;
 
 use crate::node::shared::NodeShared;
 
-/// Returns the node's availability. It remains a fallback for `grace_period` after it has lost the majority, because
-/// that may be only a stall.
-pub(super) fn of(shared: &NodeShared, grace_period: Duration) -> Availability {
+/// How long a silent node is not given up, because either side may only have stalled.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// Returns whether a node is reachable, or has sent a message within [`GRACE_PERIOD`].
+pub(super) fn was_heard(shared: &NodeShared, node: NodeId) -> bool {
+    let transport = shared.host.context().transport();
+    transport.alive(node) || transport.last_heard(node).is_some_and(|ago| ago <= GRACE_PERIOD)
+}
+
+/// Returns the node's availability. It remains a fallback for [`GRACE_PERIOD`] after it has lost the majority.
+pub(super) fn of(shared: &NodeShared) -> Availability {
     if !shared.readiness.is_ready() {
         return Availability::Unavailable;
     }
@@ -21,12 +29,11 @@ pub(super) fn of(shared: &NodeShared, grace_period: Duration) -> Availability {
         members: margin(view.members().map(|node| is_heard(NodeId(node.node_id)))),
         catalog: view.shard(SYSTEM_SHARD).map_or(0, |catalog| margin(catalog.nodes().map(is_heard))),
     };
-    let was_heard = |node| transport.alive(node) || transport.last_heard(node).is_some_and(|ago| ago <= grace_period);
     let drains =
         view.node(shared.node()).is_some_and(|node| matches!(node.state(), NodeState::Draining | NodeState::Drained));
     if !drains && margins(&|node| transport.alive(node)).is_majority() {
         Availability::Available
-    } else if margins(&was_heard).may_serve() {
+    } else if margins(&|node| was_heard(shared, node)).may_serve() {
         Availability::Fallback
     } else {
         Availability::Unavailable

@@ -1,7 +1,6 @@
 //! Implements the `Node` trait, through which the Redis frontend submits jobs, watches keys and reads the slot map.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -20,7 +19,7 @@ use kv_proto::slot::{SLOTS, Slot};
 use kv_raft::clock::TimeBasis;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain_future};
-use kv_redis::node::{Availability, Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots};
+use kv_redis::node::{Availability, CpuTime, Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots};
 use kv_redis::{BufferBudgets, Frontend};
 use kv_values::rows::{DATABASES, head_key, keyspace, user_key};
 use kv_values::version::RedisVersion;
@@ -34,13 +33,10 @@ use super::{COMMAND_TIMEOUT, Redis, availability};
 use crate::catalog::ShardInfo;
 use crate::cluster::peers::STATUS_TIMEOUT;
 use crate::config::live;
-use crate::node::status::Process;
+use crate::node::status::{Process, resident_bytes};
 use crate::security::access::caller::Caller;
 use crate::version::VERSION;
 use crate::watch::stream::{UNSENT, run};
-
-/// How long a node still receives pub/sub messages after it becomes unreachable.
-const RELAY_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 struct NodeAdapter {
     redis: Arc<Redis>,
@@ -163,12 +159,9 @@ impl Node for NodeAdapter {
     fn recently_reachable(&self) -> Vec<u64> {
         let shared = self.redis.shared();
         let view = self.redis.shared().view.load();
-        let transport = shared.host.context().transport();
-        let was_heard =
-            |node| transport.alive(node) || transport.last_heard(node).is_some_and(|ago| ago <= RELAY_GRACE_PERIOD);
         view.members()
             .map(|node| node.node_id)
-            .filter(|node| *node != shared.node().0 && was_heard(NodeId(*node)))
+            .filter(|node| *node != shared.node().0 && availability::was_heard(shared, NodeId(*node)))
             .collect()
     }
 
@@ -211,7 +204,6 @@ impl Node for NodeAdapter {
         let view = self.redis.shared().view.load();
         let config = live::apply(&shared.config, &view.catalog().settings);
         let host = config.advertise.rsplit_once(':').map_or("", |(host, _)| host);
-        let process = Process::read();
         NodeInfo {
             node: shared.node().0,
             cluster: shared.cluster_id().to_owned(),
@@ -228,15 +220,21 @@ impl Node for NodeAdapter {
                 .map(|keyspace| keyspace.replicas)
                 .or(self.redis.replicas())
                 .unwrap_or(1),
-            memory: process.resident_bytes,
             memory_budget: shared.config.memory_budget(),
             system_memory: shared.config.memory_limit.as_ref().map(|limit| limit.bytes),
-            cpu_user_seconds: process.user_seconds,
-            cpu_system_seconds: process.system_seconds,
             connections_max: shared.connection_limit(),
             slow: config.slow_request,
             notifications: config.redis_notifications,
         }
+    }
+
+    fn resident_bytes(&self) -> u64 {
+        resident_bytes()
+    }
+
+    fn cpu_time(&self) -> CpuTime {
+        let Process { user_seconds, system_seconds, .. } = Process::read();
+        CpuTime { user_seconds, system_seconds }
     }
 
     fn redis_version(&self) -> RedisVersion {
@@ -244,7 +242,7 @@ impl Node for NodeAdapter {
     }
 
     fn availability(&self) -> Availability {
-        availability::of(self.redis.shared(), RELAY_GRACE_PERIOD)
+        availability::of(self.redis.shared())
     }
 
     fn buffer_budgets(&self) -> &BufferBudgets {

@@ -116,15 +116,16 @@ fn clients(session: &Session, node_info: &NodeInfo) -> Fields {
 }
 
 fn memory(session: &Session, node_info: &NodeInfo) -> Fields {
-    let peak = memory_peak(session, node_info);
+    let used = session.shared.node.resident_bytes();
+    let peak = memory_peak(session, used);
     let mut fields = fields![
-        "used_memory": node_info.memory,
-        "used_memory_human": human(node_info.memory),
-        "used_memory_rss": node_info.memory,
-        "used_memory_rss_human": human(node_info.memory),
+        "used_memory": used,
+        "used_memory_human": human(used),
+        "used_memory_rss": used,
+        "used_memory_rss_human": human(used),
         "used_memory_peak": peak,
         "used_memory_peak_human": human(peak),
-        "used_memory_peak_perc": format!("{:.2}%", 100.0 * node_info.memory as f64 / peak.max(1) as f64),
+        "used_memory_peak_perc": format!("{:.2}%", 100.0 * used as f64 / peak.max(1) as f64),
         "maxmemory": node_info.memory_budget,
         "maxmemory_human": human(node_info.memory_budget),
         "maxmemory_policy": "noeviction",
@@ -136,19 +137,19 @@ fn memory(session: &Session, node_info: &NodeInfo) -> Fields {
     fields
 }
 
-fn memory_peak(session: &Session, node_info: &NodeInfo) -> u64 {
-    session.shared.stats.memory_peak.fetch_max(node_info.memory, Ordering::Relaxed).max(node_info.memory)
+fn memory_peak(session: &Session, used: u64) -> u64 {
+    session.shared.stats.memory_peak.fetch_max(used, Ordering::Relaxed).max(used)
 }
 
 async fn memory_stats(session: &Session, _: Args<'_>) -> Result<Reply> {
     let keys: u64 = sizes(session).await?.values().map(|size| size.keys).sum();
-    let node_info = session.shared.node.node_info();
-    let peak = memory_peak(session, &node_info);
+    let used = session.shared.node.resident_bytes();
+    let peak = memory_peak(session, used);
     Ok(Reply::record([
         ("peak.allocated", peak.into()),
-        ("total.allocated", node_info.memory.into()),
+        ("total.allocated", used.into()),
         ("keys.count", keys.into()),
-        ("peak.percentage", (100.0 * node_info.memory as f64 / peak.max(1) as f64).into()),
+        ("peak.percentage", (100.0 * used as f64 / peak.max(1) as f64).into()),
     ]))
 }
 
@@ -216,10 +217,11 @@ fn stats(Session { shared, .. }: &Session, _: &NodeInfo) -> Fields {
     ]
 }
 
-fn cpu(_: &Session, node_info: &NodeInfo) -> Fields {
+fn cpu(session: &Session, _: &NodeInfo) -> Fields {
+    let time = session.shared.node.cpu_time();
     fields![
-        "used_cpu_sys": format!("{:.6}", node_info.cpu_system_seconds),
-        "used_cpu_user": format!("{:.6}", node_info.cpu_user_seconds),
+        "used_cpu_sys": format!("{:.6}", time.system_seconds),
+        "used_cpu_user": format!("{:.6}", time.user_seconds),
         "used_cpu_sys_children": "0.000000",
         "used_cpu_user_children": "0.000000",
     ]
