@@ -49,7 +49,7 @@ impl Redis {
             does: if job.is_transaction { "exec" } else { known().next().map_or("", |(spec, _)| spec.name) },
             is_write: may_write(job),
             adds: known().any(|(spec, words)| spec.needs_storage(words)),
-            keys: &|| known().flat_map(|(spec, words)| spec.keys.of(words)).map(|key| &key[..]).collect(),
+            keys: &|| known().flat_map(|(spec, words)| spec.keys.iter(words)).map(|key| &key[..]).collect(),
         };
         self.server.account(caller, &view, policy, &used)
     }

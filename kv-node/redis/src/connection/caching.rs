@@ -49,7 +49,7 @@ impl Connection {
         let commands = || self.transaction.run_by(command).chain([(command, words)]);
         let keys_of = |is_chosen: fn(&Command) -> bool| -> Vec<Bytes> {
             let chosen = commands().filter(|(command, _)| is_chosen(command));
-            chosen.flat_map(|(command, words)| command.spec.keys.of(words)).cloned().collect()
+            chosen.flat_map(|(command, words)| command.spec.keys.iter(words)).cloned().collect()
         };
         let mut keys = Box::new(CachedKeys {
             database,

@@ -16,7 +16,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
 use kv_proto::pb::redis::v1::{DatabaseKey, RelayRequest};
 use kv_values::db::allows;
-use kv_values::spec::{Effect, Flag};
+use kv_values::spec::{Effect, Flag, Keys};
 
 use super::Connection;
 use crate::awaited::{Handoff, Location, Push, key_hash};
@@ -66,14 +66,13 @@ fn concerns_queues(command: &Command) -> bool {
 }
 
 /// Returns the keys to which a command may add elements. A blocking command has none, since it may never complete.
-fn pushed_keys<'w>(command: &Command, words: &'w [Bytes]) -> Vec<&'w Bytes> {
-    match command.spec.name {
-        "lmove" | "rpoplpush" | "rename" | "renamenx" => words.get(2).into_iter().collect(),
-        _ if command.spec.flags.contains(&Flag::DenyOom) && !command.spec.effect.blocks() => {
-            command.spec.keys.of(words)
-        }
-        _ => Vec::new(),
-    }
+fn pushed_keys<'w>(command: &Command, words: &'w [Bytes]) -> impl Iterator<Item = &'w Bytes> + use<'w> {
+    let keys = match command.spec.name {
+        "lmove" | "rpoplpush" | "rename" | "renamenx" => Keys::Range(2, 2, 1),
+        _ if command.spec.flags.contains(&Flag::DenyOom) && !command.spec.effect.blocks() => command.spec.keys,
+        _ => Keys::None,
+    };
+    keys.iter(words)
 }
 
 /// The pushes whose handoff a command waits for.
@@ -139,7 +138,7 @@ impl Connection {
         for (command, words) in self.queue_commands(command, words) {
             let pushes = awaited_pushes(command);
             if pushes != AwaitedPushes::None {
-                let named = command.spec.keys.of(words).into_iter().map(|key| (key_hash(database, key), key));
+                let named = command.spec.keys.iter(words).map(|key| (key_hash(database, key), key));
                 keys.extend(named.filter(|(hash, _)| {
                     pushes == AwaitedPushes::All || client.state.lock().pushed_keys.contains(hash)
                 }));
@@ -176,9 +175,10 @@ impl Connection {
         let mut is_outside_script = false;
         let mut hashes = Vec::new();
         for (command, words) in self.queue_commands(command, words) {
-            let keys = pushed_keys(command, words);
-            is_outside_script |= !keys.is_empty() && command.spec.effect != Effect::Script;
-            hashes.extend(keys.into_iter().map(|key| key_hash(self.settings.database, key)));
+            for key in pushed_keys(command, words) {
+                is_outside_script |= command.spec.effect != Effect::Script;
+                hashes.push(key_hash(self.settings.database, key));
+            }
         }
         let push =
             Some(hashes).filter(|hashes| !hashes.is_empty()).and_then(|hashes| shared.awaited.begin_push(hashes))?;

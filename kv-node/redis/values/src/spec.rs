@@ -115,7 +115,7 @@ impl Keys {
     }
 
     /// Like [`Self::of`], but allocates nothing for a range.
-    pub(crate) fn iter(self, words: &[Bytes]) -> impl Iterator<Item = &Bytes> {
+    pub fn iter(self, words: &[Bytes]) -> impl Iterator<Item = &Bytes> {
         let (ranged, others) = if let Self::Range(first, last, step) = self {
             (Some(in_range(words, first, last, step)), Vec::new())
         } else {
