@@ -20,16 +20,22 @@ impl Redis {
         let mut removed = None;
         loop {
             let flags = self.notifications();
-            let notifies = flags.contains(['x', 'A']) && flags.contains(['K', 'E']);
+            let has_database = self.has_database();
+            let notifies = has_database && flags.contains(['x', 'A']) && flags.contains(['K', 'E']);
             self.shared().host.context().hurry_expiry(notifies);
-            // Subscribe only while needed, because leaders do extra work to report the keys that they remove.
-            let listens = has_port || notifies;
+            // Subscribe only while needed, because leaders then read each expired key of any keyspace once more.
+            let listens = (has_port && has_database) || notifies;
             removed = listens.then(|| removed.take().unwrap_or_else(|| self.shared().host.context().expired_keys()));
             tokio::select! {
                 Some(keys) = next(&mut removed) => self.report_expired(&frontend, &flags, &keys),
                 changed = catalog.changed() => if changed.is_err() { return },
             }
         }
+    }
+
+    fn has_database(&self) -> bool {
+        let view = self.shared().view.load();
+        (0..DATABASES).any(|database| view.keyspace(&keyspace(database)).is_some())
     }
 
     fn report_expired(&self, frontend: &Frontend, flags: &str, encoded: &[Bytes]) {
