@@ -85,7 +85,8 @@ start_stage() {
     # Job control gives the stage its process group, by which an interrupt reaches every process that the stage started.
     set -m
     if ((jobs == 1)); then
-        (timed_stage "$stage" 2>&1 | tee "$LOGS/$stage.log") </dev/null 6>&- &
+        # tee outlives an interrupted stage, which would otherwise die of SIGPIPE before it has cleaned up.
+        (timed_stage "$stage" 2>&1 | (trap '' TERM && tee "$LOGS/$stage.log")) </dev/null 6>&- &
     else
         timed_stage "$stage" </dev/null 6>&- >"$LOGS/$stage.log" 2>&1 &
     fi

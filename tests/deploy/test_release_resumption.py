@@ -22,7 +22,9 @@ stage_step() {
     [[ "$1" != "${SKIP:-}" ]] || skip "a check"
     if [[ "$1" == "${STOP:-}" ]]; then
         until grep -qs ' 40 20$' "state/times/step:$1".*; do sleep 0.05; done
-        flock running sh -c "kill -$SIGNAL $$ && sleep 600"
+        trap 'say cleaning && touch "cleaned-$SIGNAL"' EXIT
+        exec 7>running && flock 7
+        sh -c "kill -$SIGNAL $$ && sleep 600"
     fi
     [[ "$1" != "${FAIL:-}" ]]
 }
@@ -76,6 +78,7 @@ class Resumption(unittest.TestCase):
             with self.subTest(name):
                 self.assertEqual(self.attempt(exit_code, STOP="b", SIGNAL=name, INPUTS=name), ["a", "b"])
                 subprocess.run(["flock", self.directory / "running", "true"], timeout=HANG_SECONDS, check=True)
+                self.assertTrue((self.directory / f"cleaned-{name}").exists())
                 self.assertEqual(self.attempt(INPUTS=name), ["b", "c"])
                 self.assertRegex(self.report, r"step:b +passed +\S+ +1\.0\n")
                 self.assertRegex(self.report, r"total of all attempts +\S+ +1\.0\n")
