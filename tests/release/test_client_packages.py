@@ -95,8 +95,9 @@ class ClientPackages(NewUser):
 
     @unittest.skipUnless(shutil.which("mvn"), "needs Maven")
     def test_java(self) -> None:
-        options = f" -XX:TieredStopAtLevel=1 -Dmaven.repo.local={self.directory}/repository"
-        self.env["MAVEN_OPTS"] = self.env.get("MAVEN_OPTS", "") + options
+        # Short-lived JVMs need less CPU time without the optimising compiler.
+        self.env["JAVA_TOOL_OPTIONS"] = self.env.get("JAVA_TOOL_OPTIONS", "") + " -XX:TieredStopAtLevel=1"
+        self.env["MAVEN_OPTS"] = self.env.get("MAVEN_OPTS", "") + f" -Dmaven.repo.local={self.directory}/repository"
         self.install("Java")
         self.write("pom.xml", self.from_readme("java/README.md", "xml"))
         self.write_program("src/main/java/Transfer.java", "java/README.md", "java")
