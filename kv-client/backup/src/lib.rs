@@ -21,6 +21,7 @@ pub mod fuzzing;
 pub mod restore;
 mod missing_keys;
 mod destinations;
+mod shards;
 pub mod resume;
 pub mod verify_keys;
 mod inventory;

@@ -6,7 +6,7 @@
 //!
 //! Not here: choosing keyspaces and backups (`selection`), checking the cluster's keyspaces (`destinations`), continuing
 //! after an interruption (`resume`), verifying files (`verify`), filling an empty keyspace (`fill`), archived changes
-//! (`forward`).
+//! (`forward`), the shards of a new keyspace (`shards`).
 
 use std::collections::btree_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,12 +25,13 @@ use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::fill::{Fill, may_ingest};
 use crate::forward::ArchivedChanges;
 use crate::inventory;
-use crate::listing::{BackupSelector, baselines, chain, find};
+use crate::listing::{BackupSelector, baselines, chain, file, find};
 use crate::manifest::{KeyspaceBackup, Manifest, Settings};
 use crate::missing_keys::KeyCheck;
 use crate::progress::Progress;
 use crate::resume::{Marker, Markers, Origin, SourceState};
 use crate::selection::{Inventory, Request, Selected, Selection};
+use crate::shards::with_shards;
 use crate::target::Target;
 use crate::users::Users;
 use crate::verify::{KeySpans, read_listed, verify_decrypting};
@@ -318,7 +319,11 @@ async fn create_missing(client: &Client, jobs: &[Job<'_>], options: &Options) ->
     for Job { source, .. } in jobs.iter().filter(|job| job.destination == Destination::Absent) {
         let tenant = options.users.as_ref().and_then(|users| users.tenant_of(source.last.keyspace_id));
         let tenant = source.last.sealed_for.as_deref().or(tenant).unwrap_or_default();
-        create(client, (source.to, tenant), &source.last.settings).await?;
+        let mut request = CreateKeyspaceRequest { tenant: tenant.to_owned(), ..source.last.settings.create(source.to) };
+        if let Some((manifest, full)) = source.levels.first() {
+            request = with_shards(request, full, |part| source.spans.get(&file(&manifest.id, &part.file)));
+        }
+        create_and_wait(client, &request).await?;
     }
     Ok(())
 }
@@ -476,8 +481,12 @@ fn choose(manifest: &Manifest, options: &Options) -> Result<BTreeMap<String, Str
 /// # Errors
 /// If the cluster refuses the keyspace, or its shards are not ready in time.
 pub async fn create(client: &Client, (name, tenant): (&str, &str), settings: &Settings) -> Result<()> {
+    create_and_wait(client, &CreateKeyspaceRequest { tenant: tenant.to_owned(), ..settings.create(name) }).await
+}
+
+async fn create_and_wait(client: &Client, request: &CreateKeyspaceRequest) -> Result<()> {
     let admin = client.admin().latest().copying();
-    let request = CreateKeyspaceRequest { tenant: tenant.to_owned(), ..settings.create(name) };
+    let name = request.name.as_str();
     let until = Instant::now() + CREATE_TIMEOUT;
     let mut may_exist = false;
     // If a node fails before it responds, the next attempt shows whether it created the keyspace.
