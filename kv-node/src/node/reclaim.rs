@@ -46,6 +46,7 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
                 pause_automatic_compactions(&shared, is_full).await;
                 should_flush = is_full;
             }
+            schedule.set_read_only(is_full);
             if is_full {
                 // A failed write would stop the node, which can still serve reads.
                 if is_exhausted(&shared).await {

@@ -5,7 +5,8 @@
 //! replica due, because overwrites and the end of a retention period leave garbage too.
 //!
 //! Invariants: an unchanged replica is not compacted twice; the pause after a pass grows with the duration of the pass,
-//! so these compactions take a bounded share of one thread.
+//! so these compactions take a bounded share of one thread. A read-only node may postpone a bounded amount of these
+//! pauses to free deleted data.
 //!
 //! Not here: running the compactions (node, reclaim).
 
@@ -25,6 +26,10 @@ const ROUTINE: Pace = Pace { pause_factor: 99, pause_min: Duration::from_secs(30
 /// An aborted compaction of an unchanged replica is repeated after this time, in case other space was freed. Each
 /// attempt nearly fills the disk.
 const ABORT_BACKOFF: Duration = Duration::from_secs(60);
+
+/// The pauses that a read-only node may postpone, which pay for a minute of compactions. It compacts all replicas when it
+/// becomes read-only, and the deletions that make it writable again would otherwise wait four times as long as that took.
+const POSTPONED_PAUSE_MAX: Duration = Duration::from_secs(240);
 
 /// How long to pause after a pass.
 struct Pace {
@@ -52,9 +57,17 @@ pub struct Schedule {
     aborted: BTreeMap<ShardId, (Churn, Instant)>,
     /// The start and the end of the last pass.
     last_pass: Option<(Instant, Instant)>,
+    /// When the last pause would end if none had been postponed.
+    rested_at: Option<Instant>,
+    is_read_only: bool,
 }
 
 impl Schedule {
+    /// Records whether the node refuses writes for lack of space.
+    pub fn set_read_only(&mut self, is_read_only: bool) {
+        self.is_read_only = is_read_only;
+    }
+
     /// The shards to compact now, in order: those of full tenants first, then those with deletions, then by longest
     /// wait. Replicas whose compaction was aborted come last, because the others may free the space for them.
     pub fn due(&mut self, candidates: &[Candidate], now: Instant) -> Vec<ShardId> {
@@ -69,7 +82,8 @@ impl Schedule {
             let (has_changed, pace) = if is_full { (churn != before, URGENT) } else { (has_deletions, ROUTINE) };
             let aborted = self.aborted.get(&shard);
             let backs_off = aborted.is_some_and(|(tried, at)| *tried == churn && now < *at + ABORT_BACKOFF);
-            if has_changed && !backs_off && self.has_paused(&pace, now) {
+            let postpones_pause = has_deletions && aborted.is_none() && self.may_postpone_pause(now);
+            if has_changed && !backs_off && (postpones_pause || self.has_paused(&pace, now)) {
                 due.push((aborted.map(|(_, at)| *at), !is_full, !has_deletions, last.map(|(_, at)| *at), shard));
             }
         }
@@ -88,15 +102,23 @@ impl Schedule {
         self.aborted.insert(shard, (churn, now)).is_none()
     }
 
-    /// Returns whether the pause after the last pass is long enough for work that writers wait for.
+    /// Returns whether the pause after the last pass is long enough to compact the rows of deleted replicas.
     #[must_use]
     pub fn may_start_urgent(&self, now: Instant) -> bool {
-        self.has_paused(&URGENT, now)
+        self.may_postpone_pause(now) || self.has_paused(&URGENT, now)
     }
 
     /// Records a pass over one or more replicas.
     pub fn note_pass(&mut self, start: Instant, end: Instant) {
         self.last_pass = Some((start, end));
+        let with_pause = end.duration_since(start).saturating_mul(URGENT.pause_factor + 1);
+        self.rested_at = Some(self.rested_at.map_or(start, |rested_at| rested_at.max(start)) + with_pause);
+    }
+
+    fn may_postpone_pause(&self, now: Instant) -> bool {
+        self.is_read_only
+            && self.has_paused(&Pace { pause_factor: 0, ..URGENT }, now)
+            && self.rested_at.is_none_or(|rested_at| rested_at <= now + POSTPONED_PAUSE_MAX)
     }
 
     fn has_paused(&self, pace: &Pace, now: Instant) -> bool {
@@ -153,9 +175,25 @@ mod tests {
     }
 
     #[test]
+    fn a_read_only_node_frees_deleted_data_without_the_pause_for_its_first_pass() {
+        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        let end = start + Duration::from_secs(10);
+        let (before, written, deleted) = (candidate(1, 5, 0, true), candidate(1, 6, 0, true), candidate(1, 6, 9, true));
+        schedule.note_compacted(before.shard, before.churn, end);
+        schedule.note_pass(start, end);
+        let soon = end + URGENT.pause_min;
+        assert!(schedule.due(&[deleted], soon).is_empty(), "a tenant at its quota waits");
+        schedule.set_read_only(true);
+        assert!(schedule.due(&[written], soon).is_empty() && schedule.due(&[deleted], end).is_empty());
+        assert_eq!(schedule.due(&[deleted], soon), [deleted.shard]);
+        assert!(schedule.may_start_urgent(soon));
+    }
+
+    #[test]
     fn constant_deletions_take_a_bounded_share_of_the_time_and_starve_no_shard() {
-        for (is_full, passes_expected) in [(true, 72), (false, 4)] {
+        for (is_full, is_read_only, passes_expected) in [(true, false, 72), (true, true, 77), (false, false, 4)] {
             let (mut schedule, start) = (Schedule::default(), Instant::now());
+            schedule.set_read_only(is_read_only);
             let (mut now, mut passes) = (start, [0, 0]);
             for round in 1.. {
                 if now >= start + HOUR {
@@ -172,7 +210,7 @@ mod tests {
                 passes[usize::try_from(shard.0).unwrap()] += 1;
                 now = end;
             }
-            assert_eq!(passes, [passes_expected / 2; 2]);
+            assert_eq!(passes, [passes_expected - passes_expected / 2, passes_expected / 2]);
         }
     }
 }
