@@ -1,5 +1,7 @@
 //! What was backed up comes back: whole, as of one moment, in clusters of other shapes; what was damaged is refused by name.
 
+mod shards;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -162,6 +164,38 @@ async fn a_snapshot_outlasts_an_election_and_an_interruption_but_expires_soon_af
     let resumed = create(&other.endpoints(), &stopped, &["--resume"]).await?;
     assert_eq!(digest(&resumed, "default")?, digest(&original, "default")?);
     other.finish().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: waits for a snapshot to expire"]
+async fn a_killed_backup_with_a_long_pin_is_resumed_after_a_default_pin_has_expired() -> Result<()> {
+    let directories = [tempfile::tempdir()?, tempfile::tempdir()?];
+    let [killed, other] = directories.each_ref().map(|directory| directory.path().display().to_string());
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
+    fill(&client).await?;
+    kvctl::expect(&endpoints, &["keyspace", "create", "other"], 0).await?;
+    kvctl::expect(&endpoints, &["backup", "create", &killed, "--pin", "11m"], 2).await?;
+    let arguments = ["backup", "create", &killed, "--only", "default", "--rate", "1KiB", "--pin", "10m"];
+    let mut running = kvctl::start(&endpoints, &arguments)?;
+    planned(Path::new(&killed)).await?;
+    running.kill().await?;
+
+    create(&endpoints, &other, &["--only", "other"]).await?;
+    let manifest = files_below(Path::new(&other))?.into_iter().find(|file| file.ends_with("manifest.json"));
+    let manifest: Value = serde_json::from_slice(&std::fs::read(manifest.context("no manifest")?)?)?;
+    let at = Timestamp(manifest["content"]["at"].as_u64().context("a timestamp")?);
+    wait::until("the default pin to expire", Duration::from_secs(100), || async {
+        client.keyspace("other").put("key", "later").await?;
+        let error = client.keyspace("other").as_of(at).get("key").await.err().context("it is still readable")?;
+        ensure!(error.service().is_some_and(|error| error.reason() == "SNAPSHOT_UNAVAILABLE"), "{error}");
+        Ok(())
+    })
+    .await?;
+    client.put("k9/later", "later").await?;
+    let resumed = create(&endpoints, &killed, &["--resume"]).await?;
+    ensure!(resumed["keyspaces"][0]["entries"] == 10_000, "{resumed}");
     cluster.finish().await
 }
 

@@ -29,7 +29,7 @@ use crate::progress::Progress;
 use crate::target::Target;
 use crate::users::Users;
 
-pub use crate::snapshot::SnapshotPins;
+pub use crate::snapshot::{PIN_MAX, PIN_MIN, SnapshotPins};
 
 /// The options of [`create`].
 #[derive(Clone, Debug, Default)]

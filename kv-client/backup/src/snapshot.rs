@@ -26,10 +26,10 @@ use crate::plan::{Plan, PlannedKeyspace};
 use crate::target::Target;
 
 /// The shortest pin. Two thirds of it are left for the retries of a renewal, which is enough for many elections.
-const PIN_MIN: Duration = Duration::from_secs(30);
+pub const PIN_MIN: Duration = Duration::from_secs(30);
 
 /// The longest pin, which a stopped backup also gets for its resumption.
-const PIN_MAX: Duration = Duration::from_secs(10 * 60);
+pub const PIN_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// A pin lasts for at least 1/N of the snapshot's age.
 const AGE_DIVISOR: u32 = 4;
@@ -52,7 +52,11 @@ const COMPRESSION_RATIO: u64 = 5;
 
 /// The pins of a backup's snapshot that can be renewed.
 #[derive(Debug, Default)]
-pub struct SnapshotPins(Vec<KeyspacePin>);
+pub struct SnapshotPins {
+    pins: Vec<KeyspacePin>,
+    /// The shortest pin that the user has asked for.
+    requested: Duration,
+}
 
 #[derive(Debug)]
 struct KeyspacePin {
@@ -61,6 +65,17 @@ struct KeyspacePin {
 }
 
 impl SnapshotPins {
+    /// Creates pins that last at least `duration`, within [`PIN_MIN`] and [`PIN_MAX`]. A backup whose process is killed
+    /// can be resumed for two thirds of that time or more.
+    #[must_use]
+    pub fn at_least(duration: Duration) -> Self {
+        Self { pins: Vec::new(), requested: duration }
+    }
+
+    fn shortest(&self) -> Duration {
+        self.requested.clamp(PIN_MIN, PIN_MAX)
+    }
+
     /// Pins a timestamp at which all keyspaces can be read. Returns it and the value of [`Plan::until_ms`].
     pub(crate) async fn take(
         &mut self,
@@ -70,34 +85,35 @@ impl SnapshotPins {
     ) -> Result<(Timestamp, u64)> {
         if !can_renew(client).await? {
             let bytes = keyspaces.iter().map(|planned| planned.bytes).fold(0, u64::saturating_add);
-            let keep_ms = fixed_pin_ms(bytes, bytes_per_second);
+            let keep_ms = fixed_pin_ms(bytes, bytes_per_second).max(millis(self.shortest()));
             let until_ms = now_ms() + keep_ms;
             return Ok((pin_all(client, keyspaces, Duration::from_millis(keep_ms)).await?, until_ms));
         }
-        let renew_at = Instant::now() + PIN_MIN / RENEWALS_PER_PIN;
-        let at = pin_all(client, keyspaces, PIN_MIN).await?;
-        *self = Self::of(client, keyspaces, at, renew_at);
+        let renew_at = Instant::now() + self.shortest() / RENEWALS_PER_PIN;
+        let at = pin_all(client, keyspaces, self.shortest()).await?;
+        self.track(client, keyspaces, at, renew_at);
         Ok((at, latest_expiry_ms()))
     }
 
     /// Takes over the pins of an unfinished backup. They may be about to expire, so their renewal is due.
     pub(crate) async fn resume(&mut self, client: &Client, plan: &Plan) -> Result<()> {
         if can_renew(client).await? {
-            *self = Self::of(client, &plan.keyspaces, plan.at(), Instant::now());
+            self.track(client, &plan.keyspaces, plan.at(), Instant::now());
         }
         Ok(())
     }
 
-    fn of(client: &Client, keyspaces: &[PlannedKeyspace], at: Timestamp, renew_at: Instant) -> Self {
+    fn track(&mut self, client: &Client, keyspaces: &[PlannedKeyspace], at: Timestamp, renew_at: Instant) {
         let snapshots = keyspaces.iter().map(|planned| client.keyspace(&planned.name).as_of(at));
-        Self(snapshots.map(|snapshot| KeyspacePin { snapshot, renew_at }).collect())
+        self.pins = snapshots.map(|snapshot| KeyspacePin { snapshot, renew_at }).collect();
     }
 
     /// Keeps renewing the pins. If the snapshot expires nevertheless, the copy's reads report it.
     pub(crate) async fn keep(&mut self) -> Infallible {
-        let renewals = self.0.iter_mut().map(|KeyspacePin { snapshot, renew_at }| {
+        let shortest = self.shortest();
+        let renewals = self.pins.iter_mut().map(|KeyspacePin { snapshot, renew_at }| {
             let age = Duration::from_millis(now_ms().saturating_sub(snapshot.timestamp().millis()));
-            keep_renewing(renew_at, age, move |keep| renew(snapshot.clone(), keep))
+            keep_renewing(renew_at, age, shortest, move |keep| renew(snapshot.clone(), keep))
         });
         join_all(renewals).await;
         pending().await
@@ -105,7 +121,7 @@ impl SnapshotPins {
 
     /// Like [`SnapshotPins::keep`], and also updates the expiry in the plan's file.
     pub(crate) async fn keep_with_plan(&mut self, target: &Target, mut plan: Plan) -> Infallible {
-        let is_renewed = !self.0.is_empty();
+        let is_renewed = !self.pins.is_empty();
         let update_plan = async {
             loop {
                 // Only a resumption and pruning read the stored expiry, so a failed write is ignored.
@@ -124,13 +140,13 @@ impl SnapshotPins {
 
     /// Leaves the pins to expire, for a backup that is finished or cannot be resumed.
     pub(crate) fn clear(&mut self) {
-        self.0.clear();
+        self.pins.clear();
     }
 
     /// Keeps the snapshot of a stopped backup for ten minutes, so that the backup can be resumed. If the cluster cannot
     /// be reached, the pins expire as before.
     pub async fn keep_for_resumption(&self) {
-        join_all(self.0.iter().map(|pin| renew(pin.snapshot.clone(), PIN_MAX))).await;
+        join_all(self.pins.iter().map(|pin| renew(pin.snapshot.clone(), PIN_MAX))).await;
     }
 }
 
@@ -175,6 +191,7 @@ async fn renew(snapshot: Snapshot, keep: Duration) -> bool {
 async fn keep_renewing<F: Future<Output = bool>>(
     renew_at: &mut Instant,
     first_age: Duration,
+    shortest: Duration,
     mut renew: impl FnMut(Duration) -> F,
 ) -> Infallible {
     let start = Instant::now();
@@ -184,7 +201,7 @@ async fn keep_renewing<F: Future<Output = bool>>(
         sleep_until(*renew_at).await;
         let sent = Instant::now();
         let age = first_age + (sent - start);
-        let keep = (age / AGE_DIVISOR).max(latency * LATENCY_FACTOR).clamp(PIN_MIN, PIN_MAX);
+        let keep = (age / AGE_DIVISOR).max(latency * LATENCY_FACTOR).clamp(shortest, PIN_MAX);
         if renew(keep).await {
             interval = keep / RENEWALS_PER_PIN;
             *renew_at = sent + interval;
@@ -225,7 +242,9 @@ mod tests {
             is_renewed
         };
         let mut renew_at = start + PIN_MIN / RENEWALS_PER_PIN;
-        timeout(Duration::from_secs(seconds), keep_renewing(&mut renew_at, Duration::ZERO, renew)).await.unwrap_err();
+        timeout(Duration::from_secs(seconds), keep_renewing(&mut renew_at, Duration::ZERO, PIN_MIN, renew))
+            .await
+            .unwrap_err();
         (expiry.get() - Instant::now()).as_secs()
     }
 
@@ -235,6 +254,19 @@ mod tests {
             let left = seconds_left(seconds, 10, 0..0).await;
             assert!((left_max / 2..=left_max).contains(&left), "{left} s after a backup of {seconds} s");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn every_renewal_lasts_as_long_as_the_user_has_asked() {
+        let shortest = SnapshotPins::at_least(Duration::from_secs(300)).shortest();
+        let (mut renew_at, mut renewals) = (Instant::now(), Vec::new());
+        let renew = |keep| {
+            renewals.push(keep);
+            std::future::ready(true)
+        };
+        let renewing = keep_renewing(&mut renew_at, Duration::ZERO, shortest, renew);
+        timeout(Duration::from_secs(250), renewing).await.unwrap_err();
+        assert_eq!(renewals, [Duration::from_secs(300); 3]);
     }
 
     #[tokio::test(start_paused = true)]

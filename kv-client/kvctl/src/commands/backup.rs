@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use futures::FutureExt as _;
-use kv_backup::create::{self, SnapshotPins, create_with_pins};
+use kv_backup::create::{self, PIN_MAX, PIN_MIN, SnapshotPins, create_with_pins};
 use kv_backup::error::BackupError;
 use kv_backup::key_counts::KeyCounts;
 use kv_backup::listing::{Listed, elsewhere, restorable};
@@ -37,6 +37,7 @@ use crate::commands::backup::target::{TARGETS, TargetArg, failed, rate};
 use crate::commands::backup::verify::VerifyArgs;
 use crate::commands::diagnose::doctor::restores;
 use crate::context::Context;
+use crate::io::duration;
 use crate::io::exit::{Exit, Failure};
 use crate::io::output::{Grid, Output, Text, toned};
 use crate::io::progress;
@@ -86,9 +87,18 @@ pub(crate) struct CreateArgs {
     /// Resume the last backup after an interruption
     #[arg(long, conflicts_with_all = ["only", "incremental", "users"])]
     resume: bool,
+    /// Pin the snapshot for at least this long, up to 10m, which leaves more time for --resume if kvctl is killed
+    #[arg(long, value_name = "DURATION", value_parser = pin, default_value = "30s")]
+    pin: Duration,
     /// Maximum bytes per second, such as 20MiB
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<u64>,
+}
+
+fn pin(text: &str) -> Result<Duration, String> {
+    let pin = duration::parse(text)?;
+    let expected = || format!("expected {} to {}", human::duration(PIN_MIN), human::duration(PIN_MAX));
+    (PIN_MIN..=PIN_MAX).contains(&pin).then_some(pin).ok_or_else(expected)
 }
 
 impl Context {
@@ -128,7 +138,7 @@ impl Context {
 
     /// Handles signals itself, because a backup that is stopped or has failed needs a longer pin to be resumed.
     async fn create_backup(&self, args: &CreateArgs) -> Result<Exit, Failure> {
-        let (progress, mut pins) = (Progress::new(args.rate), SnapshotPins::default());
+        let (progress, mut pins) = (Progress::new(args.rate), SnapshotPins::at_least(args.pin));
         let done = self.unless_stopped(self.create_and_show(args, &progress, &mut pins)).await;
         if done.is_err() {
             // A second signal ends the wait.

@@ -63,8 +63,8 @@ pub(crate) fn failed(error: BackupError) -> Failure {
         BackupError::Damaged { .. } => Failure::no("DAMAGED", text).ending(Exit::Problems),
         BackupError::Refused { why, advice } => Failure::no("REFUSED", why).advise(advice),
         BackupError::TooSlow(_) => Failure::no("SNAPSHOT_UNAVAILABLE", text).advise(
-            "create a new backup, without --resume; if its snapshot expires too, increase the keyspace's retention, or \
-             back up fewer keyspaces at a time, without --rate",
+            "create a new backup, without --resume; --pin 10m keeps its snapshot longer. If that expires too, increase \
+             the keyspace's retention, or back up fewer keyspaces at a time, without --rate",
         ),
     }
 }
