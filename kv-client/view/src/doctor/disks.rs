@@ -132,7 +132,10 @@ fn finding_of(cluster: &ClusterState<'_>, disk: &LowDisk<'_>, ids: &[u64]) -> Fi
                 format!("{names} {refuse} disk is full: {space}{}", pending(garbage)),
             )
             .help("free disk space on its machine; writes resume automatically", df_command)
-            .help("or delete keys or a keyspace; see which are the largest", "kvctl shard list")
+            .help(
+                "or delete keys or a keyspace, which may free nothing until 200 MiB are free; see the largest",
+                "kvctl shard list",
+            )
         }
         Shortage::Near => {
             let what = format!("{names} will soon refuse writes for lack of disk space: {space}");
