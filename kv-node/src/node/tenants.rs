@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use kv_keys::backup_key;
 use kv_proto::bookmark::UNDO_PREFIX;
-use kv_proto::ids::NodeId;
+use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::access::v1::Tenant;
 use kv_proto::pb::admin::v1::LinkRole;
 use kv_proto::pb::v1::RequestHeader;
@@ -27,11 +27,25 @@ const UNKNOWN_TENANT_GRACE: Duration = Duration::from_secs(600);
 /// Passes between two size estimates, which come from the storage engine's tables.
 const SIZES_EVERY: u32 = 10;
 
+/// The shards that this node led at its last measurement.
+#[derive(Default)]
+struct MeasuredShards(BTreeSet<ShardId>);
+
+impl MeasuredShards {
+    /// Returns whether this pass must measure. Only leaders count, so a shard escapes its quota until its new leader has
+    /// measured it.
+    fn take_due(&mut self, round: u32, led_shards: BTreeSet<ShardId>) -> bool {
+        let has_changed = self.0 != led_shards;
+        self.0 = led_shards;
+        has_changed || round.is_multiple_of(SIZES_EVERY)
+    }
+}
+
 /// Runs the job until cancelled.
 pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut version = shared.current.watch();
     let mut unknown = BTreeMap::new();
-    let mut measured_shards = BTreeSet::new();
+    let mut measured_shards = MeasuredShards::default();
     for round in 0_u32.. {
         shared.quotas.tick();
         let view = shared.view.load_full();
@@ -42,10 +56,8 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
             }
         }
         if view.policies().tenants().next().is_some() {
-            // Only leaders count, so a shard escapes its quota until its new leader has measured it.
-            let led_shards: BTreeSet<_> = leaders(&shared).map(|replica| replica.shard()).collect();
-            if round.is_multiple_of(SIZES_EVERY) || led_shards != measured_shards {
-                measured_shards = led_shards;
+            let led_shards = leaders(&shared).map(|replica| replica.shard()).collect();
+            if measured_shards.take_due(round, led_shards) {
                 measure(&shared).await;
             }
         }
@@ -133,4 +145,18 @@ fn undo_log_bytes(shared: &NodeShared, view: &CatalogView, shard: &ShardInfo) ->
     let space = shared.routing(view).space(&header).ok()?;
     let range = kv_proto::keys::range(space.id, space.layout, UNDO_PREFIX, &[UNDO_PREFIX, b"\xff"].concat())?;
     Some(shared.host.context().data().estimated_bytes_in(shard.id(), &range))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shard_counts_toward_its_quota_in_the_first_pass_after_its_election() {
+        let mut measured = MeasuredShards::default();
+        let mut is_due = |round, led: &[u64]| measured.take_due(round, led.iter().copied().map(ShardId).collect());
+        // A node that has just started leads nothing.
+        assert_eq!([is_due(0, &[]), is_due(1, &[]), is_due(2, &[7]), is_due(3, &[7])], [true, false, true, false]);
+        assert_eq!([is_due(4, &[8]), is_due(5, &[8]), is_due(SIZES_EVERY, &[8])], [true, false, true]);
+    }
 }

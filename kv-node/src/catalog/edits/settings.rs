@@ -54,3 +54,26 @@ pub fn rotate_storage_keys(
     change.put(Record::Cluster(Cluster { storage_key_generation: key_generation, ..cluster }));
     Ok((change, RotateStorageKeysResponse { key_generation }))
 }
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::admin::v1::Setting;
+
+    use super::*;
+
+    #[test]
+    fn a_setting_that_older_nodes_would_ignore_waits_for_its_feature_level() {
+        for (name, value) in [("redis_version", "8.0.0"), ("connections_max", "1000"), ("disk_free_min", "1GiB")] {
+            let set = vec![Setting { name: name.into(), value: value.into() }];
+            let request = UpdateSettingsRequest { set, reset: Vec::new() };
+            let update_at = |feature_level| {
+                let cluster = Some(Cluster { feature_level, ..Cluster::default() });
+                let updated = update(&Records { cluster, ..Records::default() }, &request, &Config::default());
+                updated.map(|(change, _)| !change.is_empty()).map_err(|error| error.to_string())
+            };
+            let refusal = update_at(LIVE_LIMITS - 1).unwrap_err();
+            assert!(refusal.contains(name) && refusal.contains("require feature level 17"), "{refusal}");
+            assert_eq!(update_at(LIVE_LIMITS), Ok(true), "{name}");
+        }
+    }
+}
