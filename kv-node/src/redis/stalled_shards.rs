@@ -43,3 +43,32 @@ impl StalledShards {
         result
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn only_a_timeout_pauses_a_shard_and_only_that_shard() {
+        let (stalled, clock) = (StalledShards::default(), Cell::new(Instant::now()));
+        let is_attempted = |shard: u64, duration: Duration, result: Result<()>| {
+            let mut has_run = false;
+            let read = || {
+                has_run = true;
+                clock.set(clock.get() + duration);
+                result
+            };
+            let result = stalled.read(ShardId(shard), || clock.get(), read);
+            assert!(has_run || result.is_err());
+            has_run
+        };
+        assert!(is_attempted(1, Duration::ZERO, Err(CommandError::Unreadable)));
+        assert!(is_attempted(1, READ_TIMEOUT, Ok(())));
+        assert!(is_attempted(1, READ_TIMEOUT, Err(CommandError::Unreadable)));
+        assert!(!is_attempted(1, Duration::ZERO, Ok(())));
+        assert!(is_attempted(2, STALL_PAUSE, Ok(())));
+        assert!(is_attempted(1, Duration::ZERO, Ok(())));
+    }
+}
