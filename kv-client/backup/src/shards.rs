@@ -8,13 +8,21 @@
 
 use bytes::Bytes;
 use kv_client::latest::admin::CreateKeyspaceRequest;
-use kv_proto::limits::{KEY_BYTES_MAX, KEYSPACE_SHARDS_MAX};
+use kv_proto::limits::KEY_BYTES_MAX;
+use kv_proto::slot::Slots;
 
 use crate::manifest::{KeyspaceBackup, PartListing};
 use crate::part::KeySpan;
 
+/// The destination may be much smaller than the source, and must create all replicas within the restore's timeout even on
+/// slow disks. A larger keyspace splits further as it is filled.
+const SHARDS_MAX: u16 = 128;
+
 /// The catalog stores all shards of a new keyspace in one transaction, and each split key twice.
 const SPLIT_KEYS_BYTES_MAX: usize = 256 << 10;
+
+/// The first and the last key of a shard.
+type Bounds<'k> = (&'k [u8], &'k [u8]);
 
 /// Adds the shards of a full backup to the request that creates its keyspace. `span` returns a file's first and last key.
 pub(crate) fn with_shards<'s>(
@@ -23,20 +31,31 @@ pub(crate) fn with_shards<'s>(
     span: impl Fn(&PartListing) -> Option<&'s KeySpan>,
 ) -> CreateKeyspaceRequest {
     let sequences = full.parts.chunk_by(|one, next| sequence(one) == sequence(next));
+    let bounds = sequences.map(|files| {
+        Some((files.iter().find_map(&span)?.first.as_slice(), files.iter().rev().find_map(&span)?.last.as_slice()))
+    });
+    let bounds: Vec<Option<Bounds<'_>>> = bounds.collect();
     let (shards, split_keys) = if full.settings.is_range {
-        let bounds = sequences.filter_map(|files| {
-            Some((&files.iter().find_map(&span)?.first, &files.iter().rev().find_map(&span)?.last))
-        });
-        let bounds: Vec<_> = bounds.collect();
-        let neighbours = bounds.iter().zip(bounds.iter().skip(1));
+        let neighbours = bounds.iter().flatten().zip(bounds.iter().flatten().skip(1));
         let keys = within_limits(neighbours.filter_map(|((_, last), (first, _))| separator(last, first)).collect());
-        (keys.len() + 1, keys)
+        (u16::try_from(keys.len() + 1).ok(), keys)
     } else {
-        (sequences.count(), Vec::new())
+        (equal_shards(&bounds), Vec::new())
     };
-    // A keyspace that was never split gets the new cluster's default.
-    let shards = if shards > 1 { u32::try_from(shards).unwrap_or(u32::MAX).min(KEYSPACE_SHARDS_MAX) } else { 0 };
+    // Otherwise the keyspace gets the new cluster's default.
+    let shards = shards.filter(|shards| *shards > 1).map_or(0, u32::from);
     CreateKeyspaceRequest { shards, split_keys, ..request }
+}
+
+/// Returns the number of a hash keyspace's shards, if as many equal shards would hold the same keys. Otherwise a file would
+/// straddle each boundary, and the restore could fill only one shard at a time.
+fn equal_shards(bounds: &[Option<Bounds<'_>>]) -> Option<u16> {
+    let shards = u16::try_from(bounds.len()).ok().filter(|shards| *shards <= SHARDS_MAX)?;
+    let fits = |(shard, bounds): (u16, &Option<Bounds<'_>>)| {
+        let slots = Slots::part(shard, shards);
+        bounds.is_none_or(|(first, last)| slots.is_some_and(|slots| slots.hold(first) && slots.hold(last)))
+    };
+    (0..shards).zip(bounds).all(fits).then_some(shards)
 }
 
 /// Returns a file's name without its number in the sequence.
@@ -50,11 +69,9 @@ fn separator(last: &[u8], first: &[u8]) -> Option<Bytes> {
     first.get(..=common).filter(|key| *key > last && key.len() <= KEY_BYTES_MAX).map(Bytes::copy_from_slice)
 }
 
-/// Drops every other key until a cluster accepts the rest.
+/// Drops every other key until the rest are within the limits.
 fn within_limits(mut keys: Vec<Bytes>) -> Vec<Bytes> {
-    while keys.len() >= KEYSPACE_SHARDS_MAX as usize
-        || keys.iter().map(Bytes::len).sum::<usize>() > SPLIT_KEYS_BYTES_MAX
-    {
+    while keys.len() >= usize::from(SHARDS_MAX) || keys.iter().map(Bytes::len).sum::<usize>() > SPLIT_KEYS_BYTES_MAX {
         keys = keys.into_iter().skip(1).step_by(2).collect();
     }
     keys
@@ -93,17 +110,20 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_keyspace_keeps_its_number_of_shards() {
-        assert_eq!(request(false, &[&["z a", "k c"], &[""], &["b a"]]), (3, Vec::new()));
-        assert_eq!(request(false, &[&["z a", "k c"]]), (0, Vec::new()));
-        assert_eq!(request(false, &vec![[""].as_slice(); 2000]).0, KEYSPACE_SHARDS_MAX);
+    fn a_hash_keyspace_keeps_its_number_of_shards_if_they_were_equal() {
+        // The slots of b, c, d and a are 3300, 7365, 11298 and 15495.
+        assert_eq!(request(false, &[&["b b"], &[""], &["d d", "a a"]]), (3, Vec::new()));
+        assert_eq!(request(false, &[&["b b"], &["c d"], &["a a"]]), (0, Vec::new()));
+        assert_eq!(request(false, &[&["b c", "d a"]]), (0, Vec::new()));
+        assert_eq!(request(false, &vec![[""].as_slice(); 128]).0, 128);
+        assert_eq!(request(false, &vec![[""].as_slice(); 129]).0, 0);
     }
 
     #[test]
     fn too_many_or_too_long_split_keys_are_thinned_evenly() {
         let keys = |count: usize, width: usize| (0..count).map(|key| Bytes::from(format!("{key:0width$}"))).collect();
-        assert_eq!(within_limits(keys(1023, 4)).len(), 1023);
-        assert_eq!(within_limits(keys(1024, 4))[..2], ["0001", "0003"]);
+        assert_eq!(within_limits(keys(127, 4)).len(), 127);
+        assert_eq!(within_limits(keys(128, 4))[..2], ["0001", "0003"]);
         assert_eq!(within_limits(keys(1000, KEY_BYTES_MAX)).len(), 62);
     }
 }

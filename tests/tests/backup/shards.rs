@@ -18,6 +18,7 @@ async fn a_restored_keyspace_has_the_shards_of_its_backup() -> Result<()> {
     run("keyspace create hash --shards 3").await?;
     run("keyspace create range --range --split m --split user:5 --split z").await?;
     for key in ["lemon", "mango", "user:49", "user:51"] {
+        client.keyspace("hash").put(key, "value").await?;
         client.keyspace("range").put(key, "value").await?;
     }
     create(&endpoints, &target, &["--only", "hash,range"]).await?;
