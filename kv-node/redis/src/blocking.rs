@@ -54,6 +54,8 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
     let claim_lock = claim.map(|claim| waiter.claim_lock(claim.min_idle_ms));
     let mut next_claimer = pin!(OptionFuture::from(claim_lock.as_deref().map(|lock| lock.lock())).fuse());
     let mut claim_guard = None;
+    // Only the woken reader learns that a change has made an entry idle sooner, so it checks once without the lock.
+    let mut was_woken = false;
     let (unblock, mut unblocked) = oneshot::channel();
     let _blocked = Blocked(client);
     {
@@ -73,12 +75,12 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
                 return if is_error == Ok(true) { Err(error("UNBLOCKED client unblocked via CLIENT UNBLOCK")) } else { Ok(nothing) };
             }
             () = sleep_until(deadline), if timeout_ms > 0 => return Ok(nothing),
-            () = waiter.woken() => {}
+            () = waiter.woken() => was_woken = claim.is_some(),
             guard = &mut next_claimer => {
                 claim_guard = guard;
                 continue;
             }
-            () = sleep_until(retry_at), if claim_guard.is_some() => {}
+            () = sleep_until(retry_at), if claim_guard.is_some() || was_woken => was_woken = false,
         }
         let JobResponse { reply, wait, .. } = session.ask(database, words.clone()).await?;
         if let Some(wait) = wait {
