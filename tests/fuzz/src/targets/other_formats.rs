@@ -2,6 +2,7 @@
 //! times, expiry columns, the element counter of gRPC requests, and the files of cgroups.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
 use argon2::{Algorithm, Argon2, Params, Version};
@@ -249,7 +250,8 @@ fn cgroup_files(input: &[u8]) -> Option<()> {
         fs::write(root.path().join(name), content).unwrap();
     }
     let sources = limit_sources(root.path());
-    assert!(sources.iter().all(|source| source.starts_with(&root)), "{sources:?}");
+    let is_inside = |source: &PathBuf| source.starts_with(&root) && source.iter().all(|part| part != "..");
+    assert!(sources.iter().all(is_inside), "{sources:?}");
     (!sources.is_empty()).then_some(())
 }
 
