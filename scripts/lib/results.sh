@@ -31,94 +31,127 @@ has_word() {
     [[ " $1 " == *" $2 "* ]]
 }
 
-# choose_stages FILE STAGE...: decides from the last result which stages run now (REMAINING), and which keep their result
-# (PASSED, STILL_FAILED). Without ONLY_STAGES, a part that did not pass resumes, and any other starts again.
+# previous FIELD: of the part's last result before this attempt.
+previous() {
+    json_text "$1" "$LOGS/previous.json"
+}
+
+# Decides from the previous result which of the STAGES run now (REMAINING). Without ONLY_STAGES, a part that did not pass
+# resumes, and any other starts again.
 choose_stages() {
-    local file="$1" stage passed='' failed=''
-    RESUMES=false REMAINING=() PASSED=() STILL_FAILED=()
-    if [[ -f "$file" && -z "${RESTART:-}" && (-n "${ONLY_STAGES:-}" || "$(json_text result "$file")" =~ failed|unfinished) ]]; then
-        RESUMES=true passed="$(json_text passed_steps "$file")" failed="$(json_text failed_steps "$file")"
+    local stage passed=''
+    RESUMES=false REMAINING=()
+    if [[ -z "${RESTART:-}" && (-n "${ONLY_STAGES:-}" || "$(previous result)" =~ failed|unfinished) ]]; then
+        RESUMES=true passed="$(previous passed_steps)"
     fi
-    for stage in "${@:2}"; do
-        if has_word "${ONLY_STAGES:-}" "$stage"; then
-            REMAINING+=("$stage")
-        elif has_word "$passed" "$stage"; then
-            PASSED+=("$stage")
-        elif [[ -z "${ONLY_STAGES:-}" ]]; then
-            REMAINING+=("$stage")
-        elif has_word "$failed" "$stage"; then
-            STILL_FAILED+=("$stage")
+    for stage in "${STAGES[@]}"; do
+        if [[ -n "${ONLY_STAGES:-}" ]]; then
+            ! has_word "$ONLY_STAGES" "$stage" || REMAINING+=("$stage")
+        else
+            has_word "$passed" "$stage" || REMAINING+=("$stage")
         fi
     done
 }
 
-# inherit_runs FILE KEPT: prints the earlier runs that still count: those of the stages in the list KEPT, and every violation
-# that was found on the present code.
-inherit_runs() {
-    local run stage is_same_code=false
-    [[ -z "$(current_result "$PART")" ]] || is_same_code=true
+# Sorts the stages of the previous result into lists:
+#
+#   UNTOUCHED    are not run in this attempt, and keep their result and their runs
+#   UNRESOLVED   failed, and are to run again, but have not ended yet
+#   OUTDATED     ran on other code than the present
+sort_previous_stages() {
+    local stage passed failed older code
+    passed="$(previous passed_steps)" failed="$(previous failed_steps)" older="$(previous older_steps)" code="$(previous code)"
+    UNTOUCHED='' UNRESOLVED='' OUTDATED=''
+    for stage in "${STAGES[@]}"; do
+        if ! has_word "${REMAINING[*]}" "$stage"; then
+            ! has_word "$passed $failed" "$stage" || UNTOUCHED+=" $stage"
+        elif has_word "$failed" "$stage" && [[ ! "${RESULTS[$stage]:-}" =~ passed|FAILED ]]; then
+            UNRESOLVED+=" $stage"
+        fi
+    done
+    # Also the stages that these need, such as a build.
+    for stage in "${STAGES[@]}" $failed; do
+        [[ "$code" == "$CODE" && " $older" != *" $stage@"* ]] || OUTDATED+=" $stage"
+    done
+}
+
+# failure_stands STAGE: a failure stays on record until its stage has ended on other code.
+failure_stands() {
+    has_word "$UNTOUCHED $UNRESOLVED" "$1" || ! has_word "$OUTDATED" "$1"
+}
+
+# Prints the previous runs that still count.
+inherited_runs() {
+    local run stage name
     while read -r run; do
-        stage="${run#*\"stage\":\"}"
-        if has_word "$2" "${stage%%\"*}"; then
+        stage="${run#*\"stage\":\"}" stage="${stage%%\"*}"
+        if has_word "$UNTOUCHED" "$stage"; then
             say "$run"
-        elif "$RESUMES" && [[ "$run" == *'"caught":1'* ]]; then
-            # The stage of the mutants resumes by itself.
-            say "$run"
-        elif "$is_same_code" && [[ "$run" =~ \"violations\":[1-9]|\"caught\":0 ]]; then
+        elif [[ "$run" == *'"caught":1'* ]]; then
+            # The stage of the mutants resumes by itself, unless it is named.
+            name="${run#*\"name\":\"}"
+            if "$RESUMES" && [[ -z "${ONLY_STAGES:-}" && -f "$ROOT/tests/mutants/${name%%\"*}.patch" ]]; then say "$run"; fi
+        elif [[ "$run" =~ \"violations\":[1-9]|\"caught\":0 ]] && failure_stands "$stage"; then
             [[ "$run" == '{"superseded"'* ]] || run="{\"superseded\":true,${run#\{}"
             say "$run"
         fi
-    done <"${1}l"
+    done <"$LOGS/previous.jsonl"
 }
 
-# inherit_attempts FILE KEPT: prints the attempts that did not pass on the present code, or in which a kept stage failed.
-inherit_attempts() {
-    local attempt stage failed result attempts=() kept=''
-    result="$(current_result "$PART")"
-    IFS=, read -ra attempts <<<"$(json_text earlier "$1")"
-    if [[ "$result" == failed || "$result" == unfinished ]]; then
-        failed="$(json_text failed_steps "$1")"
-        attempts+=("$result on $(json_text date "$1")${failed:+ ($failed)}")
-    fi
-    for attempt in "${attempts[@]}"; do
-        failed=''
-        for stage in $2; do
-            ! has_word "${attempt//[()]/ }" "$stage" || failed="$stage"
-        done
-        [[ -z "$result$failed" ]] || kept+="${kept:+, }${attempt# }"
+# Prints the earlier attempts that were interrupted on the present code, or whose failures stand.
+earlier_attempts() {
+    local attempt stage stages attempts=() repeated=() kept=''
+    IFS=, read -ra attempts <<<"$(previous earlier)"
+    for stage in $(previous failed_steps); do
+        has_word "$UNTOUCHED $UNRESOLVED" "$stage" || repeated+=("$stage")
     done
-    say "$kept"
+    ((${#repeated[@]} == 0)) || attempts+=("failed on $(previous date) (${repeated[*]})")
+    [[ "$(previous result)" != unfinished ]] || attempts+=("unfinished on $(previous date)")
+    for attempt in "${attempts[@]# }"; do
+        if [[ "$attempt" =~ ^(.*)\((.*)\)$ ]]; then
+            attempt="${BASH_REMATCH[1]}" stages=''
+            for stage in ${BASH_REMATCH[2]}; do
+                ! failure_stands "$stage" || stages+=" $stage"
+            done
+            [[ -z "$stages" ]] || kept+=", $attempt(${stages# })"
+        elif [[ "$(previous code)" == "$CODE" ]]; then
+            kept+=", $attempt"
+        fi
+    done
+    say "${kept#, }"
 }
 
-# inherit_commits FILE STAGE...: prints STAGE@COMMIT for those of the stages that ran on other code than the present.
-inherit_commits() {
-    local stage older
-    older="$(json_text older_steps "$1" | tr ' ' '\n')"
-    for stage in "${@:2}"; do
-        # The stage of the mutants resumes by itself, and so can have several commits.
-        grep "^$stage@" <<<"$older" && [[ "$stage" != mutants ]] && continue
-        [[ -n "$(current_result "$PART")" ]] || say "$stage@$(json_text commit "$1")"
-    done | paste -sd ' '
+# Prints STAGE@COMMIT for the results that come from other code than the present.
+older_commits() {
+    local stage
+    for stage in $UNTOUCHED $UNRESOLVED; do
+        previous older_steps | tr ' ' '\n' | grep "^$stage@" || ! has_word "$OUTDATED" "$stage" || say "$stage@$(previous commit)"
+    done
+    # The catches of mutants can come from several attempts.
+    if grep -q '"caught":1' "$LOGS/inherited"; then
+        previous older_steps | tr ' ' '\n' | grep '^mutants@' || true
+        [[ "$(previous code)" == "$CODE" ]] || say "mutants@$(previous commit)"
+    fi
 }
 
-# inherit FILE: takes over what still stands of the last result.
-inherit() {
-    local file="$1" kept=("${PASSED[@]}" "${STILL_FAILED[@]}")
-    EARLIER='' EARLIER_SECONDS=0 OLDER='' REMARKS=''
-    : >"$LOGS/inherited"
-    [[ -f "$file" ]] || return 0
-    inherit_runs "$file" "${kept[*]}" >"$LOGS/inherited"
-    EARLIER="$(inherit_attempts "$file" "${kept[*]}")"
+# Takes over the previous result's seed, time, skipped checks and remarks, if this attempt continues it.
+continue_previous() {
+    EARLIER_SECONDS=0 REMARKS=''
     "$RESUMES" || return 0
-    note "resuming; these stages keep their results: ${kept[*]:-none}"
+    note "resuming; these stages keep their results:${UNTOUCHED:- none}"
     # A fresh seed could avoid the failure.
-    TEST_SEED="${TEST_SEED:-$(json_text seed "$file")}"
-    ! grep -q '"caught":1' "$LOGS/inherited" || kept+=(mutants)
-    ((${#kept[@]} > 0)) || return 0
-    OLDER="$(inherit_commits "$file" "${kept[@]}")"
-    EARLIER_SECONDS="$(sed 's/.*"seconds":\([0-9]*\).*/\1/' "$file")"
-    REMARKS="$({ grep -oE ',"(scope|shared_cpus|predates|includes_unjudged)":("[^"]*"|true)' "$file" || true; } | tr -d '\n')"
-    json_text not_run "$file" | sed '/^$/d;s/; /\n/g' >"$TEST_SKIPS"
+    TEST_SEED="${TEST_SEED:-$(previous seed)}"
+    [[ -n "$UNTOUCHED" ]] || grep -q '"caught":1' "$LOGS/inherited" || return 0
+    EARLIER_SECONDS="$(sed 's/.*"seconds":\([0-9]*\).*/\1/' "$LOGS/previous.json")"
+    REMARKS="$({ grep -oE ',"(scope|shared_cpus|predates|includes_unjudged)":("[^"]*"|true)' "$LOGS/previous.json" || true; } | tr -d '\n')"
+    previous not_run | sed '/^$/d;s/; /\n/g' >"$TEST_SKIPS"
+}
+
+# Updates what stands of the previous result. The stage of the mutants reads the file.
+inherit() {
+    sort_previous_stages
+    inherited_runs >"$LOGS/inherited.new"
+    mv "$LOGS/inherited.new" "$LOGS/inherited"
 }
 
 # All runs of the part, each with the name of its stage. A line that is still being written is left out.
@@ -134,13 +167,16 @@ collect_runs() {
 
 # Replaces the part's pending result with the present state.
 record() {
-    local stage model result=passed passed=("${PASSED[@]}") failed=("${STILL_FAILED[@]}" "${FAILED_STAGES[@]}")
-    local file="$PENDING_RESULTS/$PART.json"
+    local stage model result=passed passed=() failed=("${FAILED_STAGES[@]}") file="$PENDING_RESULTS/$PART.json"
+    inherit
     [[ ! -s "$TEST_SKIPS" ]] || result=incomplete
+    for stage in $UNTOUCHED $UNRESOLVED; do
+        if has_word "$(previous failed_steps)" "$stage"; then failed+=("$stage"); else passed+=("$stage"); fi
+    done
     for stage in "${REMAINING[@]}"; do
         [[ "${RESULTS[$stage]:-}" != passed ]] || passed+=("$stage")
     done
-    ((${#passed[@]} == STAGE_COUNT)) || result=unfinished
+    ((${#passed[@]} == ${#STAGES[@]})) || result=unfinished
     ((${#failed[@]} == 0)) || result=failed
     model="$(sed -n 's/^model name[[:space:]]*: //p;T;q' /proc/cpuinfo | json_line)"
     collect_runs >"$file.new"
@@ -148,8 +184,8 @@ record() {
     {
         printf '{"part":"%s","commit":"%s","code":"%s","seed":"%s",' "$PART" "$COMMIT" "$CODE" "$TEST_SEED"
         printf '"date":"%s","seconds":%d,"result":"%s",' "$(date +%F)" "$((EARLIER_SECONDS + SECONDS))" "$result"
-        printf '"passed_steps":"%s","failed_steps":"%s","earlier":"%s",' "${passed[*]}" "${failed[*]}" "$EARLIER"
-        printf '"older_steps":"%s","not_run":"%s",' "$OLDER" "$(sort -u "$TEST_SKIPS" | json_line)"
+        printf '"passed_steps":"%s","failed_steps":"%s","earlier":"%s",' "${passed[*]}" "${failed[*]}" "$(earlier_attempts)"
+        printf '"older_steps":"%s","not_run":"%s",' "$(older_commits | sort -u | paste -sd ' ')" "$(sort -u "$TEST_SKIPS" | json_line)"
         printf '"machine":"%s cores (%s), Linux %s"%s}\n' "$CORES" "$model" "$(uname -r)" "$REMARKS"
     } >"$file.new"
     mv "$file.new" "$file"
@@ -174,7 +210,7 @@ after_stage() {
 # run_part PART JOBS STAGE...: runs the stages that choose_stages selects. FAILED_STAGES lists those that failed.
 run_part() {
     local jobs="$2" file TEST_SEED="${TEST_SEED:-}"
-    PART="$1" STAGE_COUNT=$(($# - 2)) SECONDS=0
+    PART="$1" STAGES=("${@:3}") SECONDS=0
     note "==== $PART"
     mkdir -p "$PENDING_RESULTS"
     exec 4>"$PENDING_RESULTS/$PART.lock"
@@ -183,8 +219,11 @@ run_part() {
     CODE="$(code_hash)"
     begin_run "$CARGO_TARGET_DIR/logs/proof/$PART/$(date +%F-%H%M%S)"
     file="$(result_file "$PART")"
-    choose_stages "$file" "${@:3}"
-    inherit "$file"
+    touch "$LOGS/previous.json"{,l}
+    if [[ -f "$file" ]]; then cp "$file" "$LOGS/previous.json" && cp "${file}l" "$LOGS/previous.jsonl"; fi
+    choose_stages
+    inherit
+    continue_previous
     use_seed "${TEST_SEED:-$((SRANDOM % 1000000000))}"
     plan "${REMAINING[@]}"
     record

@@ -10,13 +10,13 @@ from pathlib import Path
 
 LIBRARY = Path(__file__).resolve().parents[2] / "scripts/lib"
 
-# Each stage records a run. The stage that FAIL names fails, and the one that STOP names interrupts the script.
+# Each stage records a run. The stages that FAIL names fail, and the one that STOP names interrupts the script.
 SCRIPT = """
 set -euo pipefail
 for library in common suites results; do source "scripts/lib/$library.sh"; done
 stage_step() {
     local violations=0
-    [[ "$1" != "${FAIL:-}" ]] || violations=1
+    ! has_word "${FAIL:-}" "$1" || violations=1
     say "ran $1"
     printf '{"kind":"disk","violations":%d}\\n' "$violations" >"$KV_PROOF_RUNS/disk.jsonl"
     if [[ "$1" == "${STOP:-}" ]]; then kill $$ && sleep 60; fi
@@ -106,6 +106,25 @@ class ProofResults(unittest.TestCase):
         self.assertEqual((self.field("result"), self.field("failed_steps")), ("failed", "step:b"))
         self.assertRegex(self.field("earlier"), r"^failed on \S+ \(step:a\)$")
         self.assertEqual(self.runs(), [("a", 0, False), ("a", 1, True), ("b", 1, False), ("c", 0, False)])
+
+    def test_a_failure_outlasts_an_attempt_on_other_code_that_is_interrupted(self) -> None:
+        self.attempt(FAIL="b")
+        self.commit("fix.rs")
+        self.attempt(STOP="b")
+        self.bash('for library in common suites results; do source "scripts/lib/$library.sh"; done; publish_results')
+        self.assertEqual((self.field("result"), self.field("failed_steps")), ("failed", "step:b"))
+        self.assertIn(("b", 1, True), self.runs())
+        self.assertEqual(self.attempt(), ["b"])
+        self.assertEqual((self.field("result"), self.field("earlier"), len(self.runs())), ("passed", "", 3))
+
+    def test_one_fix_clears_two_failures_in_separate_attempts(self) -> None:
+        self.attempt(FAIL="a b")
+        self.commit("fix.rs")
+        self.attempt(ONLY_STAGES="step:a")
+        self.attempt(ONLY_STAGES="step:b")
+        self.assertEqual((self.field("result"), self.field("earlier")), ("passed", ""))
+        self.assertEqual(self.field("older_steps"), f"step:c@{self.first}")
+        self.assertEqual(self.runs(), [("a", 0, False), ("b", 0, False), ("c", 0, False)])
 
     def test_one_stage_does_not_pass_a_part(self) -> None:
         self.assertEqual(self.attempt(ONLY_STAGES="step:b"), ["b"])
