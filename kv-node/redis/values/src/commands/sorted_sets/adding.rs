@@ -71,18 +71,18 @@ pub(super) fn zadd(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
 /// Sets the scores that the flags permit, and returns the reply of ZADD.
 pub(crate) fn add(db: &mut Db, key: &Bytes, flags: Flags, members: &[Member]) -> Result<Reply> {
     let mut set = SortedSet::or_new(db, key)?;
-    let length = set.len();
-    let mut changed = 0;
+    let (mut added, mut changed) = (0, 0);
     let mut last = None;
     for (member, given) in members {
         let before = set.score(member)?;
         last = flags.decide(before, *given)?;
         if let Some(score) = last.filter(|_| last != before) {
             set.put(member, score)?;
+            added += u64::from(before.is_none());
             changed += 1;
         }
     }
-    let count = if flags.counts_changed { changed } else { set.len() - length };
+    let count = if flags.counts_changed { changed } else { added };
     if changed > 0 {
         db.notify('z', if flags.increments { "zincr" } else { "zadd" }, key);
     }
