@@ -1,7 +1,7 @@
 //! TLS for clients and mutual TLS between nodes, with certificates issued by the cluster or supplied by the operator.
 //!
 //! Each node derives the same certificate authority (CA) from the cluster secret and issues its own certificate, so
-//! operators need not distribute or renew certificates. A client that pins the CA's [`Fingerprint`] can authenticate a
+//! operators need not distribute or renew certificates. A client that pins the CA's [`fingerprint`] can authenticate a
 //! node without checking its host name.
 //!
 //! Not here: authorization (kv-node, access).
