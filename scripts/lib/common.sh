@@ -73,16 +73,12 @@ try_lock_tests() {
 TEST_PACKAGES=(--locked --workspace --features kv-node/failpoints)
 TEST_BUILD=("${TEST_PACKAGES[@]}" --config "build.rustc-workspace-wrapper='$ROOT/scripts/lib/unoptimised-tests'")
 
-# Builds all test programs and the binaries that they start, into $CARGO_TARGET_DIR/debug.
-build_tests() {
-    link_rocksdb
-    (cd "$ROOT" && cargo build "${TEST_BUILD[@]}" --bins --examples --tests)
-}
-
-# The same without the tests. Without the examples, dependencies would get other features, and be compiled again.
+# Builds the binaries that tests start, into $CARGO_TARGET_DIR/debug. Arguments are passed to cargo. Without the examples,
+# dependencies would get other features than for the tests, and be compiled again.
+# shellcheck disable=SC2120
 build_test_programs() {
     link_rocksdb
-    (cd "$ROOT" && cargo build "${TEST_BUILD[@]}" --bins --examples)
+    (cd "$ROOT" && cargo build "${TEST_BUILD[@]}" --bins --examples "$@")
 }
 
 # Cargo's options for the optimised build of a local cluster (docs/adr/0008). kv-node is the largest crate and the last,

@@ -26,11 +26,6 @@ current_result() {
     if [[ -f "$file" && "$(json_text code "$file")" == "$(code_hash)" ]]; then json_text result "$file"; fi
 }
 
-# has_word LIST WORD
-has_word() {
-    [[ " $1 " == *" $2 "* ]]
-}
-
 # previous FIELD: of the part's last result before this attempt.
 previous() {
     json_text "$1" "$LOGS/previous.json"

@@ -17,6 +17,11 @@ before_stage() { :; }
 during_stages() { :; }
 after_stage() { :; }
 
+# has_word LIST WORD
+has_word() {
+    [[ " $1 " == *" $2 "* ]]
+}
+
 # begin_run DIRECTORY: starts an empty list of skipped tests, and keeps the logs of the stages in DIRECTORY.
 begin_run() {
     LOGS="$1"
@@ -44,7 +49,7 @@ plan() {
     for stage in "$@"; do
         read -ra needed <<<"${NEEDS[$stage]:-${NEEDS[${stage%%:*}]:-}}"
         plan "${needed[@]}"
-        [[ " ${PLAN[*]} " == *" $stage "* ]] || PLAN+=("$stage")
+        has_word "${PLAN[*]}" "$stage" || PLAN+=("$stage")
     done
 }
 

@@ -64,7 +64,7 @@ stage_tools() (
 
 # The one build of all test programs and binaries.
 stage_build() {
-    build_tests
+    build_test_programs --tests
     # With these lists cargo-nextest does not call cargo again, so it never waits for the lock that clippy holds.
     cargo metadata --locked --format-version 1 >"$BUILT/metadata.json"
     cargo nextest list "${TEST_BUILD[@]}" --bins --tests --list-type binaries-only --message-format json >"$BUILT/tests.json"
