@@ -1,6 +1,6 @@
 //! Benchmarks backup and restore throughput, put latency during backups and archiving, and the change archive's lag.
 //!
-//! Not here: correctness (`tests/tests/backup.rs`).
+//! Not here: correctness (`tests/tests/backup/restore.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,7 +1,7 @@
 //! Benchmarks the expiry of a million keys within a minute: time to removal, disk space freed, and concurrent put
 //! latency.
 //!
-//! Not here: whether reads hide expired keys on time (`tests/tests/expiry.rs`).
+//! Not here: whether reads hide expired keys on time (`tests/tests/data/expiry.rs`).
 
 use std::fs;
 use std::time::{Duration, Instant};

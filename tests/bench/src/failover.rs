@@ -1,6 +1,6 @@
 //! Benchmarks failover: how long a shard's writes stall after its leader is killed.
 //!
-//! Not here: durability of acknowledged writes (`tests/tests/faults.rs`).
+//! Not here: durability of acknowledged writes (`tests/tests/cluster/node_crashes.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

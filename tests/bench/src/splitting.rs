@@ -1,6 +1,6 @@
 //! Benchmarks write latency during repeated shard splits, for keys that move to the new shard and keys that stay.
 //!
-//! Not here: correctness (`tests/tests/splits.rs`).
+//! Not here: correctness (`tests/tests/cluster/splits.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,6 +1,6 @@
 //! Benchmarks single-shard, cross-shard and contended transactions, and snapshots under write load.
 //!
-//! Not here: serializability (`tests/tests/transactions.rs`).
+//! Not here: serializability (`tests/tests/data/transactions.rs`).
 
 use std::collections::BTreeMap;
 use std::future::Future;

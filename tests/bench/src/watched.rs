@@ -1,6 +1,6 @@
 //! Benchmarks put latency and event delivery latency with thousands of open watches, on kv and etcd in turn.
 //!
-//! Not here: completeness of events (`tests/tests/watch.rs`).
+//! Not here: completeness of events (`tests/tests/data/watch.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

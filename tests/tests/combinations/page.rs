@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::guarantees::Tests;
+use crate::repository::guarantees::Tests;
 
 const FEATURES: [&str; 12] = [
     "TTLs",

@@ -62,7 +62,7 @@ impl Site {
 }
 
 fn example(language: &str) -> Result<&'static str> {
-    let mut blocks = include_str!("../../docs/apply.md").split("```");
+    let mut blocks = include_str!("../../../docs/apply.md").split("```");
     blocks.find_map(|block| block.strip_prefix(language)).context("the page has no example")
 }
 

@@ -28,13 +28,13 @@ async fn a_random_storm_breaks_no_promise() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: a fixed schedule of the faults that the gate's random storm draws from"]
 async fn the_worst_of_all_at_once_breaks_no_promise() -> Result<()> {
-    weathered("scheduled", Schedule::parse(include_str!("../schedules/worst.txt"))?).await
+    weathered("scheduled", Schedule::parse(include_str!("../../schedules/worst.txt"))?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: another storm; the gate's random storm has the same fault"]
 async fn boots_with_wrong_clocks_break_no_promise() -> Result<()> {
-    weathered("scheduled", Schedule::parse(include_str!("../schedules/clocks.txt"))?).await
+    weathered("scheduled", Schedule::parse(include_str!("../../schedules/clocks.txt"))?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -129,7 +129,7 @@ impl Servers {
             return Ok(None);
         };
         let files = tempfile::tempdir()?;
-        let script = include_str!("../postgres/certificates.sh");
+        let script = include_str!("../../postgres/certificates.sh");
         let made = Ran::of(Command::new("bash").args(["-c", script]).current_dir(&files)).await?;
         ensure!(made.code == Some(0), "making certificates with openssl: {}", made.stderr);
         let passwords = files.path().join("passwords");

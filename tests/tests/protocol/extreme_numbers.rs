@@ -176,7 +176,7 @@ async fn rest_parameters(cluster: &Cluster) -> Result<()> {
         "18446744073709551615s1000ms",
         "1e308",
     ];
-    for line in include_str!("../../kv-node/web/routes.txt").lines() {
+    for line in include_str!("../../../kv-node/web/routes.txt").lines() {
         let words: Vec<&str> = line.split([' ', '(', ')', ',']).filter(|word| !word.is_empty()).collect();
         let [method, path, _, parameters @ ..] = &words[..] else { continue };
         if *method != "GET" && !path.starts_with("/v1/keyspaces/{keyspace}/") {

@@ -12,7 +12,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::markers::{marker, search};
 use super::{one_secure_node, run};
-use crate::ingestion::{SMALL_WRITE_BUFFER, reached};
+use crate::transfer::ingestion::{SMALL_WRITE_BUFFER, reached};
 
 const KEYS: usize = 3000;
 

@@ -1,0 +1,12 @@
+//! Reads, writes, transactions, TTLs and watches.
+
+mod calls;
+mod cross_shard;
+mod expiry;
+mod phantoms;
+mod redis_values;
+mod retention;
+mod routing;
+mod transactions;
+mod watch;
+mod watch_lineage;

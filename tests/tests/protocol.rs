@@ -1,0 +1,11 @@
+//! Connections, input validation, compression and overload on the client ports.
+
+mod advertised_addresses;
+mod bad_input;
+mod connections;
+mod extreme_numbers;
+mod generated_clients;
+mod open_files;
+mod overload;
+mod request_compression;
+mod wire_compression;

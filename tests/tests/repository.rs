@@ -1,0 +1,8 @@
+//! Checks of the source tree and the manual. They start no nodes, so the gate runs them with the unit tests.
+
+pub(crate) mod guarantees;
+mod manual;
+mod mutants;
+mod product;
+mod style;
+mod vocabulary;
