@@ -13,8 +13,8 @@ source "$ROOT/scripts/lib/stages.sh"
 BUILT="$CARGO_TARGET_DIR/debug"
 # Each language, with the program that shows that its toolchain is installed.
 LANGUAGES=(python:python3 typescript:npm go:go java:mvn)
-# Filters of cargo-nextest. Some modules of tests/tests check the source tree and start no nodes.
-CLUSTER_TESTS='binary_id(kv-tests::nodes) - test(/^(guarantees|manual|mutants|product|style|vocabulary)::/)'
+# Filters of cargo-nextest. The tests in tests/tests/repository start no nodes.
+CLUSTER_TESTS='binary_id(kv-tests::nodes) - test(/^repository::/)'
 
 NEEDS+=([tools]=install [build]=install [unit]='build tools' [compat]='build tools' [deploy]='build tools' [web]='build tools')
 NEEDS+=([cluster]='build tools' [redis]='build tools' [drivers]=tools [clients]='build drivers')

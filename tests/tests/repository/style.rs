@@ -29,13 +29,11 @@ fn every_file_says_what_lives_in_it() -> Result<()> {
 
 #[test]
 fn every_test_against_real_nodes_is_run() -> Result<()> {
-    let folder = workspace().join("tests/tests");
-    let declared = fs::read_to_string(folder.join("main.rs"))?;
-    for file in fs::read_dir(folder)? {
-        let file = file?.path();
-        let name = file.file_stem().and_then(|name| name.to_str()).context("a name")?;
-        let is_declared = name == "main" || declared.contains(&format!("\nmod {name};\n"));
-        ensure!(is_declared, "tests/tests/main.rs does not declare {name}");
+    let directory = workspace().join("tests/tests");
+    let tree = Module::load(String::new(), directory.join("main.rs"), true, false)?;
+    let declared: BTreeSet<&PathBuf> = tree.descendants(0).into_iter().map(|(module, _)| &module.file).collect();
+    for file in rust_files(&directory)? {
+        ensure!(declared.contains(&file), "no `mod` declaration leads to {}", file.display());
     }
     Ok(())
 }
