@@ -6,6 +6,11 @@
 //!
 //! Not here: load and what it must find (load, kv-checkers).
 
+pub mod rolling;
+pub mod replicas;
+pub mod settings;
+pub mod logs;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
@@ -17,16 +22,15 @@ use kv_client::tls::secret::ClusterSecret;
 use kv_proto::pb::admin::v1::ReplicaRole;
 use tempfile::TempDir;
 
-use crate::admin::Admin;
-use crate::disk::SmallDisk;
+use crate::clients::admin::Admin;
+use crate::clients::secured::{self, Secured};
+use crate::cluster::settings::Settings;
+use crate::faults::disk::SmallDisk;
+use crate::faults::image::ImageDisk;
+use crate::faults::network::Network;
+use crate::faults::network::traffic::Traffic;
 use crate::http;
-use crate::image::ImageDisk;
-use crate::logs;
-use crate::network::Network;
-use crate::network::traffic::Traffic;
-use crate::node::NodeProcess;
-use crate::secured::{self, Secured};
-use crate::settings::Settings;
+use crate::servers::node::NodeProcess;
 use crate::wait;
 
 /// From the last start until every shard has a leader.

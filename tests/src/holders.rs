@@ -19,9 +19,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::caller::failed;
+use crate::clients::secured::load_client;
 use crate::language::Language;
 use crate::recorder::Recorder;
-use crate::secured::load_client;
 
 /// What the second one guards lies in several shards.
 const LOCKS: usize = 2;

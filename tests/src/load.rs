@@ -4,6 +4,11 @@
 //!
 //! Not here: the mixture that faults are proved with (workload), the judgement (kv-checkers).
 
+pub mod data_set;
+pub mod documents;
+pub mod idle_clients;
+pub mod stalls;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -18,8 +23,8 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::caller::Caller;
+use crate::load::stalls::Stalls;
 use crate::recorder::Recorder;
-use crate::stalls::Stalls;
 use crate::wait;
 
 /// What a client may notice of a leader's death: detection, election, its own retries.

@@ -23,9 +23,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::plain::Plain;
+use crate::clients::secured::load_client;
 use crate::language::Language;
 use crate::recorder::Recorder;
-use crate::secured::load_client;
 
 /// From the end of the load until all watchers have been told of everything.
 const TOLD_WITHIN: Duration = Duration::from_secs(30);

@@ -16,11 +16,11 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use kv_client::Client;
 use kv_proto::pb::admin::v1 as pb;
 use kv_proto::pb::v1::{PutRequest, RequestHeader};
-use kv_tests::admin::Admin;
 use kv_tests::campaign::Campaign;
+use kv_tests::clients::admin::Admin;
+use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
-use kv_tests::raw;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 use kv_tier::choose;
 

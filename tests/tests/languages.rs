@@ -10,7 +10,7 @@ use kv_tests::cluster::Cluster;
 use kv_tests::language::Language;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::{data_calls, storm};
-use kv_tests::node::binary;
+use kv_tests::servers::node::binary;
 use kv_tests::wait;
 use kv_tests::workload::Workload;
 

@@ -12,10 +12,10 @@ mod site;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::bad_disk::BadDisk;
-use kv_tests::data_set::{self, DataSet};
-use kv_tests::network::rules::{Party, Rule};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::bad_disk::BadDisk;
+use kv_tests::faults::network::rules::{Party, Rule};
+use kv_tests::load::data_set::{self, DataSet};
 use kv_tests::wait;
 
 use self::scenario::Scenario;

@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 
 use crate::footprint;
 use crate::ours::{Guard, KvCluster};

@@ -16,7 +16,7 @@ use kv_backup::target::Target;
 use kv_client::latest::admin::CreateKeyspaceRequest;
 use kv_client::{Client, Keyspace};
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use tokio::task::JoinSet;
 
 use crate::record::{Backups, rounded};

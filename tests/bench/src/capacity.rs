@@ -10,8 +10,8 @@ use anyhow::{Context as _, Result, ensure};
 use kv_client::Consistency;
 use kv_load::{Chooser, ClusterTarget, Distribution, Plan};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::http;
-use kv_tests::settings::Settings;
 use serde_json::Value;
 
 use crate::footprint::usages;

@@ -7,10 +7,11 @@ use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use kv_client::Client;
 use kv_load::process::usage;
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::documents::{Documents, await_standby, leave_behind, spread_over_zones, with_short_log};
-use kv_tests::settings::Settings;
-use kv_tests::{kvctl, wait};
+use kv_tests::cluster::settings::Settings;
+use kv_tests::load::documents::{Documents, await_standby, leave_behind, spread_over_zones, with_short_log};
+use kv_tests::wait;
 
 use crate::footprint::cpu_seconds;
 use crate::markdown;

@@ -11,9 +11,9 @@ use hdrhistogram::Histogram;
 use kv_client::Client;
 use kv_client::latest::admin::SetBalanceRequest;
 use kv_tests::cluster::Cluster;
-use kv_tests::idle_clients::{ClientKind, create_user, raise_file_limit};
-use kv_tests::node::NodeProcess;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::load::idle_clients::{ClientKind, create_user, raise_file_limit};
+use kv_tests::servers::node::NodeProcess;
 use tokio::time::sleep;
 
 use self::clients::{ClientPlan, ClientProcess};

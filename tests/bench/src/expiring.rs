@@ -10,8 +10,8 @@ use anyhow::{Context as _, Result, ensure};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use kv_client::Client;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::files::files_below;
-use kv_tests::settings::Settings;
 use kv_tests::wait;
 
 use crate::record::{Expiring, rounded};

@@ -12,8 +12,8 @@ use kv_load::process::{Usage, usage};
 use kv_load::{Chooser, ClusterTarget, Distribution, Mix, Plan, Workload};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceState};
 use kv_tests::cluster::Cluster;
-use kv_tests::node::NodeProcess;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 use tokio::time::{MissedTickBehavior, interval};
 

@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use tokio::time::{sleep, timeout};
 
 use self::memory::Memory;

@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::data_set::DataSet;
-use kv_tests::node::binary;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::load::data_set::DataSet;
+use kv_tests::servers::node::binary;
 use tokio::time::timeout;
 
 use self::content::Content;

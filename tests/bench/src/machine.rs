@@ -7,7 +7,7 @@ use std::fs;
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
-use kv_tests::node::binary;
+use kv_tests::servers::node::binary;
 use serde::{Deserialize, Serialize};
 
 /// The environment of a run.

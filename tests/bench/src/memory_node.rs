@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use kv_client::Consistency;
 use kv_load::{Chooser, ClusterTarget, Distribution, Plan};
-use kv_tests::dev_node::DevNode;
+use kv_tests::servers::dev_node::DevNode;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 

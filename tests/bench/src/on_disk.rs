@@ -16,8 +16,8 @@ use kv_client::{Client, Consistency};
 use kv_load::{Answer, Chooser, ClusterTarget, Distribution, Mix, Operation, Plan, Target, Workload};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, ReplicaRole};
 use kv_tests::cluster::Cluster;
-use kv_tests::node::NodeProcess;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 
 use crate::footprint::{cpu_seconds, pids, resident, watch_memory};

@@ -13,7 +13,7 @@ use kv_client::latest::admin::CreateKeyspaceRequest;
 use kv_client::{Client, Consistency};
 use kv_load::ClusterTarget;
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 
 use crate::shapes::Keyspace;
 

@@ -10,7 +10,7 @@ mod connection;
 pub(crate) mod loads;
 
 use anyhow::{Context as _, Result};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 
 use self::connection::Connection;
 use self::generator::RespTarget;

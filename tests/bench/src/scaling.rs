@@ -14,7 +14,7 @@ use kv_client::Consistency;
 use kv_load::{ClusterTarget, Plan};
 use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 
 use crate::footprint::{leaders, pids};

@@ -3,7 +3,7 @@
 //! Not here: setting up users and tenants (ours), comparing two builds (against).
 
 use anyhow::Result;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 
 use crate::ours::{Guard, KvCluster};
 use crate::record::LoadSamples;

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 use kv_client::Keyspace;
 use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceKind, ListActionsRequest, SplitShardRequest};
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 
 use crate::record::{Splitting, rounded};
 use crate::smoke::Size;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use kv_load::process::usage;
 use kv_tests::cluster::Cluster;
-use kv_tests::node::NodeProcess;
+use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 use rustix::fs::{Advice, fadvise};
 

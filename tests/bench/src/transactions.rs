@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use kv_client::{Client, Error, Transaction};
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use rand::RngExt as _;
 use tokio::task::JoinSet;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::Result;
 use kv_load::{Plan, Report, Target};
 use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
-use kv_tests::node::NodeProcess;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::servers::node::NodeProcess;
 
 use crate::awake::Awake;
 use crate::conditions::settle;

@@ -19,11 +19,11 @@ use rand::rngs::StdRng;
 use tokio::time::timeout;
 
 use super::schedule::{Kind, Step, Target};
-use crate::admin::Admin;
-use crate::clock::{self, Wrong};
+use crate::clients::admin::Admin;
 use crate::cluster::Cluster;
-use crate::network::Network;
-use crate::network::rules::{Link, Party, Rule};
+use crate::faults::clock::{self, Wrong};
+use crate::faults::network::Network;
+use crate::faults::network::rules::{Link, Party, Rule};
 
 /// Milliseconds; far beyond `clock_offset_max`.
 const CLOCK_JUMP: i64 = 600_000;

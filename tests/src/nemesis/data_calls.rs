@@ -27,13 +27,14 @@ use tokio::time::{sleep, timeout};
 
 use super::schedule::Schedule;
 use super::storm;
-use crate::admin::Admin;
 use crate::campaign::Campaign;
+use crate::clients::admin::Admin;
 use crate::cluster::Cluster;
+use crate::cluster::replicas;
 use crate::language::{Language, batch, decimal, with};
-use crate::node::NodeProcess;
 use crate::recorder::Recorder;
-use crate::{replicas, wait};
+use crate::servers::node::NodeProcess;
+use crate::wait;
 
 /// Sorts after all ranges, so that splits move it.
 const COUNTER: &str = "~counter";

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
-use crate::secured::{LoadService, load_service};
+use crate::clients::secured::{LoadService, load_service};
 
 /// Of one shard, and of nothing else in a storm.
 const PREFIX: &str = "{large}";

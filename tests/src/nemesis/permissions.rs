@@ -20,8 +20,8 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::caller::{Caller, Nodes};
+use crate::clients::secured::{self, Secured};
 use crate::cluster::Cluster;
-use crate::secured::{self, Secured};
 use crate::workload::ORDERED;
 
 /// The name of the load's user and of its role.

@@ -15,11 +15,12 @@ use super::permissions::Probes;
 use super::schedule::Schedule;
 use super::storm::{self, Aftermath};
 use crate::campaign::Campaign;
+use crate::clients::{kvctl, secured};
 use crate::cluster::Cluster;
+use crate::cluster::replicas;
 use crate::files::files_below;
 use crate::recorder::Recorder;
 use crate::workload::Workload;
-use crate::{kvctl, replicas, secured};
 
 const ROTATION_INTERVAL: Duration = Duration::from_secs(7);
 /// A path segment in many keys of the load.

@@ -22,10 +22,12 @@ use super::schedule::Schedule;
 use super::storm::{self, Aftermath};
 use crate::caller::listed;
 use crate::campaign::Campaign;
+use crate::clients::kvctl;
 use crate::cluster::Cluster;
+use crate::cluster::replicas;
 use crate::recorder::Recorder;
+use crate::wait;
 use crate::workload::{self, ORDERED, Workload};
-use crate::{kvctl, replicas, wait};
 
 const STANDBY_NODES: usize = 3;
 /// The share of the storm during which the standby has faults.

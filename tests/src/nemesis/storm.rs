@@ -22,14 +22,14 @@ use super::recovery::{self, Recovery};
 use super::schedule::{Kind, Schedule};
 use crate::cacher::Cacher;
 use crate::campaign::Campaign;
+use crate::clients::secured;
 use crate::cluster::Cluster;
+use crate::cluster::replicas;
+use crate::cluster::settings::Settings;
 use crate::holders::{self, Holders};
 use crate::language::Language;
 use crate::leaseholders::Leaseholders;
 use crate::recorder::Recorder;
-use crate::replicas;
-use crate::secured;
-use crate::settings::Settings;
 use crate::watchers::{Habit, Post, Watchers};
 use crate::workload::{self, ORDERED, Workload};
 

@@ -19,10 +19,12 @@ use super::load::{Load, Pace};
 use super::memcheck::{self, Report};
 use super::schedule::Step;
 use super::{grpc, redis, steps};
+use crate::clients::kvctl;
 use crate::cluster::Cluster;
+use crate::cluster::replicas;
+use crate::cluster::settings::Settings;
 use crate::recorder::Recorder;
-use crate::settings::Settings;
-use crate::{http, kvctl, replicas, runs, wait};
+use crate::{http, runs, wait};
 
 const CHECKED_NODE: usize = 1;
 /// Valgrind runs one thread at a time, and slowly.

@@ -21,8 +21,8 @@ use super::redis::RedisRound;
 use super::redis_pool::RedisPool;
 use super::round::{Round, Ticket};
 use super::tally::Tally;
+use crate::clients::secured::load_client;
 use crate::cluster::Cluster;
-use crate::secured::load_client;
 
 /// Does not divide a minute. Steps are due on whole minutes, and one between two rounds would meet hardly any judged keys.
 const ROUND_SECONDS: u32 = 19;

@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde::Serialize;
 
-use crate::node::binary;
+use crate::servers::node::binary;
 
 const OPTIONS: [&str; 8] = [
     // malloc is in the program, not in a library.

@@ -33,9 +33,10 @@ use self::load::{Load, Pace};
 use self::resources::{RESOURCES, Sample};
 use self::tally::Tally;
 use crate::cluster::Cluster;
+use crate::cluster::replicas;
+use crate::cluster::settings::Settings;
 use crate::recorder::Recorder;
-use crate::settings::Settings;
-use crate::{replicas, runs};
+use crate::runs;
 
 /// The default timeout of kv-client and of redis-py.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -14,7 +14,7 @@ use std::os::unix::fs::MetadataExt as _;
 use anyhow::{Context as _, Result};
 
 use crate::files::files_below;
-use crate::node::NodeProcess;
+use crate::servers::node::NodeProcess;
 
 /// The fewest samples in a quarter of a series that give a median.
 const QUARTER_SAMPLES_MIN: usize = 3;

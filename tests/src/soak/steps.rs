@@ -15,9 +15,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::schedule::Step;
 use super::tally::Tally;
 use super::{grpc, redis};
-use crate::admin::patient;
+use crate::clients::admin::patient;
+use crate::clients::kvctl;
 use crate::cluster::Cluster;
-use crate::{kvctl, rolling, wait};
+use crate::cluster::rolling;
+use crate::wait;
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Lets the requests that waited for the leader transfers end, so that a kill meets the ordinary load.

@@ -24,7 +24,7 @@ use tonic::Status;
 use tonic::transport::Endpoint;
 
 use super::{Notes, PAUSE, Post, text};
-use crate::secured::load_service;
+use crate::clients::secured::load_service;
 
 /// What may be on its way: so little that a node fills it while this one sleeps.
 const WINDOW_BYTES: u32 = 4 << 10;

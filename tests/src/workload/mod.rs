@@ -32,9 +32,9 @@ use tokio::task::JoinSet;
 
 use self::crew::{Crew, HASHED};
 use self::process::{Process, ROLES};
-use crate::admin::Admin;
 use crate::bank::{Bank, Place};
 use crate::caller::{Caller, Nodes};
+use crate::clients::admin::Admin;
 use crate::language::Language;
 use crate::load::{read_all, scan_all};
 use crate::recorder::Recorder;

@@ -9,10 +9,10 @@ use futures::TryStreamExt as _;
 use kv_client::Client;
 use kv_client::connection::Credentials;
 use kv_client::latest::access::{CreateKeyRequest, OpenDataKeyRequest};
+use kv_tests::clients::kvctl::{expect, kvctl, start};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::files::files_below;
-use kv_tests::kvctl::{expect, kvctl, start};
-use kv_tests::settings::Settings;
 use kv_tests::wait;
 use kv_tier::limit;
 

@@ -5,10 +5,11 @@ use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::{Client, Entry, Keyspace};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::ran::Ran;
-use kv_tests::settings::Settings;
-use kv_tests::{kvctl, wait};
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use serde_json::{Value, json};
 

@@ -8,11 +8,11 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::datetime;
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl;
-use kv_tests::node::{NodeProcess, binary};
+use kv_tests::cluster::settings::Settings;
 use kv_tests::ran::Ran;
-use kv_tests::settings::Settings;
+use kv_tests::servers::node::{NodeProcess, binary};
 use kv_tests::wait;
 use tokio::process::Command;
 

@@ -8,11 +8,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::datetime;
-use kv_tests::bucket::{Bucket, Quirk};
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::ports::free_port;
-use kv_tests::settings::Settings;
-use kv_tests::{kvctl, wait};
+use kv_tests::servers::bucket::{Bucket, Quirk};
+use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, seed};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};

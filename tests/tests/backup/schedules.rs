@@ -7,11 +7,12 @@ use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{
     BackupSchedule, BackupState, CreateBackupScheduleRequest, ListBackupSchedulesRequest, SetBalanceRequest,
 };
-use kv_tests::admin::patient;
+use kv_tests::clients::admin::patient;
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::http;
 use kv_tests::wait;
-use kv_tests::{http, kvctl};
 use kv_tier::{choose, is_long};
 use serde_json::Value;
 

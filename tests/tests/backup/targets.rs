@@ -4,12 +4,12 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::{BackupSchedule, CreateBackupScheduleRequest};
-use kv_tests::admin::patient;
-use kv_tests::bucket::Bucket;
+use kv_tests::clients::admin::patient;
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::files::files_below;
-use kv_tests::kvctl;
-use kv_tests::settings::Settings;
+use kv_tests::servers::bucket::Bucket;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_malformed_store_address_or_variable_is_refused_by_name() -> Result<()> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1 as pb;
 use kv_proto::pb::admin::v1::NodeState;
-use kv_tests::admin::{Admin, patient};
+use kv_tests::clients::admin::{Admin, patient};
 use kv_tests::cluster::Cluster;
 use kv_tests::wait;
 use tonic::{Code, Request};

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::{NodeState, ReplicaRole, TransferLeaderRequest};
-use kv_tests::admin::Admin;
+use kv_tests::clients::admin::Admin;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::load::Load;
-use kv_tests::settings::Settings;
 use kv_tests::wait;
 use kv_tier::choose;
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use kv_client::TimeToLive;
 use kv_proto::pb::admin::v1::TransferLeaderRequest;
-use kv_tests::admin::Admin;
-use kv_tests::clock::{self, Wrong};
+use kv_tests::clients::admin::Admin;
+use kv_tests::clients::kvctl::expect;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::clock::{self, Wrong};
 use kv_tests::http;
-use kv_tests::kvctl::expect;
 use kv_tests::load::Load;
-use kv_tests::settings::Settings;
 use kv_tests::wait;
 use kv_tier::choose;
 

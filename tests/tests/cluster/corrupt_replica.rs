@@ -7,10 +7,12 @@ use anyhow::{Context as _, Result, ensure};
 use kv_checkers::equal_replicas;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::pb::admin::v1::{CheckShardResponse, ShardListing};
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::cluster::{logs, replicas};
 use kv_tests::recorder::Recorder;
-use kv_tests::settings::Settings;
-use kv_tests::{http, kvctl, logs, replicas, wait};
+use kv_tests::{http, wait};
 
 /// Detection takes a moment; the replacement is three changes of the group, on a loaded machine.
 const REPLACED_WITHIN: Duration = Duration::from_secs(60);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kv_proto::pb::admin::v1::{NodeState, ReplicaRole, ShardListing};
+use kv_tests::clients::kvctl::expect;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::gate::eventually;
-use kv_tests::kvctl::expect;
 use kv_tests::load::Load;
-use kv_tests::settings::Settings;
 use kv_tests::{http, wait};
 use kv_tier::choose;
 

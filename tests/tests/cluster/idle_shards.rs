@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 
 const SHARDS: u32 = 100;

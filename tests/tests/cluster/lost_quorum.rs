@@ -6,13 +6,13 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kv_proto::errors::Explained;
 use kv_proto::pb::admin::v1::DrainNodeRequest;
 use kv_proto::pb::v1::{PutRequest, RequestHeader};
+use kv_tests::clients::kvctl::expect;
+use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::gate::eventually;
 use kv_tests::http;
-use kv_tests::kvctl::expect;
 use kv_tests::open_metrics::Exposition;
-use kv_tests::raw;
-use kv_tests::settings::Settings;
 use kv_tests::wait;
 use serde_json::Value;
 

@@ -6,10 +6,10 @@ use anyhow::{Context as _, Result, ensure};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1 as pb;
 use kv_proto::pb::admin::v1::{NodeState, ReplicaRole};
-use kv_tests::admin::{Admin, patient};
+use kv_tests::clients::admin::{Admin, patient};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::load::Load;
-use kv_tests::settings::Settings;
 use kv_tests::{gate, http, wait};
 
 const WITHIN: Duration = Duration::from_secs(60);

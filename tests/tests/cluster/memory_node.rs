@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::v1::{PipelineCall, PipelineRequest};
-use kv_tests::dev_node::DevNode;
+use kv_tests::clients::{kvctl, raw};
 use kv_tests::files::files_below;
-use kv_tests::node::NodeProcess;
 use kv_tests::ran::Ran;
-use kv_tests::{http, kvctl, raw, wait};
+use kv_tests::servers::dev_node::DevNode;
+use kv_tests::servers::node::NodeProcess;
+use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};

@@ -6,11 +6,13 @@ use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::TransferLeaderRequest;
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::{Consistency, GetRequest, PutRequest, ReadOptions, RequestHeader, WrongNode};
+use kv_tests::clients::kvctl::expect;
+use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl::expect;
-use kv_tests::network::rules::{Link, Party, Rule, Rules};
-use kv_tests::settings::Settings;
-use kv_tests::{logs, raw, wait};
+use kv_tests::cluster::logs;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::network::rules::{Link, Party, Rule, Rules};
+use kv_tests::wait;
 use tonic::transport::Channel;
 
 const WITHIN: Duration = Duration::from_secs(60);

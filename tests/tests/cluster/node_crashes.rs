@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::http;
 use kv_tests::load::Load;
 use kv_tests::open_metrics::Exposition;
-use kv_tests::settings::Settings;
 use kv_tier::choose;
 
 fn load() -> Load {

@@ -13,13 +13,14 @@ use kv_proto::pb::v1::{
     GetRequest, PipelineCall, PipelineRequest, PutRequest, ScanRequest, ScanStreamRequest, StartWatch, WatchRequest,
     pipeline_call, pipeline_reply, start_watch, watch_request, watch_response,
 };
-use kv_tests::admin::patient;
-use kv_tests::bad_disk::{BadDisk, Fault, Rule};
+use kv_tests::clients::admin::patient;
+use kv_tests::clients::raw::{self, header};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::logs;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::bad_disk::{BadDisk, Fault, Rule};
 use kv_tests::ports::free_port;
-use kv_tests::raw::{self, header};
-use kv_tests::settings::Settings;
-use kv_tests::{http, logs, wait};
+use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;

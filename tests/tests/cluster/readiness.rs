@@ -3,10 +3,10 @@
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, ReplicaRole};
-use kv_tests::admin::Admin;
-use kv_tests::kvctl::expect;
-use kv_tests::node::NodeProcess;
-use kv_tests::settings::Settings;
+use kv_tests::clients::admin::Admin;
+use kv_tests::clients::kvctl::expect;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::servers::node::NodeProcess;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 

@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, ShardListing};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::load::Load;
-use kv_tests::settings::Settings;
 use kv_tests::{http, wait};
 use kv_tier::{HANG_TIMEOUT, choose, is_long};
 

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kv_proto::levels::NEWEST;
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::rolling::{RESTART, run};
+use kv_tests::cluster::settings::Settings;
 use kv_tests::load::Load;
-use kv_tests::rolling::{RESTART, run};
-use kv_tests::settings::Settings;
-use kv_tests::{kvctl, released, wait};
+use kv_tests::servers::released;
+use kv_tests::wait;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_is_restarted_once_and_no_request_fails() -> Result<()> {

@@ -7,9 +7,10 @@ use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use kv_client::Client;
 use kv_proto::pb::admin::v1::{GetNodeStatusRequest, ReplicaRole};
-use kv_tests::admin::Admin;
-use kv_tests::node::NodeProcess;
-use kv_tests::{http, raw, wait};
+use kv_tests::clients::admin::Admin;
+use kv_tests::clients::raw;
+use kv_tests::servers::node::NodeProcess;
+use kv_tests::{http, wait};
 use kv_tier::limit;
 
 const WITHIN: Duration = Duration::from_secs(60);

@@ -11,12 +11,14 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kv_checkers::verdict::{self, Verdict};
 use kv_proto::levels::{self, NEWEST};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, FinishUpgradeRequest, KeyspaceKind, ReplicaStatus};
-use kv_tests::admin::{Admin, patient};
+use kv_tests::clients::admin::{Admin, patient};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::replicas;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::load::{Load, Running};
 use kv_tests::recorder::Recorder;
-use kv_tests::settings::Settings;
-use kv_tests::{released, replicas, wait};
+use kv_tests::servers::released;
+use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose};
 
 /// A keyspace that keeps old versions and changes, whose rows differ most between builds.
@@ -173,7 +175,7 @@ async fn upgrade_from(release: &Release) -> Result<()> {
         let refused = client.put("brief", "v").ttl(Duration::from_secs(60)).await;
         ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("kvctl upgrade finish")), "{refused:?}");
     }
-    kv_tests::kvctl::expect(&cluster.endpoints(), &["--timeout", "60s", "upgrade", "finish"], 0).await?;
+    kv_tests::clients::kvctl::expect(&cluster.endpoints(), &["--timeout", "60s", "upgrade", "finish"], 0).await?;
     feature_level(&cluster, NEWEST).await?;
     client.put("brief", "v").ttl(Duration::from_secs(60)).await?;
     stop_until_purged(&mut cluster, 2, &loads).await?;

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::TimeToLive;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 
 use super::site::{HOUR, Site, content, expect_events, keys, report};
 

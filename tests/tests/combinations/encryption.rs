@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::{BatchResult, Keyspace, Reply};
 use kv_proto::limits::{BATCH_BYTES_MAX, VALUE_BYTES_MAX};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use kv_tier::{HANG_TIMEOUT, choose};
 use serde_json::json;
 use tokio::time::timeout;

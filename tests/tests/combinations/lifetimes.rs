@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join;
 use kv_client::{Keyspace, Redis, Reply, TimeToLive, Transaction};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use kv_tier::choose;
 
 use super::site::{

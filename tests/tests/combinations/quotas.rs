@@ -8,7 +8,7 @@ use futures::future::join_all;
 use kv_client::latest::access::ListTenantsRequest;
 use kv_client::{Keyspace, Reply};
 use kv_proto::redis_rows::Sort;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose};
 

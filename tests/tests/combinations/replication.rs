@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::Keyspace;
-use kv_tests::settings::Settings;
-use kv_tests::{kvctl, wait};
+use kv_tests::clients::kvctl;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 
 use super::site::{HOUR, SECRET, Site, User, content, keys, report};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::{Keyspace, Redis, Reply};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::{gate, wait};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::TimeToLive;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use kv_tier::HANG_TIMEOUT;
 use tokio::time::timeout;
 

@@ -10,9 +10,10 @@ use kv_proto::ids::LeaseId;
 use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{BatchWriteRequest, Expiry, PutOperation, WriteOperation};
+use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
-use kv_tests::{raw, wait};
+use kv_tests::cluster::settings::Settings;
+use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose, limit};
 use tokio::time::Instant;
 

@@ -12,9 +12,10 @@ use kv_client::latest::access::{
 use kv_client::{Client, Keyspace};
 use kv_proto::ids::LeaseId;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
-use kv_tests::{kvctl, wait};
+use kv_tests::cluster::settings::Settings;
+use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, limit};
 
 /// No lease ends by itself during a test.

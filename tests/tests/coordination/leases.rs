@@ -7,7 +7,7 @@ use futures::FutureExt as _;
 use kv_client::{Client, Lease};
 use kv_proto::ids::LeaseId;
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, limit};
 use tokio::time::{Instant, sleep, timeout};

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use kv_client::{Client, Lock, LockRequest};
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose, limit};
 use tokio::task::JoinSet;
@@ -129,7 +129,7 @@ async fn some_share_a_lock_and_an_exclusive_one_waits_for_all() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_that_cannot_be_run_leaves_no_lock_behind() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1)).await?;
-    kv_tests::kvctl::expect(&cluster.endpoints(), &["lock", "job", "--", "/no/such/program"], 6).await?;
+    kv_tests::clients::kvctl::expect(&cluster.endpoints(), &["lock", "job", "--", "/no/such/program"], 6).await?;
     let claims = cluster.client().await?.lock("job").claims().await?;
     ensure!(claims.is_empty(), "{claims:?}");
     cluster.finish().await

@@ -11,7 +11,7 @@ mod tombstones;
 use anyhow::{Result, ensure};
 use kv_client::Keyspace;
 use kv_proto::pb::v1::{RequestHeader, Session};
-use kv_tests::raw;
+use kv_tests::clients::raw;
 
 use crate::combinations::site::refusal;
 

@@ -10,10 +10,11 @@ use kv_proto::limits::TIMEOUT_MS_MAX;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{BatchWriteRequest, PutOperation, RequestHeader, Session, TakeSnapshotRequest, WriteOperation};
-use kv_tests::bad_disk::{BadDisk, Fault, Rule};
+use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
-use kv_tests::{gate, raw, wait};
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::bad_disk::{BadDisk, Fault, Rule};
+use kv_tests::{gate, wait};
 use kv_tier::{HANG_TIMEOUT, choose};
 use tonic::Code;
 

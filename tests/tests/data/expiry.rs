@@ -8,10 +8,11 @@ use futures::TryStreamExt as _;
 use kv_client::{Client, Consistency, TimeToLive};
 use kv_proto::pb::admin::v1::TransferLeaderRequest;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::replicas;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::gate::eventually;
 use kv_tests::recorder::Recorder;
-use kv_tests::settings::Settings;
-use kv_tests::{replicas, wait};
+use kv_tests::wait;
 use kv_tier::{choose, limit};
 
 /// From the last write until keys with a TTL of [`BRIEF`] are removed, in the long tier.

@@ -13,7 +13,7 @@ use futures::future::try_join_all;
 use kv_client::{Entry, Error, Keyspace, Transaction};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::{gate, wait};
 use kv_tier::{HANG_TIMEOUT, choose, limit};
 use tokio::task::JoinSet;

@@ -6,11 +6,12 @@ use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::latest::admin::UpdateKeyspaceRequest;
 use kv_client::{Client, Commit, Event, Snapshot, WatchStream};
-use kv_tests::admin::patient;
+use kv_tests::clients::admin::patient;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::replicas;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::recorder::Recorder;
-use kv_tests::settings::Settings;
-use kv_tests::{replicas, wait};
+use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, limit};
 use tokio::time::{Instant, sleep_until, timeout};
 

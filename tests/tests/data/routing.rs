@@ -13,12 +13,12 @@ use kv_proto::pb::v1::{
     Consistency, GetRequest, ListRoutesRequest, PutRequest, ReadOptions, RequestHeader, ShardRoute, WrongNode,
 };
 use kv_proto::slot::Slot;
-use kv_tests::admin::Admin;
-use kv_tests::bare::{self, Bare};
+use kv_tests::clients::admin::Admin;
+use kv_tests::clients::bare::{self, Bare};
+use kv_tests::clients::raw::{self, header, refusal};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::load::Load;
-use kv_tests::raw::{self, header, refusal};
-use kv_tests::settings::Settings;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose, limit};
 

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{GetRequest, PutRequest, ScanRequest};
-use kv_tests::admin::Admin;
-use kv_tests::disk::SmallDisk;
+use kv_tests::clients::admin::Admin;
+use kv_tests::clients::raw::{self, header};
+use kv_tests::faults::disk::SmallDisk;
 use kv_tests::files::{copy_folder, files_below, flip_bit, keep_only, largest_file, truncate};
-use kv_tests::node::NodeProcess;
-use kv_tests::raw::{self, header};
+use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 

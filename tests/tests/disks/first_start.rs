@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::v1::{GetRequest, PutRequest};
-use kv_tests::bad_disk::{BadDisk, Fault, Rule};
 use kv_tests::campaign::setting;
-use kv_tests::node::NodeProcess;
-use kv_tests::raw::{self, header};
+use kv_tests::clients::raw::{self, header};
+use kv_tests::faults::bad_disk::{BadDisk, Fault, Rule};
+use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 

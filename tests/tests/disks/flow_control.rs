@@ -11,11 +11,11 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::as_maintenance;
 use kv_client::{Client, Keyspace};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, ReplicaStatus, SetBalanceRequest};
-use kv_tests::admin::patient;
-use kv_tests::bad_disk::BadDisk;
+use kv_tests::clients::admin::patient;
 use kv_tests::cluster::Cluster;
-use kv_tests::network::rules::{Party, Rule};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::bad_disk::BadDisk;
+use kv_tests::faults::network::rules::{Party, Rule};
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose};
 

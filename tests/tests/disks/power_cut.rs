@@ -9,12 +9,13 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::bad_disk::{BadDisk, Fault, Rule};
 use kv_tests::campaign::{Campaign, setting};
+use kv_tests::clients::secured;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::bad_disk::{BadDisk, Fault, Rule};
 use kv_tests::load::Load;
-use kv_tests::settings::Settings;
-use kv_tests::{secured, wait};
+use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};

@@ -14,12 +14,13 @@ use kv_proto::pb::admin::v1::{
     CreateKeyspaceRequest, KeyspaceKind, ReplicaStatus, SetBalanceRequest, TransferLeaderRequest,
 };
 use kv_proto::pb::v1::{Consistency, GetRequest, ReadOptions};
-use kv_tests::admin::{Admin, patient};
-use kv_tests::bad_disk::BadDisk;
+use kv_tests::clients::admin::{Admin, patient};
+use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
-use kv_tests::node::NodeProcess;
-use kv_tests::settings::Settings;
-use kv_tests::{raw, wait};
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::bad_disk::BadDisk;
+use kv_tests::servers::node::NodeProcess;
+use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose};
 
 const SYNC_TIME: Duration = Duration::from_secs(2);

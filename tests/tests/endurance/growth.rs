@@ -10,10 +10,11 @@ use kv_proto::pb::admin::v1 as pb;
 use kv_proto::pb::admin::v1::NodeState;
 use kv_tests::campaign::{Campaign, setting};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::replicas;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::load::Load;
 use kv_tests::recorder::Recorder;
-use kv_tests::settings::Settings;
-use kv_tests::{replicas, wait};
+use kv_tests::wait;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 

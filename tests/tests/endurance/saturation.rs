@@ -15,8 +15,9 @@ use kv_client::Client;
 use kv_client::admin::pb::CheckShardRequest;
 use kv_tests::campaign::{Campaign, setting};
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
-use kv_tests::{http, logs, wait};
+use kv_tests::cluster::logs;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::{http, wait};
 use tokio::time::{Instant, sleep};
 
 /// When run by hand.

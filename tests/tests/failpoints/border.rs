@@ -7,9 +7,10 @@ use futures::TryStreamExt as _;
 use kv_proto::pb::admin::v1::{ListActionsRequest, MergeShardsRequest, SplitShardRequest};
 use kv_tests::campaign::Campaign;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::replicas;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::recorder::Recorder;
-use kv_tests::settings::Settings;
-use kv_tests::{replicas, wait};
+use kv_tests::wait;
 
 use super::table::{Provoked, chosen};
 

@@ -9,10 +9,11 @@ use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{BatchWriteRequest, Condition, PutOperation, RequestHeader, Session, WriteOperation};
 use kv_tests::campaign::Campaign;
+use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::replicas;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::recorder::Recorder;
-use kv_tests::settings::Settings;
-use kv_tests::{raw, replicas};
 
 use super::table::{Provoked, chosen};
 

@@ -6,10 +6,10 @@ use std::fs;
 use std::os::fd::AsFd as _;
 
 use anyhow::{Context as _, Result, ensure};
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::ran::Ran;
-use kv_tests::settings::Settings;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt as _;

@@ -1,9 +1,9 @@
 //! `kvctl capacity` and its REST route report what real nodes measure, also while nodes are down.
 
 use anyhow::{Context as _, Result, ensure};
+use kv_tests::clients::kvctl::{expect, expect_of};
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl::{expect, expect_of};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 use serde_json::Value;

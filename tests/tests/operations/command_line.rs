@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use kv_tests::clients::kvctl::expect;
 use kv_tests::cluster::Cluster;
 use kv_tests::gate::eventually;
-use kv_tests::kvctl::expect;
 use kv_tests::ports::free_port;
 use kv_tests::wait;
 use kv_tier::limit;

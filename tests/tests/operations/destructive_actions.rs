@@ -9,10 +9,11 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::{KeyspaceLink, LinkRole, UpdateKeyspaceRequest};
+use kv_tests::clients::kvctl;
 use kv_tests::files::files_below;
-use kv_tests::node::binary;
-use kv_tests::postgres::Postgres;
-use kv_tests::{kvctl, wait};
+use kv_tests::servers::node::binary;
+use kv_tests::servers::postgres::Postgres;
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use serde_json::json;
 use tokio::io::AsyncWriteExt as _;

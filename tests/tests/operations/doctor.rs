@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, ReplicaRole, ShardListing};
+use kv_tests::clients::kvctl::{expect, kvctl};
 use kv_tests::cluster::Cluster;
-use kv_tests::disk::SmallDisk;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::disk::SmallDisk;
 use kv_tests::files::copy_folder;
-use kv_tests::kvctl::{expect, kvctl};
-use kv_tests::settings::Settings;
 use kv_tests::wait;
 use serde_json::Value;
 

@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use kv_tests::clients::{bare, raw};
 use kv_tests::cluster::Cluster;
-use kv_tests::node::NodeProcess;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::open_metrics::Exposition;
-use kv_tests::settings::Settings;
-use kv_tests::{bare, http, raw, wait};
+use kv_tests::servers::node::NodeProcess;
+use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 use tokio_stream::StreamExt as _;
 use tonic::transport::Channel;

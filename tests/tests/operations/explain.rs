@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::Trace;
-use kv_tests::bad_disk::{BadDisk, Fault, Rule};
+use kv_tests::clients::kvctl::expect;
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl::expect;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::bad_disk::{BadDisk, Fault, Rule};
 use kv_tests::wait;
 
 const WITHIN: Duration = Duration::from_secs(60);
@@ -28,7 +28,7 @@ async fn the_delayed_disk_of_a_follower_is_named() -> Result<()> {
     cluster.node_mut(2).stop().await?;
     cluster.node_mut(2).preload(Some(disk.library()));
     cluster.restart(2).await?;
-    let slow = kv_tests::admin::Admin::to(&cluster.node(2).address()).await?.node_status().await?.node_id;
+    let slow = kv_tests::clients::admin::Admin::to(&cluster.node(2).address()).await?.node_status().await?.node_id;
     // With three, the majority does not wait for one.
     cluster.node_mut(3).stop().await?;
     let client = cluster.client().await?;

@@ -7,11 +7,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use kv_tests::clients::kvctl::expect;
 use kv_tests::gate::eventually;
-use kv_tests::kvctl::expect;
-use kv_tests::node::binary;
 use kv_tests::ports::free_ports;
 use kv_tests::ran::Ran;
+use kv_tests::servers::node::binary;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use tempfile::TempDir;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::open_metrics::Exposition;
-use kv_tests::settings::Settings;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 

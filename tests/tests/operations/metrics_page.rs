@@ -6,9 +6,9 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::http;
 use kv_tests::open_metrics::Exposition;
-use kv_tests::settings::Settings;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
 const BEGIN: &str = "<!-- generated -->\n| Metric | Type | Labels | Meaning |\n|---|---|---|---|\n";

@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::admin::Admin;
 use kv_tests::campaign::Campaign;
+use kv_tests::clients::admin::Admin;
+use kv_tests::clients::kvctl;
+use kv_tests::cluster::replicas;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::recorder::Recorder;
-use kv_tests::settings::Settings;
-use kv_tests::{kvctl, replicas, runs};
+use kv_tests::runs;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::timeout;

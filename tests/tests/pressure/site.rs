@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, ReplicaRole};
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::cpu_limit::CpuLimit;
-use kv_tests::disk::SmallDisk;
-use kv_tests::settings::Settings;
-use kv_tests::{http, kvctl, wait};
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::cpu_limit::CpuLimit;
+use kv_tests::faults::disk::SmallDisk;
+use kv_tests::{http, wait};
 use tokio::io::AsyncWriteExt as _;
 
 use super::data_set::{self, DataSet};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kv_client::Client;
-use kv_tests::node::NodeProcess;
+use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, limit};
 

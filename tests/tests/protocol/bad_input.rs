@@ -16,10 +16,10 @@ use kv_proto::pb::v1::{
     BatchGetRequest, BatchWriteRequest, DeleteRequest, GetRequest, PipelineCall, PipelineRequest, PutOperation,
     PutRequest, RequestHeader, ScanRequest, Session, WriteOperation, pipeline_call, pipeline_reply,
 };
-use kv_tests::bare::{self, Bare};
+use kv_tests::clients::bare::{self, Bare};
+use kv_tests::clients::raw::{self, header, refusal};
 use kv_tests::cluster::Cluster;
-use kv_tests::raw::{self, header, refusal};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use tonic::Code;
 use tonic::transport::Channel;
 

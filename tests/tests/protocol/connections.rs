@@ -2,10 +2,11 @@
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
+use kv_tests::clients::secured;
 use kv_tests::cluster::Cluster;
-use kv_tests::idle_clients::{ClientKind, create_user, expect_reply, raise_file_limit};
-use kv_tests::settings::Settings;
-use kv_tests::{secured, wait};
+use kv_tests::cluster::settings::Settings;
+use kv_tests::load::idle_clients::{ClientKind, create_user, expect_reply, raise_file_limit};
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use tokio::net::TcpStream;
 use tokio::time::timeout;

@@ -13,10 +13,12 @@ use kv_proto::pb::v1::{
     ParticipateRequest, PipelineCall, PipelineRequest, RequestHeader, Session, TransactionStep, pipeline_call,
     pipeline_reply,
 };
-use kv_tests::admin::patient;
+use kv_tests::clients::admin::patient;
+use kv_tests::clients::{kvctl, raw};
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
-use kv_tests::{http, kvctl, logs, raw, wait};
+use kv_tests::cluster::logs;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::{http, wait};
 use kv_tier::{HANG_TIMEOUT, choose};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;

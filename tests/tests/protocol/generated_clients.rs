@@ -18,11 +18,11 @@ use kv_proto::pb::v1::{
     BatchGetRequest, GetRequest, KeyValue, PipelineCall, PipelineRequest, PutRequest, ScanRequest, ScanStreamRequest,
     pipeline_call, pipeline_reply,
 };
+use kv_tests::clients::python::Python;
+use kv_tests::clients::raw::{self, header, refusal};
 use kv_tests::cluster::Cluster;
-use kv_tests::node::NodeProcess;
-use kv_tests::python::Python;
-use kv_tests::raw::{self, header, refusal};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::servers::node::NodeProcess;
 use tonic::transport::Channel;
 
 /// With the limits that its library has by itself.

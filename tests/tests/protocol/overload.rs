@@ -10,11 +10,11 @@ use kv_proto::pb::v1::{
     BatchGetRequest, GetRequest, PipelineCall, PipelineRequest, PutRequest, ScanRequest, ScanStreamRequest,
     pipeline_call,
 };
-use kv_tests::bare::{self, Bare};
+use kv_tests::clients::bare::{self, Bare};
+use kv_tests::clients::raw::{self, header};
 use kv_tests::cluster::Cluster;
-use kv_tests::idle_clients::raise_file_limit;
-use kv_tests::raw::{self, header};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::load::idle_clients::raise_file_limit;
 use kv_tests::{http, runs, wait};
 use kv_tier::{HANG_TIMEOUT, limit};
 use serde_json::json;

@@ -5,12 +5,15 @@
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use kv_client::Client;
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::documents::{Documents, await_standby, leave_behind, spread_over_zones, with_short_log};
-use kv_tests::network::rules::{Party, Rule};
+use kv_tests::cluster::replicas;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::network::rules::{Party, Rule};
+use kv_tests::load::documents::{Documents, await_standby, leave_behind, spread_over_zones, with_short_log};
 use kv_tests::recorder::Recorder;
-use kv_tests::settings::Settings;
-use kv_tests::{kvctl, released, replicas, wait};
+use kv_tests::servers::released;
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 
 /// The bytes that compression has saved on `raft` or `response` traffic, once two readings agree.

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use kv_tests::node::binary;
+use kv_tests::servers::node::binary;
 
 /// Rejected words and phrases, each with its replacement. Plurals with `s` are rejected too.
 const REJECTED: [(&str, &str); 12] = [

@@ -10,12 +10,12 @@ use kv_client::Client;
 use kv_client::connection::Credentials;
 use kv_client::latest::access::SaveUserRequest;
 use kv_client::tls::secret::ClusterSecret;
+use kv_tests::clients::kvctl::expect;
+use kv_tests::clients::secured::{self, Secured};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::gate;
-use kv_tests::kvctl::expect;
-use kv_tests::released;
-use kv_tests::secured::{self, Secured};
-use kv_tests::settings::Settings;
+use kv_tests::servers::released;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose, limit};
 

@@ -15,16 +15,17 @@ use anyhow::{Context as _, Result, ensure};
 use kv_client::Reply;
 use kv_client::tls::secret::ClusterSecret;
 use kv_proto::levels::ENCRYPTION_AT_REST;
-use kv_tests::admin::Admin;
+use kv_tests::clients::admin::Admin;
+use kv_tests::clients::kvctl::{expect, kvctl};
+use kv_tests::clients::secured;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::files::files_below;
-use kv_tests::kvctl::{expect, kvctl};
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::storm;
-use kv_tests::node::NodeProcess;
-use kv_tests::settings::Settings;
+use kv_tests::servers::node::NodeProcess;
 use kv_tests::workload::Workload;
-use kv_tests::{http, secured, wait};
+use kv_tests::{http, wait};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::time::{sleep, timeout};
@@ -325,7 +326,7 @@ async fn waiting_for_the_status_outlasts_an_outage() -> Result<()> {
     // Retries, because a slow machine may miss the short timeout.
     let (mut waiter, mut notes) = wait::until("the wait to begin", WITHIN, || async {
         let arguments = ["encryption", "status", "--wait", "--timeout=3s"];
-        let mut command = kv_tests::kvctl::command(&endpoints, &arguments)?;
+        let mut command = kv_tests::clients::kvctl::command(&endpoints, &arguments)?;
         let mut waiter = command.args(arguments).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
         let mut notes = BufReader::new(waiter.stderr.take().context("no standard error")?).lines();
         let first = notes.next_line().await?.unwrap_or_default();

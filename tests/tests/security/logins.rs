@@ -5,12 +5,12 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
+use kv_tests::clients::kvctl::{expect, expect_of};
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl::{expect, expect_of};
-use kv_tests::node::{NodeProcess, binary};
+use kv_tests::cluster::settings::Settings;
 use kv_tests::ports::free_port;
 use kv_tests::ran::Ran;
-use kv_tests::settings::Settings;
+use kv_tests::servers::node::{NodeProcess, binary};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -130,7 +130,7 @@ async fn a_self_signed_certificate_is_its_own_ca_however_it_was_saved() -> Resul
     for (endpoints, ca, cause) in
         [(by_host_name(&endpoints), &as_pem, "does not match the host name"), (endpoints.clone(), &other, "unknown CA")]
     {
-        let mut command = kv_tests::kvctl::command(&endpoints, &[])?;
+        let mut command = kv_tests::clients::kvctl::command(&endpoints, &[])?;
         let ran = Ran::of(command.envs(saved).args(["--tls-ca", ca, "whoami"])).await?;
         ensure!(ran.code != Some(0) && ran.stderr.contains(cause), "{cause}: {}", ran.stderr);
     }

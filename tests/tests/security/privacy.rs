@@ -5,12 +5,12 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use kv_tests::clients::kvctl::{expect, expect_of};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::files::files_below;
-use kv_tests::kvctl::{expect, expect_of};
-use kv_tests::node::binary;
 use kv_tests::ran::Ran;
-use kv_tests::settings::Settings;
+use kv_tests::servers::node::binary;
 use tokio::process::Command;
 
 fn ensure_private(path: &Path) -> Result<()> {

@@ -8,10 +8,12 @@ use anyhow::{Context as _, Result, ensure};
 use kv_client::tls::secret::ClusterSecret;
 use kv_proto::pb::admin::v1::ListNodesRequest;
 use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
+use kv_tests::clients::raw;
+use kv_tests::clients::secured::Secured;
 use kv_tests::cluster::Cluster;
-use kv_tests::secured::Secured;
-use kv_tests::settings::Settings;
-use kv_tests::{logs, raw, wait};
+use kv_tests::cluster::logs;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 
 #[tokio::test]

@@ -7,12 +7,13 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::tls::secret::ClusterSecret;
+use kv_tests::clients::kvctl::expect;
+use kv_tests::clients::secured::{self, Secured};
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl::expect;
-use kv_tests::node::NodeProcess;
-use kv_tests::secured::{self, Secured};
-use kv_tests::settings::Settings;
-use kv_tests::{logs, wait};
+use kv_tests::cluster::logs;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::servers::node::NodeProcess;
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 
 const CONFIRMED: &str = "all nodes have confirmed the rotation";

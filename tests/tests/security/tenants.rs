@@ -16,11 +16,12 @@ use kv_client::latest::admin::CreateKeyspaceRequest;
 use kv_client::{CasResult, Keyspace, TimeToLive};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{GetRequest, RequestHeader};
+use kv_tests::clients::kvctl::expect;
+use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::files::files_below;
-use kv_tests::kvctl::expect;
-use kv_tests::settings::Settings;
-use kv_tests::{gate, raw, wait};
+use kv_tests::{gate, wait};
 use kv_tier::{HANG_TIMEOUT, choose, is_long, limit};
 
 const WITHIN: Duration = Duration::from_secs(30);

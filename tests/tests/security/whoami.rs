@@ -1,9 +1,9 @@
 //! `kvctl whoami` shows a user's grants in the terms in which they were given.
 
 use anyhow::{Result, ensure};
+use kv_tests::clients::kvctl::{expect, expect_of};
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl::{expect, expect_of};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 
 #[tokio::test]
 async fn whoami_names_the_keyspaces_of_a_user_that_may_not_list_keyspaces() -> Result<()> {

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl;
-use kv_tests::postgres::Postgres;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::ran::Ran;
-use kv_tests::settings::Settings;
+use kv_tests::servers::postgres::Postgres;
 use kv_tier::HANG_TIMEOUT;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};

@@ -4,11 +4,12 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::ports::free_port;
-use kv_tests::postgres::{Postgres, rows_at};
-use kv_tests::settings::Settings;
-use kv_tests::{kvctl, wait};
+use kv_tests::servers::postgres::{Postgres, rows_at};
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use tokio::process::{Child, Command};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kv_checkers::verdict;
 use kv_tests::cluster::Cluster;
-use kv_tests::lying::{Liar, Lie};
+use kv_tests::faults::lying::{Liar, Lie};
 use kv_tests::recorder::Recorder;
 use kv_tests::workload::{self, Workload};
 use kv_tests::{runs, wait};

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::v1::{PutRequest, RequestHeader, WrongNode};
+use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
-use kv_tests::network::rules::{Party, Rule};
-use kv_tests::settings::Settings;
-use kv_tests::{gate, raw, wait};
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::network::rules::{Party, Rule};
+use kv_tests::{gate, wait};
 use kv_tier::limit;
 
 const WITHIN: Duration = Duration::from_secs(30);

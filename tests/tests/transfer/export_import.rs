@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::{Client, TimeToLive};
+use kv_tests::clients::kvctl::expect;
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl::expect;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use serde_json::{Value, json};
 
 /// More than are sent at a time.

@@ -3,10 +3,11 @@
 use std::process::Stdio;
 
 use anyhow::{Result, ensure};
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::postgres::Postgres;
-use kv_tests::settings::Settings;
-use kv_tests::{kvctl, wait};
+use kv_tests::cluster::settings::Settings;
+use kv_tests::servers::postgres::Postgres;
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 
 /// Waits until the table has exactly these keys besides `good...`, with `!` after those whose value is in `raw`.

@@ -5,10 +5,10 @@
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::Client;
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl;
-use kv_tests::network::rules::{Party, Rule};
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::network::rules::{Party, Rule};
 use tempfile::TempDir;
 
 const LINK_BYTES_PER_SECOND: u64 = 400_000;

@@ -1,6 +1,6 @@
 //! Holds idle connections in child processes, since each process has its own limit on open files.
 //!
-//! Not here: the requests of a connection (`kv_tests::idle_clients`).
+//! Not here: the requests of a connection (`kv_tests::load::idle_clients`).
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kv_tests::idle_clients::{ClientKind, IdleClient};
-use kv_tests::secured::{self, Secured};
+use kv_tests::clients::secured::{self, Secured};
+use kv_tests::load::idle_clients::{ClientKind, IdleClient};
 use kv_tests::wait;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, BufReader};

@@ -9,7 +9,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kv_tests::node::NodeProcess;
+use kv_tests::servers::node::NodeProcess;
 
 use crate::record::rounded;
 

@@ -12,7 +12,7 @@ use anyhow::Result;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::{Client, Keyspace};
 use kv_load::Stats;
-use kv_tests::data_set::DataSet;
+use kv_tests::load::data_set::DataSet;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::Notify;

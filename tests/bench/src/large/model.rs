@@ -6,7 +6,7 @@
 //!
 //! Invariants: a read must return the last version that was acknowledged before it began, or a later one that was sent.
 //!
-//! Not here: generating the pools (`kv_tests::data_set`), sending requests (mixed, nodes).
+//! Not here: generating the pools (`kv_tests::load::data_set`), sending requests (mixed, nodes).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use std::ops::Range;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
-use kv_tests::data_set::DataSet;
+use kv_tests::load::data_set::DataSet;
 
 use crate::storage::MEBIBYTE;
 

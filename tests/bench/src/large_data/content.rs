@@ -1,10 +1,10 @@
 //! What the benchmark's keyspace must hold after each phase, the batches that write it, and the check by samples.
 //!
-//! Not here: generating keys and values (`kv_tests::data_set`).
+//! Not here: generating keys and values (`kv_tests::load::data_set`).
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use kv_tests::data_set::DataSet;
+use kv_tests::load::data_set::DataSet;
 
 use crate::storage::MEBIBYTE;
 

@@ -14,12 +14,13 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::{Client, Consistency};
 use kv_load::{Chooser, ClusterTarget, Distribution, Mix, Operation, Plan, Target as _, Workload};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::data_set::DataSet;
-use kv_tests::node::NodeProcess;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::load::data_set::DataSet;
 use kv_tests::ran::Ran;
-use kv_tests::settings::Settings;
-use kv_tests::{kvctl, wait};
+use kv_tests::servers::node::NodeProcess;
+use kv_tests::wait;
 
 use super::content::Content;
 use super::cost::{Timing, write_cost};

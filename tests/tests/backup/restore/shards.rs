@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use kv_proto::keys::{self, Layout};
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 
 use super::{count, create};
 

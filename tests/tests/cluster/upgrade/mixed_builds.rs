@@ -14,14 +14,17 @@ use kv_client::Client;
 use kv_proto::levels::NEWEST;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, MoveReplicaRequest, SetBalanceRequest, TransferLeaderRequest};
 use kv_proto::pb::v1::{Consistency, GetRequest, PutRequest, ReadOptions, RequestHeader, WrongNode};
-use kv_tests::admin::patient;
+use kv_tests::clients::admin::patient;
+use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::replicas;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::network::rules::{Party, Rule};
 use kv_tests::load::Load;
-use kv_tests::network::rules::{Party, Rule};
 use kv_tests::recorder::Recorder;
-use kv_tests::settings::Settings;
+use kv_tests::servers::released;
+use kv_tests::wait;
 use kv_tests::workload::{self, ORDERED, Workload};
-use kv_tests::{raw, released, replicas, wait};
 use kv_tier::{HANG_TIMEOUT, choose, limit};
 
 use super::{

@@ -15,9 +15,10 @@ use kv_proto::pb::v1::{
     BatchWriteRequest, ExpireOperation, RequestHeader, StartWatch, WatchPosition, WatchRequest, WatchResponse,
     WriteOperation,
 };
-use kv_tests::node::NodeProcess;
-use kv_tests::settings::Settings;
-use kv_tests::{raw, wait};
+use kv_tests::clients::raw;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::servers::node::NodeProcess;
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use tokio::time::timeout;
 use tonic::Streaming;

@@ -7,10 +7,11 @@ use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use kv_client::{Keyspace, Outcome, ServiceError, TimeToLive};
 use kv_proto::pb::v1::IncrementRequest;
+use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::files::files_below;
-use kv_tests::settings::Settings;
-use kv_tests::{raw, wait};
+use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose};
 
 use super::in_session;

@@ -8,8 +8,9 @@ use futures::TryStreamExt as _;
 use futures::future::join_all;
 use kv_client::{Entry, Keyspace, Reply, Timestamp};
 use kv_proto::levels::RANGE_CALLS;
-use kv_tests::settings::Settings;
-use kv_tests::{kvctl, wait};
+use kv_tests::clients::kvctl;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 
 use super::{expect_refusal, fill};

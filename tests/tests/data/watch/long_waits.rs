@@ -4,10 +4,11 @@ use std::fs;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::clock::{self, Wrong};
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
-use kv_tests::{kvctl, wait};
+use kv_tests::cluster::settings::Settings;
+use kv_tests::faults::clock::{self, Wrong};
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader, Lines};

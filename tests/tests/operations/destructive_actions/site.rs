@@ -4,10 +4,11 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::Client;
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
 use kv_tests::ran::Ran;
-use kv_tests::settings::Settings;
-use kv_tests::{http, kvctl, wait};
+use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 use serde_json::{Value, json};
 use tempfile::TempDir;

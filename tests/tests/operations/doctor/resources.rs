@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::{GetActivityRequest, ListNodesRequest};
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
-use kv_tests::{http, kvctl, wait};
+use kv_tests::cluster::settings::Settings;
+use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,9 +10,10 @@ use kv_proto::errors::ServiceError;
 use kv_proto::limits::PAGE_ENTRIES_MAX;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_proto::pb::v1::{Consistency, ReadOptions, RequestHeader, ScanRequest, ScanResponse, ScanStreamRequest};
+use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
-use kv_tests::{raw, wait};
+use kv_tests::cluster::settings::Settings;
+use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 
 use super::{Kv, keys};

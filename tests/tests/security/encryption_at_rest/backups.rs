@@ -5,10 +5,10 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::tls::secret::ClusterSecret;
+use kv_tests::clients::kvctl::command;
+use kv_tests::clients::secured::{self, Secured};
 use kv_tests::cluster::Cluster;
-use kv_tests::kvctl::command;
 use kv_tests::ran::Ran;
-use kv_tests::secured::{self, Secured};
 use kv_tests::wait;
 use serde_json::Value;
 use tokio::process::Command;

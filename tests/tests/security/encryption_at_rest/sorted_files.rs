@@ -5,7 +5,7 @@ use futures::TryStreamExt as _;
 use kv_client::latest::bulk::{Limiter, SortedWriter};
 use kv_client::{Batch, Bytes};
 use kv_tests::cluster::Cluster;
-use kv_tests::settings::Settings;
+use kv_tests::cluster::settings::Settings;
 use kv_tier::HANG_TIMEOUT;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};

@@ -1,6 +1,6 @@
 //! A token is rotated while one node is cut off from the others, but not from clients.
 
-use kv_tests::network::rules::{Party, Rule};
+use kv_tests::faults::network::rules::{Party, Rule};
 
 use super::*;
 

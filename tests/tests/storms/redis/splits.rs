@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use kv_proto::pb::admin::v1::SplitShardRequest;
-use kv_tests::admin::Admin;
 use kv_tests::campaign::Campaign;
+use kv_tests::clients::admin::Admin;
 use kv_tests::cluster::Cluster;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::storm;

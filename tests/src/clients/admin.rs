@@ -9,7 +9,7 @@ use kv_tier::limit;
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::raw;
+use crate::clients::raw;
 use crate::wait;
 
 /// A shard that is busy with transactions may keep its keys.

@@ -22,7 +22,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::raw;
+use crate::clients::raw;
 
 /// How it lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

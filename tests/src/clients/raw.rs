@@ -14,7 +14,7 @@ use kv_tier::limit;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::secured;
+use crate::clients::secured;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time that [`header`] gives a node.

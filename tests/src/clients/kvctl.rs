@@ -7,9 +7,9 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
-use crate::node::{binary, without_aws_settings};
+use crate::clients::secured;
 use crate::ran::Ran;
-use crate::secured;
+use crate::servers::node::{binary, without_aws_settings};
 
 /// The command with its endpoints, the tier's timeout unless `arguments` has one, and no identity. The caller adds `arguments`.
 pub fn command(endpoints: &[String], arguments: &[&str]) -> Result<Command> {

@@ -11,9 +11,9 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 
-use crate::admin::{Admin, patient};
+use crate::clients::admin::{Admin, patient};
 use crate::cluster::Cluster;
-use crate::settings::Settings;
+use crate::cluster::settings::Settings;
 use crate::wait;
 
 const PREFIX: &str = "order/";

@@ -6,8 +6,8 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, ensure};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
+use crate::clients::kvctl;
 use crate::cluster::Cluster;
-use crate::kvctl;
 
 /// The restart command that makes [`run`] restart the node.
 pub const RESTART: &str = r#"echo "restart $NODE_ADDRESS""#;

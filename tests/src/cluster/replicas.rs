@@ -12,7 +12,7 @@ use kv_checkers::equal_replicas;
 use kv_checkers::history::Replica;
 use kv_proto::pb::admin::v1::{CheckShardRequest, CheckShardResponse, Shard, ShardListing};
 
-use crate::admin::Admin;
+use crate::clients::admin::Admin;
 use crate::cluster::Cluster;
 use crate::recorder::Recorder;
 use crate::{gate, wait};

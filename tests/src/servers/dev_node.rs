@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::node::binary;
+use crate::servers::node::binary;
 
 /// A running memory node, which is killed when it is dropped.
 pub struct DevNode {

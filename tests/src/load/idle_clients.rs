@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
+use crate::clients::{raw, secured};
 use crate::cluster::Cluster;
-use crate::{raw, secured};
 
 const USER: &str = "idle";
 const PASSWORD: &str = "correct-horse";
