@@ -12,16 +12,16 @@ use crate::awake::Awake;
 use crate::cli::Arguments;
 use crate::etcd::{Etcd, Spread};
 use crate::machine::Machine;
-use crate::record::{Record, Run};
-use crate::redis::servers::{Peers, Program};
-use crate::shapes::{SHAPES, Shape};
-use crate::smoke::Size;
-use crate::watched::Extent;
-use crate::{
+use crate::measurements::redis::servers::{Peers, Program};
+use crate::measurements::watched::Extent;
+use crate::measurements::{
     backups, capacity, compression, connections, expiring, failover, footprint, large, large_data, large_data_report,
     large_report, limits, memory_node, on_disk, overload, overload_report, redis, scaling, security, splitting,
     transactions, versus, watched,
 };
+use crate::record::{Record, Run};
+use crate::shapes::{SHAPES, Shape};
+use crate::smoke::Size;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Group {

@@ -8,11 +8,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use crate::etcd::Spread;
-use crate::large_data::{self, Selectable, Values};
+use crate::measurements::large_data::{self, Selectable, Values};
+use crate::measurements::versus::Rounds;
+use crate::measurements::{failover, large};
 use crate::ours::Guard;
 use crate::smoke::Size;
-use crate::versus::Rounds;
-use crate::{failover, large};
 
 /// As for the sizes in MiB.
 const GIB_MAX: f64 = 1024.0;

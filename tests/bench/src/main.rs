@@ -7,45 +7,13 @@
 // Modules: the run, reports, benchmarks, then result types.
 mod run;
 mod attempts;
-
-mod table;
-mod page;
-mod summary;
-mod load_tables;
-mod scale_tables;
-mod connection_tables;
-mod sizing;
-mod plot;
-mod goals;
+mod pages;
 
 mod benchmarks;
 mod cli;
-mod overload_report;
-mod overload;
-mod large;
-mod large_report;
-mod large_data_report;
-mod large_data;
-mod capacity;
-mod compression;
-mod against;
-mod security;
-mod redis;
-mod scaling;
-mod on_disk;
-mod versus;
+mod measurements;
 mod ours;
-mod limits;
-mod connections;
-mod failover;
-mod transactions;
-mod expiring;
-mod splitting;
-mod backups;
-mod watched;
 mod storage;
-mod memory_node;
-mod footprint;
 mod awake;
 mod etcd;
 mod etcd_client;

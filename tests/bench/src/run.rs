@@ -11,19 +11,20 @@ use kv_tests::files::copy_folder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-use crate::against::Builds;
 use crate::attempts::{self, Attempts, OTHERS_PERCENT_MAX};
 use crate::benchmarks::{self, BENCHMARKS, Benchmark, Group};
 use crate::cli::Arguments;
 use crate::conditions::{self, Observer};
-use crate::goals::goals;
 use crate::machine::Machine;
+use crate::measurements::against::Builds;
+use crate::measurements::redis::loads::LOADS;
+use crate::measurements::{connections, large_data, limits};
+use crate::pages::goals::goals;
+use crate::pages::{page, table};
 use crate::record::Record;
 use crate::record::large_data::LargeData;
-use crate::redis::loads::LOADS;
 use crate::shapes::SHAPES;
 use crate::smoke::{self, Size};
-use crate::{connections, large_data, limits, page, table};
 
 /// The published results and the journal of attempts, below the docs directory.
 const RESULTS: &str = "bench/latest.json";

@@ -2,7 +2,7 @@
 //!
 //! Not here: the Markdown tables (page).
 
-use crate::goals::Goal;
+use crate::pages::goals::Goal;
 
 /// Returns a line for each measured goal.
 pub(crate) fn text(goals: &[Goal]) -> String {

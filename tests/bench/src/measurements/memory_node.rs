@@ -11,8 +11,8 @@ use kv_tests::servers::dev_node::DevNode;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::footprint::{self, raise, resident};
 use crate::markdown::{header, line};
+use crate::measurements::footprint::{self, raise, resident};
 use crate::record::{most, whole};
 use crate::smoke::Size;
 

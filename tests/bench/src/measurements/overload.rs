@@ -20,7 +20,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::footprint::pids;
+use crate::measurements::footprint::pids;
 use crate::record::overload::{Overload, Phase, Second};
 use crate::record::rounded;
 use crate::shapes::KEY_BYTES;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use crate::footprint::{resident, watch_memory};
+use crate::measurements::footprint::{resident, watch_memory};
 use crate::record::large_data::{Figure, Figures};
 use crate::record::most;
 use crate::storage::{QUIET_INTERVAL, compactions_finished, mean_cpu_seconds, written_mib};

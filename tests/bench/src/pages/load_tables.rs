@@ -2,10 +2,10 @@
 //!
 //! Not here: comparisons between kv clusters (`scale_tables`), writing the pages (page).
 
-use crate::limits::LIMITS;
 use crate::markdown::{header, line, tenth};
+use crate::measurements::limits::LIMITS;
+use crate::measurements::redis::loads::LOADS;
 use crate::record::{Limit, Record, Redis, Sample, Served, cpu_us, median, rate, whole};
-use crate::redis::loads::LOADS;
 use crate::shapes::SHAPES;
 
 pub(crate) fn etcd(record: &Record) -> String {

@@ -26,7 +26,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::etcd::{Etcd, Spread};
 use crate::etcd_client;
-use crate::footprint::{pids, raise, resident};
+use crate::measurements::footprint::{pids, raise, resident};
 use crate::record::{Watched, WatchedSystem, rounded};
 
 /// Watches per stream.

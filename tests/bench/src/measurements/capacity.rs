@@ -14,10 +14,10 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::http;
 use serde_json::Value;
 
-use crate::footprint::usages;
 use crate::markdown::{header, line};
+use crate::measurements::footprint::usages;
+use crate::measurements::scaling::{GET, PUT, shape};
 use crate::record::{Prediction, whole};
-use crate::scaling::{GET, PUT, shape};
 use crate::smoke::Size;
 
 /// The name, workload and rate of each load from which a prediction is made.

@@ -25,8 +25,8 @@ use tokio::time::sleep;
 
 use super::memory::Memory;
 use super::model::{Model, Space};
-use crate::footprint::{cpu_seconds, pids};
-use crate::on_disk::{LOST_NODE, replace_node};
+use crate::measurements::footprint::{cpu_seconds, pids};
+use crate::measurements::on_disk::{LOST_NODE, replace_node};
 use crate::record::large::{Phase, Restart};
 use crate::record::rounded;
 use crate::storage::{QUIET_INTERVAL, compactions_finished, remove_cluster};

@@ -17,7 +17,7 @@ use kv_tests::servers::node::NodeProcess;
 use tokio::time::sleep;
 
 use self::clients::{ClientPlan, ClientProcess};
-use crate::footprint::{cpu_seconds, leaders};
+use crate::measurements::footprint::{cpu_seconds, leaders};
 use crate::record::connections::{IdleConnections, Latency, ReconnectStorm};
 use crate::record::rounded;
 use crate::smoke::Size;

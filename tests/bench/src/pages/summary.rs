@@ -5,8 +5,8 @@
 use crate::benchmarks::is_standalone;
 use crate::machine::Machine;
 use crate::markdown::{header, line};
+use crate::measurements::scaling::{GET, PUT};
 use crate::record::{Conditions, Layout, Record, Run, Sample, Served, median, rate, whole};
-use crate::scaling::{GET, PUT};
 
 const MIXED_BUILDS: &str =
     "**These figures come from several earlier builds, and must not be compared across tables.**";

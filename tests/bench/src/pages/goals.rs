@@ -2,9 +2,9 @@
 //!
 //! Not here: measuring.
 
+use crate::measurements::scaling::{GET, MIXED, PUT};
 use crate::record::Served::{Grpc, Kvrocks, Replicated, Resp, Single};
 use crate::record::{Layout, Record, Sample, Scaling, Served, Versus, cpu_us, failures, median, most, whole};
-use crate::scaling::{GET, MIXED, PUT};
 
 /// The memory budget that the test harness gives each node.
 const BUDGET_MIB: f64 = 512.0;

@@ -5,11 +5,11 @@
 use anyhow::Result;
 use kv_tests::cluster::settings::Settings;
 
+use crate::measurements::scaling::{GET, PUT, shape};
+use crate::measurements::versus::{self, Rounds};
 use crate::ours::{Guard, KvCluster};
 use crate::record::LoadSamples;
-use crate::scaling::{GET, PUT, shape};
 use crate::shapes::Keyspace;
-use crate::versus::{self, Rounds};
 
 /// The workloads, each with its column title.
 pub(crate) const LOADS: [(&str, &str); 3] = [(PUT, "puts/s"), (GET, "gets/s"), ("batch-1", "batched puts/s")];

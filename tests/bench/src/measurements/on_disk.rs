@@ -20,12 +20,12 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 
-use crate::footprint::{cpu_seconds, pids, resident, watch_memory};
+use crate::measurements::footprint::{cpu_seconds, pids, resident, watch_memory};
+use crate::measurements::versus::{Rounds, print_sample};
 use crate::record::{OnDisk, rounded};
 use crate::shapes::KEY_BYTES;
 use crate::smoke::Size;
 use crate::storage::{self, BACKGROUND_TIMEOUT, QUIET_INTERVAL, stored_mib, uncached, written_mib};
-use crate::versus::{Rounds, print_sample};
 
 /// The workloads, with their names in the results.
 pub(crate) const LOADS: [(&str, Workload); 3] =

@@ -17,10 +17,10 @@ use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 
-use crate::footprint::{leaders, pids};
+use crate::measurements::footprint::{leaders, pids};
+use crate::measurements::versus::{Rounds, print_sample, turns};
 use crate::record::{Layout, LayoutSamples, LoadSamples, Scaling};
 use crate::shapes::{SHAPES, Shape};
-use crate::versus::{Rounds, print_sample, turns};
 
 /// The names of the workloads in [`SHAPES`].
 pub(crate) const PUT: &str = "put-256";

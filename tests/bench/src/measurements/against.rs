@@ -11,13 +11,13 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use kv_tests::cluster::settings::Settings;
 
-use crate::footprint;
+use crate::measurements::footprint;
+use crate::measurements::redis::Systems;
+use crate::measurements::redis::loads::Load;
+use crate::measurements::versus::{self, Rounds};
 use crate::ours::{Guard, KvCluster};
 use crate::record::{Sample, median};
-use crate::redis::Systems;
-use crate::redis::loads::Load;
 use crate::shapes::{Keyspace, Shape};
-use crate::versus::{self, Rounds};
 
 /// Idle shards on each cluster: enough to count, few enough to be created in seconds.
 const SHARDS: u32 = 200;

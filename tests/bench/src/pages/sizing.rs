@@ -5,10 +5,10 @@
 //! Not here: measured figures (`scale_tables`). The page states the formulas and their assumptions.
 
 use crate::markdown::{header, line};
+use crate::measurements::scaling::{GET, NODES, PUT};
+use crate::measurements::{large_report, on_disk};
 use crate::record::large::{Large, Phase};
 use crate::record::{Layout, Record, cpu_us, whole};
-use crate::scaling::{GET, NODES, PUT};
-use crate::{large_report, on_disk};
 
 /// The modelled clusters: nodes, cores per node, and terabytes of data before replication.
 const CLUSTERS: [(u32, u32, f64); 5] = [(3, 4, 0.1), (3, 8, 1.0), (9, 8, 3.0), (30, 16, 15.0), (100, 16, 50.0)];

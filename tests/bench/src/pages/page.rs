@@ -9,13 +9,11 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
-use crate::goals::goals;
 use crate::markdown::{header, line};
+use crate::measurements::{capacity, large_data_report, large_report, overload_report};
+use crate::pages::goals::goals;
+use crate::pages::{connection_tables, load_tables, plot, scale_tables, sizing, summary};
 use crate::record::Record;
-use crate::{
-    capacity, connection_tables, large_data_report, large_report, load_tables, overload_report, plot, scale_tables,
-    sizing, summary,
-};
 
 const END: &str = "<!-- end of figures -->";
 const PERFORMANCE: &str = "performance.md";

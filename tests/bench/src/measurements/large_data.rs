@@ -23,9 +23,9 @@ use tokio::time::timeout;
 use self::content::Content;
 use self::cost::{Timing, write_cost};
 use self::nodes::{Build, Nodes};
+use crate::measurements::redis::servers::{Program, Servers};
 use crate::record::large_data::{DataSetResults, Figures, LargeData, Phase, Phases};
 use crate::record::rounded;
-use crate::redis::servers::{Program, Servers};
 use crate::storage::check_disk_space;
 
 pub(crate) const NAME: &str = "large-data";

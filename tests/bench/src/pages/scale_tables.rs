@@ -3,9 +3,9 @@
 //! Not here: computed figures (sizing), writing the page (page).
 
 use crate::markdown::{header, line, tenth};
-use crate::on_disk::LOADS;
+use crate::measurements::on_disk::LOADS;
+use crate::measurements::scaling::{GET, MIXED, PUT};
 use crate::record::{LoadSamples, OnDisk, Sample, Scaling, cpu_us, failures, median, most, rate, whole};
-use crate::scaling::{GET, MIXED, PUT};
 
 pub(crate) fn scaling(results: &Scaling) -> String {
     let clusters: Vec<_> = results.kv.iter().map(|one| (one.layout.to_string(), one.loads.clone())).collect();
@@ -13,7 +13,7 @@ pub(crate) fn scaling(results: &Scaling) -> String {
 }
 
 pub(crate) fn security(clusters: &[(String, LoadSamples)]) -> String {
-    comparison(clusters, crate::security::LOADS)
+    comparison(clusters, crate::measurements::security::LOADS)
 }
 
 /// Returns each cluster's throughput and CPU time, with their ratios to the first cluster.

@@ -24,7 +24,7 @@ use self::memory::Memory;
 use self::mixed::MixedLoad;
 use self::model::Model;
 use self::nodes::Nodes;
-use crate::large_report;
+use crate::measurements::large_report;
 use crate::record::large::{Large, Phase, PhaseResults};
 use crate::record::rounded;
 use crate::storage::{MEBIBYTE, check_disk_space, stored_mib};

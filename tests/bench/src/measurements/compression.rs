@@ -13,8 +13,8 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::load::documents::{Documents, await_standby, leave_behind, spread_over_zones, with_short_log};
 use kv_tests::wait;
 
-use crate::footprint::cpu_seconds;
 use crate::markdown;
+use crate::measurements::footprint::cpu_seconds;
 use crate::smoke::Size;
 
 const KEYS: Size<usize> = Size { full: 100_000, smoke: 2000 };

@@ -17,11 +17,11 @@ use self::generator::RespTarget;
 use self::loads::{Command, LIST, LOADS, Load};
 use self::servers::{Peers, Servers};
 use crate::conditions::settle;
-use crate::footprint::pids;
+use crate::measurements::footprint::pids;
+use crate::measurements::versus::{self, Rounds};
 use crate::ours::{Guard, KvCluster};
 use crate::record::{Redis, Sample, Served};
 use crate::shapes::{Keyspace, SHAPES, Shape};
-use crate::versus::{self, Rounds};
 
 /// Database 0.
 const KEYSPACE: &str = "redis0";

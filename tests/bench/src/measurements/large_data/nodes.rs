@@ -24,8 +24,8 @@ use kv_tests::wait;
 
 use super::content::Content;
 use super::cost::{Timing, write_cost};
-use crate::footprint::{leaders, pids};
-use crate::on_disk::{self, LOST_NODE, NEW_NODE_ID, replace_node};
+use crate::measurements::footprint::{leaders, pids};
+use crate::measurements::on_disk::{self, LOST_NODE, NEW_NODE_ID, replace_node};
 use crate::record::Sample;
 use crate::record::large_data::{Figure, Figures};
 use crate::storage::{evict, remove_cluster, stored_mib, uncached};

@@ -21,8 +21,8 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::connection::{Connection, Expected, REPLY_TIMEOUT};
 use super::loads::{Command, HASH, LIST, Load, SORTED_SET};
+use crate::measurements::versus::Rounds;
 use crate::shapes::{KEY_BYTES, KEYS, VALUE_BYTES};
-use crate::versus::Rounds;
 
 /// Random bytes that values are slices of; as many as kv-load has, so that they compress no better than those over gRPC.
 const POOL_BYTES: usize = 1 << 20;
@@ -231,7 +231,7 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::redis::loads::LOADS;
+    use crate::measurements::redis::loads::LOADS;
 
     #[test]
     fn the_keys_are_those_that_go_over_grpc() {
