@@ -146,8 +146,7 @@ impl Redis {
 /// Whether this is a temporary error of Redis. A shard records it as the final reply to the sequence, so that an
 /// earlier attempt cannot be applied later.
 fn needs_new_sequence(status: &Status) -> bool {
-    let is_temporary = |why: &str| matches!(why.split_once(' '), Some(("LOADING" | "TRYAGAIN", _)));
-    matches!(WireError::from_status(status), WireError::NotReady { why, .. } if is_temporary(&why))
+    matches!(WireError::from_status(status), WireError::NotReady { why, .. } if kv_resp::is_temporary_error(&why))
 }
 
 /// Returns the refusal of a full disk that a `READONLY` error quotes. Redis has only this code for a standby too.

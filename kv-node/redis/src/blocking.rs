@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::OptionFuture;
 use kv_proto::pb::redis::v1::{Command, Job, Wait};
-use kv_resp::Reply;
+use kv_resp::{Reply, error_code};
 use kv_values::commands::BlockingClaim;
 use kv_values::round::JobResponse;
 use tokio::sync::oneshot;
@@ -105,7 +105,7 @@ fn after(start: Instant, ms: u64) -> Instant {
 }
 
 fn is_wrong_type(reply: &Reply) -> bool {
-    matches!(reply, Reply::Error(text) if text.starts_with("WRONGTYPE"))
+    matches!(reply, Reply::Error(text) if error_code(text) == Some("WRONGTYPE"))
 }
 
 /// Repeats an attempt that failed with WRONGTYPE, and atomically reads the types of the awaited keys. Returns `None` if

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use kv_proto::levels::TRANSIENT_REDIS_REFUSALS;
-use kv_resp::Reply;
+use kv_resp::{Reply, error_code};
 use kv_values::round::JobResponse;
 use tokio::time::Instant;
 
@@ -41,7 +41,7 @@ impl Progress {
 
     /// Records the leader's responses to a job batch.
     pub(super) fn note_responses(&mut self, responses: &[Option<JobResponse>], now: Instant) {
-        let is_unavailable = |reply: &Reply| matches!(reply, Reply::Error(text) if text.starts_with("LOADING"));
+        let is_unavailable = |reply: &Reply| matches!(reply, Reply::Error(text) if error_code(text) == Some("LOADING"));
         (self.responded, self.refused) = (Some(now), None);
         if responses.iter().flatten().any(|response| !is_unavailable(&response.reply)) {
             self.note_advanced(now);

@@ -15,7 +15,7 @@ use kv_proto::pb::redis::v1::{
 };
 use kv_redis::Frontend;
 use kv_redis::node::ShardQueueId;
-use kv_resp::Reply;
+use kv_resp::{Reply, error_code, is_temporary_error};
 use kv_values::commands::find;
 use kv_values::errors::CommandError;
 use kv_values::limits::{ENTRY_BYTES_MAX, REQUEST_BYTES_MAX};
@@ -140,12 +140,12 @@ fn replies(reply: Reply) -> Result<Vec<Reply>, ServiceError> {
         return Ok(replies);
     }
     let why = if let Reply::Error(why) = reply { why.into_owned() } else { String::new() };
-    Err(match why.split_once(' ') {
-        Some(("NOPERM", _)) => {
-            ServiceError::PermissionDenied { who: "the caller".to_owned(), what: format!("run these commands: {why}") }
-        }
-        Some(("LOADING" | "TRYAGAIN", _)) => crate::router::creating(&why),
-        Some(_) | None => ServiceError::Refused { why, force: String::new() },
+    Err(if error_code(&why) == Some("NOPERM") {
+        ServiceError::PermissionDenied { who: "the caller".to_owned(), what: format!("run these commands: {why}") }
+    } else if is_temporary_error(&why) {
+        crate::router::creating(&why)
+    } else {
+        ServiceError::Refused { why, force: String::new() }
     })
 }
 
