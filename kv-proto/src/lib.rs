@@ -24,6 +24,7 @@ pub mod datetime;
 pub mod duration;
 pub mod glob;
 pub mod limits;
+pub mod phrases;
 pub mod placement;
 pub mod words;
 pub mod levels;

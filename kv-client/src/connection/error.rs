@@ -5,8 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_net::tls::connector::{NOT_TRUSTED, UNKNOWN_CA};
 use kv_proto::errors as wire;
 use kv_proto::errors::Outcome;
+use kv_proto::phrases::{CIRCUIT_OPEN, CIRCUIT_RETRY};
 
 use crate::service_error::ServiceError;
 
@@ -84,8 +86,8 @@ impl From<CallFailure> for CallError {
 /// The reason why a node did not respond.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectionError {
-    /// The node failed recently, and its circuit breaker is open. `kvctl doctor` recognises this message by its text.
-    #[error("node {address} failed recently; retrying it in {} ms", retry_after.as_millis())]
+    /// The node failed recently, and its circuit breaker is open.
+    #[error("node {address} {CIRCUIT_OPEN}{CIRCUIT_RETRY} in {} ms", retry_after.as_millis())]
     CircuitOpen {
         /// The node's address.
         address: Arc<str>,
@@ -143,14 +145,20 @@ impl ConnectionError {
         why.strip_prefix(REAUTHENTICATING).map(|why| wire::ServiceError::Unauthenticated { why: why.to_owned() })
     }
 
-    /// The error that ends a watch because no trusted CA has signed the certificate at `address`.
-    pub(crate) fn untrusted(address: Arc<str>, cause: &str) -> Self {
-        Self::Unreachable { address, why: format!("{UNTRUSTED} ({cause})") }
+    /// Returns the error that ends a watch, if `cause` is that no trusted CA has signed the certificate at `address`.
+    pub(crate) fn untrusted(address: Arc<str>, cause: &str) -> Option<Self> {
+        cause.contains(UNKNOWN_CA).then(|| Self::Unreachable { address, why: format!("{UNTRUSTED} ({cause})") })
     }
 
     /// Whether [`Self::untrusted`] made this error.
     pub(crate) fn is_untrusted(&self) -> bool {
         matches!(self, Self::Unreachable { why, .. } if why.starts_with(UNTRUSTED))
+    }
+
+    /// Returns whether the client rejected the server's certificate, for example for its CA or its host name.
+    #[must_use]
+    pub fn is_certificate_rejected(&self) -> bool {
+        matches!(self, Self::Unreachable { why, .. } | Self::Lost { why, .. } if why.contains(NOT_TRUSTED))
     }
 
     /// Whether the request may have reached the node.

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use kv_net::dial::{Pings, Settings, dial};
-use kv_net::tls::connector::{Connector, UNKNOWN_CA};
+use kv_net::tls::connector::Connector;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1 as wire;
 use kv_proto::words;
@@ -340,8 +340,7 @@ impl NodeConnection {
     /// The error for a watch, if the last attempt to connect failed because no trusted CA has signed the node's
     /// certificate.
     pub(crate) fn untrusted(&self) -> Option<ConnectionError> {
-        let cause = self.last_error().filter(|cause| cause.contains(UNKNOWN_CA))?;
-        Some(ConnectionError::untrusted(self.0.address.clone(), &cause))
+        ConnectionError::untrusted(self.0.address.clone(), &self.last_error()?)
     }
 
     /// Returns the number of calls in flight.

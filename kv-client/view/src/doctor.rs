@@ -20,6 +20,7 @@ use kv_proto::pb::admin::v1::{
     Action, ActionState, BackupSchedule, FullTenant, GetBalanceResponse, Keyspace, Node, NodeListing, NodeState,
     NodeStatus, ReplicaRole, ShardListing,
 };
+use kv_proto::phrases::WAITING_FOR;
 
 use crate::document::document;
 use crate::human;
@@ -432,8 +433,7 @@ fn endpoints(cluster: &ClusterState<'_>) -> Vec<Finding> {
             .filter_map(|endpoint| Some(format!("{}: {}", endpoint.address, endpoint.answer.as_ref().err()?)))
             .collect();
         let what = format!("no endpoint is serving: {}", reasons.join("; "));
-        // A node that waits for its peers at startup uses these words.
-        let waits = reasons.iter().any(|reason| reason.contains("waiting for"));
+        let waits = reasons.iter().any(|reason| reason.contains(WAITING_FOR));
         // A running process accepts connections however slow it is, so a timeout means that it is running.
         let are_late =
             unreachable.iter().all(|endpoint| endpoint.answer.as_ref().is_err_and(|why| why == NO_ANSWER_IN_TIME));

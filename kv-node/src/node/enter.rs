@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::raft::v1::{Hello, IntroduceRequest, IntroduceResponse};
+use kv_proto::phrases::WAITING_FOR;
 use kv_raft::transport::Transport;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -132,8 +133,7 @@ impl JoinContext<'_> {
             return Err(StartError::WhichCluster(directory.path().to_string()));
         }
         if config.bootstrap {
-            // `kvctl doctor` recognizes this state by the words "waiting for".
-            let waits = |why: &str| self.waits(&format!("waiting for the other nodes in its join list: {why}"));
+            let waits = |why: &str| self.waits(&format!("{WAITING_FOR} the other nodes in its join list: {why}"));
             if seeds::meet(peers, &identity, (config, list), waits, cancel).await? == JoinMode::Begin {
                 let identity = identity.into_first(random_id(), FIRST_NODE);
                 directory.write_identity(&identity)?;

@@ -418,26 +418,26 @@ fn client_failure(error: &kv_client::Error) -> Failure {
         }
         kv_client::Error::Service { .. } | kv_client::Error::Usage { .. } => error.to_string(),
     });
+    let last = connection_error(error);
     match error.service() {
         Some(service) => failure.advise_on(&service.latest().error),
-        // kv-net reports a certificate that it cannot verify only in the text of the connection error.
-        None if failure.message.contains("it is not trusted") => failure.advise(UNTRUSTED_HINT),
-        None if is_slow(error) => failure.advise(SLOW_HINT),
+        None if last.is_some_and(ConnectionError::is_certificate_rejected) => failure.advise(UNTRUSTED_HINT),
+        // A timeout is no evidence that a node is down.
+        None if matches!(last, None | Some(ConnectionError::TimedOut { .. })) => failure.advise(SLOW_HINT),
         None => Failure { unserved: Some(Unserved::Unreachable), ..failure.advise(Unserved::Unreachable.hint()) },
     }
 }
 
-/// Returns whether the error is only a timeout, with no evidence that a node is down.
-fn is_slow(error: &kv_client::Error) -> bool {
-    let connection_error = match error {
+/// Returns the error of the last attempt, if the node did not respond to it.
+fn connection_error(error: &kv_client::Error) -> Option<&ConnectionError> {
+    match error {
         kv_client::Error::Connection { error, .. } => Some(error),
         kv_client::Error::DeadlineExceeded { last, .. } => match last.as_deref() {
             Some(CallError::Connection(error)) => Some(error),
             Some(CallError::Service(_)) | None => None,
         },
         kv_client::Error::Service { .. } | kv_client::Error::Usage { .. } => None,
-    };
-    connection_error.is_none_or(|connection_error| matches!(connection_error, ConnectionError::TimedOut { .. }))
+    }
 }
 
 /// Describes a connection error. An open circuit breaker is reported as an unreachable node, which is what the user can

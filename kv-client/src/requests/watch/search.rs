@@ -91,6 +91,7 @@ fn is_gone(error: &ServiceError) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use kv_net::tls::connector::UNKNOWN_CA;
     use kv_proto::errors::Outcome;
 
     use super::*;
@@ -109,7 +110,7 @@ mod tests {
         let (mut search, start) = (Search::default(), Instant::now());
         rounds.into_iter().zip(0..).find_map(|(round, second)| {
             let answers: Vec<_> = round.chars().map(|letter| answer(letter).map(Explained::from)).collect();
-            let untrusted = round.contains('c').then(|| ConnectionError::untrusted("a:1".into(), "unknown CA"));
+            let untrusted = round.contains('c').then(|| ConnectionError::untrusted("a:1".into(), UNKNOWN_CA).unwrap());
             let end = search.after_round(&answers, untrusted, start + Duration::from_secs(second))?;
             Some((end.service().map_or("untrusted", ServiceError::reason), second))
         })
@@ -178,7 +179,7 @@ mod tests {
     #[test]
     fn locks_consumers_and_caches_report_an_unknown_ca_but_not_an_outage() {
         let is_retried = |error: ConnectionError| Error::from_call(error.into(), Outcome::NotApplied, 1).passes();
-        assert!(!is_retried(ConnectionError::untrusted("a:1".into(), "unknown CA")));
+        assert!(!is_retried(ConnectionError::untrusted("a:1".into(), UNKNOWN_CA).unwrap()));
         assert!(is_retried(ConnectionError::Unreachable { address: "a:1".into(), why: "connection refused".into() }));
     }
 }

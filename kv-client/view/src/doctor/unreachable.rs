@@ -6,14 +6,15 @@
 use std::time::Duration;
 
 use kv_proto::pb::admin::v1::{NodeSilence, NodeState, ReplicaRole, ShardListing};
+use kv_proto::phrases;
 
 use super::shards::is_unavailable;
 use super::{ClusterState, Finding, Severity, finding, replicas_of};
 use crate::human;
 
 /// The two parts of kv-client's error for an open circuit breaker, as current and older nodes word them.
-const CIRCUIT_OPEN: [&str; 2] = ["failed recently", "failed a moment ago"];
-const RETRY_SUFFIXES: [&str; 2] = ["; retrying it", "; trying it again"];
+const CIRCUIT_OPEN: [&str; 2] = [phrases::CIRCUIT_OPEN, "failed a moment ago"];
+const RETRY_SUFFIXES: [&str; 2] = [phrases::CIRCUIT_RETRY, "; trying it again"];
 
 pub(super) fn finding_of(cluster: &ClusterState<'_>, id: u64) -> Finding {
     if cluster.nodes.values().any(|(_, status)| status.is_some_and(|status| status.given_up_node_ids.contains(&id))) {

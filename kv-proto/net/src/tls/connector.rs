@@ -55,8 +55,8 @@ pub enum HandshakeError {
     /// The server closed the connection or responded in another protocol.
     #[error("it does not speak TLS")]
     NotTls,
-    /// The server's certificate was rejected. kvctl matches the start of this message.
-    #[error("it is not trusted: {0}")]
+    /// The server's certificate was rejected.
+    #[error("{NOT_TRUSTED}: {0}")]
     Untrusted(String),
     /// Any other failure.
     #[error("TLS handshake failed: {0}")]
@@ -210,6 +210,9 @@ fn read(error: &io::Error) -> HandshakeError {
     let message = DIAGNOSES.iter().find(|(is_it, _)| is_it(why)).map(|(_, words)| (*words).to_owned());
     HandshakeError::Untrusted(message.unwrap_or_else(|| why.to_string()))
 }
+
+/// The start of the text of every [`HandshakeError::Untrusted`].
+pub const NOT_TRUSTED: &str = "it is not trusted";
 
 /// Part of the text of every error for a certificate that no trusted CA has signed.
 pub const UNKNOWN_CA: &str = "its certificate is signed by an unknown CA";

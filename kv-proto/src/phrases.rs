@@ -1,0 +1,15 @@
+//! Parts of a node's messages that `kvctl doctor` recognises, because the response has no field for the state that they
+//! describe. The code that writes such a message and the code that reads it both use these constants.
+//!
+//! Invariant: the values never change, because the node and kvctl may be of different releases (ADR 0061).
+//!
+//! Not here: formatting lists and timeouts (`words`); the reasons of errors (`errors`).
+
+/// In the `NOT_READY` error of a starting node that needs other nodes to start too. Their description follows.
+pub const WAITING_FOR: &str = "waiting for";
+
+/// Follows a peer's address in `NodeListing.unreachable_reason` while the circuit breaker for that peer is open.
+pub const CIRCUIT_OPEN: &str = "failed recently";
+
+/// Follows [`CIRCUIT_OPEN`], and precedes the delay until the next attempt to connect.
+pub const CIRCUIT_RETRY: &str = "; retrying it";
