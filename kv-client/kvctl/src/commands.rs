@@ -2,6 +2,7 @@
 //! [`Context`](crate::context::Context).
 
 pub(crate) mod apply;
+pub(crate) mod redis;
 pub(crate) mod transfer;
 pub(crate) mod data;
 pub(crate) mod backup;

@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use crate::commands::apply::manifest::Manifest;
 use crate::commands::backup::restore::parse_restore_time;
-use crate::commands::data::redis::address::Address;
-use crate::commands::data::redis::import::changes::{self, ReplicatedCommand};
 use crate::commands::data::txn;
 pub use crate::commands::transfer::import::fuzzing::Import;
+use crate::commands::transfer::redis::address::Address;
+use crate::commands::transfer::redis::import::changes::{self, ReplicatedCommand};
 use crate::io::batch_format::{self, Encodings};
 use crate::io::ignored::IgnoredNames;
 use crate::io::values::Encoding;

@@ -15,13 +15,13 @@ use clap_complete::Shell;
 
 use crate::cli::help;
 use crate::commands::cluster::{action, balance, keyspace, node, settings, shard, upgrade, webhook};
-use crate::commands::data::{batch, cas, consumer, expiry, incr, lease, lock, put_get_del, redis, scan, txn, watch};
+use crate::commands::data::{batch, cas, consumer, expiry, incr, lease, lock, put_get_del, scan, txn, watch};
 use crate::commands::diagnose::{advise, bench, capacity, debug, doctor, slow, status};
 use crate::commands::security::{
     api_key, audit, authentication, cluster_secret, encryption, login, role, tenant, user,
 };
 use crate::commands::transfer::{export, import, mirror, replicate};
-use crate::commands::{apply, backup};
+use crate::commands::{apply, backup, redis};
 use crate::context::options::{GlobalOptions, deepest, secret_use_by_flags};
 use crate::context::trust;
 use crate::version::VERSION;

@@ -5,7 +5,7 @@
 //!
 //! Invariants: every skipped entry is counted and reported, and the import then exits with [`Exit::Problems`].
 //!
-//! Not here: which sources skip entries (source); the report of a typed Redis import (`crate::commands::data::redis`).
+//! Not here: which sources skip entries (source); the report of a typed Redis import (`transfer::redis`).
 
 use kv_view::human;
 

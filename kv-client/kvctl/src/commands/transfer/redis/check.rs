@@ -15,8 +15,8 @@ use serde_json::json;
 use self::findings::{Findings, Topic};
 use self::sizes::SizeCheck;
 use super::address::Address;
-use super::replies::DATABASES;
 use super::server::{Info, RedisConnection};
+use crate::commands::data::redis::replies::DATABASES;
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
 use crate::io::progress::Progress;
@@ -24,7 +24,7 @@ use crate::io::style::Tone;
 
 /// Arguments of `redis check`.
 #[derive(Clone, Debug, clap::Args)]
-pub(super) struct CheckArgs {
+pub(crate) struct CheckArgs {
     /// redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS; the password may be in KV_REDIS_PASSWORD
     /// instead
     url: String,
@@ -35,7 +35,7 @@ pub(super) struct CheckArgs {
 
 impl Context {
     /// Runs `redis check`.
-    pub(super) async fn check_redis(&self, args: &CheckArgs) -> Result<Exit, Failure> {
+    pub(crate) async fn check_redis(&self, args: &CheckArgs) -> Result<Exit, Failure> {
         let address = Address::read(&args.url)?;
         let mut server = RedisConnection::connect(&address, self.global.timeout).await?;
         let info = server.info("all").await?;

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use kv_client::Reply;
 use serde_json::{Map, Value, json};
 
-use super::replies::{bytes, plain};
+use crate::commands::data::redis::replies::{bytes, plain};
 use crate::io::values;
 
 /// Formats a reply in the style of redis-cli.

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, interval};
 
 use crate::commands::data::redis::replies::{refused, words};
-use crate::commands::data::redis::server::{IO_TIMEOUT, RedisConnection};
+use crate::commands::transfer::redis::server::{IO_TIMEOUT, RedisConnection};
 use crate::io::exit::Failure;
 use crate::io::progress::Progress;
 

@@ -9,9 +9,11 @@ use kv_client::{Redis, Reply, ServiceError};
 use kv_view::human::{self, NOTHING};
 use serde_json::{Map, Value, json};
 
-use super::kind::RedisType;
 use super::printed;
-use super::replies::{Scan, Words, bytes, count, items, page, plain, read_failure, refused, words};
+use crate::commands::data::redis::kind::RedisType;
+use crate::commands::data::redis::replies::{
+    Scan, Words, bytes, count, items, page, plain, read_failure, refused, words,
+};
 use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::output::{Grid, facts};

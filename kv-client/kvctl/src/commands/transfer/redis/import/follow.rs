@@ -22,7 +22,7 @@ use super::replica::Spool;
 use super::report::reason;
 use super::writer::Writer;
 use crate::commands::data::redis::replies::{Words, bytes, items};
-use crate::commands::data::redis::server::RedisConnection;
+use crate::commands::transfer::redis::server::RedisConnection;
 use crate::io::exit::Failure;
 use crate::io::progress::Progress;
 

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::address::{Address, PASSWORD};
-use super::replies::{Words, bytes, refused, words};
+use crate::commands::data::redis::replies::{Words, bytes, refused, words};
 use crate::io::exit::Failure;
 
 /// Timeout of each read and write. It matches the default timeout of Redis replicas.

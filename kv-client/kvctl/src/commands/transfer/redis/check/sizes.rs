@@ -10,7 +10,7 @@ use kv_view::human;
 use super::findings::{Findings, Topic};
 use crate::commands::data::redis::kind::{RedisType, STRING_BYTES_MAX, oversized};
 use crate::commands::data::redis::replies::{bytes, count, items, page, refused, words};
-use crate::commands::data::redis::server::RedisConnection;
+use crate::commands::transfer::redis::server::RedisConnection;
 use crate::io::exit::Failure;
 use crate::io::progress::Progress;
 use crate::io::values;
