@@ -5,6 +5,8 @@
 //!
 //! Not here: retries and routing (kv-client).
 
+mod confirmation;
+mod keyspaces;
 pub(crate) mod trust;
 pub(crate) mod logins;
 pub(crate) mod options;

@@ -5,7 +5,7 @@
 
 pub(crate) mod effects;
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use bytesize::ByteSize;
@@ -23,17 +23,9 @@ use serde_json::json;
 use crate::context::Context;
 use crate::io::duration;
 use crate::io::exit::{Exit, Failure};
-use crate::io::input::Input;
 use crate::io::output::{Grid, Text, toned};
-use crate::io::progress::Progress;
 use crate::io::style::Tone;
 use crate::io::values;
-
-/// Interval between polls while waiting for a keyspace to become ready or be erased.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Maximum length of the answer to a confirmation prompt.
-const ANSWER_BYTES_MAX: usize = 1024;
 
 /// Subcommands of `keyspace`.
 #[derive(Clone, Debug, Subcommand)]
@@ -316,57 +308,6 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    /// Waits until every shard of the keyspace has a leader.
-    pub(crate) async fn await_ready(&self, mut listing: KeyspaceListing) -> Result<KeyspaceListing, Failure> {
-        let id = listing.keyspace.as_ref().map_or(0, |keyspace| keyspace.keyspace_id);
-        let progress = Progress::endless(&self.output);
-        let deadline = tokio::time::Instant::now() + self.global.timeout.max(Duration::from_secs(30));
-        while listing.keyspace.as_ref().is_some_and(|keyspace| keyspace.state() == KeyspaceState::Creating) {
-            if tokio::time::Instant::now() > deadline {
-                return Err(Failure::unavailable("the keyspace was created, but its shards are not ready yet")
-                    .advise("kvctl keyspace list shows its state; kvctl doctor shows the cause"));
-            }
-            progress.set(0, "waiting for its shards to elect leaders");
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let mut keyspaces = match self.keyspaces().await {
-                Ok(keyspaces) => keyspaces.into_iter(),
-                Err(failure) if failure.exit == Exit::Unavailable => continue,
-                Err(failure) => return Err(failure),
-            };
-            let is_it = |other: &KeyspaceListing| other.keyspace.as_ref().is_some_and(|k| k.keyspace_id == id);
-            listing = keyspaces.find(is_it).unwrap_or_default();
-        }
-        Ok(listing)
-    }
-
-    /// Waits until the controller has erased a deleted keyspace. Until then, creating a keyspace of the same name
-    /// fails.
-    pub(crate) async fn await_erased(&self, deleted: &Keyspace) {
-        let is_same = |other: &Keyspace| other.name == deleted.name && other.keyspace_id == deleted.keyspace_id;
-        let is_it = |listing: &KeyspaceListing| listing.keyspace.as_ref().is_some_and(is_same);
-        while self.keyspaces().await.is_ok_and(|keyspaces| keyspaces.iter().any(is_it)) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Prompts for confirmation before deleting data. Fails if standard input is not a terminal.
-    pub(crate) async fn confirm(&self, question: &str) -> Result<(), Failure> {
-        self.confirm_that(question, "this deletes data", "nothing was deleted").await
-    }
-
-    /// Prompts for confirmation of a dangerous operation. The error states `danger` if there is no terminal, and
-    /// `not_done` if the user declines.
-    pub(crate) async fn confirm_that(&self, question: &str, danger: &str, not_done: &str) -> Result<(), Failure> {
-        if !std::io::stdin().is_terminal() {
-            return Err(Failure::usage(format!("{danger}: add --yes to confirm")));
-        }
-        self.if_stopped(Failure::interrupted(format!("interrupted: {not_done}")));
-        match ask(question).await {
-            Ok(answer) if answer.trim_ascii() == b"yes" => Ok(()),
-            Ok(_) | Err(_) => Err(Failure::no("NOT_CONFIRMED", not_done)),
-        }
-    }
-
     async fn delete_keyspace(&self, name: &str, yes: bool) -> Result<Exit, Failure> {
         let shown = values::show(name.as_bytes());
         if !yes {
@@ -385,18 +326,6 @@ impl Context {
             .show(json!({ "keyspace": KeyspaceView::of(&listing) }), |_| format!("keyspace {shown} is deleted"))?;
         Ok(Exit::Ok)
     }
-}
-
-/// Prints a prompt and reads one line from standard input.
-async fn ask(question: &str) -> std::io::Result<Vec<u8>> {
-    let mut error = std::io::stderr();
-    write!(error, "{question} ").and_then(|()| error.flush())?;
-    let answer = Input::standard()?.take(Some(b'\n'), ANSWER_BYTES_MAX).await?;
-    if !answer.ends_with(b"\n") {
-        // After Ctrl-D, the cursor is still on the prompt's line.
-        writeln!(error)?;
-    }
-    Ok(answer)
 }
 
 fn state_name(state: KeyspaceState) -> &'static str {
