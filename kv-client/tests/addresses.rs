@@ -1,4 +1,4 @@
-//! Addresses that lead nowhere, or to somebody else.
+//! Addresses that are unreachable, malformed, or belong to another cluster or protocol.
 
 mod clock;
 
@@ -13,14 +13,14 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::clock::{SKIPPED_TIMEOUT, expire_after};
 
-/// Time given to a request that cannot succeed.
-const IN_VAIN: Duration = Duration::from_millis(600);
+/// The timeout of a request that cannot succeed.
+const FAILING_TIMEOUT: Duration = Duration::from_millis(600);
 
 fn client_of(endpoints: &[&str]) -> ClientBuilder {
     fake::patient_client(endpoints.iter().copied())
 }
 
-/// Does the work while the client's clock stands still, so that its fixed waits of 200 ms for a node do not run out.
+/// Runs `work` with the client's clock paused, so that its fixed waits of 200 ms for a node do not expire.
 async fn with_clock_stopped<T>(work: impl Future<Output = T>) -> T {
     tokio::time::pause();
     // A paused clock does not advance while a blocking task runs.
@@ -29,12 +29,12 @@ async fn with_clock_stopped<T>(work: impl Future<Output = T>) -> T {
     let output = work.await;
     tokio::time::resume();
     drop(done);
-    blocking.await.expect("it does not panic");
+    blocking.await.expect("the blocking task does not panic");
     output
 }
 
-/// Three answers that ask for a short pause, and one that leaves no time for another attempt. A timeout could instead end a
-/// write while an attempt is in flight, with an unknown outcome.
+/// Three errors that request a short pause, and one that leaves no time for another attempt. A timeout could instead
+/// end a write while an attempt is in flight, with an unknown outcome.
 fn no_leader_until_given_up() -> [wire::ServiceError; 4] {
     let pause = Duration::from_millis(20);
     [pause, pause, pause, NEVER].map(|retry_after| wire::ServiceError::NoLeader { shard: ShardId(10), retry_after })
@@ -46,7 +46,7 @@ async fn a_client_that_reaches_no_advertised_address_goes_on_through_its_endpoin
     let endpoint = cluster.address(1);
     let silent = Silent::start();
     let closed = ReservedPort::bind();
-    // As behind a tunnel: names that are not known here, or addresses that swallow what is sent.
+    // As behind a tunnel, the advertised addresses refuse connections, never respond, or do not resolve.
     cluster.with(|inner| {
         inner.addresses =
             [(1, closed.address.clone()), (2, silent.address.clone()), (3, "nowhere..invalid:7001".to_owned())].into();
@@ -61,7 +61,7 @@ async fn a_client_that_reaches_no_advertised_address_goes_on_through_its_endpoin
     let sent = cluster.sent();
     assert!(sent.iter().all(|sent| sent.node == 1 && sent.onward), "{sent:?}");
     assert_eq!(sent.len(), 100, "no request is sent twice");
-    assert!(silent.connections.load(Ordering::SeqCst) < 20, "nobody waits for the silent address each time");
+    assert!(silent.connections.load(Ordering::SeqCst) < 20, "requests do not each wait for the silent address");
 }
 
 #[tokio::test]
@@ -74,7 +74,7 @@ async fn a_leader_that_can_be_reached_is_asked_itself() {
         }
     };
     with_clock_stopped(writes).await;
-    // One request may go around while its leader is being connected to.
+    // One request per leader may be forwarded while the client connects to that leader.
     assert!(cluster.sent().iter().filter(|sent| sent.onward).count() <= 3);
 }
 
@@ -127,8 +127,8 @@ async fn whoever_does_not_answer_is_named_with_what_the_network_says() {
     let client = client_of(&[&one, &other]).build_lazy().unwrap();
     let error = client.admin().list_nodes(pb::ListNodesRequest {}).await.unwrap_err();
     assert_eq!(error.to_string(), expected);
-    // The client knows of the refusals by now, however little it gets done within the timeout.
-    let error = client.put("a", "1").timeout(IN_VAIN).await.unwrap_err();
+    // The client has already seen the refused connections, so the error names them even on a slow machine.
+    let error = client.put("a", "1").timeout(FAILING_TIMEOUT).await.unwrap_err();
     assert!(error.to_string().ends_with(&expected), "{error}");
     assert_eq!(error.outcome(), Outcome::NotApplied);
 }
@@ -173,7 +173,7 @@ async fn an_address_that_none_is_is_refused_before_anything_is_sent() {
         ("::1:7001", "endpoint \"::1:7001\" needs brackets around its IPv6 address: write [::1]:7001"),
         ("https://db1:7001", "the scheme does not enable TLS, write db1:7001"),
     ] {
-        let Err(Error::Usage { why }) = client_of(&[endpoint]).build_lazy() else { panic!("{endpoint} is taken") };
+        let Err(Error::Usage { why }) = client_of(&[endpoint]).build_lazy() else { panic!("{endpoint} was accepted") };
         assert!(why.contains(expected), "{why}");
     }
 }
@@ -185,8 +185,8 @@ async fn the_http_port_of_a_node_is_told_from_its_port_for_clients() {
     let answers = async {
         loop {
             let (mut connection, _) = listener.accept().await.unwrap();
-            let mut asked = [0; 64];
-            drop(connection.read(&mut asked).await);
+            let mut request = [0; 64];
+            drop(connection.read(&mut request).await);
             drop(
                 connection
                     .write_all(b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n")

@@ -1,4 +1,4 @@
-//! What a request does when nodes refuse, break, stay silent or die.
+//! How requests behave when nodes return errors, drop connections, do not respond or crash.
 
 mod clock;
 
@@ -27,7 +27,7 @@ fn soon() -> Instant {
 async fn eventually(what: &str, holds: impl Fn() -> bool) {
     let deadline = soon();
     while !holds() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -110,7 +110,7 @@ async fn a_node_that_waited_in_vain_is_heard_with_its_cause_before_it_is_given_u
             Outcome::NotApplied => client.get("a").timeout(timeout).await.unwrap_err(),
             Outcome::Unknown => client.put("a", "1").timeout(timeout).await.unwrap_err(),
         };
-        // An answer at the end of the node's time has 50 ms to reach the client, which only an idle machine keeps to.
+        // A response at the node's deadline has 50 ms to reach the client. Only an idle machine is reliably that fast.
         let error = if kv_tier::is_long() {
             cluster.script(1, vec![Act::Late(late); 20]);
             request(Duration::from_secs(1)).await
@@ -119,12 +119,12 @@ async fn a_node_that_waited_in_vain_is_heard_with_its_cause_before_it_is_given_u
             expire_after(&cluster, 2, request(SKIPPED_TIMEOUT)).await
         };
         let given_max = SKIPPED_TIMEOUT - Duration::from_millis(50);
-        assert!(cluster.sent().iter().all(|sent| sent.timeout <= given_max), "time is kept for the answer's way back");
+        assert!(cluster.sent().iter().all(|sent| sent.timeout <= given_max), "time is reserved for the response");
         assert_eq!((error.service().map(ToString::to_string).as_deref(), error.outcome()), (Some(cause), outcome));
         assert_eq!(
             error.service().map(ServiceError::outcome),
             Some(outcome),
-            "whoever asks the service's error learns the same"
+            "the service error reports the same outcome"
         );
         cluster.with(|inner| inner.scripts.clear());
     }
@@ -155,7 +155,8 @@ async fn a_write_that_no_node_could_be_sent_was_not_applied() {
     // The client has a connection to the first node only.
     let client = patient_client([cluster.address(1)]).build().await.unwrap();
     cluster.kill(2);
-    // The third answer leaves no time for another attempt. A timeout could end the write while an attempt is in flight.
+    // The third response leaves no time for another attempt. A timeout could instead end the write while an attempt is
+    // in flight.
     let no_leader = ServiceError::NoLeader { shard: ShardId(10), retry_after: NEVER };
     cluster.script(1, [Act::Serve, Act::Serve, Act::Fail(no_leader)]);
     let error = client.put("a", "1").await.unwrap_err();
@@ -175,7 +176,7 @@ async fn a_stale_read_goes_to_any_replica_with_or_without_a_bound() {
         cluster.state.change(|inner| inner.sent.iter().filter(|sent| sent.node != 2).count())
     };
     for max in [Duration::ZERO, Duration::from_secs(1)] {
-        assert!(asked(max).await > 0, "nobody but the leader was asked");
+        assert!(asked(max).await > 0, "only the leader received reads");
     }
 }
 
@@ -204,7 +205,7 @@ async fn a_write_waits_for_an_election_without_hammering() {
     written.unwrap();
     let sent = cluster.sent();
     assert!(sent.len() < 30, "{} attempts", sent.len());
-    assert!((1..=3).all(|node| sent.iter().any(|sent| sent.node == node)), "every replica was asked");
+    assert!((1..=3).all(|node| sent.iter().any(|sent| sent.node == node)), "every replica was tried");
 }
 
 #[tokio::test]
@@ -228,7 +229,7 @@ async fn a_silent_node_costs_one_timeout_and_then_is_refused_at_once() {
     let silent = Silent::start();
     let pool = NodePool::new(options(SKIPPED_TIMEOUT));
     let node = pool.get(&silent.address);
-    // All who wait at the same time share the one attempt.
+    // Concurrent calls share one connection attempt.
     let calls = join_all((0..20).map(|_| call(&node, "a", soon() + SKIPPED_TIMEOUT)));
     let expire = async {
         eventually("a connection", || silent.connections.load(Ordering::SeqCst) > 0).await;
@@ -255,7 +256,7 @@ async fn an_admin_call_waits_for_an_endpoint_that_is_slow_to_answer() {
     let client = patient_client([silent.address.clone()]).connect_timeout(Duration::from_millis(10));
     let admin = client.build_lazy().unwrap().admin().latest();
     tokio::select! {
-        result = admin.get_catalog(Default::default()) => panic!("it ended before its timeout: {result:?}"),
+        result = admin.get_catalog(Default::default()) => panic!("the call ended before its timeout: {result:?}"),
         () = eventually("more connections", || silent.connections.load(Ordering::SeqCst) > 3) => {}
     }
 }
@@ -271,7 +272,7 @@ async fn requests_go_around_a_silent_node() {
     for number in 0..50 {
         client.put("a", number.to_string()).await.unwrap();
     }
-    assert!(silent.connections.load(Ordering::SeqCst) < 25, "its circuit was open for most requests");
+    assert!(silent.connections.load(Ordering::SeqCst) < 25, "the circuit was open for most requests");
 }
 
 #[tokio::test]
@@ -305,7 +306,7 @@ async fn a_request_that_is_dropped_leaves_no_pending_call() {
         drop(asked);
         assert_eq!(node.pending(), 0);
     }
-    assert!(call(&node, "a", soon()).await.is_ok(), "the stream goes on");
+    assert!(call(&node, "a", soon()).await.is_ok(), "the stream stays usable");
 }
 
 #[tokio::test]
@@ -331,12 +332,12 @@ async fn a_deadline_is_kept_beside_calls_that_wait_longer() {
     let ends = |begins: usize, after: Duration| {
         let (node, cluster) = (&node, &cluster);
         async move {
-            // Each begins when the reader already waits for the deadlines of those before.
+            // Each call starts while the stream's reader is already waiting for the deadlines of the earlier calls.
             cluster.until(|inner| inner.sent.len() == 1 + begins).await;
             let deadline = Instant::now() + after;
             let error = call(node, "a", deadline).await.unwrap_err();
             assert!(matches!(error, CallError::Connection(ConnectionError::TimedOut { sent: true, .. })), "{error}");
-            assert!(Instant::now() >= deadline, "it was given up early");
+            assert!(Instant::now() >= deadline, "the call timed out early");
             deadline
         }
     };
@@ -345,7 +346,7 @@ async fn a_deadline_is_kept_beside_calls_that_wait_longer() {
         cluster.until(|inner| inner.sent.len() == 4).await;
         for left in [2, 1, 0] {
             skip(step).await;
-            eventually("the earliest deadline is kept", || node.pending() == left).await;
+            eventually("the earliest deadline expires", || node.pending() == left).await;
         }
     };
     let ended = tokio::join!(ends(0, 3 * step), ends(1, step), ends(2, 2 * step), expire);
@@ -405,7 +406,7 @@ async fn a_call_too_large_for_a_message_fails_alone() {
         client.put("b", "small").await.unwrap();
     };
     tokio::select! {
-        result = held => panic!("the stream must live on, but the held call ended: {result:?}"),
+        result = held => panic!("the stream must stay open, but the held call ended: {result:?}"),
         () = large => {}
     }
 }
@@ -460,7 +461,7 @@ async fn the_lowest_unfinished_sequence_follows_the_slowest_write_of_the_shard()
         result = slow => panic!("the node holds the write, but answered {result:?}"),
         () = others => {}
     }
-    // The slow write was given up when its future was dropped.
+    // Dropping the future of the slow write cancelled it.
     client.put("d", "4").await.unwrap();
     let seen: Vec<_> =
         cluster.sent().into_iter().map(|sent| (sent.session.unwrap().1, sent.lowest_unfinished)).collect();

@@ -1,8 +1,8 @@
-//! Programs written against the first release compile: they match enums without an arm for others, take structs apart by
-//! all their fields and write them as literals.
+//! Programs written against the first release still compile: they match enums without a wildcard arm, destructure
+//! structs by all their fields, and build them as literals.
 //!
-//! What does not compile here breaks the programs of users. New fields, variants and calls go where `kv_client::latest`
-//! says.
+//! A compile error here means that users' programs break. `kv_client::latest` explains where new fields, variants and
+//! calls belong.
 #![allow(clippy::needless_match)]
 
 use std::collections::BTreeSet;
@@ -18,15 +18,15 @@ use kv_proto::errors as wire;
 fn rebuilt_error(error: Error) -> Error {
     match error {
         Error::Service { error, outcome, attempts } => {
-            Error::Service { error: rebuilt_answer(error), outcome: rebuilt_outcome(outcome), attempts }
+            Error::Service { error: rebuilt_service_error(error), outcome: rebuilt_outcome(outcome), attempts }
         }
         Error::Connection { error, outcome, attempts } => {
-            Error::Connection { error: rebuilt_silence(error), outcome, attempts }
+            Error::Connection { error: rebuilt_connection_error(error), outcome, attempts }
         }
         Error::DeadlineExceeded { timeout, attempts, outcome, last } => {
             let last = last.map(|last| match *last {
-                CallError::Service(error) => CallError::Service(rebuilt_answer(error)),
-                CallError::Connection(error) => CallError::Connection(rebuilt_silence(error)),
+                CallError::Service(error) => CallError::Service(rebuilt_service_error(error)),
+                CallError::Connection(error) => CallError::Connection(rebuilt_connection_error(error)),
             });
             Error::DeadlineExceeded { timeout, attempts, outcome, last: last.map(Box::new) }
         }
@@ -41,7 +41,7 @@ fn rebuilt_outcome(outcome: Outcome) -> Outcome {
     }
 }
 
-fn rebuilt_silence(error: ConnectionError) -> ConnectionError {
+fn rebuilt_connection_error(error: ConnectionError) -> ConnectionError {
     match error {
         ConnectionError::CircuitOpen { address, retry_after } => ConnectionError::CircuitOpen { address, retry_after },
         ConnectionError::Unreachable { address, why } => ConnectionError::Unreachable { address, why },
@@ -51,7 +51,7 @@ fn rebuilt_silence(error: ConnectionError) -> ConnectionError {
     }
 }
 
-fn rebuilt_answer(error: ServiceError) -> ServiceError {
+fn rebuilt_service_error(error: ServiceError) -> ServiceError {
     match error {
         ServiceError::Invalid { violations } => ServiceError::Invalid { violations },
         ServiceError::DeadlineMissing => ServiceError::DeadlineMissing,
@@ -79,7 +79,7 @@ fn rebuilt_answer(error: ServiceError) -> ServiceError {
     }
 }
 
-/// Never run: what it says is said by its compiling.
+/// Never called: the check is that it compiles.
 fn _values(
     entry: Entry,
     deleted: Deleted,
@@ -168,7 +168,7 @@ fn _requests(name: String, split_keys: Vec<bytes::Bytes>, node_ids: Vec<u64>, fo
     let _ = pb::CancelActionRequest { action_id: 1 };
 }
 
-/// So that literals and patterns of answers compile as well.
+/// The released schema is unchanged, so literals and patterns of responses also compile.
 #[test]
 fn the_messages_that_programs_write_stay_as_they_were_released() {
     let schema = include_str!("../proto/kv/admin/v1/admin.proto");
@@ -186,7 +186,7 @@ fn the_messages_that_programs_write_stay_as_they_were_released() {
 fn an_answer_is_the_same_for_programs_as_on_the_wire() {
     let (shard, retry_after) = (kv_client::ShardId(7), Duration::from_millis(5));
     let (what, name, why) = ("node".to_owned(), "name".to_owned(), "why".to_owned());
-    let told = [
+    let released_errors = [
         wire::ServiceError::invalid("key", "is too long"),
         wire::ServiceError::DeadlineMissing,
         wire::ServiceError::DeadlineExceeded { stage: why.clone(), outcome: Outcome::Unknown },
@@ -210,12 +210,12 @@ fn an_answer_is_the_same_for_programs_as_on_the_wire() {
         wire::ServiceError::NotReady { why: why.clone(), retry_after },
         wire::ServiceError::Internal { why: why.clone(), outcome: Outcome::NotApplied },
     ];
-    // Programs know it as a refusal.
+    // Programs see this error as `Refused`.
     let closed = wire::ServiceError::KeyspaceClosed { name: name.clone(), why: why.clone() };
     let shown = ServiceError::from(closed.clone());
     assert!(matches!(&shown, ServiceError::Refused { why, .. } if *why == closed.to_string()), "{shown}");
-    // Earlier clients tell them as reasons that came later.
-    let of_their_own = [
+    // The released enum has no variants for these errors, so they appear as `Foreign`.
+    let foreign_errors = [
         wire::ServiceError::Unauthenticated { why: why.clone() },
         wire::ServiceError::PermissionDenied { who: name, what: why },
         wire::ServiceError::PositionCollected { since: 0 },
@@ -225,8 +225,13 @@ fn an_answer_is_the_same_for_programs_as_on_the_wire() {
         wire::ServiceError::Yielded { began: 7 },
         wire::ServiceError::ClockAhead { shard, retry_after },
     ];
-    let reasons: BTreeSet<_> =
-        told.iter().chain(&later).chain(&of_their_own).chain([&closed]).map(wire::ServiceError::reason).collect();
+    let reasons: BTreeSet<_> = released_errors
+        .iter()
+        .chain(&later)
+        .chain(&foreign_errors)
+        .chain([&closed])
+        .map(wire::ServiceError::reason)
+        .collect();
     assert_eq!(reasons, wire::REASONS.into());
     for error in later {
         let shown = ServiceError::from(error.clone());
@@ -234,13 +239,13 @@ fn an_answer_is_the_same_for_programs_as_on_the_wire() {
         assert!(matches!(&shown, ServiceError::NotReady { retry_after, .. } if *retry_after == after), "{shown}");
         assert!(shown.to_string().contains(&error.to_string()), "{shown}");
     }
-    for error in of_their_own {
+    for error in foreign_errors {
         let shown = ServiceError::from(error.clone());
         assert!(matches!(&shown, ServiceError::Foreign { code, .. } if *code == error.code()), "{shown}");
         assert_eq!((shown.to_string(), shown.latest()), (error.to_string(), error.into()));
     }
-    for error in told {
-        let shown = rebuilt_answer(ServiceError::from(error.clone()));
+    for error in released_errors {
+        let shown = rebuilt_service_error(ServiceError::from(error.clone()));
         assert_eq!((shown.to_string(), shown.latest()), (error.to_string(), error.into()));
         let failed = Error::Service { error: shown, outcome: Outcome::NotApplied, attempts: 1 };
         assert_eq!(rebuilt_error(failed.clone()), failed);

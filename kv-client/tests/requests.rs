@@ -1,4 +1,4 @@
-//! What requests return when nothing goes wrong, over one shard and over many.
+//! The results of requests on a healthy cluster, over one shard and over many.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -52,7 +52,7 @@ async fn a_refused_compare_and_set_is_an_answer_with_the_key_as_it_is() {
     let applied = client.compare_and_set("k").expect_absent().set("1").await.unwrap();
     let CasResult::Applied { version } = applied else { panic!("the key is absent") };
     let refused = client.compare_and_set("k").expect_value("2").set("3").await.unwrap();
-    let CasResult::Refused { current } = refused else { panic!("the value is another") };
+    let CasResult::Refused { current } = refused else { panic!("the value differs") };
     assert_eq!(current.unwrap().value, "1");
     assert!(client.compare_and_set("k").expect_version(version).delete().await.unwrap().applied());
     assert!(!client.compare_and_set("k").expect_exists().set("4").await.unwrap().applied());
@@ -62,12 +62,12 @@ async fn a_refused_compare_and_set_is_an_answer_with_the_key_as_it_is() {
 async fn every_write_takes_a_time_to_live_and_every_read_of_one_key_or_a_page_tells_it() {
     let cluster = Fake::ranged(1, &[]);
     let client = cluster.client().await;
-    let (minute, moment) = (Duration::from_secs(60), UNIX_EPOCH + Duration::from_secs(70));
+    let (minute, expiry) = (Duration::from_secs(60), UNIX_EPOCH + Duration::from_secs(70));
     client.put("a", "1").ttl(minute).await.unwrap();
     client.batch().put("b", "1").put_for("c", "1", minute).await.unwrap();
-    client.compare_and_set("d").expect_absent().set("1").expires_at(moment).await.unwrap();
+    client.compare_and_set("d").expect_absent().set("1").expires_at(expiry).await.unwrap();
     client.put("e", "1").await.unwrap();
-    assert!(client.expire_at("e", moment).await.unwrap());
+    assert!(client.expire_at("e", expiry).await.unwrap());
     let (page, ttls) = client.scan().page(None).with_ttl().await.unwrap();
     assert_eq!(keys_of(&page.entries), ["a", "b", "c", "d", "e"]);
     let expected = [Some(60), None, Some(60), Some(70), Some(70)]
@@ -133,9 +133,9 @@ async fn a_batch_get_whose_values_are_too_much_for_one_answer_is_asked_for_in_ha
     cluster.script(1, [too_much(), too_much()]);
     let found = client.batch_get((0..8).map(name)).await.unwrap();
     assert!(found.iter().all(Option::is_some), "{found:?}");
-    assert_eq!(cluster.sent().len(), 1 + 2 + 2, "all, two halves, and two quarters in the place of one half");
+    assert_eq!(cluster.sent().len(), 1 + 2 + 2, "the whole batch, two halves, and two quarters of one half");
     cluster.script(1, [too_much()]);
-    assert!(client.batch_get(["key:0001"]).await.is_err(), "a key alone has no halves");
+    assert!(client.batch_get(["key:0001"]).await.is_err(), "a single key cannot be halved");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Transactions run again until what they read holds, and write nothing before.
+//! A transaction is retried until its reads are still valid at commit, and writes nothing before that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -7,7 +7,8 @@ use std::time::Duration;
 use kv_client::{Client, Error, Outcome, Transaction};
 use kv_spec::fake::Fake;
 
-/// The first run finds itself overtaken by whoever writes these keys after it read `a`.
+/// Runs a transaction that reads `a` and `b`. In its first run, another client overwrites both keys between the two
+/// reads. Returns the values read by the last run, and the number of runs.
 async fn overtaken(client: &Client, writes: bool) -> (String, u32) {
     let (runs, other) = (Arc::new(AtomicU32::new(0)), client.clone());
     let counted = Arc::clone(&runs);
@@ -26,7 +27,7 @@ async fn overtaken(client: &Client, writes: bool) -> (String, u32) {
             Ok::<_, Error>(seen)
         }
     });
-    let seen = transaction.await.expect("nobody is in its way for long");
+    let seen = transaction.await.expect("the conflict happens only once");
     (seen, runs.load(Ordering::Relaxed))
 }
 
@@ -44,7 +45,7 @@ async fn a_transaction_that_was_overtaken_runs_again_whether_it_writes_or_not() 
         }
         assert_eq!(overtaken(&client, writes).await, ("22".to_owned(), 2));
         client.delete("b").await.unwrap();
-        assert_eq!(overtaken(&client, writes).await, ("22".to_owned(), 2), "a key that was not there came");
+        assert_eq!(overtaken(&client, writes).await, ("22".to_owned(), 2), "creating an absent key is a conflict");
     }
     assert_eq!(client.get("c").await.unwrap().unwrap().value, "22");
 }

@@ -1,4 +1,4 @@
-//! Key encodings, ranges and slots: orders, round trips, and that cuts leave no gap.
+//! Key encodings, ranges and slots: ordering, round trips, and splits without gaps.
 
 use bytes::Bytes;
 use kv_proto::ids::KeyspaceId;
@@ -12,7 +12,7 @@ fn key() -> impl Strategy<Value = Bytes> {
     vec(any::<u8>(), 0..12).prop_map(Bytes::from)
 }
 
-/// Keys of few bytes, so that equal ones and prefixes of each other are common.
+/// Short keys from a small alphabet, so that equal keys and shared prefixes are common.
 fn near_key() -> impl Strategy<Value = Bytes> {
     vec(prop_oneof![Just(0_u8), Just(1), Just(0x7f), Just(0xff)], 0..4).prop_map(Bytes::from)
 }
@@ -25,7 +25,7 @@ fn layout() -> impl Strategy<Value = Layout> {
     prop_oneof![Just(Layout::Hash), Just(Layout::Range)]
 }
 
-/// No gap, no overlap: each range begins where the last one ended.
+/// Whether `ranges` cover `whole` without a gap or an overlap.
 fn tile(whole: &KeyRange, ranges: &[KeyRange]) -> bool {
     let ends = ranges.iter().map(KeyRange::end);
     let starts = ranges.iter().skip(1).map(KeyRange::start);

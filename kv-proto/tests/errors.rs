@@ -1,4 +1,4 @@
-//! The error contract over the forms it takes on the wire: gRPC headers, and failures inside a stream.
+//! The error contract in both of its wire forms: gRPC headers, and failures inside a stream.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tonic_types::StatusExt as _;
 use tonic_types::pb::bad_request::FieldViolation;
 use tonic_types::pb::{BadRequest, ErrorInfo, RetryInfo};
 
-/// What the fields of an example are made of.
+/// The values from which the fields of an example error are built.
 #[derive(Clone, Debug)]
 struct Fill {
     text: String,
@@ -47,7 +47,8 @@ fn hint(fill: &Fill) -> Box<RouteHint> {
     Box::new(RouteHint { shard: Some(shard.clone()), current: vec![shard] })
 }
 
-/// One of every variant, in the order of [`REASONS`], the foreign one last: each as a status with all details there are tells it.
+/// One error of every variant, in the order of [`REASONS`], followed by `Foreign`. Each is decoded from a failure that
+/// carries every kind of detail.
 fn examples(fill: &Fill) -> Vec<ServiceError> {
     let Fill { text, other, number, delay, outcome, .. } = fill.clone();
     let texts = ["stage", "what", "ours", "queue", "why"].map(|name| (name, text.clone()));
@@ -69,7 +70,7 @@ fn examples(fill: &Fill) -> Vec<ServiceError> {
             any("kv.v1.RouteHint", hint(fill).encode_to_vec()),
         ];
         let error = ServiceError::from_failure(Failure { code: 0, message: String::new(), details });
-        assert_eq!(error.reason(), *reason, "a field of it is not among the details above");
+        assert_eq!(error.reason(), *reason, "a field of this variant is missing from the details above");
         error
     };
     let foreign = ServiceError::Foreign { code: Code::PermissionDenied, message: text };
@@ -121,14 +122,14 @@ fn every_status_carries_one_error_info_and_retry_info_only_if_a_retry_may_help()
     }
 }
 
-/// As HTTP/2 counts them: 32 bytes for each beside name and value.
+/// The size of the headers as HTTP/2 counts it: name, value and 32 bytes of overhead for each.
 fn header_bytes(status: &Status) -> usize {
     let mut headers = HeaderMap::new();
     status.add_header(&mut headers).expect("an error fits into headers");
     headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 32).sum()
 }
 
-/// Errors that have more to say than a client takes.
+/// Errors whose full content exceeds a client's header limit.
 fn long_errors() -> Vec<ServiceError> {
     let long = |text: &str| text.repeat(10_000);
     let violation = |n| Violation { field: format!("operations[{n}].put.key"), description: "is empty".to_owned() };
@@ -145,16 +146,16 @@ fn long_errors() -> Vec<ServiceError> {
 
 #[test]
 fn an_error_fits_into_the_headers_that_every_client_takes_whatever_it_has_to_say() {
-    // Its share of what a response has beside the error.
+    // The bytes reserved for the other headers of a response.
     const OTHERS: usize = 200;
     for error in long_errors() {
         for cause in [String::new(), "it does not answer; ".repeat(1000)] {
             let status = Status::from(error.clone().because(cause));
             let bytes = header_bytes(&status);
             assert!(bytes + OTHERS < HEADERS_BYTES_MAX, "{} has {bytes} bytes of headers", error.reason());
-            let told = ServiceError::from_status(&status);
-            assert_eq!((told.code(), told.reason()), (error.code(), error.reason()));
-            assert_eq!((told.outcome(), told.retry_after()), (error.outcome(), error.retry_after()));
+            let decoded = ServiceError::from_status(&status);
+            assert_eq!((decoded.code(), decoded.reason()), (error.code(), error.reason()));
+            assert_eq!((decoded.outcome(), decoded.retry_after()), (error.outcome(), error.retry_after()));
         }
     }
 }
@@ -163,8 +164,8 @@ fn an_error_fits_into_the_headers_that_every_client_takes_whatever_it_has_to_say
 fn what_is_left_out_of_an_error_is_said_to_be() {
     let violation = |n| Violation { field: format!("keys[{n}]"), description: "is empty".to_owned() };
     let all: Vec<_> = (0..4096).map(violation).collect();
-    let told = ServiceError::from_status(&Status::from(ServiceError::Invalid { violations: all.clone() }));
-    let ServiceError::Invalid { violations } = told else { panic!("it is a list: {told:?}") };
+    let decoded = ServiceError::from_status(&Status::from(ServiceError::Invalid { violations: all.clone() }));
+    let ServiceError::Invalid { violations } = decoded else { panic!("expected violations: {decoded:?}") };
     let (last, before) = violations.split_last().expect("some are listed");
     assert_eq!(before, &all[..before.len()]);
     assert_eq!(last.description, format!("is empty (and {} more violations)", all.len() - violations.len()));
@@ -172,8 +173,8 @@ fn what_is_left_out_of_an_error_is_said_to_be() {
     let name = "漢".repeat(1000);
     let status = Status::from(ServiceError::KeyspaceNotFound { name });
     assert!(status.message().ends_with("… (3026 bytes in all)"), "{}", status.message());
-    let told = ServiceError::from_status(&status);
-    let ServiceError::KeyspaceNotFound { name } = told else { panic!("it is a name: {told:?}") };
+    let decoded = ServiceError::from_status(&status);
+    let ServiceError::KeyspaceNotFound { name } = decoded else { panic!("expected a keyspace name: {decoded:?}") };
     assert!(name.starts_with('漢') && name.ends_with("… (3000 bytes in all)"), "{name}");
 }
 
@@ -193,7 +194,7 @@ fn a_cause_is_told_to_people_and_programs_and_changes_nothing_else() {
         assert_eq!(Explained::from_failure(explained.to_failure()), explained);
     }
     let no_leader = ServiceError::NoLeader { shard: ShardId(12), retry_after: Duration::ZERO };
-    assert_eq!(no_leader.because(cause).to_string(), cause, "that there is no leader goes without saying");
+    assert_eq!(no_leader.because(cause).to_string(), cause, "the cause replaces the generic message");
 }
 
 #[test]

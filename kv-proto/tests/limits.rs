@@ -1,4 +1,4 @@
-//! What the limits promise about messages, measured on encoded ones.
+//! Checks on encoded messages that the limits on batches and pages keep them within the message size limits.
 
 use bytes::Bytes;
 use kv_proto::limits::{
@@ -37,7 +37,7 @@ fn header() -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { shard_id: u64::MAX, epoch: u64::MAX, node_id: u64::MAX, timestamp: u64::MAX })
 }
 
-/// In a message of its own on a pipelined stream.
+/// The encoded size of `response` as the only reply in a pipeline message.
 fn alone(response: pb::pipeline_reply::Response) -> usize {
     let replies = vec![pb::PipelineReply { id: u64::MAX, response: Some(response) }];
     pb::PipelineResponse { replies, calls_max: u32::MAX }.encoded_len()
@@ -48,7 +48,7 @@ fn the_largest_page_is_one_that_clients_take() {
     let small = vec![entry(PAGE_BYTES_MAX / PAGE_ENTRIES_MAX, 0); PAGE_ENTRIES_MAX - 1];
     let large = vec![entry(KEY_BYTES_MAX, VALUE_BYTES_MAX - KEY_BYTES_MAX - 1); PAGE_BYTES_MAX / VALUE_BYTES_MAX];
     for mut entries in [small, large] {
-        // What is not full yet takes one more, however large.
+        // A page that is not yet full accepts one more entry of any size.
         entries.push(entry(KEY_BYTES_MAX, VALUE_BYTES_MAX));
         let page = pb::ScanResponse {
             entries,

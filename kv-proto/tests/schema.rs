@@ -1,5 +1,5 @@
-//! The schema keeps to buf's STANDARD lint rules: the ones a descriptor shows are checked here, so that no tool is
-//! needed to notice a deviation.
+//! The schema follows buf's STANDARD lint rules. The rules that a descriptor can show are checked here, so that a
+//! violation is found without buf.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use prost::Message as _;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorProto, FileDescriptorSet};
 
 fn ours() -> Vec<FileDescriptorProto> {
-    let set = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).expect("the build encoded it");
+    let set = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).expect("the build script encoded a valid descriptor set");
     set.file.into_iter().filter(|file| file.package().starts_with("kv.")).collect()
 }
 
@@ -52,9 +52,9 @@ fn packages_are_versioned_and_lie_in_folders_of_their_name() {
     let files = ours();
     assert_eq!(files.len(), 8);
     for file in files {
-        let folder = file.package().replace('.', "/");
+        let directory = file.package().replace('.', "/");
         let (path, _) = file.name().rsplit_once('/').unwrap();
-        assert_eq!(path, folder, "{}", file.name());
+        assert_eq!(path, directory, "{}", file.name());
         assert!(file.package().ends_with(".v1"));
         assert_eq!(file.syntax(), "proto3");
     }

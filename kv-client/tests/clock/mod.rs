@@ -1,6 +1,6 @@
-//! Control of the client's clock, so that a timeout passes when a test decides and never because the machine is slow.
+//! Controls the client's clock, so that a timeout expires when a test decides and never because the machine is slow.
 //!
-//! The client runs on the test's single-threaded runtime. Fake nodes have runtimes of their own, which are not affected.
+//! The client runs on the test's single-threaded runtime. Fake nodes have their own runtimes, which are not affected.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(crate) async fn skip(duration: Duration) {
     tokio::time::resume();
 }
 
-/// Runs a request whose timeout is [`SKIPPED_TIMEOUT`], and lets it expire once the nodes have received `calls` more calls.
+/// Runs a request with the timeout [`SKIPPED_TIMEOUT`], and expires it once the nodes have received `calls` more calls.
 pub(crate) async fn expire_after<R: IntoFuture>(cluster: &Fake, calls: usize, request: R) -> R::Output {
     let expected = cluster.sent().len() + calls;
     let mut request = pin!(request.into_future());
@@ -27,5 +27,5 @@ pub(crate) async fn expire_after<R: IntoFuture>(cluster: &Fake, calls: usize, re
         () = cluster.until(|inner| inner.sent.len() >= expected) => {}
     }
     skip(SKIPPED_TIMEOUT).await;
-    tokio::time::timeout(HANG_TIMEOUT, request).await.expect("the deadline is kept")
+    tokio::time::timeout(HANG_TIMEOUT, request).await.expect("the request ends at its deadline")
 }

@@ -1,4 +1,4 @@
-//! Replicas that are behind while writes go on: they catch up, and the leader's log does not grow without end meanwhile.
+//! Lagging replicas catch up under a write load, and the leader's log stays bounded meanwhile.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,14 +12,14 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 
-/// Writes without a pause, as long as it lives.
+/// Writes continuously until it is dropped.
 struct Load {
     written: Arc<AtomicU64>,
     _writers: JoinSet<()>,
 }
 
 impl Load {
-    /// Few keys, so that the data stays as large as it is.
+    /// Overwrites a few keys, so that the size of the data stays constant.
     fn start(leader: &Arc<Replica>, value_bytes: usize) -> Self {
         let written = Arc::<AtomicU64>::default();
         let mut writers = JoinSet::new();
@@ -36,7 +36,7 @@ impl Load {
         Self { written, _writers: writers }
     }
 
-    async fn goes_on(&self) {
+    async fn await_more_writes(&self) {
         let until = self.written.load(Ordering::Relaxed) + 200;
         eventually("more writes", || (self.written.load(Ordering::Relaxed) > until).then_some(())).await;
     }
@@ -48,8 +48,8 @@ fn random(bytes: usize, number: u64) -> String {
     (0..bytes).map(|_| char::from(random.random_range(b'0'..=b'z'))).collect()
 }
 
-/// Keeps next to nothing of its log, and flushes all the time. Nobody else is elected however busy the machine is.
-fn forgetful() -> Timing {
+/// Retains very little log and flushes often. Long election timeouts keep the leader in place on a busy machine.
+fn short_log() -> Timing {
     let (flush_interval, election_min, election_max) =
         (Duration::from_millis(50), Duration::from_secs(3), Duration::from_secs(4));
     Timing { flush_interval, log_entries_kept: 10, log_bytes_kept: 64 << 10, election_min, election_max, ..awake() }
@@ -65,31 +65,33 @@ fn purged(replica: &Replica) -> u64 {
     replica.status().purged
 }
 
-/// How far a replica of the leader's group is behind.
+/// The lag of replica `of`, as the leader reports it.
 fn lag(leader: &Replica, of: ReplicaId) -> u64 {
     leader.status().followers.iter().find(|follower| follower.replica == of).unwrap().lag
 }
 
-/// The log went on without the receiver while its snapshot was on its way, so that it needed another one, and so for ever.
+/// Regression test: the leader purged its log while a snapshot was in transit, so the receiver needed another snapshot,
+/// and never caught up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_snapshot_is_enough_however_much_is_written_while_it_is_on_its_way() {
-    let mut cluster = Cluster::start(3, Timing { snapshot_bytes_per_second: 1 << 20, ..forgetful() }).await;
+    let mut cluster = Cluster::start(3, Timing { snapshot_bytes_per_second: 1 << 20, ..short_log() }).await;
     for key in 0..24 {
         cluster.put(&format!("data-{key}"), &random(128 << 10, key)).await;
     }
     let leader = cluster.leader().await;
     let [away, _] = followers(&leader);
-    let behind = lag_base(&leader);
+    let behind = last_index(&leader);
     cluster.kill(away).await;
     let load = Load::start(&leader, 1 << 10);
-    eventually("the log to go on without it", || (purged(&leader) > behind).then_some(())).await;
+    eventually("the log to be purged past the follower", || (purged(&leader) > behind).then_some(())).await;
     cluster.restart(away, ReplicaId(away.0)).await;
     let installed = &cluster.nodes[&away].metrics.snapshots_installed;
     eventually("a snapshot", || (installed.get() >= 1).then_some(())).await;
-    eventually("it to catch up", || (lag(&leader, ReplicaId(away.0)) < 200).then_some(())).await;
-    load.goes_on().await;
-    assert_eq!(installed.get(), 1, "it came by the log from there");
-    eventually("what was held to be purged", || (purged(&leader) + 2_000 > leader.status().last).then_some(())).await;
+    eventually("the follower to catch up", || (lag(&leader, ReplicaId(away.0)) < 200).then_some(())).await;
+    load.await_more_writes().await;
+    assert_eq!(installed.get(), 1, "the follower caught up from the log after one snapshot");
+    eventually("the retained entries to be purged", || (purged(&leader) + 2_000 > leader.status().last).then_some(()))
+        .await;
     drop(load);
     cluster.converged().await;
     drop(leader);
@@ -107,7 +109,7 @@ async fn a_learner_that_lacks_few_but_large_entries_is_not_promoted() {
     // The node is alive but has no replica yet, so the learner receives nothing.
     cluster.start_node(NodeId(4)).await;
     let transport = &cluster.nodes[&NodeId(leader.replica().0)].transport;
-    eventually("the new node to be heard", || transport.alive(NodeId(4)).then_some(())).await;
+    eventually("the new node to be seen alive", || transport.alive(NodeId(4)).then_some(())).await;
     leader.add_learner(ReplicaId(4), NodeId(4)).await.unwrap();
     let voters = [1, 2, 3, 4].map(ReplicaId);
     let refused = leader.change_voters(voters.into()).await;
@@ -122,7 +124,7 @@ async fn a_learner_that_lacks_few_but_large_entries_is_not_promoted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_of_an_idle_shard_shrinks_when_the_disk_runs_low() {
-    let timing = Timing { log_entries_kept: 1000, log_bytes_kept: 64 << 20, ..forgetful() };
+    let timing = Timing { log_entries_kept: 1000, log_bytes_kept: 64 << 20, ..short_log() };
     let cluster = Cluster::start(1, timing.clone()).await;
     let value = random(1 << 20, 0);
     for _ in 0..4 {
@@ -139,24 +141,24 @@ async fn the_log_of_an_idle_shard_shrinks_when_the_disk_runs_low() {
     cluster.stop_all().await;
 }
 
-fn lag_base(leader: &Replica) -> u64 {
+fn last_index(leader: &Replica) -> u64 {
     leader.status().last
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_follower_holds_only_what_it_has_not_got() {
-    let mut cluster = Cluster::start(3, forgetful()).await;
+    let mut cluster = Cluster::start(3, short_log()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
     let [slow, _] = followers(&leader);
     cluster.move_away(slow, Duration::from_millis(80)).await;
     let load = Load::start(&leader, 8 << 10);
     for _ in 0..3 {
-        load.goes_on().await;
+        load.await_more_writes().await;
         let last = leader.status().last;
-        eventually("all that was written until now to be purged", || (purged(&leader) >= last).then_some(())).await;
+        eventually("all entries so far to be purged", || (purged(&leader) >= last).then_some(())).await;
     }
-    assert_eq!(cluster.nodes[&slow].metrics.snapshots_installed.get(), 0, "it got all of it from the log");
+    assert_eq!(cluster.nodes[&slow].metrics.snapshots_installed.get(), 0, "the follower caught up from the log");
     drop(load);
     cluster.converged().await;
     drop(leader);
@@ -165,7 +167,7 @@ async fn a_slow_follower_holds_only_what_it_has_not_got() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_is_too_far_behind_gets_a_snapshot_and_the_log_goes_on_without_it() {
-    let mut cluster = Cluster::start(3, Timing { log_bytes_held: 0, ..forgetful() }).await;
+    let mut cluster = Cluster::start(3, Timing { log_bytes_held: 0, ..short_log() }).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
     let [slow, _] = followers(&leader);
@@ -174,7 +176,7 @@ async fn a_follower_that_is_too_far_behind_gets_a_snapshot_and_the_log_goes_on_w
     let installed = &cluster.nodes[&slow].metrics.snapshots_installed;
     eventually("a snapshot", || (installed.get() >= 1).then_some(())).await;
     let last = leader.status().last;
-    eventually("all that was written until now to be purged", || (purged(&leader) >= last).then_some(())).await;
+    eventually("all entries so far to be purged", || (purged(&leader) >= last).then_some(())).await;
     drop(load);
     cluster.converged().await;
     assert!(cluster.nodes[&slow].context.data().checksum(SHARD).is_ok());

@@ -1,4 +1,4 @@
-//! Replicas compare their content through the log, and one that differs is shut out.
+//! Consistency checks: replicas compare their content through the log, and a diverged replica is quarantined.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -13,18 +13,18 @@ fn ids(ids: impl IntoIterator<Item = u64>) -> BTreeSet<ReplicaId> {
     ids.into_iter().map(ReplicaId).collect()
 }
 
-/// Only on demand, so that tests decide when.
+/// Disables periodic checks, so that the test decides when a check runs.
 fn on_demand() -> Timing {
     Timing { check_interval: None, ..stable() }
 }
 
-/// Changes one value in a node's data the way a bad memory or disk controller would: no checksum of a file tells.
+/// Corrupts one value in a node's data as faulty memory or a faulty disk controller would: file checksums stay valid.
 fn flip_a_bit(cluster: &Cluster, node: NodeId) {
     let tables = ["default", "meta", "latest", "history", "changes"];
-    let folder = cluster.path(node).join("data");
-    let found = rocksdb::DB::list_cf(&rocksdb::Options::default(), &folder).unwrap();
+    let directory = cluster.path(node).join("data");
+    let found = rocksdb::DB::list_cf(&rocksdb::Options::default(), &directory).unwrap();
     assert!(found.iter().all(|name| tables.contains(&name.as_str())), "{found:?}");
-    let database = rocksdb::DB::open_cf(&rocksdb::Options::default(), &folder, found).unwrap();
+    let database = rocksdb::DB::open_cf(&rocksdb::Options::default(), &directory, found).unwrap();
     let latest = database.cf_handle("latest").unwrap();
     let (key, mut value) = {
         let mut rows = database.iterator_cf(latest, rocksdb::IteratorMode::Start);
@@ -60,7 +60,7 @@ async fn replicas_that_applied_the_same_agree_also_after_a_restart() {
     assert_eq!((outcome.equal, outcome.missing), (ids(1..=3), ids([])));
     cluster.kill(NodeId(2)).await;
     cluster.put("while it is away", "1").await;
-    // Each check waits for node 2 until its time is up. On a busy machine the other reports can come too late for it.
+    // Each check waits for node 2 until it times out. On a busy machine the other reports can also miss that timeout.
     let within = Duration::from_millis(500);
     let deadline = Instant::now() + kv_tier::limit(within);
     let outcome = loop {
@@ -84,21 +84,21 @@ async fn a_flipped_bit_puts_the_replica_in_quarantine_for_good() {
     let outcome = cluster.leader().await.check(HANG_TIMEOUT).await.unwrap();
     assert_eq!((outcome.wrong, outcome.missing), (ids([wrong.0]), ids([])));
     let is_quarantined = |cluster: &Cluster| cluster.nodes[&node].replica().status().quarantined;
-    eventually("it is quarantined", || is_quarantined(&cluster).then_some(())).await;
+    eventually("the replica is quarantined", || is_quarantined(&cluster).then_some(())).await;
     let read = cluster.nodes[&node].replica().read(ReadMode::Stale { max_staleness: None }).await;
     assert!(matches!(read, Err(ReadError::NotLeader { leader: Some(_) })), "{:?}", read.map(drop));
 
-    // Before anything is flushed: the verdict is in the log.
+    // The quarantine survives a restart before a flush, because the verdict is in the log.
     cluster.kill(node).await;
     cluster.restart(node, wrong).await;
-    eventually("it still is", || is_quarantined(&cluster).then_some(())).await;
-    // And after, when it is not.
+    eventually("the replica is quarantined again", || is_quarantined(&cluster).then_some(())).await;
+    // It also survives a restart after a flush, when the verdict is no longer replayed.
     cluster.nodes[&node].context.flush().await.unwrap();
     cluster.kill(node).await;
     cluster.restart(node, wrong).await;
     assert!(is_quarantined(&cluster));
 
-    // It never leads, but it acknowledges: with it the other one is a majority.
+    // A quarantined replica never leads, but it acknowledges entries, so it forms a majority with the leader.
     let other = NodeId((1..=3).find(|id| *id != wrong.0 && *id != cluster_leader(&cluster)).unwrap());
     cluster.kill(other).await;
     cluster.put("with two of three", "1").await;
@@ -119,21 +119,22 @@ async fn a_leader_that_is_wrong_finds_itself_in_the_minority_and_gives_way() {
     let leader = cluster.nodes[&node].replica();
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
-        // Who is wrong may lose its leadership before the check is applied, and find itself wrong all the same.
+        // The diverged replica may lose leadership before the check is applied, and still be quarantined.
         match leader.check(HANG_TIMEOUT).await {
             Ok(outcome) => break assert_eq!(outcome.wrong, ids([wrong.0])),
             Err(_) if leader.status().quarantined => break,
             Err(_) => {
-                assert!(Instant::now() < deadline, "it never led long enough");
+                assert!(Instant::now() < deadline, "the diverged replica never led long enough");
                 let leads = cluster.leader().await;
                 if leads.replica() != wrong {
-                    // A leader of a moment ago refuses, and the next one is asked.
+                    // A leader that has just been replaced refuses the transfer. The next iteration tries its
+                    // successor.
                     let _ = leads.transfer_leader(wrong).await;
                 }
             }
         }
     }
-    eventually("another one leads", || leader.leader().is_some_and(|now| now.replica != wrong).then_some(())).await;
+    eventually("another replica leads", || leader.leader().is_some_and(|now| now.replica != wrong).then_some(())).await;
     let refused = leader.propose(put("a", "1")).await;
     assert!(matches!(refused, Err(ProposeError::NotLeader { .. })), "{refused:?}");
     cluster.put("served by the others", "1").await;
@@ -146,7 +147,7 @@ async fn shards_compare_themselves_in_time_but_not_when_nothing_was_written() {
     let cluster = Cluster::start(3, Timing { check_interval: Some(interval), ..stable() }).await;
     cluster.put("a", "1").await;
     let metrics = || cluster.nodes.values().map(|node| node.metrics.checks_equal.get()).sum::<u64>();
-    eventually("a check found them equal", || (metrics() >= 1).then_some(())).await;
+    eventually("a check finds the replicas equal", || (metrics() >= 1).then_some(())).await;
     let leader = cluster.leader().await;
     eventually("the last check is the last entry", || {
         let status = leader.status();
@@ -155,11 +156,11 @@ async fn shards_compare_themselves_in_time_but_not_when_nothing_was_written() {
     .await;
     let (checks, last) = (metrics(), leader.status().last);
     tokio::time::sleep(interval * kv_tier::choose(2, 5)).await;
-    assert_eq!(leader.status().last, last, "nothing was written since, and a check is an entry");
-    // On a busy machine the reports of the last check may still have been on their way.
+    assert_eq!(leader.status().last, last, "an idle shard appends no check entry");
+    // On a busy machine the reports of the last check may still have been in transit.
     assert!(metrics() <= checks + kv_tier::choose(1, 0), "{} checks after {checks}", metrics());
     let checks = metrics();
     cluster.put("b", "1").await;
-    eventually("it is compared again", || (metrics() > checks).then_some(())).await;
+    eventually("another check runs", || (metrics() > checks).then_some(())).await;
     cluster.stop_all().await;
 }

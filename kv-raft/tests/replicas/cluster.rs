@@ -1,4 +1,4 @@
-//! Three replicas of a shard in one process, over real gRPC and real folders.
+//! Three replicas of a shard in one process, with real gRPC and real directories.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -59,7 +59,7 @@ async fn a_follower_that_was_away_past_the_end_of_the_log_gets_a_snapshot() {
     cluster.put("last", "2").await;
     cluster.converged().await;
     let installed = &cluster.nodes[&away].metrics.snapshots_installed;
-    eventually("it came by snapshot", || (installed.get() >= 1).then_some(())).await;
+    eventually("a snapshot is installed", || (installed.get() >= 1).then_some(())).await;
     cluster.stop_all().await;
 }
 
@@ -89,7 +89,7 @@ async fn a_replica_moves_to_a_fourth_node_and_leadership_with_it() {
     let leader = cluster.leader().await;
     cluster.start_node(NodeId(4)).await;
     cluster.start_replica(NodeId(4), ReplicaId(4), None).await;
-    eventually("the new node is heard", || leader_hears(&cluster, NodeId(4)).then_some(())).await;
+    eventually("the new node is seen alive", || all_see_alive(&cluster, NodeId(4)).then_some(())).await;
     leader.add_learner(ReplicaId(4), NodeId(4)).await.unwrap();
     leader.add_learner(ReplicaId(4), NodeId(4)).await.unwrap();
     let refused = leader.add_learner(ReplicaId(5), NodeId(4)).await;
@@ -114,7 +114,7 @@ async fn a_replica_moves_to_a_fourth_node_and_leadership_with_it() {
     cluster.stop_all().await;
 }
 
-fn leader_hears(cluster: &Cluster, node: NodeId) -> bool {
+fn all_see_alive(cluster: &Cluster, node: NodeId) -> bool {
     cluster.nodes.values().all(|other| other.transport.alive(node))
 }
 
@@ -131,14 +131,14 @@ async fn leadership_is_not_handed_to_a_dead_replica_and_leaves_one_that_may_not_
     cluster.leader().await;
     let dead = leader.replica();
     cluster.kill(NodeId(dead.0)).await;
-    eventually("the dead node is missed", || (!next_hears(&cluster, next.replica(), dead)).then_some(())).await;
+    eventually("the node is seen as dead", || (!sees_alive(&cluster, next.replica(), dead)).then_some(())).await;
     let refused = next.transfer_leader(dead).await;
     assert_eq!(refused, Err(MembershipError::NotAlive { replica: dead, node: NodeId(dead.0) }));
     cluster.put("b", "2").await;
     cluster.stop_all().await;
 }
 
-fn next_hears(cluster: &Cluster, next: ReplicaId, other: ReplicaId) -> bool {
+fn sees_alive(cluster: &Cluster, next: ReplicaId, other: ReplicaId) -> bool {
     cluster.nodes[&NodeId(next.0)].transport.alive(NodeId(other.0))
 }
 
@@ -152,12 +152,12 @@ async fn an_idle_shard_sleeps_wakes_on_a_request_and_elects_when_its_leader_is_l
     let term = leader.status().term;
     let begun = Instant::now();
     leader.propose(put("b", "2")).await.unwrap();
-    println!("first write to a sleeping shard: {:?}", begun.elapsed());
+    println!("first write to a hibernating shard: {:?}", begun.elapsed());
     assert_eq!(leader.status().term, term, "waking needs no election");
     asleep(&cluster).await;
     let begun = Instant::now();
     let view = leader.read(ReadMode::Linearizable).await.unwrap();
-    println!("first read of a sleeping shard: {:?}", begun.elapsed());
+    println!("first read of a hibernating shard: {:?}", begun.elapsed());
     assert_eq!(view.get(b"b").unwrap().unwrap().value, Bytes::from_static(b"2"));
     // A round that times out on a busy machine falls back to openraft, which wakes the shard.
     let mut attempts = 0..5;
@@ -167,17 +167,17 @@ async fn an_idle_shard_sleeps_wakes_on_a_request_and_elects_when_its_leader_is_l
         leader.read(ReadMode::Linearizable).await.unwrap();
     }
     asleep(&cluster).await;
-    // Longer than any election timeout: nobody calls an election while the leader's node lives.
+    // Longer than any election timeout: no follower campaigns while the leader's node is alive.
     tokio::time::sleep(scaled(Duration::from_secs(2))).await;
     assert_eq!(leader.status().term, term);
     asleep(&cluster).await;
     let lost = NodeId(leader.replica().0);
-    // Its engines close with the last handle.
+    // The node's engines close when the last handle is dropped.
     drop((leader, view));
     let killed = Instant::now();
     cluster.kill(lost).await;
     cluster.put("c", "3").await;
-    println!("first write after the leader of a sleeping shard was lost: {:?}", killed.elapsed());
+    println!("first write after the leader of a hibernating shard was lost: {:?}", killed.elapsed());
     cluster.restart(lost, ReplicaId(lost.0)).await;
     cluster.put("d", "4").await;
     asleep(&cluster).await;
@@ -185,8 +185,9 @@ async fn an_idle_shard_sleeps_wakes_on_a_request_and_elects_when_its_leader_is_l
     cluster.stop_all().await;
 }
 
-/// Consensus counted the time a shard slept as time in which no majority answered its leader, which was silent in turns of
-/// 0.9 s then: of two requests that woke a shard one waited for the end of such a turn, or was refused.
+/// Regression test: consensus counted hibernation as time without a quorum, after which the leader alternated between
+/// silent and active turns of 0.9 s. Every second request that woke a shard waited for a silent turn to end, or was
+/// refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_serves_at_once_however_long_it_slept() {
     let timing = hibernating(Duration::from_millis(500));
@@ -205,7 +206,7 @@ async fn a_shard_serves_at_once_however_long_it_slept() {
 }
 
 pub(crate) async fn asleep(cluster: &Cluster) {
-    eventually("all replicas sleep", || {
+    eventually("all replicas hibernate", || {
         cluster.nodes.values().all(|node| node.replica().status().hibernated).then_some(())
     })
     .await;
@@ -233,7 +234,7 @@ async fn commands_that_wait_together_share_entries_and_readers_share_rounds() {
     println!("2000 reads at once: {:?} in {} rounds", begun.elapsed(), metrics.read_rounds.get() - rounds);
     assert!(metrics.read_rounds.get() - rounds < 200);
     let by_consensus = metrics.consensus_read_rounds.get();
-    assert!(by_consensus < metrics.read_rounds.get() - rounds, "votes alone confirm a leader at work");
+    assert!(by_consensus < metrics.read_rounds.get() - rounds, "votes alone confirm an active leader");
     cluster.converged().await;
     cluster.stop_all().await;
 }
@@ -264,7 +265,11 @@ async fn each_way_of_reading_gives_what_it_promises() {
     let within = |bound: Duration| ReadMode::Stale { max_staleness: Some(bound) };
     for replica in [&leader, &follower] {
         let view = replica.read(within(Duration::ZERO)).await.unwrap();
-        assert_eq!(view.get(b"a").unwrap().unwrap().value, Bytes::from_static(b"2"), "nothing acknowledged is missed");
+        assert_eq!(
+            view.get(b"a").unwrap().unwrap().value,
+            Bytes::from_static(b"2"),
+            "the read sees every acknowledged write"
+        );
     }
     let others: Vec<_> = cluster.nodes.keys().copied().filter(|node| node.0 != follower.replica().0).collect();
     for node in others {
@@ -273,7 +278,7 @@ async fn each_way_of_reading_gives_what_it_promises() {
     follower.read(ReadMode::Stale { max_staleness: None }).await.unwrap();
     follower.read(within(Duration::from_secs(3600))).await.unwrap();
     let refused = follower.read(within(Duration::ZERO)).await;
-    assert!(matches!(refused, Err(ReadError::NotLeader { .. })), "nobody says that this is all");
+    assert!(matches!(refused, Err(ReadError::NotLeader { .. })), "no leader confirms that the follower is current");
     cluster.stop_all().await;
 }
 
@@ -282,7 +287,7 @@ async fn a_node_of_another_cluster_is_refused() {
     let mut cluster = Cluster::empty(awake());
     cluster.start_node(NodeId(1)).await;
     cluster.start_node(NodeId(2)).await;
-    eventually("the two are linked", || {
+    eventually("the two nodes are connected", || {
         let linked = |node: &support::TestNode| node.transport.peers().iter().any(|peer| peer.connected);
         cluster.nodes.values().all(linked).then_some(())
     })
@@ -305,7 +310,7 @@ async fn a_replica_whose_storage_fails_is_noticed_at_once_and_acknowledges_nothi
     let answer = leader.propose(put("b", "2")).await;
     assert!(matches!(answer, Err(ProposeError::OutcomeUnknown | ProposeError::Fatal(_))), "{answer:?}");
     let reason = tokio::time::timeout(HANG_TIMEOUT, context.failed()).await.unwrap();
-    println!("told: {reason}");
+    println!("failure: {reason}");
     assert!(matches!(leader.propose(put("b", "2")).await, Err(ProposeError::Fatal(_))));
     assert!(matches!(leader.read(ReadMode::Linearizable).await, Err(ReadError::Fatal(_))));
     cluster.stop_all().await;

@@ -1,4 +1,4 @@
-//! Leadership that is handed over, and what is left of it if nobody takes it.
+//! Leader transfer, and how the leader continues if the target does not take over.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use crate::support::{self, Cluster, SHARD, awake, eventually, stable};
 use kv_proto::ids::{NodeId, ReplicaId};
 use kv_raft::replica::{DiskSpace, MembershipError, Replica};
 
-/// The leader, and another voter that has all it has.
+/// Returns the leader and another voter that is fully caught up.
 async fn leader_and_successor(cluster: &Cluster) -> (Arc<Replica>, Arc<Replica>) {
     cluster.put("a", "1").await;
     cluster.converged().await;
@@ -15,8 +15,8 @@ async fn leader_and_successor(cluster: &Cluster) -> (Arc<Replica>, Arc<Replica>)
     (leader, Arc::clone(successor))
 }
 
-/// openraft's own transfer leaves a leader that takes no writes, until the others elect one or, while reads keep its lease
-/// alive, for ever.
+/// If the target does not take over, openraft's own transfer leaves a leader that accepts no writes. That lasts until
+/// the others elect a leader, or forever while reads keep renewing its lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_heir_does_not_take_over_goes_on_in_its_term() {
     let cluster = Cluster::start(3, stable()).await;
@@ -54,28 +54,28 @@ async fn leadership_goes_to_nobody_who_cannot_use_it() {
     cluster.start_node(NodeId(4)).await;
     cluster.start_replica(NodeId(4), ReplicaId(4), None).await;
     let transport = &cluster.nodes[&NodeId(leader.replica().0)].transport;
-    eventually("the new node is heard", || transport.alive(NodeId(4)).then_some(())).await;
+    eventually("the new node is seen alive", || transport.alive(NodeId(4)).then_some(())).await;
     leader.add_learner(ReplicaId(4), NodeId(4)).await.unwrap();
     let to_a_learner = leader.transfer_leader(ReplicaId(4)).await;
     assert!(matches!(to_a_learner, Err(MembershipError::Refused(_))), "{to_a_learner:?}");
 
     let full = NodeId(successor.replica().0);
     cluster.nodes[&full].context.set_room(DiskSpace::Low);
-    eventually("its disk is known to be full", || (!transport.has_room(full)).then_some(())).await;
+    eventually("the leader learns that the disk is full", || (!transport.has_room(full)).then_some(())).await;
     let to_a_full_node = leader.transfer_leader(successor.replica()).await;
     assert!(matches!(to_a_full_node, Err(MembershipError::Refused(_))), "{to_a_full_node:?}");
     assert_eq!((leader.is_leader(), leader.status().term), (true, term));
     cluster.stop_all().await;
 }
 
-/// A replica whose disk is full stands for election only while nobody leads. One that had led before took itself for the
-/// leader after its restart, and the only one with every acknowledged entry never stood.
+/// A replica with a full disk campaigns only while the shard has no leader. Regression test: a former leader still
+/// considered itself the leader after a restart, so the only replica with every acknowledged entry never campaigned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_leader_with_a_full_disk_that_alone_has_every_entry_is_elected() {
     let mut cluster = Cluster::start(3, stable()).await;
     let (leader, follower) = leader_and_successor(&cluster).await;
     let (led, behind) = (NodeId(leader.replica().0), NodeId(follower.replica().0));
-    // Whoever holds a replica keeps its folder open.
+    // A handle to a replica keeps its directory open.
     drop(follower);
     let other = [1, 2, 3].map(NodeId).into_iter().find(|node| ![led, behind].contains(node)).unwrap();
     cluster.kill(behind).await;
@@ -91,8 +91,10 @@ async fn a_former_leader_with_a_full_disk_that_alone_has_every_entry_is_elected(
     cluster.nodes[&led].context.set_room(DiskSpace::Low);
     let replica = cluster.start_replica(led, ReplicaId(led.0), None).await;
     replica.set_may_lead(false);
-    eventually("somebody leads", || cluster.nodes.values().any(|node| node.replicas[&SHARD].is_leader()).then_some(()))
-        .await;
+    eventually("a replica leads", || {
+        cluster.nodes.values().any(|node| node.replicas[&SHARD].is_leader()).then_some(())
+    })
+    .await;
     assert_eq!(cluster.get("b").await.as_deref(), Some(b"2".as_slice()));
     cluster.stop_all().await;
 }

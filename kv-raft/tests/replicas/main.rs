@@ -1,5 +1,5 @@
-//! Replicas of a shard on several nodes in one process, over real gRPC and real folders. One program, since consensus is compiled
-//! for each anew.
+//! Replicas of a shard on several nodes in one process, with real gRPC and real directories. The tests share one
+//! binary, because each binary compiles the consensus code again.
 
 #![allow(clippy::indexing_slicing, clippy::unwrap_used)]
 

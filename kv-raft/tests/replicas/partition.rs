@@ -1,4 +1,4 @@
-//! A leader cut off from the others, or far away from them: what becomes of it, and of what it had taken.
+//! Partitions and high latency: their effect on leadership, on reads, and on writes that the leader had accepted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use kv_raft::timing::Timing;
 use kv_raft::types::Role;
 use kv_tier::HANG_TIMEOUT;
 
-/// Consensus answers "not leader" also for an entry that was in the log of a leader that lost it. A client told that
-/// such a write was not applied sends it again under a new sequence, and if the entry survived after all it is applied
-/// twice.
+/// Consensus also returns "not leader" for an entry that was truncated from a former leader's log. If the node reported
+/// such a write as not applied, the client would retry under a new sequence. Had the entry survived on another replica,
+/// the write would then be applied twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_whose_entry_was_truncated_has_an_unknown_outcome() {
     let cluster = Cluster::start(3, stable()).await;
@@ -30,10 +30,10 @@ async fn a_write_whose_entry_was_truncated_has_an_unknown_outcome() {
         let write = async move { support::propose_by(&old, put_tagged(Some(tag), "lost", "1"), deadline).await };
         tokio_util::task::TaskTracker::new().spawn(write)
     };
-    eventually("the entry is in its log", || (old.status().last > last).then_some(())).await;
+    eventually("the entry is in the old leader's log", || (old.status().last > last).then_some(())).await;
     let new = cluster.leader_after(term).await;
     new.propose(support::put("after", "1")).await.unwrap();
-    assert!(!lost.is_finished(), "nobody can know yet");
+    assert!(!lost.is_finished(), "the outcome cannot be known yet");
     cluster.heal();
     let answer = tokio::time::timeout(HANG_TIMEOUT, lost).await.unwrap().unwrap();
     assert_eq!(answer, Err(ProposeError::OutcomeUnknown));
@@ -64,7 +64,7 @@ async fn a_follower_cut_off_serves_a_bound_only_until_it_has_passed() {
                 assert!(begun.duration_since(acknowledged) <= bound, "older than the bound");
                 served += 1;
             }
-            Ok(_) => panic!("it is cut off"),
+            Ok(_) => panic!("a partitioned follower saw the new write"),
             Err(_) => break,
         }
         if !kv_tier::is_long() {
@@ -72,11 +72,11 @@ async fn a_follower_cut_off_serves_a_bound_only_until_it_has_passed() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
-    assert!(served > 0, "what the leader told serves until the bound has passed");
+    assert!(served > 0, "the follower serves reads until the bound has passed");
     cluster.heal();
     let deadline = tokio::time::Instant::now() + HANG_TIMEOUT;
     while follower.read(mode).await.is_err() {
-        assert!(tokio::time::Instant::now() < deadline, "it serves again");
+        assert!(tokio::time::Instant::now() < deadline, "the follower serves reads again");
     }
     let view = follower.read(mode).await.unwrap();
     assert_eq!(view.get(b"a").unwrap().unwrap().value, Bytes::from_static(b"2"));
@@ -101,8 +101,8 @@ async fn a_leader_cut_off_serves_no_read_that_misses_what_the_others_wrote() {
     cluster.stop_all().await;
 }
 
-/// The one follower that hears it would refuse its vote to the others for ever, and they are a majority only with it. One that
-/// is idle must not take itself for a leader that could sleep.
+/// The one follower that still reaches the leader would refuse its vote forever, and the others need that vote for a
+/// majority. An idle leader in this position must not hibernate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_only_a_minority_answers_gives_way_to_one_that_reaches_a_majority() {
     for hibernate_after in [None, Timing::default().hibernate_after.map(scaled)] {
@@ -120,8 +120,8 @@ async fn a_leader_that_only_a_minority_answers_gives_way_to_one_that_reaches_a_m
     }
 }
 
-/// A node that is away must not keep the shards of all others awake, nor be left behind by shards that sleep, nor take their
-/// leadership when it comes.
+/// An unreachable node must not keep shards awake on the other nodes. When it returns, it must catch up with
+/// hibernating shards and must not take over their leadership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_sleeps_while_a_node_is_away_and_wakes_when_it_comes() {
     let timing = hibernating(Duration::from_millis(500));
@@ -132,40 +132,44 @@ async fn a_shard_sleeps_while_a_node_is_away_and_wakes_when_it_comes() {
     let sleeps = |replica: &Arc<Replica>| replica.status().hibernated;
     let away = cluster.nodes.values().map(|node| node.replica()).find(|replica| !replica.is_leader()).unwrap();
     let others = || cluster.nodes.values().map(|node| node.replica()).filter(|other| other.replica() != away.replica());
-    // One that stands for no election sends nothing that wakes the others.
+    // A replica that does not campaign sends nothing that wakes the others.
     for stands in kv_tier::choose(vec![false, true], vec![false, true, true, true]) {
         away.set_may_lead(stands);
         cluster.isolate(NodeId(away.replica().0));
         if !stands {
             leader.propose(support::put("a", "2")).await.unwrap();
         }
-        eventually("the others sleep", || others().all(sleeps).then_some(())).await;
-        eventually("it misses its leader", || (!sleeps(away)).then_some(())).await;
+        eventually("the other replicas hibernate", || others().all(sleeps).then_some(())).await;
+        eventually("the isolated replica wakes", || (!sleeps(away)).then_some(())).await;
         cluster.heal();
-        eventually("all sleep", || cluster.nodes.values().map(|node| node.replica()).all(sleeps).then_some(())).await;
+        eventually("all replicas hibernate", || {
+            cluster.nodes.values().map(|node| node.replica()).all(sleeps).then_some(())
+        })
+        .await;
         assert_eq!((away.status().applied, away.status().term), (leader.status().applied, term));
     }
     cluster.stop_all().await;
 }
 
-/// Every answer came too late for consensus, so that no majority confirmed anybody, and each leader fell silent.
+/// Regression test: every response arrived too late for consensus, so no leader was confirmed by a majority, and each
+/// one stopped sending heartbeats.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_stays_although_answers_take_longer_than_lies_between_heartbeats() {
-    const STAYS: Duration = Duration::from_secs(4);
+    const STABLE_FOR: Duration = Duration::from_secs(4);
     let timing = awake();
     let mut cluster = Cluster::start(3, timing.clone()).await;
     for node in 1..=3 {
         cluster.move_away(NodeId(node), timing.heartbeat * 3 / 4).await;
     }
     let mut led = (0, tokio::time::Instant::now());
-    eventually("a leader that stays", || {
+    eventually("a stable leader", || {
         let leader =
             cluster.nodes.values().map(|node| node.replica().status()).find(|status| status.role == Role::Leader);
         let term = leader.filter(|leader| !leader.no_quorum).map_or(0, |leader| leader.term);
         if term == 0 || led.0 != term {
             led = (term, tokio::time::Instant::now());
         }
-        (led.1.elapsed() > STAYS).then_some(())
+        (led.1.elapsed() > STABLE_FOR).then_some(())
     })
     .await;
     cluster.stop_all().await;

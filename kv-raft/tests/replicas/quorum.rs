@@ -1,4 +1,4 @@
-//! A leader that cannot reach a majority: what it acknowledges, what it reports, and what becomes of waiting commands.
+//! A leader that cannot reach a majority: its acknowledgements, its status, and the outcome of waiting commands.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,8 +25,8 @@ async fn a_leader_without_a_majority_acknowledges_nothing_and_says_so() {
         match answer {
             Ok(Ok(reply)) => panic!("acknowledged without a majority: {reply:?}"),
             Ok(Err(ProposeError::NoQuorum)) => break,
-            // One that was handed over before the lease ended waits; its caller gives up.
-            Ok(Err(_)) | Err(_) => assert!(Instant::now() < deadline, "it must come to say so"),
+            // A command that was proposed before the lease expired keeps waiting, and its caller times out.
+            Ok(Err(_)) | Err(_) => assert!(Instant::now() < deadline, "the leader must report the lost quorum"),
         }
     }
     assert!(matches!(leader.read(ReadMode::Linearizable).await, Err(ReadError::NoQuorum)));
@@ -46,14 +46,14 @@ async fn a_leader_says_that_no_majority_answers_it_awake_or_asleep() {
         let first = NodeId(leader.replica().0 % 3 + 1);
         drop(leader);
         cluster.kill(first).await;
-        // Two of three are a majority, and go on.
+        // Two of three voters are a majority, so writes continue.
         cluster.put("a", "2").await;
         let leader = cluster.leader().await;
         assert!(!leader.status().no_quorum);
         let second = [1, 2, 3].map(NodeId).into_iter().find(|node| *node != first && node.0 != leader.replica().0);
         cluster.kill(second.unwrap()).await;
-        eventually("the leader to say so", || leader.status().no_quorum.then_some(())).await;
-        assert!(leader.is_leader(), "of its term, until it hears of another");
+        eventually("the leader to report no quorum", || leader.status().no_quorum.then_some(())).await;
+        assert!(leader.is_leader(), "the replica leads its term until it learns of a later one");
         drop(leader);
         cluster.restart(first, ReplicaId(first.0)).await;
         cluster.put("b", "2").await;
@@ -71,16 +71,16 @@ async fn a_leader_that_slept_long_is_not_said_to_lack_its_quorum_when_it_wakes()
     cluster.put("a", "1").await;
     asleep(&cluster).await;
     let leader = cluster.leader().await;
-    // Longer than a silence may last: nobody has answered since it fell asleep, and nobody was asked.
+    // Longer than followers may stay silent. The hibernating leader sends nothing, so it gets no responses.
     tokio::time::sleep(scaled(Duration::from_secs(2))).await;
-    assert!(!leader.status().no_quorum, "the others' nodes live");
+    assert!(!leader.status().no_quorum, "the followers' nodes are alive");
     let watched = async {
         while leader.status().hibernated {
             assert!(!leader.status().no_quorum);
             tokio::task::yield_now().await;
         }
         for _ in 0..1000 {
-            assert!(!leader.status().no_quorum, "it has just begun to ask");
+            assert!(!leader.status().no_quorum, "the leader has only just resumed its heartbeats");
         }
     };
     let (written, ()) = tokio::join!(leader.propose(put("b", "2")), watched);
@@ -105,10 +105,10 @@ async fn whose_time_is_up_learns_whether_its_command_may_still_apply() {
     let (taken, (later, sooner)) = tokio::join!(taken, queued);
     assert_eq!(sooner.0, Err(ProposeError::TimedOut { proposed: false }));
     let limit = kv_tier::limit(Duration::from_millis(250));
-    assert!(sooner.1 < limit, "it came last and its time was up first: {:?}", sooner.1);
+    assert!(sooner.1 < limit, "the last command has the earliest deadline: {:?}", sooner.1);
     assert_eq!(later, Err(ProposeError::TimedOut { proposed: false }));
     assert_eq!(taken, Err(ProposeError::TimedOut { proposed: true }));
-    // The same without a bound on time: the deadline that is queued first lies an hour ahead.
+    // The same check without a bound on elapsed time: the deadline of the first queued command is an hour away.
     let now = tokio::time::Instant::now();
     tokio::select! {
         biased;
@@ -120,14 +120,14 @@ async fn whose_time_is_up_learns_whether_its_command_may_still_apply() {
     drop(leader);
     cluster.restart(others[0], ReplicaId(others[0].0)).await;
     cluster.put("d", "1").await;
-    assert_eq!(cluster.get("queued").await, None, "it was said not to be applied");
+    assert_eq!(cluster.get("queued").await, None, "the write was reported as not applied");
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_waits_behind_entries_that_no_majority_answers_is_refused_and_comes_through_later() {
     let (mut cluster, leader, others) = support::leader_alone().await;
-    // Writes follow before the lease ends: they are in the log, and wait.
+    // These writes arrive before the lease expires, so they enter the log and wait there.
     let late = tokio::time::Instant::now() + HANG_TIMEOUT;
     let last = leader.status().last;
     let mut taken = Vec::new();
@@ -136,7 +136,7 @@ async fn what_waits_behind_entries_that_no_majority_answers_is_refused_and_comes
         let write = async move { support::propose_by(&proposer, put(&format!("taken-{i}"), "1"), late).await };
         taken.push(tokio_util::task::TaskTracker::new().spawn(write));
         eventually("the first write is in the log", || (leader.status().last > last).then_some(())).await;
-        // Each is to be an entry of its own, so that no more are taken.
+        // Each write must become its own entry, so that the pipeline is full and accepts no more.
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
     let soon = tokio::time::Instant::now() + Duration::from_millis(100);
@@ -149,14 +149,14 @@ async fn what_waits_behind_entries_that_no_majority_answers_is_refused_and_comes
     assert_eq!(queued.1, Err(ProposeError::NoQuorum));
     assert_eq!(leader.propose(put("c", "1")).await, Err(ProposeError::NoQuorum), "at once, without waiting");
     drop(leader);
-    // One is enough for a majority.
+    // One follower restores the majority.
     cluster.restart(others[0], ReplicaId(others[0].0)).await;
     for taken in taken {
         println!("{:?}", taken.await.unwrap());
     }
     cluster.put("d", "1").await;
     for key in ["soon", "late", "c"] {
-        assert_eq!(cluster.get(key).await, None, "{key} was said not to be applied");
+        assert_eq!(cluster.get(key).await, None, "{key} was reported as not applied");
     }
     cluster.converged().await;
     cluster.stop_all().await;

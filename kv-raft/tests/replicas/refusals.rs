@@ -16,7 +16,7 @@ async fn a_learner_can_be_removed_but_a_voter_cannot() {
     cluster.start_node(NodeId(4)).await;
     cluster.start_replica(NodeId(4), learner, None).await;
     let is_heard = || cluster.nodes.values().all(|node| node.transport.alive(NodeId(4)));
-    eventually("the new node is heard", || is_heard().then_some(())).await;
+    eventually("the new node is seen alive", || is_heard().then_some(())).await;
     leader.add_learner(learner, NodeId(4)).await.unwrap();
     eventually("the leader replicates to the learner", || is_replicated_to().then_some(())).await;
     cluster.kill(NodeId(4)).await;

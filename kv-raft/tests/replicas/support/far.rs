@@ -1,4 +1,4 @@
-//! A node that is far away: whatever others send it, and what it answers, takes a while.
+//! A TCP proxy that simulates a distant node by delaying traffic in both directions.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Read at once, and how many such pieces are on their way: more than any test sends in that time.
+/// The size of one read, and the number of pieces that may be in flight: more than any test sends within the delay.
 const PIECE_BYTES: usize = 64 << 10;
 const PIECES: usize = 4096;
 
-/// Listens in front of a node; gone when it is dropped.
+/// The proxy in front of one node. It stops when it is dropped.
 pub struct Far {
     pub address: SocketAddr,
     _connections: JoinSet<()>,
@@ -37,7 +37,7 @@ impl Far {
     }
 }
 
-/// Every piece arrives so much later; none waits for another.
+/// Forwards each piece after the delay `one_way`. The delays overlap, so they do not limit throughput.
 async fn pump(mut from: tokio::net::tcp::OwnedReadHalf, mut to: tokio::net::tcp::OwnedWriteHalf, one_way: Duration) {
     let (sent, mut arrives) = mpsc::channel::<(Instant, Vec<u8>)>(PIECES);
     let read = async {

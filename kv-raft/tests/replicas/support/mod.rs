@@ -1,4 +1,4 @@
-//! Nodes of a cluster in one process: real folders, real gRPC on loopback.
+//! Nodes of a cluster in one process, with real directories and real gRPC on loopback.
 #![allow(dead_code, missing_docs, unreachable_pub, clippy::unwrap_used, clippy::panic, clippy::indexing_slicing)]
 
 mod far;
@@ -43,7 +43,7 @@ static INCARNATION: AtomicU64 = AtomicU64::new(1);
 #[derive(Clone, Default)]
 pub struct Addresses(Arc<RwLock<BTreeMap<NodeId, SocketAddr>>>);
 
-/// Where one node finds the others, but for those it is cut off from.
+/// One node's view of the other nodes' addresses. It omits the nodes from which that node is partitioned.
 struct Reach {
     from: NodeId,
     addresses: Addresses,
@@ -91,11 +91,11 @@ impl TestNode {
 }
 
 pub struct Cluster {
-    folder: TempDir,
+    directory: TempDir,
     addresses: Addresses,
-    /// Where nodes that are far away are reached.
+    /// The addresses of the proxies in front of distant nodes.
     far: Addresses,
-    ways: Vec<Far>,
+    proxies: Vec<Far>,
     /// Keep other processes from getting the port of a node that is down.
     reserved_ports: Vec<TcpSocket>,
     cut: Cut,
@@ -105,7 +105,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Nodes 1 to `count`, each with a voter of the shard whose replica id is its node's.
+    /// Starts nodes 1 to `count`, each with a voter of the shard. A voter's replica id equals its node id.
     pub async fn start(count: u64, timing: Timing) -> Self {
         let mut cluster = Self::empty(timing);
         for node in 1..=count {
@@ -120,14 +120,14 @@ impl Cluster {
     }
 
     pub fn empty(timing: Timing) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let sequence = AtomicU64::new(0);
         let (addresses, far, cut) = (Addresses::default(), Addresses::default(), Cut::default());
         Self {
-            folder,
+            directory,
             addresses,
             far,
-            ways: Vec::new(),
+            proxies: Vec::new(),
             reserved_ports: Vec::new(),
             cut,
             timing,
@@ -137,10 +137,11 @@ impl Cluster {
     }
 
     pub fn path(&self, node: NodeId) -> PathBuf {
-        self.folder.path().join(format!("node-{node}"))
+        self.directory.path().join(format!("node-{node}"))
     }
 
-    /// Binds a socket that never listens. A listener can share its port, but the kernel assigns that port to no other socket.
+    /// Binds a socket that never listens. A listener can share its port, but the kernel assigns that port to no other
+    /// socket.
     fn reserve_port(&mut self) -> SocketAddr {
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_reuseaddr(true).unwrap();
@@ -235,7 +236,7 @@ impl Cluster {
         started
     }
 
-    /// Ends a node without flushing its data, as near to a crash as one process allows.
+    /// Stops a node without flushing its data, which is as close to a crash as one process allows.
     pub async fn kill(&mut self, id: NodeId) {
         self.nodes.remove(&id).unwrap().end().await;
     }
@@ -245,12 +246,12 @@ impl Cluster {
         self.start_replica(id, replica, None).await
     }
 
-    /// Cuts a node off from all others, both ways, until [`Cluster::heal`].
+    /// Partitions a node from all others, in both directions, until [`Cluster::heal`].
     pub fn isolate(&self, id: NodeId) {
         self.cut(id, &self.nodes.keys().copied().filter(|other| *other != id).collect::<Vec<_>>());
     }
 
-    /// Cuts a node off from some others, both ways, until [`Cluster::heal`].
+    /// Partitions a node from `others`, in both directions, until [`Cluster::heal`].
     pub fn cut(&self, id: NodeId, others: &[NodeId]) {
         self.cut.write().extend(others.iter().flat_map(|other| [[id, *other], [*other, id]]));
         let cut = self.cut.read();
@@ -273,18 +274,18 @@ impl Cluster {
         }
     }
 
-    /// Whatever the others send a node, and what it answers, takes so long from now on.
+    /// From now on, delays the other nodes' requests to this node, and its responses, by `one_way` each.
     pub async fn move_away(&mut self, id: NodeId, one_way: Duration) {
         let address = self.addresses.0.read()[&id];
-        let way = Far::start(address, one_way).await;
-        self.far.0.write().insert(id, way.address);
-        self.ways.push(way);
-        // Those links go that were there before.
+        let proxy = Far::start(address, one_way).await;
+        self.far.0.write().insert(id, proxy.address);
+        self.proxies.push(proxy);
+        // Closes the existing links, so that new ones go through the proxy.
         self.isolate(id);
         self.heal();
     }
 
-    /// In a killed node's place, a listener whose connections nobody reads.
+    /// Binds the address of a killed node with a listener that never reads from its connections.
     pub async fn replace_by_a_hole(&self, id: NodeId) -> tokio::net::TcpListener {
         let address = self.addresses.0.read()[&id];
         listen(address).await
@@ -296,7 +297,7 @@ impl Cluster {
         }
     }
 
-    /// The replica that leads, once one does and the others know it.
+    /// Waits until a replica leads and all others know its term, and returns that replica.
     pub async fn leader(&self) -> Arc<Replica> {
         self.leader_of(SHARD).await
     }
@@ -312,7 +313,7 @@ impl Cluster {
         found.await
     }
 
-    /// A replica that leads in a later term than this one, once one does.
+    /// Waits for a leader of a term after `term`, and returns it.
     pub async fn leader_after(&self, term: u64) -> Arc<Replica> {
         let found = eventually("a leader of a later term", || {
             let mut replicas = self.nodes.values().map(TestNode::replica);
@@ -321,7 +322,7 @@ impl Cluster {
         found.await
     }
 
-    /// Writes through whoever leads until it is acknowledged, with one sequence for all attempts.
+    /// Retries a write at the current leader until it is acknowledged. All attempts use the same sequence.
     pub async fn put(&self, key: &str, value: &str) {
         let sequence = self.sequence.fetch_add(1, Ordering::SeqCst) + 1;
         let tag = SessionTag { client: ClientId(1), sequence: Sequence(sequence), lowest_unfinished: Sequence(1) };
@@ -333,25 +334,25 @@ impl Cluster {
                 Ok(Ok(Reply::Written { .. })) => return,
                 Ok(Ok(reply)) => panic!("{reply:?}"),
                 Ok(Err(ProposeError::Fatal(reason))) => panic!("{reason}"),
-                Ok(Err(_)) | Err(_) => assert!(Instant::now() < deadline, "no write went through in time"),
+                Ok(Err(_)) | Err(_) => assert!(Instant::now() < deadline, "no write succeeded in time"),
             }
             tokio::task::yield_now().await;
         }
     }
 
-    /// Reads from whoever leads.
+    /// Reads linearizably from the current leader.
     pub async fn get(&self, key: &str) -> Option<Bytes> {
         let deadline = Instant::now() + HANG_TIMEOUT;
         loop {
             match self.leader().await.read(ReadMode::Linearizable).await {
                 Ok(view) => return view.get(key.as_bytes()).unwrap().map(|found| found.value),
-                Err(error) => assert!(Instant::now() < deadline, "no read went through in time: {error}"),
+                Err(error) => assert!(Instant::now() < deadline, "no read succeeded in time: {error}"),
             }
             tokio::task::yield_now().await;
         }
     }
 
-    /// Waits until every replica of the shard has applied the same, and checks that their states are equal.
+    /// Waits until all replicas of the shard have the same checksum.
     pub async fn converged(&self) {
         eventually("all replicas have the same state", || {
             let sums: Vec<_> = self.nodes.values().map(|node| node.context.data().checksum(SHARD).unwrap()).collect();
@@ -372,14 +373,14 @@ async fn listen(address: SocketAddr) -> tokio::net::TcpListener {
     }
 }
 
-/// Polls a condition until it gives a value.
+/// Polls a condition until it returns a value.
 pub async fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         if let Some(value) = condition() {
             return value;
         }
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -393,13 +394,13 @@ pub fn put(key: &str, value: &str) -> EncodedCommand {
     put_tagged(None, key, value)
 }
 
-/// A leader whose followers went at once; its lease lasts on. And who they were.
+/// Stops both followers at once. Returns the cluster, the leader, whose lease is still valid, and the stopped nodes.
 pub async fn leader_alone() -> (Cluster, Arc<Replica>, Vec<NodeId>) {
     let mut cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
     let others: Vec<_> = [1, 2, 3].map(NodeId).into_iter().filter(|node| node.0 != leader.replica().0).collect();
-    let [one, two] = [others[0], others[1]].map(|node| cluster.nodes.remove(&node).expect("it runs"));
+    let [one, two] = [others[0], others[1]].map(|node| cluster.nodes.remove(&node).expect("the node is running"));
     tokio::join!(one.end(), two.end());
     (cluster, leader, others)
 }
@@ -411,7 +412,7 @@ pub async fn propose_by(replica: &Replica, command: EncodedCommand, deadline: to
     answers.only().await
 }
 
-/// Production timeouts without hibernation, for tests that tolerate an election at any moment.
+/// Production timeouts without hibernation, for tests that tolerate an election at any time.
 pub fn awake() -> Timing {
     Timing { hibernate_after: None, ..Timing::default() }
 }
@@ -421,7 +422,8 @@ pub fn scaled(duration: Duration) -> Duration {
     duration * kv_tier::choose(GATE_SLOWDOWN, 1)
 }
 
-/// Like [`awake`], for tests that need their leader to stay: in the gate, a stall of a second causes no election and ends no lease.
+/// Like [`awake`], for tests that need a stable leader: in the gate, a stall of a second causes no election and ends no
+/// lease.
 pub fn stable() -> Timing {
     let timing = awake();
     Timing {
@@ -432,7 +434,8 @@ pub fn stable() -> Timing {
     }
 }
 
-/// Like [`stable`], with hibernation: after `idle` in the long tier, and soon after the longest election timeout in the gate.
+/// Like [`stable`], with hibernation: after `idle` in the long tier, and soon after the longest election timeout in the
+/// gate.
 pub fn hibernating(idle: Duration) -> Timing {
     let idle = kv_tier::choose(scaled(Duration::from_millis(500)), idle);
     Timing { hibernate_after: Some(idle), ..stable() }
