@@ -1,4 +1,8 @@
-//! What is sealed in a cluster is sealed in its backups, as long as its tenant has keys; users come back with what they may do, and no more.
+//! Backups of encrypted keyspaces and of users.
+//!
+//! The values of an encrypted keyspace are encrypted in its backups and its archive too. A restore needs the tenant's
+//! keys, so it fails once the tenant is erased. A damaged encrypted file is refused by name. Restored users keep their
+//! credentials and permissions, and gain no others.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,15 +20,15 @@ use kv_tests::files::files_below;
 use kv_tests::wait;
 use kv_tier::limit;
 
-const WITHIN: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Stands in every value that is to be found in no target.
-const MARK: &str = "plaintext-that-must-not-be-found";
+/// Part of every value that must not appear in plaintext in a backup target.
+const MARKER: &str = "plaintext-that-must-not-be-found";
 
 const PASSWORD: &str = "correct horse";
 
-/// A closed cluster of one node.
-async fn closed() -> Result<Cluster> {
+/// Starts a secure cluster of one node.
+async fn secure_cluster() -> Result<Cluster> {
     Cluster::start(Settings::default().nodes(1).shards(1).closed()).await
 }
 
@@ -36,48 +40,48 @@ async fn run(cluster: &Cluster, command: &str, code: i32) -> Result<String> {
 async fn values(cluster: &Cluster, keyspace: &str) -> Result<Vec<String>> {
     let entries: Vec<_> = cluster.client().await?.keyspace(keyspace).scan().stream().try_collect().await?;
     let text = |entry: kv_client::Entry| {
-        format!("{}={}", String::from_utf8_lossy(&entry.key), String::from_utf8_lossy(&entry.value).replace(MARK, ""))
+        format!("{}={}", String::from_utf8_lossy(&entry.key), String::from_utf8_lossy(&entry.value).replace(MARKER, ""))
     };
     Ok(entries.into_iter().map(text).collect())
 }
 
-/// Sealed files below a folder of a target.
-fn sealed_files(target: &Path, folder: &str) -> Result<Vec<PathBuf>> {
-    let mut files = files_below(&target.join(folder))?;
+/// Returns the encrypted files below a directory of a backup target.
+fn encrypted_files(target: &Path, directory: &str) -> Result<Vec<PathBuf>> {
+    let mut files = files_below(&target.join(directory))?;
     files.retain(|file| fs::read(file).is_ok_and(|bytes| bytes.starts_with(b"kvbackup\x01\x01")));
     files.sort();
     Ok(files)
 }
 
-/// A sealed keyspace with a history, two backups of it and an archive that goes on after them.
-async fn backed_up(cluster: &Cluster, target: &str) -> Result<()> {
+/// Creates an encrypted keyspace with retention, a full and an incremental backup, and an archive with later changes.
+async fn create_backups_and_archive(cluster: &Cluster, target: &str) -> Result<()> {
     run(cluster, "tenant create acme --sealed", 0).await?;
     run(cluster, "keyspace create safe --range --tenant acme --retention 1h", 0).await?;
     let safe = cluster.client().await?.keyspace("safe");
-    wait::until("the keyspace to serve", WITHIN, async || Ok(safe.get("x").await?)).await?;
-    safe.batch().put("a", format!("{MARK}1")).put("b", format!("{MARK}1")).put("c", format!("{MARK}1")).await?;
-    let secret = cluster.secured().context("it is closed")?.file.display().to_string();
+    wait::until("the keyspace to serve", WAIT_TIMEOUT, async || Ok(safe.get("x").await?)).await?;
+    safe.batch().put("a", format!("{MARKER}1")).put("b", format!("{MARKER}1")).put("c", format!("{MARKER}1")).await?;
+    let secret = cluster.secured().context("the cluster is not secure")?.file.display().to_string();
     let archive = ["--cluster-secret", &secret, "backup", "archive", target, "--only", "safe", "--interval", "200ms"];
     let mut archiving = start(&cluster.endpoints(), &archive)?;
-    wait::until("the archive to begin", WITHIN, async || {
-        ensure!(!sealed_files(Path::new(target), "archive")?.is_empty(), "there is none");
+    wait::until("the archive to start", WAIT_TIMEOUT, async || {
+        ensure!(!encrypted_files(Path::new(target), "archive")?.is_empty(), "the archive has no file");
         Ok(())
     })
     .await?;
     run(cluster, &format!("backup create {target}"), 0).await?;
-    safe.batch().put("a", format!("{MARK}2")).delete("b").await?;
+    safe.batch().put("a", format!("{MARKER}2")).delete("b").await?;
     run(cluster, &format!("backup create {target} --incremental"), 0).await?;
-    wait::until("the archive to have a change", WITHIN, async || {
-        let files = sealed_files(Path::new(target), "archive")?;
+    wait::until("the archive to have a change", WAIT_TIMEOUT, async || {
+        let files = encrypted_files(Path::new(target), "archive")?;
         ensure!(files.iter().any(|file| file.display().to_string().ends_with("-0001")), "{files:?}");
         Ok(())
     })
     .await?;
-    safe.put("d", format!("{MARK}3")).await?;
-    wait::until("the archive to have the last change", WITHIN, async || {
+    safe.put("d", format!("{MARKER}3")).await?;
+    wait::until("the archive to have the last change", WAIT_TIMEOUT, async || {
         let restore = format!("backup restore {target} --only safe --rename safe=latest --at latest --overwrite");
         run(cluster, &restore, 0).await?;
-        ensure!(values(cluster, "latest").await? == ["a=2", "c=1", "d=3"], "it has not");
+        ensure!(values(cluster, "latest").await? == ["a=2", "c=1", "d=3"], "the last change is missing");
         Ok(())
     })
     .await?;
@@ -89,23 +93,30 @@ async fn backed_up(cluster: &Cluster, target: &str) -> Result<()> {
 async fn sealed_values_come_back_by_their_tenants_keys_until_it_is_erased() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (target, keys, passphrase) = (dir.path().join("target"), dir.path().join("keys"), dir.path().join("pass"));
-    let (folder, target, keys) = (target.clone(), target.display().to_string(), keys.display().to_string());
+    let (directory, target, keys) = (target.clone(), target.display().to_string(), keys.display().to_string());
     fs::write(&passphrase, "a long passphrase\n")?;
-    let (cluster, new) = (closed().await?, closed().await?);
-    backed_up(&cluster, &target).await?;
-    ensure!(run(&cluster, "tenant list", 0).await?.contains("safe, latest"), "what is restored is not the tenant's");
+    let (cluster, new) = (secure_cluster().await?, secure_cluster().await?);
+    create_backups_and_archive(&cluster, &target).await?;
+    ensure!(
+        run(&cluster, "tenant list", 0).await?.contains("safe, latest"),
+        "the restored keyspace does not belong to the tenant"
+    );
 
-    let file = sealed_files(&folder, "backups")?.into_iter().next().context("no file is sealed")?;
+    let file = encrypted_files(&directory, "backups")?.into_iter().next().context("no file is encrypted")?;
     let bytes = fs::read(file)?;
-    // Behind the header and that of the first frame: a field with its length.
+    // The file header and the first frame's header are followed by a length-prefixed field: the wrapped data key.
     let length = usize::from(*bytes.get(26).context("a length")?);
     let sealed_key = bytes.get(27..27 + length).context("a key")?.to_vec().into();
     let request = OpenDataKeyRequest { tenant: "acme".into(), sealed_key };
     let data_key = cluster.client().await?.admin().latest().open_data_key(request).await?.key;
-    for file in files_below(&folder)? {
+    for file in files_below(&directory)? {
         let bytes = fs::read(&file)?;
-        for open in [MARK.as_bytes(), &data_key] {
-            ensure!(!bytes.windows(open.len()).any(|window| window == open), "{} tells", file.display());
+        for plaintext in [MARKER.as_bytes(), &data_key] {
+            ensure!(
+                !bytes.windows(plaintext.len()).any(|window| window == plaintext),
+                "{} contains plaintext",
+                file.display()
+            );
         }
     }
 
@@ -121,7 +132,7 @@ async fn sealed_values_come_back_by_their_tenants_keys_until_it_is_erased() -> R
     run(&new, &format!("tenant keys import {protected}"), 0).await?;
     run(&new, &format!("backup restore {target} --at latest"), 0).await?;
     ensure!(values(&new, "safe").await? == ["a=2", "c=1", "d=3"]);
-    // There it is sealed by a key of its own.
+    // The new cluster encrypts the keyspace with its own key.
     run(&new, &format!("backup create {target}-new"), 0).await?;
     run(&new, &format!("backup restore {target}-new --rename safe=again --rename default=d2"), 0).await?;
     ensure!(values(&new, "again").await? == ["a=2", "c=1", "d=3"]);
@@ -130,7 +141,7 @@ async fn sealed_values_come_back_by_their_tenants_keys_until_it_is_erased() -> R
     let refused = run(&cluster, &format!("backup restore {target} --rename safe=again --rename default=d2"), 1).await?;
     ensure!(refused.contains("tenant acme was erased") && refused.contains("safe"), "{refused}");
     let listed = run(&cluster, "keyspace list", 0).await?;
-    ensure!(!listed.contains("again") && !listed.contains("d2"), "something was written: {listed}");
+    ensure!(!listed.contains("again") && !listed.contains("d2"), "the refused restore created a keyspace: {listed}");
     run(&cluster, &format!("tenant keys export acme {keys}-2 --passphrase-file {}", passphrase.display()), 1).await?;
     cluster.finish().await?;
     new.finish().await
@@ -140,8 +151,8 @@ async fn sealed_values_come_back_by_their_tenants_keys_until_it_is_erased() -> R
 async fn a_sealed_file_that_was_changed_cut_or_swapped_is_named() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let target = dir.path().display().to_string();
-    let cluster = closed().await?;
-    backed_up(&cluster, &target).await?;
+    let cluster = secure_cluster().await?;
+    create_backups_and_archive(&cluster, &target).await?;
     let restore = format!("backup restore {target} --only safe --rename safe=again --at latest");
     let refused = async |file: &Path| {
         let name = file.file_name().and_then(|name| name.to_str()).context("a name")?;
@@ -149,16 +160,16 @@ async fn a_sealed_file_that_was_changed_cut_or_swapped_is_named() -> Result<()> 
         ensure!(ran.code != Some(0) && ran.stderr.contains(name), "{name}: {ran:?}");
         Ok(())
     };
-    let backups = sealed_files(dir.path(), "backups")?;
-    // Of the archive, those that hold something.
-    let mut archived = sealed_files(dir.path(), "archive")?;
+    let backups = encrypted_files(dir.path(), "backups")?;
+    // Keeps only the archive files that hold changes.
+    let mut archived = encrypted_files(dir.path(), "archive")?;
     archived.retain(|file| !file.display().to_string().ends_with("-0000"));
     for files in [&backups, &archived] {
         let [.., other, file] = files.as_slice() else { anyhow::bail!("too few files: {files:?}") };
         let whole = fs::read(file)?;
         let mut changed = whole.clone();
-        *changed.get_mut(whole.len() / 2).context("a middle")? ^= 1;
-        for damaged in [changed.as_slice(), whole.get(..whole.len() - 1).context("a begin")?] {
+        *changed.get_mut(whole.len() / 2).context("the file is empty")? ^= 1;
+        for damaged in [changed.as_slice(), whole.get(..whole.len() - 1).context("the file is empty")?] {
             fs::write(file, damaged)?;
             refused(file).await?;
         }
@@ -170,13 +181,13 @@ async fn a_sealed_file_that_was_changed_cut_or_swapped_is_named() -> Result<()> 
         fs::write(other, &whole_other)?;
     }
     let listed = run(&cluster, "keyspace list", 0).await?;
-    ensure!(!listed.contains("again"), "something was written: {listed}");
+    ensure!(!listed.contains("again"), "a refused restore created a keyspace: {listed}");
     run(&cluster, &restore, 0).await?;
     cluster.finish().await
 }
 
 async fn client(cluster: &Cluster, credentials: Credentials) -> Result<Client> {
-    let tls = cluster.secured().context("it is closed")?.stranger()?;
+    let tls = cluster.secured().context("the cluster is not secure")?.stranger()?;
     let client = Client::builder().endpoints(cluster.endpoints()).timeout(limit(Duration::from_secs(5)));
     Ok(client.tls(tls).credentials(credentials).build_lazy()?)
 }
@@ -185,7 +196,7 @@ async fn client(cluster: &Cluster, credentials: Credentials) -> Result<Client> {
 async fn users_come_back_with_their_passwords_keys_and_rights_and_no_more() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let target = dir.path().join("target").display().to_string();
-    let (cluster, new) = (closed().await?, closed().await?);
+    let (cluster, new) = (secure_cluster().await?, secure_cluster().await?);
     for command in [
         "tenant create busy --ops 5000",
         "keyspace create orders --tenant busy",
@@ -203,18 +214,21 @@ async fn users_come_back_with_their_passwords_keys_and_rights_and_no_more() -> R
     let request = CreateKeyRequest { user: "bot".into(), note: "web".into(), ..Default::default() };
     let key = admin.create_key(request).await?.key;
     let orders = cluster.client().await?.keyspace("orders");
-    wait::until("the keyspace to serve", WITHIN, async || Ok(orders.get("x").await?)).await?;
+    wait::until("the keyspace to serve", WAIT_TIMEOUT, async || Ok(orders.get("x").await?)).await?;
     orders.batch().put("app/1", "one").put("secret", "two").await?;
     run(&cluster, &format!("backup create {target}"), 0).await?;
     let none = run(&new, &format!("backup restore {target} --users"), 1).await?;
     ensure!(none.contains("has no users"), "{none}");
     run(&cluster, &format!("backup create {target} --users"), 0).await?;
 
-    // The new cluster has a keyspace of a name that the role was granted, which is another one.
+    // The role has a grant on `others`. The new cluster has an unrelated keyspace of that name.
     run(&new, "keyspace create others", 0).await?;
     let restore = format!("backup restore {target} --users --only orders --rename orders=o2");
-    let told = run(&new, &restore, 0).await?;
-    ensure!(told.contains("2 users and 1 role") && told.contains("Role app has no permissions on others"), "{told}");
+    let message = run(&new, &restore, 0).await?;
+    ensure!(
+        message.contains("2 users and 1 role") && message.contains("Role app has no permissions on others"),
+        "{message}"
+    );
     for credentials in [Credentials::password("ann", PASSWORD), Credentials::bearer(key)] {
         let user = client(&new, credentials).await?;
         let orders = user.keyspace("o2");
@@ -223,14 +237,14 @@ async fn users_come_back_with_their_passwords_keys_and_rights_and_no_more() -> R
         for denied in
             [orders.get("secret").await.err(), user.keyspace("others").get("x").await.err(), user.get("x").await.err()]
         {
-            let told = denied.context("it is allowed too much")?;
-            ensure!(told.service().is_some_and(|error| error.reason() == "PERMISSION_DENIED"), "{told}");
+            let message = denied.context("the user has too many permissions")?;
+            ensure!(message.service().is_some_and(|error| error.reason() == "PERMISSION_DENIED"), "{message}");
         }
     }
     let tenants = run(&new, "tenant list", 0).await?;
     ensure!(tenants.contains("busy") && tenants.contains("o2") && tenants.contains("of 5000"), "{tenants}");
 
-    // Whoever is there stays, unless asked otherwise.
+    // By default, a restore leaves existing users and roles unchanged.
     run(&new, "role revoke app write:o2:app/", 0).await?;
     let again = run(&new, &format!("{restore} --rename orders=o3"), 0).await?;
     ensure!(again.contains("are unchanged: role app, user ann, user bot"), "{again}");

@@ -1,4 +1,7 @@
-//! Point-in-time restore while keyspaces are created, deleted, stalled and merged, and expiry times that survive every copy.
+//! Point-in-time recovery from backups and the change archive.
+//!
+//! A keyspace that is created, deleted or stalled does not hold back the recovery of the others. A shard merge while
+//! the archiver is down loses no write. A key keeps its exact expiry time through restore, import and replication.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -25,11 +28,11 @@ use tokio::process::Child;
 use tokio::sync::SetOnce;
 use tokio::time::timeout;
 
-/// Before each dry run, which starts a process and reads the whole target.
+/// The pause before each dry run, which starts a process and reads the whole target.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A cluster of one node and a backup target.
-struct Site {
+struct Fixture {
     cluster: Cluster,
     client: Client,
     target: String,
@@ -44,7 +47,7 @@ struct Restored {
     warnings: String,
 }
 
-impl Site {
+impl Fixture {
     async fn start() -> Result<Self> {
         let directory = tempfile::tempdir()?;
         let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
@@ -54,13 +57,13 @@ impl Site {
 
     /// A cluster whose node knows only this feature level.
     async fn start_at_level(level: u32) -> Result<Self> {
-        let mut site = Self::start().await?;
-        site.cluster.node_mut(1).kill().await?;
-        site.cluster.node(1).wipe()?;
-        site.cluster.node_mut(1).set_known_level(Some(level));
-        site.cluster.restart(1).await?;
-        site.client = site.cluster.client().await?;
-        Ok(site)
+        let mut fixture = Self::start().await?;
+        fixture.cluster.node_mut(1).kill().await?;
+        fixture.cluster.node(1).wipe()?;
+        fixture.cluster.node_mut(1).set_known_level(Some(level));
+        fixture.cluster.restart(1).await?;
+        fixture.client = fixture.cluster.client().await?;
+        Ok(fixture)
     }
 
     async fn run(&self, arguments: &[&str]) -> Result<String> {
@@ -112,87 +115,90 @@ async fn put(keyspace: &Keyspace, keys: std::ops::Range<u32>) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_recreated_new_and_stalled_keyspaces_hold_no_other_back() -> Result<()> {
-    let site = Site::start().await?;
-    let orders = site.create("orders", "1").await?;
-    put(&site.create("scratch", "1").await?, 0..1).await?;
-    put(&site.create("again", "1").await?, 0..7).await?;
-    site.run(&["backup", "create", &site.target]).await?;
-    let mut archive = site.archive(&[])?;
+    let fixture = Fixture::start().await?;
+    let orders = fixture.create("orders", "1").await?;
+    put(&fixture.create("scratch", "1").await?, 0..1).await?;
+    put(&fixture.create("again", "1").await?, 0..7).await?;
+    fixture.run(&["backup", "create", &fixture.target]).await?;
+    let mut archive = fixture.archive(&[])?;
     put(&orders, 0..1).await?;
     let is_one_time = |restored: &Restored| restored.timestamps.windows(2).all(|pair| pair.first() == pair.last());
-    site.await_latest(&[("again", 7), ("orders", 1), ("scratch", 1)], is_one_time).await?;
+    fixture.await_latest(&[("again", 7), ("orders", 1), ("scratch", 1)], is_one_time).await?;
 
     for name in ["scratch", "again"] {
-        site.run(&["keyspace", "delete", name, "--yes"]).await?;
+        fixture.run(&["keyspace", "delete", name, "--yes"]).await?;
     }
-    put(&site.create("fresh", "1").await?, 0..3).await?;
-    wait::until("the name to be free", HANG_TIMEOUT, || site.create("again", "1")).await?;
-    put(&site.cluster.client().await?.keyspace("again"), 10..12).await?;
+    put(&fixture.create("fresh", "1").await?, 0..3).await?;
+    wait::until("the name to be free", HANG_TIMEOUT, || fixture.create("again", "1")).await?;
+    put(&fixture.cluster.client().await?.keyspace("again"), 10..12).await?;
     put(&orders, 1..4).await?;
-    let latest = site.await_latest(&[("again", 2), ("fresh", 3), ("orders", 4)], |_| true).await?;
+    let latest = fixture.await_latest(&[("again", 2), ("fresh", 3), ("orders", 4)], |_| true).await?;
     ensure!(latest.warnings.contains("keyspace scratch was deleted"), "{latest:?}");
-    let listed = site.run(&["backup", "list", &site.target]).await?;
+    let listed = fixture.run(&["backup", "list", &fixture.target]).await?;
     ensure!(listed.matches("done").count() == 1, "baselines are listed: {listed}");
 
     // From here on the archives of `again` and `fresh` are stalled.
     archive.kill().await?;
-    let mut archive = site.archive(&["--only", "orders"])?;
+    let mut archive = fixture.archive(&["--only", "orders"])?;
     put(&orders, 4..6).await?;
-    let latest = site.await_latest(&[("again", 2), ("fresh", 3), ("orders", 6)], |_| true).await?;
+    let latest = fixture.await_latest(&[("again", 2), ("fresh", 3), ("orders", 6)], |_| true).await?;
     ensure!(latest.warnings.contains("keyspace fresh is restored only up to"), "{latest:?}");
     archive.kill().await?;
 
-    let other = Site::start().await?;
-    let late = ["backup", "restore", &site.target, "--only", "orders,fresh", "--at", "0s"];
+    let other = Fixture::start().await?;
+    let late = ["backup", "restore", &fixture.target, "--only", "orders,fresh", "--at", "0s"];
     let refused = kvctl::expect(&other.cluster.endpoints(), &late, 1).await?.stderr;
     let last = refused.split_whitespace().find_map(|word| word.strip_suffix("Z:")).context(refused.clone())?;
-    other.restore(&site.target, &["--only", "orders,fresh", "--at", &format!("{last}Z"), "--dry-run"]).await?;
-    ensure!(other.restore(&site.target, &["--at", "latest"]).await?.keys == latest.keys);
+    other.restore(&fixture.target, &["--only", "orders,fresh", "--at", &format!("{last}Z"), "--dry-run"]).await?;
+    ensure!(other.restore(&fixture.target, &["--at", "latest"]).await?.keys == latest.keys);
     let again = other.client.keyspace("again").batch_get(["k0", "k10"]).await?;
     ensure!(matches!(again.as_slice(), [None, Some(_)]), "{again:?}");
-    other.restore(&site.target, &["--at", "latest", "--only", "scratch"]).await?;
-    ensure!(other.client.keyspace("scratch").get("k0").await?.is_some(), "a deleted keyspace comes back by name");
-    site.cluster.finish().await?;
+    other.restore(&fixture.target, &["--at", "latest", "--only", "scratch"]).await?;
+    ensure!(
+        other.client.keyspace("scratch").get("k0").await?.is_some(),
+        "the deleted keyspace was not restored by name"
+    );
+    fixture.cluster.finish().await?;
     other.cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_baseline_of_a_deleted_keyspace_is_not_reported_as_failed() -> Result<()> {
-    let site = Site::start().await?;
-    site.run(&["backup", "create", &site.target]).await?;
+    let fixture = Fixture::start().await?;
+    fixture.run(&["backup", "create", &fixture.target]).await?;
     let baselines = Baselines::default();
     for name in ["deleted", "kept"] {
-        put(&site.create(name, "1").await?, 0..1).await?;
+        put(&fixture.create(name, "1").await?, 0..1).await?;
         baselines.request(name, Timestamp::from_millis(1));
     }
     // The request is not cancelled, as if the archiver had not yet noticed the deletion.
-    site.run(&["keyspace", "delete", "deleted", "--yes"]).await?;
+    fixture.run(&["keyspace", "delete", "deleted", "--yes"]).await?;
     wait::until("the keyspace to be deleted", HANG_TIMEOUT, || async {
-        ensure!(serving(&site.client).await?.iter().all(|keyspace| keyspace.name != "deleted"));
+        ensure!(serving(&fixture.client).await?.iter().all(|keyspace| keyspace.name != "deleted"));
         Ok(())
     })
     .await?;
 
-    let target = Target::open(&site.target, true)?;
+    let target = Target::open(&fixture.target, true)?;
     let first_report = SetOnce::new();
     let report = |made: Result<Manifest, BackupError>| drop(first_report.set(made));
     let made = tokio::select! {
-        never = baselines.run(&site.client, &target, &report) => match never {},
+        never = baselines.run(&fixture.client, &target, &report) => match never {},
         made = timeout(HANG_TIMEOUT, first_report.wait()) => made?,
     };
     // Baselines are made in the order of their names, so a report for the deleted keyspace would come first.
     ensure!(made.as_ref().is_ok_and(|manifest| manifest.keyspaces.contains_key("kept")), "{made:?}");
-    site.cluster.finish().await
+    fixture.cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_merge_while_the_archiver_and_a_watcher_are_down_leaves_no_gap() -> Result<()> {
-    let mut site = Site::start().await?;
-    let orders = site.create("orders", "3").await?;
-    site.run(&["backup", "create", &site.target]).await?;
-    let mut archive = site.archive(&[])?;
+    let mut fixture = Fixture::start().await?;
+    let orders = fixture.create("orders", "3").await?;
+    fixture.run(&["backup", "create", &fixture.target]).await?;
+    let mut archive = fixture.archive(&[])?;
     put(&orders, 0..5).await?;
-    site.await_latest(&[("orders", 5)], |_| true).await?;
+    fixture.await_latest(&[("orders", 5)], |_| true).await?;
     archive.kill().await?;
     let position = orders.watch().await?.position();
 
@@ -204,15 +210,15 @@ async fn a_merge_while_the_archiver_and_a_watcher_are_down_leaves_no_gap() -> Re
     // `--at` has a resolution of one millisecond.
     tokio::time::sleep(Duration::from_millis(2)).await;
     orders.delete("k0").await?;
-    let mut admin = site.cluster.admin().await?;
+    let mut admin = fixture.cluster.admin().await?;
     let shards = admin.shard_ids("orders").await?;
-    for taker in shards.iter().rev().skip(1) {
-        admin.join(*taker).await?;
+    for left_shard in shards.iter().rev().skip(1) {
+        admin.join(*left_shard).await?;
     }
     ensure!(admin.shard_ids("orders").await?.len() == 1);
     // Only the disk has the changes now.
-    site.cluster.node_mut(1).kill().await?;
-    site.cluster.restart(1).await?;
+    fixture.cluster.node_mut(1).kill().await?;
+    fixture.cluster.restart(1).await?;
 
     let mut watch = orders.watch().after(position).await?;
     let mut changed = Vec::new();
@@ -223,52 +229,52 @@ async fn a_merge_while_the_archiver_and_a_watcher_are_down_leaves_no_gap() -> Re
     let expected: BTreeSet<_> = (5..=20).chain([0]).map(|key| format!("k{key}")).collect();
     ensure!(BTreeSet::from_iter(changed.clone()) == expected, "{changed:?}");
 
-    let _archive = site.archive(&[])?;
-    site.await_latest(&[("orders", 20)], |restored| restored.warnings == "[]").await?;
+    let _archive = fixture.archive(&[])?;
+    fixture.await_latest(&[("orders", 20)], |restored| restored.warnings == "[]").await?;
     let options = ["--only", "orders", "--at", &between, "--dry-run", "--overwrite"];
-    let restored = site.restore(&site.target, &options).await?;
+    let restored = fixture.restore(&fixture.target, &options).await?;
     ensure!(restored.keys.get("orders") == Some(&21), "{restored:?}");
-    ensure!(!Path::new(&site.target).join("baselines").exists(), "the archiver needed a baseline");
-    site.cluster.finish().await
+    ensure!(!Path::new(&fixture.target).join("baselines").exists(), "the archiver needed a baseline");
+    fixture.cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_around_a_merge_that_the_archiver_missed_are_restored() -> Result<()> {
     // This merge carries no journal, so the archive gets a gap and a baseline.
-    let mut site = Site::start_at_level(MERGED_JOURNALS - 1).await?;
-    let orders = site.create("orders", "2").await?;
-    site.run(&["backup", "create", &site.target]).await?;
-    let mut archive = site.archive(&[])?;
+    let mut fixture = Fixture::start_at_level(MERGED_JOURNALS - 1).await?;
+    let orders = fixture.create("orders", "2").await?;
+    fixture.run(&["backup", "create", &fixture.target]).await?;
+    let mut archive = fixture.archive(&[])?;
     put(&orders, 0..5).await?;
-    site.await_latest(&[("orders", 5)], |_| true).await?;
+    fixture.await_latest(&[("orders", 5)], |_| true).await?;
     archive.kill().await?;
 
     put(&orders, 5..20).await?;
     orders.delete("k0").await?;
-    let mut admin = site.cluster.admin().await?;
+    let mut admin = fixture.cluster.admin().await?;
     let shard = *admin.shard_ids("orders").await?.first().context("a shard")?;
     admin.join(shard).await?;
-    site.cluster.node_mut(1).kill().await?;
-    site.cluster.restart(1).await?;
+    fixture.cluster.node_mut(1).kill().await?;
+    fixture.cluster.restart(1).await?;
 
-    let _archive = site.archive(&[])?;
-    site.await_latest(&[("orders", 19)], |_| true).await?;
+    let _archive = fixture.archive(&[])?;
+    fixture.await_latest(&[("orders", 19)], |_| true).await?;
     put(&orders, 20..22).await?;
-    site.await_latest(&[("orders", 21)], |restored| restored.warnings == "[]").await?;
+    fixture.await_latest(&[("orders", 21)], |restored| restored.warnings == "[]").await?;
     // The next backup replaces the baseline.
-    site.run(&["backup", "create", &site.target]).await?;
-    site.run(&["backup", "prune", &site.target, "--keep", "0s"]).await?;
-    let baselines = Path::new(&site.target).join("baselines");
+    fixture.run(&["backup", "create", &fixture.target]).await?;
+    fixture.run(&["backup", "prune", &fixture.target, "--keep", "0s"]).await?;
+    let baselines = Path::new(&fixture.target).join("baselines");
     ensure!(!baselines.exists() || files_below(&baselines)?.is_empty(), "the baseline is not pruned");
-    site.await_latest(&[("orders", 21)], |_| true).await?;
-    site.cluster.finish().await
+    fixture.await_latest(&[("orders", 21)], |_| true).await?;
+    fixture.cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_expiry_time_is_the_same_after_restore_import_and_replication() -> Result<()> {
-    let (site, standby) = tokio::try_join!(Site::start(), Site::start())?;
+    let (fixture, standby) = tokio::try_join!(Fixture::start(), Fixture::start())?;
     let expires_ms = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())? + 86_400_000;
-    let source = site.create("source", "1").await?;
+    let source = fixture.create("source", "1").await?;
     let write = async |key: &str| {
         // A large value takes long enough to read that a time computed from its TTL is late.
         source.put(key, vec![b'v'; 500_000]).expires_at(UNIX_EPOCH + Duration::from_millis(expires_ms)).await
@@ -280,28 +286,28 @@ async fn an_expiry_time_is_the_same_after_restore_import_and_replication() -> Re
         Ok(())
     };
     write("early").await?;
-    site.run(&["backup", "create", &site.target]).await?;
-    let _archive = site.archive(&[])?;
-    let from = site.cluster.endpoints().join(",");
+    fixture.run(&["backup", "create", &fixture.target]).await?;
+    let _archive = fixture.archive(&[])?;
+    let from = fixture.cluster.endpoints().join(",");
     let replicate = ["replicate", "run", "--from", &from, "--only", "source", "--interval", "300ms"];
     let _replication = kvctl::start(&standby.cluster.endpoints(), &replicate)?;
     wait::until("the first copy", HANG_TIMEOUT, || check(standby.client.keyspace("source"), &["early"])).await?;
     write("late").await?;
     wait::until("the replicated write", HANG_TIMEOUT, || check(standby.client.keyspace("source"), &["late"])).await?;
 
-    site.await_latest(&[("source", 2)], |_| true).await?;
-    site.restore(&site.target, &["--at", "latest", "--only", "source", "--rename", "source=restored"]).await?;
-    check(site.client.keyspace("restored"), &["early", "late"]).await?;
+    fixture.await_latest(&[("source", 2)], |_| true).await?;
+    fixture.restore(&fixture.target, &["--at", "latest", "--only", "source", "--rename", "source=restored"]).await?;
+    check(fixture.client.keyspace("restored"), &["early", "late"]).await?;
 
-    let file = format!("{}.jsonl", site.target);
-    site.run(&["-k", "source", "export", &file]).await?;
-    site.run(&["import", &file]).await?;
-    check(site.client.keyspace("default"), &["early", "late"]).await?;
+    let file = format!("{}.jsonl", fixture.target);
+    fixture.run(&["-k", "source", "export", &file]).await?;
+    fixture.run(&["import", &file]).await?;
+    check(fixture.client.keyspace("default"), &["early", "late"]).await?;
     for command in ["batch", "txn"] {
-        site.run(&["del", "early"]).await?;
-        site.run(&[command, &file]).await?;
-        check(site.client.keyspace("default"), &["early", "late"]).await.context(command)?;
+        fixture.run(&["del", "early"]).await?;
+        fixture.run(&[command, &file]).await?;
+        check(fixture.client.keyspace("default"), &["early", "late"]).await.context(command)?;
     }
-    site.cluster.finish().await?;
+    fixture.cluster.finish().await?;
     standby.cluster.finish().await
 }

@@ -1,4 +1,8 @@
-//! What was backed up comes back: whole, as of one moment, in clusters of other shapes; what was damaged is refused by name.
+//! Backup and restore, end to end.
+//!
+//! A backup is a consistent snapshot at one timestamp, even while nodes crash and shards split, and can be restored
+//! into a cluster with other numbers of nodes and shards. Incremental backups and point-in-time restores reproduce the
+//! exact state. A damaged backup is refused before any write, with the name of the damaged file.
 
 mod shards;
 
@@ -25,7 +29,7 @@ use kv_tier::{HANG_TIMEOUT, choose};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-/// The backup that a command made, as JSON.
+/// Runs `kvctl backup create`, and returns the JSON description of the new backup.
 async fn create(endpoints: &[String], target: &str, options: &[&str]) -> Result<Value> {
     let arguments = [&["-o", "json", "backup", "create", target], options].concat();
     let made = kvctl::expect(endpoints, &arguments, 0).await?;
@@ -73,7 +77,7 @@ async fn a_backup_made_while_nodes_die_and_shards_are_cut_is_of_one_moment_and_f
         let faults = async {
             tokio::time::sleep(Duration::from_millis(300)).await;
             let mut admin = cluster.admin().await?;
-            let shard = *admin.shard_ids("default").await?.first().context("there is one")?;
+            let shard = *admin.shard_ids("default").await?.first().context("the keyspace has no shard")?;
             admin.cut(shard, "").await?;
             cluster.node_mut(victim).kill().await?;
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -98,7 +102,7 @@ async fn a_backup_made_while_nodes_die_and_shards_are_cut_is_of_one_moment_and_f
         let restored = there.keyspace(&name);
         bank.check(&restored.batch_get(bank.keys()).await?).with_context(|| format!("backup {id}"))?;
         let again = create(&endpoints, &format!("{target}-again"), &["--only", &name]).await?;
-        ensure!(digest(&again, &name)? == digest(backup, "default")?, "backup {id} came back as something else");
+        ensure!(digest(&again, &name)? == digest(backup, "default")?, "the restored data differs from backup {id}");
     }
     cluster.finish().await?;
     other.finish().await
@@ -114,7 +118,7 @@ async fn fill(client: &Client) -> Result<()> {
 
 /// Returns the `plan.json` of the running backup.
 async fn planned(target: &Path) -> Result<Value> {
-    wait::until("the backup to begin", HANG_TIMEOUT, || async {
+    wait::until("the backup to start", HANG_TIMEOUT, || async {
         let plan = files_below(target)?.into_iter().find(|file| file.ends_with("plan.json")).context("no plan")?;
         Ok(serde_json::from_slice(&std::fs::read(plan)?)?)
     })
@@ -154,7 +158,8 @@ async fn a_snapshot_outlasts_an_election_and_an_interruption_but_expires_soon_af
     assert_eq!(digest(&made, "default")?, digest(&original, "default")?);
     wait::until("the snapshot to expire", Duration::from_secs(100), || async {
         client.put("k0/0", "later").await?;
-        let error = client.keyspace("default").as_of(at).get("k0/0").await.err().context("it is still readable")?;
+        let error =
+            client.keyspace("default").as_of(at).get("k0/0").await.err().context("the snapshot is still readable")?;
         ensure!(error.service().is_some_and(|error| error.reason() == "SNAPSHOT_UNAVAILABLE"), "{error}");
         Ok(())
     })
@@ -188,7 +193,8 @@ async fn a_killed_backup_with_a_long_pin_is_resumed_after_a_default_pin_has_expi
     let at = Timestamp(manifest["content"]["at"].as_u64().context("a timestamp")?);
     wait::until("the default pin to expire", Duration::from_secs(100), || async {
         client.keyspace("other").put("key", "later").await?;
-        let error = client.keyspace("other").as_of(at).get("key").await.err().context("it is still readable")?;
+        let error =
+            client.keyspace("other").as_of(at).get("key").await.err().context("the snapshot is still readable")?;
         ensure!(error.service().is_some_and(|error| error.reason() == "SNAPSHOT_UNAVAILABLE"), "{error}");
         Ok(())
     })
@@ -213,8 +219,8 @@ async fn what_is_torn_changed_or_missing_is_named_and_nothing_is_written() -> Re
         let name = file.file_name().and_then(|name| name.to_str()).context("a name")?;
         let whole = std::fs::read(file)?;
         let mut changed = whole.clone();
-        *changed.get_mut(whole.len() / 2).context("a middle")? ^= 1;
-        let torn = whole.get(..whole.len() - 1).context("a begin")?;
+        *changed.get_mut(whole.len() / 2).context("the file is empty")? ^= 1;
+        let torn = whole.get(..whole.len() - 1).context("the file is empty")?;
         for damaged in [Some(changed.as_slice()), Some(torn), None] {
             match damaged {
                 Some(bytes) => std::fs::write(file, bytes)?,
@@ -241,7 +247,7 @@ async fn what_is_torn_changed_or_missing_is_named_and_nothing_is_written() -> Re
     cluster.finish().await
 }
 
-/// The backup that a file is of.
+/// Returns the ID of the backup that a file belongs to.
 fn id(file: &Path) -> Result<String> {
     let mut names = file.iter().skip_while(|name| *name != "backups");
     Ok(names.nth(1).and_then(|name| name.to_str()).context("a backup")?.to_owned())
@@ -270,11 +276,11 @@ async fn a_later_backup_holds_what_changed_and_both_together_everything() -> Res
         |name: &str| made["keyspaces"].as_array()?.iter().find(|one| one["name"] == name)?["entries"].as_u64();
     ensure!((entries("orders"), entries("default")) == (Some(4), Some(2)), "{made}");
     orders.put("009", "third").await?;
-    // As people write "never": further away than a time to live may be long.
+    // A date that applications use for "never". It is further away than the maximum TTL.
     let never = UNIX_EPOCH + Duration::from_secs(253_370_764_800);
     ensure!(orders.batch().put_expiring("late", "third", never).await?.applied());
     create(&endpoints, &target, &["--incremental"]).await?;
-    // Whoever restores everything does not mean this one.
+    // A restore of all keyspaces must not choose this newer backup, which has only one.
     create(&endpoints, &target, &["--only", "default"]).await?;
     let renamed = ["--rename", "orders=o2", "--rename", "default=d2"];
     kvctl::expect(&endpoints, &[&["backup", "restore", &target], renamed.as_slice()].concat(), 0).await?;
@@ -291,7 +297,7 @@ async fn a_later_backup_holds_what_changed_and_both_together_everything() -> Res
     let settings: Value = serde_json::from_str(&settings.stdout)?;
     let settings = settings["keyspaces"].as_array().and_then(|all| all.iter().find(|one| one["name"] == "o2"));
     ensure!(settings.is_some_and(|one| one["kind"] == "range" && one["retention_seconds"] == 3600), "{settings:?}");
-    // What has lost its beginning is completed no further.
+    // Once the base of the chain is deleted, `--incremental` makes a full backup.
     let first = first["id"].as_str().context("an id")?;
     kvctl::expect(&endpoints, &["backup", "delete", &target, first, "--yes"], 0).await?;
     let whole = create(&endpoints, &target, &["--incremental"]).await?;
@@ -352,9 +358,9 @@ async fn a_store_like_s3_takes_and_gives_backups_whatever_goes_wrong_on_the_way(
     ensure!(count(&client, "new").await? == 500);
     let part = names.iter().rfind(|name| name.contains("/parts/")).context("a part")?;
     bucket.change(part, |_| None);
-    let told = run(&["backup", "verify", "s3://bucket/some/where"], 5).await?;
+    let output = run(&["backup", "verify", "s3://bucket/some/where"], 5).await?;
     let name = part.strip_prefix("some/where/").context("a name")?;
-    ensure!(told.contains(&format!("{name} is missing")), "{told}");
+    ensure!(output.contains(&format!("{name} is missing")), "{output}");
     let unset =
         kvctl::expect_of(&endpoints, &[("AWS_ACCESS_KEY_ID", "")], &["backup", "list", "s3://bucket"], 2).await?;
     ensure!(unset.contains("set AWS_ACCESS_KEY_ID"), "{unset}");
@@ -373,11 +379,11 @@ async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Res
     for number in 0..50 {
         client.put(format!("k{number}"), "before").await?;
     }
-    // The retention is in force on all shards once one of them can be watched from a position on.
+    // Once one shard accepts a watch from a position, the retention applies on all shards.
     let arguments = ["backup", "archive", &target, "--interval", "300ms"];
     let mut archiving = kvctl::start(&endpoints, &arguments)?;
-    wait::until("the archive to begin", HANG_TIMEOUT, || async {
-        ensure!(!files_below(Path::new(&target))?.is_empty(), "there is none");
+    wait::until("the archive to start", HANG_TIMEOUT, || async {
+        ensure!(!files_below(Path::new(&target))?.is_empty(), "the archive has no file");
         Ok(())
     })
     .await?;
@@ -385,7 +391,7 @@ async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Res
     client.put("k1", "first").await?;
     client.delete("k2").await?;
     let first = client.batch().put("{a}1", "moved").delete("k3").put("k4", "first").await?;
-    let BatchResult::Applied { version: first, .. } = first else { anyhow::bail!("refused") };
+    let BatchResult::Applied { version: first, .. } = first else { anyhow::bail!("the batch was refused") };
     tokio::time::sleep(Duration::from_millis(20)).await;
     let second = client.put("k1", "second").await?;
     client.put("k2", "second").await?;
@@ -393,7 +399,7 @@ async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Res
     let restore = ["backup", "restore", &target, "--rename", "default=then", "--at"];
     let later = datetime::format_unix_millis(second.millis() + 1);
     let dry = [&restore[..], &[&later, "--dry-run"]].concat();
-    wait::until("the archive to have both", HANG_TIMEOUT, || kvctl::expect(&endpoints, &dry, 0)).await?;
+    wait::until("the archive to have both writes", HANG_TIMEOUT, || kvctl::expect(&endpoints, &dry, 0)).await?;
     kvctl::expect(&endpoints, &[&restore[..], &[&at]].concat(), 0).await?;
     let then = client.keyspace("then").batch_get(["k1", "k2", "k3", "k4", "k5", "{a}1"]).await?;
     let values: Vec<_> = then.into_iter().map(|entry| entry.map(|entry| entry.value)).collect();
@@ -406,7 +412,8 @@ async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Res
     let restore = ["backup", "restore", &target, "--at", "latest", "--rename", "default=late"];
     kvctl::expect(&endpoints, &restore, 0).await?;
     ensure!(client.keyspace("late").get("k1").await?.is_some_and(|entry| entry.value == "second"));
-    // What was deleted by then and is there again stays, as all that is not in the backup.
+    // `--overwrite` keeps keys that are not in the backup. That includes `k3`, which was deleted at the restored time
+    // and has been written again since.
     client.put("k3", "again").await?;
     let over = ["backup", "restore", &target, "--at", &at, "--overwrite"];
     kvctl::expect(&endpoints, &over, 0).await?;
@@ -418,13 +425,13 @@ async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_that_was_just_created_is_in_the_backup_whichever_node_is_asked() -> Result<()> {
-    let (cluster, folder) = (Cluster::of_three().await?, tempfile::tempdir()?);
+    let (cluster, directory) = (Cluster::of_three().await?, tempfile::tempdir()?);
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
-    for (number, asked) in endpoints.chunks(1).cycle().take(choose(3, 6)).enumerate() {
+    for (number, endpoint) in endpoints.chunks(1).cycle().take(choose(3, 6)).enumerate() {
         let name = format!("new{number}");
         kvctl::expect(&endpoints, &["keyspace", "create", &name], 0).await?;
         client.keyspace(&name).put("a", "x").await?;
-        digest(&create(asked, &folder.path().display().to_string(), &[]).await?, &name)?;
+        digest(&create(endpoint, &directory.path().display().to_string(), &[]).await?, &name)?;
     }
     cluster.finish().await
 }

@@ -1,4 +1,6 @@
-//! An interrupted restore continues when the same command runs again, and never mixes two backups.
+//! An interrupted restore resumes when the same command runs again, and never mixes two backups.
+//!
+//! Until then, doctor, the console and new backups warn about the unfinished restore.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -25,13 +27,13 @@ const VALUE_BYTES: usize = 100_000;
 const SLOW_RATE: &str = "30KiB";
 
 /// A cluster of one node, and a backup target.
-struct Site {
+struct Fixture {
     cluster: Cluster,
     client: Client,
     target: tempfile::TempDir,
 }
 
-impl Site {
+impl Fixture {
     async fn start(settings: Settings) -> Result<Self> {
         let cluster = Cluster::start(settings.nodes(1).shards(1)).await?;
         Ok(Self { client: cluster.client().await?, cluster, target: tempfile::tempdir()? })
@@ -95,71 +97,71 @@ impl Site {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_restore_of_an_encrypted_chain_continues_with_its_own_backup() -> Result<()> {
-    let site = Site::start(Settings::default().encrypted()).await?;
+    let fixture = Fixture::start(Settings::default().encrypted()).await?;
     for (keyspace, keys) in [("a", 2), ("b", LARGE_KEYS), ("c", 2)] {
-        site.fill(keyspace, keys).await?;
+        fixture.fill(keyspace, keys).await?;
     }
-    let source = site.client.keyspace("b");
-    site.expect("backup create @", 0).await?;
+    let source = fixture.client.keyspace("b");
+    fixture.expect("backup create @", 0).await?;
     source.delete("k28").await?;
     source.put("k29", "changed").await?;
-    let own = site.json("backup create @ --incremental").await?["backup"].take();
+    let own = fixture.json("backup create @ --incremental").await?["backup"].take();
     ensure!(own["base"].is_string(), "{own}");
-    let mut expected = site.content("b").await?;
+    let mut expected = fixture.content("b").await?;
     let restore = "backup restore @ --only a,b,c --rename a=a2 --rename b=b2 --rename c=c2";
-    site.interrupt(restore, "b2", Signal::KILL).await?;
-    let mut written = site.entries("b2").await?;
+    fixture.interrupt(restore, "b2", Signal::KILL).await?;
+    let mut written = fixture.entries("b2").await?;
     ensure!(written.len() < expected.len(), "nothing is left to restore");
     ensure!(written.iter().all(|entry| expected.contains_key(&entry.key)), "a scan lists an internal row");
 
-    let diagnosis = kvctl::expect(&site.cluster.endpoints(), &["doctor", "-o", "json"], 5).await?.stdout;
+    let diagnosis = kvctl::expect(&fixture.cluster.endpoints(), &["doctor", "-o", "json"], 5).await?.stdout;
     ensure!(diagnosis.contains("keyspaces b2 and c2") && diagnosis.contains("--rename c=c2"), "{diagnosis}");
     let elsewhere = tempfile::tempdir()?;
     // Doctor must not try to read the keyspaces for a user that may not, because the refusals would be audited.
     let key = elsewhere.path().join("observer.key").display().to_string();
-    site.expect("role create observer --grant observe", 0).await?;
-    site.expect("user create observer --role observer --no-password", 0).await?;
-    site.expect(&format!("api-key create observer --out {key}"), 0).await?;
-    let ca = site.cluster.secured().context("no secret")?.fingerprint.to_string();
-    let mut doctor = kvctl::command(&site.cluster.endpoints(), &[])?;
+    fixture.expect("role create observer --grant observe", 0).await?;
+    fixture.expect("user create observer --role observer --no-password", 0).await?;
+    fixture.expect(&format!("api-key create observer --out {key}"), 0).await?;
+    let ca = fixture.cluster.secured().context("no secret")?.fingerprint.to_string();
+    let mut doctor = kvctl::command(&fixture.cluster.endpoints(), &[])?;
     let observed = Ran::of(doctor.env("KV_TLS_CA", ca).env("KV_TOKEN_FILE", key).arg("doctor")).await?;
     ensure!(observed.stdout.contains("found (1 node"), "{observed:?}");
-    site.expect("balance resume", 0).await?;
-    let events = site.json("audit query").await?["events"].take();
+    fixture.expect("balance resume", 0).await?;
+    let events = fixture.json("audit query").await?["events"].take();
     ensure!(events.as_array().context("no events")?.iter().all(|event| event["outcome"] == "ok"), "{events}");
     let other_target = elsewhere.path().display().to_string();
     let back_up = ["backup", "create", &other_target, "--only", "b2"];
-    let partial = kvctl::expect(&site.cluster.endpoints(), &back_up, 0).await?.stderr;
+    let partial = kvctl::expect(&fixture.cluster.endpoints(), &back_up, 0).await?.stderr;
     ensure!(partial.contains("is running or was interrupted"), "{partial}");
-    site.expect("keyspace create sorted --range", 0).await?;
-    site.expect(&format!("backup create {other_target} --only sorted"), 0).await?;
+    fixture.expect("keyspace create sorted --range", 0).await?;
+    fixture.expect(&format!("backup create {other_target} --only sorted"), 0).await?;
     let refusal =
-        site.expect(&format!("backup restore {other_target} --only sorted --rename sorted=redis7"), 1).await?;
+        fixture.expect(&format!("backup restore {other_target} --only sorted --rename sorted=redis7"), 1).await?;
     ensure!(refusal.contains("stores a Redis database"), "{refusal}");
 
     source.put("newer", "1").await?;
-    let newer = site.json("backup create @").await?["backup"]["id"].take();
+    let newer = fixture.json("backup create @").await?["backup"]["id"].take();
     let other = format!("backup restore @ --backup {} --only b --rename b=b2", newer.as_str().context("an ID")?);
-    let refusal = site.expect(&other, 1).await?;
+    let refusal = fixture.expect(&other, 1).await?;
     ensure!(refusal.contains("unfinished restore") && refusal.contains("--rename c=c2"), "{refusal}");
     // The older backup of a forgotten restore must not replace newer values.
-    let overwritten = site.json(&format!("{restore} --overwrite --dry-run")).await?;
+    let overwritten = fixture.json(&format!("{restore} --overwrite --dry-run")).await?;
     ensure!(overwritten["backup"] == newer && overwritten["warnings"].to_string().contains("b2"), "{overwritten}");
 
     // Applications already use the keyspaces: their writes stay, and the complete keyspace is left alone.
     let changed = written.pop().context("a key")?.key;
-    site.client.keyspace("b2").put(changed.clone(), "by an application").await?;
+    fixture.client.keyspace("b2").put(changed.clone(), "by an application").await?;
     expected.insert(changed, "by an application".into());
-    site.client.keyspace("a2").delete("k00").await?;
-    let mut watch = site.client.keyspace("c2").watch().await?;
-    let report = site.json(restore).await?;
+    fixture.client.keyspace("a2").delete("k00").await?;
+    let mut watch = fixture.client.keyspace("c2").watch().await?;
+    let report = fixture.json(restore).await?;
     ensure!(report["backup"] == own["id"] && report["resumed"] == json!(["a2", "b2"]), "{report}");
     ensure!(report["keyspaces"][1]["entries"] == expected.len(), "{report}");
-    ensure!(site.content("b2").await? == expected, "b2 differs from its backup");
-    let now = site.entries("b2").await?;
+    ensure!(fixture.content("b2").await? == expected, "b2 differs from its backup");
+    let now = fixture.entries("b2").await?;
     ensure!(written.iter().all(|entry| now.contains(entry)), "a restored key was written again");
-    ensure!(site.entries("a2").await?.len() == 1 && site.content("c2").await? == site.content("c").await?);
-    site.client.keyspace("c2").put("kend", "1").await?;
+    ensure!(fixture.entries("a2").await?.len() == 1 && fixture.content("c2").await? == fixture.content("c").await?);
+    fixture.client.keyspace("c2").put("kend", "1").await?;
     loop {
         let event = timeout(HANG_TIMEOUT, watch.next()).await?.context("the watch has ended")??;
         let keys: Vec<_> = event.changes.iter().filter_map(|change| Some(&change.entry.as_ref()?.key)).collect();
@@ -168,91 +170,93 @@ async fn a_killed_restore_of_an_encrypted_chain_continues_with_its_own_backup() 
             break;
         }
     }
-    let settings = site.expect("keyspace list", 0).await?;
+    let settings = fixture.expect("keyspace list", 0).await?;
     ensure!(settings.matches("1h 0m").count() == 6, "the retention was not restored: {settings}");
-    let refusal = site.expect(restore, 1).await?;
+    let refusal = fixture.expect(restore, 1).await?;
     ensure!(refusal.contains("is not empty"), "{refusal}");
-    site.cluster.finish().await
+    fixture.cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_point_in_time_restore_keeps_its_time_while_the_archive_grows() -> Result<()> {
-    let site = Site::start(Settings::default()).await?;
-    site.fill("b", LARGE_KEYS).await?;
-    let words = site.words("backup archive @ --interval 200ms");
-    let mut archiver = kvctl::start(&site.cluster.endpoints(), &words.iter().map(String::as_str).collect::<Vec<_>>())?;
-    let has_begun = || async { site.target.path().join("archive").exists().then_some(()).context("no archive") };
-    wait::until("the archive to begin", HANG_TIMEOUT, has_begun).await?;
-    site.expect("backup create @", 0).await?;
+    let fixture = Fixture::start(Settings::default()).await?;
+    fixture.fill("b", LARGE_KEYS).await?;
+    let words = fixture.words("backup archive @ --interval 200ms");
+    let mut archiver =
+        kvctl::start(&fixture.cluster.endpoints(), &words.iter().map(String::as_str).collect::<Vec<_>>())?;
+    let has_started = || async { fixture.target.path().join("archive").exists().then_some(()).context("no archive") };
+    wait::until("the archive to start", HANG_TIMEOUT, has_started).await?;
+    fixture.expect("backup create @", 0).await?;
     let archive_key = async |key: &'static str| {
-        site.client.keyspace("b").put(key, "1").await?;
-        let keys = site.entries("b").await?.len();
+        fixture.client.keyspace("b").put(key, "1").await?;
+        let keys = fixture.entries("b").await?.len();
         wait::until("the archive to have the key", HANG_TIMEOUT, || async {
-            let report = site.json("backup restore @ --only b --rename b=dry --at latest --dry-run").await?;
+            let report = fixture.json("backup restore @ --only b --rename b=dry --at latest --dry-run").await?;
             ensure!(report["keyspaces"][0]["entries"] == keys, "{report}");
             Ok(())
         })
         .await
     };
     archive_key("archived").await?;
-    let expected = site.content("b").await?;
+    let expected = fixture.content("b").await?;
     let restore = "backup restore @ --only b --rename b=b2 --at latest";
-    let message = site.interrupt(restore, "b2", Signal::INT).await?;
+    let message = fixture.interrupt(restore, "b2", Signal::INT).await?;
     ensure!(message.contains("run the same command again"), "{message}");
     archive_key("later").await?;
-    site.expect("backup create @", 0).await?;
-    ensure!(site.json(restore).await?["resumed"] == json!(["b2"]));
-    ensure!(site.content("b2").await? == expected, "b2 is not the state at the first attempt");
+    fixture.expect("backup create @", 0).await?;
+    ensure!(fixture.json(restore).await?["resumed"] == json!(["b2"]));
+    ensure!(fixture.content("b2").await? == expected, "b2 is not the state at the first attempt");
     archiver.kill().await?;
-    site.cluster.finish().await
+    fixture.cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resumed_restore_writes_the_missing_redis_values_whole() -> Result<()> {
     const LISTS: usize = 12;
-    let site = Site::start(Settings::default()).await?;
-    let redis =
-        async |database, line: String| site.client.redis(database).timeout(HANG_TIMEOUT).execute(line.split(' ')).await;
+    let fixture = Fixture::start(Settings::default()).await?;
+    let redis = async |database, line: String| {
+        fixture.client.redis(database).timeout(HANG_TIMEOUT).execute(line.split(' ')).await
+    };
     let elements: String = (0..50).map(|number| format!(" {number:05000}")).collect();
     for list in 0..LISTS {
         redis(0, format!("RPUSH list{list}{elements}")).await?;
     }
-    site.expect("backup create @", 0).await?;
+    fixture.expect("backup create @", 0).await?;
     let restore = "backup restore @ --only redis0 --rename redis0=redis1";
-    site.interrupt(restore, "redis1", Signal::KILL).await?;
-    let mut written = site.entries("redis1").await?;
+    fixture.interrupt(restore, "redis1", Signal::KILL).await?;
+    let mut written = fixture.entries("redis1").await?;
     ensure!(written.len() < LISTS, "nothing is left to restore");
     // The restore records no position, so it also brings back a key that it had already written.
     let deleted = written.pop().context("a key")?.key;
     redis(1, format!("DEL {}", std::str::from_utf8(&deleted)?)).await?;
-    let report = site.json(restore).await?;
+    let report = fixture.json(restore).await?;
     ensure!(report["keyspaces"][0]["entries"] == LISTS, "{report}");
     for list in 0..LISTS {
         let read = format!("LRANGE list{list} 0 -1");
         ensure!(redis(1, read.clone()).await? == redis(0, read).await?, "list{list} differs");
     }
-    let now = site.entries("redis1").await?;
+    let now = fixture.entries("redis1").await?;
     ensure!(written.iter().all(|entry| now.contains(entry)), "a restored value was written again");
-    site.cluster.finish().await
+    fixture.cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_schedule_warns_when_it_backs_up_an_unfinished_restore() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let settings = Settings::default().line(format!("backup_folder = {:?}", folder.path()));
-    let site = Site::start(settings.expect("a backup has copied an unfinished restore")).await?;
-    site.fill("b", LARGE_KEYS).await?;
-    site.expect("backup create @", 0).await?;
+    let directory = tempfile::tempdir()?;
+    let settings = Settings::default().line(format!("backup_folder = {:?}", directory.path()));
+    let fixture = Fixture::start(settings.expect("a backup has copied an unfinished restore")).await?;
+    fixture.fill("b", LARGE_KEYS).await?;
+    fixture.expect("backup create @", 0).await?;
     let restore = "backup restore @ --only b --rename b=b2";
-    site.interrupt(restore, "b2", Signal::KILL).await?;
-    site.expect(&format!("backup schedule create nightly {}", folder.path().display()), 0).await?;
-    let (endpoints, address) = (site.cluster.endpoints(), site.cluster.node(1).http_address());
+    fixture.interrupt(restore, "b2", Signal::KILL).await?;
+    fixture.expect(&format!("backup schedule create nightly {}", directory.path().display()), 0).await?;
+    let (endpoints, address) = (fixture.cluster.endpoints(), fixture.cluster.node(1).http_address());
 
     let warning = "a restore into b2 was running or had been interrupted";
     let run = kvctl::expect(&endpoints, &["backup", "schedule", "run", "nightly"], 0).await?;
     ensure!(run.stderr.contains(warning), "{run:?}");
     wait::until("the catalog to have the warning", HANG_TIMEOUT, || async {
-        ensure!(site.json("backup schedule list").await?["schedules"][0]["warning"].to_string().contains(warning));
+        ensure!(fixture.json("backup schedule list").await?["schedules"][0]["warning"].to_string().contains(warning));
         Ok(())
     })
     .await?;
@@ -261,28 +265,28 @@ async fn a_schedule_warns_when_it_backs_up_an_unfinished_restore() -> Result<()>
     let (_, page) = http::get(&address, "/console/backups").await?;
     ensure!(page.contains(warning), "{page}");
 
-    site.expect(restore, 0).await?;
-    ensure!(site.json("backup schedule run nightly").await?["warning"] == "");
+    fixture.expect(restore, 0).await?;
+    ensure!(fixture.json("backup schedule run nightly").await?["warning"] == "");
     wait::until("the next backup to clear the warning", HANG_TIMEOUT, || async {
-        ensure!(site.json("backup schedule list").await?["schedules"][0]["warning"] == "");
+        ensure!(fixture.json("backup schedule list").await?["schedules"][0]["warning"] == "");
         Ok(())
     })
     .await?;
-    site.cluster.finish().await
+    fixture.cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_console_reports_an_unfinished_restore() -> Result<()> {
-    let site = Site::start(Settings::default()).await?;
-    site.fill("b", LARGE_KEYS).await?;
-    site.expect("backup create @", 0).await?;
-    site.interrupt("backup restore @ --only b --rename b=b2", "b2", Signal::KILL).await?;
-    let address = site.cluster.node(1).http_address();
+    let fixture = Fixture::start(Settings::default()).await?;
+    fixture.fill("b", LARGE_KEYS).await?;
+    fixture.expect("backup create @", 0).await?;
+    fixture.interrupt("backup restore @ --only b --rename b=b2", "b2", Signal::KILL).await?;
+    let address = fixture.cluster.node(1).http_address();
     wait::until("the alert", HANG_TIMEOUT, || async {
         let (_, page) = http::get(&address, "/console/alerts").await?;
         ensure!(page.contains("restore-unfinished") && page.contains("a restore into keyspace b2 is"), "{page}");
         Ok(())
     })
     .await?;
-    site.cluster.finish().await
+    fixture.cluster.finish().await
 }

@@ -1,6 +1,8 @@
-//! The page on backups is run as it stands: each of its commands, in their order, on a cluster that is lost on the way.
+//! The commands in `docs/backup.md` and `docs/restore-drill.md` work as written.
 //!
-//! Not here: what a backup holds (backup).
+//! The tests run them in order, and switch to a new cluster where the page assumes that the old one is lost.
+//!
+//! Not here: the content of a backup (`restore`).
 
 use std::fs;
 use std::path::Path;
@@ -16,11 +18,11 @@ use kv_tests::servers::node::{NodeProcess, binary};
 use kv_tests::wait;
 use tokio::process::Command;
 
-/// As the page calls the target, and the moment before a disaster.
+/// The backup target and the recovery time in the page's examples, which the test replaces.
 const TARGET: &str = "/mnt/backups";
 const EXAMPLE_TIME: &str = "2026-03-01T14:05:00Z";
 
-/// Commands of the page, by the heading that they stand under.
+/// Returns the page's shell blocks, each with the heading of its section.
 fn blocks(page: &str) -> Vec<(&str, String)> {
     let (mut blocks, mut heading, mut block) = (Vec::new(), "", None::<String>);
     for line in page.lines() {
@@ -37,17 +39,17 @@ fn blocks(page: &str) -> Vec<(&str, String)> {
     blocks
 }
 
-async fn run(endpoints: &[String], folder: &Path, script: &str) -> Result<Ran> {
+async fn run(endpoints: &[String], directory: &Path, script: &str) -> Result<Ran> {
     let kvctl = binary("kvctl")?;
-    let tools = kvctl.parent().context("a folder")?.display().to_string();
+    let tools = kvctl.parent().context("kvctl has no parent directory")?.display().to_string();
     let path = format!("{tools}:{}", std::env::var("PATH").unwrap_or_default());
     let timeout = kv_tier::HANG_TIMEOUT.as_secs();
     let alias =
         kv_tier::choose(format!("shopt -s expand_aliases\nalias kvctl='kvctl --timeout {timeout}s'\n"), String::new());
-    // What runs on in the background ends with the test's own process, and says nothing.
+    // Background commands outlive the script, so their output is discarded.
     let script = format!("set -eo pipefail\n{alias}{}", script.replace(" &  ", " > /dev/null 2>&1 &  "));
     let mut command = Command::new("bash");
-    command.arg("-c").arg(script).current_dir(folder).env("PATH", path);
+    command.arg("-c").arg(script).current_dir(directory).env("PATH", path);
     let ran = Ran::of(command.env("KV_ENDPOINTS", endpoints.join(",")).env_remove("KV_KEYSPACE")).await?;
     ensure!(ran.code == Some(0), "{ran:?}");
     Ok(ran)
@@ -56,8 +58,8 @@ async fn run(endpoints: &[String], folder: &Path, script: &str) -> Result<Ran> {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_command_of_the_page_on_backups_does_what_it_says() -> Result<()> {
     let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/backup.md"))?;
-    let folder = tempfile::tempdir()?;
-    let target = folder.path().join("backups").display().to_string();
+    let directory = tempfile::tempdir()?;
+    let target = directory.path().join("backups").display().to_string();
     let settings = Settings::default().line(format!("backup_folder = {target:?}"));
     let (cluster, new) = (Cluster::start(settings).await?, Cluster::start(Settings::default().nodes(1)).await?);
     let client = cluster.client().await?;
@@ -78,16 +80,19 @@ async fn every_command_of_the_page_on_backups_does_what_it_says() -> Result<()> 
             block = block.replace(EXAMPLE_TIME, &now);
         }
         lost |= heading == "The cluster is gone";
-        let ran = run(&if lost { &new } else { &cluster }.endpoints(), folder.path(), &block).await;
+        let ran = run(&if lost { &new } else { &cluster }.endpoints(), directory.path(), &block).await;
         ran.with_context(|| format!("under {heading:?}:\n{block}"))?;
     }
-    ensure!(lost, "the page does not say what to do when the cluster is gone");
-    ensure!(client.get("user:ann").await?.is_some_and(|entry| entry.value == "there"), "what was deleted is not back");
+    ensure!(lost, "the page has no section about a lost cluster");
+    ensure!(
+        client.get("user:ann").await?.is_some_and(|entry| entry.value == "there"),
+        "the deleted key was not restored"
+    );
     ensure!(new.client().await?.get("user:bob").await?.is_some(), "the new cluster is empty");
     let settings = kvctl::expect(&new.endpoints(), &["keyspace", "list"], 0).await?;
-    ensure!(settings.stdout.contains("1h 0m"), "the retention did not come along: {settings:?}");
+    ensure!(settings.stdout.contains("1h 0m"), "the retention was not restored: {settings:?}");
     let archiving = Command::new("pkill").args(["-f", &format!("backup archive {target}")]).status().await?;
-    ensure!(archiving.success(), "nothing went on archiving");
+    ensure!(archiving.success(), "no archiver was running");
     cluster.finish().await?;
     new.finish().await
 }

@@ -1,5 +1,7 @@
-//! Credentials for S3 from profiles, STS, a container's agent and instance metadata. One mock on loopback plays all these services,
-//! and every case names its address.
+//! S3 credentials come from profiles, STS, a container's agent or instance metadata. Expired credentials are renewed,
+//! and no output shows a secret.
+//!
+//! One mock on loopback plays all these services, and every case configures its address explicitly.
 //!
 //! Not here: the order of sources, default addresses and renewal times (unit tests of kv-backup).
 
@@ -98,7 +100,8 @@ impl Fixture {
         Ok(path.to_str().context("a path")?.to_owned())
     }
 
-    /// Lists backups with these variables. Instance metadata is at the mock, and disabled unless the variables enable it.
+    /// Lists backups with these variables. Instance metadata is at the mock, and disabled unless the variables enable
+    /// it.
     async fn list(&self, variables: &[(&str, &str)]) -> Result<Ran> {
         self.issued.lock().clear();
         let arguments = ["backup", "list", "s3://bucket/p"];

@@ -1,6 +1,8 @@
-//! Backups in S3-compatible stores that differ: outages, missing features, TLS and proxies. All servers are mocks on loopback.
+//! Backups work with S3-compatible stores that have outages, lack features, use a private CA or sit behind a proxy. A
+//! misconfigured store is reported with the cause. All servers are mocks on loopback.
 //!
-//! Not here: credentials (`s3_credentials`); real servers (`s3_servers`); how long requests are retried (unit tests of kv-backup).
+//! Not here: credentials (`s3_credentials`); real servers (`s3_servers`); how long requests are retried (unit tests of
+//! kv-backup).
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -30,10 +32,10 @@ const TARGET: &str = "s3://bucket/p";
 /// Reaches this machine, and unlike 127.0.0.1 is not exempt from proxies.
 const PROXIED_HOST: &str = "0.0.0.0";
 
-/// The exit code of kvctl.
+/// The exit code of kvctl when a request to the store fails.
 const STORE_FAILED: i32 = 6;
 
-/// Runs `kvctl backup` with the bucket's variables and some others. It must end with this code.
+/// Runs `kvctl backup` with the bucket's environment variables and `others`, and checks its exit code.
 async fn backup(
     endpoints: &[String],
     bucket: &Bucket,
@@ -81,7 +83,10 @@ async fn stores_that_lack_features_or_lock_objects_take_list_and_prune_backups()
         let listed = list(&bucket, &[], 0).await?;
         ensure!(listed.matches("done").count() == 1 && !listed.contains("unfinished"), "{quirk:?}: {listed}");
         let reads = bucket.take_reads();
-        ensure!(reads.len() == 1 && !listed.contains("at most"), "one read yields the key count: {reads:?}\n{listed}");
+        ensure!(
+            reads.len() == 1 && !listed.contains("at most"),
+            "expected one read that yields the key count: {reads:?}\n{listed}"
+        );
     }
     cluster.finish().await
 }
@@ -153,7 +158,7 @@ async fn kvctl_and_schedules_report_an_outage_and_continue_after_it() -> Result<
     };
     kvctl::expect(&endpoints, &["backup", "schedule", "create", "remote", TARGET, "--every", "1d"], 0).await?;
     logged("retrying for up to", 1).await?;
-    // The schedule that waits does not hold up another.
+    // A schedule that waits for its store does not delay another schedule.
     let local = shared.path().join("local").display().to_string();
     kvctl::expect(&endpoints, &["backup", "schedule", "create", "local", &local, "--every", "1d"], 0).await?;
     logged("a backup is done", 1).await?;
@@ -186,7 +191,7 @@ async fn a_mistyped_endpoint_is_not_waited_for_like_an_outage() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long tier: waits for longer than the two minutes for which a backup's snapshot is kept at first"]
+#[ignore = "long tier: outlasts the initial two-minute pin of a backup's snapshot"]
 async fn a_backup_keeps_its_snapshot_while_its_first_write_waits_for_the_store() -> Result<()> {
     let bucket = Bucket::serve().await?;
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
@@ -207,7 +212,8 @@ async fn a_backup_keeps_its_snapshot_while_its_first_write_waits_for_the_store()
     cluster.finish().await
 }
 
-/// Serves the bucket over TLS with a self-signed certificate for 127.0.0.1 and [`PROXIED_HOST`]. Returns its port and the certificate as PEM.
+/// Serves the bucket over TLS with a self-signed certificate for 127.0.0.1 and [`PROXIED_HOST`]. Returns its port and
+/// the certificate as PEM.
 async fn serve_tls(bucket: &Bucket, tasks: &mut JoinSet<Result<()>>) -> Result<(u16, String)> {
     let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned(), PROXIED_HOST.to_owned()])?;
     let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
@@ -228,7 +234,8 @@ async fn serve_tls(bucket: &Bucket, tasks: &mut JoinSet<Result<()>>) -> Result<(
     Ok((port, kv_net::tls::pem::encode(identity.cert.der())))
 }
 
-/// A proxy for the user `ann` with the password `hidden`, which tunnels every `CONNECT` to this port of loopback. Returns its own port.
+/// A proxy for the user `ann` with the password `hidden`, which tunnels every `CONNECT` to this port of loopback.
+/// Returns its own port.
 async fn serve_proxy(destination: u16, tasks: &mut JoinSet<Result<()>>) -> Result<u16> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let port = listener.local_addr()?.port();

@@ -1,4 +1,7 @@
-//! Backups that the cluster makes by itself: whichever node leads, and with a word if they fail.
+//! Scheduled backups, which the catalog's leader runs.
+//!
+//! Backups and the archive continue after that leader fails. A failed backup is reported in the schedule's state and by
+//! `kvctl doctor`. A backup on request needs the `manage` permission, and waits for a running one.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -16,7 +19,7 @@ use kv_tests::wait;
 use kv_tier::{choose, is_long};
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 async fn state(cluster: &Cluster, name: &str) -> Result<BackupState> {
     let mut admin = cluster.admin().await?;
@@ -28,21 +31,21 @@ async fn state(cluster: &Cluster, name: &str) -> Result<BackupState> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_closed_cluster_backs_itself_up_and_goes_on_when_the_node_that_did_is_gone() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let folder = dir.path().join("shared");
-    std::fs::create_dir(&folder)?;
-    // The leader of the catalog makes the backups, and a busy machine is not to replace it.
-    let settings = Settings::default().closed().rare_elections().line(format!("backup_folder = {folder:?}"));
+    let backup_directory = dir.path().join("shared");
+    std::fs::create_dir(&backup_directory)?;
+    // The catalog's leader runs the backups. Rare elections keep a busy machine from replacing it.
+    let settings = Settings::default().closed().rare_elections().line(format!("backup_folder = {backup_directory:?}"));
     let mut cluster = Cluster::start(settings).await?;
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
     kvctl::expect(&endpoints, &["keyspace", "update", "default", "--retention", "1h"], 0).await?;
     client.put("before", "1").await?;
     let refused = kvctl::expect(&endpoints, &["backup", "schedule", "create", "x", "/elsewhere"], 2).await?.stderr;
     ensure!(refused.contains("only below") && refused.contains("backup_folder"), "{refused}");
-    // One is due at once. Only the long tier waits for the next, which is due in a minute there.
+    // The first backup is due at once. Only the long tier waits for the second, which is due a minute later there.
     let now_ms = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
     let schedule = BackupSchedule {
         name: "often".to_owned(),
-        target: folder.join("often").display().to_string(),
+        target: backup_directory.join("often").display().to_string(),
         first_ms: now_ms - 5_000,
         every_seconds: choose(3600, 60),
         full_every_seconds: 3600,
@@ -53,7 +56,7 @@ async fn a_closed_cluster_backs_itself_up_and_goes_on_when_the_node_that_did_is_
     let target = schedule.target.clone();
     let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
     cluster.admin().await?.service().create_backup_schedule(patient(request)).await?;
-    wait::until("the first backup", PATIENCE, || async {
+    wait::until("the first backup", WAIT_TIMEOUT, || async {
         let state = state(&cluster, "often").await?;
         ensure!(!state.done_id.is_empty() && state.archived_ms > 0, "{state:?}");
         Ok(())
@@ -81,17 +84,17 @@ async fn a_closed_cluster_backs_itself_up_and_goes_on_when_the_node_that_did_is_
         ensure!(found.iter().all(Option::is_some), "{found:?}");
         Ok(())
     };
-    wait::until("the archive to have what came after the backup", PATIENCE, || restored(&["before", "between"]))
+    wait::until("the archive to have the write after the backup", WAIT_TIMEOUT, || restored(&["before", "between"]))
         .await?;
-    ensure!(state(&cluster, "often").await?.done_id == first.done_id, "it may have come from another backup");
+    ensure!(state(&cluster, "often").await?.done_id == first.done_id, "the write may have come from a later backup");
     let leader = cluster.admin().await?.leader(SYSTEM_SHARD.0).await?;
-    ensure!(!is_long() || leader == first.node_id, "{first:?} was made elsewhere than on node {leader}");
+    ensure!(!is_long() || leader == first.node_id, "{first:?} was not made by the leader, node {leader}");
     let number = usize::try_from(leader)?;
     cluster.node_mut(number).kill().await?;
     let successor = cluster.admin().await?.leader(SYSTEM_SHARD.0).await?;
-    ensure!(successor != leader, "node {leader} leads after its death");
+    ensure!(successor != leader, "node {leader} is still the leader after it was killed");
     if is_long() {
-        wait::until("a backup by another node", PATIENCE, || async {
+        wait::until("a backup by another node", WAIT_TIMEOUT, || async {
             let state = state(&cluster, "often").await?;
             ensure!(state.done_id != first.done_id && state.node_id != leader, "{state:?}");
             Ok(())
@@ -103,7 +106,8 @@ async fn a_closed_cluster_backs_itself_up_and_goes_on_when_the_node_that_did_is_
     ensure!(listed.matches("done").count() == choose(1, 2), "{listed}");
     ensure!(!is_long() || listed.contains("BASED ON"), "{listed}");
     client.put("after", "3").await?;
-    wait::until("the archive to have the last write", PATIENCE, || restored(&["before", "between", "after"])).await?;
+    wait::until("the archive to have the last write", WAIT_TIMEOUT, || restored(&["before", "between", "after"]))
+        .await?;
     kvctl::expect(&endpoints, &["backup", "schedule", "delete", "often"], 0).await?;
     cluster.finish().await
 }
@@ -118,14 +122,14 @@ async fn a_schedule_that_fails_says_why_and_doctor_tells() -> Result<()> {
     let endpoints = cluster.endpoints();
     let target = file.display().to_string();
     kvctl::expect(&endpoints, &["backup", "schedule", "create", "daily", &target], 0).await?;
-    wait::until("the failure", PATIENCE, || async {
+    wait::until("the failure", WAIT_TIMEOUT, || async {
         let state = state(&cluster, "daily").await?;
         ensure!(state.failure.contains("is a file, not a directory"), "{state:?}");
         Ok(())
     })
     .await?;
-    let told = kvctl::expect(&endpoints, &["-o", "json", "doctor", "--quick"], 5).await?.stdout;
-    ensure!(told.contains("backups-late") && told.contains("is a file, not a directory"), "{told}");
+    let findings = kvctl::expect(&endpoints, &["-o", "json", "doctor", "--quick"], 5).await?.stdout;
+    ensure!(findings.contains("backups-late") && findings.contains("is a file, not a directory"), "{findings}");
     cluster.finish().await
 }
 
@@ -133,7 +137,7 @@ async fn a_schedule_that_fails_says_why_and_doctor_tells() -> Result<()> {
 async fn a_schedule_that_names_a_deleted_keyspace_backs_up_and_archives_the_others() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let settings = Settings::default().nodes(1).shards(1).line(format!("backup_folder = {:?}", dir.path()));
-    // Work that is under way during the deletion fails once.
+    // A backup or archive step that is running during the deletion fails once.
     let mut cluster =
         Cluster::start(settings.expect("a backup failed").expect("some changes cannot be archived")).await?;
     let endpoints = cluster.endpoints();
@@ -157,13 +161,13 @@ async fn a_schedule_that_names_a_deleted_keyspace_backs_up_and_archives_the_othe
     cluster.node_mut(1).kill().await?;
     cluster.restart(1).await?;
     cluster.client().await?.keyspace("orders").put("a", "1").await?;
-    wait::until("a backup and the archive", PATIENCE, || async {
+    wait::until("a backup and the archive", WAIT_TIMEOUT, || async {
         let state = state(&cluster, "named").await?;
         ensure!(!state.done_id.is_empty() && state.archived_ms > 0, "{state:?}");
         Ok(())
     })
     .await?;
-    wait::until("the finding", PATIENCE, || async {
+    wait::until("the finding", WAIT_TIMEOUT, || async {
         let findings = kvctl::expect(&endpoints, &["-o", "json", "doctor", "--quick"], 5).await?.stdout;
         ensure!(findings.contains("skips keyspace scratch"), "{findings}");
         Ok(())
@@ -256,7 +260,7 @@ async fn a_requested_backup_waits_for_a_running_one_and_outlasts_a_leader_change
     };
     let first = request().await?;
     let path = format!("/v1/backup-schedules/slow/runs/{}", first["run_id"]);
-    wait::until("the backup to start", PATIENCE, || async {
+    wait::until("the backup to start", WAIT_TIMEOUT, || async {
         let (_, run) = http::get(&address, &path).await?;
         ensure!(run.contains(r#""state":"running""#), "{run}");
         Ok(())
@@ -265,7 +269,7 @@ async fn a_requested_backup_waits_for_a_running_one_and_outlasts_a_leader_change
     let second = request().await?;
     ensure!(second["state"] == "waiting" && second["run_id"] != first["run_id"], "{second}");
     let transfer = async {
-        wait::until("kvctl's request", PATIENCE, || async {
+        wait::until("kvctl's request", WAIT_TIMEOUT, || async {
             let audit = json(&cluster, "audit query").await?.to_string();
             ensure!(audit.matches("RunBackupSchedule").count() >= 3, "{audit}");
             Ok(())

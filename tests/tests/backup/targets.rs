@@ -1,4 +1,5 @@
-//! Backup targets: malformed addresses and variables, a store that loses a response, and the modes of local files.
+//! Backup targets: a malformed address or variable is refused by name, a backup survives a lost response from the
+//! store, and local backup files are readable only by their owner.
 
 use std::os::unix::fs::PermissionsExt as _;
 

@@ -1,4 +1,4 @@
-//! A restore creates a keyspace with the shards that it had.
+//! A restored keyspace gets the shard count or the split keys that it had at the time of the backup.
 
 use anyhow::Result;
 use kv_proto::keys::{self, Layout};
