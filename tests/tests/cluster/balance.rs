@@ -1,4 +1,7 @@
-//! What people see and steer of how load is spread, through any node.
+//! Administration of the load balancer, through any node.
+//!
+//! A dry run returns the result of a change without making it. Every node reports the balancer's next steps, and a
+//! pause survives a crash of the controller.
 
 use std::time::Duration;
 
@@ -10,9 +13,9 @@ use kv_tests::cluster::Cluster;
 use kv_tests::wait;
 use tonic::{Code, Request};
 
-const WITHIN: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn dry<T>(message: T, value: &'static str) -> Request<T> {
+fn dry_run<T>(message: T, value: &'static str) -> Request<T> {
     let mut request = patient(message);
     request.metadata_mut().insert("kv-dry-run", tonic::metadata::MetadataValue::from_static(value));
     request
@@ -22,8 +25,8 @@ fn dry<T>(message: T, value: &'static str) -> Request<T> {
 async fn a_dry_run_answers_as_the_change_would_and_changes_nothing() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     cluster.voters(3).await?;
-    // What gave the shards their voters notes its end in the catalog, too.
-    let version = wait::until("the cluster to be done with its own changes", WITHIN, || async {
+    // The actions that added the voters also change the catalog when they finish.
+    let version = wait::until("the cluster's initial actions to finish", WAIT_TIMEOUT, || async {
         let catalog = cluster.admin().await?.catalog().await?;
         ensure!(catalog.actions.iter().all(|action| action.state() != pb::ActionState::Running), "{catalog:?}");
         Ok(catalog.version)
@@ -32,25 +35,39 @@ async fn a_dry_run_answers_as_the_change_would_and_changes_nothing() -> Result<(
     for number in 1..=3 {
         let mut admin = Admin::to(&cluster.node(number).address()).await?;
         let create = pb::CreateKeyspaceRequest { name: "planned".into(), ..Default::default() };
-        let created = admin.service().create_keyspace(dry(create, "1")).await?;
-        ensure!(created.metadata().get("kv-catalog-version").is_none(), "there is no newer catalog");
-        ensure!(created.into_inner().keyspace.context("what would be")?.name == "planned");
+        let created = admin.service().create_keyspace(dry_run(create, "1")).await?;
+        ensure!(created.metadata().get("kv-catalog-version").is_none(), "a dry run returned a new catalog version");
+        ensure!(created.into_inner().keyspace.context("the response has no keyspace")?.name == "planned");
         let drain = pb::DrainNodeRequest { node_id: 1, force: vec!["quorum".into()] };
-        let drained = admin.service().drain_node(dry(drain.clone(), "1")).await?.into_inner();
-        ensure!(drained.node.context("what would be")?.state() == NodeState::Draining && !drained.actions.is_empty());
+        let drained = admin.service().drain_node(dry_run(drain.clone(), "1")).await?.into_inner();
+        ensure!(
+            drained.node.context("the response has no node")?.state() == NodeState::Draining
+                && !drained.actions.is_empty()
+        );
         let unforced = pb::DrainNodeRequest { force: vec![], ..drain };
-        let refused = admin.service().drain_node(dry(unforced, "1")).await.err().context("as without a dry run")?;
+        let refused = admin
+            .service()
+            .drain_node(dry_run(unforced, "1"))
+            .await
+            .err()
+            .context("the dry run accepted an unsafe drain")?;
         ensure!(refused.message().contains("add a node first"), "{refused:?}");
-        // Neither a typing error nor a call that has no dry run makes a change.
+        // An invalid `kv-dry-run` value is refused, and so is a dry run of an RPC that does not support it.
         let deletion = pb::DeleteKeyspaceRequest { name: "default".into() };
-        let refused = admin.service().delete_keyspace(dry(deletion, "true")).await.err().context("refused")?;
+        let refused = admin
+            .service()
+            .delete_keyspace(dry_run(deletion, "true"))
+            .await
+            .err()
+            .context("the request was accepted")?;
         ensure!(refused.code() == Code::InvalidArgument && refused.message().contains("kv-dry-run"), "{refused:?}");
         let transfer = pb::TransferLeaderRequest { shard_id: 1, ..Default::default() };
-        let refused = admin.service().transfer_leader(dry(transfer, "1")).await.err().context("refused")?;
+        let refused =
+            admin.service().transfer_leader(dry_run(transfer, "1")).await.err().context("the request was accepted")?;
         ensure!(refused.message().contains("kv-dry-run"), "{refused:?}");
     }
     let catalog = cluster.admin().await?.catalog().await?;
-    ensure!(catalog.version == version, "something was written: {catalog:?}");
+    ensure!(catalog.version == version, "a dry run changed the catalog: {catalog:?}");
     cluster.finish().await
 }
 
@@ -61,8 +78,8 @@ async fn any_node_tells_what_is_done_next_and_a_pause_outlives_the_controller() 
     for number in 1..=3 {
         let mut admin = Admin::to(&cluster.node(number).address()).await?;
         let zone = Some(format!("z{number}"));
-        let asked = pb::UpdateNodeRequest { node_id: number as u64, zone: zone.clone(), weight: Some(200) };
-        let node = admin.service().update_node(patient(asked)).await?.into_inner().node.context("the node")?;
+        let request = pb::UpdateNodeRequest { node_id: number as u64, zone: zone.clone(), weight: Some(200) };
+        let node = admin.service().update_node(patient(request)).await?.into_inner().node.context("the node")?;
         ensure!((Some(&node.zone), node.weight) == (zone.as_ref(), 200) && admin.node(number as u64).await? == node);
     }
     let mut admin = cluster.admin().await?;
@@ -73,14 +90,14 @@ async fn any_node_tells_what_is_done_next_and_a_pause_outlives_the_controller() 
     cluster.restart(leader).await?;
     for number in 1..=4 {
         let address = cluster.node(number).address();
-        wait::until("the node to tell what would be done", WITHIN, || async {
+        wait::until("the node to report the balance plan", WAIT_TIMEOUT, || async {
             let mut admin = Admin::to(&address).await?;
-            // Leaderships would be the first to go back.
+            // Otherwise the plan would start with transfers back to the preferred leaders.
             admin.lead_as_placed().await?;
             let balance = admin.service().get_balance(pb::GetBalanceRequest {}).await?.into_inner();
             ensure!(balance.paused && balance.waiting.contains("paused"), "{balance:?}");
             ensure!(balance.nodes.len() == 4 && balance.nodes.iter().all(|node| node.disk_total_bytes > 0));
-            // The fourth has nothing, and would be given replicas.
+            // Node 4 is empty, so the plan moves replicas to it.
             let step = balance.steps.first().context("a step")?;
             ensure!(step.what.contains("to 4") && step.why.contains("node 4"), "{balance:?}");
             Ok(())
@@ -88,7 +105,7 @@ async fn any_node_tells_what_is_done_next_and_a_pause_outlives_the_controller() 
         .await?;
     }
     cluster.admin().await?.service().set_balance(patient(pb::SetBalanceRequest { paused: false })).await?;
-    wait::until("the fourth node to be given replicas", WITHIN, || async {
+    wait::until("the fourth node to be given replicas", WAIT_TIMEOUT, || async {
         let shards = cluster.admin().await?.catalog().await?.shards;
         ensure!(shards.iter().flat_map(|shard| &shard.replicas).any(|replica| replica.node_id == 4), "{shards:?}");
         Ok(())

@@ -1,6 +1,9 @@
 //! Nodes that boot with a wrong wall clock, which is later stepped to the right time while they run.
 //!
-//! Not here: clocks that stay wrong (clocks).
+//! A node whose clock disagrees with the cluster's refuses to lead, and its commit timestamps and TTLs stay correct. A
+//! single node cannot detect the error, so doctor reports the shards whose timestamps are ahead, with a remedy.
+//!
+//! Not here: clocks that stay wrong (`clocks`).
 
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
@@ -25,7 +28,7 @@ const DAY_MS: i64 = 86_400_000;
 const TTL: Duration = Duration::from_secs(12 * 3600);
 /// Distinguishes the right time from one that is off by a day, however slowly the test runs.
 const TOLERANCE: Duration = Duration::from_secs(3600);
-/// Enough for every shard to have some.
+/// Enough keys for every shard to hold some.
 const KEYS: usize = 24;
 
 async fn boot(cluster: &mut Cluster, node: usize, offset_ms: i64, directory: &Path) -> Result<()> {
@@ -56,7 +59,7 @@ async fn check_keys(client: &Client, keyspace: &str, prefix: &str, ttl: Duration
     Ok(())
 }
 
-/// Has this node coordinate a batch over all shards, and returns how far the commit timestamp is from the right time.
+/// Sends a batch over all shards to this node, and returns how far the commit timestamp is from the right time.
 async fn batch_error(address: &str) -> Result<Duration> {
     let put = |key: String| {
         let put = pb::PutOperation { key: key.into(), ..Default::default() };
@@ -94,7 +97,7 @@ async fn pipeline_keeps_its_ttls(address: &str, prefix: &str) -> Result<()> {
     Ok(())
 }
 
-/// A stale read that this node answers itself, by its own time.
+/// Checks the TTL of a stale read, which the node serves locally with its own clock.
 async fn stale_read_shows_the_right_ttl(address: &str, key: &str) -> Result<()> {
     let entry = wait::until("a stale read to be served", HANG_TIMEOUT, || async {
         let header = raw::header();
@@ -112,7 +115,7 @@ async fn lead_default_keyspace(cluster: &Cluster, node: u64) -> Result<()> {
         let mut admin = cluster.admin().await?;
         admin.lead_all(node).await;
         for shard in admin.shard_ids("default").await? {
-            ensure!(admin.leader(shard).await? == node, "it does not lead shard {shard}");
+            ensure!(admin.leader(shard).await? == node, "node {node} does not lead shard {shard}");
         }
         Ok(())
     })
@@ -149,7 +152,7 @@ async fn a_node_that_boots_with_a_wrong_clock_uses_the_clusters_time_and_leads_o
         }
         boot(&mut cluster, 3, offset_ms, directory.path()).await?;
         wait::until("node 3 to refuse to lead", HANG_TIMEOUT, || async {
-            ensure!(!Admin::to(&address).await?.node_status().await?.may_lead, "it may lead");
+            ensure!(!Admin::to(&address).await?.node_status().await?.may_lead, "node 3 may still lead");
             Ok(())
         })
         .await?;
@@ -206,7 +209,7 @@ async fn a_single_node_follows_its_stepped_clock_and_doctors_remedy_repairs_shar
     .await?;
     // Doctor sees the step at once, but the hybrid clock is set back only at the next comparison of clocks.
     wait::until("a batch over shards that are ahead to be refused", HANG_TIMEOUT, || async {
-        ensure!(batch_error(&address).await.is_err(), "it has committed");
+        ensure!(batch_error(&address).await.is_err(), "the batch committed");
         Ok(())
     })
     .await?;
@@ -247,7 +250,7 @@ async fn a_redis_key_keeps_its_ttl_in_an_encrypted_shard_whose_timestamps_are_ah
     expect(&endpoints, &["redis", "SET", "ahead", "v"], 0).await?;
     clock::step(directory.path())?;
     wait::until("doctor to name the keyspace", HANG_TIMEOUT, || async {
-        ensure!(!timestamps_ahead(&endpoints).await?.is_empty(), "it names none");
+        ensure!(!timestamps_ahead(&endpoints).await?.is_empty(), "doctor reports no shard");
         Ok(())
     })
     .await?;

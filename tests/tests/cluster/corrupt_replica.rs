@@ -1,4 +1,5 @@
-//! A bit flips in one replica's data where no checksum of a file tells: it is found, shut out and replaced.
+//! Silent corruption of one replica, which file checksums cannot reveal, is detected by comparing the replicas. The
+//! corrupt replica is quarantined and replaced, and clients read the correct values.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,30 +15,29 @@ use kv_tests::cluster::{logs, replicas};
 use kv_tests::recorder::Recorder;
 use kv_tests::{http, wait};
 
-/// Detection takes a moment; the replacement is three changes of the group, on a loaded machine.
+/// Detection is quick, but the replacement takes three membership changes, possibly on a loaded machine.
 const REPLACED_WITHIN: Duration = Duration::from_secs(60);
 
-/// The extent in front of keys, then the keyspace.
-const KEYSPACE_AT: std::ops::Range<usize> = 8..12;
+/// The position of the keyspace ID in a stored key. The extent precedes it.
+const KEYSPACE_ID_BYTES: std::ops::Range<usize> = 8..12;
 
-/// Changes the last bit of one user value of a stopped node. RocksDB writes it as it writes everything: with a checksum
-/// that is right.
+/// Flips the last bit of one user value of a stopped node. The write goes through RocksDB, so its checksum is valid.
 fn flip_a_bit(data_dir: &Path) -> Result<()> {
-    let folder = data_dir.join("data");
-    let families = rocksdb::DB::list_cf(&rocksdb::Options::default(), &folder)?;
-    let database = rocksdb::DB::open_cf(&rocksdb::Options::default(), &folder, families)?;
-    let latest = database.cf_handle("latest").context("a table of values")?;
-    let is_users =
-        |key: &[u8]| key.get(KEYSPACE_AT).is_some_and(|keyspace| *keyspace != SYSTEM_KEYSPACE.0.to_be_bytes());
+    let directory = data_dir.join("data");
+    let families = rocksdb::DB::list_cf(&rocksdb::Options::default(), &directory)?;
+    let database = rocksdb::DB::open_cf(&rocksdb::Options::default(), &directory, families)?;
+    let latest = database.cf_handle("latest").context("no column family `latest`")?;
+    let is_user_key =
+        |key: &[u8]| key.get(KEYSPACE_ID_BYTES).is_some_and(|keyspace| *keyspace != SYSTEM_KEYSPACE.0.to_be_bytes());
     for row in database.iterator_cf(latest, rocksdb::IteratorMode::Start) {
         let (key, mut value) = row.map(|(key, value)| (key, value.to_vec()))?;
-        if is_users(&key) {
+        if is_user_key(&key) {
             *value.last_mut().context("a value")? ^= 1;
             database.put_cf(latest, key, value)?;
             return Ok(database.flush_cf(latest)?);
         }
     }
-    anyhow::bail!("no value of a user's key in {}", folder.display())
+    anyhow::bail!("no user key in {}", directory.display())
 }
 
 async fn check(cluster: &Cluster, listing: &ShardListing, recorder: &Recorder) -> Result<CheckShardResponse> {
@@ -51,7 +51,7 @@ fn replica_on(listing: &ShardListing, node: u64) -> Option<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flipped_bit_is_found_and_the_replica_is_replaced_by_one_that_is_right() -> Result<()> {
-    // Only on demand here, so that the test sees each step.
+    // Periodic checks are off, so that the test observes each step.
     let settings =
         Settings::default().line("check_interval = \"0s\"").expect("quarantined").expect("quarantining replicas");
     let mut cluster = Cluster::start(settings).await?;
@@ -71,7 +71,7 @@ async fn a_flipped_bit_is_found_and_the_replica_is_replaced_by_one_that_is_right
     let (compared, differing) = recorder.with(|history| equal_replicas::check(history));
     assert_eq!((compared, differing), (2 * before.len(), vec![]));
 
-    // A graceful stop leaves everything in the tables.
+    // A graceful stop flushes all data to the tables.
     ensure!(cluster.node_mut(2).stop().await?.success());
     flip_a_bit(&cluster.node(2).data_dir())?;
     cluster.restart(2).await?;
@@ -89,21 +89,22 @@ async fn a_flipped_bit_is_found_and_the_replica_is_replaced_by_one_that_is_right
     let (listing, old) = wrong.with_context(|| format!("no replica of {checked} shards was found wrong"))?;
     let shard = listing.shard.as_ref().map_or(0, |shard| shard.shard_id);
 
-    wait::until("another replica in its place", REPLACED_WITHIN, || async {
+    wait::until("the corrupt replica to be replaced", REPLACED_WITHIN, || async {
         let shards = cluster.admin().await?.shards("default").await?;
         let now = shards.iter().find(|now| now.shard.as_ref().is_some_and(|now| now.shard_id == shard));
         let now = now.context("the shard")?;
         let new = replica_on(now, 2).context("no replica on node 2")?;
         ensure!(new > old, "replica {old} is still there");
-        let status = now.replicas.iter().find(|status| status.replica_id == new).context("it does not answer")?;
-        ensure!(status.role == "follower" || status.role == "leader", "it is {}", status.role);
+        let status =
+            now.replicas.iter().find(|status| status.replica_id == new).context("the new replica reports no status")?;
+        ensure!(status.role == "follower" || status.role == "leader", "the new replica's role is {}", status.role);
         let found = replicas::check(&mut cluster.admin().await?, now, &recorder).await?;
         ensure!(found.equal_replica_ids.len() == 3, "{found:?}");
         Ok(())
     })
     .await?;
-    ensure!(logs::contains(&cluster.node(2).log(), "quarantined")?, "node 2 does not say so");
-    wait::until("node 2 to be well again", REPLACED_WITHIN, || async {
+    ensure!(logs::contains(&cluster.node(2).log(), "quarantined")?, "node 2 did not log the quarantine");
+    wait::until("node 2 to be healthy again", REPLACED_WITHIN, || async {
         let (_, report) = http::get(&cluster.node(2).http_address(), "/readyz?verbose").await?;
         ensure!(report.contains("content") && !report.contains("quarantined"), "{report}");
         Ok(())

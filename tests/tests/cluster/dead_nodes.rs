@@ -1,6 +1,7 @@
-//! Nodes that die and stay away: their replicas are replaced by themselves.
+//! The replicas of a node that stays unreachable are replaced automatically, and no write is lost. The node remains a
+//! member, and receives replicas again when it returns.
 //!
-//! Not here: nodes that a person takes out (membership), shards that lost their majority (recover_shard).
+//! Not here: nodes that an operator removes (`membership`), shards that lost their quorum (`recover_shard`).
 
 use std::time::Duration;
 
@@ -14,9 +15,9 @@ use kv_tests::load::Load;
 use kv_tests::{http, wait};
 use kv_tier::choose;
 
-const WITHIN: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Nodes with a voter of the shard.
+/// Returns the nodes that hold a voter of the shard.
 fn voters(listing: &ShardListing) -> Vec<u64> {
     let replicas = listing.shard.iter().flat_map(|shard| &shard.replicas);
     replicas.filter(|replica| replica.role() == ReplicaRole::Voter).map(|replica| replica.node_id).collect()
@@ -29,7 +30,7 @@ async fn a_node_that_is_silent_for_too_long_is_replaced_and_serves_again_when_it
     let load = Load { writers: choose(1, 12), ..Load::default() }.start(&cluster.client().await?);
     load.progress(100).await?;
     cluster.node_mut(3).kill().await?;
-    wait::until("the replicas of node 3 to be replaced", WITHIN, || async {
+    wait::until("the replicas of node 3 to be replaced", WAIT_TIMEOUT, || async {
         for listing in cluster.admin().await?.shards("").await? {
             let on = voters(&listing);
             ensure!(on.len() == 3 && !on.contains(&3), "{:?} has voters on {on:?}", listing.shard);
@@ -37,21 +38,21 @@ async fn a_node_that_is_silent_for_too_long_is_replaced_and_serves_again_when_it
         Ok(())
     })
     .await?;
-    ensure!(cluster.admin().await?.node(3).await?.state() == NodeState::Active, "it stays a member");
-    eventually("doctor to name the silent node", || async {
-        let said = expect(&endpoints, &["doctor"], 5).await?.stdout;
-        ensure!(said.contains("has not answered for") && said.contains("it holds no replica"), "{said}");
+    ensure!(cluster.admin().await?.node(3).await?.state() == NodeState::Active, "node 3 is no longer an active member");
+    eventually("doctor to report the unreachable node", || async {
+        let output = expect(&endpoints, &["doctor"], 5).await?.stdout;
+        ensure!(output.contains("has not answered for") && output.contains("it holds no replica"), "{output}");
         Ok(())
     })
     .await?;
 
-    // It comes back with its data, which nobody wiped.
+    // The node restarts with its old data directory.
     cluster.node_mut(3).start().await?;
-    wait::until("node 3 to be given replicas again", WITHIN, || async {
-        let (status, said) = http::get(&cluster.node(3).http_address(), "/readyz").await?;
-        ensure!(status == 200, "{status}: {said}");
+    wait::until("node 3 to be given replicas again", WAIT_TIMEOUT, || async {
+        let (status, output) = http::get(&cluster.node(3).http_address(), "/readyz").await?;
+        ensure!(status == 200, "{status}: {output}");
         let holds = cluster.admin().await?.shards("").await?.iter().any(|listing| voters(listing).contains(&3));
-        ensure!(holds, "it holds nothing");
+        ensure!(holds, "node 3 holds no voter");
         Ok(())
     })
     .await?;

@@ -1,4 +1,7 @@
-//! Nodes and replicas come and go under load, one safe step at a time.
+//! Membership changes under load: adding, draining and removing nodes, and moving replicas and leaders.
+//!
+//! No change loses an acknowledged write, and an action resumes after the catalog's leader crashes. A change that
+//! endangers a quorum, or that was planned from a stale epoch, is refused.
 
 use std::time::Duration;
 
@@ -12,12 +15,13 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::load::Load;
 use kv_tests::{gate, http, wait};
 
-const WITHIN: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Nodes that hold a voter of the shard, ascending.
+/// Returns the nodes that hold a voter of the shard, in ascending order.
 async fn voters(admin: &mut Admin, shard: u64) -> Result<Vec<u64>> {
     let catalog = admin.catalog().await?;
-    let shard = catalog.shards.into_iter().find(|entry| entry.shard_id == shard).context("the shard is there")?;
+    let shard =
+        catalog.shards.into_iter().find(|entry| entry.shard_id == shard).context("the shard is not in the catalog")?;
     let voters = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter);
     let mut nodes: Vec<u64> = voters.map(|replica| replica.node_id).collect();
     nodes.sort_unstable();
@@ -25,11 +29,12 @@ async fn voters(admin: &mut Admin, shard: u64) -> Result<Vec<u64>> {
 }
 
 async fn first_shard(admin: &mut Admin) -> Result<u64> {
-    let listing = admin.shards("default").await?.into_iter().next().context("the default keyspace has shards")?;
-    Ok(listing.shard.context("a listing has its shard")?.shard_id)
+    let listing = admin.shards("default").await?.into_iter().next().context("the default keyspace has no shard")?;
+    Ok(listing.shard.context("the listing has no shard")?.shard_id)
 }
 
-/// Four nodes on which only the test moves replicas: the balance would begin to fill the fourth after five seconds.
+/// Starts four nodes with balancing paused. Otherwise the balancer would move replicas to the fourth after five
+/// seconds.
 async fn with_an_empty_node() -> Result<Cluster> {
     let mut cluster = Cluster::of_three().await?;
     cluster.admin().await?.service().set_balance(patient(pb::SetBalanceRequest { paused: true })).await?;
@@ -47,11 +52,11 @@ async fn a_fourth_node_takes_over_from_the_first_which_is_drained_and_removed() 
 
     let mut admin = Admin::to(&cluster.node(2).address()).await?;
     admin.service().drain_node(patient(pb::DrainNodeRequest { node_id: 1, force: vec![] })).await?;
-    wait::until("node 1 to be drained", WITHIN, || {
+    wait::until("node 1 to be drained", WAIT_TIMEOUT, || {
         let mut admin = admin.clone();
         async move {
             let state = admin.node(1).await?.state();
-            ensure!(state == NodeState::Drained, "it is {state:?}");
+            ensure!(state == NodeState::Drained, "node 1 is {state:?}");
             Ok(())
         }
     })
@@ -66,9 +71,9 @@ async fn a_fourth_node_takes_over_from_the_first_which_is_drained_and_removed() 
         Ok(())
     })
     .await?;
-    wait::until("the removed node to say that it is to be stopped", WITHIN, || async {
-        let (status, said) = http::get(&cluster.node(1).http_address(), "/readyz").await?;
-        ensure!(status == 503 && said.contains("removed from the cluster: stop it"), "{status}: {said}");
+    wait::until("the removed node to report its removal", WAIT_TIMEOUT, || async {
+        let (status, body) = http::get(&cluster.node(1).http_address(), "/readyz").await?;
+        ensure!(status == 503 && body.contains("removed from the cluster: stop it"), "{status}: {body}");
         Ok(())
     })
     .await?;
@@ -87,26 +92,26 @@ async fn replicas_and_leaders_move_under_load() -> Result<()> {
     let mut admin = cluster.admin().await?;
     let shard = first_shard(&mut admin).await?;
     let before = voters(&mut admin, shard).await?;
-    let free = (1..=4).find(|node| !before.contains(node)).context("one of four nodes has no replica")?;
+    let free = (1..=4).find(|node| !before.contains(node)).context("every node has a replica")?;
     let leader = admin.leader(shard).await?;
 
-    // A learner, then a voter.
+    // Adds a learner, and promotes it to a voter.
     let request = pb::AddLearnerRequest { shard_id: shard, node_id: free, epoch: 0 };
     let action = admin.service().add_learner(patient(request)).await?.into_inner().action;
     admin.done(action).await?;
-    ensure!(voters(&mut admin, shard).await? == before, "a learner does not vote");
+    ensure!(voters(&mut admin, shard).await? == before, "the learner is a voter");
     let request = pb::PromoteLearnerRequest { shard_id: shard, node_id: free, epoch: 0 };
     let action = admin.service().promote_learner(patient(request)).await?.into_inner().action;
     admin.done(action).await?;
-    ensure!(voters(&mut admin, shard).await?.contains(&free), "it votes now");
+    ensure!(voters(&mut admin, shard).await?.contains(&free), "the promoted learner is not a voter");
 
-    // It leads, and the one that led leaves.
-    wait::until("the new voter to lead", WITHIN, || {
+    // Transfers leadership to the new voter, and removes the former leader's replica.
+    wait::until("the new voter to lead", WAIT_TIMEOUT, || {
         let mut admin = admin.clone();
         async move {
             let request = pb::TransferLeaderRequest { shard_id: shard, to_node_id: free, epoch: 0 };
             admin.service().transfer_leader(request).await?;
-            ensure!(admin.leader(shard).await? == free, "not yet");
+            ensure!(admin.leader(shard).await? == free, "the new voter is not the leader yet");
             Ok(())
         }
     })
@@ -114,13 +119,13 @@ async fn replicas_and_leaders_move_under_load() -> Result<()> {
     let request = pb::RemoveReplicaRequest { shard_id: shard, node_id: leader, epoch: 0, force: vec![] };
     let action = admin.service().remove_replica(patient(request)).await?.into_inner().action;
     admin.done(action).await?;
-    ensure!(!voters(&mut admin, shard).await?.contains(&leader), "it is gone");
+    ensure!(!voters(&mut admin, shard).await?.contains(&leader), "the removed replica is still a voter");
 
-    // And back, in one action, while it leads.
+    // Moves the replica back in one action, while it is the leader.
     let request = pb::MoveReplicaRequest { shard_id: shard, from_node_id: free, to_node_id: leader, epoch: 0 };
     let action = admin.service().move_replica(patient(request)).await?.into_inner().action;
     admin.done(action).await?;
-    ensure!(voters(&mut admin, shard).await? == before, "as it was");
+    ensure!(voters(&mut admin, shard).await? == before, "the voters differ from the original ones");
 
     load.progress(200).await?;
     let report = load.verify().await?;
@@ -134,20 +139,24 @@ async fn what_would_lose_quorum_is_refused_with_the_reason_and_the_name_that_for
     let mut admin = cluster.admin().await?;
     let shard = first_shard(&mut admin).await?;
     let request = pb::RemoveReplicaRequest { shard_id: shard, node_id: 2, epoch: 0, force: vec![] };
-    let status = admin.service().remove_replica(patient(request)).await.err().context("it was accepted")?;
+    let status = admin.service().remove_replica(patient(request)).await.err().context("the request was accepted")?;
     let error = ServiceError::from_status(&status);
     let ServiceError::Refused { why, force } = &error else { anyhow::bail!("{error:?}") };
     ensure!(!why.is_empty() && !force.is_empty(), "{error:?}");
 
     let drain = pb::DrainNodeRequest { node_id: 2, force: vec![] };
-    let status =
-        admin.service().drain_node(patient(drain)).await.err().context("three replicas do not fit on two nodes")?;
+    let status = admin
+        .service()
+        .drain_node(patient(drain))
+        .await
+        .err()
+        .context("the drain was accepted, although three replicas do not fit on two nodes")?;
     ensure!(ServiceError::from_status(&status).reason() == "REFUSED", "{status:?}");
     let remove = pb::RemoveNodeRequest { node_id: 2, force: vec![] };
-    let status = admin.service().remove_node(patient(remove)).await.err().context("it is not drained")?;
+    let status = admin.service().remove_node(patient(remove)).await.err().context("an undrained node was removed")?;
     ensure!(ServiceError::from_status(&status).reason() == "REFUSED", "{status:?}");
 
-    ensure!(voters(&mut admin, shard).await? == [1, 2, 3], "nothing changed");
+    ensure!(voters(&mut admin, shard).await? == [1, 2, 3], "a refused request changed the voters");
     cluster.finish().await
 }
 
@@ -157,12 +166,12 @@ async fn a_change_planned_from_an_old_epoch_is_refused() -> Result<()> {
     let mut admin = cluster.admin().await?;
     let shard = first_shard(&mut admin).await?;
     let on = voters(&mut admin, shard).await?;
-    let free = (1..=4).find(|node| !on.contains(node)).context("one of four nodes has no replica")?;
+    let free = (1..=4).find(|node| !on.contains(node)).context("every node has a replica")?;
     let request = pb::AddLearnerRequest { shard_id: shard, node_id: free, epoch: 4711 };
-    let status = admin.service().add_learner(patient(request)).await.err().context("it was accepted")?;
+    let status = admin.service().add_learner(patient(request)).await.err().context("the request was accepted")?;
     ensure!(ServiceError::from_status(&status).reason() == "CONFLICT", "{status:?}");
     let request = pb::TransferLeaderRequest { shard_id: shard, to_node_id: 0, epoch: 4711 };
-    let status = admin.service().transfer_leader(patient(request)).await.err().context("it was accepted")?;
+    let status = admin.service().transfer_leader(patient(request)).await.err().context("the request was accepted")?;
     ensure!(ServiceError::from_status(&status).reason() == "CONFLICT", "{status:?}");
     cluster.finish().await
 }
@@ -178,13 +187,13 @@ async fn an_action_goes_on_after_the_leader_of_the_catalog_dies() -> Result<()> 
     let mut admin = Admin::to(&cluster.node(other).address()).await?;
     let shard = first_shard(&mut admin).await?;
     let on = voters(&mut admin, shard).await?;
-    let free = (1..=4).find(|node| !on.contains(node)).context("one of four nodes has no replica")?;
+    let free = (1..=4).find(|node| !on.contains(node)).context("every node has a replica")?;
     let from = on.into_iter().find(|node| *node != driver as u64).context("three voters")?;
     let request = pb::MoveReplicaRequest { shard_id: shard, from_node_id: from, to_node_id: free, epoch: 0 };
     let action = admin.service().move_replica(patient(request)).await?.into_inner().action;
     cluster.node_mut(driver).kill().await?;
     if free == driver as u64 {
-        // The gaining node is the dead one: the action waits for it.
+        // The killed node is the destination of the move, so the action waits for it.
         cluster.restart(driver).await?;
         admin.done(action).await?;
     } else {

@@ -1,4 +1,5 @@
-//! Nodes die under load: nothing acknowledged is lost, nothing is applied twice, nobody waits long.
+//! Nodes crash or pause under load. No acknowledged write is lost, no write is applied twice, and a failover delays
+//! requests only briefly. A minority acknowledges no write.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +24,7 @@ async fn busiest_leader(cluster: &Cluster) -> Result<usize> {
             *led.entry(replica.node_id).or_default() += 1;
         }
     }
-    let (node, _) = led.into_iter().max_by_key(|(_, shards)| *shards).context("nobody leads")?;
+    let (node, _) = led.into_iter().max_by_key(|(_, shards)| *shards).context("no shard has a leader")?;
     Ok(usize::try_from(node)?)
 }
 
@@ -49,7 +50,7 @@ async fn every_node_in_turn_may_be_killed_under_load() -> Result<()> {
         load.progress(choose(50, 200)).await?;
         cluster.node_mut(number).kill().await?;
         load.progress(choose(50, 200)).await?;
-        // The next one may die before this one has caught up.
+        // Does not wait for readiness, so the next node may be killed before this one has caught up.
         cluster.node_mut(number).start().await?;
     }
     load.progress(choose(50, 200)).await?;
@@ -86,13 +87,14 @@ async fn a_paused_leader_is_replaced_and_finds_its_place_again() -> Result<()> {
     cluster.finish().await
 }
 
-/// Rounds of reads that votes alone did not confirm, on one node.
+/// Returns how many read rounds of a node fell back to consensus, because votes alone did not confirm them.
 async fn rounds_by_consensus(cluster: &Cluster, number: usize) -> Result<f64> {
     let (_, text) = http::get(&cluster.node(number).http_address(), "/metrics").await?;
     Exposition::parse(&text)?.value("kv_read_rounds_by_consensus_total", &[])
 }
 
-/// One of the two is whom the leader asks first. It is silent, not gone: its connections stay, and nobody is elected.
+/// Pauses each follower in turn, so one of them is the follower that the leader contacts first. A paused node keeps its
+/// connections, and causes no election.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_stands_still_leaves_reads_to_the_votes_of_the_others() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(1).rare_elections()).await?;
@@ -100,7 +102,8 @@ async fn a_follower_that_stands_still_leaves_reads_to_the_votes_of_the_others() 
     client.put("a", "1").await?;
     let leader = busiest_leader(&cluster).await?;
     let reads: u32 = choose(100, 300);
-    // A slow machine makes some votes late. A leader that waits for the paused follower would leave every round to consensus.
+    // A slow machine delays some votes. If the leader waited for the paused follower, every round would fall back to
+    // consensus.
     let allowed = f64::from(choose(reads / 4, 2));
     for follower in (1..=3).filter(|number| *number != leader) {
         let before = rounds_by_consensus(&cluster, leader).await?;
@@ -110,7 +113,7 @@ async fn a_follower_that_stands_still_leaves_reads_to_the_votes_of_the_others() 
         }
         cluster.node(follower).resume()?;
         let left = rounds_by_consensus(&cluster, leader).await? - before;
-        ensure!(left <= allowed, "{left} rounds were left to consensus while node {follower} stood still");
+        ensure!(left <= allowed, "{left} rounds fell back to consensus while node {follower} was paused");
     }
     cluster.finish().await
 }
@@ -123,7 +126,7 @@ async fn with_two_of_three_nodes_gone_writes_wait_and_succeed_once_one_is_back()
     cluster.node_mut(2).kill().await?;
     cluster.node_mut(3).kill().await?;
     let refused = client.put("without", "quorum").timeout(Duration::from_secs(1)).await;
-    ensure!(refused.is_err(), "acknowledged by a minority");
+    ensure!(refused.is_err(), "a minority acknowledged a write");
     cluster.restart(2).await?;
     client.put("after", "x").await?;
     ensure!(client.get("before").await?.is_some());

@@ -1,4 +1,7 @@
-//! Who a node is: not an address, not an older copy of its data folder, and never two processes at once.
+//! A node's identity belongs to its current data directory, not to its address.
+//!
+//! The cluster rejects a node that was rolled back to an older copy of its data directory, and a second process that
+//! runs on a copy. Nodes keep their identities when their addresses change or are swapped.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,23 +21,24 @@ use kv_tests::{http, wait};
 use kv_tier::limit;
 use tempfile::TempDir;
 
-const WITHIN: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Three nodes of one list, and copies of them.
+/// Three nodes with the same seed list, and any clones of them.
 struct Cluster {
     nodes: Vec<NodeProcess>,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Cluster {
-    /// Serves, with a voter of each shard on every node.
+    /// Starts the nodes, and waits until each has a voter of every shard.
     async fn start() -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let nodes = (1..=3).map(|number| NodeProcess::new(number, folder.path(), &[])).collect::<Result<Vec<_>>>()?;
-        let mut cluster = Self { nodes, folder };
-        cluster.tell_addresses()?;
+        let directory = tempfile::tempdir()?;
+        let nodes =
+            (1..=3).map(|number| NodeProcess::new(number, directory.path(), &[])).collect::<Result<Vec<_>>>()?;
+        let mut cluster = Self { nodes, directory };
+        cluster.configure_addresses()?;
         try_join_all(cluster.nodes.iter_mut().map(NodeProcess::start)).await?;
-        cluster.settled(3).await?;
+        cluster.await_voters(3).await?;
         Ok(cluster)
     }
 
@@ -42,8 +46,8 @@ impl Cluster {
         self.nodes.iter().take(3).map(NodeProcess::address).collect()
     }
 
-    /// Gives each node the list of where all are now.
-    fn tell_addresses(&self) -> Result<()> {
+    /// Configures every node with the current addresses of the first three as its seed list.
+    fn configure_addresses(&self) -> Result<()> {
         let list: Vec<String> = self.addresses().iter().map(|address| format!("{address:?}")).collect();
         let lines =
             ["bootstrap = true".to_owned(), format!("join = [{}]", list.join(", ")), "default_shards = 1".to_owned()];
@@ -55,33 +59,33 @@ impl Cluster {
         self.nodes.get_mut(number - 1).expect("tests name nodes they started")
     }
 
-    fn look_at(&self, number: usize) -> &NodeProcess {
+    fn node_ref(&self, number: usize) -> &NodeProcess {
         self.nodes.get(number - 1).expect("tests name nodes they started")
     }
 
-    /// Puts a folder in the place of a node's.
-    fn put_back(&self, number: usize, copy: &Path) -> Result<()> {
-        let node = self.look_at(number);
+    /// Replaces a node's data directory with a copy.
+    fn restore_data_dir(&self, number: usize, copy: &Path) -> Result<()> {
+        let node = self.node_ref(number);
         node.wipe()?;
         copy_folder(copy, &node.data_dir())
     }
 
-    /// One more node, on a copy of this one's folder; not started.
+    /// Adds a stopped node with a copy of this node's data directory. Returns its number.
     fn clone_node(&mut self, number: usize) -> Result<usize> {
-        let copy = NodeProcess::new(self.nodes.len() + 1, self.folder.path(), &[])?;
-        copy_folder(&self.look_at(number).data_dir(), &copy.data_dir())?;
+        let copy = NodeProcess::new(self.nodes.len() + 1, self.directory.path(), &[])?;
+        copy_folder(&self.node_ref(number).data_dir(), &copy.data_dir())?;
         self.nodes.push(copy);
-        self.tell_addresses()?;
+        self.configure_addresses()?;
         Ok(self.nodes.len())
     }
 
-    /// Waits until the catalog, as any of the nodes tells, has so many voters in each shard, all on nodes that answer.
-    async fn settled(&self, voters: usize) -> Result<()> {
-        wait::until(&format!("{voters} living voters in every shard"), WITHIN, || async {
-            let node = self.nodes.iter().find(|node| node.is_started()).context("none runs")?;
+    /// Waits until a running node's catalog shows this many voters in each shard, all on reachable nodes.
+    async fn await_voters(&self, voters: usize) -> Result<()> {
+        wait::until(&format!("{voters} reachable voters in every shard"), WAIT_TIMEOUT, || async {
+            let node = self.nodes.iter().find(|node| node.is_started()).context("no node is running")?;
             let mut admin = Admin::to(&node.address()).await?;
             let shards = admin.shards("").await?;
-            ensure!(shards.len() > 1, "no keyspace for data yet");
+            ensure!(shards.len() > 1, "the default keyspace does not exist yet");
             for listing in shards {
                 let shard = listing.shard.context("a shard")?;
                 let is_up = |replica: &kv_proto::pb::admin::v1::Replica| {
@@ -105,7 +109,7 @@ impl Cluster {
         Ok(Client::builder().endpoints(self.addresses()).timeout(limit(Duration::from_secs(10))).connect().await?)
     }
 
-    /// Writes, so that every voter that is there has more in its log.
+    /// Writes some keys, so that the log of every running voter grows.
     async fn write(&self, key: &str) -> Result<()> {
         let client = self.client().await?;
         for round in 0..5 {
@@ -114,19 +118,19 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until the others do not take the process for its node, as it says itself, and as `doctor` names it.
-    async fn refused(&mut self, number: usize) -> Result<()> {
-        let node = self.look_at(number);
-        wait::until(&format!("process {number} to be refused"), WITHIN, || async {
-            let (status, said) = http::get(&node.http_address(), "/readyz").await?;
+    /// Waits until the peers reject this process, and its `/readyz`, its log and `kvctl doctor` all report that.
+    async fn await_rejection(&mut self, number: usize) -> Result<()> {
+        let node = self.node_ref(number);
+        wait::until(&format!("process {number} to be refused"), WAIT_TIMEOUT, || async {
+            let (status, body) = http::get(&node.http_address(), "/readyz").await?;
             ensure!(
-                status == 503 && said.contains("refused by node") && said.contains("empty data directory"),
-                "{status}: {said}"
+                status == 503 && body.contains("refused by node") && body.contains("empty data directory"),
+                "{status}: {body}"
             );
             Ok(())
         })
         .await?;
-        let error = wait::until("its error", WITHIN, || async {
+        let error = wait::until("the process to log its rejection", WAIT_TIMEOUT, || async {
             ensure!(logs::contains(&node.log(), "this process is excluded from the cluster")?, "no such line");
             Ok(())
         });
@@ -139,7 +143,7 @@ impl Cluster {
             .collect();
         eventually("doctor to name the refused process", || async {
             let found = kvctl(&endpoints, &["doctor", "--quick"]).await?.stdout;
-            ensure!(found.contains("claims to be node") && found.contains(&node.address()), "doctor says: {found}");
+            ensure!(found.contains("claims to be node") && found.contains(&node.address()), "doctor's output: {found}");
             Ok(())
         })
         .await
@@ -147,7 +151,7 @@ impl Cluster {
 
     /// The states of nodes 1 to 3 in the catalog.
     async fn states(&self) -> Result<Vec<NodeState>> {
-        let node = self.nodes.iter().find(|node| node.is_started()).context("none runs")?;
+        let node = self.nodes.iter().find(|node| node.is_started()).context("no node is running")?;
         let nodes = Admin::to(&node.address()).await?.catalog().await?.nodes;
         Ok(nodes.iter().take(3).map(kv_proto::pb::admin::v1::Node::state).collect())
     }
@@ -156,15 +160,15 @@ impl Cluster {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_put_back_to_an_older_copy_takes_part_in_nothing_until_its_folder_is_emptied() -> Result<()> {
     let mut cluster = Cluster::start().await?;
-    // As a snapshot of the machine does: all files of one moment, while the process runs.
-    let copy = cluster.folder.path().join("copy");
+    // Copies all files of the running process at one point in time, as a snapshot of a virtual machine does.
+    let copy = cluster.directory.path().join("copy");
     cluster.node(3).pause()?;
     copy_folder(&cluster.node(3).data_dir(), &copy)?;
     cluster.node(3).resume()?;
-    cluster.settled(3).await?;
+    cluster.await_voters(3).await?;
     cluster.write("late").await?;
-    // The peers learn node 3's log position from its hellos, ten a second, and no call shows what they have learned. An interval
-    // counts only once every node has answered after it, so that a stalled process does not miss all of them.
+    // The peers learn node 3's log position from its hellos, ten a second, and no call shows what they have learned. An
+    // interval counts only once every node has answered after it, so that a stalled process does not miss all of them.
     for _ in 0..10 {
         tokio::time::sleep(Duration::from_millis(100)).await;
         for address in cluster.addresses() {
@@ -172,27 +176,27 @@ async fn a_node_that_is_put_back_to_an_older_copy_takes_part_in_nothing_until_it
         }
     }
     cluster.node(3).kill().await?;
-    cluster.put_back(3, &copy)?;
+    cluster.restore_data_dir(3, &copy)?;
     cluster.node(3).start().await?;
-    cluster.refused(3).await?;
+    cluster.await_rejection(3).await?;
     cluster.write("without it").await?;
 
-    // It is no matter of memory alone, nor of who starts first.
+    // The rejection survives a restart of all nodes, even if the stale node starts first.
     for node in &mut cluster.nodes {
         node.kill().await?;
     }
     for number in [3, 1, 2] {
         cluster.node(number).start().await?;
     }
-    cluster.refused(3).await?;
+    cluster.await_rejection(3).await?;
     cluster.write("after all restarted").await?;
 
     cluster.node(3).stop().await?;
     cluster.node(3).wipe()?;
     cluster.node(3).start().await?;
-    cluster.settled(3).await?;
+    cluster.await_voters(3).await?;
     let active = cluster.states().await?.into_iter().filter(|state| *state == NodeState::Active).count();
-    ensure!(active == 2, "of the first three ids its own is given up, not {active} of them kept");
+    ensure!(active == 2, "{active} of the first three node IDs are active, but the wiped node must give up its ID");
     ensure!(cluster.client().await?.get("late0").await?.is_some(), "the key is lost");
     Ok(())
 }
@@ -203,23 +207,23 @@ async fn of_several_processes_on_copies_of_one_folder_the_first_is_the_node() ->
     cluster.node(3).stop().await?;
     let copy = cluster.clone_node(3)?;
     cluster.node(3).start().await?;
-    cluster.settled(3).await?;
+    cluster.await_voters(3).await?;
     cluster.node(copy).start().await?;
-    cluster.refused(copy).await?;
-    cluster.settled(3).await?;
+    cluster.await_rejection(copy).await?;
+    cluster.await_voters(3).await?;
     cluster.write("beside the copy").await?;
     cluster.node(copy).kill().await?;
 
-    // The other way round: whoever comes first went on from what the node had, and the node's own process comes too late.
+    // The reverse order: the copy starts first and continues from the node's state, so the original is rejected.
     cluster.node(2).stop().await?;
     let copy = cluster.clone_node(2)?;
     cluster.node(copy).start().await?;
-    cluster.settled(3).await?;
+    cluster.await_voters(3).await?;
     cluster.write("on the copy").await?;
     cluster.node(2).start().await?;
-    cluster.refused(2).await?;
+    cluster.await_rejection(2).await?;
     cluster.write("beside the original").await?;
-    ensure!(cluster.states().await? == [NodeState::Active; 3], "nobody is lost");
+    ensure!(cluster.states().await? == [NodeState::Active; 3], "a node is no longer active");
     Ok(())
 }
 
@@ -234,11 +238,11 @@ async fn a_cluster_whose_nodes_all_have_new_addresses_serves_again() -> Result<(
         node.stopped().await?;
         node.move_to(None)?;
     }
-    cluster.tell_addresses()?;
+    cluster.configure_addresses()?;
     try_join_all(cluster.nodes.iter_mut().map(NodeProcess::start)).await?;
-    cluster.settled(3).await?;
+    cluster.await_voters(3).await?;
     ensure!(cluster.client().await?.get("kept0").await?.is_some(), "the key is lost");
-    wait::until("the catalog to follow", WITHIN, || async {
+    wait::until("the catalog to have the new addresses", WAIT_TIMEOUT, || async {
         let nodes = Admin::to(&cluster.nodes[0].address()).await?.catalog().await?.nodes;
         let addresses: Vec<String> = nodes.into_iter().map(|node| node.address).collect();
         let now = cluster.addresses();
@@ -255,13 +259,13 @@ async fn nodes_that_swap_their_addresses_stay_who_they_are() -> Result<()> {
     cluster.node(3).stop().await?;
     cluster.node(2).stop().await?;
     cluster.node(2).move_to(Some(third))?;
-    // As it was given, the list still names all places.
+    // The original seed list still names every address.
     cluster.node(3).move_to(Some(second))?;
-    cluster.tell_addresses()?;
+    cluster.configure_addresses()?;
     cluster.node(2).start().await?;
-    wait::until("writes to go on with two nodes", WITHIN, || async { cluster.write("two").await }).await?;
+    wait::until("writes to succeed with two nodes", WAIT_TIMEOUT, || async { cluster.write("two").await }).await?;
     cluster.node(3).start().await?;
-    cluster.settled(3).await?;
-    ensure!(cluster.states().await? == [NodeState::Active; 3], "nobody is lost");
+    cluster.await_voters(3).await?;
+    ensure!(cluster.states().await? == [NodeState::Active; 3], "a node is no longer active");
     Ok(())
 }

@@ -126,7 +126,7 @@ async fn unary_calls(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Calls panic when they begin, when their write is answered and while they run. The other calls of the stream succeed.
+/// Calls panic at admission, after their write and while they run. The other calls of the stream succeed.
 async fn pipeline(cluster: &Cluster) -> Result<()> {
     use pipeline_call::Request::{Get, Put};
     let requests = [

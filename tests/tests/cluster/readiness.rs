@@ -1,4 +1,6 @@
-//! A ready node of a new cluster of three means that any one node may fail.
+//! Readiness of a new three-node cluster implies fault tolerance: once it reports ready, any one node may fail.
+//!
+//! Nodes that are started one by one, each after the previous one is ready, still form a cluster.
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;

@@ -1,6 +1,9 @@
-//! `kv-node unsafe-recover-shard`: two of three nodes are gone for good, and the third goes on with what it has.
+//! `kv-node unsafe-recover-shard`: after two of three nodes are lost permanently, the survivor serves its data again.
 //!
-//! Not here: what is written into the log (kv-raft, recovery).
+//! The lost nodes are rejected if they return with their old data. A refused recovery names the remedy and changes
+//! nothing.
+//!
+//! Not here: the entries that a recovery writes to the log (kv-raft, `recovery`).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,26 +20,26 @@ use kv_tests::ran::Ran;
 use kv_tests::{gate, http, wait};
 use kv_tier::choose;
 
-const WITHIN: Duration = Duration::from_secs(90);
-/// The node whose disk is left.
-const LEFT: usize = 3;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+/// The node whose disk survives.
+const SURVIVOR: usize = 3;
 
 fn keys() -> usize {
     choose(40, 200)
 }
 
-/// The command, as doctor names it but for the shard, on the data folder of a node.
+/// Runs `kv-node unsafe-recover-shard` with these arguments on the survivor's data directory.
 async fn recover(cluster: &Cluster, arguments: &[&str]) -> Result<Ran> {
-    let folder = cluster.node(LEFT).data_dir();
-    recover_in(cluster, arguments, &folder).await
+    let directory = cluster.node(SURVIVOR).data_dir();
+    recover_in(cluster, arguments, &directory).await
 }
 
-async fn recover_in(cluster: &Cluster, arguments: &[&str], folder: &Path) -> Result<Ran> {
-    let folder = folder.to_str().context("a folder of a test has a name in letters")?;
-    cluster.node(LEFT).run(&[&["unsafe-recover-shard"], arguments, &["--data-dir", folder]].concat()).await
+async fn recover_in(cluster: &Cluster, arguments: &[&str], directory: &Path) -> Result<Ran> {
+    let directory = directory.to_str().context("the path is not UTF-8")?;
+    cluster.node(SURVIVOR).run(&[&["unsafe-recover-shard"], arguments, &["--data-dir", directory]].concat()).await
 }
 
-/// Every shard of the catalog, that of the catalog first.
+/// Returns the IDs of all shards, the catalog's shard first.
 async fn shards(cluster: &Cluster) -> Result<Vec<u64>> {
     let listings = cluster.admin().await?.shards("").await?;
     let mut shards: Vec<u64> = listings.iter().filter_map(|listing| Some(listing.shard.as_ref()?.shard_id)).collect();
@@ -44,18 +47,21 @@ async fn shards(cluster: &Cluster) -> Result<Vec<u64>> {
     Ok(shards)
 }
 
-/// Writes keys and waits until the node that is to be left has applied them all.
+/// Writes keys, and waits until the survivor has applied them all.
 async fn write_and_settle(cluster: &Cluster) -> Result<()> {
     cluster.voters(3).await?;
     let client = cluster.client().await?;
     for n in 0..keys() {
         client.put(format!("key{n}"), format!("value{n}")).await?;
     }
-    wait::until("the node to have everything", WITHIN, || async {
+    wait::until("the survivor to apply all entries", WAIT_TIMEOUT, || async {
         for listing in cluster.admin().await?.shards("").await? {
             let last = listing.replicas.iter().map(|replica| replica.last_index).max();
-            let left =
-                listing.replicas.iter().find(|replica| replica.node_id == LEFT as u64).context("it holds all")?;
+            let left = listing
+                .replicas
+                .iter()
+                .find(|replica| replica.node_id == SURVIVOR as u64)
+                .context("the survivor has no replica of the shard")?;
             ensure!(Some(left.applied_index) == last, "{left:?} is behind {last:?}");
         }
         Ok(())
@@ -63,28 +69,28 @@ async fn write_and_settle(cluster: &Cluster) -> Result<()> {
     .await
 }
 
-async fn everything_is_there(cluster: &Cluster) -> Result<()> {
+async fn check_all_keys(cluster: &Cluster) -> Result<()> {
     let client = cluster.client().await?;
     for n in 0..keys() {
-        let entry = client.get(format!("key{n}")).await?.with_context(|| format!("key{n} is gone"))?;
+        let entry = client.get(format!("key{n}")).await?.with_context(|| format!("key{n} is missing"))?;
         ensure!(entry.value == format!("value{n}"), "key{n} is {:?}", entry.value);
     }
     Ok(())
 }
 
 /// The report of `kvctl doctor`, which must find problems and contain all these parts.
-async fn doctor_says(endpoints: &[String], parts: &[&str]) -> Result<String> {
-    gate::eventually(&format!("doctor to say {parts:?}"), || async {
-        let said = expect(endpoints, &["--timeout", "5s", "doctor"], 5).await?.stdout;
-        ensure!(parts.iter().all(|part| said.contains(*part)), "{said}");
-        Ok(said)
+async fn await_doctor_report(endpoints: &[String], parts: &[&str]) -> Result<String> {
+    gate::eventually(&format!("doctor to report {parts:?}"), || async {
+        let output = expect(endpoints, &["--timeout", "5s", "doctor"], 5).await?.stdout;
+        ensure!(parts.iter().all(|part| output.contains(*part)), "{output}");
+        Ok(output)
     })
     .await
 }
 
-/// The files of a folder with what is in them.
-fn content(folder: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
-    files_below(folder)?.into_iter().map(|file| Ok((file.clone(), fs::read(&file)?))).collect()
+/// Returns the path and content of every file below a directory.
+fn content(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+    files_below(directory)?.into_iter().map(|file| Ok((file.clone(), fs::read(&file)?))).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,39 +105,45 @@ async fn a_shard_whose_majority_is_gone_for_good_goes_on_from_the_node_that_is_l
         cluster.node(lost).wipe()?;
     }
 
-    // Doctor names the command; it is followed to the letter.
-    let left = [cluster.node(LEFT).address()];
+    // Doctor prints the recovery command, and the test runs exactly that command.
+    let left = [cluster.node(SURVIVOR).address()];
     gate::eventually("doctor to name the command", || async {
-        let said = expect(&left, &["--timeout", "5s", "-o", "json", "doctor", "--quick"], 5).await?.stdout;
-        ensure!(said.contains("kv-node unsafe-recover-shard --shard 1 --accept-data-loss --data-dir DIR"), "{said}");
-        ensure!(said.contains("redis-values-unchecked") && !said.contains("--all-values"), "{said}");
+        let output = expect(&left, &["--timeout", "5s", "-o", "json", "doctor", "--quick"], 5).await?.stdout;
+        ensure!(
+            output.contains("kv-node unsafe-recover-shard --shard 1 --accept-data-loss --data-dir DIR"),
+            "{output}"
+        );
+        ensure!(output.contains("redis-values-unchecked") && !output.contains("--all-values"), "{output}");
         Ok(())
     })
     .await?;
-    ensure!(cluster.node_mut(LEFT).stop().await?.success());
+    ensure!(cluster.node_mut(SURVIVOR).stop().await?.success());
     for shard in &all {
         let ran = recover(&cluster, &["--shard", &shard.to_string(), "--accept-data-loss"]).await?;
         ensure!(ran.code == Some(0), "{ran:?}");
-        let says = |part: &str| ran.stdout.contains(part);
-        ensure!(says(&format!("shard {shard}: replica")) && says("only voter") && says("Start this node"), "{ran:?}");
+        let prints = |part: &str| ran.stdout.contains(part);
+        ensure!(
+            prints(&format!("shard {shard}: replica")) && prints("only voter") && prints("Start this node"),
+            "{ran:?}"
+        );
     }
-    cluster.node_mut(LEFT).start().await?;
-    // The catalog does not show the recovery yet, which must not get the removal refused.
+    cluster.node_mut(SURVIVOR).start().await?;
+    // The catalog does not show the recovery yet. The removal must be accepted anyway.
     for lost in ["1", "2"] {
         expect(&left, &["--timeout", "60s", "node", "remove", lost, "--force", "not-drained", "--no-wait"], 0).await?;
     }
-    wait::until("the shards to be served again", WITHIN, || async {
+    wait::until("the shards to be served again", WAIT_TIMEOUT, || async {
         expect(&endpoints, &["put", "after", "x"], 0).await?;
-        everything_is_there(&cluster).await
+        check_all_keys(&cluster).await
     })
     .await?;
 
-    // The lost are replaced: their ids never come back, and every shard has three voters again.
+    // New nodes replace the lost ones, whose IDs are never reused, and every shard has three voters again.
     let (fourth, fifth) = (cluster.join_node().await?, cluster.join_node().await?);
-    let wanted = [LEFT as u64, fourth as u64, fifth as u64];
-    wait::until("every shard to have three voters", WITHIN, || async {
+    let wanted = [SURVIVOR as u64, fourth as u64, fifth as u64];
+    wait::until("every shard to have three voters", WAIT_TIMEOUT, || async {
         for listing in cluster.admin().await?.shards("").await? {
-            let shard = listing.shard.context("a listing is of a shard")?;
+            let shard = listing.shard.context("the listing has no shard")?;
             let mut voters: Vec<u64> =
                 shard.replicas.iter().filter(|r| r.role() == ReplicaRole::Voter).map(|r| r.node_id).collect();
             voters.sort_unstable();
@@ -144,15 +156,15 @@ async fn a_shard_whose_majority_is_gone_for_good_goes_on_from_the_node_that_is_l
         Ok(())
     })
     .await?;
-    cluster.node_mut(LEFT).kill().await?;
-    everything_is_there(&cluster).await?;
+    cluster.node_mut(SURVIVOR).kill().await?;
+    check_all_keys(&cluster).await?;
     let client = cluster.client().await?;
-    ensure!(client.get("after").await?.is_some(), "what was written after the recovery is gone");
-    cluster.restart(LEFT).await?;
+    ensure!(client.get("after").await?.is_some(), "the write after the recovery is lost");
+    cluster.restart(SURVIVOR).await?;
     cluster.finish().await
 }
 
-/// They are a majority of the old group, and would go on without what was written since.
+/// The two lost nodes are a majority of the old Raft group. They could otherwise serve without the newer writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_were_given_up_take_part_in_nothing_with_their_old_data() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
@@ -161,27 +173,27 @@ async fn nodes_that_were_given_up_take_part_in_nothing_with_their_old_data() -> 
     for lost in [1, 2] {
         cluster.node_mut(lost).kill().await?;
     }
-    ensure!(cluster.node_mut(LEFT).stop().await?.success());
+    ensure!(cluster.node_mut(SURVIVOR).stop().await?.success());
     for shard in &all {
         let ran = recover(&cluster, &["--shard", &shard.to_string(), "--accept-data-loss"]).await?;
         ensure!(ran.code == Some(0) && ran.stdout.contains("Nodes 1 and 2 are excluded"), "{ran:?}");
     }
-    // One comes back before the recovered node runs, the other one after it.
+    // Node 1 returns before the recovered node starts, and node 2 afterwards.
     cluster.node_mut(1).start().await?;
-    cluster.node_mut(LEFT).start().await?;
-    let left = [cluster.node(LEFT).address()];
-    wait::until("the shards to be served again", WITHIN, || expect(&left, &["put", "after", "x"], 0)).await?;
-    let said = doctor_says(&left, &["was excluded", "kvctl node remove 2 --force not-drained"]).await?;
-    ensure!(!said.contains(&format!("--listen {}", cluster.node(2).address())), "{said}");
+    cluster.node_mut(SURVIVOR).start().await?;
+    let left = [cluster.node(SURVIVOR).address()];
+    wait::until("the shards to be served again", WAIT_TIMEOUT, || expect(&left, &["put", "after", "x"], 0)).await?;
+    let output = await_doctor_report(&left, &["was excluded", "kvctl node remove 2 --force not-drained"]).await?;
+    ensure!(!output.contains(&format!("--listen {}", cluster.node(2).address())), "{output}");
     cluster.node_mut(2).start().await?;
     for lost in [1, 2] {
-        wait::until(&format!("node {lost} to be refused"), WITHIN, || async {
-            let (status, said) = http::get(&cluster.node(lost).http_address(), "/readyz").await?;
-            ensure!(status == 503 && said.contains("was excluded"), "{status}: {said}");
+        wait::until(&format!("node {lost} to be refused"), WAIT_TIMEOUT, || async {
+            let (status, output) = http::get(&cluster.node(lost).http_address(), "/readyz").await?;
+            ensure!(status == 503 && output.contains("was excluded"), "{status}: {output}");
             Ok(())
         })
         .await?;
-        doctor_says(&left, &[&format!("claims to be node {lost} and is rejected")]).await?;
+        await_doctor_report(&left, &[&format!("claims to be node {lost} and is rejected")]).await?;
         cluster.node_mut(lost).kill().await?;
     }
     expect(&left, &["get", "after"], 0).await?;
@@ -194,24 +206,24 @@ async fn a_recovery_that_is_refused_says_what_to_do_and_changes_nothing() -> Res
     let endpoints = cluster.endpoints();
     write_and_settle(&cluster).await?;
 
-    // The node runs.
+    // The node is still running.
     let ran = recover(&cluster, &["--shard", "2", "--accept-data-loss"]).await?;
     ensure!(ran.code == Some(1) && ran.stdout.is_empty(), "{ran:?}");
     ensure!(ran.stderr.contains("LOCK is locked") && ran.stderr.contains("stop the node first"), "{}", ran.stderr);
     ensure!(ran.stderr.contains("nothing was changed"), "{}", ran.stderr);
 
-    // Nobody said that the loss is accepted, or which shard is meant.
-    ensure!(cluster.node_mut(LEFT).stop().await?.success());
-    let before = content(&cluster.node(LEFT).data_dir())?;
+    // `--accept-data-loss` or `--shard` is missing.
+    ensure!(cluster.node_mut(SURVIVOR).stop().await?.success());
+    let before = content(&cluster.node(SURVIVOR).data_dir())?;
     for (arguments, missing) in [(vec!["--shard", "2"], "--accept-data-loss"), (vec!["--accept-data-loss"], "--shard")]
     {
         let ran = recover(&cluster, &arguments).await?;
         ensure!(ran.code == Some(2) && ran.stderr.contains(missing), "{ran:?}");
     }
-    ensure!(content(&cluster.node(LEFT).data_dir())? == before, "the data folder was touched");
+    ensure!(content(&cluster.node(SURVIVOR).data_dir())? == before, "the data directory was changed");
 
-    // A folder of no node, there or not.
-    let empty = cluster.node(LEFT).data_dir().with_extension("empty");
+    // The directory is missing or empty.
+    let empty = cluster.node(SURVIVOR).data_dir().with_extension("empty");
     for there in [false, true] {
         if there {
             fs::create_dir(&empty)?;
@@ -219,11 +231,11 @@ async fn a_recovery_that_is_refused_says_what_to_do_and_changes_nothing() -> Res
         let ran = recover_in(&cluster, &["--shard", "2", "--accept-data-loss"], &empty).await?;
         ensure!(ran.code == Some(1) && ran.stderr.contains("holds no member of a cluster"), "{ran:?}");
         ensure!(ran.stderr.contains("--data-dir") && ran.stderr.contains("nothing was changed"), "{ran:?}");
-        ensure!(empty.exists() == there, "the folder was made");
-        ensure!(!there || fs::read_dir(&empty)?.next().is_none(), "something was left in the folder");
+        ensure!(empty.exists() == there, "the directory was created");
+        ensure!(!there || fs::read_dir(&empty)?.next().is_none(), "a file was left in the directory");
     }
 
-    // A shard that the node does not hold: it names those it does.
+    // The node has no replica of the shard. The error lists the shards that it has.
     let ran = recover(&cluster, &["--shard", "99", "--accept-data-loss"]).await?;
     ensure!(ran.code == Some(1) && ran.stderr.contains("no replica of shard 99"), "{ran:?}");
     let held = list(&shards(&cluster).await?);
@@ -232,10 +244,10 @@ async fn a_recovery_that_is_refused_says_what_to_do_and_changes_nothing() -> Res
         "{ran:?}"
     );
 
-    // All three voters are there as before, and the node is one of them.
-    cluster.restart(LEFT).await?;
-    everything_is_there(&cluster).await?;
+    // Every shard still has its three voters, including this node.
+    cluster.restart(SURVIVOR).await?;
+    check_all_keys(&cluster).await?;
     cluster.voters(3).await?;
-    wait::until("all shards to be led", WITHIN, || expect(&endpoints, &["health"], 0)).await?;
+    wait::until("all shards to have a leader", WAIT_TIMEOUT, || expect(&endpoints, &["health"], 0)).await?;
     cluster.finish().await
 }

@@ -1,4 +1,7 @@
-//! Planned stops: leadership is handed over first, and everything is there again afterwards.
+//! Graceful stops and restarts.
+//!
+//! A stopping node closes its port and transfers its leaderships before it exits, so no request fails or waits for an
+//! election. A restarted cluster has all its data, and needs only one election per shard.
 
 use std::time::Duration;
 
@@ -55,7 +58,7 @@ async fn hibernated_leaders(cluster: &Cluster) -> Result<Vec<(u64, u64)>> {
             (leader.role == "leader" && leader.hibernated).then_some((leader.node_id, leader.term))
         };
         let shards = cluster.admin().await?.shards("wide").await?;
-        shards.into_iter().map(leader).collect::<Option<_>>().context("some are awake or led by another replica")
+        shards.into_iter().map(leader).collect::<Option<_>>().context("a shard is awake or led by another replica")
     })
     .await
 }
@@ -77,7 +80,7 @@ async fn two_stop_signals_that_arrive_together_stop_a_node_cleanly() -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_node_hands_its_leadership_over_first() -> Result<()> {
-    // An election would take at least this long: a shorter wait proves that there was none.
+    // An election would take at least this long, so a shorter wait proves that there was none.
     let without_election = Duration::from_secs(5);
     let mut cluster = Cluster::start(Settings::default().rare_elections()).await?;
     let load = Load::default().start(&cluster.client().await?);
@@ -95,23 +98,23 @@ async fn a_stopping_node_hands_its_leadership_over_first() -> Result<()> {
     }
     let report = load.verify().await?;
     ensure!(report.not_applied + report.unknown == 0, "requests failed: {report}");
-    ensure!(handed_over, "no node began to hand a leadership over when it stopped");
+    ensure!(handed_over, "no stopping node started a leader transfer");
     ensure!(!is_long() || report.slowest < without_election, "a request waited for an election: {:?}", report.slowest);
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long tier: must observe the node during a handover of two seconds"]
+#[ignore = "long tier: must observe the node during a leader transfer of two seconds"]
 async fn a_stopping_node_takes_no_connection_while_it_still_looks_for_heirs() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
-    // Its successors answer nothing, so that handing over takes as long as it may.
+    // The followers do not respond, so the leader transfer lasts until its timeout.
     cluster.node(2).pause()?;
     cluster.node(3).pause()?;
     let (address, http_address) = (cluster.node(1).address(), cluster.node(1).http_address());
     let closed = wait::until("the port to be closed", Duration::from_secs(30), || async {
-        let (status, said) = http::get(&http_address, "/readyz").await.context("the process ended first")?;
-        ensure!(status == 503 && said.contains("stopping"), "{status}: {said}");
-        ensure!(tokio::net::TcpStream::connect(&address).await.is_err(), "it takes connections");
+        let (status, body) = http::get(&http_address, "/readyz").await.context("the process ended first")?;
+        ensure!(status == 503 && body.contains("stopping"), "{status}: {body}");
+        ensure!(tokio::net::TcpStream::connect(&address).await.is_err(), "the node still accepts connections");
         Ok(())
     });
     cluster.node(1).ask_to_stop()?;

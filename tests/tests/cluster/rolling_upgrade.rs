@@ -1,4 +1,5 @@
-//! `kvctl upgrade run` against real nodes.
+//! `kvctl upgrade run` restarts each node once, and no request fails meanwhile. It stops at the first problem, and the
+//! next run resumes there.
 //!
 //! Not here: replication between builds, and rollback (`upgrade`).
 

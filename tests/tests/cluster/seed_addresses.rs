@@ -1,4 +1,5 @@
-//! One list of addresses, given to every node, brings up one cluster, and never a second one beside it.
+//! Nodes that share one seed list form exactly one cluster, in any start order. A first node that lost its data
+//! directory rejoins that cluster, and never bootstraps a second one.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,11 +14,11 @@ use kv_tests::servers::node::NodeProcess;
 use kv_tests::{http, wait};
 use kv_tier::limit;
 
-const WITHIN: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Three nodes of one list, with the same settings, not started.
-fn listed(below: &Path) -> Result<Vec<NodeProcess>> {
-    let nodes = (1..=3).map(|number| NodeProcess::new(number, below, &[])).collect::<Result<Vec<_>>>()?;
+/// Configures three nodes with the same seed list and settings, without starting them.
+fn nodes_with_seed_list(parent: &Path) -> Result<Vec<NodeProcess>> {
+    let nodes = (1..=3).map(|number| NodeProcess::new(number, parent, &[])).collect::<Result<Vec<_>>>()?;
     let seeds: Vec<String> = nodes.iter().map(|node| format!("{:?}", node.address())).collect();
     let lines =
         ["bootstrap = true".to_owned(), format!("join = [{}]", seeds.join(", ")), "default_shards = 3".to_owned()];
@@ -25,21 +26,21 @@ fn listed(below: &Path) -> Result<Vec<NodeProcess>> {
     Ok(nodes)
 }
 
-/// Waits until the node says that it is not ready for this reason.
-async fn waits(node: &NodeProcess, why: &str) -> Result<()> {
-    wait::until(&format!("node {} to say {why:?}", node.number()), WITHIN, || async {
-        let (status, said) = http::get(&node.http_address(), "/readyz?verbose").await?;
-        ensure!(status == 503 && said.contains(why), "{status}: {said}");
+/// Waits until the node reports that it is not ready for this reason.
+async fn await_not_ready(node: &NodeProcess, why: &str) -> Result<()> {
+    wait::until(&format!("node {} to report {why:?}", node.number()), WAIT_TIMEOUT, || async {
+        let (status, body) = http::get(&node.http_address(), "/readyz?verbose").await?;
+        ensure!(status == 503 && body.contains(why), "{status}: {body}");
         Ok(())
     })
     .await
 }
 
-/// The cluster and the id of a node once it is ready.
+/// Waits until the node is ready, and returns its cluster ID and node ID.
 async fn member(node: &NodeProcess) -> Result<(String, u64)> {
-    wait::until(&format!("node {} to be ready", node.number()), WITHIN, || async {
-        let (status, said) = http::get(&node.http_address(), "/readyz?verbose").await?;
-        ensure!(status == 200, "{status}: {said}");
+    wait::until(&format!("node {} to be ready", node.number()), WAIT_TIMEOUT, || async {
+        let (status, body) = http::get(&node.http_address(), "/readyz?verbose").await?;
+        ensure!(status == 200, "{status}: {body}");
         Ok(())
     })
     .await?;
@@ -57,9 +58,9 @@ async fn client(nodes: &[NodeProcess]) -> Result<Client> {
     Ok(client.connect().await?)
 }
 
-/// Writes until the default keyspace is there.
-async fn written(client: &Client, key: &str) -> Result<()> {
-    wait::until("a write to be acknowledged", WITHIN, || async {
+/// Writes a key, and retries until the default keyspace exists.
+async fn put_with_retries(client: &Client, key: &str) -> Result<()> {
+    wait::until("a write to be acknowledged", WAIT_TIMEOUT, || async {
         client.put(key, "value").await?;
         Ok(())
     })
@@ -68,64 +69,64 @@ async fn written(client: &Client, key: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_of_one_list_make_one_cluster_in_whatever_order_they_start() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut nodes = listed(folder.path())?;
+    let directory = tempfile::tempdir()?;
+    let mut nodes = nodes_with_seed_list(directory.path())?;
     let [first, second, third] = nodes.as_mut_slice() else { anyhow::bail!("three nodes") };
     third.start().await?;
     second.start().await?;
-    waits(third, "the first in the list").await?;
+    await_not_ready(third, "the first in the list").await?;
     second.stop().await?;
     first.start().await?;
-    waits(first, "may hold the data of a cluster").await?;
+    await_not_ready(first, "may hold the data of a cluster").await?;
     second.start().await?;
 
     let members = try_join_all(nodes.iter().map(member)).await?;
     let clusters: Vec<&String> = members.iter().map(|(cluster, _)| cluster).collect();
     ensure!(clusters.iter().all(|cluster| *cluster == clusters[0]), "more than one cluster: {members:?}");
-    ensure!(members[0].1 == 1, "the first of the list begins: {members:?}");
-    written(&client(&nodes).await?, "key").await?;
+    ensure!(members[0].1 == 1, "the first node of the list did not bootstrap the cluster: {members:?}");
+    put_with_retries(&client(&nodes).await?, "key").await?;
     for node in &mut nodes {
-        ensure!(node.stop().await?.success(), "node {} did not stop well", node.number());
+        ensure!(node.stop().await?.success(), "node {} did not stop cleanly", node.number());
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_first_node_comes_back_to_the_cluster_and_never_begins_a_second_one() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut nodes = listed(folder.path())?;
+    let directory = tempfile::tempdir()?;
+    let mut nodes = nodes_with_seed_list(directory.path())?;
     for node in &mut nodes {
         node.start().await?;
     }
     let (cluster, _) = member(&nodes[0]).await?;
     try_join_all(nodes.iter().map(member)).await?;
-    written(&client(&nodes).await?, "kept").await?;
-    wait::until("the catalog to be on all three nodes", WITHIN, || async {
+    put_with_retries(&client(&nodes).await?, "kept").await?;
+    wait::until("the catalog to be on all three nodes", WAIT_TIMEOUT, || async {
         let shard = Admin::to(&nodes[0].address()).await?.shard(1).await?.shard.context("shard 1")?;
         let voters = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter).count();
-        ensure!(voters == 3, "{voters} of its replicas vote");
+        ensure!(voters == 3, "the catalog has {voters} voters");
         Ok(())
     })
     .await?;
 
-    // Alone and empty it cannot know whether there is data of a cluster: it waits.
+    // An empty node that reaches no peer cannot know whether a cluster exists, so it waits.
     for node in &mut nodes {
         node.kill().await?;
     }
     nodes[0].wipe()?;
     nodes[0].start().await?;
-    waits(&nodes[0], "may hold the data of a cluster").await?;
-    // One other node that says so is enough to know that there is one, although it has no majority to let anybody in.
+    await_not_ready(&nodes[0], "may hold the data of a cluster").await?;
+    // One peer is enough to learn that the cluster exists, although admitting the node needs a quorum.
     nodes[2].start().await?;
-    waits(&nodes[0], "waiting to join the cluster").await?;
+    await_not_ready(&nodes[0], "waiting to join the cluster").await?;
     nodes[1].start().await?;
     let (joined, id) = member(&nodes[0]).await?;
-    ensure!(joined == cluster, "it is in cluster {joined}, the first was {cluster}");
-    ensure!(id > 3, "it came back under the id {id}, whose votes it forgot");
+    ensure!(joined == cluster, "the node joined cluster {joined}, not {cluster}");
+    ensure!(id > 3, "the node reused ID {id}, whose votes it has lost");
     let found = client(&nodes).await?.get("kept").await?;
     ensure!(found.is_some(), "the key is lost");
     for node in &mut nodes {
-        ensure!(node.stop().await?.success(), "node {} did not stop well", node.number());
+        ensure!(node.stop().await?.success(), "node {} did not stop cleanly", node.number());
     }
     Ok(())
 }

@@ -1,4 +1,7 @@
-//! Shards are cut in two while they are used, and nobody notices more than a moment.
+//! Shards split and merge under load, and clients see at most a brief delay.
+//!
+//! Scans, transactions and snapshots stay correct while shard boundaries move, and the writes that a new shard
+//! acknowledged survive a crash of all nodes. An invalid split is refused with the reason.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,7 +37,7 @@ async fn ordered(admin: &mut Admin) -> Result<()> {
     admin.create_keyspace(request).await
 }
 
-/// The gate stops at four shards.
+/// The gate splits only up to four shards.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_shard_becomes_sixteen_and_one_again_under_load_and_nobody_notices() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(1)).await?;
@@ -60,7 +63,7 @@ async fn one_shard_becomes_sixteen_and_one_again_under_load_and_nobody_notices()
         load.progress(choose(100, 300)).await?;
     }
     for keyspace in ["default", "ordered"] {
-        let first = *admin.shard_ids(keyspace).await?.first().context("it has shards")?;
+        let first = *admin.shard_ids(keyspace).await?.first().context("the keyspace has no shard")?;
         for _ in 1..shards {
             admin.join(first).await?;
         }
@@ -88,22 +91,22 @@ async fn keys_that_are_written_together_are_read_together_by_snapshots_after_a_c
         languages: Vec::new(),
     };
     let load = load.start(&client, cluster.endpoints(), recorder.clone()).await?;
-    let first = *admin.shard_ids(ORDERED).await?.first().context("it has shards")?;
-    // In the middle of the second batch group, which the workload uses up before it begins the third.
+    let first = *admin.shard_ids(ORDERED).await?.first().context("the keyspace has no shard")?;
+    // Splits in the middle of the second batch group, which the workload uses up before it starts the third.
     admin.cut(first, "a/0/group/1/2").await?;
     let ordered = client.keyspace(ORDERED);
     wait::until("the third group to be written", Duration::from_secs(120), || async {
-        ordered.get("a/0/group/2/0").await?.context("it is not").map(drop)
+        ordered.get("a/0/group/2/0").await?.context("the key is absent").map(drop)
     })
     .await?;
-    // The shards end as they began, so only their epochs tell that there were more.
+    // The merge restores the original shards, so only their epochs show that there was a split.
     admin.join(first).await?;
     let verdict = verdict::judge(&load.stop(&client).await?);
     ensure!(verdict.violations.is_empty(), "{verdict}");
     cluster.finish().await
 }
 
-/// Nothing of the new shard is in a table yet, and its log is all there is.
+/// No flush has happened, so the new shard's writes exist only in its log.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_new_shard_acknowledged_is_there_after_all_nodes_died_at_once() -> Result<()> {
     let settings = Settings::default().shards(1).line("flush_interval = \"1h\"");
@@ -111,7 +114,7 @@ async fn what_a_new_shard_acknowledged_is_there_after_all_nodes_died_at_once() -
     let mut admin = cluster.admin().await?;
     ordered(&mut admin).await?;
     let client = cluster.client().await?.keyspace("ordered");
-    let shard = *admin.shard_ids("ordered").await?.first().context("there is one")?;
+    let shard = *admin.shard_ids("ordered").await?.first().context("the keyspace has no shard")?;
     client.put("a", "before").await?;
     client.put("x", "before").await?;
     let child = admin.cut(shard, "m").await?.new_shard_id;
@@ -133,7 +136,7 @@ async fn what_a_new_shard_acknowledged_is_there_after_all_nodes_died_at_once() -
     cluster.finish().await
 }
 
-/// Scans that go over a border while it moves, and transactions over shards that are being cut and joined.
+/// Scans cross shard boundaries while they move, and transactions span shards that are being split and merged.
 #[tokio::test(flavor = "multi_thread")]
 async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(1)).await?;
@@ -148,9 +151,9 @@ async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
     let keys = client.keyspace("ordered");
     (0..400).fold(keys.batch(), |batch, number| batch.put(format!("{number:03}"), "there")).await?;
     let (scanned, stop) = (keys.clone(), Arc::clone(&ended));
-    // Shards are not joined as long as one of them keeps a moment that the other one has not.
-    let joining = Arc::new(AtomicBool::new(false));
-    let joins = Arc::clone(&joining);
+    // Two shards are not merged while only one of them has a pinned snapshot, so the scanner stops taking snapshots.
+    let merging = Arc::new(AtomicBool::new(false));
+    let is_merging = Arc::clone(&merging);
     let (hashed, accounts) = (client.clone(), bank.keys().len());
     let mut scans = JoinSet::new();
     scans.spawn(async move {
@@ -160,15 +163,15 @@ async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
             ensure!(found.len() == 400 && found.is_sorted_by(|one, next| one.key < next.key), "{}", found.len());
             let found = hashed.scan().stream().try_collect::<Vec<_>>().await?.len();
             ensure!(found == accounts, "{found} of {accounts} accounts");
-            if !joins.load(Ordering::Relaxed) {
+            if !is_merging.load(Ordering::Relaxed) {
                 // Brief, because merges wait for it to expire. On a slow machine it may expire before it is read.
                 let keep = Duration::from_secs(5);
-                let asked = Instant::now();
+                let requested_at = Instant::now();
                 let snapshot = scanned.snapshot().keep(keep).await?;
                 let kept = snapshot.scan().stream().try_collect::<Vec<_>>().await;
-                if kept.is_ok() || is_long() || asked.elapsed() < keep {
+                if kept.is_ok() || is_long() || requested_at.elapsed() < keep {
                     let kept = kept?;
-                    ensure!(kept.len() == 400, "{} keys at one moment", kept.len());
+                    ensure!(kept.len() == 400, "a snapshot has {} keys", kept.len());
                 }
             }
             count += 1;
@@ -181,24 +184,24 @@ async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
         let listings = admin.shards("ordered").await?.into_iter().filter_map(|listing| listing.shard);
         // Encoded keys begin with the keyspace.
         let holds = |shard: &kv_proto::pb::admin::v1::Shard| shard.start.get(4..).unwrap_or_default() < key.as_bytes();
-        let shard = listings.filter(holds).max_by_key(|shard| shard.start.clone()).context("one holds it")?;
+        let shard = listings.filter(holds).max_by_key(|shard| shard.start.clone()).context("no shard holds the key")?;
         admin.cut(shard.shard_id, &key).await?;
-        // Until each account lies alone.
+        // Splits one more shard of the default keyspace, unless each account already has its own.
         for shard in admin.shard_ids("default").await? {
             if admin.cut(shard, "").await.is_ok() {
                 break;
             }
         }
     }
-    joining.store(true, Ordering::Relaxed);
+    merging.store(true, Ordering::Relaxed);
     for keyspace in ["ordered", "default"] {
-        wait::until("all shards to be one again", Duration::from_secs(60), || async {
+        wait::until("all shards to be merged", Duration::from_secs(60), || async {
             let mut admin = cluster.admin().await?;
             let shards = admin.shard_ids(keyspace).await?;
             if shards.len() > 1 {
-                admin.join(*shards.first().context("there is one")?).await?;
+                admin.join(*shards.first().context("the keyspace has no shard")?).await?;
             }
-            ensure!(shards.len() == 1, "there are {}", shards.len());
+            ensure!(shards.len() == 1, "{} shards are left", shards.len());
             Ok(())
         })
         .await?;
@@ -206,7 +209,7 @@ async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
     wait::until("transactions to commit", Duration::from_secs(60), || async {
         let committed =
             recorder.with(|history| history.transactions.iter().filter(|one| one.outcome.written().is_some()).count());
-        ensure!(committed > choose(50, 200), "{committed} have");
+        ensure!(committed > choose(50, 200), "{committed} have committed");
         Ok(())
     })
     .await?;
@@ -214,10 +217,10 @@ async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
     while let Some(one) = running.join_next().await {
         one?;
     }
-    let rounds: u32 = scans.join_next().await.context("somebody scanned")???;
+    let rounds: u32 = scans.join_next().await.context("the scan task is missing")???;
     ensure!(rounds > choose(0, 10), "only {rounds} rounds of scans were made");
-    let parted = recorder.with(|history| format!("{:?}", history.transactions).contains("CROSS_SHARD"));
-    ensure!(!parted, "a transaction was told that its keys lie in several shards");
+    let has_cross_shard_error = recorder.with(|history| format!("{:?}", history.transactions).contains("CROSS_SHARD"));
+    ensure!(!has_cross_shard_error, "a transaction failed with CROSS_SHARD");
     let verdict = kv_checkers::verdict::judge(&recorder.take());
     ensure!(verdict.violations.is_empty(), "{verdict}");
     bank.check(&client.batch_get(bank.keys()).await?)?;
@@ -275,7 +278,7 @@ async fn what_cannot_be_cut_is_refused_with_the_reason() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
     let mut admin = cluster.admin().await?;
     ordered(&mut admin).await?;
-    let shard = *admin.shard_ids("ordered").await?.first().context("there is one")?;
+    let shard = *admin.shard_ids("ordered").await?.first().context("the keyspace has no shard")?;
     let refusal = async |admin: &mut Admin, shard_id, at: &str| {
         let request = SplitShardRequest { shard_id, at: at.to_owned().into(), epoch: 0 };
         let refused = admin.service().split_shard(patient(request)).await;
@@ -284,8 +287,8 @@ async fn what_cannot_be_cut_is_refused_with_the_reason() -> Result<()> {
     for (shard, at, why) in
         [(1, "a", "holds the catalog"), (99, "a", "does not exist"), (shard, "", "too few keys"), (2, "{b}", "")]
     {
-        let told = refusal(&mut admin, shard, at).await;
-        ensure!(told.contains(why), "shard {shard} at {at:?}: {told:?}");
+        let message = refusal(&mut admin, shard, at).await;
+        ensure!(message.contains(why), "shard {shard} at {at:?}: {message:?}");
     }
     admin.cut(shard, "m").await?;
     ensure!(refusal(&mut admin, shard, "m").await.contains("is a key of shard"));

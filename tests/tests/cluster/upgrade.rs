@@ -1,5 +1,8 @@
 //! Rolling upgrades under load: nodes of one build are replaced by nodes of another, one at a time.
 //!
+//! Clients notice no failure, and replicas stay equal while snapshots pass between the builds. A node can be rolled
+//! back until the upgrade is finished. After that, the older build refuses the data directory and leaves it intact.
+//!
 //! Not here: `kvctl upgrade run` (`rolling_upgrade`).
 
 mod mixed_builds;

@@ -117,7 +117,7 @@ impl MixedCluster {
             for replica in &replicas {
                 self.request_transfer(replica.shard_id, number).await?;
             }
-            ensure!(replicas.is_empty(), "it did not lead {replicas:?}");
+            ensure!(replicas.is_empty(), "node {number} did not lead {replicas:?}");
             Ok(())
         })
         .await
@@ -180,14 +180,15 @@ impl MixedCluster {
     }
 
     /// Transfers the first shard of a keyspace along all [`PAIRS`]. Each transfer is requested once, and must take one
-    /// election. The cluster needs [`Settings::rare_elections`], so that the voters' leader leases are valid throughout.
+    /// election. The cluster needs [`Settings::rare_elections`], so that the voters' leader leases are valid
+    /// throughout.
     async fn transfer_along_all_pairs(&self, keyspace: &str) -> Result<()> {
         let shard = first_shard(&self.cluster, keyspace).await?;
         for number in NODES {
             // A node does not vote for one election timeout after its start.
             wait::until(&format!("node {number} to vote"), HANG_TIMEOUT, || async {
                 let uptime = admin_of(&self.cluster, number).await?.node_status().await?.uptime_seconds;
-                ensure!(uptime > RARE_ELECTION_MAX.as_secs(), "it started {uptime} s ago");
+                ensure!(uptime > RARE_ELECTION_MAX.as_secs(), "the node started {uptime} s ago");
                 Ok(())
             })
             .await?;
@@ -212,7 +213,7 @@ impl MixedCluster {
                     Ok(replica)
                 })
                 .await?;
-                ensure!(replica.term == term, "one election leads to term {term}: {replica:?}");
+                ensure!(replica.term == term, "one election should have led to term {term}: {replica:?}");
             }
         }
         Ok(())
@@ -324,7 +325,10 @@ async fn a_follower_catches_up_from_the_log_of_each_other_build() -> Result<()> 
         mixed.compare_replicas().await?;
         let replica = replica_on(&mixed.cluster, leader, mixed.busy_shard).await?;
         ensure!(replica.role == "leader", "the leader changed: {replica:?}");
-        ensure!(mixed.cluster.counted_on(follower, SNAPSHOTS_INSTALLED).await? == 0, "it installed a snapshot");
+        ensure!(
+            mixed.cluster.counted_on(follower, SNAPSHOTS_INSTALLED).await? == 0,
+            "the follower installed a snapshot"
+        );
     }
     mixed.finish().await
 }
@@ -395,8 +399,9 @@ async fn an_uncommitted_tail_is_overwritten_by_a_leader_of_each_other_build() ->
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: builds releases 10bc577 and 07e7b54f"]
 async fn a_shard_hibernates_under_a_leader_of_each_build_and_wakes_for_a_write_or_an_election() -> Result<()> {
-    // With the default timeouts, a node that pauses for half a second changes the term. As with them, a woken shard stays
-    // awake for longer than a leader lease and an election timeout together, so missing heartbeats cause an election.
+    // With the default timeouts, a node that pauses for half a second changes the term. As with them, a woken shard
+    // stays awake for longer than a leader lease and an election timeout together, so missing heartbeats cause an
+    // election.
     let timeouts = ["election_timeout_min = \"2500ms\"", "election_timeout_max = \"3s\"", "hibernate_after = \"7s\""];
     let settings = timeouts.into_iter().fold(Settings::default(), Settings::line);
     let Some(mut mixed) = MixedCluster::start(settings).await? else { return Ok(()) };
@@ -436,7 +441,8 @@ async fn a_leader_of_each_build_splits_a_shard_and_moves_the_replicas_of_the_oth
     let spare = mixed.cluster.join_node().await?;
     mixed.cluster.ready().await?;
     let mut admin = mixed.cluster.admin().await?;
-    // The split keys descend, so each is in the first shard. Each begins the keys of one crew of the workload.
+    // The split keys descend, so each is in the first shard. Each is the key prefix of one group of the workload's
+    // clients.
     for (leader, split_key) in NODES.into_iter().zip(["a/2", "a/1", "a/0"]) {
         mixed.lead_all(leader).await?;
         mixed.step(format!("node {leader} splits a shard at {split_key}"));
