@@ -1,4 +1,8 @@
-//! Whoever reads as a consumer is told each change until it is acknowledged, and what is written with an acknowledgement is written once.
+//! Consumer groups deliver each change until a member acknowledges it, and a write that is made with the
+//! acknowledgement is applied exactly once.
+//!
+//! This holds while members join, crash or pause, nodes fail, and shards split and merge. A member whose lease has
+//! expired cannot acknowledge. A restore does not rewind a consumer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,13 +28,13 @@ const KEYS: u64 = 8;
 /// Leaves CPU time to the tests that run beside this one.
 const GATE_WRITE_PAUSE: Duration = Duration::from_millis(100);
 
-/// For a dead member to be missed.
+/// The lease TTL of a member that dies or pauses, after which its parts are reassigned.
 const LEASE: Duration = Duration::from_secs(1);
 
-/// The number that each key was given last.
+/// The last number that was written to each key.
 type Numbers = BTreeMap<String, u64>;
 
-/// Counts each key up until it is told to stop.
+/// Writes increasing numbers to each of the writer's keys until `ended` is set.
 async fn count(keys: Keyspace, writer: u64, ended: Arc<AtomicBool>) -> Result<Numbers> {
     let mut numbers = Numbers::new();
     while !ended.load(Ordering::Relaxed) {
@@ -47,25 +51,25 @@ async fn count(keys: Keyspace, writer: u64, ended: Arc<AtomicBool>) -> Result<Nu
     Ok(numbers)
 }
 
-/// How many changes of each key were taken in, and which number the last one had.
+/// Returns how many changes of a key were processed, and the number in the last one.
 async fn seen(keys: &Keyspace, key: &str) -> Result<(u64, u64)> {
     let Some(entry) = keys.get(format!("seen/{key}")).timeout(HANG_TIMEOUT).await? else { return Ok((0, 0)) };
-    let (changes, last) = std::str::from_utf8(&entry.value)?.split_once(' ').context("two numbers")?;
+    let (changes, last) = std::str::from_utf8(&entry.value)?.split_once(' ').context("the value is not two numbers")?;
     Ok((changes.parse()?, last.parse()?))
 }
 
-/// Writes what was seen of each key with the acknowledgement; whether that was taken.
-async fn take_in(keys: &Keyspace, mut delivery: Delivery) -> Result<bool> {
+/// Acknowledges a delivery together with a write of each key's progress. Returns whether the acknowledgement succeeded.
+async fn process_delivery(keys: &Keyspace, mut delivery: Delivery) -> Result<bool> {
     let (mut all, mut gap) = (BTreeMap::new(), None);
     for event in delivery.events() {
         let key = String::from_utf8(event.key().to_vec())?;
-        let number: u64 = std::str::from_utf8(event.value().context("nothing is deleted")?)?.parse()?;
+        let number: u64 = std::str::from_utf8(event.value().context("a deletion was delivered")?)?.parse()?;
         let (changes, last) = match all.get(&key) {
             Some(seen) => *seen,
             None => seen(keys, &key).await?,
         };
         if number != last + 1 {
-            gap = Some(format!("{key} is told as {number} after {last}"));
+            gap = Some(format!("{key} was delivered as {number} after {last}"));
         }
         all.insert(key, (changes + 1, number));
     }
@@ -73,7 +77,8 @@ async fn take_in(keys: &Keyspace, mut delivery: Delivery) -> Result<bool> {
         batch.put(format!("seen/{key}"), format!("{changes} {last}"))
     };
     match delivery.acknowledge_with(all.iter().fold(keys.batch(), put)).await {
-        // One that has lost the part may have seen what the next one wrote.
+        // A gap is an error only if the acknowledgement succeeds. A member that has lost the part may have read the
+        // progress of its successor.
         Ok(_) => gap.map_or(Ok(true), |gap| bail!(gap)),
         Err(_) => Ok(false),
     }
@@ -81,25 +86,28 @@ async fn take_in(keys: &Keyspace, mut delivery: Delivery) -> Result<bool> {
 
 async fn work(keys: Keyspace, consumer: Arc<Consumer>, taken: Arc<AtomicBool>) -> Result<()> {
     loop {
-        if take_in(&keys, consumer.next().await?).await? {
+        if process_delivery(&keys, consumer.next().await?).await? {
             taken.store(true, Ordering::Relaxed);
         }
     }
 }
 
-/// A member that works until its task is ended; and whether it was given anything by then.
-async fn member(keys: &Keyspace, workers: &mut JoinSet<Result<()>>) -> Result<(Arc<Consumer>, Arc<AtomicBool>)> {
+/// Starts a member that runs until its task is aborted. The returned flag is set once it has acknowledged a delivery.
+async fn start_member(keys: &Keyspace, workers: &mut JoinSet<Result<()>>) -> Result<(Arc<Consumer>, Arc<AtomicBool>)> {
     let consumer = Arc::new(keys.consumer("counts").prefix("count/").lease(LEASE * 5).await?);
     let taken = Arc::new(AtomicBool::new(false));
     workers.spawn(work(keys.clone(), Arc::clone(&consumer), Arc::clone(&taken)));
     Ok((consumer, taken))
 }
 
-async fn until_all_is_seen(keys: &Keyspace, last: &Numbers) -> Result<()> {
-    wait::until("all changes to be taken in once", HANG_TIMEOUT, || async {
+async fn await_all_processed(keys: &Keyspace, last: &Numbers) -> Result<()> {
+    wait::until("all changes to be processed exactly once", HANG_TIMEOUT, || async {
         for (key, number) in last {
             let seen = seen(keys, key).await?;
-            ensure!(seen == (*number, *number), "{key} was written {number} times, and taken in as {seen:?}");
+            ensure!(
+                seen == (*number, *number),
+                "{key} was written {number} times, but its processed count and last number are {seen:?}"
+            );
         }
         Ok(())
     })
@@ -111,14 +119,14 @@ async fn each_change_is_taken_in_once_and_in_order_while_members_nodes_and_shard
     let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
     let (client, ended) = (cluster.client().await?, Arc::new(AtomicBool::new(false)));
     let (keys, mut workers) = (client.keyspace("default"), JoinSet::new());
-    let (_first, first_has) = member(&keys, &mut workers).await?;
-    // A shard is cut between keys that it has.
+    let (_first, first_has_acknowledged) = start_member(&keys, &mut workers).await?;
+    // A shard needs keys to choose a split point.
     (0..32).fold(client.batch(), |batch, key| batch.put(format!("other/{key}"), "")).await?;
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
         writers.spawn(count(keys.clone(), writer, Arc::clone(&ended)));
     }
-    // One joins, and goes without a word.
+    // A member joins, and then crashes without leaving the group.
     let dying = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let client = cluster.client().await?;
     let died = dying.spawn(async move {
@@ -131,22 +139,22 @@ async fn each_change_is_taken_in_once_and_in_order_while_members_nodes_and_shard
         }
         Ok::<_, anyhow::Error>(workers)
     });
-    let _workers = timeout(HANG_TIMEOUT, died).await.context("it is given nothing")???;
+    let _workers = timeout(HANG_TIMEOUT, died).await.context("the crashing member received no delivery")???;
     dying.shutdown_background();
     let mut admin = cluster.admin().await?;
-    let shard = *admin.shard_ids("default").await?.first().context("it has shards")?;
+    let shard = *admin.shard_ids("default").await?.first().context("the keyspace has no shard")?;
     admin.cut(shard, "").await?;
-    // One joins and leaves in order, while a node is lost.
+    // Another member joins and leaves gracefully while a node is down.
     let mut second_workers = JoinSet::new();
-    let (second, second_has) = member(&keys, &mut second_workers).await?;
+    let (second, second_has_acknowledged) = start_member(&keys, &mut second_workers).await?;
     cluster.node_mut(2).kill().await?;
-    wait::until("the second to have its share", HANG_TIMEOUT, || async {
-        ensure!(second_has.load(Ordering::Relaxed), "it was given nothing");
+    wait::until("the second member to process a delivery", HANG_TIMEOUT, || async {
+        ensure!(second_has_acknowledged.load(Ordering::Relaxed), "it has acknowledged none");
         Ok(())
     })
     .await?;
     second_workers.shutdown().await;
-    Arc::into_inner(second).context("nobody else has it")?.leave().await;
+    Arc::into_inner(second).context("the consumer is still shared")?.leave().await;
     cluster.start_missing().await?;
     cluster.ready().await?;
     cluster.admin().await?.join(shard).await?;
@@ -155,19 +163,19 @@ async fn each_change_is_taken_in_once_and_in_order_while_members_nodes_and_shard
     while let Some(written) = writers.join_next().await {
         last.extend(written??);
     }
-    let all = until_all_is_seen(&keys, &last).await;
+    let all = await_all_processed(&keys, &last).await;
     if let Some(ended) = workers.try_join_next() {
         ended??;
-        bail!("a member ended by itself");
+        bail!("a member stopped unexpectedly");
     }
     all?;
-    ensure!(first_has.load(Ordering::Relaxed));
+    ensure!(first_has_acknowledged.load(Ordering::Relaxed));
     println!("{} changes", last.values().sum::<u64>());
     workers.shutdown().await;
     cluster.finish().await
 }
 
-/// Its process stands still: neither does it renew its place nor know that others have its part.
+/// The old member's runtime is paused, so it neither renews its lease nor learns that its part was reassigned.
 #[test]
 fn whoever_is_paused_beyond_its_lease_acknowledges_nothing_that_others_were_given() -> Result<()> {
     let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
@@ -195,22 +203,22 @@ fn whoever_is_paused_beyond_its_lease_acknowledges_nothing_that_others_were_give
                 .is_err_and(|error| error.to_string().contains("belongs to keyspace"))
         );
         let refused = again.acknowledge_with(client.batch().require_exists("no such key").put("result", "x")).await?;
-        ensure!(!refused.applied(), "a condition does not hold, and it can be tried again");
+        ensure!(!refused.applied(), "a batch with a failed condition was applied");
         ensure!(again.acknowledge_with(client.batch().put("result", "new")).await?.applied());
         new.leave().await;
         Ok(())
     })?;
     paused.block_on(async {
         let refused = late.acknowledge_with(client.batch().put("result", "old")).await;
-        let error = refused.err().context("it comes too late")?;
+        let error = refused.err().context("the late acknowledgement succeeded")?;
         ensure!(error.to_string().contains("moved to another member"), "{error}");
-        ensure!(client.get("result").await?.context("it was written")?.value == "new");
+        ensure!(client.get("result").await?.context("the result is missing")?.value == "new");
         Ok(())
     })?;
     others.block_on(cluster.finish())
 }
 
-/// Adds up what came, in transactions that acknowledge it.
+/// Adds the number of delivered events to `sum`, in a transaction that also acknowledges the delivery.
 async fn add_up(client: &Client, delivery: Delivery) -> Result<()> {
     let delivery = Arc::new(delivery);
     let added = client.transaction(move |transaction: Transaction| {
@@ -238,40 +246,46 @@ async fn in_a_range_keyspace_parts_share_the_keys_and_transactions_acknowledge_w
     for name in &names {
         client.put(name, "1").await?;
     }
-    let (mut parts, mut came, mut is_given_up) = (BTreeMap::new(), Vec::new(), false);
-    while came.len() < names.len() {
-        let delivery = timeout(HANG_TIMEOUT, consumer.next()).await.context("nothing more comes")??;
-        if came.len() >= 20 && !is_given_up {
-            // It comes again.
-            is_given_up = true;
+    let (mut parts, mut received, mut has_dropped_one) = (BTreeMap::new(), Vec::new(), false);
+    while received.len() < names.len() {
+        let delivery = timeout(HANG_TIMEOUT, consumer.next()).await.context("no further delivery arrived")??;
+        if received.len() >= 20 && !has_dropped_one {
+            // A delivery that is dropped without an acknowledgement is delivered again.
+            has_dropped_one = true;
             continue;
         }
         for event in delivery.events() {
             let key = String::from_utf8(event.key().to_vec())?;
             let tag = key.split('/').next().unwrap_or_default().to_owned();
-            ensure!(*parts.entry(tag).or_insert(delivery.part()) == delivery.part(), "one tag stays in one part");
-            came.push(key);
+            ensure!(
+                *parts.entry(tag).or_insert(delivery.part()) == delivery.part(),
+                "the keys of one hash tag are in different parts"
+            );
+            received.push(key);
         }
         add_up(&client, delivery).await?;
     }
     consumer.leave().await;
-    ensure!(came.iter().collect::<BTreeSet<_>>() == names.iter().collect(), "{came:?}");
-    ensure!(came.len() == names.len() && parts.values().collect::<BTreeSet<_>>().len() > 1, "{came:?} in {parts:?}");
-    let sum = client.get("sum").await?.context("it was written")?.value.len();
+    ensure!(received.iter().collect::<BTreeSet<_>>() == names.iter().collect(), "{received:?}");
+    ensure!(
+        received.len() == names.len() && parts.values().collect::<BTreeSet<_>>().len() > 1,
+        "{received:?} in {parts:?}"
+    );
+    let sum = client.get("sum").await?.context("the sum is missing")?.value.len();
     ensure!(sum == names.len(), "{sum} changes were added up");
-    let left = client.consumer("sums").state().await?.context("it outlives its members")?;
+    let left = client.consumer("sums").state().await?.context("the consumer ended with its last member")?;
     ensure!(left.members.is_empty() && left.parts.iter().all(|part| part.reader.is_none() && part.waiting.is_none()));
 
-    // What acknowledges is no change, or there would be no end of them.
+    // The writes of acknowledgements are not delivered. Otherwise each acknowledgement would cause another delivery.
     let mut changes = 0;
-    let patience = |changes| if changes > names.len() { Duration::from_secs(2) } else { HANG_TIMEOUT };
-    while let Ok(delivery) = timeout(patience(changes), everything.next()).await {
+    let next_timeout = |changes| if changes > names.len() { Duration::from_secs(2) } else { HANG_TIMEOUT };
+    while let Ok(delivery) = timeout(next_timeout(changes), everything.next()).await {
         let delivery = delivery?;
         ensure!(delivery.events().iter().all(|event| !event.key().starts_with(b"consumer:")), "{delivery:?}");
         changes += delivery.events().len();
         delivery.acknowledge().await?;
     }
-    ensure!(changes > names.len(), "{changes} came");
+    ensure!(changes > names.len(), "only {changes} changes were delivered");
     everything.leave().await;
     cluster.finish().await
 }
@@ -290,8 +304,8 @@ async fn end_claims(client: &Client, consumer: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
-    let (client, endpoints, folder) = (cluster.client().await?, cluster.endpoints(), tempfile::tempdir()?);
-    let log = folder.path().join("log");
+    let (client, endpoints, directory) = (cluster.client().await?, cluster.endpoints(), tempfile::tempdir()?);
+    let log = directory.path().join("log");
     let lines = || -> BTreeSet<String> {
         std::fs::read_to_string(&log).unwrap_or_default().lines().map(str::to_owned).collect()
     };
@@ -299,7 +313,7 @@ async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() 
     // In the gate the lease must outlast any stall, so the test ends it after the kill.
     let lease = choose("1h", "5s");
     let read = ["consumer", "read", "jobs", "--prefix", "job/", "--owner", "first", "--lease", lease, "--", "sh", "-c"];
-    // It is not done for as long as its reader lives.
+    // This command does not finish while its kvctl is alive.
     let slow = note("first", "while kill -0 $PPID; do sleep 0.1; done");
     let mut first = kvctl::start(&endpoints, &[&read[..], &[slow.as_str()]].concat())?;
     let show = || async {
@@ -308,13 +322,13 @@ async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() 
     };
     wait::until("all parts to be read", HANG_TIMEOUT, || async {
         let shown = show().await?;
-        let parts = shown["parts"].as_array().context("it has parts")?;
+        let parts = shown["parts"].as_array().context("the output has no parts")?;
         ensure!(parts.len() == 8 && parts.iter().all(|part| part["reader"] == "first"), "{shown}");
         Ok(())
     })
     .await?;
     client.put("job/1", "a").await?;
-    wait::until("the first to begin", HANG_TIMEOUT, || async {
+    wait::until("the first member's command to start", HANG_TIMEOUT, || async {
         ensure!(lines().contains("first put job/1 a"), "{:?}", lines());
         Ok(())
     })
@@ -342,7 +356,7 @@ async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() 
     let other = kvctl::expect(&endpoints, &["consumer", "read", "jobs", "--prefix", "other"], 2).await?;
     ensure!(other.stderr.contains("watches keys that begin with \"job/\""), "{}", other.stderr);
     for node in 1..=3 {
-        // Memory is all that knows of changes, and what a log still holds.
+        // Without retention, changes exist only in memory and in the remaining log, so the restarts discard them.
         cluster.node_mut(node).stop().await?;
         cluster.restart(node).await?;
     }

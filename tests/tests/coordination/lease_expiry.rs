@@ -1,4 +1,4 @@
-//! The keys of leases that end together are deleted together, in few log entries and also across a failover.
+//! When many leases end together, their keys are deleted promptly and in few log entries, even across a failover.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -22,7 +22,7 @@ const DELETED_WITHIN: Duration = Duration::from_secs(3);
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Operations of one request.
+/// The number of operations in one request.
 const BATCH: usize = 2000;
 
 fn groups(ids: RangeInclusive<u64>) -> Vec<Vec<LeaseId>> {

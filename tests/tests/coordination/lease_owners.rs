@@ -1,4 +1,8 @@
-//! A lease belongs to its user, and a role on a prefix has leases, locks and consumers without further grants.
+//! Authorization of leases, locks and consumers.
+//!
+//! A lease belongs to the user that created it. A role with a key prefix can use leases, locks and consumers without
+//! further grants, and other roles can neither read nor change them. A grant on `lease:` ends no lease with keys that
+//! its user may not write. A restore brings back no lease or lock.
 
 use std::time::Duration;
 
@@ -18,7 +22,7 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, limit};
 
-/// No lease ends by itself during a test.
+/// A TTL with which no lease expires during a test.
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// An encrypted keyspace of several shards.
@@ -67,7 +71,8 @@ async fn listed(keyspace: &Keyspace) -> Result<Vec<LeaseId>> {
     Ok(leases)
 }
 
-/// Tries every kind of write that would end a lease that is not the caller's. `prefix` is one that the caller may write.
+/// Tries every kind of write that would end a lease that is not the caller's. `prefix` is one that the caller may
+/// write.
 async fn cannot_change(caller: &Keyspace, prefix: &str, lease: LeaseId) -> Result<()> {
     let key = lease.key();
     ensure!(is_denied(caller.revoke_lease(lease).await));

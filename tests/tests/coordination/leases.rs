@@ -1,4 +1,5 @@
-//! Keys live as long as their lease, which ends neither early nor late: not by a new leader, nor by an outage.
+//! Keys live as long as their lease, and a lease expires neither early nor late, even after a failover or an outage of
+//! the whole cluster.
 
 use std::time::Duration;
 
@@ -12,39 +13,39 @@ use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, limit};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Of a lease that is renewed.
+/// The TTL of a lease that is renewed.
 const TTL: Duration = Duration::from_secs(6);
 
-/// Of one that nobody renews.
-const BRIEF: Duration = Duration::from_secs(3);
+/// The TTL of a lease that is not renewed.
+const SHORT_TTL: Duration = Duration::from_secs(3);
 
 /// Keys are deleted "within about a second" after their lease has ended.
 const DELETED_WITHIN: Duration = Duration::from_secs(3);
 
-/// A new leader ends no lease for this long.
+/// A new leader expires no lease for this long.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// The most that an outage takes from a lease.
+/// The most time that a lease loses through an outage.
 const OUTAGE_COST: Duration = Duration::from_secs(10);
 
-/// Keys that lie in several shards.
+/// Enough keys to span several shards.
 const KEYS: usize = 12;
 
-async fn present(client: &Client) -> Result<usize> {
+async fn count_keys(client: &Client) -> Result<usize> {
     let found = client.batch_get((0..KEYS).map(|key| format!("service/{key}"))).await?;
     Ok(found.into_iter().flatten().count())
 }
 
-/// Waits until all keys are deleted, which the long tier demands within `promised`.
-async fn gone(client: &Client, promised: Duration) -> Result<Duration> {
+/// Waits until all keys are deleted, and returns how long that took. The long tier enforces `deadline`.
+async fn await_deleted(client: &Client, deadline: Duration) -> Result<Duration> {
     let begun = Instant::now();
     let all = async {
-        while present(client).await? > 0 {
+        while count_keys(client).await? > 0 {
             sleep(Duration::from_millis(50)).await;
         }
         Ok::<_, anyhow::Error>(())
     };
-    timeout(limit(promised), all).await.context("the keys outlive their lease")??;
+    timeout(limit(deadline), all).await.context("the keys outlive their lease")??;
     Ok(begun.elapsed())
 }
 
@@ -55,8 +56,10 @@ async fn write(client: &Client, lease: LeaseId) -> Result<()> {
     Ok(())
 }
 
-/// Kills node 1 and checks that a renewed lease keeps its keys for longer than its TTL. In the gate, a lease that ended while
-/// the machine stalled for a whole renewal interval was not renewed in time, and one with twice the TTL takes its place.
+/// Kills node 1 and checks that a renewed lease keeps its keys for longer than its TTL.
+///
+/// In the gate, the machine may stall for a whole renewal interval, so that the lease expires legitimately. The check
+/// is then repeated with twice the TTL.
 async fn outlive_ttl(cluster: &mut Cluster, client: &Client) -> Result<Lease> {
     let mut ttl = TTL;
     loop {
@@ -66,7 +69,7 @@ async fn outlive_ttl(cluster: &mut Cluster, client: &Client) -> Result<Lease> {
         if cluster.node(1).is_started() {
             cluster.node_mut(1).kill().await?;
         }
-        // Keys go within a second of their lease.
+        // If the lease expired, its keys would be deleted within a second.
         let end = Instant::now() + ttl + Duration::from_secs(2);
         let mut longest_stall = Duration::ZERO;
         while answered < end {
@@ -75,7 +78,7 @@ async fn outlive_ttl(cluster: &mut Cluster, client: &Client) -> Result<Lease> {
             longest_stall = longest_stall.max(answered.elapsed());
             answered = Instant::now();
         }
-        let there = present(client).await?;
+        let there = count_keys(client).await?;
         let listed = client.keyspace("default").leases().await?;
         if there == KEYS && kept.is_alive() {
             ensure!(listed.len() == 1 && listed.iter().all(|one| one.id == kept.id() && one.left <= ttl), "{listed:?}");
@@ -96,25 +99,30 @@ async fn keys_of_several_shards_live_as_long_as_their_lease() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().shards(4)).await?;
     let client = cluster.client().await?;
     outlive_ttl(&mut cluster, &client).await?.revoke().await?;
-    println!("gone {:?} after the lease was revoked", gone(&client, DELETED_WITHIN).await?);
+    println!("the keys were deleted {:?} after the lease was revoked", await_deleted(&client, DELETED_WITHIN).await?);
 
-    let asked = Instant::now();
-    let left = client.lease(BRIEF).grant().await?;
+    let requested_at = Instant::now();
+    let left = client.lease(SHORT_TTL).grant().await?;
     write(&client, left).await?;
     client.put("service/0", "for good").await?;
     let others = async {
         loop {
-            let there = present(&client).await?;
-            ensure!(there == KEYS || asked.elapsed() >= BRIEF, "only {there} are there before its time is over");
+            let there = count_keys(&client).await?;
+            ensure!(
+                there == KEYS || requested_at.elapsed() >= SHORT_TTL,
+                "only {there} keys exist before the lease has expired"
+            );
             if there <= 1 {
                 return Ok(());
             }
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(limit(BRIEF + GRACE + DELETED_WITHIN), others).await.context("nobody renews it")??;
+    timeout(limit(SHORT_TTL + GRACE + DELETED_WITHIN), others)
+        .await
+        .context("the keys of an unrenewed lease were not deleted")??;
     sleep(Duration::from_secs(1)).await;
-    ensure!(present(&client).await? == 1, "one was written again without it");
+    ensure!(count_keys(&client).await? == 1, "exactly the key that was rewritten without the lease must remain");
     ensure!(client.keyspace("default").renew_lease(left).await?.is_none());
     cluster.start_missing().await?;
     cluster.finish().await
@@ -137,7 +145,7 @@ async fn an_outage_takes_no_more_than_seconds_from_a_lease() -> Result<()> {
     sleep(LONG).await;
     let restarted = Instant::now();
     let uptime = || up_before + restarted.elapsed();
-    // No lease may end within the grace period. On a slow machine the test may look later than that.
+    // No lease may expire within the grace period. On a slow machine, the test may check only after that period.
     let is_late = || !kv_tier::is_long() && uptime() >= GRACE;
     cluster.start_missing().await?;
 
@@ -154,7 +162,7 @@ async fn an_outage_takes_no_more_than_seconds_from_a_lease() -> Result<()> {
     let survival = async {
         cluster.ready().await?;
         let client = cluster.client().await?;
-        ensure!(present(&client).await? == 1 || is_late(), "it had no chance to be renewed");
+        ensure!(count_keys(&client).await? == 1 || is_late(), "a lease expired before its owner could renew it");
         anyhow::Ok(client)
     };
     let ((), client) = tokio::try_join!(renewal, survival)?;
@@ -164,13 +172,13 @@ async fn an_outage_takes_no_more_than_seconds_from_a_lease() -> Result<()> {
     ensure!(left + OUTAGE_COST + uptime() >= HOUR, "{left:?} of an hour are left after {:?} of uptime", uptime());
     ensure!(
         listed.iter().all(|one| one.id == kept.id() || one.left + LONG / 2 < one.ttl),
-        "its time began anew: {listed:?}"
+        "the restart reset a lease's remaining time: {listed:?}"
     );
-    let promised = LONG - OUTAGE_COST + GRACE + DELETED_WITHIN;
-    println!("gone {:?} after the outage", gone(&client, promised).await?);
+    let deadline = LONG - OUTAGE_COST + GRACE + DELETED_WITHIN;
+    println!("the keys were deleted {:?} after the outage", await_deleted(&client, deadline).await?);
     let is_there = client.get("kept").await?.is_some();
     let is_alive = kept.is_alive();
-    ensure!(is_alive || !kv_tier::is_long(), "its owner came back in time");
+    ensure!(is_alive || !kv_tier::is_long(), "a lease expired although its owner reconnected in time");
     ensure!(is_there || !is_alive, "a lease that is alive has lost its key");
     cluster.finish().await
 }

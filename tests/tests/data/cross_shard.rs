@@ -1,4 +1,7 @@
-//! The coordinator of multi-shard requests hides merges and splits from clients, and completes snapshots beside writers.
+//! The coordinator of multi-shard requests hides merges and splits from clients.
+//!
+//! Snapshots complete despite concurrent writers, and a snapshot that waits for an unavailable shard does not block
+//! writes to the others.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -24,7 +27,7 @@ fn put(key: String) -> WriteOperation {
     WriteOperation { operation: Some(Operation::Put(PutOperation { key: key.into(), ..Default::default() })) }
 }
 
-/// Sends batches that name no shard until `done`. Only errors that ask the client to retry are allowed.
+/// Sends batches that name no shard until `done`. Only retryable errors are allowed.
 async fn send(address: &str, id: u8, has_session: bool, pause: &Cell<Duration>, done: &Cell<bool>) -> Result<()> {
     let mut kv = raw::kv(address).await?;
     let (mut sequence, mut served) = (0, 0);
@@ -116,7 +119,8 @@ async fn snapshots_complete_beside_multi_shard_writers_on_a_slow_disk() -> Resul
     cluster.finish_storm().await
 }
 
-/// A batch that includes an unavailable shard keeps its locks in the other shards, and a snapshot waits for these locks.
+/// A batch that includes an unavailable shard keeps its locks in the other shards, and a snapshot waits for these
+/// locks.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_that_an_outage_blocks_does_not_block_batches_of_available_shards() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().shards(1)).await?;
@@ -139,7 +143,8 @@ async fn a_snapshot_that_an_outage_blocks_does_not_block_batches_of_available_sh
     let header = raw::header().map(|header| RequestHeader { keyspace: KEYSPACE.into(), ..header });
     let operations = vec![put(format!("{first}/locked")), put(format!("{lost}/locked"))];
     let batch = BatchWriteRequest { header: header.clone(), conditions: Vec::new(), operations };
-    let error = ServiceError::from_status(&kv.batch_write(batch).await.err().context("a lost shard took a write")?);
+    let error =
+        ServiceError::from_status(&kv.batch_write(batch).await.err().context("an unavailable shard accepted a write")?);
     ensure!(error.outcome() == Outcome::Unknown, "{error:?}");
 
     let header = header.map(|header| RequestHeader { timeout_ms: TIMEOUT_MS_MAX, ..header });

@@ -1,4 +1,5 @@
-//! Keys that expire are gone for every reader at their time, whoever leads then, and are removed soon after.
+//! TTLs: an expired key is invisible to every kind of read, under any leader and on an isolated replica. It never
+//! reappears, and all replicas soon remove it from disk.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -15,11 +16,11 @@ use kv_tests::recorder::Recorder;
 use kv_tests::wait;
 use kv_tier::{choose, limit};
 
-/// From the last write until keys with a TTL of [`BRIEF`] are removed, in the long tier.
+/// From the last write until keys with a TTL of [`SHORT_TTL`] are removed, in the long tier.
 const REMOVED_WITHIN: Duration = Duration::from_secs(30);
-const BRIEF: Duration = Duration::from_secs(2);
+const SHORT_TTL: Duration = Duration::from_secs(2);
 
-/// Whether a key is there, as each kind of request sees it.
+/// Returns whether a scan, a batch get, a get and a condition each find the key.
 async fn seen(client: &Client, key: &str) -> Result<[bool; 4]> {
     let scanned = client.scan().prefix(key).stream().try_collect::<Vec<_>>().await?;
     let batch = client.batch_get([key]).await?;
@@ -28,10 +29,10 @@ async fn seen(client: &Client, key: &str) -> Result<[bool; 4]> {
     Ok([!scanned.is_empty(), batch.iter().any(Option::is_some), got, expected.applied()])
 }
 
-/// Writes the keys `kept` and `changed` with a short TTL, then removes the TTL of the first and extends that of the second.
-/// Returns the TTL that they were written with: in the gate it is doubled if the machine was too slow for it.
-async fn write_and_prolong(client: &Client) -> Result<Duration> {
-    let mut ttl = BRIEF;
+/// Writes the keys `kept` and `changed` with a short TTL, then removes the TTL of the first and extends that of the
+/// second. Returns the TTL that they were written with: in the gate it is doubled if the machine was too slow for it.
+async fn write_and_extend_ttls(client: &Client) -> Result<Duration> {
+    let mut ttl = SHORT_TTL;
     loop {
         let began = Instant::now();
         for key in ["kept", "changed"] {
@@ -51,10 +52,10 @@ async fn a_key_that_expired_is_there_for_no_request_and_does_not_come_back() -> 
     let mut cluster = Cluster::of_three().await?;
     let client = cluster.client().await?;
     client.put("hour", "v").ttl(Duration::from_secs(3600)).await?;
-    client.put("brief", "v").ttl(BRIEF).await?;
-    let longest_ttl = write_and_prolong(&client).await?;
+    client.put("brief", "v").ttl(SHORT_TTL).await?;
+    let longest_ttl = write_and_extend_ttls(&client).await?;
     client.put("forever", "v").await?;
-    ensure!(client.expire("forever", BRIEF).await? && !client.persist("nowhere").await?);
+    ensure!(client.expire("forever", SHORT_TTL).await? && !client.persist("nowhere").await?);
     ensure!(client.ttl("kept").await? == Some(TimeToLive::Forever) && client.ttl("nowhere").await?.is_none());
     let left = client.ttl("hour").await?;
     ensure!(matches!(left, Some(TimeToLive::Left(left)) if left > Duration::from_secs(3500)), "{left:?}");
@@ -62,14 +63,14 @@ async fn a_key_that_expired_is_there_for_no_request_and_does_not_come_back() -> 
     tokio::time::sleep(longest_ttl).await;
     for key in ["brief", "forever"] {
         let seen = seen(&client, key).await?;
-        ensure!(seen == [false; 4], "{key} is there for a scan, a batch, a get, a condition: {seen:?}");
+        ensure!(seen == [false; 4], "whether a scan, a batch, a get and a condition find {key}: {seen:?}");
     }
     for key in ["hour", "kept", "changed"] {
         let seen = seen(&client, key).await?;
-        ensure!(seen == [true; 4], "{key} is there for a scan, a batch, a get, a condition: {seen:?}");
+        ensure!(seen == [true; 4], "whether a scan, a batch, a get and a condition find {key}: {seen:?}");
     }
 
-    // Whoever leads next, also after all began anew.
+    // The keys stay expired under a new leader, and after a restart of all nodes.
     let mut admin = cluster.admin().await?;
     let shards = admin.shards("default").await?;
     for shard in shards.iter().filter_map(|listing| listing.shard.as_ref()) {
@@ -90,21 +91,21 @@ async fn a_key_that_expired_is_there_for_no_request_and_does_not_come_back() -> 
     cluster.finish().await
 }
 
-/// It hears of no time but its own.
+/// The remaining node receives no timestamps from a leader, so it must use its own clock.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_alone_shows_no_key_that_has_expired_either() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let client = cluster.client().await?;
     client.put("kept", "v").await?;
-    client.put("brief", "v").ttl(BRIEF * 3).await?;
+    client.put("brief", "v").ttl(SHORT_TTL * 3).await?;
     let written = Instant::now();
-    // On all replicas.
+    // Waits until all replicas have the keys.
     replicas::check_all(&cluster, &Recorder::new(0)).await?;
     cluster.node_mut(1).kill().await?;
     cluster.node_mut(2).kill().await?;
     // If the log has passed the key's expiry, the checks below still hold but do not test the node's own clock.
-    ensure!(!kv_tier::is_long() || written.elapsed() < BRIEF * 3, "the log may have passed the key's expiry");
-    tokio::time::sleep((BRIEF * 3).saturating_sub(written.elapsed())).await;
+    ensure!(!kv_tier::is_long() || written.elapsed() < SHORT_TTL * 3, "the log may have passed the key's expiry");
+    tokio::time::sleep((SHORT_TTL * 3).saturating_sub(written.elapsed())).await;
     let stale = Consistency::Stale { max: Duration::ZERO };
     ensure!(client.get("kept").consistency(stale).await?.is_some());
     ensure!(client.get("brief").consistency(stale).await?.is_none());
@@ -120,7 +121,7 @@ async fn a_node_that_is_alone_shows_no_key_that_has_expired_either() -> Result<(
 fn stored_keys(data_dir: &Path, parts: [&str; 2]) -> Result<[u64; 2]> {
     let options = rocksdb::Options::default();
     let database = rocksdb::DB::open_cf_for_read_only(&options, data_dir.join("data"), ["latest"], false)?;
-    let latest = database.cf_handle("latest").context("there is no table of values")?;
+    let latest = database.cf_handle("latest").context("no column family `latest`")?;
     let mut counts = [0; 2];
     for row in database.iterator_cf(latest, rocksdb::IteratorMode::Start) {
         let (key, _) = row?;
@@ -145,7 +146,7 @@ async fn many_keys_that_expire_together_are_removed_on_all_replicas() -> Result<
     let client = cluster.client().await?;
     let put = |number: u64| {
         let client = client.clone();
-        async move { client.put(format!("brief-{number}"), "v").ttl(BRIEF).await }
+        async move { client.put(format!("brief-{number}"), "v").ttl(SHORT_TTL).await }
     };
     for first in (0..keys).step_by(usize::try_from(writes_at_once)?) {
         futures::future::try_join_all((first..first + writes_at_once).map(put)).await?;
@@ -154,12 +155,12 @@ async fn many_keys_that_expire_together_are_removed_on_all_replicas() -> Result<
     for number in 0..MARKERS {
         client.put(format!("marker-{number}"), "v").await?;
     }
-    wait::until("all of them to be removed", limit(REMOVED_WITHIN), || async {
+    wait::until("all expired keys to be removed", limit(REMOVED_WITHIN), || async {
         let removed = cluster.counted("kv_keys_expired_total").await?;
         let replaced = cluster.counted("kv_elections_won_total").await? - elections;
         ensure!(
             removed > 0 && removed + replaced * AT_ONCE >= keys,
-            "{removed} are, and {replaced} leaders were replaced"
+            "{removed} keys are removed, and {replaced} leaders were replaced"
         );
         // A node flushes only if its log has grown since the last flush.
         client.put("flush", "v").await?;

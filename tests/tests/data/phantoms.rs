@@ -1,6 +1,7 @@
-//! What a transaction went by when it scanned a range, or found nothing, still holds when it commits.
+//! Transactions prevent phantoms: a range that a transaction scanned, or a key that it found absent, is unchanged when
+//! it commits. A transaction's scans also see its own writes.
 //!
-//! Not here: transactions on keys that are there (transactions).
+//! Not here: transactions on existing keys (`transactions`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,11 +19,11 @@ use kv_tests::{gate, wait};
 use kv_tier::{HANG_TIMEOUT, choose, limit};
 use tokio::task::JoinSet;
 
-/// Longer than an election and what a dead coordinator leaves behind.
-const WITHIN: Duration = Duration::from_secs(20);
+/// Longer than an election plus the recovery of a crashed coordinator's transactions.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(20);
 const SEATS: usize = 3;
 
-/// Three shards, and keys in order over all of them.
+/// Creates a range keyspace of three shards.
 async fn ordered(cluster: &Cluster) -> Result<Keyspace> {
     let request = CreateKeyspaceRequest {
         name: "ordered".to_owned(),
@@ -35,8 +36,9 @@ async fn ordered(cluster: &Cluster) -> Result<Keyspace> {
     Ok(cluster.client().await?.keyspace("ordered"))
 }
 
-/// Takes a seat wherever the room has one, or clears a full room; gives how many were taken before.
-async fn sit(room: Transaction, seat: String) -> Result<usize, Error> {
+/// Inserts a key if the keyspace has fewer than [`SEATS`], and otherwise deletes all keys. Returns the number of keys
+/// that the scan found. A phantom would let that number exceed [`SEATS`].
+async fn take_seat(room: Transaction, seat: String) -> Result<usize, Error> {
     let taken = room.scan().await?;
     if taken.len() < SEATS {
         room.put(seat, "taken");
@@ -46,11 +48,11 @@ async fn sit(room: Transaction, seat: String) -> Result<usize, Error> {
     Ok(taken.len())
 }
 
-/// Waits until the room was found full several more times.
-async fn fills(full: &AtomicU64) -> Result<()> {
+/// Waits until transactions have found all seats taken several more times.
+async fn await_full_rooms(full: &AtomicU64) -> Result<()> {
     let goal = full.load(Ordering::Relaxed) + choose(5, 30);
     wait::until(&format!("the room to be full {goal} times"), HANG_TIMEOUT, || async {
-        ensure!(full.load(Ordering::Relaxed) >= goal, "it was full {full:?} times");
+        ensure!(full.load(Ordering::Relaxed) >= goal, "the room was full {full:?} times");
         Ok(())
     })
     .await
@@ -61,16 +63,18 @@ async fn nobody_joins_a_range_unseen_that_others_went_by() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default()).await?;
     let room = ordered(&cluster).await?;
     let (ended, numbers, full) = <(Arc<AtomicBool>, Arc<AtomicU64>, Arc<AtomicU64>)>::default();
-    let mut people = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for _ in 0..4 {
         let (room, ended, numbers, full) = (room.clone(), ended.clone(), numbers.clone(), full.clone());
-        people.spawn(async move {
+        tasks.spawn(async move {
             while !ended.load(Ordering::Relaxed) {
                 let number = numbers.fetch_add(1, Ordering::Relaxed);
                 let letter = char::from(b'a' + u8::try_from(number * 7 % 26)?);
-                let taken =
-                    room.transaction(move |t| sit(t, format!("{letter}{number}"))).timeout(limit(WITHIN)).await?;
-                ensure!(taken <= SEATS, "{taken} people sit in {SEATS} seats");
+                let taken = room
+                    .transaction(move |t| take_seat(t, format!("{letter}{number}")))
+                    .timeout(limit(TRANSACTION_TIMEOUT))
+                    .await?;
+                ensure!(taken <= SEATS, "{taken} of {SEATS} seats are taken");
                 full.fetch_add(u64::from(taken == SEATS), Ordering::Relaxed);
                 gate::throttle().await;
             }
@@ -78,22 +82,22 @@ async fn nobody_joins_a_range_unseen_that_others_went_by() -> Result<()> {
         });
     }
     let filled = async {
-        fills(&full).await?;
+        await_full_rooms(&full).await?;
         cluster.node_mut(1).kill().await?;
         cluster.restart(1).await?;
-        fills(&full).await
+        await_full_rooms(&full).await
     }
     .await;
     ended.store(true, Ordering::Relaxed);
-    while let Some(one) = people.join_next().await {
+    while let Some(one) = tasks.join_next().await {
         one??;
     }
-    // After the tasks' errors, which may be its cause.
+    // Checked last, because a task's error may be the cause.
     filled?;
     cluster.finish().await
 }
 
-/// Neither is ever missing at the same moment, though each is half of the time.
+/// A writer atomically deletes one key and writes the other, so exactly one of them exists at any timestamp.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_keys_that_take_turns_are_never_both_gone() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(4)).await?;
@@ -110,15 +114,15 @@ async fn two_keys_that_take_turns_are_never_both_gone() -> Result<()> {
         }
         Ok::<_, Error>(())
     });
-    let mut looks = 0;
-    while looks < 60 || moved.load(Ordering::Relaxed) < 50 {
-        looks += 1;
-        let look = |t: Transaction| async move { Ok::<_, Error>((t.get("turn/0").await?, t.get("turn/1").await?)) };
-        let (one, other) = client.transaction(look).timeout(limit(WITHIN)).await?;
+    let mut reads = 0;
+    while reads < 60 || moved.load(Ordering::Relaxed) < 50 {
+        reads += 1;
+        let read = |t: Transaction| async move { Ok::<_, Error>((t.get("turn/0").await?, t.get("turn/1").await?)) };
+        let (one, other) = client.transaction(read).timeout(limit(TRANSACTION_TIMEOUT)).await?;
         ensure!(one.is_some() != other.is_some(), "{one:?} {other:?}");
     }
     ended.store(true, Ordering::Relaxed);
-    moves.join_next().await.context("it was begun")???;
+    moves.join_next().await.context("the writer task is missing")???;
     cluster.finish().await
 }
 
@@ -136,7 +140,7 @@ async fn each_job_of_a_queue_is_taken_once() -> Result<()> {
     };
     let workers = (0..4).map(|_| async {
         let mut taken = Vec::new();
-        while let Some(job) = client.transaction(take).timeout(limit(WITHIN)).await? {
+        while let Some(job) = client.transaction(take).timeout(limit(TRANSACTION_TIMEOUT)).await? {
             taken.push(job.key);
         }
         Ok::<_, Error>(taken)
@@ -153,28 +157,28 @@ async fn a_scan_shows_what_the_transaction_did_before() -> Result<()> {
     let ordered = ordered(&cluster).await?;
     ["a", "h", "r", "z"].iter().fold(ordered.batch(), |batch, key| batch.put(*key, "old")).await?;
     let keys = |entries: &[Entry]| entries.iter().map(|entry| String::from_utf8_lossy(&entry.key)).collect::<String>();
-    let look = move |t: Transaction| async move {
+    let read = move |t: Transaction| async move {
         t.delete("h");
         t.put("i", "new");
         let mut seen = vec![keys(&t.scan().await?), keys(&t.scan().limit(2).await?)];
         seen.push(keys(&t.scan().start("b").end("r").await?));
         seen.push(keys(&t.scan().prefix("z").await?) + &keys(&t.scan().limit(0).await?));
-        // It was not there when all was read.
+        // This key was absent when the whole range was scanned.
         seen.push(format!("{:?}", t.get("q").await?));
         Ok::<_, Error>(seen)
     };
-    ensure!(ordered.transaction(look).await? == ["airz", "ai", "i", "z", "None"]);
+    ensure!(ordered.transaction(read).await? == ["airz", "ai", "i", "z", "None"]);
     let left: Vec<Entry> = ordered.scan().stream().try_collect().await?;
     ensure!(keys(&left) == "airz", "{left:?}");
-    // What cannot be guarded is refused at once.
+    // A scan that cannot be protected against phantoms is refused at once.
     let client = cluster.client().await?;
     for (prefix, why) in [("", "one hash tag"), ("user", "one hash tag"), ("{}", "one hash tag")] {
         let scan = move |t: Transaction| async move { t.scan().prefix(prefix).await };
-        let refused = client.transaction(scan).await.err().context("it is refused")?.to_string();
+        let refused = client.transaction(scan).await.err().context("the scan was accepted")?.to_string();
         ensure!(refused.contains(why), "{refused}");
     }
     let backwards = |t: Transaction| async move { t.scan().start("b").end("a").await };
-    let refused = ordered.transaction(backwards).await.err().context("it is refused")?.to_string();
+    let refused = ordered.transaction(backwards).await.err().context("the scan was accepted")?.to_string();
     ensure!(refused.contains("end: must come after start"), "{refused}");
     cluster.finish().await
 }

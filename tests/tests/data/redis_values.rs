@@ -1,4 +1,7 @@
-//! Tools treat a Redis key as one whole value, or refuse: restore, export, import, row writes, REST, doctor, replicate and mirror.
+//! Tools treat a Redis key as one whole value, or refuse the operation. They never copy or change only some of its
+//! rows.
+//!
+//! The tests cover restore, export, import, row writes, REST, doctor, replicate and mirror.
 //!
 //! Not here: their interleavings with the sweep, which takes half a minute on a node (kv-values, `sweep/model`).
 
@@ -149,9 +152,9 @@ async fn exports_hold_whole_values(db: &Database) -> Result<()> {
         let ran = db.kvctl(&format!("export {file} --prefix user:"), 0).await?;
         ensure!(ran.stdout.starts_with("4 entries"), "pages are counted as keys: {ran:?}");
         db.kvctl(&format!("import {file} --prefix {format}: --dry-run"), 0).await?;
-        ensure!(db.run(&format!("EXISTS {format}:user:hash")).await? == Reply::Integer(0), "a dry run wrote");
+        ensure!(db.run(&format!("EXISTS {format}:user:hash")).await? == Reply::Integer(0), "a dry run wrote a key");
         db.kvctl(&format!("import {file} --prefix {format}:"), 0).await?;
-        ensure!(db.content(&format!("{format}:user:")).await? == expected, "{format} lost something");
+        ensure!(db.content(&format!("{format}:user:")).await? == expected, "the {format} copy differs");
         db.run(&format!("LTRIM {format}:user:list 0 0")).await?;
     }
     ensure!(db.content("user:").await? == expected, "a copy shares pages with its original");
@@ -212,7 +215,7 @@ async fn kvctl_refuses_parts(db: &Database) -> Result<()> {
         format!("batch {batch}"),
     ] {
         let ran = db.kvctl(&command, 2).await?;
-        ensure!(ran.stderr.contains("kvctl export"), "the error names no other way: {ran:?}");
+        ensure!(ran.stderr.contains("kvctl export"), "the error names no alternative: {ran:?}");
     }
     ensure!(db.kvctl("get user:hash", 1).await?.stderr.contains("is a Redis hash"));
     ensure!(db.kvctl("get other", 0).await?.stdout == "x");
@@ -258,7 +261,10 @@ async fn missing_pages_are_reported(db: &Database) -> Result<()> {
     db.kvctl(&format!("backup create {target}"), 0).await?;
     db.run("FLUSHDB").await?;
     ensure!(db.kvctl(&format!("backup restore {target}"), 5).await?.stderr.contains("user:hash"));
-    ensure!(db.run("EXISTS user:hash user:renamed other").await? == Reply::Integer(2), "the other keys are restored");
+    ensure!(
+        db.run("EXISTS user:hash user:renamed other").await? == Reply::Integer(2),
+        "the undamaged keys were not restored"
+    );
     Ok(())
 }
 
@@ -269,18 +275,18 @@ async fn a_replicated_redis_database_takes_no_local_writes_and_a_mirror_holds_on
     let (primary, standby) = (Database::open(&source, 0).await?, Database::open(&target, 0).await?);
     primary.fill().await?;
     let expected = primary.content("user:").await?;
-    // Pages that wait for the sweep are no keys of the standby.
+    // Pages that wait for the sweep do not count as keys of the standby.
     standby.fill().await?;
     standby.run("FLUSHDB").await?;
     let from = source.endpoints().join(",");
     let run = ["replicate", "run", "--from", &from, "--only", "redis0", "--conflicts", "overwrite"];
     let replicating = kvctl::start(&target.endpoints(), &run)?;
     wait::until("the standby to have the values", HANG_TIMEOUT, || async {
-        ensure!(standby.content("user:").await? == expected, "they differ");
+        ensure!(standby.content("user:").await? == expected, "the values differ");
         Ok(())
     })
     .await?;
-    let refused = standby.run("HSET user:hash 7 local").await.err().context("the standby took a write")?;
+    let refused = standby.run("HSET user:hash 7 local").await.err().context("the standby accepted a write")?;
     ensure!(format!("{refused:#}").contains("does not accept writes"), "{refused:#}");
     kvctl::stop(replicating).await?;
     a_merging_link_keeps_its_local_keys(&standby, &from).await.context("a link of an earlier version")?;
@@ -291,7 +297,7 @@ async fn a_replicated_redis_database_takes_no_local_writes_and_a_mirror_holds_on
         let has_keys = async |wanted: &str| {
             wait::until("the table to hold the strings", HANG_TIMEOUT, || async {
                 let keys = postgres.value("SELECT string_agg(key, ' ' ORDER BY key) FROM redis0").await?;
-                ensure!(keys.as_deref() == Some(wanted), "it has {:.200}", keys.unwrap_or_default());
+                ensure!(keys.as_deref() == Some(wanted), "the table has {:.200}", keys.unwrap_or_default());
                 Ok(())
             })
             .await
@@ -313,17 +319,17 @@ async fn a_merging_link_keeps_its_local_keys(standby: &Database, from: &str) -> 
     let link = listed.into_iter().find_map(|listing| listing.keyspace?.link).context("a link")?;
     let link = Some(KeyspaceLink { role: LinkRole::Merges.into(), ..link });
     admin.update_keyspace(UpdateKeyspaceRequest { name: standby.name.clone(), link, ..Default::default() }).await?;
-    wait::until("the standby to take a write", HANG_TIMEOUT, || standby.run("SET local kept")).await?;
+    wait::until("the standby to accept a write", HANG_TIMEOUT, || standby.run("SET local kept")).await?;
 
     let run = ["replicate", "run", "--from", from, "--only", "redis0"];
     let merging = [&run[..], &["--conflicts", "overwrite", "--overwrite"]].concat();
     let ran = kvctl::expect(&standby.endpoints, &merging, 1).await?;
-    ensure!(ran.stderr.contains("without --conflicts overwrite"), "the error names no way out: {ran:?}");
+    ensure!(ran.stderr.contains("without --conflicts overwrite"), "the error names no remedy: {ran:?}");
     ensure!(standby.run("EXISTS local").await? == Reply::Integer(1), "a local key was deleted");
 
     let replicating = kvctl::start(&standby.endpoints, &run)?;
     wait::until("the standby to become an exact copy", HANG_TIMEOUT, || async {
-        ensure!(standby.run("EXISTS local").await? == Reply::Integer(0), "it has the local key");
+        ensure!(standby.run("EXISTS local").await? == Reply::Integer(0), "the standby still has the local key");
         Ok(())
     })
     .await?;

@@ -1,4 +1,7 @@
-//! A keyspace that keeps old versions tells whoever was away what changed meanwhile, and what was there before.
+//! Retention of old versions, and snapshots.
+//!
+//! With retention, a watch resumes after splits and an outage of all nodes, and delivers the missed changes with their
+//! previous values. A snapshot can be read from any replica that has it, and for as long as it is prolonged.
 
 use std::time::Duration;
 
@@ -15,21 +18,24 @@ use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, limit};
 use tokio::time::{Instant, sleep_until, timeout};
 
-const SOON: Duration = Duration::from_secs(20);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Longer than any test runs.
 const HOUR: Duration = Duration::from_secs(3600);
 
 async fn next(changes: &mut WatchStream) -> Result<Commit> {
-    timeout(limit(SOON), changes.try_next()).await.context("nothing is told")??.context("the watch ended")
+    timeout(limit(EVENT_TIMEOUT), changes.try_next())
+        .await
+        .context("no change was delivered")??
+        .context("the watch ended")
 }
 
-/// Has `default` keep old versions for so long, once all of its shards do.
+/// Sets the retention of `default`, and waits until all its shards keep old versions.
 async fn keep(cluster: &Cluster, client: &Client, seconds: u64) -> Result<()> {
     let name = "default".to_owned();
     let request = UpdateKeyspaceRequest { name, retention_seconds: Some(seconds), ..Default::default() };
     cluster.admin().await?.service().update_keyspace(patient(request)).await?;
-    wait::until("old versions are kept", limit(SOON), async || {
+    wait::until("all shards to keep old versions", limit(EVENT_TIMEOUT), async || {
         let mut changes = client.watch().previous().await?;
         for key in 0..16 {
             client.put(format!("probe/{key}"), "old").await?;
@@ -39,13 +45,13 @@ async fn keep(cluster: &Cluster, client: &Client, seconds: u64) -> Result<()> {
         for _ in 0..32 {
             kept += next(&mut changes).await?.previous.iter().flatten().filter(|before| before.value == "old").count();
         }
-        ensure!(kept >= 16, "only {kept} of 16 were kept");
+        ensure!(kept >= 16, "only {kept} of 16 previous values were kept");
         Ok(())
     })
     .await
 }
 
-/// No majority is left, and no leader.
+/// The last read succeeds without a quorum or a leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_is_read_from_any_replica_that_has_it() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
@@ -53,7 +59,7 @@ async fn a_snapshot_is_read_from_any_replica_that_has_it() -> Result<()> {
     client.put("a", "1").await?;
     let snapshot = client.snapshot().keep(HOUR).await?;
     client.put("a", "2").await?;
-    // A replica that reports has applied all that came before.
+    // A replica that has reported its checksum has applied all earlier entries.
     replicas::check_all(&cluster, &Recorder::new(0)).await?;
     for _ in 0..6 {
         ensure!(snapshot.get("a").await?.is_some_and(|entry| entry.value == "1"));
@@ -61,7 +67,7 @@ async fn a_snapshot_is_read_from_any_replica_that_has_it() -> Result<()> {
     for node in 1..=2 {
         cluster.node_mut(node).kill().await?;
     }
-    let alone = snapshot.get("a").await?.context("one replica has it")?;
+    let alone = snapshot.get("a").await?.context("the remaining replica lacks the key")?;
     ensure!(alone.value == "1");
     cluster.start_missing().await?;
     cluster.ready().await?;
@@ -73,7 +79,8 @@ async fn a_watch_goes_on_after_all_nodes_were_away_and_tells_what_was_there_befo
     let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
     let client = cluster.client().await?;
     client.put("a", "1").await?;
-    let refused = client.watch().key("a").previous().await.err().context("nothing is kept yet")?;
+    let refused =
+        client.watch().key("a").previous().await.err().context("previous values were offered without retention")?;
     ensure!(refused.to_string().contains("keeps old versions"), "{refused}");
     keep(&cluster, &client, 3600).await?;
 
@@ -96,14 +103,14 @@ async fn a_watch_goes_on_after_all_nodes_were_away_and_tells_what_was_there_befo
     cluster.ready().await?;
 
     let client = cluster.client().await?;
-    let mut told = Vec::new();
+    let mut received = Vec::new();
     let mut changes = client.watch().key("a").previous().after(position.clone()).await?;
-    while told.len() < 2 {
+    while received.len() < 2 {
         let commit = next(&mut changes).await?;
         let before = commit.previous.iter().flatten().map(|before| before.value.clone());
-        told.extend(before.zip(commit.events.iter().map(|event| event.value().cloned())));
+        received.extend(before.zip(commit.events.iter().map(|event| event.value().cloned())));
     }
-    ensure!(told == [("2".into(), Some("3".into())), ("3".into(), None)], "{told:?}");
+    ensure!(received == [("2".into(), Some("3".into())), ("3".into(), None)], "{received:?}");
     let mut deleted = client.watch().key("a").only_deletes().after(position).await?;
     ensure!(matches!(next(&mut deleted).await?.events.as_slice(), [Event::Deleted { .. }]));
     cluster.finish().await
@@ -116,12 +123,12 @@ async fn prolonged_snapshot(client: &Client) -> Result<(Snapshot, Instant)> {
     let mut brief = Duration::from_secs(1);
     loop {
         client.put("a", "2").await?;
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let snapshot = client.snapshot().keep(brief).await?;
         let unprolonged = Instant::now() + brief;
         client.put("a", "3").await?;
         let prolonged = client.snapshot().keep(HOUR).prolonging(&snapshot).await;
-        if asked.elapsed() < brief {
+        if requested_at.elapsed() < brief {
             prolonged?;
             return Ok((snapshot, unprolonged));
         }
@@ -142,12 +149,12 @@ async fn a_snapshot_can_be_read_for_as_long_as_it_is_prolonged() -> Result<()> {
         client.snapshot().keep(HOUR).prolonging(&second).await?;
     }
     sleep_until(unprolonged).await;
-    wait::until("the first one to end", limit(SOON * 2), async || {
+    wait::until("the first snapshot to expire", limit(EVENT_TIMEOUT * 2), async || {
         client.put("a", "later").await?;
-        ensure!(first.get("a").await.is_err(), "it can be read");
+        ensure!(first.get("a").await.is_err(), "the snapshot is still readable");
         Ok(())
     })
     .await?;
-    ensure!(second.get("a").await?.is_some_and(|entry| entry.value == "2"), "it has changed");
+    ensure!(second.get("a").await?.is_some_and(|entry| entry.value == "2"), "the prolonged snapshot has changed");
     cluster.finish().await
 }

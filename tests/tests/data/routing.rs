@@ -1,4 +1,7 @@
-//! Writes and reads from any node: served, forwarded or redirected, as the request asks.
+//! Any node accepts reads and writes. It serves them, or forwards or redirects them to the leader, as the request
+//! specifies.
+//!
+//! Followers serve stale reads themselves, and clients cannot exhaust the receive budget of forwarded requests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,14 +31,14 @@ async fn what_is_written_is_read_back_in_every_way() -> Result<()> {
     let client = cluster.client().await?;
 
     client.put("a", "1").await?;
-    ensure!(client.get("a").await?.context("just written")?.value == "1");
+    ensure!(client.get("a").await?.context("the key is missing")?.value == "1");
     ensure!(client.get("absent").await?.is_none());
 
     let refused = client.compare_and_set("a").expect_value("2").set("3").await?;
-    ensure!(!refused.applied(), "the value was 1");
+    ensure!(!refused.applied(), "a compare-and-set with the wrong value was applied");
     let done = client.compare_and_set("a").expect_value("1").set("2").await?;
-    ensure!(done.applied(), "the value was 1");
-    ensure!(client.get("a").await?.context("just written")?.value == "2");
+    ensure!(done.applied(), "a compare-and-set with the right value was refused");
+    ensure!(client.get("a").await?.context("the key is missing")?.value == "2");
 
     let keys: BTreeMap<String, String> = (0..200).map(|n| (format!("scan/{n:03}"), n.to_string())).collect();
     for (key, value) in &keys {
@@ -82,18 +85,18 @@ async fn load_on_a_quiet_cluster_fails_nowhere() -> Result<()> {
     cluster.finish().await
 }
 
-/// The shard of a key, as the routes say.
+/// Returns the route of the shard that holds a key.
 async fn route_of(cluster: &Cluster, key: &[u8]) -> Result<ShardRoute> {
     let mut kv = raw::kv(&cluster.node(1).address()).await?;
     let routes = kv.list_routes(ListRoutesRequest { header: header() }).await?.into_inner();
-    ensure!(routes.hashed, "the default keyspace is hashed");
+    ensure!(routes.hashed, "the default keyspace is not hashed");
     let at = kv_proto::keys::encode(routes.keyspace_id.into(), kv_proto::keys::Layout::Hash, key);
     let holds = |shard: &ShardRoute| shard.start <= at && (shard.end.is_empty() || at < shard.end);
     let found = routes.shards.into_iter().find(holds);
     found.with_context(|| format!("no shard holds slot {}", Slot::of(key)))
 }
 
-fn asking(wrong_node: WrongNode) -> Option<RequestHeader> {
+fn header_with(wrong_node: WrongNode) -> Option<RequestHeader> {
     header().map(|header| RequestHeader { wrong_node: wrong_node.into(), ..header })
 }
 
@@ -104,11 +107,11 @@ async fn every_node_forwards_to_the_one_that_serves() -> Result<()> {
         let mut kv = raw::kv(&node.address()).await?;
         for key in 0..20 {
             let key = Bytes::from(format!("{n}/{key}"));
-            let header = asking(WrongNode::Forward);
+            let header = header_with(WrongNode::Forward);
             kv.put(PutRequest { header: header.clone(), key: key.clone(), value: key.clone(), ..Default::default() })
                 .await?;
             let served = kv.get(GetRequest { header, key: key.clone(), read: None }).await?.into_inner();
-            ensure!(served.entry.context("just written")?.value == key);
+            ensure!(served.entry.context("the key is missing")?.value == key);
         }
     }
     cluster.finish().await
@@ -119,20 +122,20 @@ async fn a_node_that_does_not_lead_redirects_to_the_leader_when_asked_to() -> Re
     let cluster = Cluster::of_three().await?;
     let key = Bytes::from_static(b"redirected");
     let route = route_of(&cluster, &key).await?;
-    // Leaders go home right after the start: for a moment a node may know none.
+    // Leadership moves to the preferred replicas just after the start, so a node may briefly know no leader.
     wait::until("every node to serve or to name the leader", limit(Duration::from_secs(30)), || async {
         let leader = cluster.admin().await?.leader(route.shard_id).await?;
         for node in cluster.nodes() {
             let mut kv = raw::kv(&node.address()).await?;
             let put = PutRequest {
-                header: asking(WrongNode::Redirect),
+                header: header_with(WrongNode::Redirect),
                 key: key.clone(),
                 value: key.clone(),
                 ..Default::default()
             };
             let answer = kv.put(put).await;
             if node.number() as u64 == leader {
-                answer.context("the leader serves")?;
+                answer.context("the leader refused the write")?;
                 continue;
             }
             let error = refusal(answer)?;
@@ -158,15 +161,15 @@ async fn a_follower_serves_stale_reads_itself() -> Result<()> {
     let mut kv = raw::kv(&cluster.node(1).address()).await?;
     kv.put(PutRequest { header: header(), key: key.clone(), value: key.clone(), ..Default::default() }).await?;
     for node in cluster.nodes().filter(|node| node.number() as u64 != leader) {
-        wait::until("the follower to have applied it", limit(Duration::from_secs(10)), || async {
+        wait::until("the follower to apply the write", limit(Duration::from_secs(10)), || async {
             let mut kv = raw::kv(&node.address()).await?;
             for max_staleness_ms in [0, 2000] {
                 let stale = ReadOptions { consistency: Consistency::Stale.into(), ..ReadOptions::default() };
                 let read = Some(ReadOptions { max_staleness_ms, ..stale });
-                let get = GetRequest { header: asking(WrongNode::Redirect), key: key.clone(), read };
+                let get = GetRequest { header: header_with(WrongNode::Redirect), key: key.clone(), read };
                 let answer = kv.get(get).await.map_err(|status| ServiceError::from_status(&status))?.into_inner();
                 ensure!(answer.header.context("a header")?.node_id == node.number() as u64, "another node answered");
-                ensure!(answer.entry.is_some(), "not yet applied");
+                ensure!(answer.entry.is_some(), "the follower has not applied the write yet");
             }
             Ok(())
         })
@@ -206,7 +209,7 @@ async fn without_certificates_forwarded_requests_have_a_receive_budget_of_their_
         addresses.sort();
         let [(false, follower), _, (true, leader)] = &addresses[..] else { bail!("no node has id {leader_id}") };
         let _stalled = fill_receive_budget(leader, "application").await?;
-        let header = asking(WrongNode::Forward);
+        let header = header_with(WrongNode::Forward);
         let put = PutRequest { header, key: "large".into(), value: vec![0; 1 << 20].into(), ..Default::default() };
         raw::kv(follower).await?.put(put).await?;
         Ok(())

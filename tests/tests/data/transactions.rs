@@ -1,4 +1,7 @@
-//! Transactions act as if they ran one after the other, also while leaders die.
+//! Transactions are strictly serializable, within a shard and across shards, even while leaders crash.
+//!
+//! A snapshot shows all shards at one timestamp, an acknowledged transaction is visible to every later read, and a
+//! conditional batch applies exactly one of its two branches.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +32,7 @@ async fn transactions_over_shards_are_strictly_serializable_while_leaders_die() 
     are_serializable(Settings::default().shards(4), Place::Everywhere).await
 }
 
-/// Without retention, while money moves and one key after the other is written.
+/// The keyspace has no retention. Meanwhile, bank transfers run and a writer updates [`STEPS`] in order.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_shows_all_shards_at_one_moment() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().shards(4)).await?;
@@ -60,7 +63,7 @@ async fn a_snapshot_shows_all_shards_at_one_moment() -> Result<()> {
         }
         let snapshot =
             client.snapshot().keep(Duration::from_secs(3600)).timeout(limit(Duration::from_secs(20))).await?;
-        // Later writes are not in it, however late it is read.
+        // The snapshot must not include the writes that commit during this pause.
         tokio::time::sleep(Duration::from_millis(20)).await;
         bank.check(&snapshot.batch_get(bank.keys()).await?)?;
         let steps = steps(&snapshot).await?;
@@ -69,8 +72,8 @@ async fn a_snapshot_shows_all_shards_at_one_moment() -> Result<()> {
         ensure!(scanned.len() == steps.iter().filter(|step| **step > 0).count(), "{scanned:?}");
         first.get_or_insert((snapshot, steps));
     }
-    let (snapshot, then) = first.context("there is one")?;
-    ensure!(steps(&snapshot).await? == then, "it is as it was");
+    let (snapshot, then) = first.context("no snapshot was taken")?;
+    ensure!(steps(&snapshot).await? == then, "the first snapshot has changed");
     ended.store(true, Ordering::Relaxed);
     while let Some(one) = running.join_next().await {
         one?;
@@ -78,7 +81,7 @@ async fn a_snapshot_shows_all_shards_at_one_moment() -> Result<()> {
     cluster.finish().await
 }
 
-/// Its parts are applied after its client was told.
+/// The client receives the acknowledgement before the shards have applied their parts of the transaction.
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_was_told_of_a_transaction_finds_all_of_it() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(4)).await?;
@@ -96,7 +99,7 @@ async fn whoever_was_told_of_a_transaction_finds_all_of_it() -> Result<()> {
         let found: Vec<_> = found.map(|entry| entry.value).collect();
         ensure!(found.len() == 13 && found.iter().all(|found| *found == value), "round {round}: {found:?}");
         if round % 10 == 0 {
-            // Whoever writes next is not overtaken by what was told before.
+            // A part that is applied late must not overwrite a write that follows the acknowledgement.
             client.put("told/0", "later").await?;
             let last = client.get("told/0").await?.map(|entry| entry.value);
             ensure!(last.as_deref() == Some(b"later".as_slice()), "round {round}: {last:?}");
@@ -105,7 +108,7 @@ async fn whoever_was_told_of_a_transaction_finds_all_of_it() -> Result<()> {
     cluster.finish().await
 }
 
-/// Within a shard and over several.
+/// Runs once within a shard and once across shards.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_thing_is_done_if_all_conditions_hold_and_the_other_if_not() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(4)).await?;
@@ -128,12 +131,12 @@ async fn one_thing_is_done_if_all_conditions_hold_and_the_other_if_not() -> Resu
     cluster.finish().await
 }
 
-/// Written in this order, in several shards.
+/// Keys in several shards, which are written in this order.
 const STEPS: [&str; 5] = ["step/a", "step/b", "step/c", "step/d", "step/e"];
 
 async fn steps(snapshot: &Snapshot) -> Result<Vec<u64>> {
     let found = snapshot.batch_get(STEPS).await?;
-    // What is not there yet comes before the first.
+    // An absent key counts as 0, and a written number as that number plus one.
     let number = |entry: Option<Entry>| {
         entry.map_or(Ok(0), |entry| {
             std::str::from_utf8(&entry.value)?.parse::<u64>().map(|number| number + 1).map_err(anyhow::Error::from)
@@ -146,12 +149,12 @@ fn commits(history: &History) -> usize {
     history.transactions.iter().filter(|one| one.outcome.written().is_some()).count()
 }
 
-/// Waits until a further share of transactions has committed.
+/// Waits until another fixed number of transactions has committed.
 async fn more_commits(recorder: &Recorder) -> Result<()> {
     let committed = || recorder.with(|history| commits(history));
     let goal = committed() + choose(50, 300);
     wait::until(&format!("{goal} transactions to commit"), HANG_TIMEOUT, || async {
-        ensure!(committed() >= goal, "{} have", committed());
+        ensure!(committed() >= goal, "{} have committed", committed());
         Ok(())
     })
     .await

@@ -1,4 +1,7 @@
-//! Whoever watches keys is told each of their changes once and in order, whatever happens to the nodes and shards.
+//! A watch delivers each change exactly once and in order, through splits, merges and node crashes.
+//!
+//! It resumes from a saved position, or reports that the position was collected. A stalled stream catches up, a dropped
+//! watch ends on the nodes, and a client's cache converges on the cluster's state.
 
 mod after_timestamp;
 
@@ -26,13 +29,13 @@ use tokio::time::timeout;
 
 const KEYS: u64 = 16;
 
-/// For what was written to be told, also after an election.
-const SOON: Duration = Duration::from_secs(30);
+/// The time within which a write is delivered, even after an election.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The number that each key was given last.
+/// The last number that was written to each key.
 type Numbers = BTreeMap<String, u64>;
 
-/// Counts each key up until it is told to stop; every fifth number deletes the key and writes it again.
+/// Writes increasing numbers to each of the writer's keys until `ended` is set. Deletes the key before every fifth.
 async fn count(client: Client, writer: u64, ended: Arc<AtomicBool>, puts: Arc<AtomicU64>) -> Result<Numbers> {
     let mut numbers = Numbers::new();
     while !ended.load(Ordering::Relaxed) {
@@ -41,9 +44,9 @@ async fn count(client: Client, writer: u64, ended: Arc<AtomicBool>, puts: Arc<At
             let number = numbers.entry(key.clone()).or_default();
             *number += 1;
             if number.is_multiple_of(5) {
-                client.delete(&key).timeout(limit(SOON)).await?;
+                client.delete(&key).timeout(limit(EVENT_TIMEOUT)).await?;
             }
-            client.put(&key, number.to_string()).timeout(limit(SOON)).await?;
+            client.put(&key, number.to_string()).timeout(limit(EVENT_TIMEOUT)).await?;
             puts.fetch_add(1, Ordering::Relaxed);
             gate::throttle().await;
         }
@@ -51,24 +54,25 @@ async fn count(client: Client, writer: u64, ended: Arc<AtomicBool>, puts: Arc<At
     Ok(numbers)
 }
 
-/// Fails if a number is missing, comes twice or out of order.
-fn take_in(commit: &Commit, seen: &mut Numbers) -> Result<()> {
+/// Records a commit's numbers in `seen`. Fails if a number is missing, duplicated or out of order.
+fn check_commit(commit: &Commit, seen: &mut Numbers) -> Result<()> {
     for event in &commit.events {
         let Event::Put(entry) = event else { continue };
         let key = String::from_utf8(entry.key.to_vec())?;
         let number: u64 = std::str::from_utf8(&entry.value)?.parse()?;
         let before = seen.insert(key.clone(), number).unwrap_or(0);
-        ensure!(number == before + 1, "{key} is told as {number} after {before}");
+        ensure!(number == before + 1, "{key} was delivered as {number} after {before}");
     }
     Ok(())
 }
 
-/// Takes in changes until each key has its last number.
+/// Checks changes until each key has reached its last number.
 async fn follow(changes: &mut WatchStream, mut seen: Numbers, last: &Numbers) -> Result<Numbers> {
     let is_all = |seen: &Numbers| last.iter().all(|(key, number)| seen.get(key).is_some_and(|seen| seen >= number));
     while !is_all(&seen) {
-        let next = timeout(limit(SOON), changes.try_next()).await.context("nothing more is told")?;
-        take_in(&next?.context("the watch ended")?, &mut seen)?;
+        let next =
+            timeout(limit(EVENT_TIMEOUT), changes.try_next()).await.context("no further change was delivered")?;
+        check_commit(&next?.context("the watch ended")?, &mut seen)?;
     }
     Ok(seen)
 }
@@ -78,38 +82,38 @@ async fn each_change_is_told_once_and_in_order_through_splits_merges_and_lost_no
     let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
     let (client, ended) = (cluster.client().await?, Arc::new(AtomicBool::new(false)));
     let changes = client.watch().prefix("count/").await?;
-    // A shard is cut between keys that it has.
+    // A shard needs keys to choose a split point.
     (0..32).fold(client.batch(), |batch, key| batch.put(format!("other/{key}"), "")).await?;
     let mut writers = JoinSet::new();
     let puts = Arc::new(AtomicU64::new(0));
     for writer in 0..choose(4, 8) {
         writers.spawn(count(client.clone(), writer, Arc::clone(&ended), Arc::clone(&puts)));
     }
-    let (mut follower, (tell, mut told)) = (JoinSet::new(), oneshot::channel::<Numbers>());
+    let (mut follower, (send_last, mut received)) = (JoinSet::new(), oneshot::channel::<Numbers>());
     follower.spawn(async move {
         let mut changes = changes;
         let mut seen = Numbers::new();
-        // Read all the time, so that memory is enough for what comes while a node is lost.
+        // Reads continuously, so that the nodes' change buffers suffice while a node is down.
         let last = loop {
             tokio::select! {
-                next = changes.try_next() => take_in(&next?.context("the watch ended")?, &mut seen)?,
-                last = &mut told => break last?,
+                next = changes.try_next() => check_commit(&next?.context("the watch ended")?, &mut seen)?,
+                last = &mut received => break last?,
             }
         };
         let seen = follow(&mut changes, seen, &last).await?;
         let more = timeout(Duration::from_secs(1), changes.try_next()).await;
-        ensure!(more.is_err(), "after the last change {more:?} is told");
+        ensure!(more.is_err(), "{more:?} was delivered after the last change");
         Ok(seen)
     });
     let mut admin = cluster.admin().await?;
     for round in 0..3 {
-        let first = *admin.shard_ids("default").await?.first().context("it has shards")?;
+        let first = *admin.shard_ids("default").await?.first().context("the keyspace has no shard")?;
         admin.cut(first, "").await?;
         let node = round + 1;
         cluster.node_mut(node).kill().await?;
         // More than one put for each key, so every shard takes writes without the node.
         let goal = puts.load(Ordering::Relaxed) + choose(100, 2_000);
-        wait::until("writes to go on without the node", HANG_TIMEOUT, || async {
+        wait::until("writes to continue without the node", HANG_TIMEOUT, || async {
             ensure!(puts.load(Ordering::Relaxed) >= goal, "{puts:?} of {goal} puts were made");
             Ok(())
         })
@@ -124,10 +128,10 @@ async fn each_change_is_told_once_and_in_order_through_splits_merges_and_lost_no
     while let Some(written) = writers.join_next().await {
         last.extend(written??);
     }
-    // If it has failed, it says why next.
-    let _ = tell.send(last.clone());
-    let seen = follower.join_next().await.context("it follows")???;
-    ensure!(seen == last, "told {seen:?}, written {last:?}");
+    // The send fails only if the watcher task has failed, and the next line returns that error.
+    let _ = send_last.send(last.clone());
+    let seen = follower.join_next().await.context("the watcher task is missing")???;
+    ensure!(seen == last, "delivered {seen:?}, written {last:?}");
     println!("{} numbers", last.values().sum::<u64>());
     cluster.finish().await
 }
@@ -139,8 +143,8 @@ async fn a_watch_goes_on_where_another_one_had_come_to_or_says_that_it_cannot() 
     let mut changes = client.watch().key("a").await?;
     client.put("a", "1").await?;
     client.put("b", "other").await?;
-    let told = timeout(limit(SOON), changes.try_next()).await??.context("it ended")?;
-    ensure!(matches!(&told.events[..], [Event::Put(entry)] if entry.value == "1"), "{told:?}");
+    let received = timeout(limit(EVENT_TIMEOUT), changes.try_next()).await??.context("the watch ended")?;
+    ensure!(matches!(&received.events[..], [Event::Put(entry)] if entry.value == "1"), "{received:?}");
     let position = changes.position();
     drop(changes);
     client.delete("a").await?;
@@ -152,17 +156,17 @@ async fn a_watch_goes_on_where_another_one_had_come_to_or_says_that_it_cannot() 
     let other = client.watch().key("b").after(position.clone()).await;
     ensure!(other.is_err_and(|error| error.to_string().contains("position of a watch of other keys")));
 
-    // Memory is all that knows of changes, and what a log still holds.
+    // Without retention, changes exist only in memory and in the remaining log, so the restarts discard them.
     for node in 1..=3 {
         cluster.node_mut(node).stop().await?;
         cluster.restart(node).await?;
     }
     let client = cluster.client().await?;
-    wait::until("the position to be refused", limit(SOON), || async {
+    wait::until("the position to be refused", limit(EVENT_TIMEOUT), || async {
         match client.watch().key("a").after(position.clone()).await {
             Err(error) if error.is_position_collected() => Ok(()),
             Err(error) => bail!("{error}"),
-            Ok(_) => bail!("it goes on"),
+            Ok(_) => bail!("the watch resumed"),
         }
     })
     .await?;
@@ -176,21 +180,21 @@ async fn all_watches_of_a_stalled_stream_catch_up_in_order() -> Result<()> {
     const PUTS: u8 = 100;
     let cluster = Cluster::start(Settings::default().shards(1)).await?;
     let client = cluster.client().await?;
-    let endpoint = cluster.endpoints().pop().context("the cluster has nodes")?;
+    let endpoint = cluster.endpoints().pop().context("the cluster has no nodes")?;
     let mut service = KvServiceClient::connect(format!("http://{endpoint}")).await?;
     let start = |watch_id| WatchRequest { watch_id, request: Some(Request::Start(StartWatch::default())) };
     let requests: Vec<_> = (1..=WATCHES).map(start).collect();
     let mut responses = service.watch(stream::iter(requests).chain(stream::pending())).await?.into_inner();
     let mut received = BTreeMap::new();
     while (1..=WATCHES).any(|id| !received.contains_key(&id)) {
-        let message = timeout(limit(SOON), responses.message()).await??.context("the stream ended")?;
+        let message = timeout(limit(EVENT_TIMEOUT), responses.message()).await??.context("the stream ended")?;
         received.insert(message.watch_id, 0);
     }
     for number in 0..PUTS {
         client.put("key", vec![number; 8 << 10]).await?;
     }
     while received.values().any(|count| *count < PUTS) {
-        let message = timeout(limit(SOON), responses.message()).await??.context("the stream ended")?;
+        let message = timeout(limit(EVENT_TIMEOUT), responses.message()).await??.context("the stream ended")?;
         let Some(Response::Changes(batch)) = &message.response else { bail!("unexpected {message:?}") };
         let count = received.entry(message.watch_id).or_default();
         for entry in batch.changes.iter().filter_map(|change| change.entry.as_ref()) {
@@ -202,7 +206,7 @@ async fn all_watches_of_a_stalled_stream_catch_up_in_order() -> Result<()> {
     cluster.finish().await
 }
 
-/// Its keys are watched on, although nobody reads what is told.
+/// Otherwise the nodes would keep watching keys for events that no client reads.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_watched_for_a_client_that_went_is_followed_no_more() -> Result<()> {
     let cluster = Cluster::of_three().await?;
@@ -214,9 +218,9 @@ async fn what_is_watched_for_a_client_that_went_is_followed_no_more() -> Result<
     }
     ensure!(cluster.counted(watches).await? >= 50);
     drop(all);
-    wait::until("the watches to end", limit(SOON), || async {
+    wait::until("the watches to end", limit(EVENT_TIMEOUT), || async {
         let left = cluster.counted(watches).await?;
-        ensure!(left == 0, "{left} go on");
+        ensure!(left == 0, "{left} watches are still open");
         Ok(())
     })
     .await?;
@@ -235,21 +239,21 @@ async fn what_is_kept_in_memory_becomes_what_the_cluster_has() -> Result<()> {
     client.delete("set/a").await?;
     client.put("set/c", "gone soon").ttl(Duration::from_millis(300)).await?;
     for node in 1..=3 {
-        // Each time the changes since the last position are forgotten.
+        // Each restart discards the changes since the cache's last position.
         cluster.node_mut(node).stop().await?;
         cluster.restart(node).await?;
         client.put(format!("set/{node}"), "3").await?;
     }
-    timeout(limit(SOON), async {
+    timeout(limit(EVENT_TIMEOUT), async {
         while !cached.with_prefix("").iter().map(|entry| &entry.key).eq(["set/1", "set/2", "set/3", "set/b"]) {
             cached.changed().await;
         }
     })
     .await
-    .with_context(|| format!("it keeps {:?}", cached.with_prefix("")))?;
+    .with_context(|| format!("the cache holds {:?}", cached.with_prefix("")))?;
     ensure!(cached.get("set/b").is_some_and(|entry| entry.value == "2"));
-    wait::until("it to follow again", limit(SOON), || async {
-        ensure!(cached.behind().is_none(), "it is behind");
+    wait::until("the cache to follow changes again", limit(EVENT_TIMEOUT), || async {
+        ensure!(cached.behind().is_none(), "the cache is behind");
         Ok(())
     })
     .await?;
@@ -260,10 +264,10 @@ async fn what_is_kept_in_memory_becomes_what_the_cluster_has() -> Result<()> {
 async fn a_watch_starts_although_opening_its_shards_takes_longer_than_one_attempt() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(8)).await?;
     let hasty = Client::builder().endpoints(cluster.endpoints()).attempt_timeout(Duration::from_micros(1));
-    let hasty = hasty.timeout(limit(SOON)).build_lazy()?;
+    let hasty = hasty.timeout(limit(EVENT_TIMEOUT)).build_lazy()?;
     let mut changes = hasty.watch().await?;
     cluster.client().await?.put("a", "1").await?;
-    let commit = timeout(limit(SOON), changes.try_next()).await??.context("the watch ended")?;
+    let commit = timeout(limit(EVENT_TIMEOUT), changes.try_next()).await??.context("the watch ended")?;
     ensure!(commit.events.iter().map(Event::key).eq(["a"]), "{commit:?}");
     cluster.finish().await
 }

@@ -1,4 +1,5 @@
-//! Watches learn that they must start again after a restore, a promotion, a forced recovery or a recreated keyspace, and only then.
+//! A watch position is refused after a restore, a promotion, a forced recovery or the recreation of its keyspace, so
+//! the client knows that it must start again. Upgrades and temporary outages keep positions valid.
 //!
 //! Not here: the clients of other languages (`tests/clients/test_replaced_cluster.py`).
 
@@ -52,7 +53,7 @@ fn reason(error: &Error) -> &str {
 
 async fn next_key(watch: &mut WatchStream) -> Result<String> {
     let commit = timeout(HANG_TIMEOUT, watch.try_next()).await??.context("the watch has ended")?;
-    Ok(String::from_utf8(commit.events.first().context("a commit has events")?.key().to_vec())?)
+    Ok(String::from_utf8(commit.events.first().context("the commit has no events")?.key().to_vec())?)
 }
 
 /// The position of a watch that has seen `key` written.
@@ -67,7 +68,7 @@ async fn position_after(keyspace: &Keyspace, key: &str) -> Result<WatchPosition>
 fn unmarked(position: &WatchPosition) -> Result<WatchPosition> {
     let mut stored = WatchStarted::decode(position.to_bytes().as_slice())?;
     stored.positions.retain(|part| part.place != u64::MAX);
-    WatchPosition::from_bytes(stored.encode_to_vec()).context("the position has keys")
+    WatchPosition::from_bytes(stored.encode_to_vec()).context("the position is invalid")
 }
 
 async fn assert_refused(keyspace: &Keyspace, position: &WatchPosition, cause: &str) -> Result<()> {
@@ -76,7 +77,7 @@ async fn assert_refused(keyspace: &Keyspace, position: &WatchPosition, cause: &s
     Ok(())
 }
 
-/// The reason that a client gets which resumes a watch without checking the node's cluster first.
+/// Returns the error reason for a client that resumes a watch without first checking the node's cluster ID.
 async fn plain_refusal(cluster: &Cluster, cluster_id: &str, position: &WatchPosition) -> Result<&'static str> {
     let header = Some(RequestHeader { cluster_id: cluster_id.into(), ..Default::default() });
     let after = WatchStarted::decode(position.to_bytes().as_slice())?.positions;
@@ -95,7 +96,7 @@ async fn start_refusal(cluster: &Cluster, start: StartWatch) -> Result<&'static 
 }
 
 async fn link(cluster: &Cluster, name: &str, role: LinkRole, source: &Client) -> Result<()> {
-    let cluster_id = source.cluster_id().context("a connected client knows its cluster")?.into();
+    let cluster_id = source.cluster_id().context("the client has no cluster ID")?.into();
     let link = Some(KeyspaceLink { role: role.into(), cluster_id, ..Default::default() });
     let request = UpdateKeyspaceRequest { name: name.into(), link, ..Default::default() };
     cluster.admin().await?.service().update_keyspace(patient(request)).await?;
@@ -104,7 +105,7 @@ async fn link(cluster: &Cluster, name: &str, role: LinkRole, source: &Client) ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_promoted_or_recreated_keyspace_refuses_foreign_positions() -> Result<()> {
-    // Both clusters are older than every position, so the age of a position does not give it away.
+    // Both clusters are older than every position, so a foreign position cannot be recognized by its age.
     let (old, new) = tokio::try_join!(single_node(), single_node())?;
     let (there, here) = (old.client().await?, new.client().await?);
     restored(&old, &new, &there, &here).await.context("restore")?;
@@ -116,7 +117,7 @@ async fn a_restored_promoted_or_recreated_keyspace_refuses_foreign_positions() -
 
 async fn restored(old: &Cluster, new: &Cluster, there: &Client, here: &Client) -> Result<()> {
     let backups = tempfile::tempdir()?;
-    let target = backups.path().to_str().context("the path is text")?;
+    let target = backups.path().to_str().context("the path is not UTF-8")?;
     let (source, copy) = (there.keyspace("default"), here.keyspace("default"));
     let own = position_after(&copy, "own").await?;
     there.consumer("mails").parts(1).await?.leave().await;
@@ -124,8 +125,9 @@ async fn restored(old: &Cluster, new: &Cluster, there: &Client, here: &Client) -
     let foreign = position_after(&source, "lost").await?;
     let printed = run(old, &["-o", "json", "watch", "--idle", "1ms"]).await?;
     let printed: serde_json::Value = serde_json::from_str(&printed)?;
-    let printed = printed.get("position").and_then(|position| position.as_str()).context("kvctl prints a position")?;
-    let old_id = there.cluster_id().context("a connected client knows its cluster")?;
+    let printed =
+        printed.get("position").and_then(|position| position.as_str()).context("kvctl printed no position")?;
+    let old_id = there.cluster_id().context("the client has no cluster ID")?;
     ensure!(plain_refusal(new, old_id, &foreign).await? == MISMATCH);
 
     run(new, &["backup", "restore", target, "--overwrite"]).await?;
@@ -140,7 +142,7 @@ async fn restored(old: &Cluster, new: &Cluster, there: &Client, here: &Client) -
     ensure!(next_key(&mut copy.watch().after(own).await?).await?.starts_with("consumer:"));
 
     // The backup holds the consumer's position.
-    let state = here.consumer("mails").state().await?.context("the consumer is restored")?;
+    let state = here.consumer("mails").state().await?.context("the consumer was not restored")?;
     ensure!(state.parts.iter().all(|part| part.is_lost), "{state:?}");
     let member = here.consumer("mails").await?;
     let error = timeout(HANG_TIMEOUT, member.next()).await?.err().context("the consumer resumes")?;
@@ -189,7 +191,7 @@ async fn recreated(cluster: &Cluster, client: &Client) -> Result<()> {
     for entry in consumer {
         orders.put(entry.key, entry.value).await?;
     }
-    let state = orders.consumer("mails").state().await?.context("the consumer exists")?;
+    let state = orders.consumer("mails").state().await?.context("the consumer is missing")?;
     ensure!(state.parts.iter().all(|part| part.is_lost), "{state:?}");
     Ok(())
 }
@@ -223,7 +225,10 @@ async fn everything_that_waits_on_a_watch_fails_when_its_cluster_is_replaced() -
     ensure!(cache.error().is_some_and(|error| reason(&error) == MISMATCH) && cache.behind().is_some());
     timeout(HANG_TIMEOUT, lease.lost()).await.context("lease")?;
     // The waiter may have been in a read, which must time out first.
-    let waited = timeout(2 * HANG_TIMEOUT, waiters.join_next()).await.context("lock")?.context("one waiter runs")??;
+    let waited = timeout(2 * HANG_TIMEOUT, waiters.join_next())
+        .await
+        .context("lock")?
+        .context("the waiter task is missing")??;
     let error = waited.err().context("the waiter gets the lock")?;
     ensure!(reason(&error) == MISMATCH, "{error}");
     cluster.finish().await
@@ -313,7 +318,7 @@ async fn a_forced_recovery_invalidates_positions_that_saw_lost_changes() -> Resu
     let position = position_after(&keyspace, "lost").await?;
     cluster.kill_all().await?;
     let directory = cluster.node(3).data_dir();
-    let directory = directory.to_str().context("the path is text")?;
+    let directory = directory.to_str().context("the path is not UTF-8")?;
     for shard in shards.iter().chain(&[1]).map(u64::to_string) {
         let command = ["unsafe-recover-shard", "--shard", &shard, "--accept-data-loss", "--data-dir", directory];
         let ran = cluster.node(3).run(&command).await?;

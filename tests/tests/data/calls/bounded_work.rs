@@ -1,4 +1,7 @@
 //! Small requests over large values or many tombstones do bounded work.
+//!
+//! Overwrites, deletions, expiry changes, failed conditions and watches use bounded memory, and a scan page ends after
+//! a bounded number of bytes or tombstones.
 
 use std::collections::BTreeMap;
 
@@ -262,7 +265,8 @@ async fn a_node_relays_a_commit_with_large_previous_values_in_bounded_memory() -
             let message = timeout(HANG_TIMEOUT, watch.message()).await??.and_then(|message| message.response);
             let message = match message {
                 Some(Response::Changes(message)) => message,
-                // The relay ends if the other node misses a ping. A client then discards the partial commit and resumes.
+                // The relay ends if the other node misses a ping. A client then discards the partial commit and
+                // resumes.
                 Some(Response::Ended(failure)) if resumptions < RESUMPTIONS_MAX => {
                     let error = ServiceError::from_failure(failure);
                     ensure!(error.to_string().contains("in the middle of a large commit"), "the watch ended: {error}");

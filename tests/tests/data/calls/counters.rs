@@ -1,4 +1,7 @@
-//! Counters are atomic and applied once, in plain and in encrypted keyspaces.
+//! Counters are atomic, and a retried increment is applied exactly once, even after a failover, a split or a merge.
+//!
+//! Both hold in plain and in encrypted keyspaces. An increment keeps the key's expiry, and refuses overflows and values
+//! that are not integers.
 
 use std::fs;
 use std::time::Duration;
@@ -68,7 +71,8 @@ async fn other_values_and_overflows_are_refused(keyspace: &Keyspace) -> Result<(
     let overflows = [("9223372036854775807", 1), ("-9223372036854775808", -1), ("-1", i64::MIN)];
     for (value, delta) in others.into_iter().chain(overflows) {
         let version = keyspace.put("refused", value).await?;
-        let error = keyspace.increment("refused", delta).await.err().with_context(|| format!("{value:?} counts"))?;
+        let error =
+            keyspace.increment("refused", delta).await.err().with_context(|| format!("{value:?} was incremented"))?;
         ensure!(matches!(error.service(), Some(ServiceError::Refused { .. })), "{value:?}: {error}");
         ensure!(error.outcome() == Outcome::NotApplied, "{value:?}: {error}");
         ensure!(keyspace.get("refused").await?.is_some_and(|entry| entry.version == version), "{value:?} changed");
@@ -90,7 +94,7 @@ async fn the_first_expiry_stays(keyspace: &Keyspace) -> Result<()> {
     ensure!(first != 0 && expiry("timed").await? == first, "the expiry time has changed");
     keyspace.expire("timed", Duration::from_millis(1)).await?;
     await_deleted(keyspace, "timed").await?;
-    ensure!(keyspace.increment("timed", 1).await?.value == 1, "an expired counter continues");
+    ensure!(keyspace.increment("timed", 1).await?.value == 1, "an expired counter kept its value");
     keyspace.increment("timed", 1).ttl(HOUR).await?;
     ensure!(expiry("timed").await? == 0, "an existing counter got a TTL");
 
@@ -156,7 +160,7 @@ fn is_on_disk(cluster: &Cluster, number: i64) -> Result<bool> {
         forms.push(varint);
     }
     for file in files_below(&cluster.node(1).data_dir())? {
-        // Files come and go while a node runs.
+        // A running node may delete a file after it was listed.
         let Ok(bytes) = fs::read(file) else { continue };
         // No form has a zero byte, so the search skips preallocated space.
         let mut runs = bytes.split(|byte| *byte == 0).filter(|run| !run.is_empty());
@@ -267,7 +271,7 @@ async fn a_repeated_increment_returns_its_first_result_whatever_happened_to_its_
     for (keyspace, shard) in &shards {
         admin.cut(*shard, "m").await?;
         repeat(&site.cluster, "a split").await?;
-        // Only the new shard has this reply, so the merge has to bring it along.
+        // Only the new shard has this reply, so the merge must carry it over.
         let header = in_session(keyspace.name(), 2);
         let second = IncrementRequest { header, key: "z".into(), delta: 1, expiry: None };
         let address = site.cluster.node(1).address();

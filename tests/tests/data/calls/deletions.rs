@@ -1,4 +1,7 @@
-//! Range deletions at their limits, beside writers, and with steps that a client repeats or alters.
+//! A range deletion deletes exactly its range. It is atomic within the documented limits, and complete beyond them.
+//!
+//! It terminates despite concurrent writers, and keeps leases, locks and consumers. A step that a client repeats or
+//! alters deletes no other key.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -61,7 +64,7 @@ async fn deletes_exactly(keyspace: &Keyspace, count: usize, is_atomic: bool) -> 
     ensure!(result.deleted == count as u64 && result.atomic == is_atomic, "{result:?}");
     ensure!(
         content(keyspace, "").await?.into_keys().eq(["k", end.as_str()]),
-        "other keys than the neighbours are left"
+        "the remaining keys are not exactly the two neighbours"
     );
 
     let events = events(&mut watch, count).await?;

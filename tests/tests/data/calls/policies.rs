@@ -1,4 +1,5 @@
-//! The calls under prefix roles, encryption and quotas, in Redis and standby keyspaces, and before their feature level.
+//! Counters, range deletions, counts, reverse scans and watches from a version obey a keyspace's policies: prefix
+//! roles, encryption, quotas, the restrictions of Redis and standby keyspaces, and the feature level.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::combinations::site::{
     SECRET, Site, await_deleted, content, execute, expect_events, expect_list, keys, large_list, report,
 };
 
-/// Shorter than the wait that a full tenant is asked for, so that the refusal comes at once.
+/// Shorter than the retry delay that a tenant over its quota receives, so that the client returns the refusal at once.
 const NO_RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy, Debug)]
@@ -172,7 +173,9 @@ async fn a_standby_follows_counters_and_range_deletions_and_serves_only_the_read
     let replicating = target.command(None, &line)?.stdout(Stdio::null()).spawn()?;
     let replicate_increment = async || {
         let value = primary.increment("counter", 1).await?.value.to_string();
-        let copy = || async { standby.get("counter").await?.filter(|entry| entry.value == value).context("it lags") };
+        let copy = || async {
+            standby.get("counter").await?.filter(|entry| entry.value == value).context("the standby is behind")
+        };
         wait::until("the standby to have the counter", HANG_TIMEOUT, copy).await
     };
     let version = replicate_increment().await?.version;

@@ -1,4 +1,7 @@
 //! Range deletions that are too large to be atomic, and so use range tombstones.
+//!
+//! They delete exactly their range and keep reserved keys. Watches, snapshots and leases stay correct, a retried step
+//! counts once, and the disk space is reclaimed automatically.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -51,7 +54,10 @@ async fn tombstones_delete_exactly_a_roles_range_and_watches_snapshots_and_lease
     expect_refusal(owner.delete_range("k/", "k1").await, "may not")?;
     let result = owner.delete_prefix("k/").await?;
     ensure!(result.deleted == keys.len() as u64 && !result.atomic, "{result:?}");
-    ensure!(content(&keyspace, "k").await?.into_keys().eq(["k", "k0"]), "other keys than the neighbours are left");
+    ensure!(
+        content(&keyspace, "k").await?.into_keys().eq(["k", "k0"]),
+        "the remaining keys are not exactly the two neighbours"
+    );
     let events = events(&mut watch, keys.len()).await?;
     let mut deleted: Vec<&Bytes> = events.iter().filter(|event| event.value().is_none()).map(Event::key).collect();
     deleted.sort();
@@ -222,7 +228,7 @@ async fn a_large_deletion_uses_batches_until_the_upgrade_is_finished() -> Result
 
     site.run("upgrade finish").await?;
     wait::until("a deletion to use a tombstone", HANG_TIMEOUT, || async {
-        takes_one_commit().await?.then_some(()).context("it took several commits")
+        takes_one_commit().await?.then_some(()).context("the deletion took several commits")
     })
     .await?;
     site.cluster.finish().await
@@ -230,7 +236,7 @@ async fn a_large_deletion_uses_batches_until_the_upgrade_is_finished() -> Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_scan_after_a_large_deletion_finds_its_key_in_one_page() -> Result<()> {
-    // As many single deletions end a page (`bounded_work`). Without a flush, no compaction removes them.
+    // This many point deletions would end a page (`bounded_work`). Without a flush, no compaction removes them.
     const KEYS: usize = 36_000;
     let site = Site::start(Settings::default().nodes(1).shards(1).line("flush_interval = \"1h\"")).await?;
     let keyspace = site.keyspace("sorted", "--range").await?;

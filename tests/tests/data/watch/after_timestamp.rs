@@ -1,4 +1,4 @@
-//! A watch that starts after a snapshot or version delivers exactly the later commits, or says why it cannot.
+//! A watch that starts after a snapshot or version delivers exactly the later commits, or reports why it cannot.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -85,7 +85,7 @@ async fn write_all(keyspace: &Keyspace, value: &'static str) -> Result<Timestamp
     Ok(version)
 }
 
-/// Restarts every node, so that only the disks know the earlier changes.
+/// Restarts every node, so that the earlier changes exist only on disk.
 async fn empty_change_buffers(cluster: &mut Cluster) -> Result<()> {
     for node in 1..=cluster.nodes().count() {
         cluster.node_mut(node).stop().await?;
