@@ -1,6 +1,7 @@
-//! The clients of other languages keep the promise together, while leaders die and links are cut.
+//! The clients of the other languages uphold the guarantees together in one storm, while leaders crash and the network
+//! is partitioned. The checkers verify their combined history.
 //!
-//! `scripts/proof` builds their drivers and runs this; `KV_CLIENTS=go,java` chooses some.
+//! `scripts/proof` builds their drivers and runs these tests. `KV_CLIENTS=go,java` selects some of the clients.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +15,14 @@ use kv_tests::servers::node::binary;
 use kv_tests::wait;
 use kv_tests::workload::Workload;
 
-const ALL: &str = "python,python-blocking,typescript,go,java";
+const ALL_CLIENTS: &str = "python,python-blocking,typescript,go,java";
 
-/// The clients keep their default timeouts for the storm, so a busy machine can make the first connection of a new process fail.
-const CONNECTS_WITHIN: Duration = Duration::from_secs(60);
+/// The clients keep their default timeouts for the storm, so a busy machine can make the first connection of a new
+/// process fail.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Far below what each does on a slow machine.
-const LEAST: [(&str, u64); 9] = [
+/// The fewest calls of each kind that every client must complete: far fewer than it makes on a slow machine.
+const CALLS_MIN: [(&str, u64); 9] = [
     ("get", 200),
     ("put", 200),
     ("compare_and_set", 50),
@@ -44,12 +46,13 @@ pub(crate) async fn connect(cluster: &Cluster, name: &str) -> Result<Arc<Languag
     };
     let endpoints = cluster.endpoints();
     let start = || Language::start(name, &program, &endpoints);
-    wait::until(&format!("the client for {name} to connect"), CONNECTS_WITHIN, start).await
+    wait::until(&format!("the client for {name} to connect"), CONNECT_TIMEOUT, start).await
 }
 
 async fn other_languages(cluster: &Cluster) -> Result<Vec<Arc<Language>>> {
     let mut languages = Vec::new();
-    for name in std::env::var("KV_CLIENTS").as_deref().unwrap_or(ALL).split(',').filter(|name| *name != "rust") {
+    for name in std::env::var("KV_CLIENTS").as_deref().unwrap_or(ALL_CLIENTS).split(',').filter(|name| *name != "rust")
+    {
         languages.push(connect(cluster, name).await?);
     }
     Ok(languages)
@@ -68,7 +71,7 @@ async fn a_minute_of_kills_and_partitions_breaks_no_promise_in_any_language() ->
     languages.iter().for_each(|language| println!("{language}"));
     after.storm.conclude(&mut campaign)?;
     for language in &languages {
-        language.finish(&LEAST).await?;
+        language.finish(&CALLS_MIN).await?;
     }
     cluster.finish_storm().await?;
     campaign.finish()

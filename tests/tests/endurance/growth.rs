@@ -1,5 +1,7 @@
-//! A keyspace grows from one shard to many and a cluster from three nodes to five, and both shrink again. Nobody cuts, joins or moves
-//! anything, and the load notices nothing.
+//! A keyspace grows from one shard to many and a cluster from three nodes to five, and both shrink again.
+//!
+//! The controller makes every split, merge and replica move by itself. No request of the load fails, no value is lost,
+//! and the replicas stay equal.
 
 use std::time::{Duration, Instant};
 
@@ -18,18 +20,18 @@ use kv_tests::wait;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-/// What a shard holds at most while the keyspace grows.
+/// The size above which a shard splits while the keyspace grows.
 const SPLIT_BYTES: u64 = 1 << 20;
 const VALUE_BYTES: usize = 8 << 10;
 const WRITES_AT_ONCE: usize = 8;
-/// Sizes are measured twice a minute, and one shard after the other is split or moved.
-const WITHIN: Duration = Duration::from_secs(1200);
+/// Generous, because sizes are measured twice a minute, and shards are split or moved one at a time.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// The controller starts a merge only after some seconds without changes, so each merge has its own timeout.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// So many shards it comes to.
+/// The number of shards that the keyspace grows to.
 fn goal() -> usize {
     usize::try_from(setting("GROWTH_SHARDS", 8, 40)).unwrap_or(usize::MAX)
 }
@@ -44,7 +46,7 @@ fn value(number: usize) -> Vec<u8> {
 /// Writes keys from number 0 on until the keyspace has this many shards, and returns the number of writes.
 async fn fill(client: &Client, cluster: &Cluster, shards: usize) -> Result<usize> {
     let keys = client.keyspace("default");
-    let last = Instant::now() + WITHIN;
+    let last = Instant::now() + WAIT_TIMEOUT;
     let mut written = 0;
     loop {
         let count = cluster.admin().await?.shards("default").await?.len();
@@ -52,7 +54,7 @@ async fn fill(client: &Client, cluster: &Cluster, shards: usize) -> Result<usize
             return Ok(written);
         }
         ensure!(Instant::now() < last, "{count} shards after {written} values");
-        // A little more than it takes, and then the cluster has time to cut.
+        // Writes a little more than these shards hold, and then waits for the splits.
         let most = shards * usize::try_from(SPLIT_BYTES)? / VALUE_BYTES * 5 / 4;
         if written >= most {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -74,9 +76,9 @@ async fn split_above(cluster: &Cluster, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Every node has a share of the replicas.
+/// Waits until each of the five nodes has a replica of at least a fifth of the shards.
 async fn all_nodes_have_replicas(cluster: &Cluster) -> Result<()> {
-    wait::until("the new nodes to be given replicas", WITHIN, || async {
+    wait::until("the new nodes to be given replicas", WAIT_TIMEOUT, || async {
         let shards = cluster.admin().await?.catalog().await?.shards;
         for node in 1..=5 {
             let has = |shard: &&pb::Shard| shard.replicas.iter().any(|replica| replica.node_id == node);
@@ -88,12 +90,12 @@ async fn all_nodes_have_replicas(cluster: &Cluster) -> Result<()> {
     .await
 }
 
-async fn leave(cluster: &mut Cluster, node: usize) -> Result<()> {
+async fn drain_and_remove(cluster: &mut Cluster, node: usize) -> Result<()> {
     let node_id = node as u64;
     cluster.admin().await?.service().drain_node(pb::DrainNodeRequest { node_id, force: vec![] }).await?;
-    wait::until(&format!("node {node} to be drained"), WITHIN, || async {
+    wait::until(&format!("node {node} to be drained"), WAIT_TIMEOUT, || async {
         let state = cluster.admin().await?.node(node_id).await?.state();
-        ensure!(state == NodeState::Drained, "it is {state:?}");
+        ensure!(state == NodeState::Drained, "node {node} is {state:?}");
         Ok(())
     })
     .await?;
@@ -138,21 +140,21 @@ async fn a_keyspace_and_its_cluster_grow_and_shrink_and_nobody_notices() -> Resu
 
     split_above(&cluster, 1 << 40).await?;
     for node in [5, 4] {
-        leave(&mut cluster, node).await?;
+        drain_and_remove(&mut cluster, node).await?;
     }
     merge_all(&cluster).await?;
     load.progress(100).await?;
     campaign.judged(&load.verify_unnoticed().await?);
     let entries = client.keyspace("default").scan().prefix("fill/").stream();
     let mut entries = std::pin::pin!(entries);
-    let mut there = 0;
+    let mut found_values = 0;
     while let Some(entry) = entries.try_next().await.context("scanning")? {
         let key = std::str::from_utf8(&entry.key)?;
         let number: usize = key.trim_start_matches("fill/").parse()?;
         ensure!(entry.value == value(number), "{key} has the wrong value");
-        there += 1;
+        found_values += 1;
     }
-    ensure!(there == filled, "{there} of {filled} values are left");
+    ensure!(found_values == filled, "{found_values} of {filled} values are left");
     replicas::check_all(&cluster, &Recorder::new(0)).await?;
     campaign.read_back((half + whole) as u64, filled as u64);
     campaign.finish()?;

@@ -1,8 +1,8 @@
-//! Full load while logs are purged as fast as they grow and a replica needs snapshots all the time: nobody panics,
-//! nothing is lost, replicas stay equal.
+//! Under full load, with logs purged as fast as they grow and paused replicas that keep needing snapshots, no node
+//! panics, no write is lost, and the replicas stay equal.
 //!
-//! openraft#2116: a purge that met an apply killed the group's core at 16,000 writes a second on two cores. By hand:
-//! `PROOF_SATURATION_SECONDS=600 scripts/proof disks`.
+//! This guards against openraft#2116, in which a purge that raced with an apply killed the Raft core, at 16,000 writes
+//! a second on two cores. To run it manually: `PROOF_SATURATION_SECONDS=600 scripts/proof disks`.
 //!
 //! Not here: that a panic ends the process at once (failpoints).
 
@@ -20,49 +20,50 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::{http, wait};
 use tokio::time::{Instant, sleep};
 
-/// When run by hand.
+/// The duration outside the long tier.
 const SECONDS: u64 = 60;
 const LONG_SECONDS: u64 = 600;
-/// Writers at once: far more than the shards commit in one round.
+/// Concurrent writers: far more than the shards commit in one round.
 const WRITERS: u64 = 256;
 /// Each key is overwritten, so that the data stays small.
-const KEYS_OF_A_WRITER: u64 = 16;
+const KEYS_PER_WRITER: u64 = 16;
 const VALUE_BYTES: usize = 512;
-/// What a write may take while a leader is paused, retries included.
-const WRITTEN_WITHIN: Duration = Duration::from_secs(60);
-/// Longer than the log is kept, so that a paused replica needs a snapshot; and how long it runs between two pauses.
-const PAUSED: Duration = Duration::from_millis(1_500);
-const RUNS: Duration = Duration::from_secs(8);
+/// The time limit of a write while a leader is paused, including retries.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longer than the log is kept, so that a paused replica needs a snapshot.
+const PAUSE_DURATION: Duration = Duration::from_millis(1_500);
+/// How long all nodes run between two pauses.
+const PAUSE_INTERVAL: Duration = Duration::from_secs(8);
 const EQUAL_WITHIN: Duration = Duration::from_secs(120);
 
-/// Writes round after round until the time has come; how many.
+/// Writes until the deadline. Returns the writer and its number of rounds.
 async fn write(client: &Client, writer: u64, until: Instant) -> Result<(u64, u64)> {
     let users = client.keyspace("default");
     let mut round = 0_u64;
     while Instant::now() < until {
-        let key = format!("{writer}-{}", round % KEYS_OF_A_WRITER);
-        // The same value again: whatever became of an attempt, this one decides.
+        let key = format!("{writer}-{}", round % KEYS_PER_WRITER);
+        // A retry writes the same value, so the outcome of a failed attempt does not matter.
         let put = || async { Ok(users.put(key.clone(), format!("{round:>VALUE_BYTES$}")).await?) };
-        wait::until("a write", WRITTEN_WITHIN, put).await.with_context(|| format!("writer {writer}, round {round}"))?;
+        wait::until("a write", WRITE_TIMEOUT, put).await.with_context(|| format!("writer {writer}, round {round}"))?;
         round += 1;
     }
     Ok((writer, round))
 }
 
-/// Pauses nodes in turn until the time has come.
+/// Pauses the nodes in turn until the deadline.
 async fn pause(cluster: &Cluster, until: Instant, pauses: &Cell<u64>) -> Result<()> {
-    while Instant::now() + RUNS + PAUSED < until {
-        sleep(RUNS).await;
+    while Instant::now() + PAUSE_INTERVAL + PAUSE_DURATION < until {
+        sleep(PAUSE_INTERVAL).await;
         let number = usize::try_from(pauses.get() % 3)? + 1;
         cluster.node(number).pause()?;
-        sleep(PAUSED).await;
+        sleep(PAUSE_DURATION).await;
         cluster.node(number).resume()?;
         pauses.set(pauses.get() + 1);
     }
     Ok(())
 }
 
-async fn equal(cluster: &Cluster, client: &Client) -> Result<()> {
+async fn await_equal_replicas(cluster: &Cluster, client: &Client) -> Result<()> {
     wait::until("all replicas to be equal", EQUAL_WITHIN, || async {
         for listing in cluster.admin().await?.shards("default").await? {
             let shard_id = listing.shard.as_ref().map_or(0, |shard| shard.shard_id);
@@ -74,11 +75,11 @@ async fn equal(cluster: &Cluster, client: &Client) -> Result<()> {
     .await
 }
 
-/// Compares the last value of each key of a writer that wrote so many rounds; returns how many values it compared.
+/// Checks the last value of each key of a writer that wrote this many rounds. Returns the number of keys checked.
 async fn verify(client: &Client, writer: u64, rounds: u64) -> Result<u64> {
     let mut compared = 0;
-    for round in rounds.saturating_sub(KEYS_OF_A_WRITER)..rounds {
-        let key = format!("{writer}-{}", round % KEYS_OF_A_WRITER);
+    for round in rounds.saturating_sub(KEYS_PER_WRITER)..rounds {
+        let key = format!("{writer}-{}", round % KEYS_PER_WRITER);
         let found = client.keyspace("default").get(key.clone()).await?.map(|entry| entry.value);
         let is_right = found.as_deref() == Some(format!("{round:>VALUE_BYTES$}").as_bytes());
         ensure!(is_right, "{key} is {found:?}, not {round}");
@@ -107,12 +108,12 @@ async fn full_load_with_constant_purging_kills_no_replica_and_loses_nothing() ->
         ensure!(status == 200, "node {} ended", node.number());
         ensure!(!logs::contains(&node.log(), "panicked")?, "node {} panicked", node.number());
     }
-    ensure!(cluster.nodes().map(|node| node.pid()).collect::<Vec<_>>() == pids, "a process is another");
+    ensure!(cluster.nodes().map(|node| node.pid()).collect::<Vec<_>>() == pids, "a node was restarted");
     let mut read_back = 0;
     for (writer, rounds) in &written {
         read_back += verify(&client, *writer, *rounds).await?;
     }
-    equal(&cluster, &client).await?;
+    await_equal_replicas(&cluster, &client).await?;
     let shards = cluster.admin().await?.shards("default").await?;
     let replicas = shards.iter().flat_map(|listing| &listing.replicas);
     let purged = replicas.map(|replica| replica.purged_index).max().unwrap_or(0);

@@ -1,4 +1,7 @@
-//! The proof of the proof: pointed at a server that lies, the same load and checkers find it. How soon is measured.
+//! The negative control of the storms: the same workload and checkers must detect a faulty server.
+//!
+//! A proxy loses a write, serves a stale read or repeats a write, once in a thousand opportunities. The tests record
+//! how long detection takes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,20 +16,21 @@ use kv_tests::{runs, wait};
 use serde_json::json;
 use tokio::time::Instant;
 
-/// After this long something hangs, on a slow machine too.
-const HANGS: Duration = Duration::from_secs(300);
-/// One of so many chances.
-const EVERY: usize = 1000;
+/// Long enough to indicate a hang, even on a slow machine.
+const INJECTION_TIMEOUT: Duration = Duration::from_secs(300);
+/// The proxy injects one fault per this many opportunities.
+const FAULT_PERIOD: usize = 1000;
 
-/// Some lies change nothing that anybody could see: a key deleted again, a lost write of what is overwritten at once.
-const LIES: usize = 4;
+/// Several faults are needed, because some are unobservable: a repeated deletion, or a lost write that is overwritten
+/// at once.
+const FAULTS_MIN: usize = 4;
 
-/// The properties that are found broken.
+/// Runs the workload through the faulty proxy, and returns the properties that the checkers find violated.
 async fn found(lie: Lie) -> Result<Vec<&'static str>> {
     let cluster = Cluster::of_three().await?;
     workload::prepare(cluster.admin().await?).await?;
     let client = cluster.client().await?;
-    let liar = Liar::start(&cluster.node(1).address(), lie, EVERY).await?;
+    let liar = Liar::start(&cluster.node(1).address(), lie, FAULT_PERIOD).await?;
     let recorder = Arc::new(Recorder::new(0));
     let load = Workload {
         crews: 3,
@@ -37,8 +41,8 @@ async fn found(lie: Lie) -> Result<Vec<&'static str>> {
     };
     let began = Instant::now();
     let load = load.start(&client, vec![liar.address().to_owned()], recorder).await?;
-    wait::until("the liar to lie often enough", HANGS, || async {
-        ensure!(liar.lies() >= LIES, "it lied {} times", liar.lies());
+    wait::until("the proxy to inject enough faults", INJECTION_TIMEOUT, || async {
+        ensure!(liar.lies() >= FAULTS_MIN, "it has injected {}", liar.lies());
         Ok(())
     })
     .await?;
@@ -73,8 +77,8 @@ async fn one_stale_read_in_a_thousand_is_found() -> Result<()> {
 #[ignore = "long tier: needs tens of thousands of requests"]
 async fn one_write_in_a_thousand_applied_again_is_found() -> Result<()> {
     let found = found(Lie::Again).await?;
-    // A value written again at once is seen by its two timestamps only.
-    let telling = ["linearizability", "exactly_once", "monotonic_commits"];
-    ensure!(found.iter().any(|property| telling.contains(property)), "{found:?}");
+    // A write that is repeated at once is detectable only by its two commit timestamps.
+    let expected = ["linearizability", "exactly_once", "monotonic_commits"];
+    ensure!(found.iter().any(|property| expected.contains(property)), "{found:?}");
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! Storms: a mixed load while processes, links, disks and leaders fail, and the proof that the promise was kept.
+//! Storms: a mixed workload runs while processes, links, disks, clocks and leaders fail. The checkers then verify the
+//! recorded history against the guarantees, such as linearizability, serializability and exactly-once writes.
 //!
-//! A longer one: `just nemesis SEED MINUTES`.
+//! To run a longer storm: `just nemesis SEED MINUTES`.
 
 use std::time::Duration;
 
@@ -13,28 +14,28 @@ use kv_tests::workload::Workload;
 
 use crate::languages;
 
-async fn weathered(kind: &'static str, schedule: Schedule) -> Result<()> {
-    let again = format!("replay: just nemesis {} {}", schedule.seed, schedule.length.as_secs_f64() / 60.0);
+async fn run_storm(kind: &'static str, schedule: Schedule) -> Result<()> {
+    let replay = format!("replay: just nemesis {} {}", schedule.seed, schedule.length.as_secs_f64() / 60.0);
     let load = Workload::of_storm(schedule.seed, schedule.length);
-    Variant::Plain.run(kind, &schedule, load, None).await.context(again)
+    Variant::Plain.run(kind, &schedule, load, None).await.context(replay)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_random_storm_breaks_no_promise() -> Result<()> {
     let length = Duration::from_secs(kv_tier::choose(30, 120));
-    weathered(Variant::Plain.kind(), Schedule::random(kv_tier::seed(), 4, length)).await
+    run_storm(Variant::Plain.kind(), Schedule::random(kv_tier::seed(), 4, length)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: a fixed schedule of the faults that the gate's random storm draws from"]
 async fn the_worst_of_all_at_once_breaks_no_promise() -> Result<()> {
-    weathered("scheduled", Schedule::parse(include_str!("../../schedules/worst.txt"))?).await
+    run_storm("scheduled", Schedule::parse(include_str!("../../schedules/worst.txt"))?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: another storm; the gate's random storm has the same fault"]
 async fn boots_with_wrong_clocks_break_no_promise() -> Result<()> {
-    weathered("scheduled", Schedule::parse(include_str!("../../schedules/clocks.txt"))?).await
+    run_storm("scheduled", Schedule::parse(include_str!("../../schedules/clocks.txt"))?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,5 @@
-//! The network that storms break is really broken: what is cut does not pass, what is not cut does.
+//! The storms' network fault injection works: a blocked link passes no traffic, and the other links do. A partitioned
+//! leader therefore acknowledges no write, while the majority keeps serving.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use kv_tests::faults::network::rules::{Party, Rule};
 use kv_tests::{gate, wait};
 use kv_tier::limit;
 
-const WITHIN: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn put(address: String, wrong_node: WrongNode) -> Result<()> {
     let header = RequestHeader { timeout_ms: 1_500, wrong_node: wrong_node.into(), ..RequestHeader::default() };
@@ -26,7 +27,7 @@ async fn a_leader_cut_off_from_other_nodes_acknowledges_nothing_to_clients_on_it
     let mut admin = cluster.admin().await?;
     let shards = admin.shards("default").await?;
     let shard = shards.first().and_then(|listing| listing.shard.as_ref()).context("one shard")?.shard_id;
-    let leader = gate::eventually("the leader to take a write while nothing is cut", || async {
+    let leader = gate::eventually("the leader to accept a write before the partition", || async {
         let leader = usize::try_from(admin.clone().leader(shard).await?)?;
         put(cluster.node(leader).advertised(), WrongNode::Redirect).await?;
         Ok(leader)
@@ -34,19 +35,22 @@ async fn a_leader_cut_off_from_other_nodes_acknowledges_nothing_to_clients_on_it
     .await?;
     let other = leader % 3 + 1;
 
-    let rules = cluster.network().context("breakable")?.rules();
-    let (it, others) = (Party::Node(leader), (1..=3).filter(|number| *number != leader).map(Party::Node));
-    let links = others.flat_map(|other| [(it, other, Rule::blocked()), (other, it, Rule::blocked())]).collect();
+    let rules = cluster.network().context("the network has no proxies")?.rules();
+    let (isolated, others) = (Party::Node(leader), (1..=3).filter(|number| *number != leader).map(Party::Node));
+    let links =
+        others.flat_map(|other| [(isolated, other, Rule::blocked()), (other, isolated, Rule::blocked())]).collect();
     let fault = rules.begin(links);
     for _ in 0..2 {
         let put = put(cluster.node(leader).advertised(), WrongNode::Redirect).await;
-        ensure!(put.is_err(), "a minority acknowledged a write: its links are not cut");
+        ensure!(put.is_err(), "a minority acknowledged a write, so its links are not blocked");
     }
-    wait::until("the others to serve", limit(WITHIN), || put(cluster.node(other).advertised(), WrongNode::Forward))
-        .await?;
+    wait::until("the majority to serve", limit(WAIT_TIMEOUT), || {
+        put(cluster.node(other).advertised(), WrongNode::Forward)
+    })
+    .await?;
 
     rules.end(fault);
-    wait::until("the node that was cut off to serve or forward", limit(WITHIN), || {
+    wait::until("the former leader to serve or forward", limit(WAIT_TIMEOUT), || {
         put(cluster.node(leader).advertised(), WrongNode::Forward)
     })
     .await?;

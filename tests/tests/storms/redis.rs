@@ -1,6 +1,9 @@
-//! The types of Redis are linearizable under a storm, for clients of the crate `redis` that send nothing twice.
+//! Redis counters, lists, streams and locks are linearizable in a storm, and transfers between accounts are atomic. The
+//! clients use the crate `redis`, and never resend a command with an unknown outcome.
 //!
-//! `TEST_SEED=SEED` repeats one. Not here: each command beside a real Redis, and whole applications (tests/redis).
+//! `TEST_SEED=SEED` repeats a storm.
+//!
+//! Not here: the comparison of each command with a real Redis, and whole applications (tests/redis).
 
 mod cluster_port;
 mod large;
@@ -27,20 +30,20 @@ use rand::{RngExt as _, SeedableRng as _};
 use redis::{Cmd, Connection, RedisError, RedisResult, Script, cmd};
 use serde_json::json;
 
-/// The fewest operations on each object that are worth judging.
+/// The fewest operations on each object that make its check meaningful.
 const OPERATIONS_MIN: usize = 10;
-/// A client gives a node up sooner than that gives a command up, so that some outcomes stay unknown.
-const PATIENCE: Duration = Duration::from_secs(3);
-const WITHIN: Duration = Duration::from_secs(90);
+/// Shorter than a node's timeout for a command, so that some outcomes stay unknown.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Nodes may redirect a command to each other while they disagree about its leader.
 const REDIRECTS_MAX: usize = 5;
-/// In several shards.
+/// Keys in several shards.
 const ACCOUNTS: [&str; 6] = ["ann", "bea", "cid", "dan", "eve", "fay"];
 
 static RELEASE: LazyLock<Script> = LazyLock::new(|| {
     Script::new("if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0")
 });
-/// It does not declare its keys.
+/// This script does not declare its keys.
 static TRANSFER: LazyLock<Script> =
     LazyLock::new(|| Script::new("redis.call('decr', ARGV[1]) return redis.call('incr', ARGV[2])"));
 
@@ -51,24 +54,24 @@ enum Port {
     Cluster,
 }
 
-/// What a client does again and again.
-type Habit = fn(&mut Client) -> Option<()>;
+/// The operations that a client repeats in a loop.
+type Step = fn(&mut Client) -> Option<()>;
 
-/// What all clients saw.
+/// The histories that all clients record, and the state that they share.
 #[derive(Default)]
-struct Seen {
+struct Observations {
     counter: Mutex<Vec<Timed<counter::Call>>>,
     list: Mutex<Vec<Timed<queue::Call>>>,
     stream: Mutex<Vec<Timed<queue::Call>>>,
     lock: Mutex<Vec<Timed<u64>>>,
     sums: Mutex<Vec<i64>>,
-    surprises: Mutex<Vec<String>>,
+    violations: Mutex<Vec<String>>,
     elements: AtomicU64,
     redirects: AtomicU64,
     is_over: AtomicBool,
 }
 
-impl Seen {
+impl Observations {
     /// How many operations were answered on the counter, the list, the stream, the lock and the accounts.
     fn counts(&self) -> [usize; 5] {
         [
@@ -88,7 +91,7 @@ struct Client {
     node: Option<String>,
     connections: HashMap<String, Connection>,
     port: Port,
-    seen: Arc<Seen>,
+    seen: Arc<Observations>,
     random: StdRng,
     timeout: Duration,
     /// The codes of errors that faults may cause. The command was then not applied.
@@ -106,7 +109,7 @@ fn element(text: &str) -> u64 {
 }
 
 impl Client {
-    fn new(number: u64, addresses: &[String], seen: &Arc<Seen>, seed: u64) -> Self {
+    fn new(number: u64, addresses: &[String], seen: &Arc<Observations>, seed: u64) -> Self {
         Self {
             number,
             addresses: addresses.to_vec(),
@@ -115,7 +118,7 @@ impl Client {
             port: Port::Ordinary,
             seen: Arc::clone(seen),
             random: StdRng::seed_from_u64(seed.wrapping_add(number)),
-            timeout: PATIENCE,
+            timeout: CLIENT_TIMEOUT,
             refusals: &["LOADING", "READONLY", "NOSCRIPT"],
         }
     }
@@ -131,14 +134,15 @@ impl Client {
     }
 
     fn connect_to(&self, address: &str) -> RedisResult<Connection> {
-        let connection = redis::Client::open(format!("redis://{address}"))?.get_connection_with_timeout(PATIENCE)?;
+        let connection =
+            redis::Client::open(format!("redis://{address}"))?.get_connection_with_timeout(CLIENT_TIMEOUT)?;
         connection.set_read_timeout(Some(self.timeout))?;
         Ok(connection)
     }
 
-    /// None if it was not applied; without an answer if that is not known. On the cluster port it follows `MOVED`, and
-    /// stays with the node that answered.
-    fn ask<T>(&mut self, send: impl Fn(&mut Connection) -> RedisResult<T>) -> Option<Timed<Option<T>>> {
+    /// Sends a command and records its start and end. Returns `None` if it was not applied, and a record without a
+    /// reply if its outcome is unknown. On the cluster port, follows `MOVED` and stays with the node that replied.
+    fn execute_timed<T>(&mut self, send: impl Fn(&mut Connection) -> RedisResult<T>) -> Option<Timed<Option<T>>> {
         for _ in 0..=REDIRECTS_MAX {
             let node = self.node.take().unwrap_or_else(|| self.any_node());
             let Some(mut connection) = self.connections.remove(&node).or_else(|| self.connect_to(&node).ok()) else {
@@ -173,15 +177,15 @@ impl Client {
     }
 
     fn refused(&self, error: &RedisError) {
-        let is_of_storm =
+        let is_expected =
             error.code().is_some_and(|code| self.refusals.contains(&code)) || error.to_string().contains("clock");
-        if !is_of_storm {
-            self.seen.surprises.lock().push(error.to_string());
+        if !is_expected {
+            self.seen.violations.lock().push(error.to_string());
         }
     }
 
     fn query<T: redis::FromRedisValue>(&mut self, command: &Cmd) -> Option<Timed<Option<T>>> {
-        self.ask(|connection| command.query(connection))
+        self.execute_timed(|connection| command.query(connection))
     }
 
     fn count(&mut self) -> Option<()> {
@@ -196,7 +200,7 @@ impl Client {
         Some(())
     }
 
-    fn push(&mut self, mut command: Cmd, into: fn(&Seen) -> &Mutex<Vec<Timed<queue::Call>>>) -> Option<()> {
+    fn push(&mut self, mut command: Cmd, into: fn(&Observations) -> &Mutex<Vec<Timed<queue::Call>>>) -> Option<()> {
         let number = self.seen.elements.fetch_add(1, Ordering::Relaxed);
         let Timed { invoke, complete, .. } = self.query::<redis::Value>(command.arg(format!("{number:0>200}")))?;
         into(&self.seen).lock().push(Timed { invoke, complete, what: queue::Call::Push(number) });
@@ -208,9 +212,9 @@ impl Client {
         self.push(cmd("XADD").arg("stream").arg("*").arg("n").clone(), |seen| &seen.stream)
     }
 
-    /// Whether both were found empty.
+    /// Pops from the list and reads from the stream. Returns whether both were empty.
     fn consume(&mut self) -> Option<bool> {
-        // To a key of another slot, or without one.
+        // Pops without a destination, or moves the element to a key in another slot or in the same slot.
         let pop = match self.random.random_range(0..3) {
             0 => cmd("LPOP").arg("list").clone(),
             1 => cmd("LMOVE").arg(&["list", "taken", "LEFT", "RIGHT"]).clone(),
@@ -237,17 +241,17 @@ impl Client {
                 self.seen.lock.lock().push(Timed { invoke: taken.complete, complete: now(), what: self.number });
                 token
             }
-            // From an attempt whose answer did not come.
+            // This client holds the lock from an attempt whose reply was lost.
             Some(holder) if holder.starts_with(&format!("{}:", self.number)) => holder,
             Some(_) => return None,
         };
-        self.ask(|connection| RELEASE.key("lock").arg(&own).invoke::<u8>(connection)).map(drop)
+        self.execute_timed(|connection| RELEASE.key("lock").arg(&own).invoke::<u8>(connection)).map(drop)
     }
 
     fn bank(&mut self) -> Option<()> {
         let [from, to] = [(); 2].map(|()| ACCOUNTS.get(self.random.random_range(0..ACCOUNTS.len())).copied());
-        self.ask(|connection| TRANSFER.arg(from).arg(to).invoke::<i64>(connection));
-        self.ask(|connection| {
+        self.execute_timed(|connection| TRANSFER.arg(from).arg(to).invoke::<i64>(connection));
+        self.execute_timed(|connection| {
             cmd("WATCH").arg(from).exec(connection)?;
             let had = cmd("GET").arg(from).query::<Option<i64>>(connection)?.unwrap_or(0);
             redis::pipe()
@@ -289,56 +293,56 @@ async fn run_storm(port: Port, length: Duration) -> Result<()> {
     let schedule = Schedule::random(seed, 4, length);
     let mut campaign = storm::campaign(if port == Port::Cluster { "redis-cluster" } else { "redis" }, &schedule);
     let (mut cluster, addresses) = start(&schedule, port).await?;
-    let seen = Arc::new(Seen::default());
+    let seen = Arc::new(Observations::default());
     let client = |number| Client { port, ..Client::new(number, &addresses, &seen, seed) };
     // Each attempt chooses a node at random, because the cluster port redirects commands to their leader.
     let attempts = AtomicU64::new(0);
     let connect = || client(attempts.fetch_add(1, Ordering::Relaxed)).connect();
-    wait::until("a stream with a group", WITHIN, || async {
+    wait::until("a stream with a group", WAIT_TIMEOUT, || async {
         let made = cmd("XGROUP").arg(&["CREATE", "stream", "all", "0", "MKSTREAM"]).exec(&mut connect()?);
         Ok(made.or_else(|error| if error.code() == Some("BUSYGROUP") { Ok(()) } else { Err(error) })?)
     })
     .await?;
-    let habits: [Habit; 5] =
+    let steps: [Step; 5] =
         [Client::count, Client::produce, |client| client.consume().map(drop), Client::lock, Client::bank];
-    let mut habits = habits.repeat(choose(2, 3));
+    let mut steps = steps.repeat(choose(2, 3));
     if port == Port::Cluster {
-        habits.push(Client::check_slot_map);
+        steps.push(Client::check_slot_map);
         // A node needs keys to choose a split point.
         let filler: Vec<(String, u8)> = (0..1000).map(|number| (format!("filler:{number}"), 0)).collect();
         let fill = || async { Ok(cmd("MSET").arg(&filler).exec(&mut connect()?)?) };
-        wait::until("keys in every shard", WITHIN, fill).await?;
+        wait::until("keys in every shard", WAIT_TIMEOUT, fill).await?;
     }
-    let work = |(number, habit): (u64, Habit)| {
+    let work = |(number, step): (u64, Step)| {
         let mut client = client(number);
         thread::spawn(move || {
             while !client.seen.is_over.load(Ordering::Relaxed) {
-                habit(&mut client);
+                step(&mut client);
                 thread::sleep(Duration::from_millis(client.random.random_range(0..choose(60_u64, 20))));
             }
         })
     };
-    let clients: Vec<_> = (1..).zip(habits).map(work).collect();
-    let weathered = match port {
+    let clients: Vec<_> = (1..).zip(steps).map(work).collect();
+    let storm_result = match port {
         Port::Ordinary => storm::weather(&mut cluster, &schedule, &mut campaign).await.map(|_| 0),
         Port::Cluster => splits::weather(&mut cluster, &schedule, &mut campaign).await,
     };
-    if weathered.is_ok() && !is_long() {
+    if storm_result.is_ok() && !is_long() {
         // If this wait fails, `judge` reports it, after any violation that explains it.
-        let _ = wait::until("enough operations to judge", WITHIN, || async {
+        let _ = wait::until("enough operations to check", WAIT_TIMEOUT, || async {
             ensure!(seen.counts().iter().all(|count| *count >= OPERATIONS_MIN));
             Ok(())
         })
         .await;
     }
     seen.is_over.store(true, Ordering::Relaxed);
-    let new_shards = weathered?;
+    let new_shards = storm_result?;
     let mut last = client(0);
     tokio::task::block_in_place(|| {
         clients.into_iter().for_each(|client| client.join().expect("a client panicked"));
-        let until = Instant::now() + WITHIN;
+        let until = Instant::now() + WAIT_TIMEOUT;
         while last.consume() != Some(true) || last.read_count().is_none() {
-            assert!(Instant::now() < until, "the queues are not emptied");
+            assert!(Instant::now() < until, "the queues were not drained");
         }
     });
     judge(&seen, &mut campaign)?;
@@ -351,7 +355,7 @@ async fn run_storm(port: Port, length: Duration) -> Result<()> {
     campaign.finish()
 }
 
-fn judge(seen: &Seen, campaign: &mut Campaign) -> Result<()> {
+fn judge(seen: &Observations, campaign: &mut Campaign) -> Result<()> {
     let done = seen.counts();
     let (counted, list, stream, held, sums) =
         (seen.counter.lock(), seen.list.lock(), seen.stream.lock(), seen.lock.lock(), seen.sums.lock());
@@ -365,13 +369,13 @@ fn judge(seen: &Seen, campaign: &mut Campaign) -> Result<()> {
         queue::judge(&stream),
         lock::judge(&held),
         wrong_sums,
-        seen.surprises.lock().clone(),
+        seen.violations.lock().clone(),
     ];
     ensure!(
         found.iter().all(Vec::is_empty),
         "{:#?}",
         found.map(|mut found| found.drain(..).take(5).collect::<Vec<_>>())
     );
-    ensure!(done.iter().all(|count| *count >= OPERATIONS_MIN), "too little was done to judge: {done:?}");
+    ensure!(done.iter().all(|count| *count >= OPERATIONS_MIN), "too few operations to check: {done:?}");
     Ok(())
 }

@@ -21,7 +21,7 @@ impl Client {
             _ => None,
         });
         if end != Some(i64::from(SLOTS)) {
-            self.seen.surprises.lock().push(format!("a slot map with a gap or an overlap: {ranges:?}"));
+            self.seen.violations.lock().push(format!("a slot map with a gap or an overlap: {ranges:?}"));
         }
         Some(())
     }

@@ -1,7 +1,7 @@
 //! Paged strings, large elements and staged transactions are atomic and linearizable in a storm.
 //!
-//! Each object is a counter that is stored in many rows. Every reply must show all rows at the same count, and the counts
-//! must be those of a linearizable counter.
+//! Each object is a counter that is stored in many rows. Every reply must show all rows at the same count, and the
+//! counts must be those of a linearizable counter.
 //!
 //! Not here: a crash at each step of a staged transaction (`tests/redis/test_large.py`).
 
@@ -21,7 +21,7 @@ use kv_tests::wait;
 use rand::RngExt as _;
 use redis::{Connection, ConnectionLike as _, FromRedisValue, Pipeline, RedisResult, Value, cmd, pipe};
 
-use super::{Client, OPERATIONS_MIN, Port, Seen, WITHIN, splits, start};
+use super::{Client, OPERATIONS_MIN, Observations, Port, WAIT_TIMEOUT, splits, start};
 
 const STORM_DURATION: Duration = Duration::from_secs(180);
 /// Longer than a node holds a command, so that its claims of "not applied" are checked too.
@@ -44,7 +44,8 @@ const OBJECTS: [Object; 4] = [Object::Keys("a:"), Object::Keys("{b}"), Object::V
 type Snapshot = (u64, Option<u64>, Option<String>, Option<String>);
 const SNAPSHOT_REPLIES: usize = 4;
 
-/// Every KiB names its write and its position. Two of the longest payloads exceed a log entry, and two of the others do not.
+/// Every KiB names its write and its position. Two of the longest payloads exceed a log entry, and two of the others do
+/// not.
 fn payload(write_id: u64) -> String {
     let kibibytes = 1100 + write_id % 3 * 600;
     let blocks: Vec<_> = (0..kibibytes).map(|block| format!("{write_id:08}{block:08}").repeat(64)).collect();
@@ -77,10 +78,10 @@ impl Client {
     /// Runs a transaction that returns all keys of an object, and checks that they are equal.
     fn count_of_keys(&mut self, commands: &Pipeline) -> Option<Timed<Option<u64>>> {
         let Timed { invoke, complete, what } =
-            self.ask(|connection| execute::<Vec<Option<u64>>>(connection, commands, KEYS))?;
+            self.execute_timed(|connection| execute::<Vec<Option<u64>>>(connection, commands, KEYS))?;
         let counts: BTreeSet<u64> = what.iter().flatten().map(|count| count.unwrap_or(0)).collect();
         if what.is_some_and(|all| all.len() != KEYS || counts.len() != 1) {
-            self.seen.surprises.lock().push(format!("torn keys with the counts {counts:?}"));
+            self.seen.violations.lock().push(format!("torn keys with the counts {counts:?}"));
         }
         Some(Timed { invoke, complete, what: counts.first().copied() })
     }
@@ -88,11 +89,11 @@ impl Client {
     /// Runs a transaction that returns a `Snapshot`, and checks every byte of its values.
     fn count_of_values(&mut self, commands: &Pipeline) -> Option<Timed<Option<u64>>> {
         let Timed { invoke, complete, what } =
-            self.ask(|connection| execute::<Snapshot>(connection, commands, SNAPSHOT_REPLIES))?;
+            self.execute_timed(|connection| execute::<Snapshot>(connection, commands, SNAPSHOT_REPLIES))?;
         let what = what.map(|(count, write_id, string, field)| {
             let expected = write_id.map(payload);
             if string != expected || field != expected {
-                self.seen.surprises.lock().push(format!("torn values at count {count}, after write {write_id:?}"));
+                self.seen.violations.lock().push(format!("torn values at count {count}, after write {write_id:?}"));
             }
             count
         });
@@ -160,9 +161,9 @@ impl Client {
     }
 
     fn retry(&mut self, attempt: impl Fn(&mut Self) -> Option<()>) -> Result<()> {
-        let deadline = Instant::now() + WITHIN;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while attempt(self).is_none() {
-            ensure!(Instant::now() < deadline, "no reply after the storm: {:?}", self.seen.surprises.lock().first());
+            ensure!(Instant::now() < deadline, "no reply after the storm: {:?}", self.seen.violations.lock().first());
         }
         Ok(())
     }
@@ -177,9 +178,9 @@ impl Client {
         let reads = history.len() - writes - unknown;
         println!("{object:?}: {writes} acknowledged writes, {unknown} with an unknown outcome, {reads} reads");
         campaign.judged_by("counter", writes + reads);
-        let violations = [counter::judge(&history), self.seen.surprises.lock().clone()].concat();
+        let violations = [counter::judge(&history), self.seen.violations.lock().clone()].concat();
         ensure!(violations.is_empty(), "{violations:#?}");
-        ensure!(writes >= OPERATIONS_MIN, "too few writes to judge");
+        ensure!(writes >= OPERATIONS_MIN, "too few writes to check");
 
         let tear = match object {
             Object::Keys(prefix) => cmd("DEL").arg(format!("{prefix}4100")).clone(),
@@ -187,7 +188,7 @@ impl Client {
         };
         self.retry(|client| client.query::<u64>(&tear)?.what.map(drop))?;
         self.retry(|client| client.read(object))?;
-        ensure!(self.seen.surprises.lock().concat().starts_with("torn"), "the checker missed a torn object");
+        ensure!(self.seen.violations.lock().concat().starts_with("torn"), "the checker missed a torn object");
         Ok(())
     }
 }
@@ -199,27 +200,27 @@ async fn large_values_and_staged_transactions_are_atomic_in_a_storm() -> Result<
     let schedule = Schedule::random(seed, 4, STORM_DURATION);
     let mut campaign = storm::campaign("redis-large", &schedule);
     let (mut cluster, addresses) = start(&schedule, Port::Ordinary).await?;
-    let client = |number: u64, seen: &Arc<Seen>| Client {
+    let client = |number: u64, seen: &Arc<Observations>| Client {
         timeout: REPLY_TIMEOUT,
         refusals: &["LOADING", "READONLY", "TRYAGAIN"],
         ..Client::new(number, &addresses, seen, seed)
     };
-    wait::until("the database", WITHIN, || async {
+    wait::until("the database", WAIT_TIMEOUT, || async {
         Ok(cmd("GET").arg("first").exec(&mut client(0, &Arc::default()).connect()?)?)
     })
     .await?;
 
-    let objects = OBJECTS.map(|object| (object, Arc::new(Seen::default())));
+    let objects = OBJECTS.map(|object| (object, Arc::new(Observations::default())));
     let mut workers = Vec::new();
     for (number, (object, seen)) in (1..).zip(objects.iter().chain(&objects).cloned()) {
         let client = client(number, &seen);
         workers.push(thread::spawn(move || client.work_on(object)));
     }
-    let weathered = splits::weather(&mut cluster, &schedule, &mut campaign).await;
+    let storm_result = splits::weather(&mut cluster, &schedule, &mut campaign).await;
     for (_, seen) in &objects {
         seen.is_over.store(true, Ordering::Relaxed);
     }
-    let new_shards = weathered?;
+    let new_shards = storm_result?;
     let verdicts = tokio::task::block_in_place(|| {
         workers.into_iter().for_each(|worker| worker.join().unwrap());
         objects
