@@ -51,7 +51,8 @@ async fn issue(
         }
         ("GET", "/latest/meta-data/iam/security-credentials/backups") if has_session => "instance",
         _ => {
-            let error = "<ErrorResponse><Error><Code>AccessDenied</Code><Message>hidden-wrong is unknown</Message></Error></ErrorResponse>";
+            let error = "<ErrorResponse><Error><Code>AccessDenied</Code>\
+                         <Message>hidden-wrong is unknown</Message></Error></ErrorResponse>";
             return (StatusCode::FORBIDDEN, error.to_owned());
         }
     };
@@ -62,8 +63,9 @@ async fn issue(
     let action = if service == "web" { "AssumeRoleWithWebIdentity" } else { "AssumeRole" };
     let document = if method == Method::POST {
         format!(
-            "<{action}Response><{action}Result><Credentials><AccessKeyId>{id}</AccessKeyId><SecretAccessKey>hidden</SecretAccessKey>\
-            <SessionToken>hidden</SessionToken><Expiration>{expiry}</Expiration></Credentials></{action}Result></{action}Response>"
+            "<{action}Response><{action}Result><Credentials><AccessKeyId>{id}</AccessKeyId>\
+            <SecretAccessKey>hidden</SecretAccessKey><SessionToken>hidden</SessionToken>\
+            <Expiration>{expiry}</Expiration></Credentials></{action}Result></{action}Response>"
         )
     } else {
         json!({ "AccessKeyId": id, "SecretAccessKey": "hidden", "Token": "hidden", "Expiration": expiry }).to_string()
@@ -100,8 +102,7 @@ impl Fixture {
         Ok(path.to_str().context("a path")?.to_owned())
     }
 
-    /// Lists backups with these variables. Instance metadata is at the mock, and disabled unless the variables enable
-    /// it.
+    /// Lists backups with these variables. The mock serves instance metadata, which is disabled by default.
     async fn list(&self, variables: &[(&str, &str)]) -> Result<Ran> {
         self.issued.lock().clear();
         let arguments = ["backup", "list", "s3://bucket/p"];

@@ -167,7 +167,7 @@ async fn a_node_that_is_put_back_to_an_older_copy_takes_part_in_nothing_until_it
     cluster.node(3).resume()?;
     cluster.await_voters(3).await?;
     cluster.write("late").await?;
-    // The peers learn node 3's log position from its hellos, ten a second, and no call shows what they have learned. An
+    // The peers learn node 3's log position from its hellos, ten a second, and no RPC reports that knowledge. An
     // interval counts only once every node has answered after it, so that a stalled process does not miss all of them.
     for _ in 0..10 {
         tokio::time::sleep(Duration::from_millis(100)).await;

@@ -182,7 +182,7 @@ async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
     for number in [200, 100, 300, 50, 150, 250, 350, 25, 75, 125].into_iter().take(choose(4, 10)) {
         let key = format!("{number:03}");
         let listings = admin.shards("ordered").await?.into_iter().filter_map(|listing| listing.shard);
-        // Encoded keys begin with the keyspace.
+        // Encoded keys start with the keyspace.
         let holds = |shard: &kv_proto::pb::admin::v1::Shard| shard.start.get(4..).unwrap_or_default() < key.as_bytes();
         let shard = listings.filter(holds).max_by_key(|shard| shard.start.clone()).context("no shard holds the key")?;
         admin.cut(shard.shard_id, &key).await?;

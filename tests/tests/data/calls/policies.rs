@@ -68,7 +68,7 @@ async fn write_secrets(keyspace: &Keyspace) -> Result<()> {
     Ok(())
 }
 
-/// A count, a reverse scan and a watch all show what [`write_secrets`] wrote after `version`.
+/// Checks that a count, a reverse scan and a watch after `version` all show the keys of [`write_secrets`].
 async fn reads_show_secrets(keyspace: &Keyspace, version: Timestamp) -> Result<()> {
     let all = keys("app/");
     ensure!(keyspace.scan().prefix("app/").count().await? == all.len() as u64);

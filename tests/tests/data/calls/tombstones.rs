@@ -282,8 +282,8 @@ async fn the_space_of_a_large_deletion_returns_by_itself() -> Result<()> {
         let keyspace = site.keyspace(extension, "--range").await?;
         fill_random(&keyspace, count, value_bytes).await?;
         let written = (count * value_bytes) as u64;
-        let await_size = async |what: &str, is_reached: &dyn Fn(u64) -> bool| {
-            wait::until(&format!("{extension} files to {what}"), HANG_TIMEOUT, || async {
+        let await_size = async |goal: &str, is_reached: &dyn Fn(u64) -> bool| {
+            wait::until(&format!("{extension} files to {goal}"), HANG_TIMEOUT, || async {
                 let stored = stored_bytes(node, extension)?;
                 ensure!(is_reached(stored), "they have {stored} bytes, and {written} were written");
                 Ok(())
