@@ -2,6 +2,7 @@
 
 pub mod storage_encryption;
 pub mod backup_keys;
+pub mod keys;
 pub mod tenants;
 pub mod keyring;
 pub mod audit;

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::shared::NodeShared;
 use crate::cluster::peers::STATUS_TIMEOUT;
 use crate::security::backup_keys;
-use crate::security::tenants::key_store::{KeyStoreError, TenantKeyStore};
+use crate::security::keys::store::{KeyStoreError, TenantKeyStore};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -44,9 +44,9 @@ use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::access::caller::{Caller, CallerPermissions, UNCHECKED};
 use crate::security::audit::Audit;
 use crate::security::keyring::Keyring;
+use crate::security::keys::store::TenantKeyStore;
 use crate::security::storage_encryption::StorageEncryption;
 use crate::security::tenants::cipher::TenantCipher;
-use crate::security::tenants::key_store::TenantKeyStore;
 use crate::security::tenants::quotas::Quotas;
 use crate::time::now_ms;
 

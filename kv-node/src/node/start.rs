@@ -66,8 +66,8 @@ use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::audit::Audit;
 use crate::security::audit::chain::Event;
 use crate::security::keyring::{Keyring, KeyringError};
+use crate::security::keys::store::{KeyStoreError, TenantKeyStore};
 use crate::security::storage_encryption::{EncryptionError, StorageEncryption};
-use crate::security::tenants::key_store::{KeyStoreError, TenantKeyStore};
 use crate::security::tenants::quotas::Quotas;
 use crate::time::now_ms;
 

@@ -12,7 +12,7 @@ use kv_keys::backup_key::{self, OWNER};
 use kv_net::tls::secret::ClusterSecret;
 use kv_proto::pb::raft::v1::TenantKey;
 
-use super::tenants::key_store::{KeyStoreError, TenantKeyStore};
+use super::keys::store::{KeyStoreError, TenantKeyStore};
 
 /// Stores the backup key of each secret, and returns the id of the current secret's.
 pub fn store_derived(store: &TenantKeyStore, secrets: &[ClusterSecret]) -> Result<u32, KeyStoreError> {

@@ -25,7 +25,7 @@ use kv_raft::storage::Storage;
 use parking_lot::Mutex;
 
 use super::keyring::Keyring;
-use super::tenants::key_store::{KeyStoreError, TenantKeyStore};
+use super::keys::store::{KeyStoreError, TenantKeyStore};
 use crate::catalog::cache_file::CatalogCipher;
 use crate::config::{Config, live};
 use crate::data_path::DataPath;

@@ -6,6 +6,4 @@ pub mod quotas;
 pub mod caller_rates;
 mod token_bucket;
 pub mod reclaim;
-pub mod key_store;
-mod wrapping;
 pub mod cipher;

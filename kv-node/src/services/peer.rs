@@ -39,7 +39,7 @@ use crate::node::loads::led_here;
 use crate::node::status::status_since;
 use crate::security::access::caller::{Caller, unknown};
 use crate::security::access::credentials::JoinToken;
-use crate::security::tenants::key_store::KeyStoreError;
+use crate::security::keys::store::KeyStoreError;
 use crate::time::now_ms;
 
 /// Maximum duration of a long poll for a newer catalog.

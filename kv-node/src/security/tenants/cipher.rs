@@ -6,7 +6,7 @@
 //! Invariants: encryption is deterministic per key, so conditions can compare ciphertexts; the same value under two
 //! keys has different ciphertexts.
 //!
-//! Not here: storing tenant keys (`key_store`); the format of a ciphertext (kv-keys).
+//! Not here: storing tenant keys (`security::keys`); the format of a ciphertext (kv-keys).
 
 use bytes::Bytes;
 pub use kv_keys::key::ENCRYPTION_OVERHEAD_BYTES;

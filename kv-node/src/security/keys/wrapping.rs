@@ -3,7 +3,7 @@
 //!
 //! Invariants: wrapping is deterministic, so equal keys and secrets give equal content.
 //!
-//! Not here: which secrets wrap the keys, and writing the file (`key_store`).
+//! Not here: which secrets wrap the keys, and writing the file (`store`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -17,10 +17,10 @@ use kv_net::tls::secret::ClusterSecret;
 use kv_proto::pb::raft::v1::TenantKey;
 use parking_lot::Mutex;
 
-use super::cipher::TenantCipher;
 use super::wrapping::{KEY_BYTES, Keys, WrappedKeys};
 use crate::data_path::DataPath;
 use crate::identity::{IdentityError, read_if_there, write_atomically};
+use crate::security::tenants::cipher::TenantCipher;
 
 /// Why a key file cannot be used.
 #[derive(Debug, thiserror::Error)]
