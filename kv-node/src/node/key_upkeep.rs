@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::shared::NodeShared;
 use crate::cluster::peers::STATUS_TIMEOUT;
 use crate::security::backup_keys;
-use crate::security::keys::store::{KeyStoreError, TenantKeyStore};
+use crate::security::keys::store::{KeyStore, KeyStoreError};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -73,7 +73,7 @@ async fn pass(shared: &Arc<NodeShared>, progress: &mut Progress) -> io::Result<(
     Ok(())
 }
 
-fn stores(shared: &NodeShared) -> [&TenantKeyStore; 2] {
+fn stores(shared: &NodeShared) -> [&KeyStore; 2] {
     [shared.encryption.key_store(), &shared.key_store]
 }
 

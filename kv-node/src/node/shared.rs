@@ -44,7 +44,7 @@ use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::access::caller::{Caller, CallerPermissions, UNCHECKED};
 use crate::security::audit::Audit;
 use crate::security::keyring::Keyring;
-use crate::security::keys::store::TenantKeyStore;
+use crate::security::keys::store::KeyStore;
 use crate::security::storage_encryption::StorageEncryption;
 use crate::security::tenants::cipher::TenantCipher;
 use crate::security::tenants::quotas::Quotas;
@@ -107,7 +107,7 @@ pub struct NodeShared {
     /// The keys of this node's files.
     pub encryption: Opaque<StorageEncryption>,
     /// The keys of encrypted tenants, and the backup keys.
-    pub key_store: TenantKeyStore,
+    pub key_store: KeyStore,
     /// Tenants' usage and rate limits.
     pub quotas: Quotas,
     /// The cluster secret and TLS credentials.

@@ -66,7 +66,7 @@ use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::audit::Audit;
 use crate::security::audit::chain::Event;
 use crate::security::keyring::{Keyring, KeyringError};
-use crate::security::keys::store::{KeyStoreError, TenantKeyStore};
+use crate::security::keys::store::{KeyStore, KeyStoreError};
 use crate::security::storage_encryption::{EncryptionError, StorageEncryption};
 use crate::security::tenants::quotas::Quotas;
 use crate::time::now_ms;
@@ -98,7 +98,7 @@ pub enum StartError {
     Audit(#[from] std::io::Error),
     /// Opening the tenant key store failed.
     #[error(transparent)]
-    TenantKeyStore(#[from] KeyStoreError),
+    KeyStore(#[from] KeyStoreError),
     /// The storage keys cannot be used.
     #[error(transparent)]
     Encryption(#[from] EncryptionError),
@@ -264,7 +264,7 @@ impl Node {
             clock,
             audit,
             encryption: encryption.into(),
-            key_store: TenantKeyStore::open(directory.path().join("tenant-keys"), &keyring.secrets())?,
+            key_store: KeyStore::open(directory.path().join("tenant-keys"), &keyring.secrets())?,
             alerts: Default::default(),
             quotas: Quotas::default(),
             keyring: keyring.into(),

@@ -78,14 +78,14 @@ fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<
     if view.version() == 0 {
         return;
     }
-    let mut tenants = shared.key_store.tenants();
+    let mut tenants = shared.key_store.owners();
     for owner in view.catalog().tenants.iter().map(|tenant| tenant.tenant_id).chain([backup_key::OWNER]) {
         tenants.remove(&owner);
     }
     unknown.retain(|tenant, _| tenants.contains(tenant));
     for tenant in tenants {
         if unknown.entry(tenant).or_insert_with(Instant::now).elapsed() > UNKNOWN_TENANT_GRACE
-            && let Err(error) = shared.key_store.drop_tenant(tenant, &shared.keyring.secrets())
+            && let Err(error) = shared.key_store.drop_owner(tenant, &shared.keyring.secrets())
         {
             tracing::error!(%error, tenant, "the keys of an unknown tenant are not destroyed yet");
         }
@@ -96,7 +96,7 @@ fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<
 async fn follow_keys(shared: &NodeShared, tenant: &Tenant) {
     let secrets = shared.keyring.secrets();
     if tenant.is_erased {
-        if let Err(error) = shared.key_store.drop_tenant(tenant.tenant_id, &secrets) {
+        if let Err(error) = shared.key_store.drop_owner(tenant.tenant_id, &secrets) {
             tracing::error!(%error, tenant = tenant.name, "the keys of an erased tenant are not destroyed yet");
         }
         return;

@@ -25,7 +25,7 @@ use kv_raft::storage::Storage;
 use parking_lot::Mutex;
 
 use super::keyring::Keyring;
-use super::keys::store::{KeyStoreError, TenantKeyStore};
+use super::keys::store::{KeyStore, KeyStoreError};
 use crate::catalog::cache_file::CatalogCipher;
 use crate::config::{Config, live};
 use crate::data_path::DataPath;
@@ -63,8 +63,8 @@ pub struct EncryptionTarget {
 pub struct StorageEncryption {
     config: Arc<Config>,
     keyring: Arc<Keyring>,
-    /// A key's generation takes the place of its tenant.
-    store: TenantKeyStore,
+    /// The owner of a key is its generation.
+    store: KeyStore,
     keys: StorageKeys,
     /// Held while the set of keys changes, which waits for the disk.
     changing: Mutex<()>,
@@ -77,12 +77,12 @@ impl StorageEncryption {
         let encryption = Self {
             config: Arc::clone(config),
             keyring: Arc::clone(keyring),
-            store: TenantKeyStore::open(directory.join(KEY_FILE), &keyring.secrets())?,
+            store: KeyStore::open(directory.join(KEY_FILE), &keyring.secrets())?,
             keys: StorageKeys::default(),
             changing: Mutex::default(),
             progress: Mutex::default(),
         };
-        encryption.activate(encryption.store.tenants().last().copied())?;
+        encryption.activate(encryption.store.owners().last().copied())?;
         Ok(encryption)
     }
 
@@ -124,7 +124,7 @@ impl StorageEncryption {
 
     /// Returns the id of a generation's key, which it creates if necessary.
     fn key_of(&self, generation: u64) -> Result<KeyId, KeyStoreError> {
-        if let Some(key) = self.store.of_tenant(generation).first() {
+        if let Some(key) = self.store.of_owner(generation).first() {
             return Ok(key.key_id);
         }
         // With random ids, another node's key file lacks a file's key instead of decrypting the file wrongly.
@@ -140,7 +140,7 @@ impl StorageEncryption {
     }
 
     fn stored_keys(&self) -> impl Iterator<Item = TenantKey> {
-        self.store.tenants().into_iter().flat_map(|generation| self.store.of_tenant(generation))
+        self.store.owners().into_iter().flat_map(|generation| self.store.of_owner(generation))
     }
 
     fn publish_keys(&self, active: Option<(u64, KeyId)>) {
@@ -150,7 +150,7 @@ impl StorageEncryption {
 
     /// Returns the store of the storage keys, so that it can follow a rotation of the cluster secret.
     #[must_use]
-    pub fn key_store(&self) -> &TenantKeyStore {
+    pub fn key_store(&self) -> &KeyStore {
         &self.store
     }
 
@@ -169,7 +169,7 @@ impl StorageEncryption {
     /// Returns the progress; `None` if the node has no storage key.
     #[must_use]
     pub fn status(&self) -> Option<EncryptionStatus> {
-        (!self.store.tenants().is_empty()).then(|| self.progress.lock().1.clone())
+        (!self.store.owners().is_empty()).then(|| self.progress.lock().1.clone())
     }
 
     /// Updates the progress, unless the target has changed.
@@ -188,8 +188,8 @@ impl StorageEncryption {
             return Ok(false);
         }
         let active = target.key.map(|(generation, _)| generation);
-        for generation in self.store.tenants().into_iter().filter(|generation| Some(*generation) != active) {
-            self.store.drop_tenant(generation, &self.keyring.secrets())?;
+        for generation in self.store.owners().into_iter().filter(|generation| Some(*generation) != active) {
+            self.store.drop_owner(generation, &self.keyring.secrets())?;
         }
         self.publish_keys(target.key);
         Ok(true)

@@ -399,9 +399,7 @@ impl PeerService for PeerApi {
         request: Request<FetchTenantKeysRequest>,
     ) -> Result<Response<FetchTenantKeysResponse>, Status> {
         check_secured(&request)?;
-        Ok(Response::new(FetchTenantKeysResponse {
-            keys: self.shared.key_store.of_tenant(request.get_ref().tenant_id),
-        }))
+        Ok(Response::new(FetchTenantKeysResponse { keys: self.shared.key_store.of_owner(request.get_ref().tenant_id) }))
     }
 
     async fn drop_tenant_keys(
@@ -410,7 +408,7 @@ impl PeerService for PeerApi {
     ) -> Result<Response<DropTenantKeysResponse>, Status> {
         check_secured(&request)?;
         let tenant = request.get_ref().tenant_id;
-        self.shared.key_store.drop_tenant(tenant, &self.shared.keyring.secrets()).map_err(key_store_error)?;
+        self.shared.key_store.drop_owner(tenant, &self.shared.keyring.secrets()).map_err(key_store_error)?;
         Ok(Response::new(DropTenantKeysResponse {}))
     }
 

@@ -1,8 +1,14 @@
-//! The node's store of tenant encryption keys: a file in the data directory, in which each key is wrapped with the
-//! cluster secrets (envelope encryption). It also holds the backup keys, and a second store holds the storage keys.
+//! A store of encryption keys: a file in the data directory, in which each key is wrapped with the cluster secrets
+//! (envelope encryption). Each key has an owner, which the file and the RPCs encode as a `tenant_id`:
+//!
+//! | file | owner | keys |
+//! |---|---|---|
+//! | `tenant-keys` | a tenant's id | the tenant's keys |
+//! | `tenant-keys` | [`kv_keys::backup_key::OWNER`] | the cluster's backup keys |
+//! | `storage-keys` | a generation | the node's storage key of that generation |
 //!
 //! Invariants: a stored key is durable; a dropped key remains in no file of this node; a secret that opened the file
-//! still opens it until [`TenantKeyStore::retire_secrets`].
+//! still opens it until [`KeyStore::retire_secrets`].
 //!
 //! Not here: which keys should exist (`catalog`); distributing keys between nodes (`services::peer`); the file's
 //! content (`wrapping`).
@@ -17,7 +23,7 @@ use kv_net::tls::secret::ClusterSecret;
 use kv_proto::pb::raft::v1::TenantKey;
 use parking_lot::Mutex;
 
-use super::wrapping::{KEY_BYTES, Keys, WrappedKeys};
+use super::wrapping::{KEY_BYTES, KeyName, Keys, WrappedKeys};
 use crate::data_path::DataPath;
 use crate::identity::{IdentityError, read_if_there, write_atomically};
 use crate::security::tenants::cipher::TenantCipher;
@@ -45,8 +51,8 @@ pub enum KeyStoreError {
     NoSecret,
 }
 
-/// The tenant encryption keys on one node.
-pub struct TenantKeyStore {
+/// The encryption keys of one key file.
+pub struct KeyStore {
     file: DataPath,
     keys: ArcSwap<Keys>,
     /// This lock also serializes changes to the keys.
@@ -72,7 +78,7 @@ struct CachedCipher {
     cipher: Arc<TenantCipher>,
 }
 
-impl TenantKeyStore {
+impl KeyStore {
     /// Loads the keys from `file`, if it exists.
     pub fn open(file: impl Into<DataPath>, secrets: &[ClusterSecret]) -> Result<Self, KeyStoreError> {
         let file: DataPath = file.into();
@@ -112,15 +118,15 @@ impl TenantKeyStore {
         self.change(secrets, |keys| {
             for TenantKey { tenant_id, key_id, key } in new {
                 if let Ok(key) = <[u8; KEY_BYTES]>::try_from(key.as_ref()) {
-                    keys.entry((*tenant_id, *key_id)).or_insert(key);
+                    keys.entry(KeyName { owner: *tenant_id, id: *key_id }).or_insert(key);
                 }
             }
         })
     }
 
-    /// Destroys all keys of a tenant.
-    pub fn drop_tenant(&self, tenant: u64, secrets: &[ClusterSecret]) -> Result<(), KeyStoreError> {
-        self.change(secrets, |keys| keys.retain(|(of, _), _| *of != tenant))
+    /// Destroys all keys of an owner.
+    pub fn drop_owner(&self, owner: u64, secrets: &[ClusterSecret]) -> Result<(), KeyStoreError> {
+        self.change(secrets, |keys| keys.retain(|name, _| name.owner != owner))
     }
 
     /// Applies `edit` to the file first, then to the keys in memory.
@@ -144,36 +150,31 @@ impl TenantKeyStore {
         Ok(())
     }
 
-    /// Returns a tenant's keys in plaintext. Send them only to another node, over TLS.
+    /// Returns an owner's keys in plaintext. Send them only to another node, over TLS.
     #[must_use]
-    pub fn of_tenant(&self, tenant: u64) -> Vec<TenantKey> {
+    pub fn of_owner(&self, owner: u64) -> Vec<TenantKey> {
         let keys = self.keys.load();
-        let own = keys.iter().filter(|((of, _), _)| *of == tenant);
-        own.map(|((tenant_id, key_id), key)| TenantKey {
-            tenant_id: *tenant_id,
-            key_id: *key_id,
-            key: key.to_vec().into(),
-        })
-        .collect()
+        let own = keys.iter().filter(|(name, _)| name.owner == owner);
+        own.map(|(name, key)| TenantKey { tenant_id: owner, key_id: name.id, key: key.to_vec().into() }).collect()
     }
 
-    /// Returns whether this node has all the given keys of a tenant.
+    /// Returns whether this node has all the given keys of an owner.
     #[must_use]
-    pub fn has(&self, tenant: u64, ids: &[u32]) -> bool {
+    pub fn has(&self, owner: u64, ids: &[u32]) -> bool {
         let keys = self.keys.load();
-        ids.iter().all(|id| keys.contains_key(&(tenant, *id)))
+        ids.iter().all(|id| keys.contains_key(&KeyName { owner, id: *id }))
     }
 
-    /// Returns the tenants that have keys on this node.
+    /// Returns the owners that have keys in this store.
     #[must_use]
-    pub fn tenants(&self) -> BTreeSet<u64> {
-        self.keys.load().keys().map(|(tenant, _)| *tenant).collect()
+    pub fn owners(&self) -> BTreeSet<u64> {
+        self.keys.load().keys().map(|name| name.owner).collect()
     }
 
     /// Returns a keyspace's cipher, which encrypts with the last of `key_ids`. Returns `None` while this node lacks any
     /// of those keys.
     #[must_use]
-    pub fn cipher(&self, tenant: u64, key_ids: &[u32], keyspace: u32) -> Option<Arc<TenantCipher>> {
+    pub fn cipher(&self, owner: u64, key_ids: &[u32], keyspace: u32) -> Option<Arc<TenantCipher>> {
         let keys = self.keys.load_full();
         let mut ciphers = self.ciphers.lock();
         let cached =
@@ -181,7 +182,7 @@ impl TenantKeyStore {
         if let Some(cached) = cached {
             return Some(Arc::clone(&cached.cipher));
         }
-        let cipher = Arc::new(make_cipher(&keys, (tenant, key_ids), keyspace)?);
+        let cipher = Arc::new(make_cipher(&keys, owner, key_ids, keyspace)?);
         let cached = CachedCipher { key_ids: key_ids.to_vec(), keys: Arc::clone(&keys), cipher: Arc::clone(&cipher) };
         ciphers.insert(keyspace, cached);
         Some(cipher)
@@ -190,19 +191,20 @@ impl TenantKeyStore {
     /// Returns the cipher that wraps the data keys of files with the last of `key_ids`. Returns `None` while this node
     /// lacks any of those keys.
     #[must_use]
-    pub fn data_key_cipher(&self, tenant: u64, key_ids: &[u32]) -> Option<TenantCipher> {
-        make_cipher(&self.keys.load(), (tenant, key_ids), 0)
+    pub fn data_key_cipher(&self, owner: u64, key_ids: &[u32]) -> Option<TenantCipher> {
+        make_cipher(&self.keys.load(), owner, key_ids, 0)
     }
 }
 
-fn make_cipher(keys: &Keys, (tenant, key_ids): (u64, &[u32]), keyspace: u32) -> Option<TenantCipher> {
+fn make_cipher(keys: &Keys, owner: u64, key_ids: &[u32], keyspace: u32) -> Option<TenantCipher> {
     let in_use = *key_ids.last()?;
-    if !key_ids.iter().all(|id| keys.contains_key(&(tenant, *id))) {
+    let name = |id| KeyName { owner, id };
+    if !key_ids.iter().all(|id| keys.contains_key(&name(*id))) {
         return None;
     }
     // Include every local key, because another node may already encrypt with the next one.
-    let others = keys.range((tenant, 0)..=(tenant, u32::MAX)).map(|((_, id), _)| *id).filter(|id| *id != in_use);
-    let ready = others.chain([in_use]).map(|id| EncryptionKey::new(id, keys.get(&(tenant, id))?));
+    let others = keys.range(name(0)..=name(u32::MAX)).map(|(name, _)| name.id).filter(|id| *id != in_use);
+    let ready = others.chain([in_use]).map(|id| EncryptionKey::new(id, keys.get(&name(id))?));
     Some(TenantCipher::new(keyspace, ready.collect::<Option<_>>()?))
 }
 
@@ -215,24 +217,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("tenant-keys");
         let (old, new) = (ClusterSecret::generate().unwrap(), ClusterSecret::generate().unwrap());
-        let key_store = TenantKeyStore::open(file.clone(), &[]).unwrap();
+        let key_store = KeyStore::open(file.clone(), &[]).unwrap();
         let key = |tenant_id, byte| TenantKey { tenant_id, key_id: 1, key: vec![byte; 32].into() };
         assert!(matches!(key_store.keep(&[key(7, 5)], &[]), Err(KeyStoreError::NoSecret)));
         key_store.keep(&[key(7, 5), key(8, 6)], std::slice::from_ref(&old)).unwrap();
         let stored = std::fs::read(&file).unwrap();
         assert!(!stored.windows(32).any(|window| window == [5; 32]));
-        assert!(matches!(
-            TenantKeyStore::open(file.clone(), std::slice::from_ref(&new)),
-            Err(KeyStoreError::OtherSecret(_))
-        ));
-        let key_store = TenantKeyStore::open(file.clone(), &[new.clone(), old]).unwrap();
+        assert!(matches!(KeyStore::open(file.clone(), std::slice::from_ref(&new)), Err(KeyStoreError::OtherSecret(_))));
+        let key_store = KeyStore::open(file.clone(), &[new.clone(), old]).unwrap();
         key_store.follow(std::slice::from_ref(&new)).unwrap();
-        assert!(TenantKeyStore::open(file.clone(), std::slice::from_ref(&new)).unwrap().has(8, &[1]));
+        assert!(KeyStore::open(file.clone(), std::slice::from_ref(&new)).unwrap().has(8, &[1]));
         assert!(key_store.has(7, &[1]) && !key_store.has(7, &[1, 2]) && key_store.cipher(7, &[1], 3).is_some());
-        assert_eq!(key_store.tenants(), BTreeSet::from([7, 8]));
-        key_store.drop_tenant(7, std::slice::from_ref(&new)).unwrap();
+        assert_eq!(key_store.owners(), BTreeSet::from([7, 8]));
+        key_store.drop_owner(7, std::slice::from_ref(&new)).unwrap();
         assert!(key_store.cipher(7, &[1], 3).is_none());
-        let key_store = TenantKeyStore::open(file, &[new]).unwrap();
+        let key_store = KeyStore::open(file, &[new]).unwrap();
         assert!(!key_store.has(7, &[1]) && key_store.has(8, &[1]));
     }
 
@@ -242,7 +241,7 @@ mod tests {
         let file = dir.path().join("tenant-keys");
         let [old, new] = [(); 2].map(|()| [ClusterSecret::generate().unwrap()]);
         let both = [new[0].clone(), old[0].clone()];
-        let open = |secrets: &[ClusterSecret]| TenantKeyStore::open(file.clone(), secrets);
+        let open = |secrets: &[ClusterSecret]| KeyStore::open(file.clone(), secrets);
         let key = |tenant_id| TenantKey { tenant_id, key_id: 1, key: vec![5; 32].into() };
         let store = open(&old).unwrap();
         store.keep(&[key(7)], &old).unwrap();
@@ -250,14 +249,14 @@ mod tests {
         assert!(!store.has_removed_secrets() && open(&old).is_ok() && open(&new).is_ok());
 
         let restarted = open(&new).unwrap();
-        restarted.drop_tenant(9, &new).unwrap();
+        restarted.drop_owner(9, &new).unwrap();
         restarted.retire_secrets(&both).unwrap();
         assert!(restarted.has_removed_secrets());
-        assert_eq!(open(&old).unwrap().tenants(), BTreeSet::from([7, 8]));
+        assert_eq!(open(&old).unwrap().owners(), BTreeSet::from([7, 8]));
 
         restarted.retire_secrets(&new).unwrap();
         assert!(matches!(open(&old), Err(KeyStoreError::OtherSecret(_))) && !restarted.has_removed_secrets());
-        assert_eq!(open(&new).unwrap().tenants(), BTreeSet::from([7, 8]));
+        assert_eq!(open(&new).unwrap().owners(), BTreeSet::from([7, 8]));
     }
 
     #[test]
@@ -265,7 +264,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("tenant-keys");
         let secret = [ClusterSecret::generate().unwrap()];
-        let open = || TenantKeyStore::open(file.clone(), &secret);
+        let open = || KeyStore::open(file.clone(), &secret);
         let key_store = open().unwrap();
         key_store.keep(&[TenantKey { tenant_id: 7, key_id: 1, key: vec![5; 32].into() }], &secret).unwrap();
         let intact = std::fs::read(&file).unwrap();
@@ -279,15 +278,15 @@ mod tests {
             std::fs::write(&file, &damaged).unwrap();
             assert!(open().is_err_and(|error| error.to_string().contains("tenant-keys")), "{damaged:?}");
         }
-        key_store.drop_tenant(7, &secret).unwrap();
-        assert!(open().unwrap().tenants().is_empty());
+        key_store.drop_owner(7, &secret).unwrap();
+        assert!(open().unwrap().owners().is_empty());
     }
 
     #[test]
     fn what_is_sealed_by_a_key_that_is_not_in_use_here_yet_is_read_and_compared() {
         let dir = tempfile::tempdir().unwrap();
         let secret = [ClusterSecret::generate().unwrap()];
-        let key_store = TenantKeyStore::open(dir.path().join("tenant-keys"), &secret).unwrap();
+        let key_store = KeyStore::open(dir.path().join("tenant-keys"), &secret).unwrap();
         let key = |key_id, byte| TenantKey { tenant_id: 7, key_id, key: vec![byte; 32].into() };
         key_store.keep(&[key(5, 5)], &secret).unwrap();
         let before = key_store.cipher(7, &[5], 3).unwrap();

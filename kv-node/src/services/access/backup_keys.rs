@@ -57,7 +57,7 @@ impl AccessApi {
 
     pub(super) async fn backup_export(&self) -> Result<KeyExport, ServiceError> {
         self.collect_backup_keys().await?;
-        Ok(KeyExport { tenant: None, keys: self.admin.shared().key_store.of_tenant(OWNER) })
+        Ok(KeyExport { tenant: None, keys: self.admin.shared().key_store.of_owner(OWNER) })
     }
 
     pub(super) async fn import_backup_keys(

@@ -108,7 +108,7 @@ impl AccessApi {
         let shared = self.admin.shared();
         // Fails if this node lacks one of the keys, or the tenant was erased.
         shared.data_key_cipher(&tenant)?;
-        let mut keys = shared.key_store.of_tenant(tenant.tenant_id);
+        let mut keys = shared.key_store.of_owner(tenant.tenant_id);
         keys.retain(|key| tenant.key_ids.contains(&key.key_id));
         Ok(KeyExport { tenant: Some(tenant), keys })
     }

@@ -183,7 +183,7 @@ impl AccessApi {
         let unnamed = || refused("the leader did not name the erased tenant".to_owned());
         let tenant = answer.tenant.as_ref().ok_or_else(unnamed)?.tenant_id;
         let shared = self.admin.shared();
-        let own = shared.key_store.drop_tenant(tenant, &shared.keyring.secrets()).is_ok();
+        let own = shared.key_store.drop_owner(tenant, &shared.keyring.secrets()).is_ok();
         let destroy = |peers: Peers, node| async move { peers.drop_tenant_keys(node, tenant).await }.boxed();
         let mut lacking = self.on_all_peers(destroy).await;
         lacking.extend((!own).then_some(shared.node().0));

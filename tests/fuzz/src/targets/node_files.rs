@@ -7,7 +7,7 @@ use kv_env::Environment;
 use kv_keys::key::EncryptionKey;
 use kv_node::catalog::CatalogView;
 use kv_node::security::audit::chain::{ChainVerifier, Event, Line};
-use kv_node::security::keys::store::TenantKeyStore;
+use kv_node::security::keys::store::KeyStore;
 use kv_node::security::tenants::cipher::TenantCipher;
 use kv_proto::ids::KeyspaceId;
 use kv_proto::pb::admin::v1 as admin;
@@ -71,14 +71,14 @@ fn tenant_key() -> TenantKey {
 /// A file of tenant or storage keys yields only the key that was stored.
 fn key_file(input: &[u8]) -> Option<()> {
     let (_directory, path) = temporary_file("keys", input);
-    let store = TenantKeyStore::open(path, &secrets()).ok()?;
-    assert!(store.tenants().into_iter().all(|tenant| store.of_tenant(tenant) == [tenant_key()]));
+    let store = KeyStore::open(path, &secrets()).ok()?;
+    assert!(store.owners().into_iter().all(|owner| store.of_owner(owner) == [tenant_key()]));
     Some(())
 }
 
 fn key_file_seeds() -> Seeds {
     let (_directory, path) = temporary_file("keys", b"");
-    TenantKeyStore::open(path.as_path(), &secrets()).unwrap().keep(&[tenant_key()], &secrets()).unwrap();
+    KeyStore::open(path.as_path(), &secrets()).unwrap().keep(&[tenant_key()], &secrets()).unwrap();
     vec![fs::read(path).unwrap()]
 }
 
