@@ -21,7 +21,7 @@ pub struct PermissionGuard {
     pub verb: Verb,
 }
 
-/// Formats the value of the `kv-guard` header of a forwarded request.
+/// Formats the value of the `kv-warrant` header of a forwarded request.
 impl fmt::Display for PermissionGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.user_id, i32::from(self.verb))
