@@ -18,6 +18,7 @@ use kv_raft::data_engine::DataError;
 use kv_raft::replica::{ProposeError, ReadError};
 
 use crate::catalog::ShardInfo;
+use crate::refusals::not_ready;
 use crate::router::{NO_LEADER_RETRY, RoutingState, no_leader};
 
 /// A full queue empties within tens of milliseconds, or stays full.
@@ -86,8 +87,7 @@ pub fn clock_ahead(shard: ShardId) -> ServiceError {
 /// The request needs the current time, and the node's peers have not confirmed one yet.
 #[must_use]
 pub fn no_time() -> ServiceError {
-    let why = "its clock is not confirmed by other nodes yet".to_owned();
-    ServiceError::NotReady { why, retry_after: STOPPED_RETRY }
+    not_ready("its clock is not confirmed by other nodes yet", STOPPED_RETRY)
 }
 
 /// Converts a read error of the data engine. `asked` is the requested snapshot timestamp.
@@ -161,7 +161,7 @@ pub fn outcome_unknown(shard: ShardId) -> ServiceError {
 }
 
 fn stopped() -> ServiceError {
-    ServiceError::NotReady { why: "it is stopping".to_owned(), retry_after: STOPPED_RETRY }
+    not_ready("it is stopping", STOPPED_RETRY)
 }
 
 #[cfg(test)]

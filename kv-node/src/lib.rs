@@ -29,6 +29,7 @@ pub mod router;
 pub mod observe;
 pub mod security;
 pub mod catalog;
+mod refusals;
 pub mod identity;
 pub mod data_path;
 pub mod telemetry;

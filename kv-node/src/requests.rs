@@ -55,6 +55,7 @@ use kv_raft::transaction::Prepared;
 
 use crate::catalog::ShardInfo;
 use crate::errors::{self, internal, overloaded};
+use crate::refusals::refused;
 use crate::requests::convert::{
     condition, condition_bytes, entry_bytes, expiry, key_value, level_of, level_of_condition, put,
 };
@@ -314,7 +315,7 @@ impl<'s> RouteInput<'s, '_> {
             return Ok(());
         }
         let why = format!("keyspace {name:?} is a Redis database: use {instead}");
-        Err(ServiceError::Refused { why, force: String::new() })
+        Err(refused(why))
     }
 
     fn many<'k>(&self, keys: impl Iterator<Item = &'k Bytes> + Clone) -> Routed<'s> {

@@ -22,6 +22,7 @@ use kv_proto::pb::v1::{RequestHeader, RouteHint, WrongNode};
 
 use crate::catalog::view::{layout, serves};
 use crate::catalog::{CatalogView, Leaders, ShardInfo};
+use crate::refusals::{not_ready, refused};
 
 /// Retry delay while a shard has no leader. Elections end within a second, and faster retries only add load.
 pub const NO_LEADER_RETRY: Duration = Duration::from_millis(100);
@@ -120,12 +121,12 @@ impl RoutingState<'_> {
         let of_system = shard.is_some_and(|shard| shard.keyspace() == SYSTEM_KEYSPACE);
         if name == "system" || id == Some(SYSTEM_KEYSPACE) || of_system {
             let why = "the keyspace \"system\" is read and changed through kv.admin.v1 only".to_owned();
-            return Err(ServiceError::Refused { why, force: String::new() });
+            return Err(refused(why));
         }
         let (Some(keyspace), Some(id)) = (keyspace, id) else {
             if self.view.version() == 0 {
                 let why = "it has not loaded the catalog yet".to_owned();
-                return Err(ServiceError::NotReady { why, retry_after: NO_LEADER_RETRY });
+                return Err(not_ready(why, NO_LEADER_RETRY));
             }
             let name = if name.is_empty() { "default" } else { name };
             return Err(ServiceError::KeyspaceNotFound { name: name.to_owned() });
@@ -152,7 +153,7 @@ impl RoutingState<'_> {
     pub fn shard_of(&self, header: &RequestHeader, encoded: &[u8]) -> Result<&Arc<ShardInfo>, ServiceError> {
         let holder = self.view.shard_of_key(encoded);
         let Some(named) = self.named_shard(header)? else {
-            let holder = holder.ok_or_else(|| creating("the shards of the keyspace are being created"))?;
+            let holder = holder.ok_or_else(no_shard)?;
             return self.current(header, holder);
         };
         if !named.range.contains(encoded) {
@@ -262,10 +263,16 @@ pub fn no_leader(shard: &ShardInfo) -> ServiceError {
     ServiceError::NoLeader { shard: shard.id(), retry_after: NO_LEADER_RETRY }
 }
 
+/// Returns the retryable error for a key whose shard is not in the catalog yet.
+#[must_use]
+pub fn no_shard() -> ServiceError {
+    creating("the shards of the keyspace are being created")
+}
+
 /// Returns the retryable error for a shard or keyspace that is still being created.
 #[must_use]
 pub fn creating(why: &str) -> ServiceError {
-    ServiceError::NotReady { why: why.to_owned(), retry_after: NO_LEADER_RETRY }
+    not_ready(why, NO_LEADER_RETRY)
 }
 
 #[cfg(test)]

@@ -53,6 +53,7 @@ use crate::catalog::{CatalogView, LeaderRecord, ShardInfo};
 use crate::errors;
 use crate::node::NodeShared;
 use crate::observe::metrics::EdgeMetrics;
+use crate::refusals::not_ready;
 use crate::requests::lease_access::LeaseCheck;
 use crate::requests::validate::GrpcTimeout;
 use crate::requests::{self, Keys, local};
@@ -386,7 +387,7 @@ impl Server {
                     // The keyspace's policy was unknown at admission, so the client must retry.
                     if requests::header(request).hops == 0 && self.shared.view.load().policies().is_any() {
                         let why = "it has only just learned of the keyspace".to_owned();
-                        return Err(ServiceError::NotReady { why, retry_after: Duration::ZERO });
+                        return Err(not_ready(why, Duration::ZERO));
                     }
                 }
                 RouteStep::MultiShard => return self.span_shards(request, deadline).await,
@@ -398,7 +399,7 @@ impl Server {
                     Err(ServiceError::StaleRoute { .. }) if Instant::now() < deadline => {
                         if !self.await_range(&target.shard, deadline).await && target.replica.is_frozen() {
                             let why = format!("shard {} is being merged with another one", target.shard.id());
-                            return Err(ServiceError::NotReady { why, retry_after: Duration::ZERO });
+                            return Err(not_ready(why, Duration::ZERO));
                         }
                     }
                     Err(error) if !last && self.may_move(&error, requests::header(request)) => {

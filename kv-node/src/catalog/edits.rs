@@ -27,6 +27,7 @@ use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::admin::v1::{Cluster, Replica, ReplicaRole, Shard};
 
 use super::records::Records;
+use crate::refusals::refused;
 
 /// Default replication factor: the smallest that survives the loss of a node.
 const REPLICAS_DEFAULT: u32 = 3;
@@ -67,7 +68,7 @@ fn check_level(found: u32, level: u32, what: &str) -> Result<(), ServiceError> {
             "{what} require feature level {level}, but the cluster is at {found}: run `kvctl upgrade finish` \
              once every node runs this build"
         );
-        return Err(refused(why, ""));
+        return Err(refused(why));
     }
     Ok(())
 }
@@ -85,10 +86,6 @@ fn check_force(force: &[String], known: &[&str]) -> Result<(), ServiceError> {
         }
         None => Ok(()),
     }
-}
-
-fn refused(why: impl Into<String>, force: &str) -> ServiceError {
-    ServiceError::Refused { why: why.into(), force: force.to_owned() }
 }
 
 /// Returns the shard's replica on a node.

@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{Keyspace, KeyspaceLink, LinkRole};
 
+use crate::refusals::refused;
+
 /// The links of all linked keyspaces, by keyspace id.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Links {
@@ -80,7 +82,7 @@ pub fn update_link(keyspace: &Keyspace, asked: &KeyspaceLink) -> Result<Option<K
     }
     if asked.number != 0 && asked.number != known.number {
         let why = format!("the replication link of keyspace {:?} was recreated or removed", keyspace.name);
-        return Err(ServiceError::Refused { why, force: String::new() });
+        return Err(refused(why));
     }
     if role == LinkRole::Unspecified {
         return Ok(None);
@@ -95,7 +97,7 @@ pub fn update_link(keyspace: &Keyspace, asked: &KeyspaceLink) -> Result<Option<K
             keyspace.name,
             other_cluster(&known)
         );
-        return Err(ServiceError::Refused { why, force: String::new() });
+        return Err(refused(why));
     }
     let number = if keeps_number(&known, role, asked.number) { known.number } else { keyspace.epoch + 1 };
     Ok(Some(KeyspaceLink { number, ..asked.clone() }))

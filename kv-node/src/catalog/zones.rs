@@ -10,6 +10,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{Node, NodeState, Shard};
 
 use super::records::Records;
+use crate::refusals::refused;
 
 /// Maps each node to its zone, which is identified by the smallest node id in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -76,5 +77,5 @@ pub fn check_move(records: &Records, shard: &Shard, from: u64, to: u64) -> Resul
         name(target),
         name(source)
     );
-    Err(ServiceError::Refused { why, force: String::new() })
+    Err(refused(why))
 }

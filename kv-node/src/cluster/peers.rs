@@ -31,6 +31,7 @@ use tonic::transport::Channel;
 
 use crate::catalog::CatalogView;
 use crate::config::Config;
+use crate::refusals::not_ready;
 use crate::unary;
 
 /// Timeout of a status request: longer than a disk's garbage collection stall, but short enough for interactive use.
@@ -114,7 +115,7 @@ impl Peers {
     }
 
     async fn unpooled_channel(&self, address: &str, within: Duration) -> Result<Channel, ServiceError> {
-        let unreachable = |error: DialError| ServiceError::NotReady { why: error.to_string(), retry_after: within };
+        let unreachable = |error: DialError| not_ready(error.to_string(), within);
         let settings = Settings { within: Some(within), tls: Some(&self.tls), ..Default::default() };
         dial(address, settings).await.map_err(unreachable)
     }
@@ -220,10 +221,7 @@ impl Peers {
 
     /// Returns a pooled connection to an address.
     pub async fn channel(&self, address: &str, within: Duration) -> Result<Channel, ServiceError> {
-        let unreachable = |error: ConnectionError| ServiceError::NotReady {
-            why: error.to_string(),
-            retry_after: Duration::from_millis(200),
-        };
+        let unreachable = |error: ConnectionError| not_ready(error.to_string(), Duration::from_millis(200));
         self.pool.get(self.dialled(address)).channel(Instant::now() + within).await.map_err(unreachable)
     }
 

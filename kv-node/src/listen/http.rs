@@ -40,6 +40,7 @@ use crate::errors::overloaded;
 use crate::node::NodeShared;
 use crate::observe::metrics::Telemetry;
 use crate::observe::readiness::{Check, Readiness};
+use crate::refusals::not_ready;
 use crate::time::now_ms;
 
 /// How long shutdown waits for requests in flight. A scrape takes milliseconds.
@@ -138,10 +139,7 @@ async fn web(
     }
     let refuse = |error| ([(CONNECTION, "close")], Problem::from(error)).into_response();
     let Some(serving) = status.web.load_full() else {
-        return refuse(ServiceError::NotReady {
-            why: "it is starting or stopping; see /readyz for details".to_owned(),
-            retry_after: SHUTDOWN_TIMEOUT,
-        });
+        return refuse(not_ready("it is starting or stopping; see /readyz for details", SHUTDOWN_TIMEOUT));
     };
     if status
         .node

@@ -39,6 +39,7 @@ use crate::identity::Identity;
 use crate::observe::activity::Activity;
 use crate::observe::alerts::AlertState;
 use crate::observe::readiness::Readiness;
+use crate::refusals::{not_ready, refused};
 use crate::router::RoutingState;
 use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::access::caller::{Caller, CallerPermissions, UNCHECKED};
@@ -140,11 +141,11 @@ impl Drop for TenantConnection {
 fn ready<T>(tenant: &Tenant, made: Option<T>) -> Result<T, ServiceError> {
     if tenant.is_erased {
         let why = format!("tenant {:?} was erased: its data can no longer be read", tenant.name);
-        return Err(ServiceError::Refused { why, force: String::new() });
+        return Err(refused(why));
     }
     made.ok_or_else(|| {
         let why = format!("it is fetching the encryption key of tenant {:?} from other nodes", tenant.name);
-        ServiceError::NotReady { why, retry_after: KEY_FETCH_RETRY_AFTER }
+        not_ready(why, KEY_FETCH_RETRY_AFTER)
     })
 }
 
@@ -188,7 +189,7 @@ impl NodeShared {
             if !self.editor.lacks_quorum(view) || !caller.may_be_newer_than(view.access()) {
                 return refusal;
             }
-            ServiceError::NotReady { why: UNCHECKED.to_owned(), retry_after: Duration::ZERO }
+            not_ready(UNCHECKED, Duration::ZERO)
         })
     }
 

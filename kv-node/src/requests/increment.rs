@@ -21,6 +21,7 @@ use super::{
     kind_mismatch,
 };
 use crate::errors::internal;
+use crate::refusals::refused;
 use crate::requests::validate::{self, Violations};
 use crate::security::tenants::cipher::TenantCipher;
 
@@ -174,7 +175,7 @@ impl<'a> Counter<'a> {
             None => "its value is not a decimal 64-bit integer; overwrite or delete the key first",
         };
         let why = format!("cannot increment key {:?}: {cause}", String::from_utf8_lossy(self.user_key));
-        ServiceError::Refused { why, force: String::new() }
+        refused(why)
     }
 
     fn encode(&self, number: i64) -> Result<Bytes, ServiceError> {

@@ -24,6 +24,7 @@ use super::key_value;
 use crate::catalog::{CatalogView, ShardInfo};
 use crate::errors::{self, internal};
 use crate::node::NodeShared;
+use crate::refusals::{not_ready, refused};
 use crate::router::{RoutingState, Space};
 
 /// Retry delay while the node activates a new feature level from the catalog.
@@ -247,13 +248,13 @@ pub fn check_level(shared: &NodeShared, catalog: &CatalogView, needed: u32) -> R
     // A pending level may already be active, because this node's copy of the catalog can lag.
     if needed <= catalog.feature_levels().1 {
         let why = "it is activating a new feature level (see `kvctl upgrade status` for progress)".to_owned();
-        return Err(ServiceError::NotReady { why, retry_after: LEVEL_ACTIVATION_RETRY });
+        return Err(not_ready(why, LEVEL_ACTIVATION_RETRY));
     }
     let why = format!(
         "the cluster is at feature level {level}, and this needs {needed}: once every node runs the new build, \
              `kvctl upgrade finish` raises it"
     );
-    Err(ServiceError::Refused { why, force: String::new() })
+    Err(refused(why))
 }
 
 fn read_mode(options: Option<&ReadOptions>) -> Result<(ReadMode, Option<Timestamp>), ServiceError> {

@@ -28,7 +28,7 @@ use kv_raft::transaction::Commit;
 use super::kind;
 use super::writes::{Writes, end_of_range};
 use crate::errors::{internal, yielded};
-use crate::router::{RoutingState, Space, creating};
+use crate::router::{RoutingState, Space, no_shard};
 
 /// One shard's part of a cross-shard transaction.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -57,7 +57,6 @@ pub fn parts(
     let Some(Writes { conditions, operations, otherwise }) = kind(request).batch() else {
         return Err(internal("only writes span shards", Outcome::NotApplied));
     };
-    let no_shard = || creating("the shards of the keyspace are being created");
     let shard_of = |key: &Bytes| {
         let shard = routing.view.shard_of_key(&space.encode(key)).map(|shard| shard.id());
         shard.ok_or_else(no_shard)

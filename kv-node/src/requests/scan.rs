@@ -24,7 +24,7 @@ use crate::errors::range_changed;
 use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::validate::{self, Violations};
-use crate::router::creating;
+use crate::router::no_shard;
 
 /// Estimated bytes per entry, for admission control before the page is read.
 const ENTRY_ESTIMATE: usize = 4 << 10;
@@ -56,7 +56,7 @@ impl Kind for ScanRequest {
             Some(shard) => shard,
             None if self.reverse => {
                 let shard = input.routing.view.shard_below(&from);
-                let shard = shard.ok_or_else(|| creating("the shards of the keyspace are being created"))?;
+                let shard = shard.ok_or_else(no_shard)?;
                 input.routing.shard_of(input.header, shard.range.start())?
             }
             None => input.routing.shard_of(input.header, &from)?,

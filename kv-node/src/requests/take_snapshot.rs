@@ -13,7 +13,7 @@ use kv_raft::command::Operation;
 use super::key_writes::KeyWrites;
 use super::{AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, Write};
 use crate::requests::validate::Violations;
-use crate::router::creating;
+use crate::router::no_shard;
 
 impl Kind for TakeSnapshotRequest {
     fn check(&self, violations: &mut Violations) {
@@ -29,7 +29,7 @@ impl Kind for TakeSnapshotRequest {
     /// Routes to the keyspace's only shard. Fails with `CrossShard` if there are several.
     fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s> {
         let first = input.routing.view.shard_of_key(keys::keyspace_range(input.space.id).start());
-        let first = first.ok_or_else(|| creating("the shards of the keyspace are being created"))?;
+        let first = first.ok_or_else(no_shard)?;
         if input.routing.holds_more(input.space, first.range.end()) {
             let second = input.routing.view.shard_of_key(first.range.end()).map_or(ShardId(0), |second| second.id());
             return Err(ServiceError::CrossShard { first: first.id(), second });

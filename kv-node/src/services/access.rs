@@ -41,6 +41,7 @@ use crate::catalog::access::admin_role;
 use crate::catalog::edits::access;
 use crate::catalog::{CatalogView, Records};
 use crate::connections::limits::Peer;
+use crate::refusals::refused;
 use crate::security::access::caller::{Caller, CallerPermissions, unknown};
 use crate::security::access::credentials::{
     self, Claims, JoinToken, NewApiKey, PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, UserCredential, hash_password,
@@ -401,10 +402,7 @@ impl AccessService for AccessApi {
         request: Request<CreateNodeTokenRequest>,
     ) -> Result<Response<CreateNodeTokenResponse>, Status> {
         let secrets = self.admin.shared().keyring.secrets();
-        let none = || ServiceError::Refused {
-            why: "this cluster has no cluster secret, so new nodes need no join token".into(),
-            force: String::new(),
-        };
+        let none = || refused("this cluster has no cluster secret, so new nodes need no join token");
         let secret = secrets.first().ok_or_else(none)?;
         let valid = match request.get_ref().valid_seconds {
             0 => JOIN_TOKEN_TTL,

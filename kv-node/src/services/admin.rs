@@ -56,6 +56,7 @@ use crate::catalog::records::runs;
 use crate::catalog::{CatalogView, Records};
 use crate::node::NodeShared;
 use crate::node::status::node_status;
+use crate::refusals::refused;
 use crate::time::now_ms;
 use crate::version::VERSION;
 
@@ -185,7 +186,7 @@ impl AdminApi {
         let successor =
             successors.max_by_key(|follower| follower.matched_index).map(|follower| ReplicaId(follower.replica_id));
         let why = format!("shard {shard} has no other voter");
-        successor.ok_or(ServiceError::Refused { why, force: String::new() })
+        successor.ok_or(refused(why))
     }
 }
 

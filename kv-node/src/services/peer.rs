@@ -37,6 +37,7 @@ use crate::connections::limits::Peer;
 use crate::node::NodeShared;
 use crate::node::loads::led_here;
 use crate::node::status::status_since;
+use crate::refusals::{not_ready, refused};
 use crate::security::access::caller::{Caller, unknown};
 use crate::security::access::credentials::JoinToken;
 use crate::security::keys::store::KeyStoreError;
@@ -102,12 +103,12 @@ impl PeerApi {
         self.check_cluster(&request.cluster_id)?;
         if self.shared.config.is_in_memory() && request.instance_id != self.shared.identity.instance_bytes() {
             let why = format!("{} is a memory node, which always runs alone", self.shared.config.advertise);
-            return Err(ServiceError::Refused { why, force: String::new() });
+            return Err(refused(why));
         }
         let is_new = request.cluster_id.is_empty() && request.hops == 0;
         if is_new && !sends_secret && self.shared.encryption.is_enabled() && check_secured(asked).is_err() {
             let why = "encrypt_at_rest is on, so a new node needs cluster_secret_file or join_token_file".to_owned();
-            return Err(ServiceError::Refused { why, force: String::new() });
+            return Err(refused(why));
         }
         self.check_address(request).await?;
         let decide = |records: &Records| {
@@ -331,7 +332,7 @@ fn key_store_error(error: KeyStoreError) -> ServiceError {
 
 fn occupied(other: &Node) -> ServiceError {
     let why = format!("the join is refused: node {} at its address {} is alive", other.node_id, other.address);
-    ServiceError::NotReady { why, retry_after: STEP_TIMEOUT }
+    not_ready(why, STEP_TIMEOUT)
 }
 
 fn check_shard(outcome: &CheckOutcome) -> CheckShardResponse {
@@ -354,10 +355,10 @@ fn membership(shard: ShardId, error: MembershipError, not_leader: &impl Fn() -> 
         MembershipError::NotLeader { .. } => not_leader(),
         MembershipError::NoQuorum => ServiceError::NoLeader { shard, retry_after },
         MembershipError::OutcomeUnknown => ServiceError::OutcomeUnknown { shard, retry_after },
-        MembershipError::Stopped => ServiceError::NotReady { why: error.to_string(), retry_after },
+        MembershipError::Stopped => not_ready(error.to_string(), retry_after),
         MembershipError::Busy => ServiceError::Overloaded { queue: format!("shard {shard}'s membership"), retry_after },
         MembershipError::Refused(_) | MembershipError::NotAlive { .. } | MembershipError::Lagging { .. } => {
-            ServiceError::Refused { why: error.to_string(), force: String::new() }
+            refused(error.to_string())
         }
     }
 }

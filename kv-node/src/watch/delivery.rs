@@ -25,6 +25,7 @@ use super::feed::ChangeBatch;
 use super::read_limit::ReadLimit;
 use super::watcher::Watcher;
 use crate::errors::internal;
+use crate::refusals::refused;
 use crate::security::tenants::cipher::TenantCipher;
 
 /// Maximum size of a message, unless a single change is larger.
@@ -182,6 +183,6 @@ fn decrypt(cipher: &TenantCipher, key: &[u8], value: &[u8]) -> Result<Bytes, Ser
     cipher.decrypt(key, value).ok_or_else(|| {
         let why =
             format!("key {:?} was encrypted with a tenant key that no longer exists", key.escape_ascii().to_string());
-        ServiceError::Refused { why, force: String::new() }
+        refused(why)
     })
 }

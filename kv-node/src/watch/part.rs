@@ -22,6 +22,7 @@ use tonic::Streaming;
 
 use super::feed::{ChangeBatch, Feed};
 use super::watcher::Watcher;
+use crate::refusals::not_ready;
 
 /// Backoff before a part is reopened, so that the catalog and the local replica can agree on the range.
 const REOPEN_BACKOFF: Duration = Duration::from_millis(20);
@@ -205,7 +206,7 @@ async fn relay_rest(
         }
     }
     let why = "the node that served this watch stopped in the middle of a large commit".to_owned();
-    Err(ServiceError::NotReady { why, retry_after: REOPEN_BACKOFF })
+    Err(not_ready(why, REOPEN_BACKOFF))
 }
 
 fn note_position(positions: &mut Positions, changes: &WatchChanges) {

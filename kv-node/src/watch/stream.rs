@@ -34,6 +34,7 @@ use super::watcher::{self, WatchOptions, Watcher, span};
 use super::{Feeds, marker};
 use crate::errors::overloaded;
 use crate::panics;
+use crate::refusals::refused;
 use crate::requests::local::check_level;
 use crate::requests::validate::{Violations, header_of};
 use crate::security::access::caller::Caller;
@@ -178,7 +179,7 @@ fn begin(
         let why = format!(
             "such a watch needs feature level {LEASES}, and the cluster is at {level}: `kvctl upgrade finish` raises it"
         );
-        return Err(ServiceError::Refused { why, force: String::new() }.into());
+        return Err(refused(why).into());
     }
     if starts_at_timestamp {
         check_level(shared, &view, RANGE_CALLS)?;

@@ -40,6 +40,7 @@ use super::marker::{self, FIRST_POSITION};
 use super::part::{Remote, ResumePoints, Source, WatchPart};
 use crate::catalog::ShardInfo;
 use crate::errors;
+use crate::refusals::not_ready;
 use crate::requests::scan::ranges::below;
 use crate::router::{Space, no_leader};
 use crate::security::access::caller::{Caller, KeyScope};
@@ -259,9 +260,9 @@ impl Watcher {
     async fn open_first(&self, keys: &KeyRange, position: Timestamp, tries: usize) -> Result<WatchPart, ServiceError> {
         let shared = &self.feeds.shared;
         let view = shared.view.load_full();
-        let not_ready = |why: &str| ServiceError::NotReady { why: why.to_owned(), retry_after: OPEN_BACKOFF };
-        let shard = view.shard_of_key(keys.start()).ok_or_else(|| not_ready("no shard holds the keys yet"))?;
-        let range = keys.intersection(&shard.range).ok_or_else(|| not_ready("its shards are changing"))?;
+        let unavailable = |why: &str| not_ready(why, OPEN_BACKOFF);
+        let shard = view.shard_of_key(keys.start()).ok_or_else(|| unavailable("no shard holds the keys yet"))?;
+        let range = keys.intersection(&shard.range).ok_or_else(|| unavailable("its shards are changing"))?;
         let replica = shared.host.replica(shard.id()).filter(|replica| {
             let is_sound = !replica.is_quarantined() && !replica.is_frozen();
             is_sound && replica.leader().is_some()
@@ -282,7 +283,7 @@ impl Watcher {
         // From here on, the replica buffers its changes.
         let feed = self.feeds.of(&replica, self.space.layout).await?;
         if self.options.previous && !feed.view().is_some_and(|view| view.has_retention()) {
-            return Err(not_ready("its shards are about to keep old versions"));
+            return Err(unavailable("its shards are about to keep old versions"));
         }
         let resume = |position| match feed.knows(position, &range) {
             Ok(()) => Ok(position),
@@ -300,7 +301,7 @@ impl Watcher {
                 read = settled;
             }
             if !read.range().covers(&range) {
-                return Err(not_ready("its shards are changing"));
+                return Err(unavailable("its shards are changing"));
             }
             if after == Timestamp(0) || self.is_unchanged_key(&read).await {
                 // Never issue position 0, which would mean "now" when the client resumes.

@@ -90,6 +90,11 @@ pub(crate) fn invalid(field: impl Into<String>, description: impl Into<String>) 
     ServiceError::invalid(field, description).into()
 }
 
+/// Returns the error for a request that the state of the cluster or of a key does not allow.
+pub(crate) fn refused(why: impl Into<String>) -> Problem {
+    ServiceError::Refused { why: why.into(), force: String::new() }.into()
+}
+
 impl Problem {
     fn new(status: StatusCode, reason: &'static str, detail: String, outcome: Outcome) -> Self {
         let title = status.canonical_reason().unwrap_or_default();

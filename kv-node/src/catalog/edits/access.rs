@@ -11,10 +11,11 @@ use kv_proto::pb::access::v1::{
 };
 use kv_proto::pb::admin::v1::Cluster;
 
-use super::{check_level, levels, refused, require_level, tenants};
+use super::{check_level, levels, require_level, tenants};
 use crate::catalog::access::ADMIN;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};
+use crate::refusals::refused;
 
 /// Maximum number of API keys per user. More applications need more users.
 const KEYS_MAX: usize = 64;
@@ -89,10 +90,9 @@ pub fn save_role(records: &Records, request: &SaveRoleRequest) -> Result<(Change
     let mut cluster = ready(records)?;
     let mut change = Change::default();
     if request.name == ADMIN {
-        return Err(refused(
-            format!("the built-in role {ADMIN} has all permissions and cannot be changed: create another role"),
-            "",
-        ));
+        return Err(refused(format!(
+            "the built-in role {ADMIN} has all permissions and cannot be changed: create another role"
+        )));
     }
     let known = records.roles.values().find(|role| role.name == request.name);
     let mut role = match known {
@@ -111,7 +111,7 @@ pub fn save_role(records: &Records, request: &SaveRoleRequest) -> Result<(Change
         let gone = grant(records, named, &mut change)?;
         let is_same = |grant: &Grant| grant.keyspace_id == gone.keyspace_id && grant.prefix == gone.prefix;
         if !role.grants.iter().any(|grant| is_same(grant) && grant.verbs.iter().any(|verb| gone.verbs.contains(verb))) {
-            return Err(refused("the role has no such grant: `kvctl role list` shows its grants", ""));
+            return Err(refused("the role has no such grant: `kvctl role list` shows its grants"));
         }
         for grant in role.grants.iter_mut().filter(|grant| is_same(grant)) {
             grant.verbs.retain(|verb| !gone.verbs.contains(verb));
@@ -160,7 +160,7 @@ pub fn create_key(records: &Records, request: &CreateKeyRequest, now_ms: u64) ->
         return Err(ServiceError::invalid("note", format!("is longer than {NOTE_BYTES_MAX} bytes")));
     }
     if user.keys.len() >= KEYS_MAX {
-        return Err(refused(format!("user {:?} has the maximum of {KEYS_MAX} API keys: delete one", user.name), ""));
+        return Err(refused(format!("user {:?} has the maximum of {KEYS_MAX} API keys: delete one", user.name)));
     }
     let expires_ms = match request.valid_seconds {
         0 => 0,
@@ -298,7 +298,7 @@ fn check_room(count: usize, what: &str) -> Result<(), ServiceError> {
     if count < PRINCIPALS_MAX {
         Ok(())
     } else {
-        Err(refused(format!("the cluster has the maximum of {count} {what}: delete one"), ""))
+        Err(refused(format!("the cluster has the maximum of {count} {what}: delete one")))
     }
 }
 

@@ -18,10 +18,11 @@ use kv_proto::pb::admin::v1::{
 
 use super::nodes::{ended, find, state_name};
 use super::voters::{reset_voter_override, set_voter_override};
-use super::{FORCE_QUORUM, check_force, cluster, forced, refused, replica_on, voter_nodes};
+use super::{FORCE_QUORUM, check_force, cluster, forced, replica_on, voter_nodes};
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records, runs};
 use crate::catalog::zones::check_move;
+use crate::refusals::{refused, refused_unless_forced};
 
 type StartResult = Result<(Change, Action), ServiceError>;
 
@@ -52,7 +53,7 @@ pub fn promote(records: &Records, request: &PromoteLearnerRequest, now_ms: u64) 
     match replica_on(shard, request.node_id).map(|replica| replica.role()) {
         Some(ReplicaRole::Learner) => {}
         Some(ReplicaRole::Voter | ReplicaRole::Unspecified) => {
-            return Err(refused(format!("the replica on node {} is a voter already", request.node_id), ""));
+            return Err(refused(format!("the replica on node {} is a voter already", request.node_id)));
         }
         None => return Err(no_replica(shard, request.node_id)),
     }
@@ -110,7 +111,7 @@ pub fn cancel(records: &Records, action_id: u64, now_ms: u64) -> StartResult {
     let missing = || ServiceError::NotFound { what: "action".into(), name: action_id.to_string() };
     let action = records.actions.get(&action_id).ok_or_else(missing)?;
     if !runs(action) {
-        return Err(refused(format!("action {action_id} has ended already"), ""));
+        return Err(refused(format!("action {action_id} has ended already")));
     }
     let changes = match action.kind() {
         ActionKind::Split => "splits a shard",
@@ -124,7 +125,7 @@ pub fn cancel(records: &Records, action_id: u64, now_ms: u64) -> StartResult {
     };
     if !changes.is_empty() {
         let why = format!("action {action_id} {changes} and cannot be cancelled: wait until it finishes or times out");
-        return Err(refused(why, ""));
+        return Err(refused(why));
     }
     let ended = ended(action, ActionState::Cancelled, "cancelled", now_ms);
     let mut change = Change::default();
@@ -200,11 +201,11 @@ pub(super) fn idle_shard<'a>(records: &'a Records, id: u64, caller: &Caller<'_>)
         return Err(ServiceError::Conflict { what, planned: caller.epoch, found: shard.epoch });
     }
     if shard.creating {
-        return Err(refused(format!("shard {id} has not elected its first leader yet: wait"), ""));
+        return Err(refused(format!("shard {id} has not elected its first leader yet: wait")));
     }
     if let Some(action) = records.running_action(id) {
         let action = action.action_id;
-        return Err(refused(format!("action {action} is running on shard {id}: wait for it or cancel it"), ""));
+        return Err(refused(format!("action {action} is running on shard {id}: wait for it or cancel it")));
     }
     Ok(shard)
 }
@@ -212,13 +213,10 @@ pub(super) fn idle_shard<'a>(records: &'a Records, id: u64, caller: &Caller<'_>)
 fn check_takes(records: &Records, shard: &Shard, node_id: u64) -> Result<(), ServiceError> {
     let node = find(records, node_id)?;
     if node.state() != NodeState::Active {
-        return Err(refused(
-            format!("node {node_id} is {}: only an active node accepts replicas", state_name(node)),
-            "",
-        ));
+        return Err(refused(format!("node {node_id} is {}: only an active node accepts replicas", state_name(node))));
     }
     if replica_on(shard, node_id).is_some() {
-        return Err(refused(format!("node {node_id} has a replica of shard {} already", shard.shard_id), ""));
+        return Err(refused(format!("node {node_id} has a replica of shard {} already", shard.shard_id)));
     }
     Ok(())
 }
@@ -226,12 +224,12 @@ fn check_takes(records: &Records, shard: &Shard, node_id: u64) -> Result<(), Ser
 fn check_voters(records: &Records, shard: &Shard, left: &BTreeSet<u64>, force: &[String]) -> Result<(), ServiceError> {
     let id = shard.shard_id;
     if left.is_empty() {
-        return Err(refused(format!("shard {id} would have no voter left and lose all its data"), ""));
+        return Err(refused(format!("shard {id} would have no voter left and lose all its data")));
     }
     let asked = records.keyspaces.get(&shard.keyspace_id).map_or(1, |keyspace| keyspace.replicas);
     if left.len() < usize::try_from(asked).unwrap_or(usize::MAX) && !forced(force, FORCE_QUORUM) {
         let why = format!("shard {id} would have {} voters, but its keyspace requires {asked}", left.len());
-        return Err(refused(why, FORCE_QUORUM));
+        return Err(refused_unless_forced(why, FORCE_QUORUM));
     }
     Ok(())
 }

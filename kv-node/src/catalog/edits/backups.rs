@@ -9,9 +9,10 @@ use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
 
 use super::access::{check_name, exists, missing};
 use super::bootstrap::SYSTEM_NAME;
-use super::{refused, require_level};
+use super::require_level;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};
+use crate::refusals::refused;
 
 /// Maximum number of schedules. All of them may run a backup at the same time.
 const SCHEDULES_MAX: usize = 16;
@@ -52,10 +53,10 @@ pub fn create(
              another directory or prefix",
             known.name
         );
-        return Err(refused(why, ""));
+        return Err(refused(why));
     }
     if records.backup_schedules.len() >= SCHEDULES_MAX {
-        return Err(refused(format!("the cluster has the maximum of {SCHEDULES_MAX} schedules: delete one"), ""));
+        return Err(refused(format!("the cluster has the maximum of {SCHEDULES_MAX} schedules: delete one")));
     }
     let schedule_id = cluster.next_backup_schedule_id.max(1);
     cluster.next_backup_schedule_id = schedule_id + 1;

@@ -17,12 +17,13 @@ use kv_proto::redis_rows::BlockingSetting;
 
 use super::access::ready;
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
-use super::{REPLICAS_DEFAULT, REPLICAS_MAX, cluster, refused, require_level, tenants};
+use super::{REPLICAS_DEFAULT, REPLICAS_MAX, cluster, require_level, tenants};
 use crate::catalog::change::Change;
 use crate::catalog::placement::{PlacementCounts, ShardPlacement};
 use crate::catalog::records::{Record, RecordKey, Records};
 use crate::catalog::view::is_member;
 use crate::catalog::{lineage, links};
+use crate::refusals::refused;
 
 /// Maximum MVCC history retention: ten years. Longer history belongs in backups.
 const RETENTION_SECONDS_MAX: u64 = 10 * 366 * 24 * 3600;
@@ -115,7 +116,7 @@ pub fn create(
         if !request.tenant.is_empty() {
             let tenant = tenants::by_name(records, &request.tenant)?;
             if tenant.is_erased || (tenant.is_sealed && tenant.key_ids.is_empty()) {
-                return Err(refused(format!("tenant {:?} has no encryption key", tenant.name), ""));
+                return Err(refused(format!("tenant {:?} has no encryption key", tenant.name)));
             }
             keyspace.tenant_id = tenant.tenant_id;
             change.watch(RecordKey::Tenant(tenant.tenant_id));
@@ -257,7 +258,7 @@ impl Plan<'_> {
         for range in self.ranges(cluster.default_shards) {
             let voters = usize::try_from(self.replicas).unwrap_or(usize::MAX);
             let remedy = "start, undrain or add nodes, or ask for fewer replicas";
-            let too_few = || refused(format!("{voters} replicas need as many active, reachable nodes: {remedy}"), "");
+            let too_few = || refused(format!("{voters} replicas need as many active, reachable nodes: {remedy}"));
             let spread = loads.place(voters).ok_or_else(too_few)?;
             let mut shard = new_shard(cluster.next_shard_id, self.id, &range, &spread);
             if self.is_few_by_choice {
@@ -389,7 +390,7 @@ fn split_violations(request: &CreateKeyspaceRequest, add_violation: &mut impl Fn
 /// Marks a keyspace as being deleted. Requests for it are refused from then on.
 pub fn delete(records: &Records, name: &str) -> Result<(Change, Keyspace), ServiceError> {
     if name == SYSTEM_NAME {
-        return Err(refused("the system keyspace holds the catalog", ""));
+        return Err(refused("the system keyspace holds the catalog"));
     }
     let found = records.keyspaces.values().find(|keyspace| keyspace.name == name);
     let mut keyspace = found.ok_or_else(|| ServiceError::KeyspaceNotFound { name: name.to_owned() })?.clone();

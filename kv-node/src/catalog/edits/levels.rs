@@ -10,10 +10,11 @@ use kv_proto::levels::of_catalog;
 use kv_proto::pb::admin::v1::Cluster;
 use kv_proto::words;
 
+use super::cluster;
 use super::nodes::is_present;
-use super::{cluster, refused};
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, Records};
+use crate::refusals::refused;
 
 /// Returns the active and the pending feature level; see [`of_catalog`].
 #[must_use]
@@ -30,14 +31,14 @@ pub fn finish(records: &Records, known: impl Fn(u64) -> Option<u32>) -> Result<(
         let id = node.node_id;
         let silent =
             || format!("node {id} is unreachable and might return with an earlier build: start it or remove it");
-        levels.push((id, known(id).ok_or_else(|| refused(silent(), ""))?));
+        levels.push((id, known(id).ok_or_else(|| refused(silent()))?));
     }
     let newest = levels.iter().map(|(_, known)| *known).max().unwrap_or_default();
     let behind: Vec<u64> = levels.iter().filter(|(_, known)| *known < newest).map(|(id, _)| *id).collect();
     if !behind.is_empty() {
         let why =
             format!("{} must be upgraded first: other nodes support feature level {newest}", words::nodes(&behind));
-        return Err(refused(why, ""));
+        return Err(refused(why));
     }
     let mut change = Change::default();
     if newest > of_cluster(&cluster).1 {

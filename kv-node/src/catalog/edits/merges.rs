@@ -10,9 +10,10 @@ use kv_proto::levels::SPLITS;
 use kv_proto::pb::admin::v1::{Action, ActionKind, MergeShardsRequest, Shard};
 
 use super::actions::{Caller, idle_shard, start};
-use super::{refused, require_level};
+use super::require_level;
 use crate::catalog::change::Change;
 use crate::catalog::records::{RecordKey, Records};
+use crate::refusals::refused;
 
 /// Starts merging the next shard into the requested one. `reason` is empty unless the merge is automatic.
 pub fn merge(
@@ -26,10 +27,10 @@ pub fn merge(
     let target = idle_shard(records, request.shard_id, &caller)?;
     let id = target.shard_id;
     if target.keyspace_id == SYSTEM_KEYSPACE.0 {
-        return Err(refused(format!("shard {id} holds the catalog and cannot be merged"), ""));
+        return Err(refused(format!("shard {id} holds the catalog and cannot be merged")));
     }
     let source = after(records, target).ok_or_else(|| {
-        refused(format!("shard {id} is the last of its keyspace: there is no next shard to merge it with"), "")
+        refused(format!("shard {id} is the last of its keyspace: there is no next shard to merge it with"))
     })?;
     idle_shard(records, source.shard_id, &Caller { epoch: 0, ..caller })?;
     let kind = ActionKind::Merge.into();

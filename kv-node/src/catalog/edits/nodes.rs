@@ -11,12 +11,13 @@ use kv_proto::placement::{WEIGHT_MAX, zone_error};
 
 use super::actions::{self, Caller};
 use super::{
-    BY_DRAIN, FORCE_NOT_DRAINED, FORCE_QUORUM, check_force, cluster, forced, levels, refused, replica_on, require_level,
+    BY_DRAIN, FORCE_NOT_DRAINED, FORCE_QUORUM, check_force, cluster, forced, levels, replica_on, require_level,
 };
 use crate::catalog::change::Change;
 use crate::catalog::placement::PlacementCounts;
 use crate::catalog::records::{Record, Records, runs};
 use crate::catalog::zones::others;
+use crate::refusals::{refused, refused_unless_forced};
 
 /// Admits a new node, or updates the address of a member, which is recognized by its instance id. A new node at a
 /// member's address replaces that member, whose data is presumed gone and which is marked lost.
@@ -45,7 +46,7 @@ pub fn join(
             "the node's build supports feature levels up to {known}, but the cluster needs {needed}: start a \
              newer build"
         );
-        return Err(refused(why, ""));
+        return Err(refused(why));
     }
     let came_by_it = |node: &&Node| !token_number.is_empty() && node.token_number == *token_number;
     if let Some(other) = records.nodes.values().find(came_by_it).filter(|node| node.instance_id != request.instance_id)
@@ -54,7 +55,7 @@ pub fn join(
             "the join token was already used by node {}: create another with `kvctl node token`",
             other.node_id
         );
-        return Err(refused(why, ""));
+        return Err(refused(why));
     }
     let mut change = Change::default();
     let known = records.nodes.values().find(|node| node.instance_id == request.instance_id);
@@ -62,7 +63,7 @@ pub fn join(
         Some(node) if matches!(node.state(), NodeState::Removed | NodeState::Lost) => {
             let id = node.node_id;
             let state = state_name(node);
-            return Err(refused(format!("node {id} is {state}: start it with a new data directory"), ""));
+            return Err(refused(format!("node {id} is {state}: start it with a new data directory")));
         }
         Some(node) => Node {
             moved_ms: if node.address == request.address { node.moved_ms } else { now_ms },
@@ -127,10 +128,7 @@ pub fn drain(
             return Ok((Change::default(), node.clone(), actions));
         }
         NodeState::Lost | NodeState::Removed | NodeState::Unspecified => {
-            return Err(refused(
-                format!("node {node_id} is {}: only an active node can be drained", state_name(node)),
-                "",
-            ));
+            return Err(refused(format!("node {node_id} is {}: only an active node can be drained", state_name(node))));
         }
     }
     let mut node = node.clone();
@@ -148,14 +146,14 @@ pub fn drain(
         let id = shard.shard_id;
         if shard.replicas.len() == 1 {
             let why = format!("shard {id} has its only replica on node {node_id} and no other active node can take it");
-            return Err(refused(why, ""));
+            return Err(refused(why));
         }
         if !forced(force, FORCE_QUORUM) {
             let why = format!(
                 "no active node can take over the replica of shard {id} from node {node_id}, so the shard \
                  would have fewer replicas than its keyspace requires: add a node first"
             );
-            return Err(refused(why, FORCE_QUORUM));
+            return Err(refused_unless_forced(why, FORCE_QUORUM));
         }
         if records.running_action(id).is_none() {
             let force = [FORCE_QUORUM.to_owned(), BY_DRAIN.to_owned()];
@@ -181,7 +179,7 @@ pub fn undrain(records: &Records, node_id: u64, now_ms: u64) -> Result<(Change, 
         NodeState::Active => return Ok((change, node)),
         NodeState::Draining | NodeState::Drained => node.set_state(NodeState::Active),
         NodeState::Lost | NodeState::Removed | NodeState::Unspecified => {
-            return Err(refused(format!("node {node_id} is {}: it cannot be undrained", state_name(&node)), ""));
+            return Err(refused(format!("node {node_id} is {}: it cannot be undrained", state_name(&node))));
         }
     }
     change.put(Record::Node(node.clone()));
@@ -208,7 +206,7 @@ pub fn remove(
         NodeState::Drained | NodeState::Lost if holds.is_empty() => node.set_state(NodeState::Removed),
         NodeState::Lost => {
             let why = format!("node {node_id} is lost and {} of its replicas are still being replaced", holds.len());
-            return Err(refused(why, ""));
+            return Err(refused(why));
         }
         NodeState::Active | NodeState::Draining | NodeState::Drained | NodeState::Unspecified => {
             if !forced(force, FORCE_NOT_DRAINED) {
@@ -217,16 +215,13 @@ pub fn remove(
                     state_name(&node),
                     holds.len()
                 );
-                return Err(refused(why, FORCE_NOT_DRAINED));
+                return Err(refused_unless_forced(why, FORCE_NOT_DRAINED));
             }
             if alive(node_id) {
-                return Err(refused(
-                    format!(
-                        "node {node_id} was reachable just now: drain it or, if it is permanently down, try \
+                return Err(refused(format!(
+                    "node {node_id} was reachable just now: drain it or, if it is permanently down, try \
                          again in a few seconds"
-                    ),
-                    "",
-                ));
+                )));
             }
             check_survival(records, node_id, alive)?;
             node.set_state(NodeState::Lost);
@@ -250,7 +245,7 @@ fn check_survival(records: &Records, node_id: u64, alive: impl Fn(u64) -> bool) 
                  data is permanently lost, see `kv-node unsafe-recover-shard`",
                 voters.len()
             );
-            return Err(refused(why, ""));
+            return Err(refused(why));
         }
     }
     Ok(())
@@ -262,7 +257,7 @@ pub fn update(records: &Records, request: &UpdateNodeRequest) -> Result<(Change,
     let known = find(records, request.node_id)?;
     let node = with_placement(known.clone(), request.zone.as_deref(), request.weight)?;
     if !is_present(known) {
-        return Err(refused(format!("node {} is {}", known.node_id, state_name(known)), ""));
+        return Err(refused(format!("node {} is {}", known.node_id, state_name(known))));
     }
     let mut change = Change::default();
     if node != *known {

@@ -6,10 +6,11 @@ use kv_proto::errors::ServiceError;
 use kv_proto::levels::{ENCRYPTION_AT_REST, LIVE_LIMITS, SETTINGS};
 use kv_proto::pb::admin::v1::{Cluster, RotateStorageKeysResponse, UpdateSettingsRequest, UpdateSettingsResponse};
 
-use super::{refused, require_level};
+use super::require_level;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, Records};
 use crate::config::{Config, live};
+use crate::refusals::refused;
 
 /// Sets and resets cluster settings. The response lists the effect on a node that was started with `own`.
 pub fn update(
@@ -47,7 +48,7 @@ pub fn rotate_storage_keys(
     let cluster = require_level(records, ENCRYPTION_AT_REST, "storage keys")?;
     if !live::apply(own, &cluster.settings).encrypt_at_rest {
         let why = "there are no storage keys to rotate: run `kvctl settings set encrypt_at_rest=true` first";
-        return Err(refused(why, ""));
+        return Err(refused(why));
     }
     let key_generation = cluster.storage_key_generation + 1;
     let mut change = Change::default();

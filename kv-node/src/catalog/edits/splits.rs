@@ -14,10 +14,11 @@ use kv_proto::pb::admin::v1::{Action, ActionKind, Keyspace, Shard, SplitShardReq
 use kv_proto::slot::Slot;
 
 use super::actions::{Caller, idle_shard, start};
-use super::{refused, require_level};
+use super::require_level;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, Records};
 use crate::catalog::view::layout;
+use crate::refusals::refused;
 
 /// Starts splitting a shard at a user key. `reason` is empty unless the split is automatic.
 pub fn split(
@@ -31,9 +32,9 @@ pub fn split(
     let shard = idle_shard(records, request.shard_id, &caller)?;
     let id = shard.shard_id;
     let keyspace = records.keyspaces.get(&shard.keyspace_id).filter(|_| shard.keyspace_id != SYSTEM_KEYSPACE.0);
-    let keyspace = keyspace.ok_or_else(|| refused(format!("shard {id} holds the catalog and cannot be split"), ""))?;
+    let keyspace = keyspace.ok_or_else(|| refused(format!("shard {id} holds the catalog and cannot be split")))?;
     if request.at.is_empty() {
-        return Err(refused(format!("shard {id} has too few keys to choose a split point: pass `--at KEY`"), ""));
+        return Err(refused(format!("shard {id} has too few keys to choose a split point: pass `--at KEY`")));
     }
     if request.at.len() > KEY_BYTES_MAX {
         return Err(ServiceError::invalid(
@@ -89,6 +90,6 @@ fn split_key(records: &Records, shard: &Shard, keyspace: &Keyspace, at: &Bytes) 
             Layout::Range => format!("shard {id} begins with this key already"),
             Layout::Hash => format!("shard {id} has only this key's hash slot: keys of one hash tag stay together"),
         };
-        refused(why, "")
+        refused(why)
     })
 }

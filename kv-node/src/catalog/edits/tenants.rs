@@ -10,9 +10,10 @@ use kv_proto::levels::KEPT_TENANT_KEYS;
 use kv_proto::pb::access::v1::{RecordTenantKeyUseRequest, SaveTenantRequest, Tenant};
 
 use super::access::{check_name, exists, missing, next_id, ready};
-use super::{levels, refused};
+use super::levels;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};
+use crate::refusals::refused;
 
 /// Maximum number of tenants, including deleted ones: every node indexes them by keyspace.
 const TENANTS_MAX: usize = 10_000;
@@ -27,9 +28,9 @@ pub fn save(records: &Records, request: &SaveTenantRequest) -> Result<(Change, T
     let known = by_name(records, &request.name).ok();
     let mut tenant = match known {
         Some(_) if request.create => return Err(exists("tenant", &request.name)),
-        Some(tenant) if tenant.is_erased => return Err(refused(ERASED, "")),
+        Some(tenant) if tenant.is_erased => return Err(refused(ERASED)),
         Some(_) if request.sealed => {
-            return Err(refused("encryption can only be enabled when a tenant is created: create a new tenant", ""));
+            return Err(refused("encryption can only be enabled when a tenant is created: create a new tenant"));
         }
         Some(tenant) => tenant.clone(),
         None if !request.create => return Err(missing("tenant", &request.name)),
@@ -41,7 +42,7 @@ pub fn save(records: &Records, request: &SaveTenantRequest) -> Result<(Change, T
                     "the cluster has the maximum of {TENANTS_MAX} tenants, counting deleted ones whose keys it keeps: \
                      delete one, and if it is encrypted, erase it first"
                 );
-                return Err(refused(why, ""));
+                return Err(refused(why));
             }
             let new = Tenant { name: request.name.clone(), is_sealed: request.sealed, ..Tenant::default() };
             let tenant = match deleted.cloned() {
@@ -116,7 +117,7 @@ pub fn erase(records: &Records, name: &str) -> Result<(Change, Tenant), ServiceE
         if deleted.is_some_and(Tenant::has_keys) {
             why.push_str(". The kept keys of an earlier tenant of this name can be erased once this one is deleted");
         }
-        return Err(refused(why, ""));
+        return Err(refused(why));
     }
     let mut change = Change::default();
     if !tenant.is_erased {
@@ -140,7 +141,7 @@ pub fn delete(records: &Records, name: &str) -> Result<(Change, bool), ServiceEr
         .map(|keyspace| keyspace.name.as_str())
         .collect();
     if !own.is_empty() {
-        return Err(refused(format!("the tenant still has keyspaces: {}; delete them first", own.join(", ")), ""));
+        return Err(refused(format!("the tenant still has keyspaces: {}; delete them first", own.join(", "))));
     }
     let mut change = Change::default();
     if tenant.has_keys() {
@@ -158,7 +159,7 @@ pub fn check_keys_can_be_kept(tenant: &Tenant, level: u32) -> Result<(), Service
             "at feature level {level}, deleting the tenant would destroy its encryption keys and make its backups \
              unreadable: run `kvctl upgrade finish` first, or `kvctl tenant erase` if you mean to destroy them"
         );
-        return Err(refused(why, ""));
+        return Err(refused(why));
     }
     Ok(())
 }

@@ -25,6 +25,7 @@ use crate::config::Config;
 use crate::connections::port::{Port, Serving};
 use crate::connections::{incoming, limits};
 use crate::observe::readiness::Readiness;
+use crate::refusals::not_ready;
 use crate::unary::{SMALL_REQUEST_BYTES_MAX, add_service};
 
 /// Retry hint for clients: the node may be admitted at any time.
@@ -48,7 +49,7 @@ impl StartupServer {
         let waits = StartupPeerService { introduce, readiness: Arc::clone(&readiness) };
         let routes = add_service(Routes::default(), encoded::peer_service(waits), SMALL_REQUEST_BYTES_MAX)
             .into_axum_router()
-            .fallback(async move || Status::from(not_ready(&readiness)).into_http::<axum::body::Body>())
+            .fallback(async move || Status::from(not_serving(&readiness)).into_http::<axum::body::Body>())
             .layer(axum::middleware::from_fn(limits::admit));
         let stop = serving.stop().clone();
         let server = Server::builder()
@@ -67,9 +68,9 @@ impl StartupServer {
     }
 }
 
-fn not_ready(readiness: &Readiness) -> ServiceError {
+fn not_serving(readiness: &Readiness) -> ServiceError {
     let why = readiness.why_not().unwrap_or_else(|| "it is starting".to_owned());
-    ServiceError::NotReady { why, retry_after: RETRY_AFTER }
+    not_ready(why, RETRY_AFTER)
 }
 
 /// A peer service that supports only introductions.
@@ -81,7 +82,7 @@ struct StartupPeerService {
 #[tonic::async_trait]
 impl PeerService for StartupPeerService {
     async fn join(&self, _: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
-        Err(not_ready(&self.readiness).into())
+        Err(not_serving(&self.readiness).into())
     }
 
     async fn introduce(&self, request: Request<IntroduceRequest>) -> Result<Response<IntroduceResponse>, Status> {
@@ -89,39 +90,39 @@ impl PeerService for StartupPeerService {
     }
 
     async fn fetch_catalog(&self, _: Request<FetchCatalogRequest>) -> Result<Response<FetchCatalogResponse>, Status> {
-        Err(not_ready(&self.readiness).into())
+        Err(not_serving(&self.readiness).into())
     }
 
     async fn keep_tenant_keys(
         &self,
         _: Request<KeepTenantKeysRequest>,
     ) -> Result<Response<KeepTenantKeysResponse>, Status> {
-        Err(not_ready(&self.readiness).into())
+        Err(not_serving(&self.readiness).into())
     }
 
     async fn fetch_tenant_keys(
         &self,
         _: Request<FetchTenantKeysRequest>,
     ) -> Result<Response<FetchTenantKeysResponse>, Status> {
-        Err(not_ready(&self.readiness).into())
+        Err(not_serving(&self.readiness).into())
     }
 
     async fn drop_tenant_keys(
         &self,
         _: Request<DropTenantKeysRequest>,
     ) -> Result<Response<DropTenantKeysResponse>, Status> {
-        Err(not_ready(&self.readiness).into())
+        Err(not_serving(&self.readiness).into())
     }
 
     async fn fetch_loads(&self, _: Request<FetchLoadsRequest>) -> Result<Response<FetchLoadsResponse>, Status> {
-        Err(not_ready(&self.readiness).into())
+        Err(not_serving(&self.readiness).into())
     }
 
     async fn fetch_status(&self, _: Request<FetchStatusRequest>) -> Result<Response<FetchStatusResponse>, Status> {
-        Err(not_ready(&self.readiness).into())
+        Err(not_serving(&self.readiness).into())
     }
 
     async fn replica_step(&self, _: Request<ReplicaStepRequest>) -> Result<Response<ReplicaStepResponse>, Status> {
-        Err(not_ready(&self.readiness).into())
+        Err(not_serving(&self.readiness).into())
     }
 }

@@ -7,6 +7,7 @@ use kv_proto::pb::v1::{
 };
 
 use super::*;
+use crate::refusals::refused;
 use crate::requests::header;
 use crate::security::access::caller::Caller;
 use crate::security::access::credentials::UserCredential;
@@ -162,7 +163,7 @@ fn a_client_cannot_name_the_owner_of_its_lease() {
 
 #[test]
 fn before_the_upgrade_is_finished_only_grants_count_and_no_owner_is_sent() {
-    let too_low = || Err(ServiceError::Refused { why: "level".to_owned(), force: String::new() });
+    let too_low = || Err(refused("level"));
     assert!(matches!(permit_at(&too_low, "web", grant()), Err(ServiceError::Refused { .. })));
     for user in ["legacy", "all"] {
         assert!(matches!(permit_at(&too_low, user, grant()), Ok((None, None))));

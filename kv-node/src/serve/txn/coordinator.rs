@@ -380,13 +380,14 @@ pub(super) fn abort_error(error: ServiceError, began: Timestamp) -> ServiceError
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::router::creating;
+    use crate::refusals::not_ready;
 
     #[test]
     fn a_transaction_that_a_merge_aborted_is_repeated_under_a_new_sequence() {
         let began = Timestamp(7);
         assert_eq!(abort_error(range_changed(), began), yielded(began));
-        assert_eq!(abort_error(creating("shard 3 is being merged with another one"), began), yielded(began));
+        let merging = not_ready("shard 3 is being merged with another one", std::time::Duration::ZERO);
+        assert_eq!(abort_error(merging, began), yielded(began));
         let no_leader = ServiceError::NoLeader { shard: ShardId(3), retry_after: STALE_ROUTE_BACKOFF };
         assert_eq!(abort_error(no_leader.clone(), began), no_leader);
     }

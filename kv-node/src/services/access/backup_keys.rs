@@ -12,8 +12,8 @@ use kv_proto::pb::raft::v1::TenantKey;
 use tonic::Request;
 
 use super::AccessApi;
-use super::tenants::refused;
 use crate::node::key_upkeep::fetch_backup_keys;
+use crate::refusals::refused;
 use crate::security::backup_keys::store_derived;
 use crate::security::tenants::cipher::TenantCipher;
 

@@ -19,9 +19,9 @@ use kv_proto::pb::access::v1::{
 use kv_proto::pb::raft::v1::TenantKey;
 use tonic::{Request, Response, Status};
 
-use super::tenants::refused;
 use super::{AccessApi, no_randomness};
 use crate::connections::limits::Peer;
+use crate::refusals::refused;
 use crate::security::access::credentials::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
 use crate::security::backup_keys;
 use crate::services::admin::refuse_dry;
@@ -190,7 +190,7 @@ fn with_same_caller<M, N>(request: &Request<M>, message: N) -> Request<N> {
 /// Rejects a request for secrets that crosses the network in plaintext.
 pub(super) fn require_tls<M>(request: &Request<M>) -> Result<(), ServiceError> {
     if Peer::is_remote_plaintext(request.extensions().get()) {
-        return Err(refused("keys are sent only over TLS: connect with TLS".to_owned()));
+        return Err(refused("keys are sent only over TLS: connect with TLS"));
     }
     Ok(())
 }

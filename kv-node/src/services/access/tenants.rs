@@ -24,6 +24,7 @@ use crate::catalog::Records;
 use crate::catalog::edits::tenants;
 use crate::cluster::peers::Peers;
 use crate::connections::limits::Peer;
+use crate::refusals::refused;
 use crate::security::access::caller::Caller;
 use crate::services::admin::refuse_dry;
 
@@ -134,7 +135,7 @@ impl AccessApi {
         let missing = || ServiceError::NotFound { what: "tenant".into(), name: message.name.clone() };
         let tenant = found.ok_or_else(missing)?;
         if message.key_id != 0 && !shared.key_store.has(tenant.tenant_id, &[message.key_id]) {
-            return Err(refused("only nodes set key_id, after every node has stored that key".to_owned()));
+            return Err(refused("only nodes set key_id, after every node has stored that key"));
         }
         if message.key_id == 0 {
             if !tenant.is_sealed || tenant.is_erased {
@@ -180,7 +181,7 @@ impl AccessApi {
         };
         let mut erased = self.propagate(request, decide).await?;
         let answer = erased.get_mut();
-        let unnamed = || refused("the leader did not name the erased tenant".to_owned());
+        let unnamed = || refused("the leader did not name the erased tenant");
         let tenant = answer.tenant.as_ref().ok_or_else(unnamed)?.tenant_id;
         let shared = self.admin.shared();
         let own = shared.key_store.drop_owner(tenant, &shared.keyring.secrets()).is_ok();
@@ -196,7 +197,7 @@ impl AccessApi {
 
     fn check_secrets(&self) -> Result<(), ServiceError> {
         if self.admin.shared().keyring.secrets().is_empty() {
-            return Err(refused("encrypted tenants require a cluster secret: see `kvctl cluster-secret`".to_owned()));
+            return Err(refused("encrypted tenants require a cluster secret: see `kvctl cluster-secret`"));
         }
         Ok(())
     }
@@ -217,8 +218,4 @@ impl AccessApi {
         let done: Vec<_> = done.collect();
         join_all(done).await.into_iter().flatten().collect()
     }
-}
-
-pub(super) fn refused(why: String) -> ServiceError {
-    ServiceError::Refused { why, force: String::new() }
 }

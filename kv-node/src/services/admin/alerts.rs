@@ -4,7 +4,6 @@
 
 use std::time::{Duration, Instant};
 
-use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::alert_service_server::AlertService;
 use kv_proto::pb::admin::v1::{
     DeleteAlertWebhookRequest, DeleteAlertWebhookResponse, ExchangeAlertsRequest, ExchangeAlertsResponse,
@@ -17,14 +16,11 @@ use super::AdminApi;
 use super::at_leader::{refuse_dry, until};
 use crate::catalog::Records;
 use crate::catalog::edits::webhook;
+use crate::refusals::refused;
 use crate::time::now_ms;
 
 /// A test ends this long before the client's deadline, so that the client learns why it failed.
 const TEST_MARGIN: Duration = Duration::from_millis(250);
-
-fn refused(why: impl Into<String>) -> Status {
-    ServiceError::Refused { why: why.into(), force: String::new() }.into()
-}
 
 #[tonic::async_trait]
 impl AlertService for AdminApi {
@@ -95,7 +91,7 @@ impl AlertService for AdminApi {
     ) -> Result<Response<ExchangeAlertsResponse>, Status> {
         let heartbeat = request.into_inner();
         if heartbeat.cluster_id != self.shared.cluster_id() {
-            return Err(refused("the alerts belong to another cluster"));
+            return Err(refused("the alerts belong to another cluster").into());
         }
         let mut state = self.shared.alerts.lock();
         state.hear(self.shared.node().0, heartbeat, Instant::now(), now_ms());

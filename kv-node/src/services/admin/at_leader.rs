@@ -27,6 +27,7 @@ use crate::catalog::{Change, Records};
 use crate::cluster::editor::{EditOptions, ForwardError};
 use crate::cluster::peers::timed;
 use crate::connections::limits::Peer;
+use crate::refusals::refused;
 use crate::requests::validate::{GrpcTimeout, due, grpc_timeout};
 use crate::security::access::caller::Caller;
 use crate::security::access::permission_guard::PermissionGuard;
@@ -158,7 +159,7 @@ impl AdminApi {
                 "dry runs require feature level {SPLITS}, and the cluster is at {level}, where an older build \
                  would make the change: run `kvctl upgrade finish` once every node runs this build"
             );
-            return Err(ServiceError::Refused { why, force: String::new() });
+            return Err(refused(why));
         }
         Ok(is_dry)
     }
@@ -303,7 +304,7 @@ impl AdminApi {
 fn too_old(leader: NodeId) -> ServiceError {
     let why =
         format!("node {leader} leads shard 1 and runs a build that does not support this request: upgrade it first");
-    ServiceError::Refused { why, force: String::new() }
+    refused(why)
 }
 
 /// Returns the permission to recheck at commit. The header is trusted only from another node.

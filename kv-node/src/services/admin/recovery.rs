@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::{AdminApi, RETRY_DELAY};
 use crate::catalog::edits::voter_nodes;
 use crate::catalog::{CatalogView, ShardInfo};
+use crate::refusals::not_ready;
 
 impl AdminApi {
     /// Waits while the catalog wrongly shows that a recovered shard needs `node` for a quorum.
@@ -33,7 +34,7 @@ impl AdminApi {
         self.wait(within, |view| outdated(view).is_none()).await;
         let Some(shard) = outdated(&self.shared.view.load()) else { return Ok(()) };
         let why = format!("the catalog does not show yet that shard {shard} was recovered: try again in a few seconds");
-        Err(ServiceError::NotReady { why, retry_after: RETRY_DELAY })
+        Err(not_ready(why, RETRY_DELAY))
     }
 
     /// Returns the shards of which a reachable replica is the only voter. Other nodes are not asked, because waiting

@@ -16,6 +16,7 @@ use tonic::Request;
 use super::{AdminApi, gather};
 use crate::catalog::view::is_member;
 use crate::config::live;
+use crate::refusals::{refused, refused_unless_forced};
 use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::time::now_ms;
 
@@ -78,7 +79,7 @@ impl AdminApi {
                  them one by one",
                 words::nodes(&without)
             );
-            return Err(refused(why, ""));
+            return Err(refused(why));
         }
         Ok(members)
     }
@@ -118,7 +119,7 @@ impl AdminApi {
         if request.extensions().get::<Caller>().is_none_or(|caller| *caller == Caller::Anonymous) {
             let why = "requiring authentication would lock you out, because you are not authenticated: use \
              --cluster-secret or log in";
-            return Err(refused(why.to_owned(), ""));
+            return Err(refused(why));
         }
         let statuses = members.iter().filter_map(|listing| listing.status.as_ref());
         let unknown: BTreeSet<&String> = statuses.flat_map(|status| &status.unknown_callers).collect();
@@ -126,12 +127,8 @@ impl AdminApi {
             let callers: Vec<&str> = unknown.into_iter().map(String::as_str).collect();
             let why =
                 format!("clients at {} connected without credentials in the last ten minutes", callers.join(", "));
-            return Err(refused(why, FORCE_UNKNOWN));
+            return Err(refused_unless_forced(why, FORCE_UNKNOWN));
         }
         Ok(())
     }
-}
-
-fn refused(why: String, force: &str) -> ServiceError {
-    ServiceError::Refused { why, force: force.to_owned() }
 }

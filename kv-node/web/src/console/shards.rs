@@ -15,7 +15,7 @@ use super::form::{Form, button, chosen};
 use super::nodes;
 use super::parts::{Tone, ago, card, facts, filter, known, node_link, shard_link, state};
 use super::table::Table;
-use crate::problem::Problem;
+use crate::problem::{Problem, refused};
 use crate::summary::Summary;
 
 const ACTIONS_SHOWN: usize = 8;
@@ -175,15 +175,13 @@ pub(super) fn form(verb: &str, context: &PageContext) -> Result<Option<Form>, Pr
     let (leader, size) = leader_of(listing).map_or((0, 0), |leader| (leader.node_id, leader.data_bytes));
     let named = |node: u64| (node, format!("node {node}"));
     let holders = || shard.replicas.iter().map(|replica| replica.node_id);
-    let refused =
-        |why: &str| Err(kv_proto::errors::ServiceError::Refused { why: why.to_owned(), force: String::new() }.into());
     let form = match verb {
         "move" => {
             let answering =
                 nodes::rows(summary).into_iter().filter(|row| row.tone != Tone::Bad).map(|row| row.node.node_id);
             let others: Vec<_> = answering.filter(|node| holders().all(|holder| holder != *node)).map(named).collect();
             if others.is_empty() {
-                return refused("every healthy node already has a replica of this shard: add a node first");
+                return Err(refused("every healthy node already has a replica of this shard: add a node first"));
             }
             let description = html! {
                 "The shard's " (human::size(size)) " on disk and its log are copied to " (chosen("to_node")) ". Once caught up, the new replica becomes a voter and "
@@ -207,7 +205,7 @@ pub(super) fn form(verb: &str, context: &PageContext) -> Result<Option<Form>, Pr
                 .iter()
                 .filter(|replica| replica.role() == ReplicaRole::Voter && replica.node_id != leader);
             if voters.clone().next().is_none() {
-                return refused("this shard has no other voter");
+                return Err(refused("this shard has no other voter"));
             }
             let description =
                 html! { "Leadership will be transferred to " (chosen("to_node")) ". Writes wait until it is elected." };

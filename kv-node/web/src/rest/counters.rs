@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_client::Reply;
-use kv_proto::errors::ServiceError;
 use kv_proto::pb::redis::v1::{Command, ExecuteRequest};
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::expiry::When;
@@ -15,6 +14,7 @@ use kv_view::redis_commands;
 use super::fields;
 use super::route::{Kind, RestResult, Route, inputs, outputs, route};
 use crate::call::Call;
+use crate::problem::refused;
 
 pub(super) fn routes() -> Vec<Route> {
     let line = "POST /v1/keyspaces/{keyspace}/increment/{key}";
@@ -76,5 +76,5 @@ pub(super) async fn redis_integer(
         Some(Reply::Error(text)) => text.into_owned(),
         Some(_) | None => "the command returned no integer".to_owned(),
     };
-    Err(ServiceError::Refused { why, force: String::new() }.into())
+    Err(refused(why))
 }

@@ -1,14 +1,13 @@
 //! Keeps REST from reading or changing a part of a Redis value. Strings are ordinary keys, and any key can be replaced
 //! or deleted whole.
 
-use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::KeyValue;
 use kv_proto::redis_rows::{collection_type, database, is_internal, write_refusal};
 use kv_view::entries::EntryView;
 use kv_view::text::show;
 
 use super::route::RestResult;
-use crate::problem::invalid;
+use crate::problem::{invalid, refused};
 
 /// Refuses a write that could damage a value. `value` is None for a delete or a change of expiry.
 pub(super) fn check_write(field: &str, keyspace: &str, key: &[u8], value: Option<&[u8]>) -> RestResult<()> {
@@ -22,7 +21,7 @@ pub(super) fn check_read(keyspace: &str, entry: &KeyValue) -> RestResult<()> {
     let key = show(&entry.key);
     let why =
         format!("key {key} is a Redis {kind}: read it with a Redis client, or `kvctl redis -n {database} show KEY`");
-    Err(ServiceError::Refused { why, force: String::new() }.into())
+    Err(refused(why))
 }
 
 /// The entries of a list. In a Redis database, collections have no value and internal rows are left out.

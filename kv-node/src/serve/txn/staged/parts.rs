@@ -9,7 +9,7 @@ use kv_proto::ids::ShardId;
 use kv_proto::limits::{BATCH_OPERATIONS_MAX, STAGED_PARTS_MAX, TRANSACTION_SHARDS_MAX};
 use kv_proto::pb::v1::{BatchWriteRequest, Condition, WriteOperation};
 
-use crate::router::creating;
+use crate::router::no_shard;
 
 /// A part ends once it reaches this size. The shard's other writes wait behind one part at a time. The simulation's
 /// batches are small, and need several parts in a shard too.
@@ -34,7 +34,7 @@ pub(super) fn divide(
     let mut bytes = 0;
     for of_key in items.chunk_by(|(a, _), (b, _)| a == b) {
         let shard = of_key.first().and_then(|(key, _)| shard_of(key));
-        let shard = shard.ok_or_else(|| creating("the shards of the keyspace are being created"))?;
+        let shard = shard.ok_or_else(no_shard)?;
         let open = parts.pop_if(|(last, part)| {
             let count = part.conditions.len().max(part.operations.len()) + of_key.len();
             *last == shard && bytes < PART_BYTES && count <= BATCH_OPERATIONS_MAX

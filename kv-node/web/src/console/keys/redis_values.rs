@@ -4,7 +4,6 @@
 
 use bytes::Bytes;
 use kv_client::Reply;
-use kv_proto::errors::ServiceError;
 use kv_proto::pb::redis::v1::{Command, ExecuteRequest};
 use kv_proto::pb::v1::KeyValue;
 use kv_proto::redis_rows::{PagedHead, collection_type, database, user_key};
@@ -14,7 +13,7 @@ use maud::{Markup, html};
 
 use crate::console::context::PageContext;
 use crate::console::table::Table;
-use crate::problem::Problem;
+use crate::problem::{Problem, refused};
 
 const PAGE_ELEMENTS: u64 = 50;
 const PREVIEW_ELEMENTS: u64 = 30;
@@ -158,7 +157,7 @@ impl<'a> RedisValue<'a> {
         let mut response = self.context.call.read(self.context.keyspace(), request).await?;
         let reply = response.replies.pop().map_or(Reply::Null, Reply::from);
         if let Reply::Error(why) = reply {
-            return Err(ServiceError::Refused { why: why.into_owned(), force: String::new() }.into());
+            return Err(refused(why));
         }
         Ok(reply)
     }
