@@ -66,6 +66,7 @@ use crate::requests::validate::{GrpcTimeout, Violations};
 use crate::requests::writes::Writes;
 use crate::router::{ReplicaRequirement, RoutingState, Space};
 use crate::security::access::caller::KeyScope;
+use crate::security::access::denial::AccessError;
 
 /// Behaviour that every kind of request implements.
 trait Kind {
@@ -79,7 +80,7 @@ trait Kind {
     fn route<'s>(&self, input: &RouteInput<'s, '_>) -> Routed<'s>;
 
     /// Reports each key access for authorization. Must cover the keys that [`Kind::route`] encodes.
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError>;
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError>;
 
     /// Returns the user keys to record in the audit log. Scans and coordination requests have none.
     fn audit_keys(&self) -> Vec<&[u8]>;
@@ -130,7 +131,7 @@ trait Kind {
 }
 
 /// Callback that authorizes one key access of a request.
-type AccessCheck<'t> = &'t dyn Fn(Verb, KeyScope<'_>) -> Result<(), ServiceError>;
+type AccessCheck<'t> = &'t dyn Fn(Verb, KeyScope<'_>) -> Result<(), AccessError>;
 
 /// Callback that may change one expiry field of a request.
 type ExpiryVisitor<'v> = &'v mut dyn FnMut(&mut Option<WireExpiry>);

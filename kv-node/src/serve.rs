@@ -59,6 +59,7 @@ use crate::requests::validate::GrpcTimeout;
 use crate::requests::{self, Keys, local};
 use crate::router::{RoutePlan, Space};
 use crate::security::access::caller::{Caller, CallerPermissions};
+use crate::security::access::denial::AccessError;
 use crate::security::tenants::cipher::TenantCipher;
 
 /// Routing attempts per request on one node. This allows for one leader change and one stale leader hint.
@@ -193,7 +194,7 @@ impl Server {
         let arrived = Instant::now();
         let call = match self.admit(caller, &mut request, grpc, arrived) {
             Ok(admission) => AdmittedRequest { request, arrived, admission },
-            Err(error) => return ControlFlow::Break(self.ended(&request, arrived, Err(error.into()))),
+            Err(error) => return ControlFlow::Break(self.not_admitted(&request, arrived, error)),
         };
         panic_failpoint!("request.admitted", call.request);
         if !requests::is_write(&call.request)
@@ -247,7 +248,7 @@ impl Server {
         if let (Some(check), ServiceError::PermissionDenied { .. }) = (&call.admission.lease_check, &error) {
             let user = &check.principal;
             let who = self.shared.view.load().access().audit_name(&user.user.name, user.is_external());
-            self.audit_refusal(who, &call.request, &error);
+            self.audit_refusal(who, &call.request, error.clone().into());
         }
         let is_late = matches!(error, ServiceError::DeadlineExceeded { .. });
         let asked = || {
@@ -255,7 +256,9 @@ impl Server {
             requests::route(&self.shared.routing(&view), &call.request).ok().map(|(_, shard, _)| shard.id())
         };
         let explained = self.shared.explain(error, is_late.then(asked).flatten());
-        self.ended(&call.request, call.arrived, Err(explained))
+        let served = Err(explained);
+        self.record_end(&call.request, call.arrived, &served);
+        served
     }
 
     fn served(&self, AdmittedRequest { request, arrived, admission }: AdmittedRequest, response: Response) -> Served {
@@ -274,11 +277,6 @@ impl Server {
         served
     }
 
-    fn ended(&self, request: &Request, arrived: Instant, served: Served) -> Served {
-        self.record_end(request, arrived, &served);
-        served
-    }
-
     /// Validates and authorizes a request, and charges it to the admission budget.
     fn admit(
         &self,
@@ -286,7 +284,7 @@ impl Server {
         request: &mut Request,
         grpc: GrpcTimeout,
         arrived: Instant,
-    ) -> Result<Admission, ServiceError> {
+    ) -> Result<Admission, AccessError> {
         let timeout = requests::check(request, self.shared.cluster_id(), grpc)?;
         let view = self.shared.view.load();
         if *caller != Caller::Node && view.access().is_required() {
@@ -317,7 +315,7 @@ impl Server {
         }
         // The margin for sending the response may have used up the whole timeout.
         if timeout.is_zero() {
-            return Err(errors::deadline("queue", Outcome::NotApplied));
+            return Err(errors::deadline("queue", Outcome::NotApplied).into());
         }
         let origin = QueryOrigin::new(caller, permissions, cost);
         Ok(Admission { permit, cipher, lease_check, origin, deadline: arrived + timeout })

@@ -42,7 +42,8 @@ use crate::observe::readiness::Readiness;
 use crate::refusals::{not_ready, refused};
 use crate::router::RoutingState;
 use crate::security::access::anonymous_clients::AnonymousClients;
-use crate::security::access::caller::{Caller, CallerPermissions, UNCHECKED};
+use crate::security::access::caller::{Caller, CallerPermissions};
+use crate::security::access::denial::AccessError;
 use crate::security::audit::Audit;
 use crate::security::keyring::Keyring;
 use crate::security::keys::store::KeyStore;
@@ -183,13 +184,13 @@ impl NodeShared {
     /// Returns the caller's permissions, for a request that a client can retry at another node.
     ///
     /// A node that is partitioned from the catalog cannot distinguish new credentials from deleted ones. It returns
-    /// `NOT_READY`, because clients treat `UNAUTHENTICATED` as final.
-    pub fn authenticate(&self, caller: &Caller, view: &CatalogView) -> Result<CallerPermissions, ServiceError> {
+    /// [`AccessError::Unchecked`] for both.
+    pub fn authenticate(&self, caller: &Caller, view: &CatalogView) -> Result<CallerPermissions, AccessError> {
         caller.permissions(view.access(), now_ms).map_err(|refusal| {
             if !self.editor.lacks_quorum(view) || !caller.may_be_newer_than(view.access()) {
-                return refusal;
+                return refusal.into();
             }
-            not_ready(UNCHECKED, Duration::ZERO)
+            AccessError::Unchecked
         })
     }
 

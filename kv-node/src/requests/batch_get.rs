@@ -8,7 +8,9 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Versioned;
 use kv_raft::data_engine::{DataError, ReadKeys};
 
-use super::{AccessCheck, ExpiryVisitor, KeyScope, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes};
+use super::{
+    AccessCheck, AccessError, ExpiryVisitor, KeyScope, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes,
+};
 use crate::requests::local::Call;
 use crate::requests::validate::Violations;
 
@@ -35,7 +37,7 @@ impl Kind for BatchGetRequest {
         input.many(self.keys.iter())
     }
 
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         self.keys.iter().try_for_each(|key| touch(Verb::Read, KeyScope::Key(key)))
     }
 

@@ -9,8 +9,8 @@ use kv_raft::command::{Expiry, Operation, Versioned};
 
 use super::writes::{Writes, for_each_expiry};
 use super::{
-    AccessCheck, Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, Write, entry_bytes,
-    key_value,
+    AccessCheck, AccessError, Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, Write,
+    entry_bytes, key_value,
 };
 use crate::requests::validate::Violations;
 
@@ -49,7 +49,7 @@ impl Kind for BatchWriteRequest {
         writes(self).route(input)
     }
 
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         writes(self).check_access(touch)
     }
 

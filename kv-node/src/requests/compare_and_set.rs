@@ -9,8 +9,9 @@ use kv_raft::clock::Clock;
 use kv_raft::command::{Operation, Versioned};
 
 use super::{
-    AccessCheck, Changes, ExpiryVisitor, KeyScope, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, Verb,
-    Write, condition, condition_bytes, entry_bytes, key_value, kind_mismatch, level_of, level_of_condition, put,
+    AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, KeyWrites, Keys, Kind, KindResponse, RouteInput,
+    Routed, Verb, Write, condition, condition_bytes, entry_bytes, key_value, kind_mismatch, level_of,
+    level_of_condition, put,
 };
 use crate::requests::validate::Violations;
 
@@ -38,7 +39,7 @@ impl Kind for CompareAndSetRequest {
     }
 
     /// Also requires read permission, because a failed comparison returns the current value.
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         let key: &[u8] = self.condition.as_ref().map_or(&[], |condition| &condition.key);
         touch(Verb::Read, KeyScope::Key(key)).and_then(|()| touch(Verb::Write, KeyScope::Key(key)))
     }

@@ -8,8 +8,8 @@ use kv_raft::command::Operation;
 
 use super::key_writes::KeyWrites;
 use super::{
-    AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, Write,
-    kind_mismatch,
+    AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb,
+    Write, kind_mismatch,
 };
 use crate::requests::validate::Violations;
 
@@ -26,7 +26,7 @@ impl Kind for DeleteRequest {
         input.one(&self.key)
     }
 
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         touch(Verb::Write, KeyScope::Key(&self.key))
     }
 

@@ -21,8 +21,8 @@ use kv_raft::command::Operation;
 use self::deletion::listing;
 use super::key_writes::KeyWrites;
 use super::{
-    AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, Write,
-    kind_mismatch, scan,
+    AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb,
+    Write, kind_mismatch, scan,
 };
 use crate::requests::validate::{self, Violations};
 
@@ -55,7 +55,7 @@ impl Kind for DeleteRangeRequest {
     }
 
     /// A range deletion is also a read, because its cursor names keys.
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         let (start, end) = scan::ranges::user_keys(&listing(self));
         let range = KeyRange::new(start, end).unwrap_or_else(KeyRange::all);
         touch(Verb::Write, KeyScope::Range(range.clone()))?;

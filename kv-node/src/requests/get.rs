@@ -5,7 +5,9 @@ use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{GetRequest, GetResponse, ReadOptions};
 use kv_raft::data_engine::ReadKeys;
 
-use super::{AccessCheck, ExpiryVisitor, KeyScope, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes};
+use super::{
+    AccessCheck, AccessError, ExpiryVisitor, KeyScope, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes,
+};
 use crate::requests::local::Call;
 use crate::requests::validate::{self, Violations};
 
@@ -23,7 +25,7 @@ impl Kind for GetRequest {
         input.one(&self.key)
     }
 
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         touch(Verb::Read, KeyScope::Key(&self.key))
     }
 

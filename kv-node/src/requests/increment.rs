@@ -17,8 +17,8 @@ use kv_raft::command::{Command, Condition, EncodedCommand, Expected, Operation, 
 use super::encryption::{decrypt_value, encrypt_value};
 use super::key_writes::KeyWrites;
 use super::{
-    AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, Write, expiry,
-    kind_mismatch,
+    AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb,
+    Write, expiry, kind_mismatch,
 };
 use crate::errors::internal;
 use crate::refusals::refused;
@@ -47,7 +47,7 @@ impl Kind for IncrementRequest {
     }
 
     /// An increment is also a read, because it returns the value.
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         touch(Verb::Write, KeyScope::Key(&self.key))?;
         touch(Verb::Read, KeyScope::Key(&self.key))
     }

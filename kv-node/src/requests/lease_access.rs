@@ -34,7 +34,8 @@ use super::key_writes::KeyWrite;
 use super::scan::ranges::below;
 use super::{Changes, header_mut, is_write, key_writes, kind};
 use crate::catalog::access::{Access, Principal};
-use crate::security::access::caller::{CallerPermissions, KeyScope};
+use crate::security::access::caller::{CallerPermissions, KeyScope, NamedKeyspace};
+use crate::security::access::denial::AccessError;
 
 /// The owner of leases that were created with the cluster secret. Ids of users count up from 1, or have the highest bit
 /// set.
@@ -151,9 +152,9 @@ pub fn permit_operator(request: &mut Request, check_level: CheckLevel<'_>) {
 pub fn permit_user(
     request: &mut Request,
     permissions: &CallerPermissions,
-    keyspace: (u32, &str),
+    keyspace: NamedKeyspace<'_>,
     check_level: CheckLevel<'_>,
-) -> Result<Option<Box<LeaseCheck>>, ServiceError> {
+) -> Result<Option<Box<LeaseCheck>>, AccessError> {
     let CallerPermissions::Bound(principal) = permissions else { return Ok(None) };
     header_mut(request).lease_caller = None;
     let grants = Grants { permissions, principal, keyspace, check_level, is_scan: matches!(request, Request::Scan(_)) };
@@ -187,11 +188,10 @@ pub fn permit_user(
         header_mut(request).reserve = 0;
     }
     Ok((needs_owner || is_listing || !attachments.is_empty()).then(|| {
-        let (keyspace_id, name) = keyspace;
         Box::new(LeaseCheck {
             principal: Arc::clone(principal),
-            keyspace: name.to_owned(),
-            keyspace_id,
+            keyspace: keyspace.name.to_owned(),
+            keyspace_id: keyspace.id,
             is_listing,
             attachments,
             revocations,
@@ -212,21 +212,21 @@ struct OwnershipChecks {
 struct Grants<'a> {
     permissions: &'a CallerPermissions,
     principal: &'a Principal,
-    keyspace: (u32, &'a str),
+    keyspace: NamedKeyspace<'a>,
     check_level: CheckLevel<'a>,
     is_scan: bool,
 }
 
 impl Grants<'_> {
     fn allow_key(&self, verb: Verb, key: &[u8]) -> bool {
-        self.principal.rights.allow_key(verb, self.keyspace.0, key)
+        self.principal.rights.allow_key(verb, self.keyspace.id, key)
     }
 
     fn allow_some(&self, verb: Verb) -> bool {
-        self.principal.rights.allow_some(verb, self.keyspace.0)
+        self.principal.rights.allow_some(verb, self.keyspace.id)
     }
 
-    fn permit(&self, verb: Verb, reach: &KeyScope<'_>, needs: &mut OwnershipChecks) -> Result<(), ServiceError> {
+    fn permit(&self, verb: Verb, reach: &KeyScope<'_>, needs: &mut OwnershipChecks) -> Result<(), AccessError> {
         let granted = self.permissions.may_touch(verb, self.keyspace, reach);
         match reach {
             KeyScope::Key(key) => match LeaseId::of_key(key) {
@@ -245,11 +245,11 @@ impl Grants<'_> {
         &self,
         verb: Verb,
         lease: LeaseId,
-        granted: Result<(), ServiceError>,
+        granted: Result<(), AccessError>,
         needs: &mut OwnershipChecks,
-    ) -> Result<(), ServiceError> {
+    ) -> Result<(), AccessError> {
         if granted.is_ok() {
-            let writes_all = || self.principal.rights.allow_range(Verb::Write, self.keyspace.0, &KeyRange::all());
+            let writes_all = || self.principal.rights.allow_range(Verb::Write, self.keyspace.id, &KeyRange::all());
             if verb == Verb::Write && !writes_all() && (self.check_level)().is_ok() {
                 needs.own_or_unowned.insert(lease.0);
             }

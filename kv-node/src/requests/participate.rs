@@ -19,8 +19,8 @@ use super::key_writes::KeyWrites;
 use super::take_snapshot::pin_operations;
 use super::writes::Writes;
 use super::{
-    AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, TransactionReply,
-    Verb, Write, entry_bytes, key_value,
+    AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed,
+    TransactionReply, Verb, Write, entry_bytes, key_value,
 };
 use crate::requests::validate::Violations;
 use crate::router::creating;
@@ -90,7 +90,7 @@ impl Kind for ParticipateRequest {
         Ok((shard.ok_or_else(|| creating("the shard is being created"))?, Keys::Many(Vec::new())))
     }
 
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         touch(Verb::Write, KeyScope::NodesOnly)
     }
 

@@ -6,8 +6,8 @@ use kv_proto::pb::v1::{PutRequest, PutResponse, ResponseHeader};
 use kv_proto::timestamp::Timestamp;
 
 use super::{
-    AccessCheck, Changes, ExpiryVisitor, KeyScope, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, Verb,
-    Write, kind_mismatch, level_of, put,
+    AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, KeyWrites, Keys, Kind, KindResponse, RouteInput,
+    Routed, Verb, Write, kind_mismatch, level_of, put,
 };
 use crate::requests::validate::Violations;
 
@@ -26,7 +26,7 @@ impl Kind for PutRequest {
         input.one(&self.key)
     }
 
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         touch(Verb::Write, KeyScope::Key(&self.key))
     }
 

@@ -19,7 +19,9 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::{DataError, ReadKeys};
 use tokio::time::Instant;
 
-use super::{AccessCheck, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes};
+use super::{
+    AccessCheck, AccessError, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes,
+};
 use crate::errors::range_changed;
 use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
@@ -64,7 +66,7 @@ impl Kind for ScanRequest {
         Ok((shard, Keys::Scan { bounds, from }))
     }
 
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         let (start, end) = ranges::user_keys(self);
         touch(Verb::Read, KeyRange::new(start, end).map_or(KeyScope::Some, KeyScope::Range))
     }

@@ -11,7 +11,10 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Operation;
 
 use super::key_writes::KeyWrites;
-use super::{AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, Write};
+use super::{
+    AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb,
+    Write,
+};
 use crate::requests::validate::Violations;
 use crate::router::no_shard;
 
@@ -37,7 +40,7 @@ impl Kind for TakeSnapshotRequest {
         Ok((first, Keys::Many(Vec::new())))
     }
 
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         touch(Verb::Read, KeyScope::Some)
     }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{TakeTurnRequest, TakeTurnResponse};
 
-use super::{AccessCheck, ExpiryVisitor, KeyScope, Kind, KindResponse, RouteInput, Routed, Verb};
+use super::{AccessCheck, AccessError, ExpiryVisitor, KeyScope, Kind, KindResponse, RouteInput, Routed, Verb};
 use crate::requests::local::Call;
 use crate::requests::validate::{self, Violations};
 
@@ -29,7 +29,7 @@ impl Kind for TakeTurnRequest {
         input.one(b"")
     }
 
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         self.keys.iter().try_for_each(|key| touch(Verb::Read, KeyScope::Key(key)))
     }
 

@@ -10,8 +10,8 @@ use kv_raft::command::Versioned;
 
 use super::writes::{Writes, for_each_expiry};
 use super::{
-    AccessCheck, Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, TransactionReply,
-    Write,
+    AccessCheck, AccessError, Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed,
+    TransactionReply, Write,
 };
 use crate::requests::validate::Violations;
 
@@ -37,7 +37,7 @@ impl Kind for TransactRequest {
         writes(self).route(input)
     }
 
-    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         writes(self).check_access(touch)
     }
 

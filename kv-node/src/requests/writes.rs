@@ -14,8 +14,8 @@ use kv_proto::redis_rows::{Sort, ValueId, database};
 use kv_raft::command::{Condition, Expected, Operation};
 
 use super::{
-    AccessCheck, Changes, ExpiryVisitor, KeyScope, Keys, RouteInput, Routed, Verb, condition, condition_bytes, expiry,
-    kind_mismatch, level_of, level_of_condition, put,
+    AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, Keys, RouteInput, Routed, Verb, condition,
+    condition_bytes, expiry, kind_mismatch, level_of, level_of_condition, put,
 };
 use crate::requests::validate::Violations;
 use crate::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
@@ -116,7 +116,7 @@ impl<'a> Writes<'a> {
     }
 
     /// Reports each key access. A condition counts as a read, because its failure returns the current value.
-    pub(super) fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), ServiceError> {
+    pub(super) fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
         for condition in self.conditions {
             touch(
                 Verb::Read,

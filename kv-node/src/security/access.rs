@@ -9,6 +9,7 @@
 
 pub mod permission_guard;
 pub mod caller;
+pub mod denial;
 pub mod jwt;
 pub mod credentials;
 pub mod methods;

@@ -25,7 +25,8 @@ use crate::requests::scan::page::counted;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::scan::{cursor, entries_max, needed_level};
 use crate::requests::{self, local, validate};
-use crate::security::access::caller::{Caller, CallerPermissions, quoted_key, split_denied_key};
+use crate::security::access::caller::{Caller, CallerPermissions, NamedKeyspace};
+use crate::security::access::denial::AccessError;
 use crate::security::audit::chain::Event;
 use crate::security::audit::keyed;
 use crate::time::now_ms;
@@ -43,7 +44,7 @@ impl Server {
         caller: &Caller,
         view: &CatalogView,
         request: &mut Request,
-    ) -> Result<(CallerPermissions, Option<Box<LeaseCheck>>), ServiceError> {
+    ) -> Result<(CallerPermissions, Option<Box<LeaseCheck>>), AccessError> {
         let check_level = || local::check_level(&self.shared, view, LEASE_OWNERS);
         let permitted = self.shared.authenticate(caller, view).and_then(|permissions| {
             if matches!(permissions, CallerPermissions::Free) {
@@ -53,31 +54,32 @@ impl Server {
                 return Ok((permissions, None));
             }
             let space = self.shared.routing(view).space(requests::header(request))?;
-            let keyspace = view.keyspace_by_id(space.id).map_or("", |keyspace| keyspace.name.as_str());
-            let check = permit_user(request, &permissions, (space.id.0, keyspace), &check_level)?;
+            let name = view.keyspace_by_id(space.id).map_or("", |keyspace| keyspace.name.as_str());
+            let check = permit_user(request, &permissions, NamedKeyspace { id: space.id.0, name }, &check_level)?;
             Ok((permissions, check))
         });
         if let Err(error) = &permitted {
-            self.audit_refusal(caller.name(view.access()), request, error);
+            self.audit_refusal(caller.name(view.access()), request, error.clone());
         }
         permitted
     }
 
     /// Records in the audit log that a request was refused. The log is not encrypted, so with `encrypt_at_rest` a hash
     /// takes the place of the denied key.
-    pub(super) fn audit_refusal(&self, who: String, request: &Request, error: &ServiceError) {
-        let (outcome, key) = match split_denied_key(error).filter(|_| self.shared.encryption.is_enabled()) {
-            Some((message, denied)) => {
-                (message, requests::audit_keys(request).into_iter().find(|key| quoted_key(key) == denied))
-            }
-            None => (error.to_string(), None),
+    pub(super) fn audit_refusal(&self, who: String, request: &Request, error: AccessError) {
+        let (error, key) = if let AccessError::KeyDenied(denial) = &error
+            && self.shared.encryption.is_enabled()
+        {
+            (denial.without_key(), requests::audit_keys(request).into_iter().find(|key| *key == denial.key.as_slice()))
+        } else {
+            (ServiceError::from(error), None)
         };
         self.shared.audit.refused(Event {
             time_ms: now_ms(),
             who,
             does: requests::LABELS.get(requests::position(request)).copied().unwrap_or_default().to_owned(),
             keys: key.into_iter().map(|key| keyed(self.shared.keyring.secrets().first(), key)).collect(),
-            outcome,
+            outcome: error.to_string(),
             ..Event::default()
         });
     }

@@ -16,11 +16,31 @@ use crate::observe::activity::DetailReasons;
 use crate::observe::activity::record::{DetailedRecord, Record, Stages};
 use crate::observe::activity::series::{Part, RequestClass};
 use crate::requests::{self, Keys};
-use crate::security::access::caller::UNCHECKED;
+use crate::security::access::denial::AccessError;
 
 impl Server {
     /// Records a completed request, and returns whether it is one of the sampled requests.
     pub(super) fn record_end(&self, request: &Request, arrived: Instant, served: &Served) -> bool {
+        let Some((record, wanted)) = self.count_end(request, arrived, served) else { return false };
+        self.record_more(request, served, record, wanted);
+        wanted.for_heat
+    }
+
+    /// Records a request that failed admission, and returns its result.
+    pub(super) fn not_admitted(&self, request: &Request, arrived: Instant, error: AccessError) -> Served {
+        let is_unchecked = matches!(error, AccessError::Unchecked);
+        let served = Err(ServiceError::from(error).into());
+        if is_unchecked {
+            // Clients that may be unauthenticated must not evict the detailed records of real users.
+            self.count_end(request, arrived, &served);
+        } else {
+            self.record_end(request, arrived, &served);
+        }
+        served
+    }
+
+    /// Counts a completed request in the metrics and the activity series. Returns its record if it needs details.
+    fn count_end(&self, request: &Request, arrived: Instant, served: &Served) -> Option<(Record, DetailReasons)> {
         let took = arrived.elapsed();
         let kind = requests::position(request);
         let header = requests::header(request);
@@ -45,9 +65,7 @@ impl Server {
             failure: failure.unwrap_or_default(),
         };
         let counted = if header.hops == 0 { counted } else { RequestClass::Elsewhere };
-        let Some(wanted) = self.shared.activity.note(record, counted, header.trace.is_some()) else { return false };
-        self.record_more(request, served, record, wanted);
-        wanted.for_heat
+        self.shared.activity.note(record, counted, header.trace.is_some()).map(|wanted| (record, wanted))
     }
 
     #[cold]
@@ -58,7 +76,6 @@ impl Server {
         match served.as_ref().map_err(|explained| &explained.error) {
             // Unauthenticated clients must not evict the records of real users.
             Err(ServiceError::Unauthenticated { .. }) => return,
-            Err(ServiceError::NotReady { why, .. }) if why == UNCHECKED => return,
             // Only valid requests can be routed.
             Err(
                 ServiceError::Invalid { .. } | ServiceError::ClusterMismatch { .. } | ServiceError::DeadlineMissing,

@@ -6,7 +6,7 @@ use kv_proto::pb::v1::{ListRoutesRequest, ListRoutesResponse};
 
 use super::Server;
 use crate::requests::validate::{self, GrpcTimeout};
-use crate::security::access::caller::{Caller, KeyScope};
+use crate::security::access::caller::{Caller, KeyScope, NamedKeyspace};
 
 impl Server {
     /// The shards of a keyspace with their leaders.
@@ -22,7 +22,8 @@ impl Server {
         let space = self.shared.routing(&view).space(validate::header_of(&request.header))?;
         let shards = view.shards_of(space.id);
         let keyspace = view.keyspace_by_id(space.id).map(|keyspace| keyspace.name.clone()).unwrap_or_default();
-        let may = |verb| permissions.may_touch(verb, (space.id.0, &keyspace), &KeyScope::Some);
+        let may =
+            |verb| permissions.may_touch(verb, NamedKeyspace { id: space.id.0, name: &keyspace }, &KeyScope::Some);
         may(Verb::Read).or_else(|denied| may(Verb::Write).map_err(|_| denied))?;
         Ok(ListRoutesResponse {
             cluster_id: self.shared.cluster_id().to_owned(),

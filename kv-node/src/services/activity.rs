@@ -172,7 +172,7 @@ impl ActivityService for ActivityApi {
     async fn get_query_stats(&self, request: Request<GetQueryStatsRequest>) -> RpcResult<GetQueryStatsResponse> {
         let view = self.0.view.load_full();
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
-        let permissions = self.0.authenticate(&caller, &view)?;
+        let permissions = self.0.authenticate(&caller, &view).map_err(ServiceError::from)?;
         let window_seconds = query_stats::window(request.get_ref().window_seconds)?;
         let mut stats = if request.get_ref().only_own {
             query_stats::own(&self.0, window_seconds)

@@ -18,7 +18,7 @@ use crate::catalog::CatalogView;
 use crate::catalog::view::layout;
 use crate::node::NodeShared;
 use crate::observe::activity::queries::{TICK_SECONDS, WINDOW_SECONDS_MAX, merge};
-use crate::security::access::caller::{CallerPermissions, KeyScope};
+use crate::security::access::caller::{CallerPermissions, KeyScope, NamedKeyspace};
 
 /// Validates a requested window, and rounds it up to whole ticks.
 pub(super) fn window(seconds: u32) -> Result<u32, ServiceError> {
@@ -97,12 +97,13 @@ pub(super) fn hide_keys(groups: &mut [QueryGroup], view: &CatalogView, permissio
     // A fingerprint would confirm a guessed key.
     let secret = RandomState::new();
     for group in groups {
-        let keyspace = view.keyspace(&group.keyspace).map_or(0, |keyspace| keyspace.keyspace_id);
+        let id = view.keyspace(&group.keyspace).map_or(0, |keyspace| keyspace.keyspace_id);
         let name: &[u8] = if group.key.is_empty() { &group.pattern } else { &group.key };
-        if permissions.may_touch(Verb::Read, (keyspace, &group.keyspace), &KeyScope::Key(name)).is_err() {
+        let keyspace = NamedKeyspace { id, name: &group.keyspace };
+        if permissions.may_touch(Verb::Read, keyspace, &KeyScope::Key(name)).is_err() {
             group.key.clear();
             group.pattern.clear();
-            group.id = secret.hash_one((keyspace, group.id));
+            group.id = secret.hash_one((id, group.id));
             group.hidden = true;
         }
     }

@@ -43,7 +43,7 @@ use crate::errors;
 use crate::refusals::not_ready;
 use crate::requests::scan::ranges::below;
 use crate::router::{Space, no_leader};
-use crate::security::access::caller::{Caller, KeyScope};
+use crate::security::access::caller::{Caller, KeyScope, NamedKeyspace};
 
 /// Timeout for opening a part, long enough for a shard to replace a lost leader.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -142,7 +142,7 @@ impl Watcher {
     /// Checks that the keyspace still exists and that the caller may read the watched keys.
     pub(super) fn check(&self) -> Result<(), Explained> {
         let view = self.feeds.shared.view.load();
-        let permissions = self.feeds.shared.authenticate(&self.caller, &view)?;
+        let permissions = self.feeds.shared.authenticate(&self.caller, &view).map_err(ServiceError::from)?;
         let space = self.feeds.shared.routing(&view).space(&self.header)?;
         let keyspace = view.keyspace_by_id(space.id);
         let name = keyspace.map_or("", |keyspace| keyspace.name.as_str());
@@ -155,7 +155,9 @@ impl Watcher {
             KeySelector::Prefix(prefix) => range(below(prefix.clone())),
             KeySelector::Range(start, end) => range((start.clone(), end.clone())),
         };
-        permissions.may_touch(Verb::Read, (space.id.0, name), &reach)?;
+        permissions
+            .may_touch(Verb::Read, NamedKeyspace { id: space.id.0, name }, &reach)
+            .map_err(ServiceError::from)?;
         // A node that forwards a watch ends it by its own catalog.
         let keyspace = keyspace.filter(|_| self.header.hops == 0);
         keyspace.map_or(Ok(()), |keyspace| marker::check_generation(self.generation, keyspace))

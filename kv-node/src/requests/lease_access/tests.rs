@@ -13,6 +13,7 @@ use crate::security::access::caller::Caller;
 use crate::security::access::credentials::UserCredential;
 
 const SPACE: u32 = 3;
+const KEYSPACE: NamedKeyspace<'static> = NamedKeyspace { id: SPACE, name: "x" };
 const LEASE: LeaseId = LeaseId(0xa7);
 
 /// Users 1 to 7, each with a role of its name.
@@ -42,7 +43,7 @@ type Permitted = Result<(Option<LeaseCaller>, Option<Box<LeaseCheck>>), ServiceE
 
 fn permit_at(check_level: CheckLevel<'_>, user: &str, mut request: Request) -> Permitted {
     let permissions = CallerPermissions::Bound(Arc::clone(access().user_by_name(user).unwrap()));
-    let check = permit_user(&mut request, &permissions, (SPACE, "x"), check_level)?;
+    let check = permit_user(&mut request, &permissions, KEYSPACE, check_level)?;
     Ok((header(&request).lease_caller.as_deref().cloned(), check))
 }
 
@@ -109,7 +110,7 @@ fn a_grant_ends_the_lease_of_a_user_that_may_write_no_more_than_the_caller() {
     let is_unconditional = |user, owner| {
         let permissions = CallerPermissions::Bound(Arc::clone(access.user_by_name(user).unwrap()));
         let mut request = revoke();
-        let check = permit_user(&mut request, &permissions, (SPACE, "x"), &|| Ok(())).unwrap().unwrap();
+        let check = permit_user(&mut request, &permissions, KEYSPACE, &|| Ok(())).unwrap().unwrap();
         check.check_owners(&mut request, &BTreeMap::from([(LEASE, owner)]), &access).unwrap();
         let caller = header(&request).lease_caller.as_ref().unwrap();
         caller.own.is_empty() && caller.own_or_unowned.is_empty()
@@ -127,7 +128,7 @@ fn a_jwt_or_certificate_owns_leases_as_its_user_or_with_roles_as_its_subject() {
         let roles = roles.iter().map(|role| (*role).to_owned()).collect();
         let caller = Caller::User(UserCredential::Named { name: name.to_owned(), roles, expires_ms: 0 });
         let mut request = grant();
-        permit_user(&mut request, &caller.permissions(&access(), || 0).unwrap(), (SPACE, "x"), &|| Ok(())).unwrap();
+        permit_user(&mut request, &caller.permissions(&access(), || 0).unwrap(), KEYSPACE, &|| Ok(())).unwrap();
         header(&request).lease_caller.as_ref().unwrap().user
     };
     assert_eq!(owner("web", &[]), 1);

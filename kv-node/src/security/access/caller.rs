@@ -14,6 +14,7 @@ use kv_proto::pb::access::v1::{Key, User, Verb};
 use crate::catalog::access::{Access, Principal};
 use crate::catalog::rights::Permissions;
 use crate::security::access::credentials::{UserCredential, is_same};
+use crate::security::access::denial::{AccessError, KeyDenial};
 
 /// The identity of a request's sender.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,6 +39,15 @@ pub enum CallerPermissions {
     Free,
     /// Only operations that the user's roles grant are allowed.
     Bound(Arc<Principal>),
+}
+
+/// The keyspace of a permission check.
+#[derive(Clone, Copy, Debug)]
+pub struct NamedKeyspace<'a> {
+    /// The id, to which grants refer.
+    pub id: u32,
+    /// The name, for the message of a denial.
+    pub name: &'a str,
 }
 
 /// The keys that an operation accesses.
@@ -80,9 +90,6 @@ impl KeyScope<'_> {
         })
     }
 }
-
-/// Why a node that is cut off from the catalog is not ready for a caller.
-pub const UNCHECKED: &str = "it does not know these credentials, and cannot reach the catalog to check them";
 
 const AUTHENTICATION_REQUIRED: &str = "this cluster requires authentication: configure the client with TLS and an API key or password; for kvctl, \
  run `kvctl login` or put an API key in KV_TOKEN_FILE";
@@ -202,27 +209,27 @@ impl CallerPermissions {
     }
 
     /// Checks a permission on keys of a keyspace.
-    pub fn may_touch(
-        &self,
-        verb: Verb,
-        (keyspace, name): (u32, &str),
-        reach: &KeyScope<'_>,
-    ) -> Result<(), ServiceError> {
+    pub fn may_touch(&self, verb: Verb, keyspace: NamedKeyspace<'_>, reach: &KeyScope<'_>) -> Result<(), AccessError> {
         let Self::Bound(principal) = self else { return Ok(()) };
-        if reach.is_granted(&principal.rights, verb, keyspace) {
+        if reach.is_granted(&principal.rights, verb, keyspace.id) {
             return Ok(());
         }
-        let does = if verb == Verb::Write { "write" } else { "read" };
-        let mut what = match reach {
-            KeyScope::Key(key) => format!("{does} key {} of keyspace {name:?}", quoted_key(key)),
-            KeyScope::Range(_) => format!("{does} all keys of this range of keyspace {name:?}"),
-            KeyScope::Some => format!("{does} keyspace {name:?}"),
+        let (who, action) = (self.name(), if verb == Verb::Write { "write" } else { "read" });
+        let mut keyspace_and_remedy = format!("keyspace {:?}", keyspace.name);
+        if reach.by_name().is_some() {
+            keyspace_and_remedy +=
+                &format!(": begin the name of the lock or consumer with a prefix that the user may {action}");
+        }
+        let what = match reach {
+            KeyScope::Key(key) => {
+                let denial = KeyDenial { key: key.to_vec(), who, action, keyspace_and_remedy };
+                return Err(AccessError::KeyDenied(Box::new(denial)));
+            }
+            KeyScope::Range(_) => format!("{action} all keys of this range of {keyspace_and_remedy}"),
+            KeyScope::Some => format!("{action} {keyspace_and_remedy}"),
             KeyScope::NodesOnly => "act as a node".to_owned(),
         };
-        if reach.by_name().is_some() {
-            what += &format!(": begin the name of the lock or consumer with a prefix that the user may {does}");
-        }
-        Err(ServiceError::PermissionDenied { who: self.name(), what })
+        Err(ServiceError::PermissionDenied { who, what }.into())
     }
 }
 
@@ -232,28 +239,14 @@ pub fn unknown(why: &str) -> ServiceError {
     ServiceError::Unauthenticated { why: why.to_owned() }
 }
 
-/// Formats a key as a denial names it.
-#[must_use]
-pub fn quoted_key(key: &[u8]) -> String {
-    format!("{:?}", key.escape_ascii().to_string())
-}
-
-/// Splits a denial by [`CallerPermissions::may_touch`] into a message without the key, and the [`quoted_key`]. Returns
-/// `None` if the error names no key.
-#[must_use]
-pub fn split_denied_key(error: &ServiceError) -> Option<(String, &str)> {
-    let ServiceError::PermissionDenied { who, what } = error else { return None };
-    let (does, rest) = what.split_once(" key ")?;
-    let (key, keyspace) = rest.rsplit_once(" of keyspace ")?;
-    Some((format!("{who} may not {does} a key of keyspace {keyspace}"), key))
-}
-
 #[cfg(test)]
 mod tests {
     use kv_proto::pb::access::v1::{Grant, Role, SecurityMode};
 
     use super::super::credentials::{Claims, NewApiKey};
     use super::*;
+
+    const KEYSPACE: NamedKeyspace<'static> = NamedKeyspace { id: 3, name: "x" };
 
     fn access(mode: SecurityMode, user: User) -> Access {
         let reads = Grant { verbs: vec![Verb::Read.into()], keyspace_id: 3, prefix: "a:".into() };
@@ -282,9 +275,12 @@ mod tests {
         };
         let closed = access(SecurityMode::Required, ann());
         let permissions = credential(2).permissions(&closed, || 5).unwrap();
-        assert!(permissions.may_touch(Verb::Read, (3, "x"), &KeyScope::Key(b"a:1")).is_ok());
-        let refused = permissions.may_touch(Verb::Write, (3, "x"), &KeyScope::Key(b"a:1")).unwrap_err();
-        assert_eq!(refused.to_string(), "user \"ann\" may not write key \"a:1\" of keyspace \"x\"");
+        assert!(permissions.may_touch(Verb::Read, KEYSPACE, &KeyScope::Key(b"a:1")).is_ok());
+        let refused = permissions.may_touch(Verb::Write, KEYSPACE, &KeyScope::Key(b"a:1")).unwrap_err();
+        let AccessError::KeyDenied(denial) = &refused else { panic!("{refused:?}") };
+        assert_eq!(denial.without_key().to_string(), "user \"ann\" may not write a key of keyspace \"x\"");
+        let message = ServiceError::from(refused).to_string();
+        assert_eq!(message, "user \"ann\" may not write key \"a:1\" of keyspace \"x\"");
         assert!(permissions.may(Verb::Manage, "make users").is_err());
         assert!(
             credential(1).permissions(&closed, || 5).is_err() && credential(2).permissions(&closed, || 10).is_err()
@@ -298,7 +294,7 @@ mod tests {
     fn a_prefix_includes_the_locks_and_consumers_named_under_it() {
         let access = access(SecurityMode::Required, ann());
         let permissions = CallerPermissions::Bound(Arc::clone(access.user(7).unwrap()));
-        let may = |verb, reach: KeyScope<'_>| permissions.may_touch(verb, (3, "x"), &reach);
+        let may = |verb, reach: KeyScope<'_>| permissions.may_touch(verb, KEYSPACE, &reach);
         let range = |start: &'static str, end: &'static str| KeyScope::Range(KeyRange::new(start, end).unwrap());
         for key in ["lock:{a:job}", "lock:{a:job}:7", "consumer:{a:mails}:part:0"] {
             assert!(may(Verb::Read, KeyScope::Key(key.as_bytes())).is_ok(), "{key}");
@@ -312,7 +308,7 @@ mod tests {
             assert!(may(Verb::Read, range("lock:{a:", end)).is_err(), "{end}");
         }
         assert!(may(Verb::Read, range("consumer:{a:", "lock:{a;")).is_err());
-        let refusal = may(Verb::Read, KeyScope::Key(b"lock:{job}")).unwrap_err().to_string();
+        let refusal = ServiceError::from(may(Verb::Read, KeyScope::Key(b"lock:{job}")).unwrap_err()).to_string();
         assert!(refusal.ends_with("with a prefix that the user may read"), "{refusal}");
     }
 

@@ -21,7 +21,7 @@ use crate::catalog::CatalogView;
 use crate::catalog::view::layout;
 use crate::node::NodeShared;
 use crate::node::loads::by_load;
-use crate::security::access::caller::{CallerPermissions, KeyScope};
+use crate::security::access::caller::{CallerPermissions, KeyScope, NamedKeyspace};
 
 /// Default number of shards in a response.
 const SHARDS: u32 = 20;
@@ -79,7 +79,8 @@ fn named(load: KeyLoad, keyspace: &Keyspace, permissions: &CallerPermissions) ->
         return None;
     }
     let key = keys::decode(layout(keyspace), &load.key)?;
-    let may = permissions.may_touch(Verb::Read, (keyspace.keyspace_id, &keyspace.name), &KeyScope::Key(&key));
+    let named = NamedKeyspace { id: keyspace.keyspace_id, name: &keyspace.name };
+    let may = permissions.may_touch(Verb::Read, named, &KeyScope::Key(&key));
     may.is_ok().then_some(KeyLoad { key, share: load.share })
 }
 

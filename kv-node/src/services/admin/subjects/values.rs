@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kv_proto::pb::access::v1::{AuditLevel, NamedGrant, SecurityMode};
 use kv_proto::pb::admin::v1::{BackupSchedule, LeaderZones, Setting, SplitMode};
 
-use crate::security::access::caller::quoted_key;
+use crate::security::access::denial::quoted_key;
 use crate::security::access::methods::word;
 
 /// The value of a field in the audit log.
