@@ -52,6 +52,9 @@ pub(crate) struct Details {
     /// For a range deletion that failed midway: at least this many keys were deleted.
     #[serde(skip_serializing_if = "Option::is_none")]
     deleted: Option<u64>,
+    /// The error of the gRPC call, if one failed.
+    #[serde(skip)]
+    pub(crate) cause: Option<ServiceError>,
 }
 
 /// Error reasons that have no gRPC equivalent.
@@ -121,6 +124,7 @@ impl Problem {
         );
         problem.0.retry_after_ms = explained.error.retry_after().and_then(|after| after.as_millis().try_into().ok());
         problem.0.fields = fields;
+        problem.0.cause = Some(explained.error);
         problem
     }
 

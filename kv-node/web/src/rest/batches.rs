@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
+use kv_proto::errors::ServiceError;
 use kv_proto::limits::BATCH_GET_BYTES_MAX;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::condition::Expected;
@@ -206,7 +207,9 @@ async fn batch_get(call: Arc<Call>, input: Keys) -> RestResult<Entries> {
     let read = fields::consistency(input.consistency)?;
     let entries =
         match call.read(&input.keyspace, |header| pb::BatchGetRequest { header, keys: keys.clone(), read }).await {
-            Err(problem) if problem.0.reason == "CROSS_SHARD" => one_by_one(&call, &input.keyspace, keys, read).await?,
+            Err(problem) if matches!(problem.0.cause, Some(ServiceError::CrossShard { .. })) => {
+                one_by_one(&call, &input.keyspace, keys, read).await?
+            }
             found => found?.entries,
         };
     Ok(Entries { entries: redis::views(&input.keyspace, &entries, true) })
