@@ -1,4 +1,4 @@
-"""How the answers of two versions compare."""
+"""Compares a recorded response of a release with the response of the current build."""
 
 import hashlib
 from collections.abc import Collection, Iterator
@@ -7,7 +7,7 @@ from typing import Any
 # Longer values are compared by checksum.
 VALUE_CHARACTERS = 1000
 
-# Lists of keys and replies of Redis commands, in which an additional item is a fault too.
+# Lists of keys and replies of Redis commands, in which an additional item is also a fault.
 STORED_DATA = (".entries", ".reply")
 
 
@@ -26,23 +26,23 @@ def without(names: Collection[str], value: object) -> object:
     return [without(names, item) for item in value] if isinstance(value, list) else value
 
 
-def lost(then: object, now: object, place: str = "") -> Iterator[str]:
-    """Where an answer lacks something of an older one or says otherwise. It may say more, except for stored data."""
+def lost(then: object, now: object, path: str = "") -> Iterator[str]:
+    """Yields the parts of `then` that `now` lacks or changed. Additions are allowed, except in stored data."""
     if isinstance(then, dict) and isinstance(now, dict):
         for name, value in then.items():
             if name in now:
-                yield from lost(value, now[name], f"{place}.{name}")
+                yield from lost(value, now[name], f"{path}.{name}")
             else:
-                yield f"{place}.{name} is gone"
+                yield f"{path}.{name} is gone"
     elif isinstance(then, list) and isinstance(now, list) and len(then) != len(now):
-        yield from (f"{place} lacks {item}" for item in then if not any(is_kept(item, other) for other in now))
-        if place.startswith(STORED_DATA):
-            yield from (f"{place} also has {item}" for item in now if not any(is_kept(other, item) for other in then))
+        yield from (f"{path} lacks {item}" for item in then if not any(is_kept(item, other) for other in now))
+        if path.startswith(STORED_DATA):
+            yield from (f"{path} also has {item}" for item in now if not any(is_kept(other, item) for other in then))
     elif isinstance(then, list) and isinstance(now, list):
         for number, (before, after) in enumerate(zip(then, now, strict=True)):
-            yield from lost(before, after, f"{place}[{number}]")
+            yield from lost(before, after, f"{path}[{number}]")
     elif then != now:
-        yield f"{place} is {now!r}, not {then!r}"
+        yield f"{path} is {now!r}, not {then!r}"
 
 
 def is_kept(then: object, now: object) -> bool:

@@ -1,4 +1,4 @@
-"""Apply: a release's files for `kvctl apply` make the changes that they made, and then show no difference.
+"""Apply: a release's files for `kvctl apply` still make the recorded changes, and then show no difference.
 
 The files are applied to one new secure cluster in the order of their names, with --prune if the name contains "prune".
 The passwords exist only for that cluster.
@@ -14,13 +14,13 @@ from answers import lost
 from cluster import Cluster, running
 from version import KIT, Finding, Version, records
 
-# Below tests/compat for the files, and in the directory of a release for its copies.
+# The directory of the input files below tests/compat, and of their copies in a release.
 FILES = "apply"
 
 # In the directory of a release: the changes that each file made.
 CHANGES = "apply.json"
 
-# Stands for the nodes' backup_folder.
+# The placeholder for the nodes' `backup_folder` setting.
 SCHEDULED = "@SCHEDULED@"
 
 PASSWORD = "only for this fixture"

@@ -1,4 +1,4 @@
-"""A program in another language, generated from the schema of a release."""
+"""A generic gRPC client built from the schema of a release, as a program in another language would be."""
 
 import sys
 import time
@@ -20,7 +20,7 @@ class Caller:
     """Calls the first node."""
 
     def __init__(self, cluster: Cluster, release: Path) -> None:
-        """Connects once it is asked for something."""
+        """Loads the schema. The channel connects on the first call."""
         self.pool = descriptor_pool.DescriptorPool()
         for file in read_schema(release / SCHEMA).file:
             self.pool.Add(file)

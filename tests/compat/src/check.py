@@ -1,4 +1,4 @@
-"""Checks a version of the product against what users have of released ones, part by part."""
+"""Checks that a build is compatible with the programs, scripts and data of released versions, part by part."""
 
 import sys
 import time
@@ -60,11 +60,11 @@ def main() -> bool:
 
 
 def findings(part: str, version: Version) -> Iterator[Finding]:
-    """What a part finds; whatever keeps it from its end is a fault as well."""
+    """The findings of a part. An exception that aborts the part is reported as a fault."""
     try:
         yield from PARTS[part](version)
     except Exception as error:
-        yield "comes to its end", f"{type(error).__name__}: {error}".splitlines()
+        yield "runs to completion", f"{type(error).__name__}: {error}".splitlines()
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""A local cluster, new or on the data folders of an archive.
+"""A local cluster, either new or started on the data directories of an archive.
 
-Invariant: nothing of it outlives this program, however that ends.
+Invariant: no process or file of the cluster outlives this program, however the program ends.
 """
 
 import json
@@ -26,16 +26,16 @@ NODES = (1, 2, 3)
 GATE_SETTINGS = {"KV_ELECTION_TIMEOUT_MIN": "1500ms", "KV_ELECTION_TIMEOUT_MAX": "2s"}
 GATE_KVCTL = f'kvctl() {{ command kvctl --timeout {HANG_SECONDS}s "$@"; }}'
 
-# Stands for the folder of the cluster in an archive.
+# The placeholder for the cluster's directory in an archive.
 HOME = "@HOME@"
 
-# What holds only on this machine, or only while nodes run.
+# Files that are valid only on this machine or while the nodes run, and are not archived.
 LEFT_OUT = ("node?/log", "node?/pid", ".lock", "node?/data/data/LOG*")
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """A cluster of scripts/cluster in a folder of its own."""
+    """A cluster of scripts/cluster in its own directory."""
 
     version: Version
     home: Path
@@ -54,7 +54,7 @@ class Cluster:
             "KV_BASE_REDIS_PORT": str(self.ports.redis),
             "KV_BASE_REDIS_CLUSTER_PORT": str(self.ports.redis_cluster),
             "KV_ENDPOINTS": ",".join(self.endpoints()),
-            # Or it would depend on the machine's cores.
+            # The default depends on the number of CPU cores.
             "KV_DEFAULT_SHARDS": "1",
             "KV_BACKUP_FOLDER": str(self.home.parent / "scheduled"),
             # Where kvctl keeps logins.
@@ -78,25 +78,25 @@ class Cluster:
         return closing(HTTPConnection("127.0.0.1", self.ports.http + node, timeout=2 * HANG_SECONDS))
 
     def must(self, line: str, text: str | None = None) -> str:
-        """What a line prints, which has to succeed."""
+        """Runs a shell command that must succeed, and returns its output."""
         done = self.run(line, text)
         if done.returncode != 0:
             raise RuntimeError(f"`{line}` ended with {done.returncode}: {done.stderr.strip()}")
         return done.stdout
 
     def json(self, line: str, text: str | None = None) -> dict[str, Any]:
-        """What kvctl answers."""
+        """Runs kvctl with these arguments, and returns its JSON output."""
         answer: dict[str, Any] = json.loads(self.must(f"kvctl -o json {line}", text), object_hook=shorten)
         return answer
 
     def pack(self, archive: Path) -> None:
-        """Keeps the folder of the stopped cluster."""
+        """Archives the directory of the stopped cluster."""
         (self.home / ".kv-cluster").write_text("")
         self.replace_in_arguments(str(self.home), HOME)
         files = (file.relative_to(self.home) for file in self.home.rglob("*") if file.is_file())
         kept = (file for file in files if not any(file.match(pattern) for pattern in LEFT_OUT))
         with tarfile.open(archive, "w:xz", preset=9) as tar:
-            # The same file of each node side by side, since what they have in common is compressed once.
+            # Sorting puts the same file of each node side by side, so that their common content is compressed once.
             for file in sorted(kept, key=lambda file: (file.parts[1:], file)):
                 tar.add(self.home / file, str(file), filter=anonymous)
 
@@ -111,7 +111,7 @@ class Cluster:
 
 
 def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    """Whoever made it."""
+    """Removes the owner and the group from an archive member."""
     member.uid = member.gid = 0
     member.uname = member.gname = ""
     return member
@@ -125,9 +125,10 @@ def running(
     for end in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(end, lambda *_: sys.exit(1))
     with reserved(for_archive=for_archive or archive is not None) as ports:
-        folder = Path(tempfile.mkdtemp(prefix="kv-compat-"))
-        cluster = Cluster(version, folder / "home", ports)
-        # Its input ends with this program, whose end it survives in a session of its own.
+        directory = Path(tempfile.mkdtemp(prefix="kv-compat-"))
+        cluster = Cluster(version, directory / "home", ports)
+        # The cleanup process waits for its input to close, which happens when this program ends. It has its own
+        # session, so that it survives this program.
         wiper = subprocess.Popen(
             ["bash", "-c", 'read -r; scripts/cluster wipe && rm -r -- "${KV_HOME%/*}"'],
             env=version.environment(cluster.variables()),
@@ -145,4 +146,4 @@ def running(
         finally:
             _, errors = wiper.communicate()
             if wiper.returncode != 0:
-                raise RuntimeError(f"nodes may still run on data in {folder}: {errors.strip()}")
+                raise RuntimeError(f"nodes may still run on data in {directory}: {errors.strip()}")

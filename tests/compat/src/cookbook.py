@@ -1,9 +1,9 @@
-"""Cookbooks: a release's example programs compile against today's clients, and print what they printed.
+"""Cookbooks: a release's example programs compile against today's clients, and print the recorded output.
 
-The Rust programs are built with the workspace. The others are built here, against what `scripts/clients/LANGUAGE build`
-leaves in the target directory.
+The Rust programs are built with the workspace. The others are built here, against the client that
+`scripts/clients/LANGUAGE build` leaves in the target directory.
 
-A release may also have programs that use the calls which it added and its cookbook lacks. They are laid out like a
+A release may also have programs for the calls that it added and that its cookbook lacks. They are laid out like a
 cookbook, and run on a secure cluster with the range keyspace `calls` and the variables CA_FILE and TOKEN_FILE.
 """
 
@@ -18,7 +18,7 @@ from pathlib import Path
 from cluster import Cluster, running
 from version import HANG_SECONDS, KIT, ROOT, Finding, Version, build_folder, records, skip
 
-# In the directory of a release: a directory for each language, and what each recipe prints.
+# In the directory of a release: a directory for each language, and the output of each recipe.
 COOKBOOK = "cookbook"
 CALLS = "calls"
 OUTPUT = "output.json"
@@ -55,12 +55,12 @@ test = false
 doc = false
 """
 
-# The line of shell that runs a recipe.
+# Returns the shell command that runs a recipe.
 Launcher = Callable[[str], str]
 
 
 class BuildError(Exception):
-    """What a compiler or a type checker printed."""
+    """The output of a failed compiler or type checker."""
 
 
 def check(language: str, version: Version) -> Iterator[Finding]:
@@ -91,7 +91,7 @@ def check(language: str, version: Version) -> Iterator[Finding]:
 
 
 def prepare_calls(cluster: Cluster) -> str:
-    """Creates the keyspace and the credentials. Returns the variables that name their files, as words of shell."""
+    """Creates the keyspace and the credentials. Returns shell assignments of the variables that name their files."""
     cluster.json("keyspace create calls --range")
     cluster.json("user create app --admin --no-password")
     cluster.json('api-key create app --out "$SCRATCH/api-key"')
@@ -127,7 +127,7 @@ def record(version: Version, release: Path) -> None:
 def build(
     version: Version, command: list[str | Path], cwd: Path = ROOT, variables: Mapping[str, str] | None = None
 ) -> str:
-    """The output of a build step, which has to succeed."""
+    """Runs a build step that must succeed, and returns its output."""
     done = version.run(join(*command), variables, cwd, seconds=BUILD_SECONDS)
     if done.returncode != 0:
         raise BuildError(f"{Path(command[0]).name} ended with {done.returncode}\n{done.stdout}{done.stderr}")

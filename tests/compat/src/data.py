@@ -1,4 +1,4 @@
-"""Data: folders that a released version left open, with every key, version, snapshot and remembered write."""
+"""Data: a release's data directories still open, with every key, version, snapshot and session reply."""
 
 import json
 import os
@@ -17,15 +17,15 @@ from caller import Caller
 from cluster import Cluster, running
 from version import HANG_SECONDS, Finding, Version, records
 
-# In the directory of a release: archives of data folders, each beside what a cluster answers on them.
-FOLDERS = "data"
+# In the directory of a release: archives of data directories, each beside the responses recorded from it.
+ARCHIVES = "data"
 
 CATALOG = "kv.admin.v1.AdminService/GetCatalog"
 
 # A request with a session, and its response.
 Write = dict[str, Any]
 
-# What a cluster may change by itself at any time.
+# Fields that a cluster may change by itself at any time.
 VOLATILE = {"actions", "cursor", "epoch", "nextShardId", "shards"}
 
 ODD_KEYS = {
@@ -44,7 +44,7 @@ ODD_KEYS = {
 
 
 def check(version: Version) -> Iterator[Finding]:
-    for release, file in records(f"{FOLDERS}/*.json"):
+    for release, file in records(f"{ARCHIVES}/*.json"):
         try:
             for what, faults in compare(version, file):
                 yield f"{release} {file.stem}: {what}", faults
@@ -53,7 +53,7 @@ def check(version: Version) -> Iterator[Finding]:
 
 
 def compare(version: Version, file: Path) -> Iterator[Finding]:
-    """What a cluster answers on the archive that belongs to the file."""
+    """Starts a cluster on the archive beside `file`, and compares its responses with those recorded in `file`."""
     expected = json.loads(file.read_text())
     with running(version, file.with_suffix(".tar.xz")) as cluster:
         for command, answer in expected["answers"].items():
@@ -65,21 +65,21 @@ def compare(version: Version, file: Path) -> Iterator[Finding]:
             write["request"]["header"]["timeoutMs"] = HANG_SECONDS * 1000
             again = caller.call(write["method"], write["request"])
             faults += lost(write["response"], again, f"{write['request']}: ")
-        yield "writes that are sent again have the answer of then", faults
+        yield "retried writes get their original responses", faults
 
 
 def record(version: Version, release: Path) -> None:
-    """One folder after a graceful stop, and one of nodes that were killed a moment after they acknowledged writes."""
-    (release / FOLDERS).mkdir(exist_ok=True)
-    stopped = release / FOLDERS / "stopped.tar.xz"
-    killed = release / FOLDERS / "killed.tar.xz"
+    """Records one archive after a graceful stop, and one of nodes killed just after they acknowledged writes."""
+    (release / ARCHIVES).mkdir(exist_ok=True)
+    stopped = release / ARCHIVES / "stopped.tar.xz"
+    killed = release / ARCHIVES / "killed.tar.xz"
     with running(version, for_archive=True) as cluster:
         writes, commands = fill(cluster, Caller(cluster, release))
         cluster.must("scripts/cluster down")
         cluster.pack(stopped)
     record_answers(version, stopped, writes, commands)
     with running(version, stopped) as cluster:
-        writes = write_much(Caller(cluster, release))
+        writes = write_concurrently(Caller(cluster, release))
         processes = [int(file.read_text()) for file in cluster.home.glob("node*/pid")]
         for process in processes:
             os.kill(process, signal.SIGKILL)
@@ -90,7 +90,7 @@ def record(version: Version, release: Path) -> None:
 
 
 def record_answers(version: Version, archive: Path, writes: list[Write], commands: list[str]) -> None:
-    """Writes what a cluster answers on the archive into a file beside it."""
+    """Starts a cluster on the archive, and records its responses in a file beside the archive."""
     with running(version, archive) as copy:
         answers = {command: without(VOLATILE, copy.json(command)) for command in commands}
         catalog = without({"version", *VOLATILE}, Caller(copy, archive.parent.parent).call(CATALOG, {}))
@@ -99,11 +99,11 @@ def record_answers(version: Version, archive: Path, writes: list[Write], command
 
 
 def fill(cluster: Cluster, caller: Caller) -> tuple[list[Write], list[str]]:
-    """Writes some of everything. Returns the writes that can be sent again, and what to ask later."""
+    """Writes every kind of data. Returns the writes to retry and the kvctl commands to run in later checks."""
     faults = client.run(cluster)
     if faults:
         raise RuntimeError("\n".join(faults))
-    # This node is given replicas, and gives them back before it leaves.
+    # The fourth node receives replicas, and is later drained and removed.
     cluster.must("scripts/cluster add-node")
     cluster.json("keyspace create events --range --split m --retention 3650days")
     cluster.json("keyspace create ledger --range --split 3 --split 6")
@@ -141,8 +141,8 @@ def write_one_of_each(caller: Caller) -> list[Write]:
     ]
 
 
-def write_much(caller: Caller) -> list[Write]:
-    """Eight programs at once."""
+def write_concurrently(caller: Caller) -> list[Write]:
+    """Writes from eight concurrent clients."""
 
     def program(number: int) -> list[Write]:
         return [
@@ -155,7 +155,7 @@ def write_much(caller: Caller) -> list[Write]:
 
 
 def write(caller: Caller, program: int, sequence: int, method: str, **fields: object) -> Write:
-    """A write with its session, and its answer."""
+    """Sends a write with a session, and returns the request with its response."""
     session = {"clientId": text(b"%016d" % program), "sequence": sequence, "lowestUnfinished": 1}
     request = {"header": {"keyspace": "ledger", "timeoutMs": 20000, "session": session}, **fields}
     response = without({"header"}, caller.call(f"kv.v1.KvService/{method}", request))
@@ -163,7 +163,7 @@ def write(caller: Caller, program: int, sequence: int, method: str, **fields: ob
 
 
 def lines(entries: dict[bytes, bytes]) -> str:
-    """For `kvctl batch`."""
+    """Formats entries as the input of `kvctl batch`."""
     writes = ({"key_base64": text(key), "value_base64": text(value)} for key, value in entries.items())
     return "\n".join(map(json.dumps, writes))
 

@@ -20,11 +20,11 @@ from answers import lost, without
 from cluster import NODES, Cluster, running
 from version import HANG_SECONDS, Finding, Version, records
 
-# In the directory of a release: the cluster with its backups, and what it answers.
+# In the directory of a release: the cluster with its backups, and its recorded responses.
 ARCHIVE = "features.tar.xz"
 EXPECTED = "features.json"
 
-# A directory beside them, and its files.
+# The directory of exported keys in a release, and its files.
 EXPORTS = "keys"
 TENANT_KEYS = "tenant.keys"
 BACKUP_KEYS = "backup.keys"
@@ -125,7 +125,7 @@ READS = [
     ENCRYPTION_STATUS,
 ]
 
-# A keyspace of the backups, its name once it is restored, and how a command begins that reads each of the two.
+# Each row: a keyspace in the backups, its restored name, and the command prefixes that read the two keyspaces.
 RESTORED = [
     ("orders", "orders2", "-k orders ", "-k orders2 "),
     ("private", "private2", "-k private ", "-k private2 "),
@@ -182,7 +182,7 @@ def rotation_faults(cluster: Cluster, expected: dict[str, Any]) -> Iterator[str]
 
 
 def restore(cluster: Cluster, target: str, only: Collection[str], expected: dict[str, Any]) -> Iterator[Finding]:
-    """The incremental backup, restored under other names, answers like the cluster that it was taken of."""
+    """Restores the incremental backup under other names, and compares its responses with the source cluster's."""
     keyspaces = [keyspace for keyspace in RESTORED if keyspace[0] in only]
     renames = " ".join(f"--rename {name}={new_name}" for name, new_name, *_ in keyspaces)
     cluster.json(f"backup restore {target} --only {','.join(only)} {renames}")

@@ -1,4 +1,4 @@
-"""Keys: a release's exported tenant keys and backup keys open its backups in another cluster.
+"""Keys: a release's exported tenant keys and backup keys decrypt its backups in another cluster.
 
 The exports, their passphrase and the backups are made with the fixture of `features`, and exist only for it.
 """
@@ -21,7 +21,7 @@ def check(version: Version) -> Iterator[Finding]:
         expected = json.loads(directory.with_name(features.EXPECTED).read_text())
         exports = shlex.quote(str(directory))
         passphrase = f"--passphrase-file {exports}/{features.PASSPHRASE}"
-        # Each import's command and file, what the file holds, and the keyspace that needs it.
+        # Each row: the import command, its file, a description of the keys, and the keyspace that needs them.
         imports = [
             ("encryption import-keys", features.BACKUP_KEYS, "backup keys", "orders"),
             ("tenant keys import", features.TENANT_KEYS, "tenant keys", "private"),

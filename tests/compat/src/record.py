@@ -1,4 +1,4 @@
-"""Records what a released version does, so that later ones can be checked against it."""
+"""Records the behaviour of a released version, so that later versions can be checked against it."""
 
 import sys
 from collections.abc import Callable

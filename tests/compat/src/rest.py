@@ -1,4 +1,4 @@
-"""REST: a client generated from a release's OpenAPI document still works, and recorded calls answer as they did.
+"""REST: a client generated from a release's OpenAPI document still works, and calls get the recorded responses.
 
 Documents are compared by structure. Descriptions and the names of schemas may change.
 """
@@ -21,7 +21,7 @@ Json = dict[str, Any]
 
 @dataclass
 class Shape:
-    """What a document allows at one path of a request or a response, over all alternatives of its schema."""
+    """The values allowed at one path of a request or a response, over all alternatives of its schema."""
 
     is_required: bool = False
     # Empty if any type is allowed.
@@ -161,7 +161,7 @@ def collect(document: Json, schema: Json | bool, path: tuple[str, ...], shapes: 
 
 
 def resolve(document: Json, item: Json) -> Json:
-    """The target of a reference, or the item itself if it is none."""
+    """The target of a reference, or the item itself if it is not a reference."""
     if "$ref" not in item:
         return item
     target = document

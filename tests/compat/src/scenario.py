@@ -1,12 +1,12 @@
-"""Scenarios: commands and REST calls end as they did, answer with the same fields, and leave the same metrics.
+"""Scenarios: commands and REST calls keep their exit codes or statuses, their response fields and their metrics.
 
 A scenario is a file in scenarios/ that runs on a new cluster, line by line:
 
-    kvctl -o json put a 1                                        a line of shell
+    kvctl -o json put a 1                                        a shell command
     PUT /v1/keyspaces/default/keys/a 'If-Match: "$version"' 2    a REST call, with its headers and its body
-    eventually kvctl -o json doctor                              repeated until it answers as recorded
+    eventually kvctl -o json doctor                              repeated until it matches the record
 
-`$name` stands for the field of that name in the latest answer that had one, and REST calls send `$token` if there is
+`$name` stands for the field of that name in the latest response that had one, and REST calls send `$token` if there is
 one. The record of a release holds its own copy of the lines, so editing a scenario changes only later records.
 
 Add lines at the end: a release whose lines begin with those of an earlier release shares one run with it.
@@ -27,7 +27,7 @@ from typing import Any
 from cluster import NODES, Cluster, running
 from version import HANG_SECONDS, KIT, Finding, Version, records
 
-# Below tests/compat for the scenarios, and in the directory of a release for their records.
+# The directory of the scenarios below tests/compat, and of their records in a release.
 SCENARIOS = "scenarios"
 
 # Scenarios that run on a secure cluster.
@@ -63,7 +63,7 @@ class Session:
 
     cluster: Cluster
     latest: dict[str, str] = field(default_factory=dict)
-    patience_seconds: float = HANG_SECONDS
+    wait_seconds: float = HANG_SECONDS
 
     def answer(self, line: str) -> Answer:
         command = Template(line.removeprefix(EVENTUALLY)).safe_substitute(self.latest)
@@ -82,7 +82,7 @@ class Session:
         return {"run": line, **ending, "fields": {path: sorted(kinds) for path, kinds in found.items()}}
 
     def call(self, method: str, path: str, *words: str) -> tuple[int, list[object]]:
-        """The status of a REST call, and the documents of its answer. The first document describes the headers."""
+        """The status of a REST call, and the documents of its response. The first document describes the headers."""
         headers = {"Authorization": f"Bearer {self.latest['token']}"} if "token" in self.latest else {}
         body = None
         for word in words:
@@ -109,11 +109,11 @@ class Session:
 
     def await_no_faults(self, find_faults: Callable[[], list[str]]) -> list[str]:
         """The faults that remain after waiting. Once one wait has failed, the later ones do not wait."""
-        deadline = time.monotonic() + self.patience_seconds
+        deadline = time.monotonic() + self.wait_seconds
         while (faults := find_faults()) and time.monotonic() < deadline:
             time.sleep(POLL_SECONDS)
         if faults:
-            self.patience_seconds = 0
+            self.wait_seconds = 0
         return faults
 
 
@@ -149,7 +149,7 @@ def replay(session: Session, files: list[Path]) -> Iterator[Finding]:
 
 
 def record(name: str, version: Version, release: Path) -> None:
-    """Runs the scenario on two clusters and keeps what both have in common, which leaves out random values."""
+    """Runs the scenario on two clusters and records only the fields common to both, which omits random values."""
     (release / SCENARIOS).mkdir(exist_ok=True)
     answers, samples = observe(version, name)
     other_answers, other_samples = observe(version, name)
@@ -160,7 +160,7 @@ def record(name: str, version: Version, release: Path) -> None:
 
 
 def observe(version: Version, name: str) -> tuple[list[Answer], set[str]]:
-    """The answers to a scenario, and the metrics after it."""
+    """Runs a scenario, and returns its responses and the metrics afterwards."""
     lines = [line for line in (KIT / SCENARIOS / name).read_text().splitlines() if line and not line.startswith("#")]
     with running(version, secure=name in SECURE) as cluster:
         session = Session(cluster)
@@ -181,7 +181,7 @@ def intersect(first: Answer, second: Answer) -> Answer:
 
 
 def write_answers(file: Path, answers: list[Answer]) -> None:
-    """One line for each field."""
+    """Writes the responses as JSON, with one line for each field."""
     text = json.dumps(answers, indent=1)
     file.write_text(
         re.sub(r'\[\s+("\w+"(?:,\s+"\w+")*)\s+\]', lambda kinds: f"[{' '.join(kinds[1].split())}]", text) + "\n"
@@ -199,7 +199,7 @@ def parse(text: str) -> list[object]:
 
 
 def scalars(value: object) -> Iterator[tuple[str, str]]:
-    """The texts and numbers of a document by the names of their fields, outer ones first."""
+    """The strings and numbers of a document with the names of their fields, outer fields first."""
     if isinstance(value, dict):
         yield from ((name, str(item)) for name, item in value.items() if isinstance(item, str | int))
     for item in value.values() if isinstance(value, dict) else value if isinstance(value, list) else ():
@@ -225,7 +225,7 @@ def ending(answer: Answer) -> str:
 
 
 def changed(then: Answer, now: Answer) -> Iterator[str]:
-    """Another ending, and fields that are gone or of another type. Null is a value of every type."""
+    """Reports a changed exit code or status, and missing or retyped fields. Null matches every type."""
     if ending(then) != ending(now):
         yield f"it ends with {ending(now)}, not {ending(then)}"
     for path, kinds in then["fields"].items():

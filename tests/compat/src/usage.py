@@ -1,7 +1,7 @@
-"""Command lines and settings: what a release's help pages and configuration file offered is still accepted.
+"""Command lines and settings: every option of a release's help pages and configuration file is still accepted.
 
 The wording of a help page may change, and a command or flag may become a visible alias of a new name.
-Not here: what commands answer (scenario).
+Not here: the output of commands (scenario).
 """
 
 import re

@@ -1,4 +1,4 @@
-"""The build under test, and where the records of released versions are.
+"""The build under test, and the location of the records of released versions.
 
 Not here: running nodes (cluster).
 """
@@ -18,7 +18,7 @@ ROOT = KIT.parent.parent
 # One directory for each release, named by its short commit hash.
 RELEASES = KIT / "releases"
 
-# What was looked at, and what is wrong with it.
+# The subject of a check, and its faults. An empty list means that the check passed.
 Finding = tuple[str, list[str]]
 
 # Longer than any command takes on a busy machine.
@@ -38,7 +38,7 @@ class Version:
 
     @classmethod
     def chosen(cls, options: Namespace) -> Self:
-        """The one that the options of `parser` name."""
+        """The build that the options of `parser` select."""
         version = cls(options.binaries.resolve())
         for name in ("kv-node", "kvctl"):
             if not (version.binaries / name).exists():
@@ -59,7 +59,7 @@ class Version:
         text: str | None = None,
         seconds: float = COMMAND_SECONDS,
     ) -> subprocess.CompletedProcess[str]:
-        """Runs a line of shell, in the source tree unless told otherwise; TEXT is its input."""
+        """Runs a shell command in `cwd`, by default the source tree, with `text` as its input."""
         command, environment = ["bash", "-c", line], self.environment(variables or {})
         return subprocess.run(
             command,
@@ -72,7 +72,7 @@ class Version:
         )
 
     def environment(self, variables: Mapping[str, str]) -> dict[str, str]:
-        """No setting of the caller's reaches the product."""
+        """The environment of a command, without the caller's KV_ variables."""
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
         path = f"{self.binaries}:{os.environ['PATH']}"
         return inherited | {"PATH": path, "RUST_BACKTRACE": "0"} | dict(variables)
@@ -102,10 +102,10 @@ def parser(name: str, description: str | None) -> ArgumentParser:
     """The options that `Version.chosen` takes."""
     options = ArgumentParser(f"tests/compat/{name}", description=description)
     binaries = build_folder() / "debug"
-    options.add_argument("--binaries", type=Path, default=binaries, help="folder of kv-node and kvctl (%(default)s)")
+    options.add_argument("--binaries", type=Path, default=binaries, help="directory of kv-node and kvctl (%(default)s)")
     return options
 
 
 def build_folder() -> Path:
-    """As scripts/lib/common.sh chooses it."""
+    """The target directory, which scripts/lib/common.sh chooses."""
     return Path(os.environ["CARGO_TARGET_DIR"])

@@ -53,7 +53,7 @@ def compile_schema() -> FileDescriptorSet:
 
 
 def facts(schema: FileDescriptorSet) -> dict[str, str]:
-    """What programs rely on, by full name."""
+    """The properties of the schema that programs rely on, by full name."""
     found = {}
     for file in schema.file:
         if file.package.startswith("kv."):
