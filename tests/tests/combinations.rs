@@ -2,7 +2,7 @@
 //!
 //! Each test serves several pairs with one cluster, and reports all of its scenarios that fail.
 
-mod page;
+mod coverage;
 
 mod copies;
 mod encryption;

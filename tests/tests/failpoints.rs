@@ -2,7 +2,7 @@
 //!
 //! Not here: what each place means (docs/testing/failpoints.md).
 
-mod border;
+mod resharding;
 mod coordinator;
 mod table;
 
