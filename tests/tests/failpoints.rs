@@ -1,6 +1,7 @@
-//! A node of a cluster crashes, waits and fails at every place named in docs/testing/failpoints.md; nothing acknowledged is lost.
+//! No acknowledged write is lost when a node crashes, sleeps or gets an error at any failpoint, and all replicas
+//! converge afterwards.
 //!
-//! Not here: what each place means (docs/testing/failpoints.md).
+//! docs/testing/failpoints.md lists and explains the failpoints.
 
 mod resharding;
 mod coordinator;
@@ -24,19 +25,19 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 use kv_tier::choose;
 
-use self::table::{Provoked, chosen, table};
+use self::table::{Trigger, chosen, table};
 
 /// The node with the failpoints.
 const VICTIM: usize = 3;
-/// A node starts, and comes to any place it comes to without being asked, within this.
-const HIT_WITHIN: Duration = Duration::from_secs(5);
-/// After a crash, on a loaded machine.
-const WELL_WITHIN: Duration = Duration::from_secs(60);
-/// Far more bytes than the log keeps, so that a node that was away needs a snapshot.
-const AWAY_WRITES: u64 = 100;
+/// The time in which a node starts and reaches any failpoint that needs no further trigger.
+const HIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time in which a cluster recovers from a crash on a loaded machine.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Far more bytes than the log keeps, so that a node that was down needs a snapshot.
+const WRITES_WHILE_DOWN: u64 = 100;
 const VALUE_BYTES: usize = 1 << 10;
-const WRITES_AT_ONCE: usize = 8;
-/// Leadership may move on before another node has come back, and then the victim sends it nothing.
+const CONCURRENT_WRITES: usize = 8;
+/// Leadership may move again before the other node has restarted, and then the victim sends it no snapshot.
 const SEND_ROUNDS_MAX: usize = 6;
 /// The number of failpoints at which a test of the gate crashes a node.
 const GATE_CRASHES: usize = 2;
@@ -47,27 +48,27 @@ fn value(i: u64) -> String {
     format!("{:>VALUE_BYTES$}", format!("value-{i}"))
 }
 
-/// A cluster with everything it acknowledged.
+/// A cluster and the number of writes that it has acknowledged.
 struct Storm {
     cluster: Cluster,
     client: Client,
     acknowledged: u64,
-    /// Of these it is known that they were still there after the last crash.
+    /// The number of writes that were read back after the last crash.
     found: u64,
 }
 
 impl Storm {
-    async fn begin() -> Result<Self> {
+    async fn start() -> Result<Self> {
         let settings = Settings::default()
             .shards(1)
             .line("flush_interval = \"100ms\"")
-            // Far less than is written while a node is away, far more than checks write until one has come back: what is
-            // purged by then is not truncated.
+            // Far less than is written while a node is down, but far more than consistency checks write until it has
+            // restarted: entries that are purged by then cannot be truncated.
             .line("log_bytes_kept = \"16KiB\"")
-            // Small segments of the log, so that they come and go.
+            // Small log segments, so that segments are created and deleted often.
             .line("log_cache = \"1MiB\"")
             .line(choose("check_interval = \"2s\"", "check_interval = \"500ms\""))
-            // A check that takes longer than that is overtaken by the next.
+            // Unthrottled, because a check that outlasts the interval is superseded by the next one.
             .line("check_bytes_per_second = 0")
             .expect_crashes();
         let cluster = Cluster::start(settings).await?;
@@ -75,7 +76,7 @@ impl Storm {
         Ok(Self { cluster, client, acknowledged: 0, found: 0 })
     }
 
-    /// Each of them acknowledged: two nodes of three are there all the time.
+    /// Writes `count` new keys. Every write must be acknowledged, because two of the three nodes are always up.
     async fn write(&mut self, count: u64) -> Result<()> {
         let users = self.client.keyspace("default");
         let from = self.acknowledged;
@@ -83,12 +84,12 @@ impl Storm {
             let users = users.clone();
             async move { users.put(format!("key-{i}"), value(i)).await.with_context(|| format!("key-{i}")) }
         });
-        puts.buffer_unordered(WRITES_AT_ONCE).try_for_each(|_| async { Ok(()) }).await?;
+        puts.buffer_unordered(CONCURRENT_WRITES).try_for_each(|_| async { Ok(()) }).await?;
         self.acknowledged += count;
         Ok(())
     }
 
-    /// What was acknowledged since the last time is there.
+    /// Reads back the writes that were acknowledged since the previous call.
     async fn verify_newest(&mut self) -> Result<()> {
         self.verify(self.found).await?;
         self.found = self.acknowledged;
@@ -110,44 +111,44 @@ impl Storm {
         Ok(())
     }
 
-    /// Kills a node and writes until the others have purged what it has not got.
-    async fn away(&mut self, number: usize) -> Result<()> {
-        let had = self.first_shard(number).await?.last_index;
+    /// Kills a node, and writes until the other nodes have purged the entries that it lacks.
+    async fn leave_behind(&mut self, number: usize) -> Result<()> {
+        let last_index = self.first_shard(number).await?.last_index;
         self.cluster.node_mut(number).kill().await?;
-        self.write(AWAY_WRITES).await?;
-        let last = Instant::now() + WELL_WITHIN;
-        while let Err(kept) = self.purged_by_others(number, had).await {
-            ensure!(Instant::now() < last, "{kept:#}");
-            // What one flush makes durable is purged by the next, and a flush needs writes.
+        self.write(WRITES_WHILE_DOWN).await?;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        while let Err(kept) = self.purged_by_others(number, last_index).await {
+            ensure!(Instant::now() < deadline, "{kept:#}");
+            // A flush purges the entries that the previous flush made durable, and a flush needs writes.
             self.write(10).await?;
         }
         Ok(())
     }
 
-    async fn purged_by_others(&self, number: usize, had: u64) -> Result<()> {
+    async fn purged_by_others(&self, number: usize, last_index: u64) -> Result<()> {
         for other in [1, 2, VICTIM].into_iter().filter(|other| *other != number) {
             let purged = self.first_shard(other).await?.purged_index;
-            ensure!(purged > had, "node {other} has purged its log up to {purged}, node {number} had {had}");
+            ensure!(purged > last_index, "node {other} has purged up to {purged}, node {number} ends at {last_index}");
         }
         Ok(())
     }
 
-    /// What a node says of its replica of the keyspace's shard.
+    /// Returns a node's status of its replica of the keyspace's shard.
     async fn first_shard(&self, number: usize) -> Result<pb::ReplicaStatus> {
-        wait::until("a node to tell of its replica", WELL_WITHIN, || async {
+        wait::until("a node to report its replica", RECOVERY_TIMEOUT, || async {
             let shards = self.cluster.admin().await?.shards("default").await?;
             let shard = shards.first().and_then(|first| first.shard.as_ref()).context("no shard yet")?.shard_id;
             let status = Admin::to(&self.cluster.node(number).address()).await?.node_status().await?;
-            status.replicas.into_iter().find(|replica| replica.shard_id == shard).context("it has none")
+            status.replicas.into_iter().find(|replica| replica.shard_id == shard).context("no replica")
         })
         .await
     }
 
-    /// All nodes run, every shard has its three voters, and they hold the same.
-    async fn well(&self) -> Result<()> {
+    /// Waits until all nodes run, every shard has three voters, and the replicas are equal.
+    async fn await_healthy(&self) -> Result<()> {
         self.cluster.ready().await?;
-        wait::until("all replicas to be equal", WELL_WITHIN, || async {
-            // A change of voters may have been on its way, and goes on whoever crashed of it.
+        wait::until("all replicas to be equal", RECOVERY_TIMEOUT, || async {
+            // A membership change may be in progress, and continues even if it crashed a node.
             self.voters(&[1, 2, VICTIM as u64]).await?;
             for listing in self.cluster.admin().await?.shards("").await? {
                 let shard_id = listing.shard.as_ref().map_or(0, |shard| shard.shard_id);
@@ -161,19 +162,20 @@ impl Storm {
     }
 
     async fn lead_all(&self) {
-        self.leads_all(VICTIM).await;
+        self.transfer_all_to(VICTIM).await;
     }
 
-    async fn leads_all(&self, number: usize) {
+    async fn transfer_all_to(&self, number: usize) {
         if let Ok(mut admin) = self.cluster.admin().await {
             admin.lead_all(number as u64).await;
         }
     }
 
-    /// Whether the keyspace's shard has exactly these voters and nothing is on its way; asks for it otherwise.
+    /// Succeeds if the keyspace's shard has exactly these voters and no action is running. If the voters differ,
+    /// requests the change and fails.
     async fn voters(&self, nodes: &[u64]) -> Result<()> {
         let mut admin = self.cluster.admin().await?;
-        // A change that the victim took and crashed of is in the log of the catalog, if not in anyone's view yet.
+        // A change that the victim accepted before it crashed is in the catalog's log, but maybe in no node's view yet.
         admin.catch_up(VICTIM as u64).await?;
         let running = admin.service().list_actions(pb::ListActionsRequest { running: true }).await?.into_inner();
         ensure!(running.actions.is_empty(), "still running: {:?}", running.actions);
@@ -191,18 +193,18 @@ impl Storm {
         Ok(())
     }
 
-    async fn regrouped(&self, nodes: &[u64]) -> Result<()> {
-        wait::until(&format!("the voters to be {nodes:?}"), WELL_WITHIN, || self.voters(nodes)).await
+    async fn await_voters(&self, nodes: &[u64]) -> Result<()> {
+        wait::until(&format!("the voters to be {nodes:?}"), RECOVERY_TIMEOUT, || self.voters(nodes)).await
     }
 
-    /// Replicas come and go, the victim's last, while it leads all; how it ended on the way. Nobody writes meanwhile:
-    /// the crash may take the majority.
-    async fn regroup(&mut self) -> Result<Option<ExitStatus>> {
+    /// Removes and adds replicas, the victim's last, while the victim leads all shards. Returns the victim's exit
+    /// status if it crashes. No client writes meanwhile, because the crash may cost the quorum.
+    async fn change_membership(&mut self) -> Result<Option<ExitStatus>> {
         for voters in [&[1, 3][..], &[1, 2, 3], &[1, 2], &[1, 2, 3]] {
             self.lead_all().await;
-            let last = Instant::now() + WELL_WITHIN;
-            while self.voters(voters).await.is_err() && Instant::now() < last {
-                let ended = self.cluster.node_mut(VICTIM).end_within(HIT_WITHIN / 16).await?;
+            let deadline = Instant::now() + RECOVERY_TIMEOUT;
+            while self.voters(voters).await.is_err() && Instant::now() < deadline {
+                let ended = self.cluster.node_mut(VICTIM).end_within(HIT_TIMEOUT / 16).await?;
                 if ended.is_some() {
                     return Ok(ended);
                 }
@@ -211,9 +213,9 @@ impl Storm {
         Ok(None)
     }
 
-    /// The victim ends as a leader with entries that nobody else has and that others take the place of.
+    /// Kills the victim while it is a leader with unreplicated entries, which the next leader then overwrites.
     async fn diverge(&mut self) -> Result<()> {
-        wait::until("the victim to lead all", WELL_WITHIN, || async {
+        wait::until("the victim to lead all shards", RECOVERY_TIMEOUT, || async {
             self.lead_all().await;
             for listing in self.cluster.admin().await?.shards("default").await? {
                 let leads = |replica: &pb::ReplicaStatus| replica.role == "leader" && replica.node_id == VICTIM as u64;
@@ -226,12 +228,12 @@ impl Storm {
         [1, 2].into_iter().try_for_each(|number| self.cluster.node(number).pause())?;
         let kv = raw::kv(&self.cluster.node(VICTIM).address()).await?;
         let puts = (0..4).map(|i| {
-            // Nobody answers, and nobody learns what became of it.
+            // The followers are paused, so the write times out with an unknown outcome.
             let header = Some(RequestHeader { timeout_ms: 300, ..RequestHeader::default() });
             let put = PutRequest {
                 header,
                 key: format!("diverged-{i}").into(),
-                value: "nobody knows".into(),
+                value: "unknown outcome".into(),
                 ..Default::default()
             };
             let mut kv = kv.clone();
@@ -243,33 +245,33 @@ impl Storm {
         let diverged =
             status.replicas.iter().any(|replica| replica.shard_id == shard && replica.last_index > before.last_index);
         self.cluster.node_mut(VICTIM).kill().await?;
-        // Not woken: what the victim sent them waits in their sockets.
+        // The followers are killed and not resumed, because the victim's entries wait in their sockets.
         for number in [1, 2] {
             self.cluster.node_mut(number).kill().await?;
         }
         for number in [1, 2] {
             self.cluster.node_mut(number).start().await?;
         }
-        ensure!(diverged, "the victim took nothing although it led");
-        // Little, so that the victim needs no snapshot.
+        ensure!(diverged, "the victim appended no entry although it was the leader");
+        // Only a few writes, so that the victim needs no snapshot.
         for i in 0..3 {
             self.client.keyspace("default").put(format!("others-{i}"), "theirs").await?;
         }
         Ok(())
     }
 
-    /// A follower of the victim comes back that was away past the end of the log.
+    /// Stops node 2 until it needs a snapshot from the victim, and starts it again.
     async fn catch_up_another(&mut self) -> Result<()> {
-        self.away(2).await?;
+        self.leave_behind(2).await?;
         self.cluster.node_mut(2).start().await
     }
 
-    /// Whether the victim crashed at the failpoint.
-    async fn crash(&mut self, name: &str, provoked: Provoked) -> Result<bool> {
-        if provoked == Provoked::Truncate {
+    /// Drives the victim to a failpoint, and verifies the data after its restart. Returns whether it crashed there.
+    async fn crash(&mut self, name: &str, trigger: Trigger) -> Result<bool> {
+        if trigger == Trigger::Truncate {
             self.diverge().await?;
         } else {
-            self.away(VICTIM).await?;
+            self.leave_behind(VICTIM).await?;
         }
         let victim = self.cluster.node_mut(VICTIM);
         victim.forget_failpoints_seen()?;
@@ -278,44 +280,44 @@ impl Storm {
         let mut ended = None;
         // The rounds of the gate add up to the hang timeout.
         for round in 0..choose(48, 12) {
-            if provoked == Provoked::Start {
+            if trigger == Trigger::Start {
                 // The idle catalog holds on to the oldest segment until the log has grown by megabytes.
                 self.write(10 << round.min(7)).await?;
-            } else if provoked != Provoked::Truncate {
+            } else if trigger != Trigger::Truncate {
                 // Writes purge the log, after which the victim would install a snapshot instead of truncating.
                 self.write(10).await?;
             }
-            ended = self.cluster.node_mut(VICTIM).end_within(HIT_WITHIN / 4).await?;
+            ended = self.cluster.node_mut(VICTIM).end_within(HIT_TIMEOUT / 4).await?;
             if ended.is_some() {
                 break;
             }
-            match (provoked, round) {
-                (Provoked::Stop, 0) => {
+            match (trigger, round) {
+                (Trigger::Stop, 0) => {
                     self.lead_all().await;
                     self.cluster.node(VICTIM).ask_to_stop()?;
                 }
-                (Provoked::Send, _) => {
+                (Trigger::Send, _) => {
                     self.lead_all().await;
                     if let Err(error) = self.catch_up_another().await {
-                        // It crashed while the other one was away: nobody was left to acknowledge a write.
-                        ended = self.cluster.node_mut(VICTIM).end_within(HIT_WITHIN).await?;
+                        // The victim crashed while node 2 was down, so no quorum could acknowledge a write.
+                        ended = self.cluster.node_mut(VICTIM).end_within(HIT_TIMEOUT).await?;
                         ensure!(ended.is_some(), error);
                         if !self.cluster.node(2).is_started() {
                             self.cluster.node_mut(2).start().await?;
                         }
                     }
                 }
-                (Provoked::Vote, _) => self.leads_all(1 + round % 2).await,
-                (Provoked::Lead, _) => self.lead_all().await,
-                (Provoked::Group, 0) => ended = self.regroup().await?,
+                (Trigger::Vote, _) => self.transfer_all_to(1 + round % 2).await,
+                (Trigger::Lead, _) => self.lead_all().await,
+                (Trigger::Group, 0) => ended = self.change_membership().await?,
                 _ => {}
             }
             if ended.is_some() {
                 break;
             }
         }
-        if provoked == Provoked::Stop && ended.is_none() {
-            ended = self.cluster.node_mut(VICTIM).end_within(WELL_WITHIN).await?;
+        if trigger == Trigger::Stop && ended.is_none() {
+            ended = self.cluster.node_mut(VICTIM).end_within(RECOVERY_TIMEOUT).await?;
         }
         let seen = self.cluster.node(VICTIM).failpoints_seen()?.contains(name);
         let crashed = seen && ended.is_some_and(|status| !status.success());
@@ -325,15 +327,15 @@ impl Storm {
         let victim = self.cluster.node_mut(VICTIM);
         victim.set_failpoints(None);
         victim.start().await?;
-        // Now: the next crash takes the state of this one away.
-        self.well().await?;
+        // Verifies now, because the next crash would overwrite the state that this one left.
+        self.await_healthy().await?;
         self.verify_newest().await?;
         Ok(crashed)
     }
 
-    /// Ends: everything is there, and the figures are where a proof wants them.
-    async fn end(self, mut campaign: Campaign) -> Result<()> {
-        self.well().await?;
+    /// Verifies all writes, records the counts for the long tier's report, and stops the cluster.
+    async fn finish(self, mut campaign: Campaign) -> Result<()> {
+        self.await_healthy().await?;
         self.verify(0).await?;
         campaign.read_back(self.acknowledged, self.acknowledged);
         campaign.finish()?;
@@ -344,32 +346,25 @@ impl Storm {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crash_at_any_place_loses_nothing_acknowledged() -> Result<()> {
     let mut missed = Vec::new();
-    let kinds = [
-        Provoked::Start,
-        Provoked::Lead,
-        Provoked::Vote,
-        Provoked::Send,
-        Provoked::Group,
-        Provoked::Stop,
-        Provoked::Truncate,
-    ];
+    let kinds =
+        [Trigger::Start, Trigger::Lead, Trigger::Vote, Trigger::Send, Trigger::Group, Trigger::Stop, Trigger::Truncate];
     // The other kinds take longer to provoke, or need steps that happen in time.
-    let kinds = choose(&[Provoked::Start, Provoked::Lead][..], &kinds[..]);
+    let kinds = choose(&[Trigger::Start, Trigger::Lead][..], &kinds[..]);
     for failpoints in chosen(kinds, GATE_CRASHES)?.chunks(CRASHES_PER_CLUSTER) {
-        let (mut storm, mut campaign) = (Storm::begin().await?, Campaign::new("failpoints"));
-        for (name, provoked) in failpoints {
-            let began = Instant::now();
-            let crashed = storm.crash(name, *provoked).await.with_context(|| format!("at {name}"))?;
-            println!("{name}: {} in {:?}", if crashed { "crashed" } else { "not reached" }, began.elapsed());
+        let (mut storm, mut campaign) = (Storm::start().await?, Campaign::new("failpoints"));
+        for (name, trigger) in failpoints {
+            let started = Instant::now();
+            let crashed = storm.crash(name, *trigger).await.with_context(|| format!("at {name}"))?;
+            println!("{name}: {} in {:?}", if crashed { "crashed" } else { "not reached" }, started.elapsed());
             if crashed { campaign.fault(format!("crash {name}")) } else { missed.push(name.clone()) }
         }
-        storm.end(campaign).await?;
+        storm.finish(campaign).await?;
     }
     ensure!(missed.is_empty(), "not reached: {missed:?}");
     Ok(())
 }
 
-/// At each place the first three times for sure, and now and then from there on.
+/// Each failpoint sleeps on its first three hits, and on a tenth of the later ones.
 fn slow_everywhere() -> Result<String> {
     let slow: Vec<String> = table()?.into_keys().map(|name| format!("{name}=3*sleep(20)->10%sleep(10)")).collect();
     Ok(slow.join(";"))
@@ -378,30 +373,30 @@ fn slow_everywhere() -> Result<String> {
 #[ignore = "long tier: waits at every failpoint"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_slow_everywhere_delays_but_breaks_nothing() -> Result<()> {
-    let (mut storm, mut seen) = (Storm::begin().await?, BTreeSet::new());
+    let (mut storm, mut seen) = (Storm::start().await?, BTreeSet::new());
     for round in 0..2 {
         if round == 0 {
-            storm.away(VICTIM).await?
+            storm.leave_behind(VICTIM).await?
         } else {
             storm.diverge().await?
         }
         storm.cluster.node_mut(VICTIM).set_failpoints(Some(slow_everywhere()?));
         storm.cluster.node_mut(VICTIM).start().await?;
-        storm.well().await?;
+        storm.await_healthy().await?;
         storm.lead_all().await;
         storm.catch_up_another().await?;
-        storm.write(AWAY_WRITES).await?;
+        storm.write(WRITES_WHILE_DOWN).await?;
         storm.lead_all().await;
         for voters in [&[1, 3][..], &[1, 2, 3], &[1, 2], &[1, 2, 3]] {
-            storm.regrouped(voters).await?;
+            storm.await_voters(voters).await?;
             storm.write(10).await?;
         }
-        storm.well().await?;
+        storm.await_healthy().await?;
         storm.lead_all().await;
         storm.cluster.node_mut(VICTIM).stop().await?;
         seen.append(&mut storm.cluster.node(VICTIM).failpoints_seen()?);
         storm.cluster.node_mut(VICTIM).start().await?;
-        storm.well().await?;
+        storm.await_healthy().await?;
     }
     for number in [1, 2] {
         let settings = Settings::default().nodes(1).shards(1);
@@ -412,24 +407,24 @@ async fn a_node_that_is_slow_everywhere_delays_but_breaks_nothing() -> Result<()
     }
     let mut campaign = Campaign::new("failpoints");
     seen.iter().for_each(|name| campaign.fault(format!("sleep {name}")));
-    // All keys of this cluster lie in one shard, and go on to.
-    let elsewhere = [Provoked::Transact, Provoked::Border, Provoked::Bug, Provoked::Staged, Provoked::Bulk];
-    let missed = table()?.into_iter().filter(|(_, provoked)| !elsewhere.contains(provoked));
+    // This cluster keeps all keys in one shard and never splits it, so other tests reach these failpoints.
+    let elsewhere = [Trigger::Transact, Trigger::Reshard, Trigger::Bug, Trigger::Staged, Trigger::Bulk];
+    let missed = table()?.into_iter().filter(|(_, trigger)| !elsewhere.contains(trigger));
     let missed: Vec<String> = missed.map(|(name, _)| name).filter(|name| !seen.contains(name)).collect();
-    storm.end(campaign).await?;
+    storm.finish(campaign).await?;
     ensure!(missed.is_empty(), "not reached: {missed:?}");
     Ok(())
 }
 
-/// Where a disk or a connection may say no: the node ends or tries again, and nothing acknowledged is lost.
+/// After an injected disk or network error, the node exits or retries, and no acknowledged write is lost.
 #[ignore = "long tier: restarts a node from a snapshot for each of seven errors"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_error_where_disk_and_network_may_fail_is_survived_or_ends_the_node() -> Result<()> {
-    let (mut storm, mut campaign) = (Storm::begin().await?, Campaign::new("failpoints"));
+    let (mut storm, mut campaign) = (Storm::start().await?, Campaign::new("failpoints"));
     let fatal = ["log.write", "data.write", "data.flush"];
     let survived = ["transport.connect", "snapshot.file", "snapshot.chunk", "snapshot.send_chunk"];
     for name in fatal.into_iter().chain(survived) {
-        storm.away(VICTIM).await?;
+        storm.leave_behind(VICTIM).await?;
         let victim = storm.cluster.node_mut(VICTIM);
         victim.forget_failpoints_seen()?;
         let spared = if fatal.contains(&name) { "5*off->" } else { "" };
@@ -438,7 +433,7 @@ async fn an_error_where_disk_and_network_may_fail_is_survived_or_ends_the_node()
         let mut ended = None;
         for _ in 0..12 {
             storm.write(10).await?;
-            ended = storm.cluster.node_mut(VICTIM).end_within(HIT_WITHIN / 10).await?;
+            ended = storm.cluster.node_mut(VICTIM).end_within(HIT_TIMEOUT / 10).await?;
             if ended.is_some() {
                 break;
             }
@@ -447,7 +442,7 @@ async fn an_error_where_disk_and_network_may_fail_is_survived_or_ends_the_node()
             if name != "snapshot.send_chunk" || storm.cluster.node(VICTIM).failpoints_seen()?.contains(name) {
                 break;
             }
-            storm.well().await?;
+            storm.await_healthy().await?;
             storm.lead_all().await;
             storm.catch_up_another().await?;
         }
@@ -459,24 +454,24 @@ async fn an_error_where_disk_and_network_may_fail_is_survived_or_ends_the_node()
             storm.cluster.node_mut(VICTIM).set_failpoints(None);
             storm.cluster.node_mut(VICTIM).start().await?;
         }
-        storm.well().await.with_context(|| format!("after {name}"))?;
+        storm.await_healthy().await.with_context(|| format!("after {name}"))?;
     }
-    storm.end(campaign).await
+    storm.finish(campaign).await
 }
 
-/// A node that begins a cluster, or joins one, and crashes on the way, is what it was meant to be after the next start.
+/// A node that crashes while it bootstraps or joins a cluster completes that step at its next start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crash_while_a_cluster_begins_is_made_good_by_the_next_start() -> Result<()> {
     let (mut campaign, mut missed) = (Campaign::new("failpoints"), Vec::new());
-    for (name, provoked) in chosen(&[Provoked::Bootstrap, Provoked::Join], GATE_CRASHES)? {
+    for (name, trigger) in chosen(&[Trigger::Bootstrap, Trigger::Join], GATE_CRASHES)? {
         let settings = Settings::default().nodes(1).shards(1).expect("failpoint").expect("panic").expect("backtrace");
-        let number = if provoked == Provoked::Join { 2 } else { 1 };
+        let number = if trigger == Trigger::Join { 2 } else { 1 };
         let crashed = Cluster::start_with_failpoints(settings, number, &format!("{name}=panic")).await;
         let (cluster, crashed) = crashed.with_context(|| format!("at {name}"))?;
         let client = cluster.client().await?;
         client.put("a", "1").await?;
         ensure!(client.get("a").await?.is_some_and(|entry| entry.value == "1"), "{name}: the write is lost");
-        println!("{name}: {}", if crashed { "crashed and began" } else { "not reached" });
+        println!("{name}: {}", if crashed { "crashed and recovered" } else { "not reached" });
         if crashed {
             campaign.fault(format!("crash {name}"))
         } else {

@@ -3,7 +3,8 @@
 //!
 //! These tests assert no times and mostly wait, so `scripts/proof pressure` runs them side by side.
 //!
-//! Not here: single requests on slow disks (`slow_disks`), the thresholds of a full disk (`disk_full`).
+//! Single requests on slow disks are tested in `disks::slow_disks`, and the thresholds of a full disk in
+//! `disks::disk_full`.
 
 mod bulk_load;
 mod scenario;
@@ -22,7 +23,7 @@ use self::scenario::Scenario;
 use self::site::{NODES, Site};
 
 const CORES: f64 = 0.1;
-/// The limit may be exceeded by this factor before the test distrusts it.
+/// The factor by which a node may exceed the CPU limit before the test considers the limit broken.
 const CORES_TOLERANCE: f64 = 1.1;
 const LINK_BYTES_PER_SECOND: u64 = 4_000_000 / 8;
 const SYNC_TIME: Duration = Duration::from_millis(500);
@@ -89,7 +90,7 @@ async fn bulk_operations_complete_with_500_ms_per_fsync() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_at_its_reserve_allows_backup_replacement_and_the_deletion_that_makes_room() -> Result<()> {
     if !Site::can_mount()? {
-        return Ok(kv_tier::skip("a full disk needs the right to mount a tmpfs")?);
+        return Ok(kv_tier::skip("a full disk needs permission to mount a tmpfs")?);
     }
     let keyspaces = ["kept", "obsolete", "imported"];
     let mut scenario = Scenario::start("a disk at its reserve", Settings::default().breakable(), &keyspaces).await?;
@@ -99,14 +100,15 @@ async fn a_disk_at_its_reserve_allows_backup_replacement_and_the_deletion_that_m
     scenario.preload("kept", &data).await?;
     scenario.preload("obsolete", &DataSet::random_bytes(2 * needed_bytes + (64 << 20))).await?;
 
-    // Before each operation, because the nodes purge their logs meanwhile, and the replacement has an empty disk.
+    // The disks are refilled before each operation, because the nodes purge their logs meanwhile, and the replacement
+    // node has an empty disk.
     fill_disks(&scenario.site).await?;
     scenario.backup("kept").await?;
     fill_disks(&scenario.site).await?;
     scenario.replace_node().await?;
     fill_disks(&scenario.site).await?;
     scenario.delete_range("obsolete").await?;
-    wait_for_room(&scenario.site, needed_bytes).await?;
+    wait_for_free_space(&scenario.site, needed_bytes).await?;
     scenario.import("imported", &data).await?;
     scenario.restore("kept", "restored").await?;
     scenario.finish().await
@@ -128,9 +130,9 @@ async fn fill_disks(site: &Site) -> Result<()> {
     .await
 }
 
-async fn wait_for_room(site: &Site, bytes: u64) -> Result<()> {
-    let began = std::time::Instant::now();
-    site::poll("the deletion to make room", RECLAIM_TIMEOUT, || async {
+async fn wait_for_free_space(site: &Site, bytes: u64) -> Result<()> {
+    let started = std::time::Instant::now();
+    site::poll("the deletion to free space", RECLAIM_TIMEOUT, || async {
         for number in NODES {
             let free_mib = site.metrics(number).await?.get("kv_disk_free_bytes")? >> 20;
             let needed_mib = RESERVE_MIB + (bytes >> 20);
@@ -139,6 +141,6 @@ async fn wait_for_room(site: &Site, bytes: u64) -> Result<()> {
         Ok(())
     })
     .await?;
-    println!("a disk at its reserve: the deletion made room after {:.1?}", began.elapsed());
+    println!("a disk at its reserve: the deletion freed space after {:.1?}", started.elapsed());
     Ok(())
 }

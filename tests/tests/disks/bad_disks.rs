@@ -1,8 +1,9 @@
-//! Disks that fail, tear, rot, fill and slow down under a cluster at work: the node that has one ends by itself, or
-//! refuses; nothing wrong is ever read, and nothing acknowledged is lost. The gate injects a few faults that the
-//! seed chooses, and the long tier injects all of them. `BAD_DISK_ROUNDS` sets the number of rounds.
+//! Injects I/O errors, torn writes, bit rot, ENOSPC and slow syncs into a cluster under load. The affected node exits
+//! or refuses requests, no read returns a wrong value, and no acknowledged write is lost. The gate injects a few faults
+//! that the seed chooses, and the long tier injects all of them. `BAD_DISK_ROUNDS` sets the number of rounds.
 //!
-//! Not here: disks that are nearly full (disk_full), files damaged while nobody runs (bad_days), lost power (power_cut).
+//! See also: nearly full disks (`disk_full`), files damaged while the node is stopped (`damaged_files`), and power loss
+//! (`power_cut`).
 
 use std::path::Path;
 use std::time::Duration;
@@ -30,54 +31,54 @@ const GATE_ROUNDS: u64 = 1;
 const LONG_ROUNDS: u64 = 10;
 /// The gate injects one fault in this many.
 const GATE_SHARE: usize = 5;
-/// In the long tier, a node that ends because of a fault does so within this time.
-const ENDS_WITHIN: Duration = Duration::from_secs(2);
+/// In the long tier, a node that exits because of a fault does so within this time.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A value of this size is stored in a blob file.
 const LARGE_VALUE_BYTES: usize = 16 << 10;
 
-/// What the node with the disk does.
+/// The expected reaction of the node whose disk has the fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Then {
-    /// It says why and ends.
-    Ends,
-    /// It says why and begins anew by itself.
-    BeginsAnew,
-    /// It ends, or what failed was a compaction, which the engine does again.
-    MayEnd,
-    /// It dies of the fault itself.
+enum Reaction {
+    /// The node logs the cause and exits.
+    Exits,
+    /// The node logs the cause and restarts itself.
+    Restarts,
+    /// The node exits, unless the fault hit a compaction, which the engine retries.
+    MayExit,
+    /// The fault itself kills the process.
     Dies,
-    /// It ends, or fails the read, or reads again: never a wrong value.
+    /// The node exits, fails the read or retries it, but never returns a wrong value.
     NeverWrong,
-    /// It goes on.
-    GoesOn,
+    /// The node keeps running.
+    Continues,
 }
 
 const LOG: (&str, &str) = ("/data/log/", ".log");
 const TABLES: (&str, &str) = ("/data/data/", ".sst");
 const BLOBS: (&str, &str) = ("/data/data/", ".blob");
-const NOTE: (&str, &str) = ("/data/log/", "ACKNOWLEDGED");
+const ACKNOWLEDGED_FILE: (&str, &str) = ("/data/log/", "ACKNOWLEDGED");
 const ALL: (&str, &str) = ("/data/", "");
 
-/// What happens, to which files, how often, and what the node does then.
-type Case = (&'static str, Fault, (&'static str, &'static str), u32, Then);
+/// A description, the fault, the affected files, the number of injections, and the expected reaction.
+type Case = (&'static str, Fault, (&'static str, &'static str), u32, Reaction);
 
 const CASES: [Case; 13] = [
-    ("EIO of a sync of the log", Fault::SyncFails, LOG, 1, Then::Ends),
-    ("EIO of a sync of a table", Fault::SyncFails, TABLES, 1, Then::MayEnd),
-    ("EIO of a write of the note", Fault::WriteFails, NOTE, 1, Then::Ends),
-    ("EIO of a write of the log", Fault::WriteFails, LOG, 1, Then::Ends),
-    ("EIO of a write of a table", Fault::WriteFails, TABLES, 1, Then::MayEnd),
-    ("ENOSPC of the log", Fault::DiskFull, LOG, 1, Then::BeginsAnew),
-    ("ENOSPC of a table", Fault::DiskFull, TABLES, 1, Then::MayEnd),
-    ("torn write of the log", Fault::Torn, LOG, 1, Then::Dies),
-    ("torn write of a table", Fault::Torn, TABLES, 1, Then::Dies),
-    ("rot in a table", Fault::Rot, TABLES, u32::MAX, Then::NeverWrong),
-    ("short read of a table", Fault::ShortRead, TABLES, u32::MAX, Then::NeverWrong),
-    ("EIO of a read of a table", Fault::ReadFails, TABLES, u32::MAX, Then::NeverWrong),
-    ("slow syncs", Fault::Slow, ALL, 30, Then::GoesOn),
+    ("EIO of a sync of the log", Fault::SyncFails, LOG, 1, Reaction::Exits),
+    ("EIO of a sync of a table", Fault::SyncFails, TABLES, 1, Reaction::MayExit),
+    ("EIO of a write of the ACKNOWLEDGED file", Fault::WriteFails, ACKNOWLEDGED_FILE, 1, Reaction::Exits),
+    ("EIO of a write of the log", Fault::WriteFails, LOG, 1, Reaction::Exits),
+    ("EIO of a write of a table", Fault::WriteFails, TABLES, 1, Reaction::MayExit),
+    ("ENOSPC of the log", Fault::DiskFull, LOG, 1, Reaction::Restarts),
+    ("ENOSPC of a table", Fault::DiskFull, TABLES, 1, Reaction::MayExit),
+    ("torn write of the log", Fault::Torn, LOG, 1, Reaction::Dies),
+    ("torn write of a table", Fault::Torn, TABLES, 1, Reaction::Dies),
+    ("rot in a table", Fault::Rot, TABLES, u32::MAX, Reaction::NeverWrong),
+    ("short read of a table", Fault::ShortRead, TABLES, u32::MAX, Reaction::NeverWrong),
+    ("EIO of a read of a table", Fault::ReadFails, TABLES, u32::MAX, Reaction::NeverWrong),
+    ("slow syncs", Fault::Slow, ALL, 30, Reaction::Continues),
 ];
 
-/// As docs/proof.md calls it.
+/// The name of the fault in docs/proof.md.
 fn kind(fault: Fault) -> &'static str {
     match fault {
         Fault::SyncFails | Fault::WriteFails | Fault::ReadFails => "eio",
@@ -94,7 +95,7 @@ fn load() -> Load {
     Load { writers: choose(3, 12), pace: Duration::from_millis(30), ..Load::default() }
 }
 
-/// A cluster whose nodes have such disks, under load.
+/// A cluster under load whose nodes each have a fault-injecting disk.
 struct Nodes {
     cluster: Cluster,
     disks: Vec<BadDisk>,
@@ -103,7 +104,7 @@ struct Nodes {
 }
 
 impl Nodes {
-    async fn start(folder: &Path, is_encrypted: bool) -> Result<Self> {
+    async fn start(directory: &Path, is_encrypted: bool) -> Result<Self> {
         let settings = Settings::default()
             .line("flush_interval = \"200ms\"")
             .line("log_entries_kept = 200")
@@ -111,7 +112,7 @@ impl Nodes {
         let mut cluster = Cluster::start(if is_encrypted { settings.encrypted() } else { settings }).await?;
         let mut disks = Vec::new();
         for number in 1..=3 {
-            let disk = BadDisk::new(&folder.join(number.to_string()))?;
+            let disk = BadDisk::new(&directory.join(number.to_string()))?;
             cluster.node_mut(number).stop().await?;
             cluster.node_mut(number).preload(Some(disk.library()));
             cluster.restart(number).await?;
@@ -125,16 +126,16 @@ impl Nodes {
         self.disks.get(number - 1).context("a disk for each node")
     }
 
-    async fn hit(&self, number: usize, then: Then) -> Result<()> {
-        wait::until("the fault to be met", HANG_TIMEOUT, || async {
-            let seen = if then == Then::NeverWrong { self.read_all(number).await } else { Ok(()) };
-            ensure!(seen.is_err() || self.disk(number)?.hits()? > 0, "nobody came there");
+    async fn await_hit(&self, number: usize, reaction: Reaction) -> Result<()> {
+        wait::until("the fault to be hit", HANG_TIMEOUT, || async {
+            let seen = if reaction == Reaction::NeverWrong { self.read_all(number).await } else { Ok(()) };
+            ensure!(seen.is_err() || self.disk(number)?.hits()? > 0, "no system call has hit the fault");
             Ok(seen)
         })
         .await?
     }
 
-    /// What the node itself reads; an error is an answer, a wrong value is not.
+    /// Scans the node's own replicas. An error is acceptable, but a wrong value fails the test.
     async fn read_all(&self, number: usize) -> Result<()> {
         let Ok(mut kv) = raw::kv(&self.cluster.node(number).address()).await else { return Ok(()) };
         let read = Some(ReadOptions { consistency: Consistency::Stale.into(), ..ReadOptions::default() });
@@ -155,36 +156,46 @@ impl Nodes {
         }
     }
 
-    async fn meet(&mut self, number: usize, (_, fault, (part, suffix), times, then): Case, skip: u32) -> Result<()> {
-        if then == Then::NeverWrong {
-            // Nothing is in its memory then.
+    async fn inject(
+        &mut self,
+        number: usize,
+        (_, fault, (part, suffix), times, reaction): Case,
+        skip: u32,
+    ) -> Result<()> {
+        if reaction == Reaction::NeverWrong {
+            // A restart empties the node's caches, so that reads reach the disk.
             self.cluster.node_mut(number).kill().await?;
             self.cluster.restart(number).await?;
         }
         self.disk(number)?.arm(Rule { fault, part, suffix, skip, times })?;
-        self.hit(number, then).await?;
-        let ended = match then {
-            Then::Ends | Then::Dies => {
-                let status = self.cluster.node_mut(number).end_within(HANG_TIMEOUT).await?.context("it goes on")?;
-                ensure!(status.code() == (then == Then::Ends).then_some(1), "it ended with {status}");
+        self.await_hit(number, reaction).await?;
+        let exited = match reaction {
+            Reaction::Exits | Reaction::Dies => {
+                let status =
+                    self.cluster.node_mut(number).end_within(HANG_TIMEOUT).await?.context("the node did not exit")?;
+                ensure!(status.code() == (reaction == Reaction::Exits).then_some(1), "the node exited with {status}");
                 true
             }
-            Then::MayEnd | Then::NeverWrong => self.cluster.node_mut(number).end_within(ENDS_WITHIN).await?.is_some(),
-            Then::BeginsAnew | Then::GoesOn => false,
+            Reaction::MayExit | Reaction::NeverWrong => {
+                self.cluster.node_mut(number).end_within(EXIT_TIMEOUT).await?.is_some()
+            }
+            Reaction::Restarts | Reaction::Continues => false,
         };
         self.load.progress(100).await?;
         self.disk(number)?.disarm()?;
-        if ended {
+        if exited {
             self.cluster.restart(number).await?;
-        } else if then == Then::BeginsAnew {
+        } else if reaction == Reaction::Restarts {
             self.cluster.ready().await?;
-        } else if matches!(then, Then::MayEnd | Then::NeverWrong) && (self.is_encrypted || !kv_tier::is_long()) {
-            // The node may still be about to end: on a slow machine, or because re-encryption met the fault later.
+        } else if matches!(reaction, Reaction::MayExit | Reaction::NeverWrong)
+            && (self.is_encrypted || !kv_tier::is_long())
+        {
+            // The node may still be about to exit: on a slow machine, or because re-encryption hit the fault later.
             self.read_all(number).await?;
             self.cluster.node_mut(number).kill().await?;
             self.cluster.restart(number).await?;
         }
-        ensure!(!self.cluster.node_mut(number).has_ended()?, "it ended later");
+        ensure!(!self.cluster.node_mut(number).has_ended()?, "the node exited later than expected");
         self.read_all(number).await
     }
 }
@@ -195,7 +206,7 @@ async fn a_node_whose_disk_fails_ends_by_itself_and_nothing_wrong_is_read_and_no
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long tier: the same faults again"]
+#[ignore = "long tier: repeats the same faults with encryption"]
 async fn an_encrypted_node_whose_disk_fails_during_key_rotations_reads_nothing_wrong_and_loses_nothing() -> Result<()> {
     inject_faults(rounds().div_ceil(2), true).await
 }
@@ -205,8 +216,8 @@ fn rounds() -> u64 {
 }
 
 async fn inject_faults(rounds: u64, is_encrypted: bool) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut nodes = Nodes::start(folder.path(), is_encrypted).await?;
+    let directory = tempfile::tempdir()?;
+    let mut nodes = Nodes::start(directory.path(), is_encrypted).await?;
     let mut campaign = Campaign::new("disk");
     let mut number = 0;
     let mut encrypted_faults = 0;
@@ -224,10 +235,10 @@ async fn inject_faults(rounds: u64, is_encrypted: bool) -> Result<()> {
                 encrypted_faults += 1;
                 campaign.describe(json!({"encrypted_faults": encrypted_faults}));
             }
-            let began = std::time::Instant::now();
+            let started = std::time::Instant::now();
             let skip = random.random_range(0..5);
-            nodes.meet(number, case, skip).await.with_context(|| format!("{name} on node {number}"))?;
-            println!("{name} on node {number}: {:?}", began.elapsed());
+            nodes.inject(number, case, skip).await.with_context(|| format!("{name} on node {number}"))?;
+            println!("{name} on node {number}: {:?}", started.elapsed());
             campaign.fault(kind(fault));
         }
         let next = load().start(&nodes.cluster.client().await?);
@@ -294,8 +305,8 @@ async fn inject_blob_fault(cluster: &mut Cluster, disk: &BadDisk, fault: Fault) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_blob_file_fails_exits_and_the_cluster_serves_the_right_value() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let disk = BadDisk::new(folder.path())?;
+    let directory = tempfile::tempdir()?;
+    let disk = BadDisk::new(directory.path())?;
     let mut cluster = Cluster::start(Settings::default().shards(1).line("flush_interval = \"200ms\"")).await?;
     cluster.voters(3).await?;
     wait::until("the feature level of blob files", HANG_TIMEOUT, || async {
@@ -317,14 +328,15 @@ fn put(number: u32) -> PutRequest {
     PutRequest { header: header(), key: format!("key-{number}").into(), value: "value".into(), ..Default::default() }
 }
 
-/// Alone, it answers each write after its own sync: whatever is acknowledged after a fault was not synced as it should be.
+/// A single node acknowledges each write after its own sync, so a write that is acknowledged after a fault was not
+/// synced properly.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lone_node_acknowledges_nothing_after_the_first_fault_of_its_log() -> Result<()> {
-    for (fault, ends) in [(Fault::SyncFails, true), (Fault::WriteFails, true), (Fault::DiskFull, false)] {
-        let folder = tempfile::tempdir()?;
-        let disk = BadDisk::new(&folder.path().join("disk"))?;
+    for (fault, exits) in [(Fault::SyncFails, true), (Fault::WriteFails, true), (Fault::DiskFull, false)] {
+        let directory = tempfile::tempdir()?;
+        let disk = BadDisk::new(&directory.path().join("disk"))?;
         let lines = ["bootstrap = true", "default_shards = 1"].map(str::to_owned);
-        let mut node = NodeProcess::new(1, folder.path(), &lines)?;
+        let mut node = NodeProcess::new(1, directory.path(), &lines)?;
         node.preload(Some(disk.library()));
         node.start().await?;
         let mut kv = wait::until("the first write", HANG_TIMEOUT, || async {
@@ -335,25 +347,26 @@ async fn a_lone_node_acknowledges_nothing_after_the_first_fault_of_its_log() -> 
         .await?;
         disk.arm(Rule { fault, part: LOG.0, suffix: LOG.1, skip: 50, times: 1 })?;
         let mut acknowledged = vec![0];
-        // Until the process ends or begins anew.
+        // Writes until the process exits or restarts itself.
         for number in 1..5_000 {
-            let met = disk.hits()? > 0;
-            let answer = kv.put(put(number)).await;
-            if answer.is_ok() {
+            let was_hit = disk.hits()? > 0;
+            let response = kv.put(put(number)).await;
+            if response.is_ok() {
                 // On a slow machine the node may have restarted itself before this write arrived.
                 let restarted =
-                    !ends && !kv_tier::is_long() && logs::contains(&node.log(), "restarts once space is available")?;
-                ensure!(!met || restarted, "{fault:?}: write {number} was acknowledged after it");
+                    !exits && !kv_tier::is_long() && logs::contains(&node.log(), "restarts once space is available")?;
+                ensure!(!was_hit || restarted, "{fault:?}: write {number} was acknowledged after the fault");
                 acknowledged.push(number);
             }
-            if met && !ends || answer.is_err() && node.has_ended()? {
+            if was_hit && !exits || response.is_err() && node.has_ended()? {
                 break;
             }
         }
-        ensure!(acknowledged.len() > 20, "{fault:?}: only {} writes before", acknowledged.len());
+        ensure!(acknowledged.len() > 20, "{fault:?}: only {} writes before the fault", acknowledged.len());
         disk.disarm()?;
-        if ends {
-            let status = node.end_within(HANG_TIMEOUT).await?.with_context(|| format!("{fault:?}: it goes on"))?;
+        if exits {
+            let status =
+                node.end_within(HANG_TIMEOUT).await?.with_context(|| format!("{fault:?}: the node did not exit"))?;
             ensure!(status.code() == Some(1), "{fault:?}: {status}");
             node.start().await?;
         }
@@ -361,7 +374,7 @@ async fn a_lone_node_acknowledges_nothing_after_the_first_fault_of_its_log() -> 
             wait::until(&format!("key-{number} to be read"), HANG_TIMEOUT, || async {
                 let mut kv = raw::kv(&node.address()).await?;
                 let get = GetRequest { header: header(), key: format!("key-{number}").into(), read: None };
-                ensure!(kv.get(get).await?.into_inner().entry.is_some(), "it is lost");
+                ensure!(kv.get(get).await?.into_inner().entry.is_some(), "the key is lost");
                 Ok(())
             })
             .await?;

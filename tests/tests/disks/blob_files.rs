@@ -1,7 +1,8 @@
-//! Large values that are overwritten all the time, on encrypted disks that lose their power while blob files are
-//! collected.
+//! Power cuts during the garbage collection of blob files lose no acknowledged write, and leave no plaintext on an
+//! encrypted disk. The load overwrites large values continuously.
 //!
-//! Not here: single steps of the collection, sizes, and reads without blobs (kv-raft, `state_machine::tests::blobs`).
+//! The unit tests of kv-raft (`state_machine::tests::blobs`) cover the steps of a collection, sizes, and reads without
+//! blobs.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! What a node does on a damaged, foreign or full disk: a clear word that names the file, no start, nothing deleted.
+//! A node refuses to start on damaged files, another node's files or an invalid configuration. It names the cause and
+//! deletes nothing. A corrupt block is never served, and a full disk makes the node read-only until space is freed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,20 +21,20 @@ use kv_tier::HANG_TIMEOUT;
 /// Enough for a few SST files and a log of some length.
 const KEYS: usize = 400;
 
-/// The lines of a node that begins a cluster of its own and flushes soon.
-fn alone() -> Vec<String> {
+/// The configuration of a node that bootstraps its own cluster and flushes often.
+fn single_node_config() -> Vec<String> {
     ["bootstrap = true", "default_shards = 1", "flush_interval = \"200ms\""].map(str::to_owned).to_vec()
 }
 
-async fn started_alone(number: usize, below: &Path) -> Result<NodeProcess> {
-    let mut node = NodeProcess::new(number, below, &alone())?;
+async fn start_single_node(number: usize, below: &Path) -> Result<NodeProcess> {
+    let mut node = NodeProcess::new(number, below, &single_node_config())?;
     node.start().await?;
-    written(&node, "first").await?;
+    put_with_retries(&node, "first").await?;
     Ok(node)
 }
 
 /// A put that is retried while the node's first shards elect their leaders.
-async fn written(node: &NodeProcess, key: &str) -> Result<()> {
+async fn put_with_retries(node: &NodeProcess, key: &str) -> Result<()> {
     wait::until("the first write", HANG_TIMEOUT, || async {
         let mut kv = raw::kv(&node.address()).await?;
         kv.put(put(key, 10)).await?;
@@ -56,13 +57,13 @@ fn file_name(file: &Path) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_port_that_is_taken_is_named_and_nothing_is_touched() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = NodeProcess::new(1, folder.path(), &alone())?;
+    let directory = tempfile::tempdir()?;
+    let mut node = NodeProcess::new(1, directory.path(), &single_node_config())?;
     for address in [node.address(), node.http_address()] {
         let holder = TcpListener::bind(&address)?;
-        let (status, said) = node.start_refused().await?;
-        ensure!(!status.success(), "it started");
-        ensure!(said.contains(&address), "{address} is not named in: {said}");
+        let (status, output) = node.start_refused().await?;
+        ensure!(!status.success(), "the node started");
+        ensure!(output.contains(&address), "{address} is not named in: {output}");
         drop(holder);
     }
     node.start().await?;
@@ -72,114 +73,115 @@ async fn a_port_that_is_taken_is_named_and_nothing_is_touched() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_data_folder_in_use_by_another_process_is_refused() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut owner = started_alone(1, folder.path()).await?;
-    let mut intruder = NodeProcess::new(2, folder.path(), &alone())?;
+    let directory = tempfile::tempdir()?;
+    let mut owner = start_single_node(1, directory.path()).await?;
+    let mut intruder = NodeProcess::new(2, directory.path(), &single_node_config())?;
     symlink(owner.data_dir(), intruder.data_dir())?;
-    let (status, said) = intruder.start_refused().await?;
-    ensure!(!status.success() && said.contains("another process"), "{status}: {said}");
-    written(&owner, "still served").await?;
+    let (status, output) = intruder.start_refused().await?;
+    ensure!(!status.success() && output.contains("another process"), "{status}: {output}");
+    put_with_retries(&owner, "still served").await?;
     ensure!(owner.stop().await?.success(), "the owner was disturbed");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_files_of_another_node_are_refused() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut one = started_alone(1, folder.path()).await?;
-    let mut other = started_alone(2, folder.path()).await?;
+    let directory = tempfile::tempdir()?;
+    let mut one = start_single_node(1, directory.path()).await?;
+    let mut other = start_single_node(2, directory.path()).await?;
     one.stop().await?;
     other.stop().await?;
-    // Each engine of the other node in turn, under the identity of the first.
+    // Combines the identity of the first node with each engine of the other node in turn.
     for engine in ["log", "data"].map(|name| one.data_dir().join(name)) {
-        let kept = folder.path().join("kept");
+        let kept = directory.path().join("kept");
         fs::rename(&engine, &kept)?;
         copy_folder(&other.data_dir().join(file_name(&engine)), &engine)?;
         let before = files_below(&one.data_dir())?.len();
-        let (status, said) = one.start_refused().await?;
-        ensure!(!status.success(), "it started with the {} of another node", file_name(&engine));
-        ensure!(said.contains(&file_name(&engine)), "{} is not named in: {said}", file_name(&engine));
-        ensure!(files_below(&one.data_dir())?.len() >= before, "something was deleted");
+        let (status, output) = one.start_refused().await?;
+        ensure!(!status.success(), "the node started with the {} of another node", file_name(&engine));
+        ensure!(output.contains(&file_name(&engine)), "{} is not named in: {output}", file_name(&engine));
+        ensure!(files_below(&one.data_dir())?.len() >= before, "the node deleted files");
         fs::remove_dir_all(&engine)?;
         fs::rename(&kept, &engine)?;
     }
     one.start().await?;
-    written(&one, "as before").await?;
+    put_with_retries(&one, "as before").await?;
     one.stop().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_configuration_at_fault_names_all_faults_at_once_and_exits_with_2() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let lines = ["bootstrap_nodes = 65", "no_such_key = 1", "heartbeat_interval = \"10s\""];
-    let mut node = NodeProcess::new(1, folder.path(), &lines.map(str::to_owned))?;
-    let (status, said) = node.start_refused().await?;
-    ensure!(status.code() == Some(2), "{status}: {said}");
+    let mut node = NodeProcess::new(1, directory.path(), &lines.map(str::to_owned))?;
+    let (status, output) = node.start_refused().await?;
+    ensure!(status.code() == Some(2), "{status}: {output}");
     for key in ["bootstrap_nodes", "no_such_key", "election_timeout_min"] {
-        ensure!(said.contains(key), "{key} is not named in: {said}");
+        ensure!(output.contains(key), "{key} is not named in: {output}");
     }
-    ensure!(!node.data_dir().exists(), "it began a data folder");
+    ensure!(!node.data_dir().exists(), "the node created a data directory");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_folder_needs_to_know_whether_to_bootstrap_or_to_join() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = NodeProcess::new(1, folder.path(), &[])?;
-    let (status, said) = node.start_refused().await?;
-    ensure!(status.code() == Some(2), "{status}: {said}");
-    ensure!(said.contains("bootstrap") && said.contains("join"), "{said}");
+    let directory = tempfile::tempdir()?;
+    let mut node = NodeProcess::new(1, directory.path(), &[])?;
+    let (status, output) = node.start_refused().await?;
+    ensure!(status.code() == Some(2), "{status}: {output}");
+    ensure!(output.contains("bootstrap") && output.contains("join"), "{output}");
     Ok(())
 }
 
-/// One way to damage a data folder.
+/// A kind of damage to a data directory.
 struct Damage {
     what: &'static str,
-    /// Of a data folder.
+    /// Selects the files to damage in a data directory.
     files: fn(&Path) -> Result<Vec<PathBuf>>,
-    harm: fn(&Path) -> Result<()>,
+    apply: fn(&Path) -> Result<()>,
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_files_are_named_and_nothing_starts_on_them() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = started_alone(1, folder.path()).await?;
-    let pristine = folder.path().join("pristine");
+    let directory = tempfile::tempdir()?;
+    let mut node = start_single_node(1, directory.path()).await?;
+    let pristine = directory.path().join("pristine");
     fill(&node).await?;
     node.kill().await?;
     copy_folder(&node.data_dir(), &pristine)?;
 
-    let manifest = |folder: &Path| Ok(vec![largest_named(folder, "MANIFEST-")?]);
-    let log = |folder: &Path| Ok(vec![largest_file(&folder.join("log"), ".log")?]);
+    let manifest = |directory: &Path| Ok(vec![largest_named(directory, "MANIFEST-")?]);
+    let log = |directory: &Path| Ok(vec![largest_file(&directory.join("log"), ".log")?]);
     let damages = [
-        // All of them: a node that was killed while it flushed or compacted leaves tables that nothing needs.
-        Damage { what: "truncated tables", files: tables, harm: |file| truncate(file, 60) },
-        // Where it is cut decides what is missing. Here it is tables, which are in the manifest before all data.
-        Damage { what: "a truncated manifest", files: manifest, harm: |file| keep_only(file, 200) },
-        Damage { what: "a flipped bit in a manifest", files: manifest, harm: |file| flip_bit(file, 30) },
-        Damage { what: "a flipped bit inside a log", files: log, harm: |file| flip_bit(file, 30) },
+        // Damages all tables, because a node that was killed during a flush or compaction leaves unreferenced ones.
+        Damage { what: "truncated tables", files: tables, apply: |file| truncate(file, 60) },
+        // The truncation point determines which records are missing. This one drops the tables, which precede all data
+        // in the manifest.
+        Damage { what: "a truncated manifest", files: manifest, apply: |file| keep_only(file, 200) },
+        Damage { what: "a flipped bit in a manifest", files: manifest, apply: |file| flip_bit(file, 30) },
+        Damage { what: "a flipped bit inside a log", files: log, apply: |file| flip_bit(file, 30) },
     ];
-    for Damage { what, files, harm } in damages {
+    for Damage { what, files, apply } in damages {
         restore(&pristine, &node)?;
         let files = files(&node.data_dir())?;
-        files.iter().try_for_each(|file| harm(file))?;
-        // An engine that is sound may have been opened and closed again.
-        let engine = files.first().and_then(|file| file.parent()).context("a file lies in a folder")?;
+        files.iter().try_for_each(|file| apply(file))?;
+        // Only the damaged engine is compared, because the node may have opened and closed the intact one.
+        let engine = files.first().and_then(|file| file.parent()).context("the file has no parent directory")?;
         let before: BTreeSet<PathBuf> = files_below(engine)?.into_iter().collect();
-        let (status, said) = node.start_refused().await.with_context(|| format!("{what}: {files:?}"))?;
-        ensure!(!status.success(), "{what}: it started on {files:?}");
-        let is_named = files.iter().any(|file| said.contains(&file_name(file)));
-        ensure!(is_named, "{what}: none of {files:?} is named in: {said}");
+        let (status, output) = node.start_refused().await.with_context(|| format!("{what}: {files:?}"))?;
+        ensure!(!status.success(), "{what}: the node started on {files:?}");
+        let is_named = files.iter().any(|file| output.contains(&file_name(file)));
+        ensure!(is_named, "{what}: none of {files:?} is named in: {output}");
         let after: BTreeSet<PathBuf> = files_below(engine)?.into_iter().collect();
         let deleted: Vec<&PathBuf> = before.difference(&after).collect();
-        ensure!(deleted.is_empty(), "{what}: deleted were {deleted:?}");
+        ensure!(deleted.is_empty(), "{what}: the node deleted {deleted:?}");
     }
 
     restore(&pristine, &node)?;
     node.start().await?;
     let mut kv = raw::kv(&node.address()).await?;
-    written(&node, "again").await?;
+    put_with_retries(&node, "again").await?;
     for key in 0..KEYS {
         let found = kv.get(get(&format!("key{key}"))).await?.into_inner();
         ensure!(found.entry.is_some(), "key{key} is lost without any damage");
@@ -190,21 +192,21 @@ async fn damaged_files_are_named_and_nothing_starts_on_them() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flipped_bit_in_a_table_is_never_served() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = started_alone(1, folder.path()).await?;
+    let directory = tempfile::tempdir()?;
+    let mut node = start_single_node(1, directory.path()).await?;
     fill(&node).await?;
     node.stop().await?;
     let file = largest_file(&node.data_dir(), ".sst")?;
     flip_bit(&file, 40)?;
-    // The block is read at start or by the scan; either way the process ends and names the file.
+    // The block is read at startup or by the scan. In both cases the process exits and names the file.
     if node.start().await.is_ok() {
         let read = scan_all(&node).await;
-        ensure!(read.is_err(), "a scan over a damaged table answered {read:?} keys");
-        println!("the scan ended with: {:#}", read.err().context("just seen")?);
+        ensure!(read.is_err(), "a scan over a damaged table returned {read:?} keys");
+        println!("the scan ended with: {:#}", read.err().context("the scan succeeded")?);
     }
     let named = || async {
         let log = fs::read_to_string(node.log())?;
-        ensure!(log.contains(&file_name(&file)), "it is not there");
+        ensure!(log.contains(&file_name(&file)), "the log does not name the file");
         Ok(())
     };
     wait::until(&format!("{} to be named in the log", file_name(&file)), HANG_TIMEOUT, named).await
@@ -212,15 +214,15 @@ async fn a_flipped_bit_in_a_table_is_never_served() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_a_full_disk_is_read_only_until_there_is_space_again() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut lines = alone();
+    let directory = tempfile::tempdir()?;
+    let mut lines = single_node_config();
     lines.extend(["disk_free_min = \"100MiB\"", "disk_check_interval = \"100ms\""].map(str::to_owned));
-    let mut node = NodeProcess::new(1, folder.path(), &lines)?;
+    let mut node = NodeProcess::new(1, directory.path(), &lines)?;
     let Some(disk) = SmallDisk::mount(&node.data_dir(), 200)? else {
-        return Ok(kv_tier::skip("a full disk needs the right to mount a tmpfs")?);
+        return Ok(kv_tier::skip("a full disk needs permission to mount a tmpfs")?);
     };
     node.start().await?;
-    written(&node, "before").await?;
+    put_with_retries(&node, "before").await?;
 
     disk.leave(40)?;
     let mut kv = raw::kv(&node.address()).await?;
@@ -234,9 +236,9 @@ async fn a_node_with_a_full_disk_is_read_only_until_there_is_space_again() -> Re
         }
     })
     .await?;
-    ensure!(kv.get(get("before")).await?.into_inner().entry.is_some(), "reads must go on");
+    ensure!(kv.get(get("before")).await?.into_inner().entry.is_some(), "reads must continue");
     let status = Admin::to(&node.address()).await?.node_status().await?;
-    ensure!(status.read_only, "the status does not say it");
+    ensure!(status.read_only, "the status does not report read-only mode");
 
     disk.empty()?;
     wait::until("writes to be accepted again", HANG_TIMEOUT, || {
@@ -249,16 +251,16 @@ async fn a_node_with_a_full_disk_is_read_only_until_there_is_space_again() -> Re
     Ok(())
 }
 
-/// Writes enough for tables, a manifest and a log to be there.
+/// Writes enough data to create tables, a manifest and a log.
 async fn fill(node: &NodeProcess) -> Result<()> {
     let mut kv = raw::kv(&node.address()).await?;
     for key in 0..KEYS {
         kv.put(put(&format!("key{key}"), 2000)).await?;
     }
-    // The first is whole and in the manifest once there is a second.
+    // Once a second table exists, the first is complete and recorded in the manifest.
     wait::until("two tables of the data engine", HANG_TIMEOUT, || async {
-        written(node, "more").await?;
-        ensure!(tables(&node.data_dir())?.len() > 1, "there are fewer");
+        put_with_retries(node, "more").await?;
+        ensure!(tables(&node.data_dir())?.len() > 1, "fewer than two tables exist");
         Ok(())
     })
     .await?;
@@ -279,10 +281,10 @@ fn tables(below: &Path) -> Result<Vec<PathBuf>> {
     Ok(files_below(below)?.into_iter().filter(is_table).collect())
 }
 
-fn largest_named(below: &Path, beginning: &str) -> Result<PathBuf> {
-    let named = files_below(below)?.into_iter().filter(|file| file_name(file).starts_with(beginning));
-    let size = |file: &PathBuf| fs::metadata(file).map_or(0, |facts| facts.len());
-    named.max_by_key(size).with_context(|| format!("no {beginning} file below {}", below.display()))
+fn largest_named(below: &Path, prefix: &str) -> Result<PathBuf> {
+    let named = files_below(below)?.into_iter().filter(|file| file_name(file).starts_with(prefix));
+    let size = |file: &PathBuf| fs::metadata(file).map_or(0, |metadata| metadata.len());
+    named.max_by_key(size).with_context(|| format!("no {prefix} file below {}", below.display()))
 }
 
 async fn scan_all(node: &NodeProcess) -> Result<usize> {
@@ -293,7 +295,7 @@ async fn scan_all(node: &NodeProcess) -> Result<usize> {
         let page = match kv.scan(request.clone()).await {
             Ok(page) => page.into_inner(),
             Err(status) => match ServiceError::from_status(&status).reason() {
-                // Not yet led after the start.
+                // The shard has no leader yet after the restart.
                 "NO_LEADER" | "NOT_LEADER" | "NOT_READY" | "KEYSPACE_NOT_FOUND" => {
                     cursor = request.cursor;
                     continue;

@@ -1,4 +1,5 @@
-//! A disk that fills up takes its node out of the way of writes, and never the data of others with it.
+//! A node whose disk fills up transfers its leaderships and refuses writes, while reads and the other nodes continue.
+//! No data is lost, and the node recovers without intervention when space is freed.
 
 mod reserve;
 
@@ -20,10 +21,10 @@ use kv_tests::servers::node::NodeProcess;
 use kv_tests::{http, wait};
 use kv_tier::{choose, limit};
 
-const WITHIN: Duration = Duration::from_secs(60);
-/// Below this a node takes no writes, below half of it no entries.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Below this free space a node refuses writes, and below half of it also log entries.
 const FREE_MIN: &str = "disk_free_min = \"100MiB\"";
-const NO_MOUNT: &str = "a full disk needs the right to mount a tmpfs";
+const NO_MOUNT: &str = "a full disk needs permission to mount a tmpfs";
 
 /// Three nodes, each with a small disk of its own.
 struct Nodes {
@@ -32,7 +33,7 @@ struct Nodes {
 }
 
 impl Nodes {
-    /// None, reported as a skip, where mounting is not allowed.
+    /// Returns `None` and reports a skip if mounting is not permitted.
     async fn start(below: &Path) -> Result<Option<Self>> {
         let mut nodes = (1..=3).map(|number| NodeProcess::new(number, below, &[])).collect::<Result<Vec<_>>>()?;
         let seeds: Vec<String> = nodes.iter().map(|node| format!("{:?}", node.address())).collect();
@@ -50,7 +51,7 @@ impl Nodes {
             node.start().await?;
         }
         let started = Self { nodes, disks };
-        started.written("first").await?;
+        started.put_with_retries("first").await?;
         Ok(Some(started))
     }
 
@@ -59,25 +60,29 @@ impl Nodes {
         Ok(client.timeout(limit(Duration::from_secs(10))).connect().await?)
     }
 
-    /// Writes until it is acknowledged.
-    async fn written(&self, key: &str) -> Result<()> {
-        wait::until("a write to be acknowledged", WITHIN, || async {
+    /// Retries a write until it is acknowledged.
+    async fn put_with_retries(&self, key: &str) -> Result<()> {
+        wait::until("a write to be acknowledged", TIMEOUT, || async {
             self.client().await?.put(key, "value").await?;
             Ok(())
         })
         .await
     }
 
-    /// What the first node says of its replicas, once it is so.
-    async fn first(&self, what: &str, is_so: impl Fn(&[ReplicaStatus], &[ReplicaStatus]) -> bool) -> Result<()> {
-        wait::until(what, WITHIN, || async {
+    /// Waits until `condition` holds for the replicas of node 1 and the replicas of the other nodes.
+    async fn await_node_1(
+        &self,
+        what: &str,
+        condition: impl Fn(&[ReplicaStatus], &[ReplicaStatus]) -> bool,
+    ) -> Result<()> {
+        wait::until(what, TIMEOUT, || async {
             let first = self.nodes.first().context("three nodes")?;
             let held = Admin::to(&first.address()).await?.node_status().await?.replicas;
             let mut others = Vec::new();
             for node in self.nodes.iter().skip(1) {
                 others.extend(Admin::to(&node.address()).await?.node_status().await?.replicas);
             }
-            ensure!(is_so(&held, &others), "it says {held:?}");
+            ensure!(condition(&held, &others), "node 1 reports {held:?}");
             Ok(())
         })
         .await
@@ -85,7 +90,7 @@ impl Nodes {
 
     async fn stop(mut self) -> Result<()> {
         for node in &mut self.nodes {
-            ensure!(node.stop().await?.success(), "node {} did not stop well", node.number());
+            ensure!(node.stop().await?.success(), "node {} did not stop cleanly", node.number());
         }
         Ok(())
     }
@@ -103,25 +108,29 @@ fn lags(replica: &ReplicaStatus, others: &[ReplicaStatus]) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_a_full_disk_leads_nothing_and_follows_again_once_there_is_room() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let Some(nodes) = Nodes::start(folder.path()).await? else { return Ok(()) };
+    let directory = tempfile::tempdir()?;
+    let Some(nodes) = Nodes::start(directory.path()).await? else { return Ok(()) };
     let [disk, ..] = nodes.disks.as_slice() else { anyhow::bail!("three disks") };
-    nodes.first("node 1 to lead", |held, _| held.iter().any(leads)).await?;
+    nodes.await_node_1("node 1 to lead", |held, _| held.iter().any(leads)).await?;
     let load = Load { writers: choose(2, 12), ..Load::default() }.start(&nodes.client().await?);
     load.progress(100).await?;
 
     disk.leave(75)?;
-    nodes.first("node 1 to hand its leaderships over", |held, _| !held.is_empty() && !held.iter().any(leads)).await?;
+    nodes
+        .await_node_1("node 1 to transfer its leaderships", |held, _| !held.is_empty() && !held.iter().any(leads))
+        .await?;
     load.progress(100).await?;
     disk.leave(40)?;
-    nodes.first("node 1 to refuse entries", |held, others| held.iter().any(|replica| lags(replica, others))).await?;
+    nodes
+        .await_node_1("node 1 to refuse entries", |held, others| held.iter().any(|replica| lags(replica, others)))
+        .await?;
     load.progress(100).await?;
-    let (status, said) = http::get(&nodes.nodes[0].http_address(), "/readyz?verbose").await?;
-    ensure!(status == 200 && said.contains("[!] disk"), "{status}: {said}");
+    let (status, body) = http::get(&nodes.nodes[0].http_address(), "/readyz?verbose").await?;
+    ensure!(status == 200 && body.contains("[!] disk"), "{status}: {body}");
 
     disk.empty()?;
     nodes
-        .first("node 1 to have everything and to lead again", |held, others| {
+        .await_node_1("node 1 to catch up and lead again", |held, others| {
             held.iter().any(leads) && !held.iter().any(|replica| lags(replica, others))
         })
         .await?;
@@ -132,13 +141,13 @@ async fn a_node_with_a_full_disk_leads_nothing_and_follows_again_once_there_is_r
 
 #[tokio::test(flavor = "multi_thread")]
 async fn when_all_disks_are_full_writes_are_refused_and_reads_go_on_until_there_is_room() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let Some(nodes) = Nodes::start(folder.path()).await? else { return Ok(()) };
+    let directory = tempfile::tempdir()?;
+    let Some(nodes) = Nodes::start(directory.path()).await? else { return Ok(()) };
     nodes.disks.iter().try_for_each(|disk| disk.leave(75))?;
     for node in &nodes.nodes {
-        wait::until("writes to be refused and reads served", WITHIN, || async {
+        wait::until("writes to be refused and reads served", TIMEOUT, || async {
             let mut kv = raw::kv(&node.address()).await?;
-            // Another key: it may be taken before the node looks at its disk.
+            // Uses a different key, because the node may accept the write before its next disk check.
             let put =
                 PutRequest { header: header(), key: "second".into(), value: "other".into(), ..Default::default() };
             let status = kv.put(put).await.err().context("still accepted")?;
@@ -146,18 +155,21 @@ async fn when_all_disks_are_full_writes_are_refused_and_reads_go_on_until_there_
             ensure!(error.reason() == "READ_ONLY" && error.retry_after().is_some(), "{error:?}");
             ensure!(status.code() == tonic::Code::ResourceExhausted, "{status:?}");
             let get = GetRequest { header: header(), key: "first".into(), read: None };
-            ensure!(kv.get(get).await?.into_inner().entry.is_some_and(|entry| entry.value == "value"), "not as it was");
+            ensure!(
+                kv.get(get).await?.into_inner().entry.is_some_and(|entry| entry.value == "value"),
+                "the value has changed"
+            );
             Ok(())
         })
         .await?;
     }
     nodes.disks.iter().try_for_each(SmallDisk::empty)?;
-    nodes.written("after").await?;
+    nodes.put_with_retries("after").await?;
     nodes.stop().await
 }
 
-/// A node by itself on a small disk; None, reported as a skip, where mounting is not allowed.
-async fn lone_node(below: &Path, mebibytes: u64, lines: &[&str]) -> Result<Option<(NodeProcess, SmallDisk)>> {
+/// Starts a single node on a small disk. Returns `None` and reports a skip if mounting is not permitted.
+async fn single_node(below: &Path, mebibytes: u64, lines: &[&str]) -> Result<Option<(NodeProcess, SmallDisk)>> {
     let mut node = NodeProcess::new(1, below, &[])?;
     let Some(disk) = SmallDisk::mount(&node.data_dir(), mebibytes)? else {
         kv_tier::skip(NO_MOUNT)?;
@@ -167,7 +179,7 @@ async fn lone_node(below: &Path, mebibytes: u64, lines: &[&str]) -> Result<Optio
         ["bootstrap = true", "default_shards = 1"].iter().chain(lines).map(ToString::to_string).collect();
     node.configure(&lines)?;
     node.start().await?;
-    served(&node, 0).await?;
+    await_write(&node, 0).await?;
     Ok(Some((node, disk)))
 }
 
@@ -180,34 +192,34 @@ fn put(number: usize, bytes: usize) -> PutRequest {
     }
 }
 
-async fn served(node: &NodeProcess, number: usize) -> Result<()> {
-    wait::until("a write to be acknowledged", WITHIN, || async {
+async fn await_write(node: &NodeProcess, number: usize) -> Result<()> {
+    wait::until("a write to be acknowledged", TIMEOUT, || async {
         raw::kv(&node.address()).await?.put(put(number, 100)).await?;
         Ok(())
     })
     .await
 }
 
-/// Files that it has reserved or may delete let a node go on for a while.
-async fn waits_for_room(node: &NodeProcess) -> Result<()> {
-    wait::until("the node to say that it waits for room", WITHIN, || async {
+/// Writes until the node reports that it waits for space. Preallocated and deletable files let it continue for a while.
+async fn fill_until_unready(node: &NodeProcess) -> Result<()> {
+    wait::until("the node to report that it waits for space", TIMEOUT, || async {
         if let Ok(mut kv) = raw::kv(&node.address()).await {
             while kv.put(put(0, 10_000)).await.is_ok() {}
         }
-        let (status, said) = http::get(&node.http_address(), "/readyz").await?;
-        ensure!(status == 503 && said.contains("the disk is full: free space"), "{status}: {said}");
+        let (status, body) = http::get(&node.http_address(), "/readyz").await?;
+        ensure!(status == 503 && body.contains("the disk is full: free space"), "{status}: {body}");
         Ok(())
     })
     .await
 }
 
-/// The next look would come when all is over.
+/// The next periodic disk check would come after the test has ended.
 #[ignore = "long tier: writes hundreds of megabytes, and the node must notice in time"]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_fills_within_a_second_is_noticed_while_there_is_room() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let lines = ["disk_check_interval = \"5m\"", "request_bytes_max = \"64MiB\""];
-    let Some((mut node, _disk)) = lone_node(folder.path(), 700, &lines).await? else { return Ok(()) };
+    let Some((mut node, _disk)) = single_node(directory.path(), 700, &lines).await? else { return Ok(()) };
     let writers = (0..8).map(|writer| {
         let address = node.address();
         async move {
@@ -219,24 +231,24 @@ async fn a_disk_that_fills_within_a_second_is_noticed_while_there_is_room() -> R
                     return Ok(());
                 }
             }
-            anyhow::bail!("8 GB were taken")
+            anyhow::bail!("the node accepted 8 GB")
         }
     });
     futures::future::try_join_all(writers).await?;
     ensure!(
         !node.has_ended()? && !logs::contains(&node.log(), "restarts once space is available")?,
-        "it met the end of the disk"
+        "the node ran out of disk space"
     );
-    ensure!(node.stop().await?.success(), "it did not stop well");
+    ensure!(node.stop().await?.success(), "the node did not stop cleanly");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_meets_the_end_of_its_disk_waits_for_room_and_comes_back_by_itself() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    // It does not look in time.
+    let directory = tempfile::tempdir()?;
+    // With no reserve, the disk check never refuses a write before ENOSPC.
     let lines = ["disk_free_min = \"0B\"", "flush_interval = \"200ms\""];
-    let Some((mut node, disk)) = lone_node(folder.path(), 300, &lines).await? else { return Ok(()) };
+    let Some((mut node, disk)) = single_node(directory.path(), 300, &lines).await? else { return Ok(()) };
     let pid = node.pid();
     let mut kv = raw::kv(&node.address()).await?;
     disk.leave(0)?;
@@ -244,35 +256,35 @@ async fn a_node_that_meets_the_end_of_its_disk_waits_for_room_and_comes_back_by_
     while kv.put(put(acknowledged + 1, 10_000)).await.is_ok() {
         acknowledged += 1;
     }
-    waits_for_room(&node).await?;
+    fill_until_unready(&node).await?;
     let errors = logs::unexpected(&node.log(), &[])?;
     ensure!(
         errors.len() == 1 && errors[0].contains("No space left on device"),
-        "one fault is told by:\n{}",
+        "expected one error for the fault, but the log has:\n{}",
         errors.join("\n")
     );
 
     disk.empty()?;
-    served(&node, acknowledged + 2).await?;
-    ensure!(node.pid() == pid && !node.has_ended()?, "it is another process");
+    await_write(&node, acknowledged + 2).await?;
+    ensure!(node.pid() == pid && !node.has_ended()?, "the process has exited or was replaced");
     let mut kv = raw::kv(&node.address()).await?;
     for number in 0..=acknowledged {
         let get = GetRequest { header: header(), key: format!("key-{number}").into(), read: None };
         ensure!(kv.get(get).await?.into_inner().entry.is_some(), "key-{number} is lost");
     }
 
-    // A start finds it full.
+    // The node starts on a full disk.
     node.stop().await?;
     disk.leave(0)?;
     node.start_to_crash()?;
-    waits_for_room(&node).await?;
+    fill_until_unready(&node).await?;
     disk.empty()?;
-    served(&node, 0).await?;
-    // And a node that waits can be stopped.
+    await_write(&node, 0).await?;
+    // A node that waits for space can be stopped.
     disk.leave(0)?;
     node.kill().await?;
     node.start_to_crash()?;
-    waits_for_room(&node).await?;
-    ensure!(node.stop().await?.success(), "it did not stop well");
+    fill_until_unready(&node).await?;
+    ensure!(node.stop().await?.success(), "the node did not stop cleanly");
     Ok(())
 }

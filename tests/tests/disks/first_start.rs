@@ -1,7 +1,8 @@
-//! A first start that is killed leaves a folder that opens, or begins again: at every write, sync and renaming on the way.
-//! The gate kills it at a few places that the seed chooses; the long tier, or `FIRST_START_SHARE=1`, at all of them.
+//! If a node is killed at any write, sync or rename of its first start, the next start opens or reinitializes the data
+//! directory. The gate tries a few crash points that the seed chooses; the long tier, or `FIRST_START_SHARE=1`, tries
+//! all.
 //!
-//! Not here: crashes of a node that was a member before (failpoints, power_cut).
+//! Crashes of a node that is already a member are tested in `failpoints` and `power_cut`.
 
 use std::time::Duration;
 
@@ -14,15 +15,15 @@ use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 
-/// The gate tries one place in this many.
+/// The gate tries one crash point in this many.
 const GATE_SHARE: u64 = 20;
 
 fn put() -> PutRequest {
     PutRequest { header: header(), key: "key".into(), value: "value".into(), ..Default::default() }
 }
 
-/// Until it serves writes.
-async fn serves(node: &NodeProcess) -> Result<()> {
+/// Waits until the node accepts a write.
+async fn await_write(node: &NodeProcess) -> Result<()> {
     wait::until("a write", HANG_TIMEOUT, || async {
         raw::kv(&node.address()).await?.put(put()).await?;
         Ok(())
@@ -32,44 +33,45 @@ async fn serves(node: &NodeProcess) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_first_start_that_is_killed_anywhere_is_begun_again_by_the_next() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let disk = BadDisk::new(&folder.path().join("disk"))?;
+    let directory = tempfile::tempdir()?;
+    let disk = BadDisk::new(&directory.path().join("disk"))?;
     let share = u32::try_from(setting("FIRST_START_SHARE", GATE_SHARE, 1))?.max(1);
-    let mut place = u32::try_from(kv_tier::seed() % u64::from(share))?;
+    let mut crash_point = u32::try_from(kv_tier::seed() % u64::from(share))?;
     loop {
-        let below = folder.path().join(place.to_string());
-        let mut node = NodeProcess::new(1, &below, &["bootstrap = true", "default_shards = 1"].map(str::to_owned))?;
+        let node_directory = directory.path().join(crash_point.to_string());
+        let mut node =
+            NodeProcess::new(1, &node_directory, &["bootstrap = true", "default_shards = 1"].map(str::to_owned))?;
         node.preload(Some(disk.library()));
-        disk.arm(Rule { fault: Fault::Dies, part: "/data/", suffix: "", skip: place, times: 1 })?;
+        disk.arm(Rule { fault: Fault::Dies, part: "/data/", suffix: "", skip: crash_point, times: 1 })?;
         node.start_to_crash()?;
         tokio::select! {
-            // That it is killed while it answers is as good.
-            served = serves(&node) => if served.is_ok() && disk.hits()? == 0 { break },
+            // A kill while the node serves the write counts as a crash point too.
+            served = await_write(&node) => if served.is_ok() && disk.hits()? == 0 { break },
             () = killed(&disk) => {}
         }
-        ensure!(node.end_within(HANG_TIMEOUT).await?.is_some(), "place {place}: it goes on");
+        ensure!(node.end_within(HANG_TIMEOUT).await?.is_some(), "crash point {crash_point}: the node did not exit");
         disk.disarm()?;
-        let begun = async {
+        let recovery = async {
             node.start().await?;
-            serves(&node).await?;
-            // Another crash: what is acknowledged stays.
+            await_write(&node).await?;
+            // The acknowledged write must survive another crash.
             node.kill().await?;
             node.start().await?;
-            wait::until("what was written", HANG_TIMEOUT, || async {
+            wait::until("the acknowledged key", HANG_TIMEOUT, || async {
                 let get = GetRequest { header: header(), key: "key".into(), read: None };
                 let found = raw::kv(&node.address()).await?.get(get).await?.into_inner().entry;
-                ensure!(found.context("it is lost")?.value == "value", "it is another");
+                ensure!(found.context("the key is lost")?.value == "value", "the key has a wrong value");
                 Ok(())
             })
             .await?;
             node.kill().await
         };
-        begun.await.with_context(|| format!("killed at place {place}"))?;
-        std::fs::remove_dir_all(&below)?;
-        place += share;
+        recovery.await.with_context(|| format!("killed at crash point {crash_point}"))?;
+        std::fs::remove_dir_all(&node_directory)?;
+        crash_point += share;
     }
-    ensure!(place > 50, "only {place} places on the way of a first start");
-    println!("a first start has some {place} places");
+    ensure!(crash_point > 50, "a first start has only {crash_point} crash points");
+    println!("a first start has about {crash_point} crash points");
     Ok(())
 }
 

@@ -1,7 +1,7 @@
-//! Flow control: while flushes are slow, large writers wait before the Raft log, and RocksDB never stops the node. A large
-//! entry on slow links is sent once.
+//! While flushes are slow, flow control delays large writers before the Raft log, and RocksDB never stops the node. A
+//! large entry on slow links is sent once.
 //!
-//! Not here: whole bulk operations on starved nodes (`pressure`); slow syncs of the log (`slow_disks`).
+//! Whole bulk operations on starved nodes are tested in `pressure`, and slow syncs of the log in `slow_disks`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use kv_tier::{HANG_TIMEOUT, choose};
 /// A flush of 2 MiB takes this long, while the writers offer many MiB per second.
 const FLUSH_DELAY: Duration = Duration::from_secs(6);
 const VALUE_BYTES: usize = 256 << 10;
-/// Far more than the memtables hold at which RocksDB stops writes.
+/// Far more data than the memtables hold when RocksDB stops writes.
 const VALUES_MAX: usize = 1024;
 const WRITERS: usize = 4;
 
@@ -58,7 +58,7 @@ impl Nodes {
     /// Waits until the sum of a metric is above zero.
     async fn await_metric(&self, name: &str) -> Result<()> {
         wait::until(name, HANG_TIMEOUT, || async {
-            ensure!(self.cluster.counted(name).await? > 0, "it is 0");
+            ensure!(self.cluster.counted(name).await? > 0, "the metric is 0");
             Ok(())
         })
         .await
@@ -73,11 +73,12 @@ impl Nodes {
     }
 }
 
-/// Returns a replica of the default keyspace that has this role. A listing omits the replicas of a node that responds late.
+/// Returns a replica of the default keyspace that has this role. Retries, because a listing omits the replicas of a
+/// node that responds late.
 async fn replica_with_role(cluster: &Cluster, role: &str) -> Result<ReplicaStatus> {
     wait::until(&format!("a {role}"), HANG_TIMEOUT, || async {
         let shard = cluster.admin().await?.shards("default").await?.pop().context("no shard")?;
-        shard.replicas.into_iter().find(|replica| replica.role == role).context("none is listed")
+        shard.replicas.into_iter().find(|replica| replica.role == role).context("no replica has this role")
     })
     .await
 }

@@ -1,9 +1,9 @@
-//! The power of a whole cluster is cut: every disk loses what was not synced, and nothing that was acknowledged is gone.
+//! When all nodes lose power at once, every disk drops its unsynced data, and no acknowledged write is lost.
 //!
-//! The disks are ext4 file systems of their own, shut down under load without their journal being written. By hand:
-//! `PROOF_POWER_CUTS=20 scripts/proof disks`.
+//! Each disk is a separate ext4 file system, which is shut down under load without flushing its journal. To run the
+//! tests manually: `PROOF_POWER_CUTS=20 scripts/proof disks`.
 //!
-//! Not here: a killed process, whose writes the kernel keeps (restart, nemesis).
+//! Killed processes, whose writes the kernel keeps, are tested in `cluster` and `storms`.
 
 use std::fs;
 use std::time::Duration;
@@ -25,13 +25,14 @@ use tokio::time::sleep;
 const GATE_CUTS: u64 = 2;
 const LONG_CUTS: u64 = 20;
 
-/// Flushes and purges all the time, so that a cut meets those too, and segments of the log that begin, go and are used again.
+/// Flushes and purges continuously, so that power cuts also hit those operations and the creation, deletion and reuse
+/// of log segments.
 fn settings() -> Settings {
     let lines = ["flush_interval = \"200ms\"", "log_entries_kept = 100", "log_cache = \"1MiB\""];
     lines.into_iter().fold(Settings::default().mains(), Settings::line)
 }
 
-/// Counters and keys written once, as fast as they are answered; fewer in the gate.
+/// Counter updates and write-once keys, at full speed in the long tier and at a lower rate in the gate.
 fn load() -> Load {
     Load { writers: choose(6, 24), pace: Duration::from_millis(choose(20, 1)), ..Load::default() }
 }
@@ -60,7 +61,8 @@ async fn cut_repeatedly(is_encrypted: bool) -> Result<()> {
         load.progress(100 + random.random_range(0..choose(300_usize, 2_000))).await?;
         if is_encrypted {
             wait::until("a key rotation", HANG_TIMEOUT, || secured::rotate_storage_keys(&client)).await?;
-            // Between 1 ms and 4 s, so that cuts hit the change of the key file as well as the rewriting of other files.
+            // Between 1 ms and 4 s, so that cuts hit the change of the key file as well as the rewriting of other
+            // files.
             sleep(Duration::from_millis(1 << random.random_range(0..=12_u32))).await;
             campaign.describe(json!({"encrypted_faults": cut}));
         }
@@ -75,7 +77,7 @@ async fn cut_repeatedly(is_encrypted: bool) -> Result<()> {
     campaign.finish()
 }
 
-/// The cut itself is proved: were fsync to do nothing, the same cut would show it.
+/// A negative control: if fsync does nothing, the same power cut must lose data visibly.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: a negative control under full load"]
 async fn a_power_cut_of_disks_that_lie_about_fsync_is_seen_to_lose_writes() -> Result<()> {
@@ -84,8 +86,8 @@ async fn a_power_cut_of_disks_that_lie_about_fsync_is_seen_to_lose_writes() -> R
         // The harness has reported the skip.
         return cluster.discard().await;
     }
-    let folder = tempfile::tempdir()?;
-    let disks = [1, 2, 3].map(|number| BadDisk::new(&folder.path().join(number.to_string())));
+    let directory = tempfile::tempdir()?;
+    let disks = [1, 2, 3].map(|number| BadDisk::new(&directory.path().join(number.to_string())));
     for (number, disk) in (1..).zip(&disks) {
         let disk = disk.as_ref().map_err(|error| anyhow::anyhow!("{error:#}"))?;
         cluster.node_mut(number).stop().await?;
@@ -101,7 +103,7 @@ async fn a_power_cut_of_disks_that_lie_about_fsync_is_seen_to_lose_writes() -> R
     }
     let seen = match cluster.start_all().await {
         Err(refused) => format!("{refused:#}"),
-        Ok(()) => format!("{:#}", load.verify().await.err().context("2000 writes that were not synced are all there")?),
+        Ok(()) => format!("{:#}", load.verify().await.err().context("all 2000 unsynced writes survived")?),
     };
     let logs: Result<Vec<String>> = cluster.nodes().map(|node| Ok(fs::read_to_string(node.log())?)).collect();
     let logs = logs?;
@@ -109,7 +111,7 @@ async fn a_power_cut_of_disks_that_lie_about_fsync_is_seen_to_lose_writes() -> R
     let seen = [seen].into_iter().chain(refusals.map(str::to_owned)).collect::<Vec<_>>().join("\n");
     println!("seen: {}", seen.lines().take(3).collect::<Vec<_>>().join("; "));
     let named = ["lost", "acknowledged", "damaged", "missing", "older copy", "broken promises"];
-    ensure!(named.iter().any(|word| seen.contains(word)), "it failed of something else: {seen}");
+    ensure!(named.iter().any(|word| seen.contains(word)), "the failure has an unrelated cause: {seen}");
     ensure!(!logs.iter().any(|log| log.contains("panicked")), "a node panicked");
     cluster.discard().await
 }

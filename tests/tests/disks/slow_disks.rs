@@ -1,6 +1,6 @@
-//! Disks on which a sync takes seconds: writes are slow, but shards keep or elect a leader, and reads do not wait.
+//! On disks where a sync takes seconds, writes are slow, but shards keep or elect a leader, and reads do not wait.
 //!
-//! Not here: disks that fail (bad_disks) or fill up (disk_full).
+//! Disks that fail are tested in `bad_disks`, and disks that fill up in `disk_full`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

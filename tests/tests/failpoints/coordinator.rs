@@ -1,4 +1,5 @@
-//! A node that coordinates transactions crashes at each step of them. Sent again to another node, each takes effect once, in all shards.
+//! The coordinator of a transaction crashes at each step of the protocol. When the client retries on another node, the
+//! transaction takes effect exactly once, in all shards.
 
 use std::time::Duration;
 
@@ -15,13 +16,13 @@ use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::recorder::Recorder;
 
-use super::table::{Provoked, chosen};
+use super::table::{Trigger, chosen};
 
-/// Whoever coordinates.
+/// The node that coordinates the transactions, and that crashes.
 const VICTIM: usize = 3;
 const OTHER: usize = 1;
 const COUNTERS: u64 = 6;
-/// Steps of the transactions before the one in which it crashes.
+/// The victim passes a failpoint fewer than this many times before it crashes there.
 const SPARED_MAX: u64 = 3;
 /// Every step of the protocol.
 const GATE_CRASHES: usize = 4;
@@ -30,16 +31,16 @@ fn counter(number: u64) -> String {
     format!("counter/{number}")
 }
 
-/// All counters, which are always the same.
+/// Reads all counters, which must be equal, and returns their value.
 async fn count(client: &Client) -> Result<u64> {
     let found = client.batch_get((0..COUNTERS).map(counter)).await?;
     let found: Vec<_> = found.into_iter().flatten().map(|entry| entry.value).collect();
-    let first = found.first().context("there are counters")?;
+    let first = found.first().context("no counter exists")?;
     ensure!(found.len() == 6 && found.iter().all(|value| value == first), "{found:?}");
     Ok(std::str::from_utf8(first)?.parse()?)
 }
 
-/// Counts on in all shards, if nobody has since.
+/// A transaction that increments all counters if they still have the value `from`.
 fn step(from: u64, sequence: u64) -> BatchWriteRequest {
     let session = Some(Session { client_id: vec![7; 16].into(), sequence, lowest_unfinished: sequence });
     let is =
@@ -53,26 +54,27 @@ fn step(from: u64, sequence: u64) -> BatchWriteRequest {
     }
 }
 
-/// Has a node count on; false if it did not live to say that it has. Numbers that were given up are not used again.
-async fn count_on(address: &str, from: u64, sequence: &mut u64) -> Result<bool> {
+/// Sends the increment to a node until it commits. Returns false if the node crashed before it responded. The sequence
+/// number of a transaction that yielded is not reused.
+async fn increment(address: &str, from: u64, sequence: &mut u64) -> Result<bool> {
     loop {
         let Ok(mut node) = raw::kv(address).await else { return Ok(false) };
         let refused = match node.batch_write(step(from, *sequence)).await {
-            Ok(answer) => {
-                ensure!(answer.get_ref().succeeded, "{answer:?}");
+            Ok(response) => {
+                ensure!(response.get_ref().succeeded, "{response:?}");
                 return Ok(true);
             }
             Err(refused) => refused,
         };
-        let told = ServiceError::from_status(&refused);
-        if let ServiceError::Yielded { .. } = told {
+        let error = ServiceError::from_status(&refused);
+        if let ServiceError::Yielded { .. } = error {
             *sequence += 1;
-        } else if matches!(told, ServiceError::Foreign { .. }) {
+        } else if matches!(error, ServiceError::Foreign { .. }) {
             return Ok(false);
         } else {
             // On a slow machine a request may reach its deadline. Its session makes it safe to send again.
-            let is_late = matches!(told, ServiceError::DeadlineExceeded { .. }) && !kv_tier::is_long();
-            ensure!(told.retry_after().is_some() || is_late, "{told}");
+            let is_late = matches!(error, ServiceError::DeadlineExceeded { .. }) && !kv_tier::is_long();
+            ensure!(error.retry_after().is_some() || is_late, "{error}");
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -86,7 +88,7 @@ async fn a_transaction_whose_coordinator_dies_takes_effect_once() -> Result<()> 
     (0..COUNTERS).fold(client.batch(), |batch, number| batch.put(counter(number), "0")).await?;
     let mut sequence = 1;
     let spared_counts = kv_tier::choose(vec![kv_tier::seed() % SPARED_MAX], (0..SPARED_MAX).collect());
-    for (name, _) in chosen(&[Provoked::Transact], GATE_CRASHES)? {
+    for (name, _) in chosen(&[Trigger::Transact], GATE_CRASHES)? {
         for &spared in &spared_counts {
             cluster.node_mut(VICTIM).kill().await?;
             cluster.node_mut(VICTIM).set_failpoints(Some(format!("{name}={spared}*off->panic")));
@@ -94,11 +96,11 @@ async fn a_transaction_whose_coordinator_dies_takes_effect_once() -> Result<()> 
             let (victim, other) = (cluster.node(VICTIM).address(), cluster.node(OTHER).address());
             let mut from = count(&client).await?;
             let ended = loop {
-                if !count_on(&victim, from, &mut sequence).await? {
-                    // The same one, wherever it was.
+                if !increment(&victim, from, &mut sequence).await? {
+                    // Retries with the same sequence number, however far the transaction got.
                     ensure!(
-                        count_on(&other, from, &mut sequence).await?,
-                        "{name}, {spared}: the other node says nothing"
+                        increment(&other, from, &mut sequence).await?,
+                        "{name}, {spared}: the other node did not respond"
                     );
                 }
                 (from, sequence) = (from + 1, sequence + 1);

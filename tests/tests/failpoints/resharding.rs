@@ -1,4 +1,4 @@
-//! A node crashes at each step of a split and of a merge. Both end all the same, and every key is in one shard.
+//! A node crashes at each step of a split and of a merge. Both still complete, and every key is in exactly one shard.
 
 use std::time::{Duration, Instant};
 
@@ -12,16 +12,16 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::recorder::Recorder;
 use kv_tests::wait;
 
-use super::table::{Provoked, chosen};
+use super::table::{Trigger, chosen};
 
-/// Whoever leads the shards and the catalog.
+/// The node that leads the shards and the catalog, and that crashes.
 const VICTIM: usize = 3;
 const KEYS: usize = 40;
 const GATE_CRASHES: usize = 2;
-const WELL_WITHIN: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Cuts the only shard, or joins the two there are. Whoever should answer may crash of it.
-async fn move_border(cluster: &Cluster) -> Result<()> {
+/// Splits the only shard, or merges the two shards. The node that handles the request may crash.
+async fn split_or_merge(cluster: &Cluster) -> Result<()> {
     let mut admin = cluster.admin().await?;
     let shards = admin.shards("default").await?;
     let shard_id = shards.first().and_then(|first| first.shard.as_ref()).context("no shard yet")?.shard_id;
@@ -34,8 +34,8 @@ async fn move_border(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-async fn nothing_is_on_its_way(cluster: &Cluster) -> Result<()> {
-    wait::until("all actions to have ended", WELL_WITHIN, || async {
+async fn await_no_running_actions(cluster: &Cluster) -> Result<()> {
+    wait::until("all actions to complete", RECOVERY_TIMEOUT, || async {
         let request = ListActionsRequest { running: true };
         let running = cluster.admin().await?.service().list_actions(request).await?.into_inner().actions;
         ensure!(running.is_empty(), "still running: {running:?}");
@@ -53,17 +53,17 @@ async fn a_split_or_merge_whose_leader_dies_ends_and_keeps_every_key() -> Result
         client.put(format!("key-{number}"), "0").await?;
     }
     let (mut acknowledged, mut read_back) = (KEYS as u64, 0);
-    for (round, (name, _)) in chosen(&[Provoked::Border], GATE_CRASHES)?.into_iter().enumerate() {
+    for (round, (name, _)) in chosen(&[Trigger::Reshard], GATE_CRASHES)?.into_iter().enumerate() {
         cluster.node_mut(VICTIM).kill().await?;
         cluster.node_mut(VICTIM).set_failpoints(Some(format!("{name}=panic")));
         cluster.node_mut(VICTIM).start_to_crash()?;
-        let last = Instant::now() + WELL_WITHIN;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         let ended = loop {
-            ensure!(Instant::now() < last, "{name}: not reached");
-            // Refused while another change is on its way, or while the node is not back yet.
+            ensure!(Instant::now() < deadline, "{name}: not reached");
+            // The request is refused while another change is running, or until the node has restarted.
             if let Ok(mut admin) = cluster.admin().await {
                 admin.lead_all(VICTIM as u64).await;
-                let _ = move_border(&cluster).await;
+                let _ = split_or_merge(&cluster).await;
             }
             if let Some(ended) = cluster.node_mut(VICTIM).end_within(Duration::from_millis(300)).await? {
                 break ended;
@@ -74,7 +74,7 @@ async fn a_split_or_merge_whose_leader_dies_ends_and_keeps_every_key() -> Result
         acknowledged += 1;
         cluster.node_mut(VICTIM).set_failpoints(None);
         cluster.node_mut(VICTIM).start().await?;
-        nothing_is_on_its_way(&cluster).await.with_context(|| format!("after {name}"))?;
+        await_no_running_actions(&cluster).await.with_context(|| format!("after {name}"))?;
         let found = client.scan().stream().try_collect::<Vec<_>>().await?;
         ensure!(found.len() == KEYS, "{name}: {} keys are left", found.len());
         for entry in &found {

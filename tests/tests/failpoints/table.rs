@@ -1,4 +1,5 @@
-//! The table of docs/testing/failpoints.md: each place, and what makes a node come to it.
+//! Parses the table in docs/testing/failpoints.md, which lists each failpoint and its trigger, and compares it with the
+//! failpoints in the code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,9 +9,9 @@ use anyhow::{Context as _, Result, ensure};
 use kv_tests::campaign::setting;
 use kv_tests::files::files_below;
 
-/// What makes a node come to a place.
+/// The activity that makes a node reach a failpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Provoked {
+pub(crate) enum Trigger {
     Start,
     Lead,
     Vote,
@@ -21,7 +22,7 @@ pub(crate) enum Provoked {
     Bootstrap,
     Join,
     Transact,
-    Border,
+    Reshard,
     /// Panics as a bug would, for chosen requests: see the module `panics`.
     Bug,
     /// Commits a Redis transaction that exceeds a log entry: see `tests/redis/test_large.py`.
@@ -35,40 +36,39 @@ fn workspace() -> PathBuf {
 }
 
 /// The table of docs/testing/failpoints.md.
-pub(crate) fn table() -> Result<BTreeMap<String, Provoked>> {
+pub(crate) fn table() -> Result<BTreeMap<String, Trigger>> {
     let text = fs::read_to_string(workspace().join("docs/testing/failpoints.md"))?;
     let mut found = BTreeMap::new();
     for row in text.lines().filter_map(|line| line.strip_prefix("| `")) {
         let (name, rest) = row.split_once("` | ").context("a name")?;
-        let provoked = match rest.split_once(" | ").context("what provokes it")?.0 {
-            "start" => Provoked::Start,
-            "lead" => Provoked::Lead,
-            "vote" => Provoked::Vote,
-            "send" => Provoked::Send,
-            "group" => Provoked::Group,
-            "stop" => Provoked::Stop,
-            "bootstrap" => Provoked::Bootstrap,
-            "join" => Provoked::Join,
-            "truncate" => Provoked::Truncate,
-            "transact" => Provoked::Transact,
-            "border" => Provoked::Border,
-            "bug" => Provoked::Bug,
-            "staged" => Provoked::Staged,
-            "bulk" => Provoked::Bulk,
-            other => anyhow::bail!("{name} is provoked by {other:?}"),
+        let trigger = match rest.split_once(" | ").context("a trigger")?.0 {
+            "start" => Trigger::Start,
+            "lead" => Trigger::Lead,
+            "vote" => Trigger::Vote,
+            "send" => Trigger::Send,
+            "group" => Trigger::Group,
+            "stop" => Trigger::Stop,
+            "bootstrap" => Trigger::Bootstrap,
+            "join" => Trigger::Join,
+            "truncate" => Trigger::Truncate,
+            "transact" => Trigger::Transact,
+            "reshard" => Trigger::Reshard,
+            "bug" => Trigger::Bug,
+            "staged" => Trigger::Staged,
+            "bulk" => Trigger::Bulk,
+            other => anyhow::bail!("{name} has the unknown trigger {other:?}"),
         };
-        ensure!(found.insert(name.to_owned(), provoked).is_none(), "{name} stands there twice");
+        ensure!(found.insert(name.to_owned(), trigger).is_none(), "{name} is listed twice");
     }
     Ok(found)
 }
 
 /// The failpoints of these kinds: all of them in the long tier, and up to `in_gate` that the seed chooses in the gate.
 /// `FAILPOINT_ONLY=log.write,data.` selects by prefix, and `FAILPOINT_SHARE=3` takes a third in either tier.
-pub(crate) fn chosen(of: &[Provoked], in_gate: usize) -> Result<Vec<(String, Provoked)>> {
+pub(crate) fn chosen(of: &[Trigger], in_gate: usize) -> Result<Vec<(String, Trigger)>> {
     let only = std::env::var("FAILPOINT_ONLY").ok();
     let is_chosen = |name: &str| only.as_deref().is_none_or(|only| only.split(',').any(|only| name.starts_with(only)));
-    let all: Vec<_> =
-        table()?.into_iter().filter(|(name, provoked)| of.contains(provoked) && is_chosen(name)).collect();
+    let all: Vec<_> = table()?.into_iter().filter(|(name, trigger)| of.contains(trigger) && is_chosen(name)).collect();
     let share = setting("FAILPOINT_SHARE", all.len().div_ceil(in_gate) as u64, 1).min(all.len() as u64).max(1);
     let from = usize::try_from(kv_tier::seed() % share)?;
     Ok(all.into_iter().skip(from).step_by(usize::try_from(share)?).collect())

@@ -1,4 +1,5 @@
-//! During an import that outruns compaction, RocksDB never stops writes, other keyspaces stay fast, and a repair starts.
+//! During an import that outruns compaction, RocksDB never stops writes, other keyspaces stay fast, and a repair
+//! starts.
 //!
 //! The long tier asserts the times, so these tests need the machine to themselves.
 
@@ -69,22 +70,22 @@ async fn load_and_repair(budget_mib: u64, data: &DataSet) -> Result<()> {
 
     let (progress, mut imported_keys) = watch::channel(0);
     let load = async {
-        let began = Instant::now();
+        let started = Instant::now();
         let import = site::import(&endpoints, KEYSPACE, data, |keys| progress.send_modify(|last| *last = keys));
         timeout(site::operation_timeout(), import).await.context("kvctl import hangs")??;
-        anyhow::Ok(began.elapsed())
+        anyhow::Ok(started.elapsed())
     };
     let repair = async {
         imported_keys.wait_for(|keys| keys * 100 >= data.keys * WIPE_AT_PERCENT).await?;
-        // The wiped node's figures are lost.
+        // Samples first, because wiping the node resets its metrics.
         observer.sample(LOST_NODE).await?;
         let peak_bytes = site.take_peak_memory()?;
         site.wipe_node().await?;
-        let began = Instant::now();
+        let started = Instant::now();
         wait_for_repair_data(&site).await?;
-        let delay = began.elapsed();
+        let delay = started.elapsed();
         site.wait_for_repair().await?;
-        anyhow::Ok((delay, began.elapsed(), peak_bytes))
+        anyhow::Ok((delay, started.elapsed(), peak_bytes))
     };
     let (load_time, (repair_delay, repair_time, peak_bytes)) = tokio::select! {
         finished = async { tokio::try_join!(load, repair) } => finished?,
@@ -122,7 +123,7 @@ async fn move_leaders_to_first_node(site: &Site) -> Result<()> {
         let mut admin = site.cluster.admin().await?;
         admin.lead_all(1).await;
         let replicas = admin.node_status().await?.replicas;
-        ensure!(replicas.iter().all(|replica| replica.role == "leader"), "its replicas are {replicas:?}");
+        ensure!(replicas.iter().all(|replica| replica.role == "leader"), "the replicas of node 1 are {replicas:?}");
         Ok(())
     })
     .await
@@ -134,7 +135,7 @@ async fn wait_for_repair_data(site: &Site) -> Result<()> {
         let metrics = site.metrics(LOST_NODE).await?;
         // A small shard is copied from its log.
         let bytes = metrics.get("kv_snapshot_received_bytes_total")? + metrics.get(LOG_BYTES)?;
-        ensure!(bytes >= REPAIR_BYTES_MIN, "it has received {bytes} bytes");
+        ensure!(bytes >= REPAIR_BYTES_MIN, "the node has received {bytes} bytes");
         Ok(())
     })
     .await
@@ -152,9 +153,9 @@ impl Observer {
     /// Writes one small key to the default keyspace at intervals. Returns only if a put fails.
     async fn keep_putting(&self, client: &Client) -> Result<Infallible> {
         loop {
-            let began = Instant::now();
+            let started = Instant::now();
             client.put("bystander", "value").await.context("a put to another keyspace")?;
-            self.slowest_put.set(self.slowest_put.get().max(began.elapsed()));
+            self.slowest_put.set(self.slowest_put.get().max(started.elapsed()));
             sleep(PUT_INTERVAL).await;
         }
     }

@@ -1,8 +1,7 @@
 //! Runs bulk operations with kvctl's defaults, measures what each costs the nodes, and verifies the data at the end.
 //!
-//! Invariants: an exceeded limit fails the test only at its end, so that one run shows the figures of all operations.
-//!
-//! Not here: the conditions under which the operations run (pressure).
+//! An exceeded limit fails the test only at its end, so that one run shows the figures of all operations. The parent
+//! module `pressure` sets up the conditions under which the operations run.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -35,21 +34,21 @@ struct Counters {
     cpu_seconds: f64,
 }
 
-/// The state when an operation began.
+/// The state at the start of an operation.
 struct Start {
     time: Instant,
     /// By process id, so that a replaced node is left out.
     nodes: BTreeMap<u32, Counters>,
 }
 
-/// What a keyspace must hold: the data from key number `first` on.
+/// The expected content of a keyspace: the data from key number `first` on.
 #[derive(Clone)]
 struct Content {
     data: DataSet,
     first: u64,
 }
 
-/// Sums over all operations. Each adds the figure of the node that had the highest.
+/// Sums over all operations. Each operation adds the highest figure of any node.
 #[derive(Default)]
 struct Totals {
     duration: Duration,

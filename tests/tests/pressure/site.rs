@@ -1,6 +1,6 @@
-//! Three nodes, and the actions and readings that all tests under pressure need.
+//! The fixture of the tests under pressure: three nodes, and the actions and measurements that all of the tests need.
 //!
-//! Not here: the limits that the readings must meet (scenario, `bulk_load`).
+//! The limits for those measurements are in `scenario` and `bulk_load`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -121,7 +121,7 @@ impl Site {
             let pid = self.pid(number)?;
             let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
             let field = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-            let field = field.with_context(|| format!("node {number} has ended"))?;
+            let field = field.with_context(|| format!("node {number} has exited"))?;
             peak = peak.max(field.trim().trim_end_matches(" kB").parse::<u64>()? << 10);
             // Resets the high-water mark: see proc_pid_clear_refs(5).
             fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
@@ -147,7 +147,7 @@ impl Site {
         self.limit_cpu(LOST_NODE)
     }
 
-    /// Waits until the wiped node is a voter of every shard, in place of its former self.
+    /// Waits until the wiped node has replaced its old node ID as a voter of every shard.
     pub(crate) async fn wait_for_repair(&self) -> Result<()> {
         poll("the new node to be a voter of every shard", operation_timeout(), || async {
             for shard in self.cluster.admin().await?.catalog().await?.shards {
@@ -164,7 +164,7 @@ impl Site {
 
 pub(crate) async fn metrics_at(http_address: &str) -> Result<Metrics> {
     let (status, page) = http::get(http_address, "/metrics").await?;
-    ensure!(status == 200, "/metrics answers {status}");
+    ensure!(status == 200, "/metrics returns {status}");
     Ok(Metrics(page))
 }
 

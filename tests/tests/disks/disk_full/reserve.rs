@@ -23,7 +23,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufStream};
 use tokio::net::TcpStream;
 
-use super::{FREE_MIN, Nodes, WITHIN, lone_node, put, served};
+use super::{FREE_MIN, Nodes, TIMEOUT, await_write, put, single_node};
 
 /// Runs a kvctl command that must succeed.
 async fn run(endpoints: &[String], line: &str) -> Result<()> {
@@ -41,7 +41,7 @@ async fn write_megabytes(keyspace: &Keyspace, count: usize) -> Result<()> {
 }
 
 async fn await_read_only(node: &NodeProcess) -> Result<()> {
-    wait::until("the node to be read-only", WITHIN, || async {
+    wait::until("the node to be read-only", TIMEOUT, || async {
         ensure!(Admin::to(&node.address()).await?.node_status().await?.read_only, "the node is writable");
         Ok(())
     })
@@ -51,7 +51,7 @@ async fn await_read_only(node: &NodeProcess) -> Result<()> {
 /// Waits until a node refuses a put, and returns the error's text.
 async fn refusal(node: &NodeProcess) -> Result<String> {
     await_read_only(node).await?;
-    wait::until("writes to be refused", WITHIN, || async {
+    wait::until("writes to be refused", TIMEOUT, || async {
         let refused = raw::refusal(raw::kv(&node.address()).await?.put(put(0, 1)).await)?;
         ensure!(refused.reason() == "READ_ONLY", "{refused:?}");
         Ok(refused.to_string())
@@ -63,7 +63,7 @@ fn directory_bytes(directory: &Path) -> Result<u64> {
     std::fs::read_dir(directory)?.map(|file| Ok(file?.metadata()?.len())).sum()
 }
 
-/// Only some 17 MiB more make the node writable.
+/// The node needs only about 17 MiB more to become writable.
 const JUST_BELOW_MINIMUM_MIB: u64 = 95;
 /// The node stays read-only even if its whole log and a few values are freed.
 const FAR_BELOW_MINIMUM_MIB: u64 = 80;
@@ -75,7 +75,7 @@ async fn fill_to_reserve(nodes: &[NodeProcess], disks: &[SmallDisk], megabytes: 
         let sizes = || -> Result<_> {
             Ok((directory_bytes(&node.data_dir().join("log"))?, directory_bytes(&node.data_dir().join("data"))?))
         };
-        wait::until("a full node to flush its data and shrink its log", WITHIN, || async {
+        wait::until("a full node to flush its data and shrink its log", TIMEOUT, || async {
             let (log, data) = sizes()?;
             let status = Admin::to(&node.address()).await?.node_status().await?;
             if !(free_mib - 2..free_mib + 2).contains(&(status.disk_free_bytes >> 20)) {
@@ -95,8 +95,8 @@ async fn fill_to_reserve(nodes: &[NodeProcess], disks: &[SmallDisk], megabytes: 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_disks_accept_deletions_backups_and_administration_and_become_writable_again() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let Some(nodes) = Nodes::start(folder.path()).await? else { return Ok(()) };
+    let directory = tempfile::tempdir()?;
+    let Some(nodes) = Nodes::start(directory.path()).await? else { return Ok(()) };
     let endpoints: Vec<_> = nodes.nodes.iter().map(NodeProcess::address).collect();
     run(&endpoints, "keyspace create logs --range --split old/2 --replicas 3").await?;
     let client = nodes.client().await?;
@@ -109,7 +109,7 @@ async fn full_disks_accept_deletions_backups_and_administration_and_become_writa
         refusal(node).await?;
     }
 
-    let files = folder.path().display();
+    let files = directory.path().display();
     // A snapshot of the large keyspace would keep its deleted values.
     run(&endpoints, &format!("export {files}/default.jsonl")).await?;
     run(&endpoints, &format!("backup create {files}/backups --only default")).await?;
@@ -124,29 +124,29 @@ async fn full_disks_accept_deletions_backups_and_administration_and_become_writa
     fill_to_reserve(&nodes.nodes, &nodes.disks, 27, JUST_BELOW_MINIMUM_MIB).await?;
     run(&endpoints, "-k logs del --prefix old/ --yes").await?;
     for node in &nodes.nodes {
-        wait::until("the deleted values to free their space", WITHIN, || async {
+        wait::until("the deleted values to free their space", TIMEOUT, || async {
             ensure!(!Admin::to(&node.address()).await?.node_status().await?.read_only, "the node is read-only");
             Ok(())
         })
         .await?;
     }
-    nodes.written("after").await?;
+    nodes.put_with_retries("after").await?;
     nodes.stop().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_values_that_share_blob_files_with_live_ones_free_their_space() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let lines = [FREE_MIN, "disk_check_interval = \"100ms\""];
-    let Some((mut node, disk)) = lone_node(folder.path(), 400, &lines).await? else { return Ok(()) };
-    let client = Client::builder().endpoints([node.address()]).timeout(WITHIN).connect().await?;
+    let Some((mut node, disk)) = single_node(directory.path(), 400, &lines).await? else { return Ok(()) };
+    let client = Client::builder().endpoints([node.address()]).timeout(TIMEOUT).connect().await?;
     let keyspace = client.keyspace("default");
     write_megabytes(&keyspace, 60).await?;
     fill_to_reserve(std::slice::from_ref(&node), std::slice::from_ref(&disk), 60, JUST_BELOW_MINIMUM_MIB).await?;
     for number in (0..60).step_by(2) {
         keyspace.delete(format!("old/{number}")).await?;
     }
-    served(&node, 1).await?;
+    await_write(&node, 1).await?;
     for number in (1..60).step_by(2) {
         ensure!(keyspace.get(format!("old/{number}")).await?.is_some_and(|entry| entry.value.len() == 1_000_000));
     }
@@ -156,11 +156,11 @@ async fn deleted_values_that_share_blob_files_with_live_ones_free_their_space() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deletions_with_retention_do_not_fill_the_disk_and_the_advice_frees_their_space() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let lines = [FREE_MIN, "disk_check_interval = \"100ms\""];
-    let Some((mut node, disk)) = lone_node(folder.path(), 400, &lines).await? else { return Ok(()) };
+    let Some((mut node, disk)) = single_node(directory.path(), 400, &lines).await? else { return Ok(()) };
     let endpoints = [node.address()];
-    let client = Client::builder().endpoints(endpoints.clone()).timeout(WITHIN).connect().await?;
+    let client = Client::builder().endpoints(endpoints.clone()).timeout(TIMEOUT).connect().await?;
     run(&endpoints, "keyspace create kept --shards 1 --retention 1h").await?;
     run(&endpoints, "keyspace create dropped --shards 1").await?;
     // Their old versions exceed the half of the reserve that they may use.
@@ -169,7 +169,7 @@ async fn deletions_with_retention_do_not_fill_the_disk_and_the_advice_frees_thei
     write_megabytes(&client.keyspace("dropped"), 25).await?;
     fill_to_reserve(std::slice::from_ref(&node), std::slice::from_ref(&disk), 85, JUST_BELOW_MINIMUM_MIB).await?;
 
-    // Whether a compaction fits between the deletions depends on how the values lie in RocksDB's files.
+    // Whether a compaction fits between the deletions depends on the layout of the values in RocksDB's files.
     let mut kv = raw::kv(&node.address()).await?;
     let mut deleted = 0;
     while deleted < count {
@@ -189,8 +189,8 @@ async fn deletions_with_retention_do_not_fill_the_disk_and_the_advice_frees_thei
     for number in deleted..count {
         client.keyspace("kept").delete(format!("old/{number}")).await?;
     }
-    served(&node, 1).await?;
-    wait::until("all old versions to be dropped", WITHIN, || async {
+    await_write(&node, 1).await?;
+    wait::until("all old versions to be dropped", TIMEOUT, || async {
         let status = Admin::to(&node.address()).await?.node_status().await?;
         let bytes: u64 = status.replicas.iter().map(|replica| replica.data_bytes).sum();
         ensure!(bytes < 30_000_000, "the replicas have {bytes} bytes");
@@ -200,27 +200,27 @@ async fn deletions_with_retention_do_not_fill_the_disk_and_the_advice_frees_thei
 
     fill_to_reserve(std::slice::from_ref(&node), std::slice::from_ref(&disk), 25, JUST_BELOW_MINIMUM_MIB).await?;
     run(&endpoints, "keyspace delete dropped --yes").await?;
-    served(&node, 2).await?;
+    await_write(&node, 2).await?;
     ensure!(!logs::contains(&node.log(), "used up its reserve")?, "the deletions filled the disk");
-    ensure!(node.stop().await?.success(), "it did not stop well");
+    ensure!(node.stop().await?.success(), "the node did not stop cleanly");
     Ok(())
 }
 
 /// The floor is 12.5 MiB, and compactions normally leave twice as much.
 #[tokio::test(flavor = "multi_thread")]
 async fn deletions_free_their_space_just_above_the_floor() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let lines = [FREE_MIN, "disk_check_interval = \"100ms\""];
-    let Some((mut node, disk)) = lone_node(folder.path(), 300, &lines).await? else { return Ok(()) };
+    let Some((mut node, disk)) = single_node(directory.path(), 300, &lines).await? else { return Ok(()) };
     let endpoints = [node.address()];
-    let client = Client::builder().endpoints(endpoints.clone()).timeout(WITHIN).connect().await?;
+    let client = Client::builder().endpoints(endpoints.clone()).timeout(TIMEOUT).connect().await?;
     write_megabytes(&client.keyspace("default"), 30).await?;
     let (nodes, disks) = (std::slice::from_ref(&node), std::slice::from_ref(&disk));
     fill_to_reserve(nodes, disks, 30, FAR_BELOW_MINIMUM_MIB).await?;
     fill_to_reserve(nodes, disks, 30, 22).await?;
 
     run(&endpoints, "del --prefix old/ --yes").await?;
-    wait::until("the deleted values to free their space", WITHIN, || async {
+    wait::until("the deleted values to free their space", TIMEOUT, || async {
         let data = directory_bytes(&node.data_dir().join("data"))?;
         ensure!(data < 4_000_000, "the data has {data} bytes");
         Ok(())
@@ -249,7 +249,7 @@ async fn far_below_a_live_minimum_redis_values_shrink_and_an_import_waits_for_it
     }
 
     let expired = client.expire("expiring", Duration::from_secs(600)).timeout(Duration::from_secs(2)).await;
-    ensure!(expired.is_err(), "a change of the expiry copied a value into the last of the reserve");
+    ensure!(expired.is_err(), "changing the expiry copied a value into the remaining reserve");
     ensure!(client.delete("expiring").await?.existed, "the key was not deleted");
 
     let (grown, popped) = tokio::join!(redis.execute(["RPUSH", "list", "c"]), redis.execute(["LPOP", "list"]));
@@ -265,21 +265,21 @@ async fn far_below_a_live_minimum_redis_values_shrink_and_an_import_waits_for_it
     ensure!(reply.as_deref() == Some("+OK"), "{reply:?}");
     ensure!(redis.execute(["DBSIZE"]).await? == Reply::Integer(0));
 
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("keys.jsonl").display().to_string();
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("keys.jsonl").display().to_string();
     std::fs::write(&file, r#"{"key": "imported", "value": "x"}"#)?;
     let arguments = ["--timeout", "5s", "import", &file];
     let mut command = kv_tests::clients::kvctl::command(&endpoints, &arguments)?;
-    let notes = folder.path().join("stderr");
-    let mut import = command.args(arguments).stdout(Stdio::null()).stderr(std::fs::File::create(&notes)?).spawn()?;
-    wait::until("the import to report that it waits", WITHIN, || async {
-        let notes = std::fs::read_to_string(&notes)?;
-        ensure!(notes.contains("waiting for disk space"), "{notes}");
+    let messages = directory.path().join("stderr");
+    let mut import = command.args(arguments).stdout(Stdio::null()).stderr(std::fs::File::create(&messages)?).spawn()?;
+    wait::until("the import to report that it waits", TIMEOUT, || async {
+        let messages = std::fs::read_to_string(&messages)?;
+        ensure!(messages.contains("waiting for disk space"), "{messages}");
         Ok(())
     })
     .await?;
     run(&endpoints, "settings reset disk_free_min").await?;
-    ensure!(tokio::time::timeout(WITHIN, import.wait()).await??.success(), "{}", std::fs::read_to_string(&notes)?);
+    ensure!(tokio::time::timeout(TIMEOUT, import.wait()).await??.success(), "{}", std::fs::read_to_string(&messages)?);
     ensure!(client.get("imported").await?.is_some(), "the key was not imported");
     cluster.finish().await
 }
