@@ -1,6 +1,7 @@
-//! `kvctl apply` against a secure node, starting from the example in docs/apply.md.
+//! `kvctl apply` is idempotent, validates the whole file before any change, cannot lock out its caller, and warns
+//! before it discards data. The tests run against a secure node, and start from the example in docs/apply.md.
 //!
-//! Not here: file formats and the planner's cases (kvctl's unit tests).
+//! The unit tests of kvctl cover file formats and the planner.
 
 use std::fs;
 use std::os::fd::AsFd as _;
@@ -176,7 +177,7 @@ async fn in_a_terminal_a_change_that_discards_data_waits_for_yes() -> Result<()>
     site.apply("keyspaces: {default: {retention: 2h}}", &[], 0).await?;
     let file = site.directory.path().join("shorter.yaml");
     fs::write(&file, "keyspaces: {default: {retention: 1h}}")?;
-    // The second run would have nothing to ask if the first had made the change.
+    // The second run would not prompt if the first had made the change.
     for (answer, code, result) in [("no\n", 1, "nothing was changed"), ("yes\n", 0, "1 change applied")] {
         let (mut keyboard, terminal) = pty_process::open()?;
         keyboard.write_all(answer.as_bytes()).await?;

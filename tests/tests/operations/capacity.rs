@@ -1,4 +1,4 @@
-//! `kvctl capacity` and its REST route report what real nodes measure, also while nodes are down.
+//! `kvctl capacity` and its REST route report the measurements of real nodes, also while nodes are down.
 
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::clients::kvctl::{expect, expect_of};

@@ -1,4 +1,4 @@
-//! The command line tool against a real cluster: answers, exit codes, and what doctor names.
+//! kvctl against a real cluster: its output, its exit codes, and the findings of `doctor`.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,7 @@ use kv_tier::limit;
 use serde_json::Value;
 use tokio::time::timeout;
 
-/// Runs a check that must pass. The check reports a node that answers slowly, so the gate waits until it passes.
+/// Runs a check that must pass. The check reports a node that responds slowly, so the gate retries it.
 async fn passes(endpoints: &[String], check: &str) -> Result<()> {
     let arguments = [check];
     eventually(&format!("kvctl {check} to pass"), || expect(endpoints, &arguments, 0)).await?;
@@ -53,17 +53,17 @@ async fn exit_codes_tell_what_went_wrong() -> Result<()> {
     cluster.finish().await
 }
 
-/// Nobody runs `scripts/dist` on a change.
+/// The gate does not run `scripts/dist`, so this test checks that kvctl accepts the script's profiling loads.
 #[tokio::test(flavor = "multi_thread")]
 async fn kvctl_knows_the_loads_that_production_builds_are_guided_by() -> Result<()> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/dist");
     let script = fs::read_to_string(script)?;
-    let (_, loads) = script.split_once("LOADS=(\n").context("there are loads")?;
-    let (loads, _) = loads.split_once("\n)").context("the loads end")?;
+    let (_, loads) = script.split_once("LOADS=(\n").context("the script has no LOADS")?;
+    let (loads, _) = loads.split_once("\n)").context("LOADS is not terminated")?;
     for load in loads.lines() {
         let words: Vec<_> = load.trim().trim_matches('"').split(' ').collect();
         let bench = words.get(2..).context("shards, seconds, load")?;
-        // It helps once it has understood what comes before.
+        // kvctl prints its help only if the preceding arguments are valid.
         expect(&[], &[&["bench"], bench, &["--help"]].concat(), 0).await.context(load.to_owned())?;
     }
     Ok(())
@@ -93,7 +93,7 @@ async fn doctor_names_a_dead_node_and_the_command_that_helps() -> Result<()> {
     eventually("doctor to name the dead node", || async {
         let found = expect(&endpoints, &["doctor"], 5).await?.stdout;
         ensure!(found.contains("node 3"), "{found}");
-        ensure!(found.contains("kv-node --data-dir"), "no command that helps: {found}");
+        ensure!(found.contains("kv-node --data-dir"), "no remedy is suggested: {found}");
         Ok(())
     })
     .await?;
@@ -107,8 +107,8 @@ async fn a_shard_that_no_node_knows_is_said_so_once_all_were_asked() -> Result<(
     let cluster = Cluster::of_three().await?;
     let endpoints = cluster.endpoints();
     // The longest timeout. If kvctl waited for it, the exit code would be 3.
-    let patient = ["--timeout", "1m", "shard", "describe", "999999"];
-    let ran = timeout(limit(Duration::from_secs(40)), expect(&endpoints, &patient, 1)).await??;
+    let arguments = ["--timeout", "1m", "shard", "describe", "999999"];
+    let ran = timeout(limit(Duration::from_secs(40)), expect(&endpoints, &arguments, 1)).await??;
     ensure!(ran.stderr.contains("999999"), "{}", ran.stderr);
     cluster.finish().await
 }
@@ -122,8 +122,8 @@ async fn a_keyspace_is_created_used_and_deleted() -> Result<()> {
     expect(&endpoints, &["-k", "users", "put", "a", "b"], 0).await?;
     expect(&endpoints, &["get", "a"], 1).await?;
     expect(&endpoints, &["keyspace", "delete", "users", "--yes"], 0).await?;
-    // Nodes learn of it one after the other.
-    wait::until("every node to know", limit(Duration::from_secs(10)), || async {
+    // The deletion reaches the nodes one after the other.
+    wait::until("every node to apply the deletion", limit(Duration::from_secs(10)), || async {
         expect(&endpoints, &["-k", "users", "get", "a"], 1).await
     })
     .await?;

@@ -1,5 +1,6 @@
-//! The guards of docs/destructive-actions.md that no other test covers. Each test tries the actions as a hurried
-//! operator would, and checks that the data is still there.
+//! Destructive actions need a permission or a confirmation, as docs/destructive-actions.md describes. These are the
+//! guards that no other test covers. Each test tries the actions as a hurried operator would, and checks that the data
+//! is still there.
 
 mod site;
 
@@ -87,8 +88,8 @@ async fn each_deletion_needs_its_permission() -> Result<()> {
             let words = site.words(line);
             let arguments: Vec<&str> = words.iter().map(String::as_str).collect();
             let variables = [("KV_TLS_CA", authority.as_str()), ("KV_TOKEN_FILE", token.as_str())];
-            let said = kvctl::expect_of(&endpoints, &variables, &arguments, 1).await?;
-            ensure!(said.contains("may not") || said.contains("NOPERM"), "{line}: {said}");
+            let output = kvctl::expect_of(&endpoints, &variables, &arguments, 1).await?;
+            ensure!(output.contains("may not") || output.contains("NOPERM"), "{line}: {output}");
         }
     }
     ensure!(site.client.get("a").await?.is_some_and(|entry| entry.value == "v"));
@@ -267,12 +268,12 @@ async fn no_command_replaces_a_file_of_secrets_or_keys() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn erasing_a_tenant_needs_its_name_again() -> Result<()> {
-    let (site, open) = tokio::try_join!(Site::secure(), Site::insecure())?;
+    let (site, insecure) = tokio::try_join!(Site::secure(), Site::insecure())?;
     for body in ["{}", r#"{"confirm": "yes"}"#] {
-        let (status, answer) = open.rest("POST", "/v1/tenants/acme/erase", body).await?;
-        ensure!(status == 400 && answer.contains("confirm"), "{body}: {status} {answer}");
+        let (status, response) = insecure.rest("POST", "/v1/tenants/acme/erase", body).await?;
+        ensure!(status == 400 && response.contains("confirm"), "{body}: {status} {response}");
     }
-    open.cluster.finish().await?;
+    insecure.cluster.finish().await?;
     for line in ["tenant create acme --encrypted", "keyspace create orders --tenant acme", "-k orders put a v"] {
         site.run(line).await?;
     }
@@ -349,9 +350,9 @@ async fn a_terminal_is_asked_before_the_local_writes_of_a_standby_are_discarded(
     let mut command = Command::new("script");
     command.args(["--quiet", "--return", "--command", &line, "/dev/null"]).env_clear().kill_on_drop(true);
     let mut running = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    let mut keyboard = running.stdin.take().context("its input is a pipe")?;
+    let mut keyboard = running.stdin.take().context("the standard input of script")?;
     keyboard.write_all(b"no\n").await?;
-    let output = timeout(HANG_TIMEOUT, running.wait_with_output()).await.context("kvctl did not ask")??;
+    let output = timeout(HANG_TIMEOUT, running.wait_with_output()).await.context("kvctl did not prompt")??;
     let screen = String::from_utf8_lossy(&output.stdout);
     ensure!(output.status.code() == Some(1) && screen.contains("local writes to orders are deleted"), "{screen}");
     standby.has("orders", "local").await?;

@@ -1,4 +1,5 @@
-//! Doctor's findings for a cluster with several faults at once, and for keyspaces with one replica.
+//! `kvctl doctor` reports several simultaneous faults, each with a remedy and without false findings. It also reports
+//! keyspaces with one replica.
 
 mod resources;
 mod webhook;
@@ -17,16 +18,16 @@ use kv_tests::files::copy_folder;
 use kv_tests::wait;
 use serde_json::Value;
 
-const WITHIN: Duration = Duration::from_secs(60);
-/// Entries of one shard; more than a follower under load may be behind, and than the log keeps.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The entries written to one shard: more than the tolerated lag of a follower under load, and more than the log keeps.
 const WRITES: usize = 1500;
 
-/// `problem subject`, to the commands that are to help; without notes, such as one on the disk of whoever runs this.
+/// Maps `problem subject` to the suggested commands. Omits notes, such as one about the disk of the test machine.
 type Findings = BTreeMap<String, Vec<String>>;
 
 async fn doctor(endpoints: &[String], code: i32) -> Result<Findings> {
     let json: Value = serde_json::from_str(&expect(endpoints, &["-o", "json", "doctor"], code).await?.stdout)?;
-    let findings = json.get("findings").and_then(Value::as_array).context("no findings in the answer")?;
+    let findings = json.get("findings").and_then(Value::as_array).context("the output has no findings")?;
     let text = |value: &Value, name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     let of = |finding: &Value| {
         let help = finding.get("help").and_then(Value::as_array).into_iter().flatten();
@@ -56,19 +57,20 @@ async fn wide_keyspace(cluster: &Cluster) -> Result<u64> {
     };
     admin.create_keyspace(request).await?;
     let shards = admin.shards("wide").await?;
-    Ok(shards.first().and_then(|listing| listing.shard.as_ref()).context("it has one shard")?.shard_id)
+    Ok(shards.first().and_then(|listing| listing.shard.as_ref()).context("the keyspace has no shard")?.shard_id)
 }
 
-/// Node 3 is away until the log it needs is gone, and comes back over a link that takes minutes for the snapshot.
+/// Keeps node 3 down until the entries that it needs are purged. After its restart, the throttled snapshot takes
+/// minutes.
 async fn leave_behind(cluster: &mut Cluster, shard: u64) -> Result<()> {
     cluster.node_mut(3).kill().await?;
     let keyspace = cluster.client().await?.keyspace("wide");
     for round in 0..WRITES {
-        // Does not compress, so that the snapshot has a size.
+        // Incompressible values keep the snapshot large.
         let noise: String = (0..64).map(|_| format!("{:016x}", rand::random::<u64>())).collect();
         keyspace.put(format!("key{round}"), noise).await?;
     }
-    wait::until("the log that node 3 needs to be purged", WITHIN, || async {
+    wait::until("the log that node 3 needs to be purged", TIMEOUT, || async {
         let listing = cluster.admin().await?.shard(shard).await?;
         let leader = listing.replicas.iter().find(|replica| replica.role == "leader").context("no leader")?;
         ensure!(leader.purged_index > 500, "purged through {}", leader.purged_index);
@@ -76,7 +78,7 @@ async fn leave_behind(cluster: &mut Cluster, shard: u64) -> Result<()> {
     })
     .await?;
     cluster.node_mut(3).start().await?;
-    wait::until("node 3 to be seen lagging", WITHIN, || async {
+    wait::until("the leader to report the lag of node 3", TIMEOUT, || async {
         let lag = lag(&cluster.admin().await?.shard(shard).await?);
         ensure!(lag.get(&3).is_some_and(|entries| *entries > 1000), "{lag:?}");
         Ok(())
@@ -84,7 +86,8 @@ async fn leave_behind(cluster: &mut Cluster, shard: u64) -> Result<()> {
     .await
 }
 
-/// Node 4 moves onto a disk of its own, which is then filled; where that is not allowed, it asks for more than there is.
+/// Moves node 4 to a separate disk and fills that disk. If mounting is not permitted, sets `disk_free_min` above the
+/// free space instead.
 async fn fill_disk(cluster: &mut Cluster) -> Result<Option<SmallDisk>> {
     cluster.node_mut(4).stop().await?;
     let (data, kept) = (cluster.node(4).data_dir(), cluster.node(4).data_dir().with_extension("kept"));
@@ -93,11 +96,11 @@ async fn fill_disk(cluster: &mut Cluster) -> Result<Option<SmallDisk>> {
     if disk.is_some() {
         copy_folder(&kept, &data)?;
     } else {
-        kv_tier::skip("the repair of a full disk needs the right to mount a tmpfs")?;
+        kv_tier::skip("the repair of a full disk needs permission to mount a tmpfs")?;
         fs::remove_dir(&data)?;
         fs::rename(&kept, &data)?;
     }
-    // Too little to take writes, enough to follow: half of it is free.
+    // Less than `disk_free_min` but more than half of it is free, so the node refuses writes but accepts log entries.
     let needed = if disk.is_some() { "60MiB" } else { "1000TiB" };
     let lines = [settings().node_lines(), vec![format!("disk_free_min = {needed:?}")]].concat();
     cluster.node(4).configure(&lines)?;
@@ -131,21 +134,21 @@ async fn a_dead_node_a_lagging_replica_and_a_full_disk_are_each_named_with_the_c
     cluster.node_mut(5).kill().await?;
 
     let all = ["node-down node 5", "replica-lagging node 3", "disk-full node 4"];
-    let found = wait::until("doctor to see what is wrong", WITHIN, || async {
+    let found = wait::until("doctor to report all faults", TIMEOUT, || async {
         let found = doctor(&endpoints, 5).await?;
         ensure!(all.iter().all(|problem| found.contains_key(*problem)), "{found:#?}");
-        // Elections and followers that catch up are named rightly, for as long as they last.
-        ensure!(found.len() == all.len(), "doctor names what is not wrong: {found:#?}");
+        // Doctor also reports elections and followers that catch up, so wait until those are over.
+        ensure!(found.len() == all.len(), "doctor reports additional problems: {found:#?}");
         Ok(found)
     })
     .await?;
     println!("{}", expect(&endpoints, &["doctor"], 5).await?.stdout);
-    let helps = |problem: &str, command: &str| {
-        let commands = found.get(problem).context("just seen")?;
+    let suggests = |problem: &str, command: &str| {
+        let commands = found.get(problem).context("the finding is missing")?;
         ensure!(commands.iter().any(|shown| shown == command), "{problem}: {commands:?} lack {command}");
         anyhow::Ok(())
     };
-    helps(
+    suggests(
         all[0],
         &format!(
             "kv-node --data-dir DIR --listen {} --http-listen {}",
@@ -153,15 +156,15 @@ async fn a_dead_node_a_lagging_replica_and_a_full_disk_are_each_named_with_the_c
             cluster.node(5).http_address()
         ),
     )?;
-    helps(all[1], &format!("kvctl shard describe {shard}"))?;
-    helps(all[2], &format!("df -h {}", cluster.node(4).data_dir().display()))?;
+    suggests(all[1], &format!("kvctl shard describe {shard}"))?;
+    suggests(all[2], &format!("df -h {}", cluster.node(4).data_dir().display()))?;
 
-    // What was repaired is not named any more; the rest still is.
+    // Doctor no longer reports the repaired faults, but still reports the remaining one.
     cluster.node_mut(5).start().await?;
     if disk.is_some() {
         fs::remove_file(cluster.node(4).data_dir().join("filler"))?;
     }
-    wait::until("doctor to name only what is left", WITHIN, || async {
+    wait::until("doctor to report only the remaining fault", TIMEOUT, || async {
         let found = doctor(&endpoints, 5).await?;
         ensure!(found.contains_key(all[1]) && !found.contains_key(all[0]), "{found:#?}");
         ensure!(disk.is_none() || !found.contains_key(all[2]), "{found:#?}");
@@ -188,7 +191,7 @@ async fn keyspaces_with_one_replica_are_reported_in_a_grown_cluster_until_either
         ensure!(!findings.iter().any(|finding| finding["problem"] == "catalog-unreadable"), "{json}");
         anyhow::Ok(findings.iter().filter(|finding| finding["problem"] == "few-replicas").cloned().collect::<Vec<_>>())
     };
-    wait::until("doctor to report both keyspaces", WITHIN, || async {
+    wait::until("doctor to report both keyspaces", TIMEOUT, || async {
         ensure!(few_replicas().await?.len() == 2);
         Ok(())
     })
@@ -196,7 +199,7 @@ async fn keyspaces_with_one_replica_are_reported_in_a_grown_cluster_until_either
     expect(&endpoints, &["keyspace", "create", "chosen", "--replicas", "1"], 0).await?;
     for (subject, remedy) in [("keyspace default", 0), ("keyspace cache", 1)] {
         // The balancer may be moving the shard.
-        wait::until("the remedy to succeed", WITHIN, || async {
+        wait::until("the remedy to succeed", TIMEOUT, || async {
             let found = few_replicas().await?;
             let finding = found.iter().find(|finding| finding["subject"] == subject).context("not reported")?;
             let command = finding["help"][remedy]["command"].as_str().context("no command")?;
@@ -209,7 +212,7 @@ async fn keyspaces_with_one_replica_are_reported_in_a_grown_cluster_until_either
         let shard = admin.shards(keyspace).await?.remove(0).shard.context("no shard")?;
         let voters = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter);
         ensure!(voters.count() == replicas, "{shard:?}");
-        wait::until("the shard to split", WITHIN, || async {
+        wait::until("the shard to split", TIMEOUT, || async {
             expect(&endpoints, &["shard", "split", &shard.shard_id.to_string(), "--at", "key"], 0).await
         })
         .await?;

@@ -1,6 +1,6 @@
-//! `kvctl explain` names what was done to a cluster.
+//! `kvctl explain` names the cause of a slow request: a follower's slow disk, or an election.
 //!
-//! Not here: spans, and the same through REST (tests/web).
+//! Spans and the REST equivalent are tested in tests/web.
 
 use std::time::Duration;
 
@@ -12,41 +12,41 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::bad_disk::{BadDisk, Fault, Rule};
 use kv_tests::wait;
 
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn explain(cluster: &Cluster, id: &str) -> Result<String> {
-    let said = expect(&cluster.endpoints(), &["explain", id], 0).await?.stdout;
-    println!("{said}");
-    Ok(said)
+    let output = expect(&cluster.endpoints(), &["explain", id], 0).await?.stdout;
+    println!("{output}");
+    Ok(output)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_delayed_disk_of_a_follower_is_named() -> Result<()> {
-    let (mut cluster, folder) =
+    let (mut cluster, directory) =
         (Cluster::start(Settings::default().shards(1).expect_crashes()).await?, tempfile::tempdir()?);
-    let disk = BadDisk::new(&folder.path().join("disk"))?;
+    let disk = BadDisk::new(&directory.path().join("disk"))?;
     cluster.node_mut(2).stop().await?;
     cluster.node_mut(2).preload(Some(disk.library()));
     cluster.restart(2).await?;
     let slow = kv_tests::clients::admin::Admin::to(&cluster.node(2).address()).await?.node_status().await?.node_id;
-    // With three, the majority does not wait for one.
+    // With all three nodes up, the quorum would not wait for the slow follower.
     cluster.node_mut(3).stop().await?;
     let client = cluster.client().await?;
-    let id = wait::until("a write that node 1 leads, without an election", WITHIN, || async {
+    let id = wait::until("a write that node 1 leads, without an election", TIMEOUT, || async {
         disk.disarm()?;
         cluster.admin().await?.lead_all(1).await;
         client.put("key", "before").await?;
         disk.arm(Rule { fault: Fault::Slow, part: "/data/log/", suffix: "", skip: 0, times: u32::MAX })?;
         let trace = Trace::new();
         trace.scope(client.put("key", "value")).await?;
-        let said = explain(&cluster, &trace.id()).await?;
-        ensure!(said.contains("on node 1") && said.contains("waiting for the disks of a majority"), "{said}");
+        let output = explain(&cluster, &trace.id()).await?;
+        ensure!(output.contains("on node 1") && output.contains("waiting for the disks of a majority"), "{output}");
         Ok(trace.id())
     })
     .await?;
     disk.disarm()?;
-    let said = explain(&cluster, &id).await?;
-    ensure!(said.contains(&format!("the disk of node {slow}, a follower, took up to")), "{said}");
+    let output = explain(&cluster, &id).await?;
+    ensure!(output.contains(&format!("the disk of node {slow}, a follower, took up to")), "{output}");
     ensure!(expect(&cluster.endpoints(), &["slow"], 0).await?.stdout.contains(&id));
     cluster.restart(3).await?;
     cluster.finish().await
@@ -56,7 +56,7 @@ async fn the_delayed_disk_of_a_follower_is_named() -> Result<()> {
 async fn an_election_is_named_with_its_winner() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().shards(1).expect_crashes()).await?;
     expect(&cluster.endpoints(), &["balance", "pause"], 0).await?;
-    wait::until("node 1 leads", WITHIN, || async {
+    wait::until("node 1 to lead", TIMEOUT, || async {
         cluster.admin().await?.lead_all(1).await;
         ensure!(cluster.admin().await?.leader(2).await? == 1);
         Ok(())
@@ -65,9 +65,9 @@ async fn an_election_is_named_with_its_winner() -> Result<()> {
     let (client, trace) = (cluster.client().await?, Trace::new());
     client.put("key", "before").await?;
     cluster.node_mut(1).kill().await?;
-    trace.scope(client.put("key", "value").timeout(WITHIN)).await?;
-    let (said, winner) = (explain(&cluster, &trace.id()).await?, cluster.admin().await?.leader(2).await?);
-    ensure!(said.contains(&format!("shard 2 held an election, which node {winner} won")), "{said}");
+    trace.scope(client.put("key", "value").timeout(TIMEOUT)).await?;
+    let (output, winner) = (explain(&cluster, &trace.id()).await?, cluster.admin().await?.leader(2).await?);
+    ensure!(output.contains(&format!("shard 2 held an election, which node {winner} won")), "{output}");
     let ran = expect(&cluster.endpoints(), &["--trace", "--timeout", "60s", "put", "key", "value"], 0).await?;
     let id = ran.stderr.trim().strip_prefix("request id: ").context("no id")?;
     ensure!(explain(&cluster, id).await?.contains(" put took "));

@@ -1,6 +1,6 @@
 //! The metrics of lock waits, caches and expiry follow the loads that they describe.
 //!
-//! Not here: the list of all metrics (`metrics_page`).
+//! `metrics_page` checks the list of all metrics.
 
 use std::time::{Duration, Instant};
 
@@ -50,7 +50,7 @@ async fn the_wait_for_a_named_lock_is_measured_once() -> Result<()> {
     const HELD: Duration = Duration::from_millis(100);
     let cluster = one_node().await?;
     let client = cluster.client().await?;
-    let began = Instant::now();
+    let started = Instant::now();
     // The two locks are in different shards.
     for name in ["a", "b"] {
         let lock = client.lock(name).ttl(HANG_TIMEOUT);
@@ -70,7 +70,7 @@ async fn the_wait_for_a_named_lock_is_measured_once() -> Result<()> {
     }
     ensure!(metric(&cluster, "kv_named_lock_wait_seconds_count", &[]).await? == 2.0);
     let waited = Duration::from_secs_f64(metric(&cluster, "kv_named_lock_wait_seconds_sum", &[]).await?);
-    ensure!((HELD..began.elapsed() + HELD).contains(&waited), "{waited:?}");
+    ensure!((HELD..started.elapsed() + HELD).contains(&waited), "{waited:?}");
     cluster.finish().await
 }
 
@@ -114,7 +114,7 @@ async fn concurrent_gets_from_disk_find_their_values_and_count_once_each() -> Re
     const KEYS: u32 = 1000;
     let mut cluster = one_node().await?;
     let client = cluster.client().await?;
-    // The keys lie in both shards, and every tenth is absent.
+    // The keys are spread over both shards, and every tenth is absent.
     let value = |number: u32| (!number.is_multiple_of(10)).then(|| format!("{number:04}").repeat(500));
     let client = &client;
     let put = |number| value(number).map(|value| async move { client.put(format!("key{number}"), value).await });

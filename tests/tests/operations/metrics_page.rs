@@ -1,6 +1,6 @@
 //! Generates the table in docs/metrics.md from a running node, and fails if the page is out of date.
 //!
-//! Not here: whether the metrics have the right values (`endpoints`).
+//! The values of the metrics are tested in `endpoints` and `metric_values`.
 
 use std::fs;
 
@@ -24,7 +24,7 @@ async fn the_manual_lists_every_metric_of_a_node() -> Result<()> {
     let page = fs::read_to_string(PAGE)?;
     let (introduction, rest) = page.split_once(BEGIN).context("the page lacks the table's start")?;
     let (listed, conditional) = rest.split_once(END).context("the page lacks the table's end")?;
-    // Metrics that come and go are described after the generated table.
+    // Metrics that exist only at times are described after the generated table.
     let rows: String =
         metrics.table_rows().filter(|(name, _)| !conditional.contains(name)).map(|(_, row)| row).collect();
     if std::env::var_os("WRITE_DOCS").is_some() {

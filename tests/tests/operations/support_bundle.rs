@@ -1,4 +1,5 @@
-//! The support bundles of kvctl and the console, from a secure cluster with a node down.
+//! The support bundles of kvctl and the console describe a secure cluster with a node down, and contain no secret, key
+//! or value.
 
 use std::fs;
 
@@ -14,7 +15,7 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// The beginning of every key, value and password. Its length is a multiple of three, so its Base64 is a prefix too.
+/// The prefix of every key, value and password. Its length is a multiple of three, so its Base64 is a prefix too.
 const PRIVATE: &str = "confidential";
 
 const ROUTE: &str = "/console/bundle.json";

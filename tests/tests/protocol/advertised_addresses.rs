@@ -1,6 +1,7 @@
-//! Nodes whose advertised address leads nowhere from where they or their clients are, as in containers and behind NAT.
+//! A single node serves requests although neither it nor its clients can reach its advertised address, as in containers
+//! and behind NAT.
 //!
-//! Not here: clients that reach no advertised address of several nodes (kv-client, tests/addresses).
+//! kv-client's tests/addresses covers clients that reach no advertised address of a cluster with several nodes.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use kv_tier::{HANG_TIMEOUT, limit};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_serves_though_nobody_here_reaches_the_address_it_advertises() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = NodeProcess::new(1, folder.path(), &[])?;
+    let directory = tempfile::tempdir()?;
+    let mut node = NodeProcess::new(1, directory.path(), &[])?;
     node.advertise("kv-1.not-of-this-network..invalid:7001".to_owned());
     node.configure(&["bootstrap = true".to_owned()])?;
     for start in ["first", "second"] {

@@ -1,4 +1,4 @@
-//! What a request at fault gets: its gRPC code, one reason, the fields at fault, and nothing changed.
+//! An invalid request changes nothing. Its error has the right gRPC code, one reason and the invalid fields.
 
 use std::future::Future;
 
@@ -25,11 +25,11 @@ use tonic::transport::Channel;
 
 type Kv = KvServiceClient<Channel>;
 
-/// A value that stands throughout and must not change.
+/// A key and value that exist throughout each test and must not change.
 const WITNESS: &[u8] = b"witness";
 
-/// Runs `look` on a fresh node, then sees that the witness and the number of keys are as before.
-async fn on_a_node<F, Fut>(look: F) -> Result<()>
+/// Runs `scenario` on a new node, and then checks that the witness is still the only key.
+async fn on_a_node<F, Fut>(scenario: F) -> Result<()>
 where
     F: FnOnce(Cluster, Kv) -> Fut,
     Fut: Future<Output = Result<Cluster>>,
@@ -37,7 +37,7 @@ where
     let cluster = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
     let mut kv = raw::kv(&cluster.node(1).address()).await?;
     kv.put(PutRequest { header: header(), key: WITNESS.into(), value: WITNESS.into(), ..Default::default() }).await?;
-    let cluster = look(cluster, kv.clone()).await?;
+    let cluster = scenario(cluster, kv.clone()).await?;
     let scan = ScanRequest { header: header(), page_size: 100, ..ScanRequest::default() };
     let mut found = Vec::new();
     let mut cursor = Bytes::new();
@@ -49,7 +49,7 @@ where
             break;
         }
     }
-    ensure!(found == [Bytes::from_static(WITNESS)], "something changed: {found:?}");
+    ensure!(found == [Bytes::from_static(WITNESS)], "the keys have changed: {found:?}");
     cluster.finish().await
 }
 
@@ -85,9 +85,9 @@ fn scan(change: impl FnOnce(&mut ScanRequest)) -> ScanRequest {
     request
 }
 
-/// INVALID_ARGUMENT, INVALID_REQUEST, and a violation of this field.
-fn expect_invalid<T: std::fmt::Debug>(answer: Result<tonic::Response<T>, tonic::Status>, field: &str) -> Result<()> {
-    let error = refusal(answer).with_context(|| format!("for field {field}"))?;
+/// Expects `INVALID_ARGUMENT` with the reason `INVALID_REQUEST` and a violation of `field`.
+fn expect_invalid<T: std::fmt::Debug>(result: Result<tonic::Response<T>, tonic::Status>, field: &str) -> Result<()> {
+    let error = refusal(result).with_context(|| format!("for field {field}"))?;
     ensure!(error.code() == Code::InvalidArgument, "{field}: code {:?} of {error:?}", error.code());
     let ServiceError::Invalid { violations } = &error else { anyhow::bail!("{field}: {error:?}") };
     let named = violations.iter().any(|violation| violation.field == field && !violation.description.is_empty());
@@ -96,13 +96,13 @@ fn expect_invalid<T: std::fmt::Debug>(answer: Result<tonic::Response<T>, tonic::
     Ok(())
 }
 
-/// Exactly this code and reason, and not applied.
+/// Expects exactly this code and reason, and the outcome "not applied".
 fn expect<T: std::fmt::Debug>(
-    answer: Result<tonic::Response<T>, tonic::Status>,
+    result: Result<tonic::Response<T>, tonic::Status>,
     code: Code,
     reason: &str,
 ) -> Result<ServiceError> {
-    let error = refusal(answer).with_context(|| format!("for reason {reason}"))?;
+    let error = refusal(result).with_context(|| format!("for reason {reason}"))?;
     ensure!(error.code() == code && error.reason() == reason, "{reason} ({code:?}) expected, got {error:?}");
     ensure!(error.outcome() == Outcome::NotApplied, "{reason}: outcome {}", error.outcome());
     Ok(error)
@@ -138,10 +138,10 @@ async fn batches_over_a_limit_are_refused_whole() -> Result<()> {
         expect_invalid(kv.batch_write(batch(vec![operation(Bytes::new(), value(1))])).await, "operations[0].put.key")?;
         let keys = vec![Bytes::from_static(b"{t}"); BATCH_OPERATIONS_MAX + 1];
         expect_invalid(kv.batch_get(BatchGetRequest { header: header(), keys, read: None }).await, "keys")?;
-        // With two shards, these slots lie on either side.
+        // With two shards, these keys are in different shards.
         let keys = vec!["foo".into(), "bar".into()];
-        let apart = BatchGetRequest { header: header(), keys, read: None };
-        expect(kv.batch_get(apart).await, Code::InvalidArgument, "CROSS_SHARD")?;
+        let cross_shard = BatchGetRequest { header: header(), keys, read: None };
+        expect(kv.batch_get(cross_shard).await, Code::InvalidArgument, "CROSS_SHARD")?;
         Ok(cluster)
     })
     .await
@@ -170,9 +170,9 @@ async fn unknown_names_are_not_found() -> Result<()> {
 async fn keyspaces_at_fault_are_not_created() -> Result<()> {
     on_a_node(|cluster, kv| async move {
         let mut admin = cluster.admin().await?;
-        let sound = admin_pb::CreateKeyspaceRequest { name: "sound".to_owned(), replicas: 1, ..Default::default() };
+        let valid = admin_pb::CreateKeyspaceRequest { name: "sound".to_owned(), replicas: 1, ..Default::default() };
         let mut refused = async |change: fn(&mut admin_pb::CreateKeyspaceRequest), field: &str| {
-            let mut request = sound.clone();
+            let mut request = valid.clone();
             change(&mut request);
             expect_invalid(admin.service().create_keyspace(request).await, field)
         };
@@ -223,7 +223,7 @@ async fn page_sizes_and_cursors_at_fault_are_refused() -> Result<()> {
             kv.put(put(Bytes::from(format!("c{n}")), value(1))).await?;
         }
         let page = kv.scan(scan(|request| (request.page_size, request.prefix) = (1, "c".into()))).await?.into_inner();
-        ensure!(!page.cursor.is_empty(), "a cursor to go on with");
+        ensure!(!page.cursor.is_empty(), "the page has no cursor");
         let other = scan(|request| (request.cursor, request.prefix) = (page.cursor.clone(), "d".into()));
         expect(kv.scan(other).await, Code::InvalidArgument, "CURSOR_MISMATCH")?;
         for n in 0..4 {
@@ -254,7 +254,7 @@ async fn a_deadline_is_needed_and_bounded() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_grpc_timeout_that_is_over_is_named_as_such() -> Result<()> {
     on_a_node(|cluster, _| async move {
-        // A client library gives up by itself before the node can answer.
+        // Uses bare HTTP/2, because a client library would time out before the node can respond.
         let mut bare = Bare::connect(&cluster.node(1).address(), 64 << 10).await?;
         let get = GetRequest { header: None, key: WITNESS.into(), read: None };
         for timeout in ["0S", "1n", "1u", "1m"] {
@@ -276,8 +276,8 @@ async fn a_deadline_that_passes_on_the_way_is_named_and_its_outcome_is_true() ->
     let mut kv = raw::kv(&cluster.node(1).address()).await?;
     let name = |n: u64| Bytes::from(format!("hasty{n}"));
     let call = |n| {
-        let hasty = RequestHeader { timeout_ms: 1, ..header().unwrap_or_default() };
-        let put = PutRequest { header: Some(hasty), key: name(n), value: value(4096), ..Default::default() };
+        let short_deadline = RequestHeader { timeout_ms: 1, ..header().unwrap_or_default() };
+        let put = PutRequest { header: Some(short_deadline), key: name(n), value: value(4096), ..Default::default() };
         PipelineCall { id: n, request: Some(pipeline_call::Request::Put(put)) }
     };
     let calls = (0..500).map(call).collect();
@@ -285,7 +285,7 @@ async fn a_deadline_that_passes_on_the_way_is_named_and_its_outcome_is_true() ->
     let mut outcomes = std::collections::BTreeMap::new();
     while let Some(message) = replies.message().await? {
         for reply in message.replies {
-            let response = reply.response.context("a reply says something")?;
+            let response = reply.response.context("the reply is empty")?;
             let outcome = if let pipeline_reply::Response::Failure(failure) = response {
                 let error = ServiceError::from_failure(failure);
                 ensure!(error.reason() == "DEADLINE_EXCEEDED", "{error:?}");
@@ -296,18 +296,20 @@ async fn a_deadline_that_passes_on_the_way_is_named_and_its_outcome_is_true() ->
             outcomes.insert(reply.id, outcome);
         }
     }
-    ensure!(outcomes.len() == 500, "{} of 500 were answered", outcomes.len());
+    ensure!(outcomes.len() == 500, "{} of 500 got a reply", outcomes.len());
     for (n, outcome) in &outcomes {
         let found = kv.get(GetRequest { header: header(), key: name(*n), read: None }).await?.into_inner().entry;
         match outcome {
-            None => ensure!(found.is_some(), "acknowledged write {n} is not there"),
-            Some(Outcome::NotApplied) => ensure!(found.is_none(), "write {n} is there, though it was not applied"),
+            None => ensure!(found.is_some(), "acknowledged write {n} is missing"),
+            Some(Outcome::NotApplied) => {
+                ensure!(found.is_none(), "write {n} exists although it was reported as not applied")
+            }
             Some(Outcome::Unknown) => {}
         }
     }
     let count = |wanted: Option<Outcome>| outcomes.values().filter(|outcome| **outcome == wanted).count();
-    let (late, open) = (count(Some(Outcome::NotApplied)), count(Some(Outcome::Unknown)));
-    println!("of 500 puts with a millisecond each: {} done, {late} not applied, {open} unknown", count(None));
+    let (not_applied, unknown) = (count(Some(Outcome::NotApplied)), count(Some(Outcome::Unknown)));
+    println!("of 500 puts with a millisecond each: {} done, {not_applied} not applied, {unknown} unknown", count(None));
     cluster.finish().await
 }
 
@@ -343,7 +345,7 @@ async fn the_catalog_cannot_be_written_as_data() -> Result<()> {
 async fn a_message_over_the_limit_is_refused_by_the_server() -> Result<()> {
     on_a_node(|cluster, mut kv| async move {
         let error = refusal(kv.put(put(key(1), value(MESSAGE_BYTES_MAX + 1))).await)?;
-        ensure!(is_of_request(&error), "{error:?}");
+        ensure!(is_decoding_error(&error), "{error:?}");
         Ok(cluster)
     })
     .await
@@ -353,10 +355,10 @@ async fn a_message_over_the_limit_is_refused_by_the_server() -> Result<()> {
 async fn malformed_protobuf_is_refused_by_the_server() -> Result<()> {
     on_a_node(|cluster, kv| async move {
         let channel = raw::channel(&cluster.node(1).address()).await?;
-        // Field 2 (the key) of length 200, of which one byte follows; and a keyspace name that is no UTF-8.
+        // Field 2 (the key) of length 200, of which one byte follows; and a keyspace name that is not UTF-8.
         for bytes in [&[0x12, 200, 1, b'x'][..], &[0x0a, 4, 0x12, 2, 0xff, 0xfe][..]] {
             let error = refusal(raw_call(channel.clone(), "/kv.v1.KvService/Put", bytes.into()).await)?;
-            ensure!(is_of_request(&error), "{error:?}");
+            ensure!(is_decoding_error(&error), "{error:?}");
         }
         drop(kv);
         Ok(cluster)
@@ -364,8 +366,8 @@ async fn malformed_protobuf_is_refused_by_the_server() -> Result<()> {
     .await
 }
 
-/// What the decoder refuses: one violation, of the whole request, whatever the library calls it.
-fn is_of_request(error: &ServiceError) -> bool {
+/// Whether the error is a decoding failure: one violation of the whole request, with any description.
+fn is_decoding_error(error: &ServiceError) -> bool {
     matches!(error, ServiceError::Invalid { violations }
         if matches!(&violations[..], [only] if only.field == "request" && !only.description.is_empty()))
 }
@@ -386,7 +388,7 @@ async fn an_administrative_call_that_is_malformed_too_large_or_unknown_is_refuse
         // A name of length 200, of which one byte follows.
         for bytes in [Bytes::from_static(&[0x0a, 200, 1, b'x']), vec![0; MESSAGE_BYTES_MAX + 1].into()] {
             let error = refusal(raw_call(channel.clone(), create, bytes).await)?;
-            ensure!(is_of_request(&error), "{error:?}");
+            ensure!(is_decoding_error(&error), "{error:?}");
         }
         // During an upgrade, nodes recognise an older build by this code.
         let unknown = raw_call(channel, "/kv.admin.v1.AdminService/Nothing", Bytes::new()).await;
@@ -413,13 +415,13 @@ async fn one_call_at_fault_on_a_pipeline_leaves_the_others_alone() -> Result<()>
             seen.extend(message.replies.into_iter().map(|reply| (reply.id, reply.response)));
         }
         for id in [1, 4] {
-            let answer = seen.get(&id).cloned().flatten();
-            ensure!(matches!(answer, Some(pipeline_reply::Response::Get(_))), "call {id}: {answer:?}");
+            let result = seen.get(&id).cloned().flatten();
+            ensure!(matches!(result, Some(pipeline_reply::Response::Get(_))), "call {id}: {result:?}");
         }
         for id in [2, 3] {
-            let answer = seen.get(&id).cloned().flatten();
-            let Some(pipeline_reply::Response::Failure(failure)) = answer else {
-                anyhow::bail!("call {id}: {answer:?}")
+            let result = seen.get(&id).cloned().flatten();
+            let Some(pipeline_reply::Response::Failure(failure)) = result else {
+                anyhow::bail!("call {id}: {result:?}")
             };
             let error = ServiceError::from_failure(failure);
             ensure!(error.reason() == "INVALID_REQUEST", "call {id}: {error:?}");

@@ -1,4 +1,5 @@
-//! Many well-behaved connections: their memory, the listen backlog, and simultaneous logins.
+//! A node handles many well-behaved connections: idle ones hold no buffers, a burst waits in the listen backlog, and
+//! hundreds of clients can log in at once.
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;

@@ -1,6 +1,7 @@
 //! No number from a client causes a panic, neither in its request nor later as part of a catalog record.
 //!
-//! Not here: Redis arguments (tests/redis/test_extreme_numbers.py); the errors for invalid requests (bad_input).
+//! Redis arguments are tested in tests/redis/test_extreme_numbers.py, and the errors for invalid requests in
+//! `bad_input`.
 
 mod schema;
 
@@ -31,8 +32,8 @@ use self::schema::Schema;
 const GATE_NUMBERS: &[u64] = &[0, i32::MAX as u64, i64::MAX as u64, u64::MAX];
 const LONG_NUMBERS: &[u64] = &[0, i32::MAX as u64, 1 << 31, 1 << 48, i64::MAX as u64, 1 << 63, u64::MAX - 1, u64::MAX];
 
-/// Valid requests, so that a changed field is not refused for another reason. `H` is a header and `S` a session; `#` is a number that
-/// no other request has. Methods that are not listed start from an empty request.
+/// Valid requests, so that a changed field is not refused for another reason. `H` is a header and `S` a session; `#` is
+/// a number that no other request has. Methods that are not listed start from an empty request.
 const REQUESTS: &[(&str, &str)] = &[
     ("Get", "H key=k"),
     ("Get", "H key=k read.consistency=3"),
@@ -122,7 +123,7 @@ async fn extreme_durations_and_commit_timestamps_are_refused_or_served() -> Resu
     cluster.finish_storm().await
 }
 
-/// Sends each number in each numeric field of each method that is for clients.
+/// Sends each number in each numeric field of each client method.
 async fn grpc_fields(cluster: &Cluster) -> Result<()> {
     let schema = Schema::load()?;
     let channel = raw::channel(&cluster.node(1).address()).await?;
@@ -201,7 +202,7 @@ async fn rest_parameters(cluster: &Cluster) -> Result<()> {
     ensure_no_panic(cluster, "the REST requests")
 }
 
-/// Reads no further, because a watch does not end.
+/// Reads only the status line, because the body of a watch never ends.
 async fn status_line(address: &str, method: &str, target: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(format!("{method} {target} HTTP/1.1\r\nHost: {address}\r\n\r\n").as_bytes()).await?;
@@ -264,7 +265,7 @@ async fn catalog_records_with_extreme_values_cause_no_panic_before_or_after_a_re
     cluster.finish_storm().await
 }
 
-/// Has every node apply and show the records.
+/// Makes every node apply and display the records.
 async fn use_records(cluster: &Cluster, schema: &Schema) -> Result<()> {
     let put = schema.client_methods().find(|method| method.name() == "Put").context("Put")?;
     for node in cluster.nodes() {

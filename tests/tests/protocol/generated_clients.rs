@@ -1,5 +1,6 @@
-//! What a client gets that is generated from the schema and told nothing more: answers that its library takes, whatever is
-//! stored, and refusals that say what to do.
+//! A client that is generated from the schema works with its default settings: every response fits the library's size
+//! limit regardless of the stored data, and errors state the remedy. The Python examples of docs/clients.md run as
+//! documented.
 
 mod scans;
 
@@ -25,10 +26,10 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::servers::node::NodeProcess;
 use tonic::transport::Channel;
 
-/// With the limits that its library has by itself.
+/// A client with the default limits of its library.
 type Kv = KvServiceClient<Channel>;
 
-/// More than one answer holds, of entries as large as they may be.
+/// The number of maximum-size entries: more than one response can hold.
 const LARGEST: usize = CLIENT_BYTES_MAX / VALUE_BYTES_MAX + 2;
 
 fn largest(number: usize) -> Bytes {
@@ -60,13 +61,13 @@ async fn by_pages(kv: &mut Kv) -> Result<Vec<Bytes>> {
 async fn by_stream(kv: &mut Kv) -> Result<Vec<Bytes>> {
     let mut pages = kv.scan_stream(ScanStreamRequest { scan: Some(scan()?), limit: 0 }).await?.into_inner();
     let mut found = Vec::new();
-    while let Some(answer) = pages.message().await.context("a streamed page")? {
-        found.extend(keys(&answer.page.unwrap_or_default().entries));
+    while let Some(response) = pages.message().await.context("a streamed page")? {
+        found.extend(keys(&response.page.unwrap_or_default().entries));
     }
     Ok(found)
 }
 
-/// All of them, and a page, asked for at once.
+/// Requests all keys and one scan page in a single pipeline message.
 async fn by_pipeline(kv: &mut Kv, wanted: &BTreeSet<Bytes>) -> Result<BTreeSet<Bytes>> {
     let get = |key: &Bytes| pipeline_call::Request::Get(GetRequest { header: header(), key: key.clone(), read: None });
     let requests = wanted.iter().map(get).chain([pipeline_call::Request::Scan(scan()?)]);
@@ -101,7 +102,7 @@ async fn every_answer_is_one_that_a_client_takes_by_default() -> Result<()> {
     let ServiceError::Invalid { violations } = &error else { bail!("{error:?}") };
     ensure!(violations.iter().all(|found| found.field == "keys" && found.description.contains("ask for fewer")));
 
-    // Keys weigh as much as values do.
+    // Keys count towards the response limit just as values do.
     let client = cluster.client().await?;
     let long: Vec<Bytes> = (1000..1000 + ANSWER_BYTES_MAX / KEY_BYTES_MAX + 100).map(largest).collect();
     long.iter().fold(client.batch(), |batch, key| batch.put(key.clone(), "v")).await?;
@@ -117,35 +118,35 @@ async fn every_answer_is_one_that_a_client_takes_by_default() -> Result<()> {
         );
     }
     ensure!(by_pipeline(&mut kv, &wanted).await? == wanted, "a key is missing");
-    // kv-client asks in parts by itself.
+    // kv-client splits a large batch automatically.
     let all = client.batch_get(wanted.iter().cloned()).await?;
     ensure!(all.len() == wanted.len() && all.iter().all(Option::is_some), "a key is missing");
     cluster.finish().await
 }
 
-/// The programs for Python in docs/clients.md, in their order.
+/// The Python programs in docs/clients.md, in order.
 fn programs() -> Result<Vec<String>> {
     let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/clients.md"))?;
-    let begun = page.split("```python\n").skip(1);
-    Ok(begun.filter_map(|program| Some(program.split("```").next()?.to_owned())).collect())
+    let blocks = page.split("```python\n").skip(1);
+    Ok(blocks.filter_map(|program| Some(program.split("```").next()?.to_owned())).collect())
 }
 
-/// The client of the official library, which asks by the older protocol.
+/// The reflection client of the official library, which uses v1alpha.
 const REFLECTION: &str = "
 import grpc, sys
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 print(*ProtoReflectionDescriptorDatabase(grpc.insecure_channel(sys.argv[1])).get_services())
 ";
 
-/// What the page says of a list in one channel, with this cluster's addresses.
-fn with_a_list(program: &str, addresses: &[String]) -> String {
-    let ask = "
+/// Completes the page's example of one channel with several addresses, using this cluster's addresses.
+fn with_addresses(program: &str, addresses: &[String]) -> String {
+    let read_key = "
 from kv.v1 import kv_pb2 as kv, kv_pb2_grpc
 found = kv_pb2_grpc.KvServiceStub(channel).Get(kv.GetRequest(key=b'user:1'), timeout=60)
 print(found.entry.value.decode())
 ";
     let program = program.replace("10.0.0.1:7001,10.0.0.2:7001", &addresses.join(","));
-    format!("import grpc\n{program}{ask}")
+    format!("import grpc\n{program}{read_key}")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,7 +158,7 @@ async fn the_programs_that_the_docs_show_do_what_they_say() -> Result<()> {
     };
     let mut cluster = Cluster::of_three().await?;
     cluster.voters(3).await?;
-    // The first one that the example asks.
+    // Node 1 is the first endpoint that the example tries.
     cluster.node_mut(1).kill().await?;
     if !kv_tier::is_long() {
         // A scan waits until every shard has a leader again, which may take longer here than the example waits.
@@ -168,10 +169,10 @@ async fn the_programs_that_the_docs_show_do_what_they_say() -> Result<()> {
     ensure!(printed == "renamed\nuser:1 Ada Lovelace\n", "{printed}");
     let printed = python.run(&format!("{example}{together}"), &endpoints).await?;
     ensure!(printed.ends_with("\nbooked\nqueued\nit was of user:1\n"), "{printed}");
-    let living = endpoints.get(1..).context("two are left")?;
-    let printed = python.run(&with_a_list(list, living), &[]).await?;
+    let running = endpoints.get(1..).context("two running nodes")?;
+    let printed = python.run(&with_addresses(list, running), &[]).await?;
     ensure!(printed == "Ada Lovelace\n", "{printed}");
-    let services = python.run(REFLECTION, living).await?;
+    let services = python.run(REFLECTION, running).await?;
     ensure!(services.contains("kv.v1.KvService") && services.contains("kv.admin.v1.AdminService"), "{services}");
     cluster.restart(1).await?;
     cluster.finish().await

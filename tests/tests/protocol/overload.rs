@@ -1,4 +1,5 @@
-//! Clients that vanish, stall or never speak: the node's memory stays bounded and others are served.
+//! When clients disconnect abruptly, stop reading, stay silent or send oversized messages, the node's memory stays
+//! bounded and other clients are served.
 
 use std::time::Duration;
 
@@ -23,11 +24,11 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// The preface and an empty SETTINGS frame: a client that then says no more.
+/// The HTTP/2 preface and an empty SETTINGS frame, after which the client sends nothing.
 const HALF_OPEN: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00";
 
 const CLIENTS: usize = 1000;
-/// More than this is kept per vanished client: buffers of a whole message, not bookkeeping.
+/// Larger growth means that the node keeps whole message buffers for each disconnected client, not only bookkeeping.
 const GROWTH_MAX: u64 = 128 << 20;
 
 fn put(key: String, value: Bytes) -> PutRequest {
@@ -43,7 +44,7 @@ async fn a_thousand_clients_that_vanish_or_stay_silent_leave_memory_bounded() ->
     kv.put(put("key".to_owned(), Bytes::from_static(b"value"))).await?;
     let before = cluster.node(1).resident_bytes()?;
 
-    // Half of them connect and stay silent, half begin HTTP/2 and then say no more.
+    // Half of the clients send nothing, and the other half send only the HTTP/2 preface.
     let mut silent = Vec::new();
     for n in 0..CLIENTS {
         let Ok(mut stream) = TcpStream::connect(&address).await else { continue };
@@ -55,13 +56,13 @@ async fn a_thousand_clients_that_vanish_or_stay_silent_leave_memory_bounded() ->
     ensure!(silent.len() > CLIENTS / 2, "only {} of {CLIENTS} could connect", silent.len());
     kv.put(put("during".to_owned(), Bytes::from_static(b"value"))).await.context("a write beside silent clients")?;
 
-    // As many vanish with a request on its way.
+    // The same number of clients disconnect with a request in flight.
     for _ in 0..CLIENTS / 50 {
-        join_all((0..50).map(|_| vanish(&address))).await;
+        join_all((0..50).map(|_| send_and_disconnect(&address))).await;
     }
     let grown = cluster.node(1).resident_bytes()?.saturating_sub(before);
-    println!("{} silent and {CLIENTS} vanished clients: {} KiB more", silent.len(), grown >> 10);
-    ensure!(grown < GROWTH_MAX, "{grown} bytes more");
+    println!("{} silent and {CLIENTS} disconnected clients: {} KiB more", silent.len(), grown >> 10);
+    ensure!(grown < GROWTH_MAX, "memory grew by {grown} bytes");
 
     drop(silent);
     wait::until("a new client to be served", limit(Duration::from_secs(30)), || async {
@@ -73,15 +74,15 @@ async fn a_thousand_clients_that_vanish_or_stay_silent_leave_memory_bounded() ->
     cluster.finish().await
 }
 
-/// Sends a pipeline of requests and hangs up without reading. Whether it even connects does not matter.
-async fn vanish(address: &str) {
+/// Sends a pipeline of requests and disconnects without reading. A failure to connect is ignored.
+async fn send_and_disconnect(address: &str) {
     let Ok(mut kv) = raw::kv(address).await else { return };
     let get = |id| PipelineCall {
         id,
         request: Some(pipeline_call::Request::Get(GetRequest { header: header(), key: "key".into(), read: None })),
     };
     let requests = tokio_stream::iter([PipelineRequest { calls: (1..=20).map(get).collect() }]);
-    // The answer is dropped as soon as it begins, and with it the connection.
+    // The response is dropped as soon as it starts, which closes the connection.
     let _ = kv.pipeline(requests).await;
 }
 
@@ -104,17 +105,17 @@ async fn readers_that_do_not_read_leave_memory_bounded() -> Result<()> {
     let grown = cluster.node(1).resident_bytes()?.saturating_sub(before);
     println!("{} stalled scans of 16 MiB each: {} KiB more", stalled.len(), grown >> 10);
     // Without pacing all of them would hold 800 MiB.
-    ensure!(grown < 2 * GROWTH_MAX, "{grown} bytes more");
+    ensure!(grown < 2 * GROWTH_MAX, "memory grew by {grown} bytes");
     drop(stalled);
     cluster.finish().await
 }
 
-/// Gets that ask for four mebibytes each and make no room for them: 800 MiB, if all were made.
+/// The number of batch gets of 4 MiB each that have no flow-control window: 800 MiB if the node built all responses.
 const UNREAD: usize = 200;
-/// A node that needs their room drops unread answers within a minute.
-const DROPPED_WITHIN: Duration = Duration::from_secs(75);
+/// A node that needs the memory drops unread responses within a minute.
+const DROP_TIMEOUT: Duration = Duration::from_secs(75);
 
-#[ignore = "long tier: waits up to a minute for the node to drop unread answers"]
+#[ignore = "long tier: waits up to a minute for the node to drop unread responses"]
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_that_nobody_reads_are_bounded_keep_no_write_out_and_are_dropped() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1).expect("dropped unread responses")).await?;
@@ -134,7 +135,7 @@ async fn answers_that_nobody_reads_are_bounded_keep_no_write_out_and_are_dropped
     let before = cluster.node(1).resident_bytes()?;
 
     let (mut unread, mut refused) = (Vec::new(), 0);
-    // Four connections, so that it is the node's budget and not one connection's that bounds them.
+    // Uses four connections, so that the node's budget limits the responses, not the budget of one connection.
     let mut connections = Vec::new();
     for _ in 0..4 {
         connections.push(Bare::connect(&address, 0).await?);
@@ -145,23 +146,25 @@ async fn answers_that_nobody_reads_are_bounded_keep_no_write_out_and_are_dropped
             match bare::status(response.headers()) {
                 None => unread.push(response),
                 Some(ServiceError::Overloaded { .. }) => refused += 1,
-                Some(other) => bail!("a get beside unread answers: {other:?}"),
+                Some(other) => bail!("a get while responses are unread: {other:?}"),
             }
         }
     }
-    kv.put(put("during".to_owned(), Bytes::from_static(b"value"))).await.context("a write beside unread answers")?;
+    kv.put(put("during".to_owned(), Bytes::from_static(b"value")))
+        .await
+        .context("a write while responses are unread")?;
     let grown = cluster.node(1).resident_bytes()?.saturating_sub(before);
-    println!("{} answers of 4 MiB unread, {refused} refused: {} KiB more", unread.len(), grown >> 10);
+    println!("{} responses of 4 MiB unread, {refused} refused: {} KiB more", unread.len(), grown >> 10);
     ensure!(!unread.is_empty() && refused > 0, "{} unread, {refused} refused", unread.len());
-    ensure!(grown < GROWTH_MAX, "{grown} bytes more");
+    ensure!(grown < GROWTH_MAX, "memory grew by {grown} bytes");
 
-    // Their clients are there and answer pings: only the node can end this.
-    wait::until("unread answers to be dropped", DROPPED_WITHIN, || async {
+    // The clients stay connected and acknowledge pings, so only the node can drop the responses.
+    wait::until("unread responses to be dropped", DROP_TIMEOUT, || async {
         kv.clone().batch_get(get.clone()).await?;
         Ok(())
     })
     .await?;
-    wait::until("their memory to be given back", limit(Duration::from_secs(30)), || async {
+    wait::until("the memory to be freed", limit(Duration::from_secs(30)), || async {
         let held = cluster.node(1).resident_bytes()?.saturating_sub(before);
         ensure!(held < grown / 2, "{held} of {grown} bytes are still held");
         Ok(())
@@ -170,22 +173,22 @@ async fn answers_that_nobody_reads_are_bounded_keep_no_write_out_and_are_dropped
     cluster.finish().await
 }
 
-/// More than the node takes by itself, and than any pool of good clients would open.
+/// More than the default connection limit, and more than any well-behaved client pool would open.
 const SILENT: usize = 10_000;
-/// The longest that a well-behaved client may wait for a write beside the crowd.
-const SERVED_WITHIN: Duration = Duration::from_secs(1);
-/// As large as the generated client sends it; eight times what a node takes.
+/// The longest that a well-behaved client may wait for a write while the silent connections are open.
+const WRITE_TIME_MAX: Duration = Duration::from_secs(1);
+/// The largest message that the generated client sends: eight times the node's limit.
 const HUGE_BYTES: usize = (64 << 20) - 1024;
-/// Who sends huge messages, one after the other.
-const SHOUTERS: usize = 4;
-/// Each.
-const SHOUTS: usize = 5;
-/// While 10,000 connections are open: 40 KiB each.
-const CROWD_GROWTH_MAX: u64 = 400 << 20;
+/// The number of clients that send huge messages, each one message at a time.
+const HUGE_SENDERS: usize = 4;
+/// The number of messages that each of those clients sends.
+const HUGE_MESSAGES_EACH: usize = 5;
+/// The memory growth that is allowed for 10,000 open connections: 40 KiB each.
+const SILENT_GROWTH_MAX: u64 = 400 << 20;
 
 /// Sends messages that are too large; each must be refused.
-async fn shout(address: String) -> Result<()> {
-    for number in 0..SHOUTS {
+async fn send_huge_messages(address: String) -> Result<()> {
+    for number in 0..HUGE_MESSAGES_EACH {
         let mut kv = raw::kv(&address).await?;
         let put = put(format!("huge{number}"), vec![b'v'; HUGE_BYTES].into());
         ensure!(kv.put(put).await.is_err(), "a message of 64 MiB was accepted");
@@ -196,9 +199,9 @@ async fn shout(address: String) -> Result<()> {
 #[ignore = "long tier: opens ten thousand connections and sends more than a gigabyte"]
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_thousand_silent_connections_and_huge_messages_keep_nobody_waiting() -> Result<()> {
-    // A node keeps some of its files for itself.
+    // A node reserves some file descriptors for itself.
     ensure!(raise_file_limit()? >= SILENT as u64 + 7000, "the hard limit on open files is too low");
-    // So patient that all of them are there at once, to the end.
+    // The timeouts are long enough for all connections to stay open until the end.
     let settings = Settings::default()
         .nodes(1)
         .shards(1)
@@ -214,34 +217,34 @@ async fn ten_thousand_silent_connections_and_huge_messages_keep_nobody_waiting()
     let mut silent = Vec::new();
     for n in 0..SILENT {
         let mut stream = TcpStream::connect(&address).await.with_context(|| format!("connection {n}"))?;
-        // Those that never begin are closed after a while: half of them have begun.
+        // The node closes connections without a preface after a timeout, so half of them send one.
         if n % 2 == 0 {
             stream.write_all(HALF_OPEN).await?;
         }
         silent.push(stream);
     }
-    let (mut slowest, mut most, mut served) = (Duration::ZERO, 0, 0);
-    let mut shouters: JoinSet<Result<()>> = (0..SHOUTERS).map(|_| shout(address.clone())).collect();
-    while !shouters.is_empty() {
-        let began = Instant::now();
-        // The one that was there before, and one that comes now.
+    let (mut slowest, mut peak_bytes, mut served) = (Duration::ZERO, 0, 0);
+    let mut senders: JoinSet<Result<()>> = (0..HUGE_SENDERS).map(|_| send_huge_messages(address.clone())).collect();
+    while !senders.is_empty() {
+        let started = Instant::now();
+        // Writes through an existing connection, and through a new one.
         kv.put(put(format!("old{served}"), Bytes::from_static(b"value"))).await?;
-        slowest = slowest.max(began.elapsed());
-        let began = Instant::now();
+        slowest = slowest.max(started.elapsed());
+        let started = Instant::now();
         raw::kv(&address).await?.put(put(format!("new{served}"), Bytes::from_static(b"value"))).await?;
-        slowest = slowest.max(began.elapsed());
+        slowest = slowest.max(started.elapsed());
         served += 2;
-        most = most.max(cluster.node(1).resident_bytes()?);
-        while let Some(ended) = shouters.try_join_next() {
+        peak_bytes = peak_bytes.max(cluster.node(1).resident_bytes()?);
+        while let Some(ended) = senders.try_join_next() {
             ended??;
         }
     }
-    let grown = most.saturating_sub(before);
+    let grown = peak_bytes.saturating_sub(before);
     println!("{served} writes beside {SILENT} silent connections, slowest {slowest:?}, {} MiB more", grown >> 20);
     let (slowest_ms, grown_mebibytes) = (slowest.as_millis() as u64, grown >> 20);
     runs::record("overload", json!({"silent": SILENT, "slowest_ms": slowest_ms, "grown_mebibytes": grown_mebibytes}))?;
-    ensure!(slowest <= limit(SERVED_WITHIN), "a well-behaved client waited {slowest:?}");
-    ensure!(grown < CROWD_GROWTH_MAX, "{grown} bytes more");
+    ensure!(slowest <= limit(WRITE_TIME_MAX), "a well-behaved client waited {slowest:?}");
+    ensure!(grown < SILENT_GROWTH_MAX, "memory grew by {grown} bytes");
     drop(silent);
     cluster.finish().await
 }
@@ -252,13 +255,13 @@ async fn ports_that_somebody_only_looks_at_go_on() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1)).await?;
     let node = cluster.node(1);
     for address in [node.address(), node.http_address()] {
-        for said in [&b""[..], b"\x16", b"\x16\x03\x01\x00\x05hello", b"GET", b"\0\0"] {
+        for probe in [&b""[..], b"\x16", b"\x16\x03\x01\x00\x05hello", b"GET", b"\0\0"] {
             let mut stream = TcpStream::connect(&address).await?;
-            stream.write_all(said).await?;
+            stream.write_all(probe).await?;
             stream.shutdown().await?;
-            // It may be cut off as well.
-            let mut answer = Vec::new();
-            let _ = tokio::time::timeout(HANG_TIMEOUT, stream.read_to_end(&mut answer)).await?;
+            // The node may reset the connection instead of responding.
+            let mut response = Vec::new();
+            let _ = tokio::time::timeout(HANG_TIMEOUT, stream.read_to_end(&mut response)).await?;
         }
     }
     ensure!(http::get(&node.http_address(), "/livez").await?.0 == 200);

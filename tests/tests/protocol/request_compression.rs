@@ -1,6 +1,7 @@
 //! Every gRPC service accepts requests that are compressed with gzip or zstd, within the limits of uncompressed ones.
 //!
-//! Not here: framing and the memory budget (kv-node, `listen/decompress`); a real client (`tests/web/test_standard_clients.py`).
+//! Framing and the memory budget are tested in kv-node (`listen/decompress`), and a real client in
+//! `tests/web/test_standard_clients.py`.
 
 use std::io::Write as _;
 
@@ -32,7 +33,7 @@ struct Caller {
     encoding: &'static str,
 }
 
-struct Answer {
+struct GrpcResponse {
     headers: HeaderMap,
     body: Vec<u8>,
     status: Status,
@@ -50,7 +51,7 @@ impl Caller {
         Ok([&[1][..], &u32::try_from(compressed.len())?.to_be_bytes(), &compressed].concat())
     }
 
-    async fn call(&self, path: &str, messages: &[Vec<u8>]) -> Result<Answer> {
+    async fn call(&self, path: &str, messages: &[Vec<u8>]) -> Result<GrpcResponse> {
         let request = Request::post(format!("http://node{path}"))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
@@ -64,19 +65,19 @@ impl Caller {
             let (head, mut stream) = response.await?.into_parts();
             let mut body = Vec::new();
             if let Some(status) = Status::from_header_map(&head.headers) {
-                return Ok(Answer { headers: head.headers, body, status });
+                return Ok(GrpcResponse { headers: head.headers, body, status });
             }
             while let Some(chunk) = stream.data().await {
                 body.extend(chunk?);
             }
             let status = stream.trailers().await?.as_ref().and_then(Status::from_header_map).context("no status")?;
-            anyhow::Ok(Answer { headers: head.headers, body, status })
+            anyhow::Ok(GrpcResponse { headers: head.headers, body, status })
         };
         timeout(HANG_TIMEOUT, exchange).await?
     }
 
     async fn succeed(&self, path: &str, messages: &[Vec<u8>]) -> Result<Vec<u8>> {
-        let Answer { status, body, .. } = self.call(path, messages).await?;
+        let GrpcResponse { status, body, .. } = self.call(path, messages).await?;
         ensure!(status.code() == Code::Ok && !body.is_empty(), "{path} with {}: {status}", self.encoding);
         Ok(body)
     }
@@ -162,10 +163,10 @@ async fn a_caller_without_credentials_cannot_make_a_node_expand_a_large_message(
     let (connection, driver) = h2::client::handshake(TcpStream::connect(cluster.node(1).address()).await?).await?;
     let mut tasks = JoinSet::new();
     tasks.spawn(driver);
-    let stranger = Caller { connection, encoding: "zstd" };
-    stranger.succeed(HEALTH, &[Vec::new()]).await?;
+    let anonymous = Caller { connection, encoding: "zstd" };
+    anonymous.succeed(HEALTH, &[Vec::new()]).await?;
     for path in [HEALTH, "/kv.v1.KvService/Pipeline"] {
-        let status = stranger.call(path, &[vec![0; 1 << 20]]).await?.status;
+        let status = anonymous.call(path, &[vec![0; 1 << 20]]).await?.status;
         ensure!(status.code() == Code::Unauthenticated && status.message().contains("compressed"), "{path}: {status}");
     }
     drop(tasks);

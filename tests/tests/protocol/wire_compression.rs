@@ -1,6 +1,8 @@
-//! Appends, snapshots, responses and replication are compressed where both ends agree, also beside released builds.
+//! Appends, snapshots, responses and replication are compressed where both ends agree, also in clusters with nodes of
+//! earlier releases.
 //!
-//! Not here: requests of other gRPC libraries (`compression`); the other clients (`tests/clients`); REST (`tests/web`).
+//! Compressed requests are tested in `request_compression`, the other clients in `tests/clients`, and REST in
+//! `tests/web`.
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;

@@ -75,8 +75,8 @@ impl Site {
     }
 
     pub(super) async fn rest(&self, method: &str, path: &str, body: &str) -> Result<(u16, String)> {
-        let answer = http::send(&self.cluster.node(1).http_address(), method, path, body).await?;
-        Ok((answer.status, answer.body))
+        let response = http::send(&self.cluster.node(1).http_address(), method, path, body).await?;
+        Ok((response.status, response.body))
     }
 
     /// Writes a key, backs up to `DIR/target`, and returns the backup's ID.

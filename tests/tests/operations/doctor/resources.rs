@@ -1,4 +1,4 @@
-//! What a node reports about its resources and its disk, for doctor and the console's charts.
+//! A node reports its resource usage and disk state to doctor and to the console's charts.
 
 use std::time::Duration;
 

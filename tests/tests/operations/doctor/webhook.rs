@@ -1,6 +1,7 @@
-//! The alert webhook, against a mock receiver on loopback.
+//! The alert webhook delivers firing and resolved alerts despite lost quorum, restarts and a failing receiver, without
+//! duplicates and without revealing its secret. The receiver is a mock on loopback.
 //!
-//! Not here: hysteresis, merging and the bounds of the ledger (unit tests of `observe::alerts`).
+//! The unit tests of `observe::alerts` cover hysteresis, merging and the bounds of the ledger.
 
 use std::fs;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! Builds and sends gRPC requests from the protobuf schema, so that new methods and fields are tested without being listed.
+//! Builds and sends gRPC requests from the protobuf schema, so that new methods and fields are tested without being
+//! listed.
 //!
 //! A request is written as `path.to.field=value`, separated by spaces. A repeated field gets one element.
 
