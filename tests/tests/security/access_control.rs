@@ -1,4 +1,5 @@
-//! Who may do what: a closed cluster asks everybody, and the rights it gives hold on every node and every way in.
+//! A secure cluster authenticates every caller, and enforces permissions and their revocation on every node. Also
+//! covers logins with kvctl, single-use join tokens, and the tamper-evident audit log.
 
 use std::fs;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use anyhow::{Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::Client;
 use kv_client::connection::Credentials;
-use kv_client::latest::ServiceError as Told;
+use kv_client::latest::ServiceError as LatestError;
 use kv_client::latest::access::{
     CreateKeyRequest, DeleteKeyRequest, NamedGrant, SaveRoleRequest, SaveUserRequest, Verb,
 };
@@ -27,7 +28,7 @@ use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, is_long, limit};
 
-const WITHIN: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 const PASSWORD: &str = "correct horse";
 
@@ -36,7 +37,7 @@ fn grant(verbs: &[Verb], keyspace: &str, prefix: &'static str) -> NamedGrant {
     NamedGrant { verbs, keyspace: keyspace.into(), prefix: prefix.into() }
 }
 
-/// A user with one role of its own, which allows this.
+/// Creates a user and a role of the same name with the grants in `add`.
 async fn user(cluster: &Cluster, name: &str, add: Vec<NamedGrant>) -> Result<()> {
     let admin = cluster.client().await?.admin().latest();
     admin.save_role(SaveRoleRequest { name: name.into(), create: true, add, remove: vec![] }).await?;
@@ -48,13 +49,13 @@ async fn user(cluster: &Cluster, name: &str, add: Vec<NamedGrant>) -> Result<()>
 }
 
 async fn client(cluster: &Cluster, credentials: Credentials) -> Result<Client> {
-    let tls = cluster.secured().expect("it is closed").stranger()?;
+    let tls = cluster.secured().expect("the cluster is secure").stranger()?;
     let client = Client::builder().endpoints(cluster.endpoints()).timeout(limit(Duration::from_secs(5)));
     Ok(client.tls(tls).credentials(credentials).build_lazy()?)
 }
 
-fn told(error: kv_client::Error) -> Told {
-    error.service().unwrap_or_else(|| unreachable!("the cluster answers: {error}")).latest().error
+fn service_error(error: kv_client::Error) -> LatestError {
+    error.service().unwrap_or_else(|| unreachable!("expected a service error: {error}")).latest().error
 }
 
 #[tokio::test]
@@ -62,7 +63,7 @@ async fn a_closed_cluster_answers_nobody_who_does_not_say_who_it_is() -> Result<
     let cluster = Cluster::start(Settings::default().closed()).await?;
     cluster.client().await?.put("a", "1").await?;
     let address = cluster.node(1).address();
-    let secured = cluster.secured().expect("it is closed");
+    let secured = cluster.secured().expect("the cluster is secure");
     let plain = tonic::transport::Endpoint::from_shared(format!("http://{address}"))?.connect().await?;
     for channel in [plain, raw::channel_by(&address, &secured.stranger()?).await?] {
         let get = GetRequest { header: raw::header(), key: "a".into(), read: None };
@@ -72,9 +73,9 @@ async fn a_closed_cluster_answers_nobody_who_does_not_say_who_it_is() -> Result<
             raw::refusal(PeerServiceClient::new(channel).fetch_catalog(FetchCatalogRequest::default()).await)?;
         ensure!(matches!(refused, ServiceError::Unauthenticated { .. }), "{refused}");
     }
-    // Somebody else's cluster has another authority.
+    // Neither a client without credentials nor one that trusts another cluster's CA can read.
     let stranger = client(&cluster, Credentials::default()).await?;
-    ensure!(matches!(told(stranger.get("a").await.unwrap_err()), Told::Unauthenticated { .. }));
+    ensure!(matches!(service_error(stranger.get("a").await.unwrap_err()), LatestError::Unauthenticated { .. }));
     let ran = kvctl(
         &cluster.endpoints(),
         &["--timeout", "5s", "--tls-ca", &format!("sha256:{}", "0".repeat(64)), "--cluster-secret", "", "get", "a"],
@@ -98,7 +99,7 @@ async fn a_user_may_do_what_its_roles_allow_and_nothing_else() -> Result<()> {
     app.batch().put("app/3", "z").put("app/4", "z").await?;
     let found: Vec<_> = app.scan().prefix("app/").stream().try_collect().await?;
     ensure!(found.len() == 4, "{found:?}");
-    let denied = |error| matches!(told(error), Told::PermissionDenied { .. });
+    let denied = |error| matches!(service_error(error), LatestError::PermissionDenied { .. });
     ensure!(denied(app.get("other").await.unwrap_err()));
     ensure!(denied(app.put("other", "y").await.unwrap_err()));
     ensure!(denied(app.delete("other").await.unwrap_err()));
@@ -113,24 +114,28 @@ async fn a_user_may_do_what_its_roles_allow_and_nothing_else() -> Result<()> {
     );
 
     let wrong = client(&cluster, Credentials::password("app", "wrong horse")).await?;
-    let refused = told(wrong.get("app/1").await.unwrap_err()).to_string();
+    let refused = service_error(wrong.get("app/1").await.unwrap_err()).to_string();
     ensure!(refused.contains("user or password is wrong"), "{refused}");
     cluster.finish().await
 }
 
-/// Keys of every shard, so of every node.
+/// Enough keys to reach every shard, and so every node.
 fn keys() -> impl Iterator<Item = String> {
     (0..32).map(|number| format!("{number}"))
 }
 
-/// Checks that a change of rights holds on every node as soon as it is answered.
+/// Checks that a permission change is in effect on every node as soon as the response arrives.
 ///
-/// The answer names the nodes that did not confirm the change within a second. The long tier allows none; the gate waits for them.
+/// The response names the nodes that did not confirm the change within a second. The long tier allows none; the gate
+/// waits for them.
 async fn refused_everywhere(client: &Client, why: &str, unreached: &[u64]) -> Result<()> {
     let refused = || async {
         for key in keys() {
-            let answer = client.get(key.clone()).await;
-            ensure!(answer.is_err_and(|error| told(error).to_string().contains(why)), "{key} is still read");
+            let result = client.get(key.clone()).await;
+            ensure!(
+                result.is_err_and(|error| service_error(error).to_string().contains(why)),
+                "{key} is still readable"
+            );
         }
         anyhow::Ok(())
     };
@@ -178,28 +183,28 @@ async fn kvctl_makes_users_and_logs_them_in() -> Result<()> {
     ensure!(listed.contains("robot") && listed.contains("app"), "{listed}");
     let status = expect(&endpoints, &["security", "status"], 0).await?.stdout;
     ensure!(status.contains("The cluster is secure"), "{status}");
-    let who = expect(&endpoints, &["whoami"], 0).await?.stdout;
-    ensure!(who.contains("operator"), "{who}");
+    let identity = expect(&endpoints, &["whoami"], 0).await?.stdout;
+    ensure!(identity.contains("operator"), "{identity}");
 
     let home = tempfile::tempdir()?;
     let file = |name: &str| home.path().join(name).display().to_string();
     let (password, key_file, own) = (file("password"), file("key"), file(""));
-    // As PowerShell saves it.
+    // UTF-16, as PowerShell saves files.
     fs::write(&password, PASSWORD.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>())?;
-    let ca = cluster.secured().expect("it is closed").fingerprint.to_string();
+    let ca = cluster.secured().expect("the cluster is secure").fingerprint.to_string();
     let basic = [("HOME", own.as_str()), ("XDG_CONFIG_HOME", own.as_str()), ("KV_TLS_CA", ca.as_str())];
     let with = |name, value| [&basic[..], &[(name, value)]].concat();
     expect_of(&endpoints, &with("KV_PASSWORD_FILE", &password), &["user", "list"], 1).await?;
     let create = ["user", "create", "ann", "--admin"];
     let operator = [&basic[..], &[("KV_PASSWORD_FILE", &password)]].concat();
-    let secret = cluster.secured().expect("it is closed").file.display().to_string();
+    let secret = cluster.secured().expect("the cluster is secure").file.display().to_string();
     expect_of(&endpoints, &[&operator[..], &[("KV_CLUSTER_SECRET_FILE", &secret)]].concat(), &create, 0).await?;
-    let said = expect_of(&endpoints, &with("KV_PASSWORD_FILE", &password), &["login", "ann"], 0).await?;
-    ensure!(said.contains("logged in as ann"), "{said}");
-    // With the login that was kept.
+    let output = expect_of(&endpoints, &with("KV_PASSWORD_FILE", &password), &["login", "ann"], 0).await?;
+    ensure!(output.contains("logged in as ann"), "{output}");
+    // Uses the saved login.
     let known = with("KV_CONTEXT", "default");
-    let said = expect_of(&endpoints, &known, &["whoami"], 0).await?;
-    ensure!(said.contains("user ann"), "{said}");
+    let output = expect_of(&endpoints, &known, &["whoami"], 0).await?;
+    ensure!(output.contains("user ann"), "{output}");
     expect_of(&endpoints, &known, &["key", "create", "robot", "--out", &key_file], 0).await?;
     let measured = expect_of(&endpoints, &known, &["bench", "put", "--duration", "1s", "--keys", "100"], 0).await?;
     ensure!(!measured.contains("failed"), "{measured}");
@@ -209,7 +214,7 @@ async fn kvctl_makes_users_and_logs_them_in() -> Result<()> {
     ensure!(refused.contains("may not write key"), "{refused}");
     let refused = expect_of(&endpoints, &robot, &["doctor"], 1).await?;
     ensure!(refused.contains("may not"), "{refused}");
-    // The login also counts without its context, until it is removed.
+    // The saved login also applies without its context, until the user logs out.
     expect_of(&endpoints, &basic, &["health"], 0).await?;
     expect_of(&endpoints, &basic, &["logout"], 0).await?;
     let refused = expect_of(&endpoints, &basic, &["health"], 1).await?;
@@ -221,23 +226,23 @@ async fn kvctl_makes_users_and_logs_them_in() -> Result<()> {
 async fn a_token_lets_one_node_in_which_is_told_the_secret() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
     let endpoints = cluster.endpoints();
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let token = expect(&endpoints, &["node", "token"], 0).await?.stdout;
-    let file = folder.path().join("token");
+    let file = directory.path().join("token");
     fs::write(&file, format!("\u{feff}{}\r\n", token.trim()))?;
     let lines = [format!("join = [{:?}]", endpoints[0]), format!("join_token_file = {file:?}")];
-    let mut node = NodeProcess::new(2, folder.path(), &lines)?;
+    let mut node = NodeProcess::new(2, directory.path(), &lines)?;
     node.start().await?;
-    secured::register(node.address(), cluster.secured().expect("it is closed"));
+    secured::register(node.address(), cluster.secured().expect("the cluster is secure"));
     let is_member = async |node: &NodeProcess, id| {
-        wait::until("the node to be a member", limit(WITHIN), async || {
+        wait::until("the node to be a member", limit(TIMEOUT), async || {
             ensure!(Admin::to(&node.address()).await?.node_status().await?.node_id == id);
             Ok(())
         })
         .await
     };
     is_member(&node, 2).await?;
-    // It knows the secret from now on.
+    // The node has received the cluster secret, and restarts without the token.
     node.stop().await?;
     fs::remove_file(&file)?;
     node.configure(&lines[..1])?;
@@ -245,12 +250,12 @@ async fn a_token_lets_one_node_in_which_is_told_the_secret() -> Result<()> {
     is_member(&node, 2).await?;
 
     fs::write(&file, token.trim())?;
-    let mut second = NodeProcess::new(3, folder.path(), &lines)?;
-    let (status, said) = second.start_refused().await?;
-    ensure!(!status.success() && said.contains("join token was already used by node 2"), "{said}");
-    let mut stranger = NodeProcess::new(4, folder.path(), &lines[..1])?;
-    let (_, said) = stranger.start_refused().await?;
-    ensure!(said.contains("needs the cluster secret"), "{said}");
+    let mut second = NodeProcess::new(3, directory.path(), &lines)?;
+    let (status, output) = second.start_refused().await?;
+    ensure!(!status.success() && output.contains("join token was already used by node 2"), "{output}");
+    let mut stranger = NodeProcess::new(4, directory.path(), &lines[..1])?;
+    let (_, output) = stranger.start_refused().await?;
+    ensure!(output.contains("needs the cluster secret"), "{output}");
     node.stop().await?;
     cluster.finish().await
 }
@@ -274,7 +279,7 @@ async fn the_audit_log_hides_denied_keys_and_split_keys_only_with_encryption_at_
         user(&cluster, "app", vec![grant(&[Verb::Read], "default", "app/")]).await?;
         let app = client(&cluster, Credentials::password("app", PASSWORD)).await?;
         let query = ["audit", "query", "-o", "json"];
-        wait::until("the denial to be recorded", limit(WITHIN), async || {
+        wait::until("the denial to be recorded", limit(TIMEOUT), async || {
             ensure!(app.put(denied_key, "x").await.is_err());
             let found = expect(&endpoints, &[&query[..], filter].concat(), 0).await?.stdout;
             ensure!(found.contains(denial), "{found}");
@@ -299,7 +304,7 @@ async fn who_did_what_is_recorded_and_a_changed_line_is_found() -> Result<()> {
     ensure!(app.put("other", "x").await.is_err());
     let wrong = client(&cluster, Credentials::password("app", "wrong horse")).await?;
     ensure!(wrong.get("app/1").await.is_err());
-    wait::until("all of it to be recorded", limit(WITHIN), async || {
+    wait::until("all events to be recorded", limit(TIMEOUT), async || {
         let found = expect(&endpoints, &["audit", "query", "app"], 0).await?.stdout;
         for part in ["SaveRole", "SaveUser", "Login", "user or password is wrong", "may not write"] {
             ensure!(found.contains(part), "{part} is missing:\n{found}");

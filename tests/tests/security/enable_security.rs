@@ -1,4 +1,4 @@
-//! An open cluster is closed while it is used, step by step as docs/security.md has it, and no request fails.
+//! An insecure cluster is secured under load, with the steps of docs/security.md, and no request fails.
 
 use std::fs;
 use std::path::PathBuf;
@@ -64,17 +64,17 @@ impl Writer {
     }
 }
 
-/// Begins with nodes of these programs, or of today's.
-async fn close(binaries: Option<PathBuf>) -> Result<()> {
+/// Secures a cluster whose nodes start with these binaries, or with the current ones.
+async fn secure_under_load(binaries: Option<PathBuf>) -> Result<()> {
     let is_older = binaries.is_some();
     let mut cluster = Cluster::start(Settings { binaries, ..Settings::default() }).await?;
     let endpoints = cluster.endpoints();
     let (anonymous, authenticated) = (Writer::default(), Writer::default());
     let plain = anonymous.run(cluster.client().await?);
     // Nodes read the secret's file again while they run, so it must outlive them.
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let steps = async {
-        let file = folder.path().join("secret");
+        let file = directory.path().join("secret");
         fs::write(&file, ClusterSecret::generate()?.reveal())?;
         let secured = Secured::of_file(&file)?;
         for number in 1..=3 {
@@ -97,7 +97,7 @@ async fn close(binaries: Option<PathBuf>) -> Result<()> {
         let builder = Client::builder().endpoints(endpoints.clone()).timeout(limit(REQUEST_TIMEOUT));
         let app = builder.clone().tls(secured.stranger()?);
         let app = app.credentials(Credentials::password("app", PASSWORD)).build_lazy()?;
-        let close = async {
+        let require_authentication = async {
             authenticated.progress().await?;
             anonymous.progress().await?;
             anonymous.stop().await?;
@@ -105,11 +105,11 @@ async fn close(binaries: Option<PathBuf>) -> Result<()> {
             authenticated.progress().await?;
             authenticated.stop().await
         };
-        tokio::try_join!(authenticated.run(app), close)?;
+        tokio::try_join!(authenticated.run(app), require_authentication)?;
         let refused = builder.build_lazy()?.get("1").await;
-        let is_asked = |error: kv_client::Error| error.to_string().contains("requires authentication");
-        ensure!(refused.is_err_and(is_asked), "somebody who says nothing is still served");
-        // All links between nodes are secured: they go on without any that are not.
+        let is_unauthenticated = |error: kv_client::Error| error.to_string().contains("requires authentication");
+        ensure!(refused.is_err_and(is_unauthenticated), "a client without credentials is still served");
+        // All connections between nodes use TLS now, so a restarted node rejoins without a plaintext connection.
         cluster.node_mut(2).stop().await?;
         cluster.restart(2).await?;
         anyhow::Ok(())
@@ -120,14 +120,14 @@ async fn close(binaries: Option<PathBuf>) -> Result<()> {
 
 #[tokio::test]
 async fn an_open_cluster_is_closed_under_load_and_no_request_fails() -> Result<()> {
-    close(None).await
+    secure_under_load(None).await
 }
 
 #[ignore = "long tier: builds the first release"]
 #[tokio::test]
 async fn a_cluster_of_the_first_release_is_upgraded_and_closed_under_load() -> Result<()> {
     match released::binaries(released::FIRST)? {
-        Some(binaries) => close(Some(binaries)).await,
+        Some(binaries) => secure_under_load(Some(binaries)).await,
         None => Ok(()),
     }
 }

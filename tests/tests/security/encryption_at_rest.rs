@@ -1,6 +1,6 @@
 //! With `encrypt_at_rest`, no file of a node or a backup holds a key name or a value, and all data stays readable.
 //!
-//! Not here: encrypted tenants (`tenants`, `sealed_backup`); the file formats (kv-raft).
+//! Encrypted tenants are tested in `tenants`, `tenant_keys` and the tests of backups, and the file formats in kv-raft.
 
 mod backups;
 mod markers;
@@ -32,7 +32,7 @@ use tokio::time::{sleep, timeout};
 
 use self::markers::{EARLY, ensure_none, marker, search};
 
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const ENABLE: &str = "settings set encrypt_at_rest=true";
 const DISABLE: &str = "settings set encrypt_at_rest=false";
@@ -49,12 +49,12 @@ async fn run(cluster: &Cluster, command: &str, code: i32) -> Result<String> {
 
 /// Retries, because a node that responds late counts as unreachable.
 async fn enable(cluster: &Cluster) -> Result<()> {
-    wait::until("encryption to be turned on", WITHIN, async || run(cluster, ENABLE, 0).await.map(drop)).await
+    wait::until("encryption to be turned on", TIMEOUT, async || run(cluster, ENABLE, 0).await.map(drop)).await
 }
 
 /// Waits until the status has a value at a JSON pointer, and returns the status.
 async fn status_with(cluster: &Cluster, pointer: &str, value: Value) -> Result<Value> {
-    wait::until(&format!("{pointer} to be {value}"), WITHIN, async || {
+    wait::until(&format!("{pointer} to be {value}"), TIMEOUT, async || {
         sleep(POLL_INTERVAL).await;
         let ran = expect(&cluster.endpoints(), &["encryption", "status", "-o", "json"], 0).await?;
         let status: Value = serde_json::from_str(&ran.stdout)?;
@@ -75,7 +75,7 @@ async fn fill(cluster: &Cluster) -> Result<()> {
     run(cluster, &format!("keyspace create history --range --retention 1h --split {}", marker("split key")), 0).await?;
     let client = cluster.client().await?;
     let history = client.keyspace("history");
-    wait::until("the keyspace to serve", WITHIN, async || Ok(history.put("k", marker("old version")).await?)).await?;
+    wait::until("the keyspace to serve", TIMEOUT, async || Ok(history.put("k", marker("old version")).await?)).await?;
     history.put("k", marker("new version")).await?;
     client.put(marker("key"), marker("value")).await?;
     client.put(marker("deleted key"), marker("deleted value")).await?;
@@ -110,7 +110,7 @@ async fn no_file_holds_a_key_or_value_once_a_running_cluster_is_encrypted() -> R
     let settings = Settings::default().shards(1).closed().line("flush_interval = \"500ms\"").expect("WARN");
     let mut cluster = Cluster::start(settings).await?;
     fill(&cluster).await?;
-    wait::until("all markers to be on disk", WITHIN, async || {
+    wait::until("all markers to be on disk", TIMEOUT, async || {
         let found = search(&cluster.node(2).data_dir())?;
         ensure!(found.values().flatten().copied().collect::<BTreeSet<_>>() == BTreeSet::from(EARLY), "{found:?}");
         for suffix in [".sst", ".log", "catalog.bin"] {
@@ -157,7 +157,7 @@ async fn a_node_that_joins_with_a_token_encrypts_its_snapshot_and_is_reported_as
     ensure_no_plaintext(&cluster)?;
     let shard = *cluster.admin().await?.shard_ids("default").await?.first().context("no shard")?;
     let client = cluster.client().await?;
-    wait::until("the log to be compacted", WITHIN, async || {
+    wait::until("the log to be compacted", TIMEOUT, async || {
         // A small log is not worth compacting.
         sleep(POLL_INTERVAL).await;
         client.put("filler", "x".repeat(300 << 10)).await?;
@@ -174,7 +174,7 @@ async fn a_node_that_joins_with_a_token_encrypts_its_snapshot_and_is_reported_as
     secured::register(node.address(), cluster.secured().context("no secret")?);
     node.start().await?;
     status_with(&cluster, "/nodes/1/secret_in_data_dir", json!(true)).await?;
-    wait::until("the snapshot to be installed", WITHIN, async || {
+    wait::until("the snapshot to be installed", TIMEOUT, async || {
         // The controller may have added the replica already.
         let added = kvctl(&cluster.endpoints(), &["shard", "add-learner", &shard.to_string(), "--node", "2"]).await?;
         let replicas = Admin::to(&node.address()).await?.node_status().await?.replicas;
@@ -324,22 +324,22 @@ async fn waiting_for_the_status_outlasts_an_outage() -> Result<()> {
     cluster.node_mut(3).kill().await?;
     let endpoints = cluster.endpoints();
     // Retries, because a slow machine may miss the short timeout.
-    let (mut waiter, mut notes) = wait::until("the wait to begin", WITHIN, || async {
+    let (mut waiter, mut messages) = wait::until("kvctl to start waiting", TIMEOUT, || async {
         let arguments = ["encryption", "status", "--wait", "--timeout=3s"];
         let mut command = kv_tests::clients::kvctl::command(&endpoints, &arguments)?;
         let mut waiter = command.args(arguments).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-        let mut notes = BufReader::new(waiter.stderr.take().context("no standard error")?).lines();
-        let first = notes.next_line().await?.unwrap_or_default();
+        let mut messages = BufReader::new(waiter.stderr.take().context("no standard error")?).lines();
+        let first = messages.next_line().await?.unwrap_or_default();
         ensure!(first.starts_with("Encryption at rest"), "{first}");
-        Ok((waiter, notes))
+        Ok((waiter, messages))
     })
     .await?;
 
     for node in [1, 2] {
         cluster.node_mut(node).kill().await?;
     }
-    while !timeout(WITHIN, notes.next_line()).await??.context("kvctl gave up")?.starts_with("Waiting") {}
+    while !timeout(TIMEOUT, messages.next_line()).await??.context("kvctl gave up")?.starts_with("Waiting") {}
     cluster.start_all().await?;
-    ensure!(timeout(WITHIN, waiter.wait()).await??.success());
+    ensure!(timeout(TIMEOUT, waiter.wait()).await??.success());
     cluster.finish().await
 }

@@ -1,4 +1,5 @@
-//! Which CAs kvctl trusts, and where it sends a saved login.
+//! kvctl sends a saved login only to the endpoints and CA that it was created for, and accepts self-signed certificates
+//! in the common file formats. A node explains why it cannot use a TLS file.
 
 use std::fs;
 use std::path::Path;
@@ -28,7 +29,8 @@ fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n")
 }
 
-/// A certificate and its key as DER, like those of `openssl req -x509 -subj /CN=127.0.0.1`: a CA without alternative names.
+/// A certificate and its key as DER, like those of `openssl req -x509 -subj /CN=127.0.0.1`: a CA without alternative
+/// names.
 fn self_signed() -> Result<(Vec<u8>, Vec<u8>)> {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "127.0.0.1");
@@ -37,13 +39,13 @@ fn self_signed() -> Result<(Vec<u8>, Vec<u8>)> {
     Ok((params.self_signed(&key)?.der().to_vec(), key.serialize_der()))
 }
 
-/// The same node by another name.
+/// Returns the same endpoints with a host name in place of the IP address.
 fn by_host_name(endpoints: &[String]) -> Vec<String> {
     endpoints.iter().map(|endpoint| endpoint.replace("127.0.0.1", "localhost")).collect()
 }
 
 async fn create_ann(cluster: &Cluster, password_file: &str) -> Result<()> {
-    let secret = cluster.secured().context("it has a secret")?.file.display().to_string();
+    let secret = cluster.secured().context("the cluster has no secret")?.file.display().to_string();
     let operator = [("KV_CLUSTER_SECRET_FILE", &*secret), ("KV_PASSWORD_FILE", password_file)];
     expect_of(&cluster.endpoints(), &operator, &["user", "create", "ann", "--admin"], 0).await.map(drop)
 }
@@ -53,7 +55,7 @@ async fn the_last_login_is_used_at_its_own_endpoints_and_nowhere_else() -> Resul
     let cluster = Cluster::start(Settings::default().closed().nodes(1).shards(1)).await?;
     let (endpoints, home) = (cluster.endpoints(), tempfile::tempdir()?);
     let (config, password) = (home.path().display().to_string(), write(home.path(), "password", PASSWORD)?);
-    let secured = cluster.secured().context("it has a secret")?;
+    let secured = cluster.secured().context("the cluster has no secret")?;
     let fingerprint = secured.fingerprint.to_string();
     create_ann(&cluster, &password).await?;
     let (saved, ca) = (("XDG_CONFIG_HOME", &*config), ("KV_TLS_CA", fingerprint.trim_start_matches("sha256:")));
@@ -70,13 +72,13 @@ async fn the_last_login_is_used_at_its_own_endpoints_and_nowhere_else() -> Resul
     let (elsewhere, both) = (by_host_name(&endpoints), [endpoints.clone(), by_host_name(&endpoints)].concat());
     let two_cas = format!("{fingerprint},sha256:{}", "0".repeat(64));
     for (endpoints, ca) in [(&elsewhere, ca), (&both, ca), (&endpoints, ("KV_TLS_CA", &*two_cas))] {
-        let said = expect_of(endpoints, &[saved, ca], &["whoami"], 1).await?;
-        ensure!(said.contains(UNAUTHENTICATED), "{endpoints:?} {ca:?}: {said}");
+        let output = expect_of(endpoints, &[saved, ca], &["whoami"], 1).await?;
+        ensure!(output.contains(UNAUTHENTICATED), "{endpoints:?} {ca:?}: {output}");
     }
     let by_context = ["--context", "default", "whoami"];
     for variables in [&[saved][..], &[saved, ("KV_TLS_CA", &*two_cas)]] {
-        let said = expect_of(&elsewhere, variables, &by_context, 0).await?;
-        ensure!(said.contains("user ann"), "{variables:?}: {said}");
+        let output = expect_of(&elsewhere, variables, &by_context, 0).await?;
+        ensure!(output.contains("user ann"), "{variables:?}: {output}");
     }
 
     // A failed login cannot add a row to the audit table.
@@ -88,7 +90,7 @@ async fn the_last_login_is_used_at_its_own_endpoints_and_nowhere_else() -> Resul
     })
     .await?;
 
-    // Neither an expired login nor a damaged file is in the way of a command that names its endpoints.
+    // Neither an expired login nor a damaged file blocks a command that names its endpoints.
     let file = home.path().join("kvctl/logins.json");
     let mut logins: Value = serde_json::from_slice(&fs::read(&file)?)?;
     logins["logins"]["default"]["expires_ms"] = json!(1);
@@ -119,7 +121,7 @@ async fn a_self_signed_certificate_is_its_own_ca_however_it_was_saved() -> Resul
     for arguments in [&["whoami"][..], &["--tls-ca", &as_der, "whoami"]] {
         ensure!(expect_of(&endpoints, &saved, arguments, 0).await?.contains("user ann"), "{arguments:?}");
     }
-    // A named context also counts at an address that it was not made at, as through a forwarded port.
+    // A named context also applies at an address other than that of the login, such as a forwarded port.
     let file = home.path().join("kvctl/logins.json");
     let mut logins: Value = serde_json::from_slice(&fs::read(&file)?)?;
     logins["logins"]["default"]["endpoints"] = json!(["127.0.0.1:1"]);
@@ -145,9 +147,9 @@ async fn a_self_signed_certificate_is_its_own_ca_however_it_was_saved() -> Resul
         (&redis, &other, 3, "invalid peer certificate"),
     ] {
         let variables = [("SSL_CERT_FILE", ca.as_str()), ("KV_REDIS_PASSWORD", PASSWORD)];
-        let said =
+        let output =
             expect_of(&endpoints, &variables, &["redis", "check", &format!("rediss://ann@{address}")], code).await?;
-        ensure!(said.contains(expected), "{address} with {ca}: {said}");
+        ensure!(output.contains(expected), "{address} with {ca}: {output}");
     }
     cluster.finish().await
 }
@@ -169,8 +171,8 @@ async fn a_node_names_the_setting_and_the_cause_of_an_unusable_tls_file() -> Res
             format!("tls_key = {:?}", file(key)),
             format!("tls_client_ca = {:?}", file(client_ca)),
         ];
-        let (status, said) = NodeProcess::new(number, directory.path(), &lines)?.start_refused().await?;
-        ensure!(!status.success() && said.contains(cause), "{said}");
+        let (status, output) = NodeProcess::new(number, directory.path(), &lines)?.start_refused().await?;
+        ensure!(!status.success() && output.contains(cause), "{output}");
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Rights at the edges: every call of the schema, users that share an id, what happens while a node is away.
+//! Edge cases of authorization: every RPC of the schema refuses unauthorized callers, users cannot share a write
+//! session, a revocation ends running scans and reaches nodes that were down, and a flood of logins delays no reads.
 
 use std::time::Duration;
 
@@ -23,11 +24,11 @@ use prost_types::FileDescriptorSet;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
-const WITHIN: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 const PASSWORD: &str = "correct horse";
 
-/// A user with one role of its own, and a key for it.
+/// Creates a user and a role of the same name. Returns an API key of the user.
 async fn user(cluster: &Cluster, name: &str, verbs: &[Verb]) -> Result<String> {
     let admin = cluster.client().await?.admin().latest();
     let verbs = verbs.iter().map(|verb| i32::from(*verb)).collect::<Vec<_>>();
@@ -40,34 +41,35 @@ async fn user(cluster: &Cluster, name: &str, verbs: &[Verb]) -> Result<String> {
     Ok(admin.create_key(CreateKeyRequest { user: name.into(), ..Default::default() }).await?.key)
 }
 
-fn by<T>(message: T, shown: &str) -> Result<Request<T>> {
+fn with_token<T>(message: T, token: &str) -> Result<Request<T>> {
     let mut request = Request::new(message);
-    if !shown.is_empty() {
-        request.metadata_mut().insert("authorization", format!("Bearer {shown}").parse()?);
+    if !token.is_empty() {
+        request.metadata_mut().insert("authorization", format!("Bearer {token}").parse()?);
     }
     request.set_timeout(limit(Duration::from_secs(10)));
     Ok(request)
 }
 
-/// As a client that proves nothing by its connection.
+/// Connects without a client certificate.
 async fn channel(cluster: &Cluster, number: usize) -> Result<Channel> {
-    raw::channel_by(&cluster.node(number).address(), &cluster.secured().expect("it is closed").stranger()?).await
+    raw::channel_by(&cluster.node(number).address(), &cluster.secured().expect("the cluster is secure").stranger()?)
+        .await
 }
 
-/// What a call without a message is answered.
-async fn code(channel: &Channel, path: &str, shown: &str) -> Result<Code> {
+/// Returns the status code of a call with an empty message.
+async fn code(channel: &Channel, path: &str, token: &str) -> Result<Code> {
     let mut grpc = tonic::client::Grpc::new(channel.clone());
     grpc.ready().await?;
-    let answer = grpc.unary(by(Bytes::new(), shown)?, path.parse()?, BytesCodec).await;
-    Ok(answer.err().map_or(Code::Ok, |status| status.code()))
+    let result = grpc.unary(with_token(Bytes::new(), token)?, path.parse()?, BytesCodec).await;
+    Ok(result.err().map_or(Code::Ok, |status| status.code()))
 }
 
 #[tokio::test]
 async fn no_call_of_the_schema_is_open_to_whom_it_is_not_for() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
-    let (nobody, observer) =
+    let (roleless, observer) =
         (user(&cluster, "nobody", &[]).await?, user(&cluster, "observer", &[Verb::Observe]).await?);
-    let (stranger, operator) = (channel(&cluster, 1).await?, raw::channel(&cluster.node(1).address()).await?);
+    let (anonymous, operator) = (channel(&cluster, 1).await?, raw::channel(&cluster.node(1).address()).await?);
     let files = FileDescriptorSet::decode(kv_proto::FILE_DESCRIPTOR_SET)?.file;
     let mut seen = 0;
     for file in &files {
@@ -75,31 +77,35 @@ async fn no_call_of_the_schema_is_open_to_whom_it_is_not_for() -> Result<()> {
             for method in &service.method {
                 let (service, name) = (service.name(), method.name());
                 let path = format!("/{}.{service}/{name}", file.package());
-                let is_of_nodes = ["PeerService", "TransportService"].contains(&service);
-                // Each of its calls is looked at by itself; whoever joins shows a token.
+                let is_peer_service = ["PeerService", "TransportService"].contains(&service);
+                // A pipeline authorizes each of its calls separately, `Join` carries a join token, and `Login` a
+                // password.
                 if ["Pipeline", "Join", "Login"].contains(&name) {
                     continue;
                 }
                 seen += 1;
-                let found = code(&stranger, &path, "").await?;
-                ensure!(found == Code::Unauthenticated, "{path} answers a stranger: {found:?}");
-                let found = code(&stranger, &path, &nobody).await?;
-                let tells_of_the_caller = ["GetCaller", "ListRoutes", "GetNodeStatus"].contains(&name);
+                let found = code(&anonymous, &path, "").await?;
+                ensure!(found == Code::Unauthenticated, "{path} without credentials returned {found:?}");
+                let found = code(&anonymous, &path, &roleless).await?;
+                let needs_no_role = ["GetCaller", "ListRoutes", "GetNodeStatus"].contains(&name);
                 let is_refused = matches!(found, Code::PermissionDenied | Code::InvalidArgument);
-                // Each watch that is asked for is looked at by itself.
-                let judges_later = name == "Watch";
+                // A watch stream authorizes each of its watches separately.
+                let authorizes_later = name == "Watch";
                 ensure!(
-                    is_refused || tells_of_the_caller || judges_later,
-                    "{path} answers a user without roles: {found:?}"
+                    is_refused || needs_no_role || authorizes_later,
+                    "{path} for a user without roles returned {found:?}"
                 );
                 let changes = !["Get", "List", "Query", "Check"].iter().any(|word| name.starts_with(word));
                 if service == "AdminService" && changes {
-                    let found = code(&stranger, &path, &observer).await?;
-                    ensure!(found == Code::PermissionDenied, "{path} answers who may only observe: {found:?}");
+                    let found = code(&anonymous, &path, &observer).await?;
+                    ensure!(found == Code::PermissionDenied, "{path} for an observer returned {found:?}");
                 }
-                if is_of_nodes {
+                if is_peer_service {
                     let found = code(&operator, &path, "").await?;
-                    ensure!(found == Code::PermissionDenied, "{path} takes an operator for a node: {found:?}");
+                    ensure!(
+                        found == Code::PermissionDenied,
+                        "{path} is only for nodes, but for an operator returned {found:?}"
+                    );
                 }
             }
         }
@@ -117,9 +123,9 @@ async fn tokens_outlive_restarts_and_a_user_that_went_while_a_node_was_away_is_g
         let request = LoginRequest { user: name.into(), password: PASSWORD.into() };
         tokens.push(AccessServiceClient::new(channel(&cluster, 1).await?).login(request).await?.into_inner().token);
     }
-    let knows = async |cluster: &Cluster, number: usize, token: &str| {
-        let asked = by(GetCallerRequest {}, token)?;
-        anyhow::Ok(AccessServiceClient::new(channel(cluster, number).await?).get_caller(asked).await)
+    let get_caller = async |cluster: &Cluster, number: usize, token: &str| {
+        let request = with_token(GetCallerRequest {}, token)?;
+        anyhow::Ok(AccessServiceClient::new(channel(cluster, number).await?).get_caller(request).await)
     };
     cluster.node_mut(3).stop().await?;
     cluster.client().await?.admin().latest().delete_user(DeleteUserRequest { name: "ben".into() }).await?;
@@ -129,11 +135,14 @@ async fn tokens_outlive_restarts_and_a_user_that_went_while_a_node_was_away_is_g
     for number in 1..=3 {
         cluster.node_mut(number).start().await?;
     }
-    wait::until("the user to be gone on every node, and the other one not", limit(WITHIN), async || {
+    wait::until("every node to refuse ben's token and accept ann's", limit(TIMEOUT), async || {
         for number in 1..=3 {
-            ensure!(knows(&cluster, number, &tokens[0]).await?.is_ok(), "node {number} forgot ann");
-            let ben = knows(&cluster, number, &tokens[1]).await?;
-            ensure!(ben.is_err_and(|status| status.code() == Code::Unauthenticated), "node {number} knows ben");
+            ensure!(get_caller(&cluster, number, &tokens[0]).await?.is_ok(), "node {number} refuses ann's token");
+            let ben = get_caller(&cluster, number, &tokens[1]).await?;
+            ensure!(
+                ben.is_err_and(|status| status.code() == Code::Unauthenticated),
+                "node {number} does not refuse ben's token"
+            );
         }
         Ok(())
     })
@@ -147,13 +156,13 @@ async fn nobody_writes_under_the_session_of_another_user() -> Result<()> {
     let mut kv = KvServiceClient::new(channel(&cluster, 1).await?);
     for name in ["ann", "ben"] {
         let key = user(&cluster, name, &[Verb::Write]).await?;
-        // The same for both, as if one had read it.
+        // Both users send the same session ID, as if one had stolen it from the other.
         let session = Session { client_id: vec![7; 16].into(), sequence: 1, lowest_unfinished: 1 };
         let mut header = raw::header();
         header.iter_mut().for_each(|header| header.session = Some(session.clone()));
         let put = PutRequest { header, key: name.into(), value: name.into(), ..Default::default() };
         for _ in 0..2 {
-            kv.put(by(put.clone(), &key)?).await?;
+            kv.put(with_token(put.clone(), &key)?).await?;
         }
     }
     let client = cluster.client().await?;
@@ -173,8 +182,8 @@ async fn a_scan_ends_once_its_user_may_no_longer_read() -> Result<()> {
     let key = user(&cluster, "ann", &[Verb::Read]).await?;
     let scan = ScanRequest { header: raw::header(), page_size: 1, ..Default::default() };
     let mut kv = KvServiceClient::new(channel(&cluster, 1).await?);
-    let asked = by(ScanStreamRequest { scan: Some(scan), ..Default::default() }, &key)?;
-    let mut pages = kv.scan_stream(asked).await?.into_inner();
+    let request = with_token(ScanStreamRequest { scan: Some(scan), ..Default::default() }, &key)?;
+    let mut pages = kv.scan_stream(request).await?.into_inner();
     ensure!(pages.message().await?.is_some());
     let remove = vec![NamedGrant { verbs: vec![Verb::Read.into()], ..Default::default() }];
     let admin = client.admin().latest();
@@ -191,7 +200,7 @@ async fn a_scan_ends_once_its_user_may_no_longer_read() -> Result<()> {
     cluster.finish().await
 }
 
-/// A password takes a processor for tens of milliseconds.
+/// Verifying a password takes tens of milliseconds of CPU time.
 #[tokio::test]
 async fn many_logins_at_once_keep_nobody_waiting() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
@@ -211,8 +220,8 @@ async fn many_logins_at_once_keep_nobody_waiting() -> Result<()> {
     };
     let (guessed, read) = tokio::join!(join_all((0..200).map(guess)), reads);
     read?;
-    let count = |code| guessed.iter().filter(|answer| answer.as_ref().err() == Some(&code)).count();
-    let (wrong, turned_away) = (count(Code::Unauthenticated), count(Code::ResourceExhausted));
-    ensure!(wrong + turned_away == 200 && wrong > 0 && turned_away > 0, "{wrong} wrong, {turned_away} turned away");
+    let count = |code| guessed.iter().filter(|result| result.as_ref().err() == Some(&code)).count();
+    let (wrong, throttled) = (count(Code::Unauthenticated), count(Code::ResourceExhausted));
+    ensure!(wrong + throttled == 200 && wrong > 0 && throttled > 0, "{wrong} wrong, {throttled} throttled");
     cluster.finish().await
 }

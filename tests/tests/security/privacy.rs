@@ -1,4 +1,5 @@
-//! kvctl uses no more rights than it was asked to, and the files of kvctl and nodes expose nothing to other accounts or to a spreadsheet.
+//! kvctl uses the identity that the user names, even if a more privileged one is available. The files of kvctl and
+//! nodes are private to their owner, and CSV exports contain no spreadsheet formulas.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -28,7 +29,7 @@ async fn an_explicit_identity_overrides_an_exported_cluster_secret() -> Result<(
     let home = tempfile::tempdir()?;
     let file = |name: &str| home.path().join(name).display().to_string();
     let (config, key, password) = (file("config"), file("key"), file("password"));
-    let secret = cluster.secured().context("it has a secret")?.file.display().to_string();
+    let secret = cluster.secured().context("the cluster has no secret")?.file.display().to_string();
     fs::write(&password, "a long enough password")?;
     let exported =
         [("XDG_CONFIG_HOME", &*config), ("KV_CLUSTER_SECRET_FILE", &*secret), ("KV_PASSWORD_FILE", &*password)];
@@ -38,7 +39,7 @@ async fn an_explicit_identity_overrides_an_exported_cluster_secret() -> Result<(
     expect_of(&endpoints, &exported, &["--context", "work", "login", "ann"], 0).await?;
 
     let token = ("KV_TOKEN_FILE", &*key);
-    for (variable, flags, who) in [
+    for (variable, flags, identity) in [
         (token, &[][..], "user robot"),
         (("KV_USER", "ann"), &[][..], "user ann"),
         (("KV_CONTEXT", "work"), &[][..], "user ann"),
@@ -50,13 +51,13 @@ async fn an_explicit_identity_overrides_an_exported_cluster_secret() -> Result<(
         (token, &["--cluster-secret", &*secret, "--user", "ann"][..], "user ann"),
     ] {
         let variables = [&exported[..], &[variable]].concat();
-        let said = expect_of(&endpoints, &variables, &[flags, &["whoami"]].concat(), 0).await?;
-        ensure!(said.contains(who), "{variable:?} {flags:?}: {said}");
+        let output = expect_of(&endpoints, &variables, &[flags, &["whoami"]].concat(), 0).await?;
+        ensure!(output.contains(identity), "{variable:?} {flags:?}: {output}");
     }
     expect_of(&endpoints, &[&exported[..], &[token]].concat(), &["put", "a", "b"], 1).await?;
     expect_of(&endpoints, &[&exported[..], &[("KV_TOKEN_FILE", "/no/such/file")]].concat(), &["whoami"], 6).await?;
 
-    // Without endpoints the last login counts, and a line of the shell can name another identity.
+    // Without endpoints, kvctl uses the last login, and a line of the shell can name another identity.
     fs::write(file("lines"), format!("whoami\nwhoami --cluster-secret {secret}\nwhoami\n"))?;
     let mut shell = Command::new("sh");
     shell.args(["-c", "\"$0\" --timeout 60s shell <\"$1\""]).arg(binary("kvctl")?).arg(file("lines"));
@@ -122,7 +123,7 @@ async fn a_csv_export_holds_no_formula_and_imports_as_the_exact_bytes() -> Resul
         }
     }
 
-    // An edited cell counts, and an apostrophe in a row without base64 is data.
+    // An edited cell takes precedence over its base64 column, and an apostrophe in a row without base64 is data.
     fs::write(path("edited.csv"), "key,value,value_base64\nchanged,'-2,LTE=\nplain,2,LTE=\nforeign,'-1,\n")?;
     for (prefix, columns) in [("a/", &[][..]), ("b/", &["--key-column", "key", "--value-column", "value"][..])] {
         expect(&endpoints, &[&["import", &*path("edited.csv"), "--prefix", prefix][..], columns].concat(), 0).await?;

@@ -1,6 +1,6 @@
-//! SIGHUP reloads a node's certificates and key files.
+//! SIGHUP reloads a node's certificates and key files. A failed reload keeps the previous ones.
 //!
-//! Not here: replacing the secret of a cluster under load (new_secret).
+//! Replacing the secret of a cluster under load is tested in `secret_rotation`.
 
 use std::fs;
 

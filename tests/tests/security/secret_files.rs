@@ -1,6 +1,6 @@
 //! A wrong cluster secret file never locks a node out of its own keys.
 //!
-//! Not here: a correct rotation under load (`new_secret`).
+//! A correct rotation under load is tested in `secret_rotation`.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! The secret of a cluster is replaced while it is used, as docs/security.md says.
+//! The cluster secret is rotated under load with the steps of docs/security.md. No node restarts, no request fails, and
+//! encrypted data stays readable.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,10 +20,10 @@ use kv_tests::{gate, wait};
 use kv_tier::limit;
 use tokio::time::sleep;
 
-/// Nodes look at their files every ten seconds.
-const WITHIN: Duration = Duration::from_secs(30);
+/// Nodes reload their files every ten seconds.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Before each check of the nodes, which costs TLS handshakes.
+/// The delay before each check of the nodes, which costs TLS handshakes.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 const PASSWORD: &str = "correct horse";
@@ -30,7 +31,7 @@ const PASSWORD: &str = "correct horse";
 #[tokio::test]
 async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().closed()).await?;
-    let old = cluster.secured().expect("it is closed");
+    let old = cluster.secured().expect("the cluster is secure");
     let admin = cluster.client().await?.admin().latest();
     let request = SaveTenantRequest { name: "acme".into(), create: true, sealed: true, ..Default::default() };
     admin.save_tenant(request).await?;
@@ -41,8 +42,8 @@ async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result
         .save_user(SaveUserRequest { name: "ann".into(), create: true, password, add_roles, ..Default::default() })
         .await?;
 
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("secret");
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("secret");
     let secret = ClusterSecret::generate()?;
     fs::write(&file, secret.reveal())?;
     let new = Secured::of_file(&file)?;
@@ -52,9 +53,9 @@ async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result
         let own = Authority::of(secret)?.issue(Holder::Operator, &[], Duration::from_secs(3600))?;
         Ok(Connector::new(trust.clone(), Some(own))?)
     };
-    let (early, late) = (operator(&secret)?, operator(&ClusterSecret::parse_all(&first)?[0])?);
+    let (new_operator, old_operator) = (operator(&secret)?, operator(&ClusterSecret::parse_all(&first)?[0])?);
     let both = Connector::new(trust.clone(), None)?;
-    let speaks = async |cluster: &Cluster, connector: &Connector| {
+    let all_accept = async |cluster: &Cluster, connector: &Connector| {
         sleep(POLL_INTERVAL).await;
         for node in cluster.nodes() {
             let client = Client::builder().endpoints([node.address()]).tls(connector.clone()).build_lazy()?;
@@ -66,11 +67,11 @@ async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result
     let builder =
         Client::builder().endpoints(cluster.endpoints()).tls(both.clone()).timeout(limit(Duration::from_secs(5)));
     let user = builder.credentials(Credentials::password("ann", PASSWORD)).build_lazy()?.keyspace("sealed");
-    wait::until("the keyspace to serve", limit(WITHIN), async || Ok(user.put("first", "x").await?)).await?;
-    let ends = AtomicBool::new(false);
+    wait::until("the keyspace to serve", limit(TIMEOUT), async || Ok(user.put("first", "x").await?)).await?;
+    let should_stop = AtomicBool::new(false);
     let writes = async {
         let mut count = 0_u64;
-        while !ends.load(Ordering::Relaxed) {
+        while !should_stop.load(Ordering::Relaxed) {
             user.put(format!("{}", count % 64), "x").await?;
             count += 1;
             gate::throttle().await;
@@ -79,20 +80,26 @@ async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result
     };
     let steps = async {
         fs::write(&old.file, format!("{first}\n{second}"))?;
-        wait::until("all nodes to believe the new one", limit(WITHIN), async || speaks(&cluster, &early).await).await?;
+        wait::until("all nodes to trust the new secret", limit(TIMEOUT), async || {
+            all_accept(&cluster, &new_operator).await
+        })
+        .await?;
         fs::write(&old.file, format!("{second}\n{first}"))?;
-        wait::until("all nodes to use it", limit(WITHIN), async || speaks(&cluster, &new.operator).await).await?;
+        wait::until("all nodes to use the new secret", limit(TIMEOUT), async || {
+            all_accept(&cluster, &new.operator).await
+        })
+        .await?;
         fs::write(&old.file, &second)?;
-        wait::until("the old one to be of no use", limit(WITHIN), async || {
+        wait::until("all nodes to refuse the old secret", limit(TIMEOUT), async || {
             sleep(POLL_INTERVAL).await;
             for node in cluster.nodes() {
-                let client = Client::builder().endpoints([node.address()]).tls(late.clone()).build_lazy()?;
+                let client = Client::builder().endpoints([node.address()]).tls(old_operator.clone()).build_lazy()?;
                 ensure!(client.admin().latest().get_caller(GetCallerRequest {}).await.is_err());
             }
             Ok(())
         })
         .await?;
-        ends.store(true, Ordering::Relaxed);
+        should_stop.store(true, Ordering::Relaxed);
         anyhow::Ok(())
     };
     let (written, ()) = tokio::try_join!(writes, steps)?;
@@ -106,7 +113,7 @@ async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result
         ensure!(listed.iter().all(|listing| listing.status.is_some()), "node {}: {reasons:?}", node.number());
     }
 
-    // What was sealed, and the nodes' own keys, do not hang on the old one.
+    // Neither the tenant's encrypted data nor the nodes' own keys depend on the old secret.
     cluster.endpoints().into_iter().for_each(|address| secured::register(address, new.clone()));
     for number in 1..=3 {
         cluster.node_mut(number).stop().await?;

@@ -60,10 +60,15 @@ async fn deleting_expiring_revoking_and_dropping_a_keyspace_free_the_quota() -> 
     cluster.node_mut(1).stop().await?;
     cluster.restart(1).await?;
     await_usage(&client, "all tenants to be at their quota", |used| used >= QUOTA_BYTES).await?;
-    let refusal = deleted.put("small", "x").timeout(Duration::from_secs(5)).await.err().context("a write passed")?;
+    let refusal = deleted
+        .put("small", "x")
+        .timeout(Duration::from_secs(5))
+        .await
+        .err()
+        .context("a write above the quota succeeded")?;
     ensure!(refusal.to_string().contains("space of tenant"), "{refusal}");
 
-    // RocksDB compacts by itself if a table consists mostly of deletions, which these other keys prevent.
+    // RocksDB compacts a table automatically if it consists mostly of deletions. These other keys prevent that.
     (0..100).fold(client.batch(), |batch, number| batch.put(format!("other/{number}"), "x")).await?;
     for key in KEYS {
         deleted.delete(key).await?;
@@ -107,7 +112,12 @@ async fn doctor_and_the_console_name_a_full_tenant_until_its_quota_is_raised() -
         ensure!(body.contains("tenant tight uses") && body.contains("snapshot"), "{path}: {body}");
     }
     let tight = client.keyspace("tight");
-    let refusal = tight.put("small", "x").timeout(Duration::from_secs(5)).await.err().context("a write passed")?;
+    let refusal = tight
+        .put("small", "x")
+        .timeout(Duration::from_secs(5))
+        .await
+        .err()
+        .context("a write above the quota succeeded")?;
     ensure!(refusal.to_string().contains("snapshot of any recent export or backup"), "{refusal}");
 
     expect(&endpoints, &["tenant", "update", "tight", "--bytes", "1GiB"], 0).await?;
@@ -132,12 +142,12 @@ async fn an_undo_log_does_not_count_toward_the_quota_and_a_full_standby_is_rolle
     let replicator = kvctl::start(&endpoints, &["replicate", "run", "--from", &from, "--only", "data"])?;
     let link = wait::until("the standby to follow", HANG_TIMEOUT, || async {
         let found = kv_mirror::standby::standbys(&client, &[]).await?.pop();
-        Ok(found.filter(kv_mirror::standby::Standby::is_whole).context("it does not")?.link.number)
+        Ok(found.filter(kv_mirror::standby::Standby::is_whole).context("the standby has no complete copy")?.link.number)
     })
     .await?;
     kvctl::stop(replicator).await?;
 
-    // What a replicator leaves behind if the primary fails while it replaces large values by smaller ones.
+    // Builds the state that a replicator leaves if the primary fails while it replaces large values with smaller ones.
     let mut random = SmallRng::seed_from_u64(kv_tier::seed());
     let value: Vec<u8> = (0..VALUE_BYTES).map(|_| random.random()).collect();
     let previous = |key: &'static str| {
@@ -157,13 +167,22 @@ async fn an_undo_log_does_not_count_toward_the_quota_and_a_full_standby_is_rolle
     standby.restart(1).await?;
     let used = wait::until("the keys to be counted", HANG_TIMEOUT, || async {
         let tenants = client.admin().latest().list_tenants(ListTenantsRequest {}).await?.tenants;
-        tenants.iter().map(|tenant| tenant.used_bytes).find(|used| *used > 50_000).context("they are not")
+        tenants
+            .iter()
+            .map(|tenant| tenant.used_bytes)
+            .find(|used| *used > 50_000)
+            .context("the tenant's usage is too low")
     })
     .await?;
     ensure!(used < QUOTA_BYTES, "the tenant uses {used} bytes");
 
     expect(&endpoints, &["tenant", "update", "acme", "--bytes", "1"], 0).await?;
-    let refusal = data.put("small", "x").timeout(Duration::from_secs(5)).await.err().context("a write passed")?;
+    let refusal = data
+        .put("small", "x")
+        .timeout(Duration::from_secs(5))
+        .await
+        .err()
+        .context("a write above the quota succeeded")?;
     ensure!(refusal.to_string().contains("space of tenant"), "{refusal}");
     expect(&endpoints, &["replicate", "promote", "--yes", "--rollback"], 0).await?;
     for key in KEYS {

@@ -1,6 +1,7 @@
-//! Only `tenant erase` destroys a tenant's keys, and operators learn which keys a restore needs before they need them.
+//! Only `tenant erase` destroys a tenant's keys, and kvctl reports which keys a restore needs before the operator needs
+//! them.
 //!
-//! Not here: the content of encrypted backups (`sealed_backup`); the manual's drill (`runbook`).
+//! The tests in `backup` cover the content of encrypted backups and the manual's recovery drill.
 
 use std::fs;
 use std::process::Stdio;
@@ -212,7 +213,7 @@ async fn backups_and_doctor_warn_until_the_current_key_is_exported() -> Result<(
         ensure!(created.contains(item), "{created}");
     }
     let doctor_warns = async |expected| {
-        wait::until("doctor to follow", HANG_TIMEOUT, async || {
+        wait::until("doctor to update its warning", HANG_TIMEOUT, async || {
             ensure!(shop.doctor_warns().await? == expected);
             Ok(())
         })
@@ -220,7 +221,7 @@ async fn backups_and_doctor_warn_until_the_current_key_is_exported() -> Result<(
     };
     doctor_warns(true).await?;
     shop.run("tenant keys export acme DIR/missing/keys --passphrase-file DIR/passphrase", 6).await?;
-    ensure!(shop.doctor_warns().await?, "an export that was not written counts");
+    ensure!(shop.doctor_warns().await?, "a failed export was recorded as done");
 
     // Each node must be able to record an export, whether or not it leads the catalog.
     for (number, node) in shop.cluster.nodes().enumerate() {
@@ -358,11 +359,11 @@ async fn a_refused_restore_names_all_missing_keys() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn archiving_and_running_a_schedule_name_the_keys_that_a_restore_needs() -> Result<()> {
     const EXPORT: &str = "kvctl tenant keys export acme FILE";
-    let folder = tempfile::tempdir()?;
-    let shop = Shop::start(Settings::default().nodes(1).line(format!("backup_folder = {:?}", folder.path()))).await?;
+    let backups = tempfile::tempdir()?;
+    let shop = Shop::start(Settings::default().nodes(1).line(format!("backup_folder = {:?}", backups.path()))).await?;
     shop.run("keyspace update orders --retention 1h", 0).await?;
     for (keyspace, needs_keys) in [("orders", true), ("default", false)] {
-        let target = folder.path().join(keyspace);
+        let target = backups.path().join(keyspace);
         shop.run(&format!("backup schedule create {keyspace} {} --only {keyspace}", target.display()), 0).await?;
         let output = shop.run(&format!("backup schedule run {keyspace}"), 0).await?;
         ensure!(output.contains(EXPORT) == needs_keys, "{output}");
@@ -372,7 +373,7 @@ async fn archiving_and_running_a_schedule_name_the_keys_that_a_restore_needs() -
     archive.arg("--cluster-secret").arg(shop.cluster.secured().context("no secret")?.file);
     let mut archiver = archive.args(shop.arguments("backup archive DIR/archive")).stderr(Stdio::piped()).spawn()?;
     let mut lines = BufReader::new(archiver.stderr.take().context("no standard error")?).lines();
-    while !timeout(HANG_TIMEOUT, lines.next_line()).await??.context("the archiver has ended")?.contains(EXPORT) {}
+    while !timeout(HANG_TIMEOUT, lines.next_line()).await??.context("the archiver has exited")?.contains(EXPORT) {}
     stop(archiver).await?;
     shop.cluster.finish().await
 }

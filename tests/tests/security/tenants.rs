@@ -1,4 +1,6 @@
-//! Tenants: values that no file holds in the clear, limits over all nodes, and the end of all of it.
+//! No file holds a plaintext value of an encrypted tenant, and erasing the tenant destroys its keys on every node. A
+//! tenant's rate limit applies across all nodes, and the audit level of a keyspace controls which requests are
+//! recorded.
 
 mod rate_limits;
 
@@ -8,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use futures::TryStreamExt as _;
 use futures::future::join_all;
-use kv_client::latest::ServiceError as Told;
+use kv_client::latest::ServiceError as LatestError;
 use kv_client::latest::access::{
     AuditLevel, EraseTenantRequest, ListTenantsRequest, RotateTenantKeyRequest, SaveTenantRequest,
 };
@@ -24,10 +26,10 @@ use kv_tests::files::files_below;
 use kv_tests::{gate, wait};
 use kv_tier::{HANG_TIMEOUT, choose, is_long, limit};
 
-const WITHIN: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Stands in every value that is to be found nowhere.
-const MARK: &str = "plaintext-that-must-not-be-found";
+/// Part of every value that no file may contain.
+const MARKER: &str = "plaintext-that-must-not-be-found";
 
 async fn tenant(cluster: &Cluster, request: SaveTenantRequest, keyspace: &str, audit: AuditLevel) -> Result<Keyspace> {
     let client = cluster.client().await?;
@@ -38,16 +40,16 @@ async fn tenant(cluster: &Cluster, request: SaveTenantRequest, keyspace: &str, a
         CreateKeyspaceRequest { name: keyspace.into(), tenant: name, audit: audit.into(), ..Default::default() };
     admin.create_keyspace(request).await?;
     let keyspace = client.keyspace(keyspace);
-    wait::until("the keyspace to serve", limit(WITHIN), async || Ok(keyspace.get("x").await?)).await?;
+    wait::until("the keyspace to serve", limit(TIMEOUT), async || Ok(keyspace.get("x").await?)).await?;
     Ok(keyspace)
 }
 
-/// The files that hold a text.
-fn holding(cluster: &Cluster, text: &str) -> Result<Vec<String>> {
+/// Returns the files of all nodes that contain `text`.
+fn files_containing(cluster: &Cluster, text: &str) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for node in cluster.nodes() {
         for file in files_below(&node.data_dir())? {
-            // Files come and go while a node runs.
+            // A running node may delete a file after it was listed.
             let Ok(bytes) = fs::read(&file) else { continue };
             if bytes.windows(text.len()).any(|window| window == text.as_bytes()) {
                 found.push(file.display().to_string());
@@ -64,7 +66,7 @@ async fn no_file_holds_a_value_of_a_sealed_tenant_after_kills_and_rotations() ->
     let request = SaveTenantRequest { name: "acme".into(), sealed: true, ..Default::default() };
     let keys = tenant(&cluster, request, "secrets", AuditLevel::Off).await?;
     let admin = cluster.client().await?.admin().latest();
-    let value = |number: usize| format!("{MARK}-{number}");
+    let value = |number: usize| format!("{MARKER}-{number}");
     for round in 0..3 {
         for number in 0..50 {
             keys.put(format!("{round}/{number}"), value(number)).await?;
@@ -72,18 +74,18 @@ async fn no_file_holds_a_value_of_a_sealed_tenant_after_kills_and_rotations() ->
         keys.batch().put(format!("{round}/a"), value(1)).put(format!("{round}/b"), value(2)).await?;
         cluster.node_mut(round + 1).kill().await?;
         cluster.restart(round + 1).await?;
-        let rotated = wait::until("every node to take a new key", limit(WITHIN), async || {
+        let rotated = wait::until("every node to accept a new key", limit(TIMEOUT), async || {
             let request = RotateTenantKeyRequest { name: "acme".into(), ..Default::default() };
             Ok(admin.rotate_tenant_key(request).await?)
         });
         ensure!(rotated.await?.tenant.is_some_and(|tenant| tenant.key_ids.len() >= round + 2));
     }
-    // What earlier keys sealed is read, scanned and compared as before.
+    // Values that were encrypted with earlier keys can still be read, scanned and compared.
     for round in 0..3 {
         ensure!(keys.get(format!("{round}/7")).await?.is_some_and(|entry| entry.value == value(7)));
     }
     let found: Vec<_> = keys.scan().prefix("0/").stream().try_collect().await?;
-    ensure!(found.len() == 52 && found.iter().all(|entry| entry.value.starts_with(MARK.as_bytes())));
+    ensure!(found.len() == 52 && found.iter().all(|entry| entry.value.starts_with(MARKER.as_bytes())));
     let changed = keys.compare_and_set("0/7").expect_value(value(7)).set(value(8)).await?;
     ensure!(matches!(changed, CasResult::Applied { .. }), "{changed:?}");
     let refused = keys.compare_and_set("0/7").expect_value(value(7)).set(value(9)).await?;
@@ -92,15 +94,15 @@ async fn no_file_holds_a_value_of_a_sealed_tenant_after_kills_and_rotations() ->
         "{refused:?}"
     );
 
-    // In another keyspace the same value is found, so the search finds what there is.
+    // A positive control: the search finds a value of an unencrypted keyspace.
     let client = cluster.client().await?;
     client.put("plain", "plaintext-of-nobody").await?;
-    wait::until("the other value to be on disk", limit(WITHIN), async || {
-        ensure!(!holding(&cluster, "plaintext-of-nobody")?.is_empty());
+    wait::until("the other value to be on disk", limit(TIMEOUT), async || {
+        ensure!(!files_containing(&cluster, "plaintext-of-nobody")?.is_empty());
         Ok(())
     })
     .await?;
-    let found = holding(&cluster, MARK)?;
+    let found = files_containing(&cluster, MARKER)?;
     ensure!(found.is_empty(), "{found:?}");
 
     gate::eventually("every node to confirm the erasure and to refuse reads", || async {
@@ -120,8 +122,8 @@ async fn a_node_that_was_away_destroys_the_keys_of_an_erased_tenant_when_it_retu
     let mut cluster = Cluster::start(settings).await?;
     let request = SaveTenantRequest { name: "acme".into(), sealed: true, ..Default::default() };
     tenant(&cluster, request, "secrets", AuditLevel::Off).await?;
-    let ring = cluster.node(3).data_dir().join("tenant-keys");
-    let before = fs::metadata(&ring)?.len();
+    let key_file = cluster.node(3).data_dir().join("tenant-keys");
+    let before = fs::metadata(&key_file)?.len();
     cluster.node_mut(3).kill().await?;
     let admin = cluster.client().await?.admin().latest();
     gate::eventually("the other nodes to confirm the erasure", || async {
@@ -131,29 +133,31 @@ async fn a_node_that_was_away_destroys_the_keys_of_an_erased_tenant_when_it_retu
     })
     .await?;
     cluster.restart(3).await?;
-    wait::until("the keys to be gone there", limit(WITHIN), async || {
-        ensure!(fs::metadata(&ring)?.len() < before);
+    wait::until("node 3 to destroy the keys", limit(TIMEOUT), async || {
+        ensure!(fs::metadata(&key_file)?.len() < before);
         Ok(())
     })
     .await?;
     cluster.finish_storm().await
 }
 
-/// Writes as fast as possible to a keyspace whose tenant may do 200 operations a second, and checks the rate that is served.
+/// Writes as fast as possible to a keyspace whose tenant is limited to 200 operations per second, and checks the served
+/// rate.
 async fn serves_at_its_limit(keys: &Keyspace) -> Result<()> {
-    let (begin, lasts) = (Instant::now(), Duration::from_secs(5));
+    let (started, duration) = (Instant::now(), Duration::from_secs(5));
     let write = async |worker: usize| {
         let (mut served, mut refused) = (0_u32, 0_u32);
         for number in 0.. {
-            if begin.elapsed() > lasts {
+            if started.elapsed() > duration {
                 break;
             }
             match keys.put(format!("{worker}/{number}"), "x").timeout(Duration::from_millis(50)).await {
                 Ok(_) => served += 1,
                 Err(error) => {
-                    let told = error.service().map(|error| error.latest().error);
-                    let is_limit = matches!(&told, Some(Told::Overloaded { queue, .. }) if queue.contains("\"busy\""));
-                    // A busy machine may also be late.
+                    let cause = error.service().map(|error| error.latest().error);
+                    let is_limit =
+                        matches!(&cause, Some(LatestError::Overloaded { queue, .. }) if queue.contains("\"busy\""));
+                    // Other errors are ignored, because a request can time out on a busy machine.
                     refused += u32::from(is_limit);
                 }
             }
@@ -163,12 +167,12 @@ async fn serves_at_its_limit(keys: &Keyspace) -> Result<()> {
     let done = join_all((0..16).map(write)).await.into_iter().collect::<Result<Vec<_>>>()?;
     let served: u32 = done.iter().map(|(served, _)| served).sum();
     let refused: u32 = done.iter().map(|(_, refused)| refused).sum();
-    // Five seconds' worth, and what nodes serve before they know of each other.
+    // The limit for five seconds, plus the requests that nodes serve before they have exchanged their usage.
     ensure!((500..=2000).contains(&served) && refused > 0, "{served} served, {refused} refused");
     Ok(())
 }
 
-/// Sends a burst of reads to one node, which must refuse some for the limit of tenant `busy` and say how long to wait.
+/// Sends a burst of reads to one node, which must refuse some for the limit of tenant `busy`, with a retry delay.
 async fn refuses_a_burst(address: &str, reads: u64) -> Result<()> {
     let kv = raw::kv(address).await?;
     let header = raw::header().map(|header| RequestHeader { keyspace: "busy".into(), ..header });
@@ -200,7 +204,7 @@ async fn a_limit_holds_over_all_nodes_and_says_how_long_to_wait() -> Result<()> 
         wait::until("a node to enforce the limit", HANG_TIMEOUT, || refuses_a_burst(&address, 2 * rate)).await?;
     }
     free.put("other", "x").await?;
-    gate::eventually("the tenant's use to be listed", || async {
+    gate::eventually("the tenant's usage to be listed", || async {
         keys.get("x").await?;
         let listed = free.admin().latest().list_tenants(ListTenantsRequest {}).await?.tenants;
         ensure!(listed.first().is_some_and(|tenant| tenant.used_operations_per_second > 0), "{listed:?}");
@@ -221,10 +225,10 @@ async fn reads_and_writes_are_recorded_where_a_keyspace_asks_for_it() -> Result<
     let count = async |arguments: &[&str]| {
         let found =
             expect(&endpoints, &[&["audit", "query", "put", "-o", "json"], arguments].concat(), 0).await?.stdout;
-        ensure!(!found.contains("order/"), "keys stand there by their hashes alone: {found}");
+        ensure!(!found.contains("order/"), "the audit log contains a key instead of its hash: {found}");
         Ok(found.matches("\"keyspace\"").count())
     };
-    wait::until("both writes to be recorded", limit(WITHIN), async || {
+    wait::until("both writes to be recorded", limit(TIMEOUT), async || {
         ensure!(count(&[]).await? == 2 && count(&["--key", "order/1"]).await? == 1);
         Ok(())
     })

@@ -1,6 +1,7 @@
-//! Clients and kvctl continue with a new token when theirs is replaced, and say so when they have no valid one.
+//! Clients and kvctl continue with a new token when theirs is replaced, and report a clear error when they have no
+//! valid one.
 //!
-//! API keys stand in for tokens, because deleting a key ends it at once.
+//! API keys stand in for tokens, because deleting a key invalidates it immediately.
 
 mod partitions;
 
@@ -29,7 +30,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-/// The node's answer to a deleted key.
+/// The node's error for a deleted key.
 const DELETED: &str = "the API key does not exist";
 
 /// A node that requires authentication, with the user `app`, whose key is in a file.
@@ -85,11 +86,11 @@ impl Site {
     }
 
     fn ca(&self) -> Result<String> {
-        Ok(self.cluster.secured().context("it has a secret")?.fingerprint.to_string())
+        Ok(self.cluster.secured().context("the cluster has no secret")?.fingerprint.to_string())
     }
 
     fn builder(&self, credentials: Credentials) -> Result<ClientBuilder> {
-        let tls = self.cluster.secured().context("it has a secret")?.stranger()?;
+        let tls = self.cluster.secured().context("the cluster has no secret")?.stranger()?;
         Ok(Client::builder()
             .endpoints(self.cluster.endpoints())
             .timeout(HANG_TIMEOUT)
@@ -139,7 +140,7 @@ impl Service {
         .await
     }
 
-    /// Returns its whole output.
+    /// Waits until kvctl exits with an error that contains `cause`. Returns its whole output.
     async fn fails_with(mut self, cause: &str) -> Result<String> {
         let ended = timeout(HANG_TIMEOUT, self.process.wait()).await;
         let output = fs::read_to_string(&self.log)?;
@@ -157,8 +158,10 @@ async fn has_archive(backups: &str) -> Result<()> {
 }
 
 async fn has_key(client: &Client, key: &str) -> Result<()> {
-    wait::until(key, HANG_TIMEOUT, || async { client.get(key.to_owned()).await?.map(drop).context("it is missing") })
-        .await
+    wait::until(key, HANG_TIMEOUT, || async {
+        client.get(key.to_owned()).await?.map(drop).context("the key is missing")
+    })
+    .await
 }
 
 /// Waits until a lock's holder has renewed its claim.
@@ -190,7 +193,7 @@ async fn every_kind_of_call_continues_with_the_next_token_of_a_file() -> Result<
     let mut scan = snapshot.scan().prefix("page/").page_size(1).stream();
     scan.try_next().await?.context("a first page")?;
 
-    // Each kind of call is the first to meet a deleted key.
+    // Each kind of call is the first request after a key was deleted.
     site.rotate().await?;
     ensure!(scan.try_collect::<Vec<_>>().await?.len() == 3);
     site.rotate().await?;
@@ -235,7 +238,7 @@ async fn every_kind_of_call_continues_with_the_next_token_of_a_file() -> Result<
     site.run(&["user", "create", "guest", "--no-password"]).await?;
     site.write_key("guest").await?;
     wait::until("the guest's token on the open stream", HANG_TIMEOUT, || async {
-        let error = client.get("a").await.err().context("the key is still read")?;
+        let error = client.get("a").await.err().context("the key is still readable")?;
         ensure!(error.to_string().contains("guest"), "{error}");
         Ok(())
     })
@@ -324,14 +327,14 @@ async fn kvctl_services_continue_with_a_new_token_and_end_without_one() -> Resul
     consumer.prints("news/late").await?;
     has_key(&standby.operator, "news/late").await?;
     wait::until("the row", HANG_TIMEOUT, || async {
-        postgres.value("SELECT value FROM copy WHERE key = 'news/late'").await?.map(drop).context("it is missing")
+        postgres.value("SELECT value FROM copy WHERE key = 'news/late'").await?.map(drop).context("the key is missing")
     })
     .await?;
     is_renewed(&source.operator, "job").await?;
     let restore = ["backup", "restore", &backups, "--at", "latest", "--rename", "default=restored", "--overwrite"];
     wait::until("the archived write", HANG_TIMEOUT, || async {
         source.run(&restore).await?;
-        source.operator.keyspace("restored").get("news/late").await?.map(drop).context("it is missing")
+        source.operator.keyspace("restored").get("news/late").await?.map(drop).context("the key is missing")
     })
     .await?;
 
@@ -368,9 +371,9 @@ async fn kvctl_follows_a_token_file_in_the_shell_and_a_renewed_login_and_reads_a
     piped.stdin.take().context("a pipe")?.write_all(&fs::read(site.path("token"))?).await?;
     ensure!(piped.wait().await?.success());
 
-    // A new password ends the login's token. The shell is idle meanwhile.
+    // A new password invalidates the login's token. The shell is idle meanwhile.
     let password = site.path("password");
-    let secret = site.cluster.secured().context("it has a secret")?.file.display().to_string();
+    let secret = site.cluster.secured().context("the cluster has no secret")?.file.display().to_string();
     let log_in = async |text: &str| {
         fs::write(&password, text)?;
         for arguments in [
@@ -409,8 +412,8 @@ async fn the_archiver_ends_if_it_may_read_no_keyspace() -> Result<()> {
 async fn a_client_with_a_password_logs_in_again_when_its_token_is_refused() -> Result<()> {
     let site = Site::start().await?;
     let file = site.path("password");
-    let secret = site.cluster.secured().context("it has a secret")?.file.display().to_string();
-    // Setting a password, also the same one, ends the tokens of earlier logins.
+    let secret = site.cluster.secured().context("the cluster has no secret")?.file.display().to_string();
+    // Setting a password, even the same one, invalidates the tokens of earlier logins.
     let set_password = async |text: &str| {
         fs::write(&file, text)?;
         let arguments = ["--cluster-secret", &secret, "user", "update", "app", "--password"];
@@ -423,11 +426,11 @@ async fn a_client_with_a_password_logs_in_again_when_its_token_is_refused() -> R
     let client = site.builder(Credentials::password("app", password))?.build().await?;
     client.put("a", "x").await?;
 
-    // A refusal of a token that is less than a second old is reported.
+    // The client reports the refusal of a token that is less than a second old, so the calls are retried.
     set_password(password).await?;
     wait::until("a pipelined call", HANG_TIMEOUT, || async { Ok(client.put("a", "y").await?) }).await?;
     set_password(password).await?;
-    wait::until("a call beside the stream", HANG_TIMEOUT, || async {
+    wait::until("a call outside the pipeline", HANG_TIMEOUT, || async {
         Ok(client.admin().latest().get_caller(GetCallerRequest {}).await?)
     })
     .await?;

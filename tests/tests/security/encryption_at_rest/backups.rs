@@ -1,4 +1,5 @@
-//! Backups and archives across the switch of `encrypt_at_rest`, a rotation of the secret, and the loss of the cluster.
+//! Backups and archives are encrypted once `encrypt_at_rest` is on. They stay restorable across that switch, a rotation
+//! of the cluster secret, and the loss of the cluster.
 
 use std::fs;
 use std::path::Path;
@@ -15,7 +16,7 @@ use tokio::process::Command;
 use tokio::time::sleep;
 
 use super::markers::{ensure_none, marker, search};
-use super::{DISABLE, ENABLED_AT_START, POLL_INTERVAL, WITHIN, enable, ensure_readable, fill, one_secure_node, run};
+use super::{DISABLE, ENABLED_AT_START, POLL_INTERVAL, TIMEOUT, enable, ensure_readable, fill, one_secure_node, run};
 
 /// Creates a user with the least permissions that a backup needs.
 async fn create_backup_user(cluster: &Cluster, token: &Path) -> Result<()> {
@@ -46,7 +47,7 @@ async fn archive_and_restore(cluster: &Cluster, target: &str, backup: &str, key:
     let client = cluster.client().await?;
     client.keyspace("history").put(key.to_owned(), value.to_owned()).await?;
     let options = "--only history --rename history=restored --at latest --overwrite";
-    wait::until("the archive to have the key", WITHIN, async || {
+    wait::until("the archive to have the key", TIMEOUT, async || {
         sleep(POLL_INTERVAL).await;
         run(cluster, &format!("backup restore {target} --backup {backup} {options}"), 0).await?;
         ensure!(client.keyspace("restored").get(key.to_owned()).await?.is_some_and(|entry| entry.value == value));
@@ -76,7 +77,7 @@ async fn backups_and_a_running_archiver_of_a_limited_user_follow_the_switch() ->
     archive_and_restore(&cluster, &target, &plain, &marker("late key"), &marker("late value")).await?;
     for is_incremental in [false, true] {
         let (id, has_base) = back_up(&cluster, &token, &target).await?;
-        ensure!(has_base == is_incremental, "the switch must begin one new chain");
+        ensure!(has_base == is_incremental, "the switch must start one new chain");
         ensure_none(&root.join("backups").join(&id))?;
         archive_and_restore(&cluster, &target, &id, &id, "2").await?;
     }
@@ -100,7 +101,7 @@ async fn use_secrets(cluster: &mut Cluster, secrets: &[&str]) -> Result<()> {
     fs::write(&file, secrets.join("\n"))?;
     secured::register(cluster.node(1).address(), Secured::of_file(&file)?);
     cluster.start_all().await?;
-    wait::until("the keys to be wrapped again", WITHIN, async || {
+    wait::until("the keys to be wrapped again", TIMEOUT, async || {
         ensure!(!is_rotation || key_files.iter().zip(&before).all(|(file, before)| fs::read(file).ok() != *before));
         Ok(())
     })
@@ -116,7 +117,7 @@ async fn a_scheduled_backup_is_restored_after_a_rotation_of_the_secret_and_the_l
     let mut cluster = Cluster::start(settings).await?;
     fill(&cluster).await?;
     run(&cluster, &format!("backup schedule create daily {} --every 1d --archive", root.display()), 0).await?;
-    wait::until("a backup and an archive", WITHIN, async || {
+    wait::until("a backup and an archive", TIMEOUT, async || {
         sleep(POLL_INTERVAL).await;
         run(&cluster, &format!("backup verify {}", root.display()), 0).await?;
         ensure!(root.join("archive").exists());

@@ -1,6 +1,7 @@
-//! Rate limits of users and API keys, on every protocol and in every tool.
+//! Rate limits of users and API keys apply on every protocol, and can be managed with every tool.
 //!
-//! Not here: the sharing of a limit between nodes (unit tests of `caller_rates`); tenants' limits (`tenants`).
+//! The unit tests of `caller_rates` cover the sharing of a limit between nodes, and the parent module covers the limits
+//! of tenants.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kv_proto::errors::ServiceError;
@@ -17,7 +18,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
 
-/// A limit of one operation per second rejects one of so many requests, even on a slow machine.
+/// A limit of one operation per second rejects at least one request of a burst of this size, even on a slow machine.
 const BURST: usize = 20;
 
 /// Runs kvctl as the operator, and returns its JSON output.
@@ -52,7 +53,7 @@ impl Application {
             request.metadata_mut().insert("authorization", format!("Bearer {}", self.key).parse()?);
             let Err(status) = self.kv.clone().get(request).await else { continue };
             let error = ServiceError::from_status(&status);
-            // Released clients know a tenant's limit by this reason and field.
+            // Released clients recognize a tenant's limit by this reason and field.
             let is_quota = matches!(&error, ServiceError::Overloaded { queue, .. } if queue.starts_with("a quota ("));
             ensure!(is_quota && error.retry_after().is_some_and(|wait| !wait.is_zero()), "{error:?}");
             return Ok(Some(error.to_string()));

@@ -1,4 +1,5 @@
-//! A token is rotated while one node is cut off from the others, but not from clients.
+//! Clients continue with a new token while one node is partitioned from the other nodes, but not from clients, and so
+//! does not know the token.
 
 use kv_tests::faults::network::rules::{Party, Rule};
 
@@ -9,7 +10,7 @@ fn without_node_3() -> Vec<(Party, Party, Rule)> {
     [Party::Node(1), Party::Node(2)].into_iter().flat_map(cut).collect()
 }
 
-/// Repeats [`Site::write_key`], because a node may forward the request before it notices that it is cut off.
+/// Retries [`Site::write_key`], because a node may forward the request before it notices that it is partitioned.
 async fn write_key_at_majority(site: &Site, user: &str) -> Result<()> {
     wait::until("a key that only the majority knows", HANG_TIMEOUT, || async {
         timeout(Duration::from_secs(10), site.write_key(user)).await?.map(drop)
@@ -22,7 +23,7 @@ async fn a_client_with_a_new_key_moves_on_from_a_node_that_is_cut_off() -> Resul
     let site = Site::with(Settings::default().nodes(3).breakable()).await?;
     let deleted = fs::read_to_string(site.path("token"))?;
     site.revoke().await?;
-    let rules = site.cluster.network().context("breakable")?.rules();
+    let rules = site.cluster.network().context("the cluster has no proxies")?.rules();
     let fault = rules.begin(without_node_3());
     write_key_at_majority(&site, "app").await?;
 
@@ -31,7 +32,7 @@ async fn a_client_with_a_new_key_moves_on_from_a_node_that_is_cut_off() -> Resul
         anyhow::Ok(builder.endpoints(site.cluster.endpoints().into_iter().rev()).build_lazy()?)
     };
     let (probe, address) = (connect()?, site.cluster.node(3).address());
-    wait::until("node 3 to notice that it is cut off", HANG_TIMEOUT, || async {
+    wait::until("node 3 to notice that it is partitioned", HANG_TIMEOUT, || async {
         let admin = probe.admin().latest().only(&address).timeout(Duration::from_secs(1));
         let error = admin.get_caller(GetCallerRequest {}).await.err().context("node 3 knows the key")?;
         ensure!(error.to_string().contains("cannot reach the catalog"), "{error}");
@@ -39,7 +40,7 @@ async fn a_client_with_a_new_key_moves_on_from_a_node_that_is_cut_off() -> Resul
     })
     .await?;
 
-    // Node 3 knows the operator, and must return a change of the catalog in time for an attempt at another node.
+    // Node 3 can authenticate the operator, and must fail a catalog change early enough for a retry at another node.
     let admin = || site.operator.admin().latest();
     admin().only(&site.cluster.node(3).advertised()).get_caller(GetCallerRequest {}).await?;
     admin().create_key(CreateKeyRequest { user: "app".into(), ..Default::default() }).await?;
@@ -64,7 +65,7 @@ async fn the_archiver_outlasts_a_node_that_does_not_know_its_key_and_ends_withou
     let backups = site.back_up().await?;
     site.run(&["role", "create", "archiving", "--grant", "read,observe"]).await?;
     site.run(&["user", "create", "archiver", "--no-password", "--role", "archiving"]).await?;
-    let rules = site.cluster.network().context("breakable")?.rules();
+    let rules = site.cluster.network().context("the cluster has no proxies")?.rules();
     let fault = rules.begin(without_node_3());
     write_key_at_majority(&site, "archiver").await?;
     site.operator.put("a", "x").await?;
