@@ -1,4 +1,5 @@
-//! What backups and exports do with leases and locks, and what watches see of an import.
+//! Backups and exports omit leases and locks, restores and imports do not affect their holders, and watches receive the
+//! writes of an import.
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::TimeToLive;
@@ -32,7 +33,7 @@ async fn backups_leave_out_attached_keys(site: &Site) -> Result<()> {
     ensure!(restored.keys().eq(["key/detached later"]), "{restored:?}");
 
     site.run(&format!("backup restore {target} --only sessions --overwrite")).await?;
-    ensure!(lock.guard(keyspace.batch()).put("guarded", "x").await?.applied(), "the restore took the lock away");
+    ensure!(lock.guard(keyspace.batch()).put("guarded", "x").await?.applied(), "the restore released the lock");
     ensure!(keyspace.renew_lease(lease).await? == Some(HOUR));
     Ok(lock.release().await?)
 }
@@ -51,7 +52,7 @@ async fn exports_leave_out_leases(site: &Site) -> Result<()> {
     ensure!(copy.ttl("attached").await? == Some(TimeToLive::Forever));
 
     site.run(&format!("-k jobs import {file}")).await?;
-    ensure!(lock.guard(keyspace.batch()).put("guarded", "x").await?.applied(), "the import took the lock away");
+    ensure!(lock.guard(keyspace.batch()).put("guarded", "x").await?.applied(), "the import released the lock");
     Ok(lock.release().await?)
 }
 

@@ -1,4 +1,5 @@
-//! docs/testing/combinations.md has a cell for every pair of features, and each cell names a test that the gate runs.
+//! Checks that docs/testing/combinations.md has a cell for every pair of features, and that each cell names a test that
+//! the gate runs.
 
 use std::fs;
 use std::path::Path;
@@ -27,7 +28,8 @@ fn row<'t>(text: &'t str, cells: &str) -> Option<&'t str> {
     text.lines().find(|line| line.starts_with(&format!("| {cells} |")))
 }
 
-/// Pairs are numbered row by row. The grid links each number to the section of the pair's first feature, which has its row.
+/// Pairs are numbered row by row. The grid links each number to the section of the pair's first feature, which has its
+/// row.
 fn check(page: &str, features: &[&str], tests: &Tests) -> Result<()> {
     let mut sections = page.split("\n## ");
     let grid = sections.next().unwrap_or_default();

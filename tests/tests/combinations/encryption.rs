@@ -1,4 +1,5 @@
-//! Encrypted keyspaces with transactions, watches, exports, imports and Redis values.
+//! Encryption is transparent to transactions, watches, exports, imports and Redis values, also across key rotations. No
+//! file of a node contains plaintext.
 
 use std::fs;
 
@@ -39,7 +40,7 @@ async fn conditions_compare_plaintext(site: &Site, keyspace: &Keyspace) -> Resul
     all.iter().fold(keyspace.batch(), |batch, key| batch.put(key, SECRET)).await?;
     site.run("tenant rotate acme").await?;
     let replace = || all.iter().fold(keyspace.batch(), |batch, key| batch.require_value(key, SECRET).put(key, &new));
-    ensure!(replace().await?.applied(), "values of the former key do not meet conditions");
+    ensure!(replace().await?.applied(), "conditions fail on values encrypted with the previous key");
     let again = replace().await?;
     ensure!(matches!(&again, BatchResult::Refused { current: Some(entry), .. } if entry.value == new), "{again:?}");
 
@@ -59,7 +60,7 @@ async fn watches_deliver_plaintext(site: &Site, keyspace: &Keyspace) -> Result<(
     for expected in [(Some(SECRET), Some("")), (Some(""), None)] {
         let commit = timeout(HANG_TIMEOUT, watch.try_next()).await??.context("the watch has ended")?;
         let ([previous], [event]) = (commit.previous.as_slice(), commit.events.as_slice()) else {
-            anyhow::bail!("not one event: {commit:?}");
+            anyhow::bail!("expected exactly one event: {commit:?}");
         };
         let found = (previous.as_ref().map(|entry| &*entry.value), event.value().map(|value| &**value));
         ensure!(found == (expected.0.map(str::as_bytes), expected.1.map(str::as_bytes)), "{commit:?}");

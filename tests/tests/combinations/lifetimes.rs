@@ -1,4 +1,5 @@
-//! TTLs, leases, Redis types, transactions and watches with each other.
+//! TTLs, leases, Redis types, transactions and watches in combination. The last write to a key determines its lifetime,
+//! no update is lost between Redis commands and transactions, and watches receive every commit and expiry.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ async fn ttls_leases_redis_transactions_and_watches_agree() -> Result<()> {
     report([
         the_last_write_decides_the_lifetime(&plain).await.context("TTLs and leases"),
         transactions_respect_lifetimes(&plain).await.context("transactions with TTLs and leases"),
-        watches_see_commits_and_ends(&plain).await.context("watches with transactions, TTLs and leases"),
+        watches_see_commits_and_expiries(&plain).await.context("watches with transactions, TTLs and leases"),
         redis_shares_ttls(&database, &redis).await.context("Redis and TTLs"),
         redis_writes_detach_from_leases(&database, &redis).await.context("Redis and leases"),
         redis_and_transactions_lose_no_update(&database, &redis).await.context("Redis and transactions"),
@@ -33,7 +34,7 @@ async fn ttls_leases_redis_transactions_and_watches_agree() -> Result<()> {
 
 async fn the_last_write_decides_the_lifetime(keyspace: &Keyspace) -> Result<()> {
     let (ending, lasting) = (keyspace.lease(HOUR).grant().await?, keyspace.lease(HOUR).grant().await?);
-    // With one hash tag they share a shard, which deletes the keys of a lease together.
+    // The hash tag puts the keys in one shard, which deletes all keys of a lease together.
     for key in ["{last}/put", "{last}/expire", "{last}/persist", "{last}/moved", "{last}/witness"] {
         keyspace.put(key, "x").lease(ending).await?;
     }
@@ -73,7 +74,7 @@ async fn transactions_respect_lifetimes(keyspace: &Keyspace) -> Result<()> {
     Ok(())
 }
 
-async fn watches_see_commits_and_ends(keyspace: &Keyspace) -> Result<()> {
+async fn watches_see_commits_and_expiries(keyspace: &Keyspace) -> Result<()> {
     let all = keys("watched/");
     let mut watch = keyspace.watch().prefix("watched/").await?;
     let put_all = |value: &'static str| all.iter().fold(keyspace.batch(), |batch, key| batch.put(key, value));
@@ -93,7 +94,7 @@ async fn watches_see_commits_and_ends(keyspace: &Keyspace) -> Result<()> {
     all.iter().fold(keyspace.batch(), |batch, key| batch.put_leased(key, "x", lease)).await?;
     ensure!(keyspace.renew_lease(lease).await?.is_some() && keyspace.revoke_lease(lease).await?);
     expect_events(&mut deletions, &all, None).await.context("revocation")?;
-    ensure!(events(&mut of_lease, 1).await?.iter().all(|event| event.value().is_none()), "a renewal is an event");
+    ensure!(events(&mut of_lease, 1).await?.iter().all(|event| event.value().is_none()), "a renewal produced an event");
     Ok(())
 }
 
@@ -151,7 +152,10 @@ async fn redis_and_transactions_lose_no_update(database: &Keyspace, redis: &Redi
     let by_redis = async {
         for _ in 0..rounds {
             let counts = redis.transaction(COUNTERS.map(|key| ["INCR", key])).await?;
-            ensure!(counts.iter().all(|count| Some(count) == counts.first()), "half a transaction: {counts:?}");
+            ensure!(
+                counts.iter().all(|count| Some(count) == counts.first()),
+                "a transaction was partly applied: {counts:?}"
+            );
         }
         Ok(())
     };

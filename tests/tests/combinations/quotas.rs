@@ -1,4 +1,5 @@
-//! What a tenant can still do at its space quota, and what counts against its rate limit.
+//! A tenant at its space quota can do everything except add data. A rate limit counts a Redis command once, and slows
+//! restores and imports without failing them.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use super::site::{HOUR, Site, User, content, execute, expect_events, expect_list
 /// Encrypted values do not compress, so this is also their size on disk.
 const VALUE_BYTES: usize = 40_000;
 
-/// Shorter than the wait that a full tenant is asked for, so that the refusal comes at once.
+/// Shorter than the retry delay that a tenant at its quota receives, so the client returns the error immediately.
 const NO_RETRY: Duration = Duration::from_secs(8);
 
 const FULL: &str = "space of tenant";
@@ -134,9 +135,9 @@ async fn a_rate_limit_counts_a_redis_command_once_and_only_slows_a_restore() -> 
         expect_list(&redis, "list", &elements).await.context(command)?;
     }
 
-    let impatient = redis.timeout(Duration::from_millis(250));
-    wait::until("a burst of commands to meet the limit", HANG_TIMEOUT, || async {
-        let burst = join_all((0..4 * rate).map(|_| execute(&impatient, "LLEN list"))).await;
+    let with_short_timeout = redis.timeout(Duration::from_millis(250));
+    wait::until("a burst of commands to reach the limit", HANG_TIMEOUT, || async {
+        let burst = join_all((0..4 * rate).map(|_| execute(&with_short_timeout, "LLEN list"))).await;
         let errors: Vec<String> = burst.into_iter().filter_map(|result| refusal(result).ok()).collect();
         ensure!(errors.iter().any(|error| error.contains("operations/s")), "{errors:?}");
         Ok(())

@@ -12,7 +12,7 @@ use kv_tier::HANG_TIMEOUT;
 
 use super::site::{HOUR, SECRET, Site, User, content, keys, report};
 
-/// Before each poll that starts a process.
+/// The delay before each poll that starts a process.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The keyspace `orders` of both clusters. The standby's is encrypted and has a space quota.
@@ -28,7 +28,8 @@ impl Pair {
         let settings = || Settings::default().closed().nodes(1).shards(1).line("flush_interval = \"500ms\"");
         let (source, target) = tokio::try_join!(Site::start(settings()), Site::start(settings()))?;
         target.run("tenant create vault --sealed --bytes 1GiB").await?;
-        // One shard, because the first copy keeps a snapshot for a minute, during which only halves of a split can be merged.
+        // One shard, because the initial copy pins a snapshot for a minute, during which only the halves of a split can
+        // be merged.
         let primary = source.keyspace("orders", "--shards 1").await?;
         let standby = target.keyspace("orders", "--tenant vault --shards 1 --audit writes").await?;
         Ok(Self { source, target, primary, standby })
@@ -51,7 +52,7 @@ impl Pair {
     async fn await_equal(&self) -> Result<()> {
         let expected = content(&self.primary, "order/").await?;
         wait::until("the standby to have the orders", HANG_TIMEOUT, || async {
-            ensure!(content(&self.standby, "order/").await? == expected, "they differ");
+            ensure!(content(&self.standby, "order/").await? == expected, "the keyspaces differ");
             Ok(())
         })
         .await
@@ -76,7 +77,7 @@ async fn an_encrypted_standby_follows_with_limited_roles_through_splits_merges_a
     primary.put("session/late", "x").lease(lease).await?;
     report([
         both_sides_split_and_merge(&pair).await.context("splits and merges"),
-        the_standby_takes_no_import_or_restore(&pair).await.context("import and restore"),
+        the_standby_refuses_imports_and_restores(&pair).await.context("import and restore"),
         a_full_standby_waits(&pair).await.context("quotas"),
         target.has_no_plaintext().await,
     ])?;
@@ -116,7 +117,7 @@ async fn both_sides_split_and_merge(pair: &Pair) -> Result<()> {
     Ok(())
 }
 
-async fn the_standby_takes_no_import_or_restore(pair: &Pair) -> Result<()> {
+async fn the_standby_refuses_imports_and_restores(pair: &Pair) -> Result<()> {
     let (file, backups) = (pair.source.path("orders.jsonl"), pair.source.path("backups"));
     pair.source.run(&format!("-k orders export {file} --prefix order/")).await?;
     pair.source.run(&format!("backup create {backups} --only orders")).await?;
@@ -127,7 +128,7 @@ async fn the_standby_takes_no_import_or_restore(pair: &Pair) -> Result<()> {
         .refuses(None, &format!("backup restore {backups} --only orders --overwrite"), "is a standby of")
         .await?;
 
-    // In the source both are ordinary writes.
+    // On the source, a restore and an import are ordinary writes.
     pair.source.run(&format!("backup restore {backups} --only orders --overwrite")).await?;
     pair.await_equal().await.context("after the restore")?;
     pair.write("after the restore").await?;
@@ -141,7 +142,10 @@ async fn a_full_standby_waits(pair: &Pair) -> Result<()> {
     wait::until("the standby to refuse a replicated write", HANG_TIMEOUT, || async {
         pair.write("while the standby fills").await?;
         tokio::time::sleep(POLL_INTERVAL).await;
-        ensure!(pair.target.run("-o json audit query writer").await?.contains("space of tenant"), "it has not");
+        ensure!(
+            pair.target.run("-o json audit query writer").await?.contains("space of tenant"),
+            "the audit log has no quota error"
+        );
         Ok(())
     })
     .await?;

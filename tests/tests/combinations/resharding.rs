@@ -1,4 +1,5 @@
-//! Splits and merges under TTLs, leases, Redis values, encryption, limited roles and a running export.
+//! Splits and merges preserve TTLs, leases, Redis values, encryption, permissions and the snapshot of a running export.
+//! Range deletions and watches do not block merges for longer than necessary.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -39,7 +40,7 @@ async fn a_limited_role_keeps_its_encrypted_ttls_leases_and_lists_through_splits
         leases.push((lease, prefix));
     }
     let elements = large_list(&redis, "app/list").await?;
-    // They expire one after the other: before, during and after the changes of their shards.
+    // The keys expire one after the other: before, during and after the splits and merges.
     let ttls = (1..).map(|number| Duration::from_secs(8) * number / brief.len() as u32);
     brief.iter().zip(ttls).fold(keyspace.batch(), |batch, (key, ttl)| batch.put_for(key, SECRET, ttl)).await?;
 
@@ -100,7 +101,7 @@ async fn an_export_is_one_snapshot_across_transactions_splits_and_merges() -> Re
 
     // The first shard's keys fill the pipe, so the export waits with the last shards unread.
     let mut export = site.command(None, "export -")?.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-    let mut lines = BufReader::new(export.stdout.take().context("its output")?).lines();
+    let mut lines = BufReader::new(export.stdout.take().context("the standard output of kvctl")?).lines();
     let mut next = lines.next_line().await?;
     let overwrite = |value: &'static str| all.iter().fold(site.client.batch(), |batch, key| batch.put(key, value));
     site.split_all("default").await?;
@@ -110,8 +111,8 @@ async fn an_export_is_one_snapshot_across_transactions_splits_and_merges() -> Re
     for first_half in shards.iter().step_by(2) {
         admin.join(*first_half).await?;
     }
-    // Each of the original shards began to keep the snapshot at a timestamp of its own.
-    if let Err(refused) = admin.join(*shards.get(4).context("the third of them")?).await {
+    // Each of the original shards pinned the snapshot at a different timestamp.
+    if let Err(refused) = admin.join(*shards.get(4).context("the third original shard")?).await {
         ensure!(refused.to_string().contains(SNAPSHOT_PREVENTS_MERGE), "{refused:#}");
     }
     overwrite("after the merges").delete("c/000").await?;
@@ -154,7 +155,7 @@ async fn a_listing_watch_pins_its_snapshot_only_until_it_has_caught_up() -> Resu
 
     // The listing fills the pipe and waits.
     let mut watch = site.command(None, "watch --list")?.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-    let mut lines = BufReader::new(watch.stdout.take().context("its output")?).lines();
+    let mut lines = BufReader::new(watch.stdout.take().context("the standard output of kvctl")?).lines();
     lines.next_line().await?;
     tokio::time::sleep(kv_tier::choose(Duration::ZERO, LONGER_THAN_A_PIN)).await;
     all.iter().fold(site.client.batch(), |batch, key| batch.put(key, "new")).await?;

@@ -1,4 +1,4 @@
-//! A role on a prefix with TTLs, watches, exports, imports and backups.
+//! A role that is limited to a prefix cannot access other keys through TTLs, watches, exports, imports or backups.
 
 use std::fs;
 use std::path::Path;
@@ -20,16 +20,16 @@ async fn ttls_watches_exports_and_backups_stay_within_a_roles_prefix() -> Result
     keys("other/").iter().fold(batch, |batch, key| batch.put(key, SECRET)).await?;
     let foreign = site.client.batch_get(keys("other/")).await?;
     report([
-        ttls_need_the_right_to_the_key(&user).await.context("TTLs"),
+        ttls_require_permission_on_the_key(&user).await.context("TTLs"),
         files_hold_only_the_prefix(&site, &user).await.context("export and import"),
-        backups_are_whole_or_refused(&site).await.context("backups"),
+        backups_are_complete_or_refused(&site).await.context("backups"),
     ])?;
     ensure!(site.client.batch_get(keys("other/")).await? == foreign, "a key outside the prefix has changed");
-    watches_end_with_the_right(&site, &user).await.context("watches")?;
+    watches_end_when_permission_is_revoked(&site, &user).await.context("watches")?;
     site.cluster.finish().await
 }
 
-async fn ttls_need_the_right_to_the_key(user: &User) -> Result<()> {
+async fn ttls_require_permission_on_the_key(user: &User) -> Result<()> {
     let keyspace = user.client.keyspace("default");
     ensure!(keyspace.expire("app/000", HOUR).await?);
     ensure!(matches!(keyspace.ttl("app/000").await?, Some(TimeToLive::Left(_))));
@@ -58,7 +58,7 @@ async fn files_hold_only_the_prefix(site: &Site, user: &User) -> Result<()> {
     site.refuses(Some(user), &format!("import {file}"), "may not write").await
 }
 
-async fn backups_are_whole_or_refused(site: &Site) -> Result<()> {
+async fn backups_are_complete_or_refused(site: &Site) -> Result<()> {
     let partial = site.user("partial", "default", &["observe", "read:default:app/"]).await?;
     let reader = site.user("reader", "default", &["observe", "read"]).await?;
     let target = site.path("backups");
@@ -71,11 +71,11 @@ async fn backups_are_whole_or_refused(site: &Site) -> Result<()> {
     site.refuses(Some(&reader), &format!("backup restore {target} --overwrite"), "may not write").await?;
     site.run(&format!("backup restore {target} --rename default=restored")).await?;
     let (restored, original) = (site.client.keyspace("restored"), site.client.keyspace("default"));
-    ensure!(content(&restored, "").await? == content(&original, "").await?, "the backup is not whole");
+    ensure!(content(&restored, "").await? == content(&original, "").await?, "the backup is incomplete");
     Ok(())
 }
 
-async fn watches_end_with_the_right(site: &Site, user: &User) -> Result<()> {
+async fn watches_end_when_permission_is_revoked(site: &Site, user: &User) -> Result<()> {
     ensure!(refusal(user.client.watch().await)?.contains("may not read"));
     ensure!(refusal(user.client.watch().prefix("ap").await)?.contains("may not read"));
     let mut watch = user.client.watch().prefix("app/").await?;
@@ -85,7 +85,7 @@ async fn watches_end_with_the_right(site: &Site, user: &User) -> Result<()> {
     expect_events(&mut watch, &own, Some("new")).await?;
 
     site.run("role revoke app read:default:app/").await?;
-    let refused = refusal(timeout(HANG_TIMEOUT, watch.try_next()).await.context("the watch outlives its right")?)?;
+    let refused = refusal(timeout(HANG_TIMEOUT, watch.try_next()).await.context("the watch outlives its permission")?)?;
     ensure!(refused.contains("may not read"), "{refused}");
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! A cluster with a client, kvctl, users and a directory for files, and what all scenarios share.
+//! The fixture of the scenarios: a cluster with a client, kvctl, users and a temporary directory, and shared
+//! assertions.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,13 +21,13 @@ use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// A TTL or a lease that does not end by itself during a test.
+/// A TTL or lease duration that does not expire during a test.
 pub(crate) const HOUR: Duration = Duration::from_secs(3600);
 
 /// Part of every value that no file of an encrypted keyspace may hold.
 pub(crate) const SECRET: &str = "plaintext-that-must-not-be-found";
 
-/// Part of the refusal of a merge after which a snapshot would be unreadable.
+/// Part of the error for a merge that would make a snapshot unreadable.
 pub(crate) const SNAPSHOT_PREVENTS_MERGE: &str = "a snapshot is still pinned";
 
 pub(crate) struct Site {
@@ -57,7 +58,7 @@ impl Site {
         Ok(self.cluster.secured().context("the cluster has no secret")?.fingerprint.to_string())
     }
 
-    /// kvctl with the words of `line`, as a user or as the operator.
+    /// Builds a kvctl command from the space-separated arguments in `line`. It runs as `user`, or else as the operator.
     pub(crate) fn command(&self, user: Option<&User>, line: &str) -> Result<Command> {
         let arguments: Vec<&str> = line.split(' ').collect();
         let mut command = kvctl::command(&self.cluster.endpoints(), &arguments)?;
@@ -115,7 +116,7 @@ impl Site {
         Ok(User { client: connect(self.cluster.endpoints())?, key_file })
     }
 
-    /// Splits every shard of a keyspace in two.
+    /// Splits every shard of a keyspace.
     pub(crate) async fn split_all(&self, keyspace: &str) -> Result<()> {
         let mut admin = self.cluster.admin().await?;
         for shard in admin.shard_ids(keyspace).await? {
@@ -147,7 +148,7 @@ impl Site {
         let mut has_control = false;
         for node in self.cluster.nodes() {
             for file in files_below(&node.data_dir())? {
-                // Files come and go while a node runs.
+                // A running node may delete a file after it was listed.
                 let Ok(bytes) = fs::read(&file) else { continue };
                 let text = String::from_utf8_lossy(&bytes);
                 ensure!(!text.contains(SECRET), "{} holds plaintext", file.display());

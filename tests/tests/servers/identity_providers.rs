@@ -1,6 +1,8 @@
-//! Tokens of identity providers at every entry point: gRPC, REST and Redis.
+//! Tokens of identity providers work at every entry point (gRPC, REST and Redis), and grant only the subject's own
+//! roles.
 //!
-//! The gate signs the claims in `tests/identity` again, because the recorded tokens have expired. The long tier starts the providers.
+//! The gate signs the claims in `tests/identity` again, because the recorded tokens have expired. The long tier starts
+//! the providers.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -102,7 +104,7 @@ impl Site {
         Ok(redis)
     }
 
-    /// The token has the rights of `app` and no others.
+    /// Checks that the token has the permissions of the role `app` and no others.
     async fn check_is_app(&self, token: &str) -> Result<()> {
         self.with_token(token, &["put", "app/1", "x"], 0).await?;
         ensure!(self.with_token(token, &["put", "other", "x"], 1).await?.contains("may not write"));
@@ -144,7 +146,7 @@ impl Signer {
         Ok(Self { key, recording })
     }
 
-    /// The claims of a provider's service account for this subject, valid from now.
+    /// Signs the claims of a provider's service account for this subject, valid from now.
     fn sign(&self, provider: &str, subject: &str) -> Result<String> {
         let recording = recorded(provider)?;
         let claims = token(&recording, "service")?.split('.').nth(1).context("no claims")?;
@@ -233,7 +235,8 @@ async fn a_subject_with_nested_roles_gets_nothing_of_a_local_user_with_its_name(
     site.cluster.finish().await
 }
 
-/// A fresh recording from the provider's programs on the PATH. None, with the test reported as skipped, if one is missing.
+/// Records new tokens with the provider's programs on the PATH. Returns `None` and reports a skip if a program is
+/// missing.
 async fn record(provider: &str, programs: &[&str]) -> Result<Option<Recording>> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let find =

@@ -1,6 +1,7 @@
-//! `kvctl import` from other stores: dumps with entries that cannot be stored, snapshots of etcd, and tables of PostgreSQL.
+//! `kvctl import` copies Redis dumps, etcd snapshots and PostgreSQL tables faithfully. It names and skips entries that
+//! cannot be stored, and never prints a password.
 //!
-//! Not here: the files that `kvctl export` writes (transfer); the formats of dumps (kv-dumps).
+//! The files that `kvctl export` writes are tested in `transfer`, and the formats of dumps in kv-dumps.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -98,7 +99,7 @@ async fn a_redis_import_waits_for_disk_space() -> Result<()> {
     let cluster = Cluster::start(settings.expect("the disk is full").expect("this node refuses to lead")).await?;
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
     let directory = tempfile::tempdir()?;
-    let [dump, notes] = ["dump.rdb", "stderr"].map(|name| directory.path().join(name).display().to_string());
+    let [dump, messages] = ["dump.rdb", "stderr"].map(|name| directory.path().join(name).display().to_string());
     fs::write(&dump, rdb(&[(b"imported", b"1", None)])?)?;
     let redis = client.redis(0);
     redis.execute(["SET", "old", "1"]).await?;
@@ -112,16 +113,16 @@ async fn a_redis_import_waits_for_disk_space() -> Result<()> {
 
     let arguments = ["import", &dump, "--typed", "--add"];
     let mut command = kvctl::command(&endpoints, &arguments)?;
-    let mut import = command.args(arguments).stdout(Stdio::null()).stderr(fs::File::create(&notes)?).spawn()?;
+    let mut import = command.args(arguments).stdout(Stdio::null()).stderr(fs::File::create(&messages)?).spawn()?;
     wait::until("the import to report that it waits", HANG_TIMEOUT, || async {
-        let notes = fs::read_to_string(&notes)?;
-        ensure!(notes.contains("waiting for disk space"), "{notes}");
+        let messages = fs::read_to_string(&messages)?;
+        ensure!(messages.contains("waiting for disk space"), "{messages}");
         Ok(())
     })
     .await?;
     expect(&endpoints, &["settings", "reset", "disk_free_min"], 0).await?;
     let status = tokio::time::timeout(HANG_TIMEOUT, import.wait()).await??;
-    ensure!(status.success(), "{}", fs::read_to_string(&notes)?);
+    ensure!(status.success(), "{}", fs::read_to_string(&messages)?);
     ensure!(redis.execute(["GET", "imported"]).await? == kv_client::Reply::Bulk("1".into()));
     cluster.finish().await
 }
@@ -144,7 +145,7 @@ async fn an_import_says_what_it_cannot_protect() -> Result<()> {
     expect(&endpoints, &["role", "create", "writing", "--grant", "write"], 0).await?;
     expect(&endpoints, &["user", "create", "writer", "--no-password", "--role", "writing"], 0).await?;
     expect(&endpoints, &["key", "create", "writer", "--out", &key], 0).await?;
-    let ca = cluster.secured().context("it has a secret")?.fingerprint.to_string();
+    let ca = cluster.secured().context("the cluster has no secret")?.fingerprint.to_string();
     for (arguments, warning) in [
         (&["import", &dump, "--typed"][..], "may not read all of database 0"),
         (&["import", &lines], "may not read consumers"),
@@ -271,7 +272,7 @@ async fn mirrors_round_trip(client: &Client, endpoints: &[String], postgres: &Po
         let mirror =
             kvctl::start(endpoints, &["mirror", &url, "--as", values, "--table", values, "--interval", "100ms"])?;
         wait::until("the mirror's rows", HANG_TIMEOUT, || async {
-            ensure!(!postgres.rows(&format!("SELECT 1 FROM \"{values}\"")).await?.is_empty(), "there are none");
+            ensure!(!postgres.rows(&format!("SELECT 1 FROM \"{values}\"")).await?.is_empty(), "the table has no rows");
             Ok(())
         })
         .await?;
@@ -376,7 +377,7 @@ async fn a_table_that_is_being_refilled_is_read_whole(
     let import = async {
         wait::until("the table to be locked", HANG_TIMEOUT, || async {
             let locks = "SELECT 1 FROM pg_locks WHERE relation = 'refilled'::regclass AND mode = 'AccessExclusiveLock'";
-            ensure!(!postgres.rows(locks).await?.is_empty(), "it is not");
+            ensure!(!postgres.rows(locks).await?.is_empty(), "the table is not locked");
             Ok(())
         })
         .await?;

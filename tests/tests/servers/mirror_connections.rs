@@ -1,7 +1,7 @@
 //! The mirror connects to PostgreSQL where psql does, over the same transport, and is refused where psql is.
 //!
-//! The gate checks [`CASES`] against their recorded outcomes. The long tier checks these outcomes against psql itself, and compares
-//! both programs over all combinations of server certificate, root file and `sslmode`.
+//! The gate checks [`CASES`] against their recorded outcomes. The long tier checks these outcomes against psql itself,
+//! and compares both programs over all combinations of server certificate, root file and `sslmode`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use Outcome::{Plain, Refused, Standby, Tls};
 
-/// Where a login ended.
+/// The outcome of a login.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Refused,
@@ -43,7 +43,7 @@ const ACCESS_RULES: &str = "\
     host all kv 127.0.0.1/32 scram-sha-256
 ";
 
-/// The URL's parameters and, after blanks, variables; the outcome; and a part of what kvctl prints.
+/// The URL's parameters followed by space-separated environment variables; the outcome; and a part of kvctl's output.
 ///
 /// Paths are relative to the certificates, `PRIMARY` and `STANDBY` stand for ports, and `SOCKETS` for a directory.
 type Case = (&'static str, Outcome, &'static str);
@@ -173,7 +173,7 @@ impl Servers {
         url
     }
 
-    /// The outcome, and what kvctl printed.
+    /// Runs a mirror for a case. Returns the outcome and kvctl's output.
     async fn mirror(&self, case: &str) -> Result<(Outcome, String)> {
         let mut command = kvctl::command(&self.cluster.endpoints(), &[])?;
         let url = self.prepare(&mut command, case);
@@ -285,7 +285,8 @@ const CERTIFICATES: [&str; 10] = [
     "forged",
 ];
 
-/// Each case for the mirror, with the case that psql must end alike. They differ in the two ways that docs/mirror.md lists.
+/// Pairs each case for the mirror with the psql case that must have the same outcome. The two differ only in the two
+/// ways that docs/mirror.md lists.
 fn combinations(certificate: &str) -> Vec<(String, String)> {
     let same = |case: &str| (case.to_owned(), case.to_owned());
     let own = format!("{certificate}.crt");

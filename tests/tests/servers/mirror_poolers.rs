@@ -15,37 +15,38 @@ use tokio::process::{Child, Command};
 
 const LOCK_HOLDERS: &str = "FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE locktype = 'advisory'";
 
-async fn becomes(postgres: &Postgres, query: &str, expected: &str) -> Result<()> {
-    wait::until(&format!("{query} to give {expected}"), HANG_TIMEOUT, || async {
+async fn await_value(postgres: &Postgres, query: &str, expected: &str) -> Result<()> {
+    wait::until(&format!("{query} to return {expected}"), HANG_TIMEOUT, || async {
         let found = postgres.value(query).await?;
-        ensure!(found.as_deref() == Some(expected), "it gives {found:?}");
+        ensure!(found.as_deref() == Some(expected), "the query returns {found:?}");
         Ok(())
     })
     .await
 }
 
-/// Runs one mirror, has a second one wait and take over, and ends that too. `url` leads to `postgres`.
+/// Runs one mirror, makes a second one wait and take over, and then kills that too. `url` connects to `postgres`,
+/// directly or through a pooler.
 async fn mirrors_take_turns(cluster: &Cluster, postgres: &Postgres, url: &str, table: &str) -> Result<()> {
     let client = cluster.client().await?;
-    let notes = postgres.path(table);
+    let messages = postgres.path(table);
     let start = || -> Result<Child> {
         let arguments = ["mirror", url, "--interval", "100ms", "--table", table];
         let mut command = kvctl::command(&cluster.endpoints(), &arguments)?;
-        Ok(command.args(arguments).stdout(Stdio::null()).stderr(std::fs::File::create(&notes)?).spawn()?)
+        Ok(command.args(arguments).stdout(Stdio::null()).stderr(std::fs::File::create(&messages)?).spawn()?)
     };
     let is_mirrored = async |value: &str| {
         client.put("key", value.to_owned()).await?;
-        becomes(postgres, &format!("SELECT value FROM {table}"), value).await
+        await_value(postgres, &format!("SELECT value FROM {table}"), value).await
     };
     let mut first = start()?;
     is_mirrored("first").await?;
     // Between two writes the lock's transaction holds back no vacuum.
     let idle = "state = 'idle in transaction' AND backend_xid IS NULL AND backend_xmin IS NULL";
-    becomes(postgres, &format!("SELECT count(*) {LOCK_HOLDERS} AND {idle}"), "1").await?;
+    await_value(postgres, &format!("SELECT count(*) {LOCK_HOLDERS} AND {idle}"), "1").await?;
 
     let mut second = start()?;
     wait::until("the second mirror to wait", HANG_TIMEOUT, || async {
-        ensure!(std::fs::read_to_string(&notes)?.contains("another process is writing"));
+        ensure!(std::fs::read_to_string(&messages)?.contains("another process is writing"));
         Ok(())
     })
     .await?;
@@ -53,7 +54,7 @@ async fn mirrors_take_turns(cluster: &Cluster, postgres: &Postgres, url: &str, t
     first.kill().await?;
     is_mirrored("second").await?;
     second.kill().await?;
-    becomes(postgres, &format!("SELECT count(*) {LOCK_HOLDERS}"), "0").await
+    await_value(postgres, &format!("SELECT count(*) {LOCK_HOLDERS}"), "0").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,7 +110,7 @@ async fn pgbouncer_works_in_session_and_transaction_mode_and_is_refused_in_state
     let url =
         |mode: &str| postgres.url().replace(&format!(":{}/postgres", postgres.port()), &format!(":{port}/{mode}"));
     let session = url("session");
-    wait::until("PgBouncer to answer", HANG_TIMEOUT, || rows_at(&session, "SELECT 1")).await?;
+    wait::until("PgBouncer to respond", HANG_TIMEOUT, || rows_at(&session, "SELECT 1")).await?;
 
     for mode in ["session", "transaction"] {
         let (url, table) = (url(mode), format!("by_{mode}"));
@@ -132,6 +133,6 @@ async fn pgbouncer_works_in_session_and_transaction_mode_and_is_refused_in_state
             tokio::time::timeout(HANG_TIMEOUT, kvctl::expect(&endpoints, &arguments, 1)).await.context(cause)??;
         ensure!(refused.stderr.contains(cause), "{refused:?}");
     }
-    becomes(&postgres, &format!("SELECT count(*) {LOCK_HOLDERS}"), "0").await?;
+    await_value(&postgres, &format!("SELECT count(*) {LOCK_HOLDERS}"), "0").await?;
     cluster.finish().await
 }

@@ -1,5 +1,7 @@
-//! Backups in real S3 servers on loopback: `minio`, `weed` (SeaweedFS) and `rclone`, which `scripts/proof` installs. `curl` creates
-//! their buckets.
+//! Backups, archives and restores work with real S3 servers, outlast an outage of a minute, and respect object lock.
+//!
+//! The servers run on loopback: `minio`, `weed` (SeaweedFS) and `rclone`, which `scripts/proof` installs. `curl`
+//! creates their buckets.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -41,7 +43,8 @@ struct Server {
 }
 
 impl Server {
-    /// None if the program is not installed. `configure` gets the data directory and the port of the S3 API.
+    /// Returns `None` if the program is not installed. `configure` receives the data directory and the port of the S3
+    /// API.
     async fn start(
         program: &str,
         configure: impl FnOnce(&mut Command, &Path, u16) -> Result<()>,
@@ -116,7 +119,7 @@ impl Server {
         kvctl::expect_of(&cluster.endpoints(), &variables, &[&["backup"], arguments].concat(), 0).await
     }
 
-    /// Starts `kvctl backup`. Returns the process and the file that takes its messages.
+    /// Starts `kvctl backup`. Returns the process and the file that receives its standard error.
     fn spawn_backup(&self, cluster: &Cluster, arguments: &[&str]) -> Result<(Child, PathBuf)> {
         let messages = self.directory.path().join(arguments.first().context("a subcommand")?);
         let mut command = kvctl::command(&cluster.endpoints(), arguments)?;
@@ -124,7 +127,8 @@ impl Server {
         Ok((command.stderr(File::create(&messages)?).spawn()?, messages))
     }
 
-    /// Kills the server, runs `meanwhile`, and restarts the server after a minute. The job must have waited, with a message.
+    /// Kills the server, runs `meanwhile`, and restarts the server after a minute. The job must have waited, and
+    /// printed that it retries.
     async fn interrupt(
         &mut self,
         (job, messages): &mut (Child, PathBuf),

@@ -1,4 +1,5 @@
-//! What `kvctl export` writes, `kvctl import` brings back: every byte and every expiry, in each format.
+//! `kvctl import` restores every byte and every expiry that `kvctl export` writes, in each format. An import stops at
+//! an invalid line, and can be resumed.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,7 +13,7 @@ use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use serde_json::{Value, json};
 
-/// More than are sent at a time.
+/// More entries than one group of writes holds.
 const ENTRIES: u32 = 5000;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -30,7 +31,7 @@ async fn entries_come_back_from_each_format_and_none_is_written_from_a_wrong_lin
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
     let mut batch = client.batch();
     for number in 0..ENTRIES {
-        // Half of the keys and most of the values are no text.
+        // Half of the keys and most of the values are binary.
         let key = if number % 2 == 0 { format!("key{number}").into_bytes() } else { number.to_be_bytes().to_vec() };
         batch = batch.put([b"k", &key[..]].concat(), (number * 40_503).to_le_bytes().to_vec());
     }
@@ -38,17 +39,17 @@ async fn entries_come_back_from_each_format_and_none_is_written_from_a_wrong_lin
     let all = entries(&client, "default").await?;
     ensure!(all.len() == ENTRIES as usize + 3, "{} entries", all.len());
 
-    let folder = tempfile::tempdir()?;
-    let path = |name: &str| folder.path().join(name).display().to_string();
+    let directory = tempfile::tempdir()?;
+    let path = |name: &str| directory.path().join(name).display().to_string();
     for format in ["jsonl", "csv", "tsv", "sqlite"] {
         let file = path(&format!("all.{format}"));
         expect(&endpoints, &["export", &file], 0).await?;
-        expect(&endpoints, &["export", &file], 2).await.context("a file is replaced unasked")?;
+        expect(&endpoints, &["export", &file], 2).await.context("the export replaced an existing file")?;
         expect(&endpoints, &["keyspace", "create", format, "--shards", "3"], 0).await?;
         expect(&endpoints, &["-k", format, "import", &file, "--dry-run"], 0).await?;
         ensure!(entries(&client, format).await?.is_empty(), "a dry run wrote from {format}");
         expect(&endpoints, &["-k", format, "import", &file], 0).await?;
-        ensure!(entries(&client, format).await? == all, "{format} lost something");
+        ensure!(entries(&client, format).await? == all, "the entries differ after a round trip through {format}");
         let left = client.keyspace(format).ttl("hour").await?;
         ensure!(matches!(left, Some(TimeToLive::Left(left)) if left <= HOUR && left > HOUR / 2), "{format}: {left:?}");
     }
@@ -56,16 +57,16 @@ async fn entries_come_back_from_each_format_and_none_is_written_from_a_wrong_lin
     let wrong = path("wrong.jsonl");
     let text = fs::read_to_string(path("all.jsonl"))?;
     let lines: Vec<&str> = text.lines().collect();
-    let (before, behind) = lines.split_at(4500);
-    fs::write(&wrong, [&before.join("\n"), "{\"key\": 7}", &behind.join("\n")].join("\n"))?;
+    let (before, after) = lines.split_at(4500);
+    fs::write(&wrong, [&before.join("\n"), "{\"key\": 7}", &after.join("\n")].join("\n"))?;
     expect(&endpoints, &["keyspace", "create", "wrong", "--shards", "3"], 0).await?;
     let ran = expect(&endpoints, &["-k", "wrong", "import", &wrong], 2).await?;
     ensure!(ran.stderr.contains("line 4501") && ran.stderr.contains("--from-line 4097"), "{}", ran.stderr);
-    let stands = entries(&client, "wrong").await?.len();
-    ensure!(stands == 4096, "{stands} entries stand");
+    let written = entries(&client, "wrong").await?.len();
+    ensure!(written == 4096, "{written} entries were written");
     fs::write(&wrong, text)?;
     expect(&endpoints, &["-k", "wrong", "import", &wrong, "--from-line", "4097"], 0).await?;
-    ensure!(entries(&client, "wrong").await? == all, "what was left out is missing");
+    ensure!(entries(&client, "wrong").await? == all, "the resumed import is incomplete");
 
     let added = path("added.csv");
     fs::write(&added, "Key;Value\r\nempty;other\r\nnew;1\r\n")?;

@@ -1,7 +1,7 @@
 //! Restores and imports fill an empty keyspace by ingesting sorted files, and lose nothing when they are interrupted.
 //!
-//! Not here: the encryption of those files (`encryption_at_rest`); the rules for resuming a restore
-//! (`resumed_restores`).
+//! The encryption of those files is tested in `security::encryption_at_rest`, and the rules for resuming a restore in
+//! `backup`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::process::Child;
 
-/// A sorted file begins when the write buffer is full.
+/// A sorted file starts when the write buffer is full.
 pub(crate) const SMALL_WRITE_BUFFER: &str = "data_write_buffer = \"4MiB\"";
 pub(crate) const INGESTED_FILES: &str = "kv_data_ingested_files_total";
 
@@ -150,7 +150,7 @@ impl Site {
 pub(crate) async fn reached(cluster: &Cluster, failpoint: &str) -> Result<()> {
     wait::until(failpoint, HANG_TIMEOUT, || async {
         let seen = cluster.nodes().map(|node| node.failpoints_seen()).collect::<Result<Vec<_>>>()?;
-        ensure!(seen.iter().any(|seen| seen.contains(failpoint)), "no node has reached it");
+        ensure!(seen.iter().any(|seen| seen.contains(failpoint)), "no node has reached the failpoint");
         Ok(())
     })
     .await
@@ -166,7 +166,7 @@ async fn a_restore_of_an_incremental_chain_ingests_both_kinds_of_keyspace() -> R
         source.batch().put_for("k000001", "expiring", Duration::from_secs(3600)).await?;
         expected.insert("k000001".into(), "expiring".into());
         site.expect(&format!("backup create @/{name} --only {name}"), 0).await?;
-        // If these keys were restored first, every batch of the full backup would meet one.
+        // If these keys were restored first, every batch of the full backup would overlap one of them.
         let changed: Content = expected.keys().step_by(20).map(|key| (key.clone(), "changed".into())).collect();
         changed.iter().fold(source.batch(), |batch, entry| put(batch, &entry)).delete("k000002").await?;
         expected.extend(changed);
@@ -211,7 +211,7 @@ async fn a_restore_continues_through_a_split_and_a_failover() -> Result<()> {
     let mut admin = site.cluster.admin().await?;
     let shard = *admin.shard_ids("copy").await?.first().context("no shard")?;
     let leader = usize::try_from(admin.leader(shard).await?)?;
-    // The key lies inside a later batch.
+    // The split key falls inside a later batch.
     admin.cut(shard, "k004500").await?;
     site.cluster.node_mut(leader).kill().await?;
     let output = restore.wait_with_output().await?;
@@ -256,7 +256,7 @@ async fn an_import_sorts_a_large_file_and_ingests_it_into_both_kinds_of_keyspace
 async fn an_interrupted_import_resumes_at_the_key_that_it_names() -> Result<()> {
     let mut site = Site::start(Settings::default().nodes(1).shards(1)).await?;
     let expected = site.write_file()?;
-    // The expiry index of a few thousand keys ends a sorted file. From then on, the node takes no more writes.
+    // The expiry index of a few thousand keys ends a sorted file. From then on, the node accepts no more writes.
     site.restart(Some("data.ingested=1*off->pause".to_owned())).await?;
     let import = site.spawn("import @/data.csv --temp-dir @")?;
     wait::until("the first file", HANG_TIMEOUT, || async {

@@ -1,4 +1,5 @@
-//! A table in PostgreSQL is its keyspace at one moment, and soon after at a later one, whoever dies meanwhile.
+//! A mirror's table in PostgreSQL always equals a snapshot of its keyspace, and keeps advancing when a mirror, a node
+//! or the server fails. Binary keys and values are preserved, and tables of other owners are never changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use tokio::process::Child;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-const FOLLOWED_WITHIN: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Keys with their values and versions.
 type Entries = BTreeMap<String, (String, String)>;
@@ -41,8 +42,8 @@ async fn table(postgres: &Postgres, name: &str) -> Result<Entries> {
     rows.collect::<Option<_>>().context("three columns")
 }
 
-async fn is_followed(client: &Client, postgres: &Postgres, name: &str) -> Result<()> {
-    wait::until(&format!("{name} to be the keyspace"), FOLLOWED_WITHIN, || async {
+async fn await_equal(client: &Client, postgres: &Postgres, name: &str) -> Result<()> {
+    wait::until(&format!("{name} to equal the keyspace"), CATCH_UP_TIMEOUT, || async {
         let (wanted, found) = (keyspace(client).await?, table(postgres, name).await?);
         ensure!(found == wanted, "{} rows of {} keys", found.len(), wanted.len());
         Ok(())
@@ -74,27 +75,27 @@ async fn no_reader_sees_half_a_transfer_while_mirrors_die_and_follow_each_other(
     }
     let sum = "SELECT sum(split_part(value, ' ', 1)::int), max(version) FROM \"default\" WHERE key LIKE 'bank:%'";
     let (mut first, mut second) = (mirror(&cluster, &postgres, &[])?, mirror(&cluster, &postgres, &[])?);
-    let there = "SELECT to_regclass('\"default\"') IS NOT NULL";
-    wait::until("the table", FOLLOWED_WITHIN, || async {
-        ensure!(postgres.value(there).await?.as_deref() == Some("t"), "there is none");
+    let table_exists = "SELECT to_regclass('\"default\"') IS NOT NULL";
+    wait::until("the table", CATCH_UP_TIMEOUT, || async {
+        ensure!(postgres.value(table_exists).await?.as_deref() == Some("t"), "the table does not exist");
         Ok(())
     })
     .await?;
     for _ in 0..choose(2, 6) {
-        let changes = timeout(FOLLOWED_WITHIN, async {
+        let changes = timeout(CATCH_UP_TIMEOUT, async {
             let mut seen = BTreeSet::new();
             while seen.len() < 5 {
                 gate::throttle().await;
                 let rows = postgres.rows(sum).await?;
-                // Nothing is there before all is.
+                // The table shows no row until the initial copy is complete.
                 let [Some(sum), version] = rows.first().context("a row")?.as_slice() else { continue };
-                ensure!(sum == "800", "{sum} is left in all accounts");
+                ensure!(sum == "800", "the accounts total {sum}");
                 seen.insert(version.clone());
             }
             Ok(())
         });
         changes.await.context("the table does not change")??;
-        // Whichever has the table, the other one goes on.
+        // The remaining mirror continues, whichever of the two was writing.
         first.kill().await?;
         first = std::mem::replace(&mut second, mirror(&cluster, &postgres, &[])?);
     }
@@ -102,7 +103,7 @@ async fn no_reader_sees_half_a_transfer_while_mirrors_die_and_follow_each_other(
     while let Some(one) = running.join_next().await {
         one?;
     }
-    is_followed(&client, &postgres, "\"default\"").await?;
+    await_equal(&client, &postgres, "\"default\"").await?;
     cluster.finish().await
 }
 
@@ -135,18 +136,18 @@ async fn every_key_has_a_row_whatever_its_bytes_are_and_none_once_it_is_gone() -
     for table in &tables {
         mirrors.push(start(table)?);
     }
-    is_there(&postgres, 10).await?;
+    await_row_count(&postgres, 10).await?;
     for (key, value) in values {
         client.put(key, value).await?;
     }
     client.put("soon", "1").await?;
     client.put("deleted", "1").await?;
-    is_there(&postgres, 12).await?;
+    await_row_count(&postgres, 12).await?;
     client.delete("deleted").await?;
     client.expire("soon", Duration::from_millis(100)).await?;
-    is_there(&postgres, 10).await?;
+    await_row_count(&postgres, 10).await?;
 
-    // What the column does not hold is in the other one, byte for byte.
+    // A value that the `value` column cannot hold is in `raw`, byte for byte.
     let [text, json, bytes] = NAMES;
     let all = |value: &str, table: &str| format!("SELECT encode({value}, 'hex') FROM {table} ORDER BY key");
     let wanted = postgres.rows(&all("value", bytes)).await?;
@@ -161,7 +162,7 @@ async fn every_key_has_a_row_whatever_its_bytes_are_and_none_once_it_is_gone() -
     let left: u64 = postgres.value(ends).await?.context("an expiry time")?.parse()?;
     ensure!(left < 3700 && left + written.elapsed().as_secs() >= 3590, "{left} s of an hour are left");
 
-    // Nobody knows what changed before all nodes were stopped, and nobody followed.
+    // No mirror runs during the restart, and the node keeps no record of the changes before it.
     mirrors.clear();
     client.delete("quotes").await?;
     cluster.node_mut(1).stop().await?;
@@ -172,19 +173,19 @@ async fn every_key_has_a_row_whatever_its_bytes_are_and_none_once_it_is_gone() -
     for table in &tables {
         mirrors.push(start(table)?);
     }
-    is_there(&postgres, 11).await?;
+    await_row_count(&postgres, 11).await?;
     drop(mirrors);
     cluster.finish().await
 }
 
-/// The tables of the test above, in SQL.
+/// The SQL names of the tables for text, JSON and binary values.
 const NAMES: [&str; 3] = ["odd.\"My \"\"table\"\"; --\"", "json", "bytes"];
 
-async fn is_there(postgres: &Postgres, rows: usize) -> Result<()> {
+async fn await_row_count(postgres: &Postgres, rows: usize) -> Result<()> {
     for table in NAMES {
-        wait::until(&format!("{rows} rows in {table}"), FOLLOWED_WITHIN, || async {
+        wait::until(&format!("{rows} rows in {table}"), CATCH_UP_TIMEOUT, || async {
             let found = postgres.value(&format!("SELECT count(*) FROM {table}")).await?.unwrap_or_default();
-            ensure!(found == rows.to_string(), "there are {found}");
+            ensure!(found == rows.to_string(), "the table has {found} rows");
             Ok(())
         })
         .await?;
@@ -210,8 +211,8 @@ async fn tables_of_others_are_left_alone_and_a_server_that_failed_is_waited_for(
     let refused = kvctl::expect(&endpoints, &["mirror", &wrong], 1).await?;
     ensure!(refused.stderr.contains("password authentication failed"), "{refused:?}");
 
-    let follows = mirror(&cluster, &postgres, &["--table", "own"])?;
-    is_followed(&client, &postgres, "own").await?;
+    let following = mirror(&cluster, &postgres, &["--table", "own"])?;
+    await_equal(&client, &postgres, "own").await?;
     kvctl::expect(&endpoints, &["keyspace", "create", "second"], 0).await?;
     let refused = kvctl::expect(&endpoints, &["-k", "second", "mirror", &url, "--table", "own"], 1).await?;
     ensure!(refused.stderr.contains("mirrors keyspace default"), "{refused:?}");
@@ -222,12 +223,18 @@ async fn tables_of_others_are_left_alone_and_a_server_that_failed_is_waited_for(
     client.put("b", "2").await?;
     client.delete("a").await?;
     postgres.start_again().await?;
-    is_followed(&client, &postgres, "own").await?;
+    await_equal(&client, &postgres, "own").await?;
 
-    let mut gone = mirror(&cluster, &postgres, &["-k", "second"])?;
-    wait::until("a table", FOLLOWED_WITHIN, || async { postgres.rows("SELECT FROM second").await }).await?;
+    let mut orphaned = mirror(&cluster, &postgres, &["-k", "second"])?;
+    wait::until("a table", CATCH_UP_TIMEOUT, || async { postgres.rows("SELECT FROM second").await }).await?;
     kvctl::expect(&endpoints, &["keyspace", "delete", "second", "--yes"], 0).await?;
-    ensure!(timeout(FOLLOWED_WITHIN, gone.wait()).await.context("it goes on")??.code() == Some(1));
-    drop(follows);
+    ensure!(
+        timeout(CATCH_UP_TIMEOUT, orphaned.wait())
+            .await
+            .context("the mirror of the deleted keyspace did not exit")??
+            .code()
+            == Some(1)
+    );
+    drop(following);
     cluster.finish().await
 }

@@ -1,4 +1,5 @@
-//! No single key or value stops a mirror, whatever PostgreSQL or a user's additions to the table have against it.
+//! No single key or value stops a mirror, even if PostgreSQL or a user's constraint on the table rejects its row. A
+//! table that rejects all rows stops the mirror and keeps its content.
 
 use std::process::Stdio;
 
@@ -19,7 +20,7 @@ async fn has_rows(postgres: &Postgres, table: &str, expected: &str) -> Result<()
     );
     wait::until(&format!("{table} to have {expected}"), HANG_TIMEOUT, || async {
         let found = postgres.value(&keys).await?.unwrap_or_default();
-        ensure!(found == expected, "it has {found}");
+        ensure!(found == expected, "the table has {found}");
         Ok(())
     })
     .await
@@ -33,11 +34,11 @@ async fn a_row_that_postgresql_refuses_goes_to_raw_or_is_left_out_and_is_named()
     let url = postgres.url();
     let start = |values: &str| -> Result<_> {
         let arguments = ["mirror", &url, "--interval", "100ms", "--as", values, "--table", values];
-        let notes = std::fs::File::create(postgres.path(values))?;
+        let messages = std::fs::File::create(postgres.path(values))?;
         Ok(kvctl::command(&cluster.endpoints(), &arguments)?
             .args(arguments)
             .stdout(Stdio::null())
-            .stderr(notes)
+            .stderr(messages)
             .spawn()?)
     };
     client.put("forbidden", r#"{"age":1}"#).await?;
@@ -53,7 +54,7 @@ async fn a_row_that_postgresql_refuses_goes_to_raw_or_is_left_out_and_is_named()
         )
         .await?;
 
-    // Only the commit finds this one.
+    // The constraint is deferred, so only the commit detects this violation.
     client.put("same age", r#"{"age":1}"#).await?;
     has_rows(&postgres, "json", "0 good, forbidden, same age!").await?;
 
@@ -77,11 +78,11 @@ async fn a_row_that_postgresql_refuses_goes_to_raw_or_is_left_out_and_is_named()
     has_rows(&postgres, "bytea", "40 good, cast, forbidden, huge, long!, nul, same age, surrogate").await?;
     let raw = postgres.value("SELECT convert_from(raw, 'UTF8') FROM json WHERE key = 'cast'").await?;
     ensure!(raw.as_deref() == Some(r#"{"age":"old"}"#), "{raw:?}");
-    let notes = std::fs::read_to_string(postgres.path("json"))?;
-    ensure!(notes.contains("key cast, so its value is in the column raw: invalid input syntax"), "{notes}");
-    ensure!(notes.contains("key forbidden, so it has no row: new row"), "{notes}");
+    let messages = std::fs::read_to_string(postgres.path("json"))?;
+    ensure!(messages.contains("key cast, so its value is in the column raw: invalid input syntax"), "{messages}");
+    ensure!(messages.contains("key forbidden, so it has no row: new row"), "{messages}");
 
-    // A full copy meets the same rows.
+    // A full copy handles the same rejected rows.
     drop(mirrors);
     client.put("cast", r#"{"age":3}"#).await?;
     client.delete("same age").await?;
@@ -131,7 +132,7 @@ async fn a_table_that_refuses_all_rows_loses_none_and_json_output_has_the_warnin
     client.put("good3", "new").await?;
     let mirror = start()?;
     has_rows(&postgres, "guarded", "3 good").await?;
-    // More keys than the limit for those in `raw`, and no other row beside them.
+    // More rejected keys than the limit for rows in `raw`, in a commit without any valid row.
     (0..110).fold(client.batch(), |batch, number| batch.put(format!("bad{number}"), "")).await?;
     wait::until("all keys without a row to be named", HANG_TIMEOUT, || async {
         let text = std::fs::read_to_string(postgres.path("warnings"))?;

@@ -1,6 +1,6 @@
-//! Bulk tools over a slow link: they succeed, and their data crosses the link about once.
+//! Bulk tools succeed over a slow link, and their data crosses the link about once.
 //!
-//! Not here: the sizes that they choose (kv-client, `window`); slow disks (`slow_disks`).
+//! The batch sizes that they choose are tested in kv-client (`window`), and slow disks in `disks::slow_disks`.
 
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 const LINK_BYTES_PER_SECOND: u64 = 400_000;
 
-/// The small values come first in key order, so that the size of one page says nothing about the next.
+/// The small values come first in key order, so that the size of one page does not predict the next.
 const SMALL_VALUES: usize = 100;
 const LARGE_VALUES: usize = 80;
 const LARGE_VALUE_BYTES: usize = 16 << 10;
