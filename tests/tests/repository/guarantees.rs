@@ -68,6 +68,10 @@ impl Tests {
         }
     }
 
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        self.gate.iter().chain(&self.long_tier).map(String::as_str)
+    }
+
     /// Fails unless all tests in the last cell of a table row exist, and the gate runs one of them.
     pub(crate) fn check(&self, row: &str) -> Result<()> {
         let cell = row.trim_end_matches(" |").rsplit(" | ").next().context("a row has columns")?;

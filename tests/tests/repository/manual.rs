@@ -1,7 +1,7 @@
 //! Checks that every relative link in the manual names a file, and a heading in it if it names one, and that the
 //! README's program is one that other tests run.
 //!
-//! Not here: whether what the pages say is true (guarantees; kv-node, config).
+//! Not here: whether the pages are true (guarantees; kv-node, config).
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,6 +1,6 @@
-//! What a product build must not have.
+//! A production build contains no test features.
 //!
-//! Not here: what the failpoints are for (failpoints).
+//! Not here: the tests that use failpoints (`failpoints`).
 
 use std::path::Path;
 

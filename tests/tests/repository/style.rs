@@ -1,9 +1,9 @@
-//! The rules of the code's shape that a test can check.
+//! Rules for the source tree: file headers, sizes of files and directories, and the order of imports.
 //!
 //! The import order is checked between the top-level modules of each crate. Sources are read line by line, which relies on
 //! the layout that rustfmt gives them.
 //!
-//! Not here: what rustfmt and clippy check.
+//! Not here: the checks of rustfmt and clippy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,8 +12,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::files::files_below;
 
-/// Lines of code in one file, without comments, blank lines and tests: around 400. More is a second noun in the file.
+/// Lines of code in one file, without comments, blank lines and tests: around 400. A longer file has more than one job.
 const PRODUCTION_LINES_MAX: usize = 430;
+
+/// Rust and Python files in one directory of `tests/`. A longer list needs directories by subject.
+const TEST_FILES_PER_DIRECTORY_MAX: usize = 25;
 
 /// Workspace members below this directory are frozen programs of released versions, so no rule applies to them.
 const FROZEN: &str = "tests/compat";
@@ -35,6 +38,19 @@ fn every_test_against_real_nodes_is_run() -> Result<()> {
     for file in rust_files(&directory)? {
         ensure!(declared.contains(&file), "no `mod` declaration leads to {}", file.display());
     }
+    Ok(())
+}
+
+#[test]
+fn no_directory_of_tests_has_too_many_files() -> Result<()> {
+    let mut counts = BTreeMap::<PathBuf, usize>::new();
+    for file in files_below(&workspace().join("tests"))? {
+        if file.extension().is_some_and(|kind| kind == "rs" || kind == "py") {
+            *counts.entry(file.with_file_name("")).or_default() += 1;
+        }
+    }
+    counts.retain(|_, count| *count > TEST_FILES_PER_DIRECTORY_MAX);
+    ensure!(counts.is_empty(), "directories of more than {TEST_FILES_PER_DIRECTORY_MAX} source files: {counts:#?}");
     Ok(())
 }
 
@@ -172,9 +188,9 @@ fn members_come_from_the_manifest_without_frozen_programs() -> Result<()> {
 
 /// Surveys a workspace of one member with these files in its `src`. The workspace's path contains `tests/..`.
 fn survey_of(files: &[(&str, &str)]) -> Result<Survey> {
-    let folder = tempfile::tempdir()?;
-    fs::create_dir(folder.path().join("tests"))?;
-    let workspace = folder.path().join("tests/..");
+    let directory = tempfile::tempdir()?;
+    fs::create_dir(directory.path().join("tests"))?;
+    let workspace = directory.path().join("tests/..");
     fs::write(workspace.join("Cargo.toml"), "[workspace]\nmembers = [\"member\"]\n")?;
     for (name, text) in files {
         let file = workspace.join("member/src").join(name);
@@ -423,17 +439,17 @@ fn rust_files(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Fails with everything that `look` finds in the Rust files of the workspace.
-fn refuse(what: &str, look: impl Fn(&Path, &str) -> Option<String>) -> Result<()> {
+/// Fails with everything that `find` reports in the Rust files of the workspace.
+fn refuse(heading: &str, find: impl Fn(&Path, &str) -> Option<String>) -> Result<()> {
     let mut found = Vec::new();
     for member in members(&read(&workspace().join("Cargo.toml"))?)? {
         for directory in ["src", "tests"] {
             for file in rust_files(&workspace().join(&member).join(directory))? {
-                found.extend(look(&file, &read(&file)?));
+                found.extend(find(&file, &read(&file)?));
             }
         }
     }
-    ensure!(found.is_empty(), "{what}:\n{}", found.join("\n"));
+    ensure!(found.is_empty(), "{heading}:\n{}", found.join("\n"));
     Ok(())
 }
 
