@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn everyone_is_asked_once_though_a_dead_node_changes_places() {
+    fn each_endpoint_is_tried_once_even_if_the_list_is_reordered() {
         let mut rotation = EndpointRotation::default();
         assert_eq!(turn(&mut rotation, &["dead", "live"]), ("dead".to_owned(), false));
         assert_eq!(turn(&mut rotation, &["live", "dead"]), ("live".to_owned(), true));

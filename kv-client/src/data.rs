@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bound_is_rounded_up_since_zero_means_none() {
+    fn a_staleness_bound_is_rounded_up_since_zero_means_unbounded() {
         let milliseconds = |max| Consistency::Stale { max }.to_pb().max_staleness_ms;
         assert_eq!(milliseconds(Duration::ZERO), 0);
         assert_eq!(milliseconds(Duration::from_nanos(1)), 1);

@@ -354,7 +354,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_says_whose_it_is_and_how_long_it_lasts() {
+    fn a_lease_value_records_its_holder_and_ttl() {
         let written = describe(Duration::from_secs(10), "node 7, rack b");
         assert_eq!(read(written.as_bytes()), (Duration::from_secs(10), "node 7, rack b".to_owned()));
         assert_eq!(read(b"something"), (Duration::from_secs(1), String::new()));

@@ -145,16 +145,16 @@ fn a_silent_node_sends_the_request_elsewhere() {
 }
 
 #[test]
-fn what_may_have_been_applied_is_repeated_only_under_a_session() {
+fn a_write_that_may_have_been_applied_is_retried_only_under_a_session() {
     script("unknown_outcomes");
 }
 
 #[test]
-fn what_a_node_asks_to_wait_is_waited_within_the_deadline() {
+fn a_retry_delay_from_the_node_is_honoured_within_the_deadline() {
     script("waits");
 }
 
 #[test]
-fn what_would_not_change_is_told_at_once() {
+fn a_permanent_error_is_returned_at_once() {
     script("final_answers");
 }

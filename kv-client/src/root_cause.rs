@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_nodes_are_named_with_what_the_network_says() {
+    fn silent_nodes_are_named_with_their_network_errors() {
         assert_eq!(received(&[("a:1", spared("a:1"))]), "cannot connect to a:1: connection refused");
         let both = [("a:1", spared("a:1")), ("b:1", spared("b:1"))];
         assert_eq!(received(&both), "cannot connect to a:1 and b:1: connection refused");
@@ -205,14 +205,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_knows_the_cause_is_heard_whatever_the_others_say_last() {
+    fn a_cause_reported_by_one_node_wins_over_later_errors_of_others() {
         let known = no_leader().because("shard 2 has no quorum: nodes 1 and 2 do not answer").into();
         let failures = [("c:1", known), ("b:1", no_leader().into()), ("a:1", spared("a:1"))];
         assert_eq!(received(&failures), "shard 2 has no quorum: nodes 1 and 2 do not answer");
     }
 
     #[test]
-    fn a_node_that_said_why_does_not_take_it_back_by_taking_its_time() {
+    fn a_later_timeout_of_a_node_does_not_replace_the_cause_that_it_reported() {
         let known = no_leader().because("shard 2 has no quorum: nodes 1 and 2 do not answer").into();
         assert!(received(&[("c:1", known), ("c:1", late("c:1"))]).starts_with("shard 2 has no quorum"));
         assert_eq!(received(&[("c:1", no_leader().into()), ("c:1", late("c:1"))]), "c:1 did not respond in time");
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_do_not_answer_explain_why_another_one_waited_in_vain() {
+    fn unreachable_nodes_explain_why_another_node_timed_out() {
         let overdue = || ServiceError::DeadlineExceeded { stage: "propose".to_owned(), outcome: Outcome::Unknown };
         let received = |failures: &[(&str, CallFailure)]| {
             let mut history = FailureHistory { shard: Some(ShardId(2)), ..FailureHistory::default() };
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_word_of_a_node_counts() {
+    fn only_the_last_error_of_a_node_counts() {
         let full = ServiceError::ReadOnly { why: "its disk is full".to_owned(), retry_after: SOON };
         assert_eq!(received(&[("a:1", full.clone().into())]), full.to_string());
         assert_eq!(received(&[("a:1", full.into()), ("a:1", no_leader().into())]), no_leader().to_string());

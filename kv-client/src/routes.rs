@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_takes_the_place_of_its_parent_and_the_parent_keeps_its_lane() {
+    fn a_split_replaces_the_parent_route_and_the_parent_keeps_its_lane() {
         let before = routes(vec![received(1, 3, "a", "m", 1), received(2, 1, "m", "", 1)]);
         let hint =
             pb::RouteHint { shard: None, current: vec![received(1, 4, "a", "g", 1), received(7, 4, "g", "m", 2)] };
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_of_a_node_that_lags_behind_takes_nothing_back() {
+    fn routes_from_a_lagging_node_do_not_replace_newer_ones() {
         let known = routes(vec![received(1, 4, "a", "g", 1), received(7, 4, "g", "m", 2), received(2, 1, "m", "", 1)]);
         let lags = vec![received(1, 3, "a", "m", 1), received(2, 2, "m", "", 2)];
         let answer = pb::ListRoutesResponse { keyspace_id: 9, shards: lags, ..pb::ListRoutesResponse::default() };

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_waits_for_long_is_not_pushed_out_by_those_after_it() {
+    fn a_slow_write_is_not_pushed_out_of_the_session_window_by_later_writes() {
         let sequencer = WriteSequencer::new();
         let waiting = sequencer.begin();
         for _ in 1..SESSION_WINDOW_MAX {

@@ -41,7 +41,7 @@ fn no_leader_until_given_up() -> [wire::ServiceError; 4] {
 }
 
 #[tokio::test]
-async fn a_client_that_reaches_no_advertised_address_goes_on_through_its_endpoint() {
+async fn a_client_that_reaches_no_advertised_address_falls_back_to_its_endpoint() {
     let cluster = Fake::hashed(3, 3);
     let endpoint = cluster.address(1);
     let silent = Silent::start();
@@ -65,7 +65,7 @@ async fn a_client_that_reaches_no_advertised_address_goes_on_through_its_endpoin
 }
 
 #[tokio::test]
-async fn a_leader_that_can_be_reached_is_asked_itself() {
+async fn a_reachable_leader_is_contacted_directly() {
     let cluster = Fake::hashed(3, 3);
     let client = client_of(&[&cluster.address(1)]).build().await.unwrap();
     let writes = async {
@@ -94,7 +94,7 @@ async fn a_node_of_another_cluster_at_the_address_of_a_dead_one_gets_nothing() {
 }
 
 #[tokio::test]
-async fn endpoints_of_two_clusters_are_refused_by_name_unless_one_is_meant() {
+async fn endpoints_of_two_clusters_are_refused_by_name_unless_one_is_selected() {
     let (cluster, other) = (Fake::hashed(1, 1), Fake::hashed(1, 1));
     other.with(|inner| inner.cluster = "other".to_owned());
     let (ours, theirs) = (cluster.address(1), other.address(1));
@@ -118,7 +118,7 @@ async fn endpoints_of_two_clusters_are_refused_by_name_unless_one_is_meant() {
 }
 
 #[tokio::test]
-async fn whoever_does_not_answer_is_named_with_what_the_network_says() {
+async fn an_unreachable_node_is_named_with_its_network_error() {
     let closed = [ReservedPort::bind(), ReservedPort::bind()];
     let [one, other] = closed.each_ref().map(|port| port.address.clone());
     let expected = format!("cannot connect to {one} and {other}: connection refused");
@@ -134,7 +134,7 @@ async fn whoever_does_not_answer_is_named_with_what_the_network_says() {
 }
 
 #[tokio::test]
-async fn a_deadline_tells_the_cause_that_a_node_knows_not_the_last_attempt() {
+async fn a_timeout_reports_the_cause_from_a_node_instead_of_the_last_attempt() {
     let mut cluster = Fake::hashed(2, 1);
     let client = cluster.client().await;
     let cause = "shard 10 has no quorum: nodes 2 and 3 do not answer";
@@ -153,7 +153,7 @@ async fn a_deadline_tells_the_cause_that_a_node_knows_not_the_last_attempt() {
 }
 
 #[tokio::test]
-async fn without_a_cause_the_nodes_that_do_not_answer_are_it() {
+async fn unreachable_nodes_are_reported_when_no_node_knows_the_cause() {
     let mut cluster = Fake::hashed(2, 1);
     let client = cluster.client().await;
     let answers = || no_leader_until_given_up().map(|error| Act::Explain(error.into()));
@@ -167,7 +167,7 @@ async fn without_a_cause_the_nodes_that_do_not_answer_are_it() {
 }
 
 #[tokio::test]
-async fn an_address_that_none_is_is_refused_before_anything_is_sent() {
+async fn an_invalid_address_is_refused_before_anything_is_sent() {
     for (endpoint, expected) in [
         ("db1", "endpoint \"db1\" has no port: write db1:7001"),
         ("::1:7001", "endpoint \"::1:7001\" needs brackets around its IPv6 address: write [::1]:7001"),
@@ -179,7 +179,7 @@ async fn an_address_that_none_is_is_refused_before_anything_is_sent() {
 }
 
 #[tokio::test]
-async fn the_http_port_of_a_node_is_told_from_its_port_for_clients() {
+async fn the_http_port_of_a_node_is_distinguished_from_its_client_port() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let answers = async {

@@ -57,7 +57,7 @@ fn options(connect: Duration) -> ConnectionOptions {
 }
 
 #[tokio::test]
-async fn a_write_whose_answer_was_lost_is_applied_once() {
+async fn a_write_is_applied_once_even_if_its_response_was_lost() {
     let cluster = Fake::hashed(3, 1);
     let client = cluster.client().await;
     client.put("n", "0").await.unwrap();
@@ -90,7 +90,7 @@ async fn a_read_that_failed_changed_nothing() {
 }
 
 #[tokio::test]
-async fn an_outcome_once_unknown_stays_so_whatever_the_last_attempt_says() {
+async fn an_unknown_outcome_stays_unknown_regardless_of_the_last_attempt() {
     let cluster = Fake::hashed(1, 1);
     let client = cluster.client().await;
     cluster.script(1, [Act::DropBefore, Act::Fail(ServiceError::invalid("value", "too long"))]);
@@ -100,7 +100,7 @@ async fn an_outcome_once_unknown_stays_so_whatever_the_last_attempt_says() {
 }
 
 #[tokio::test]
-async fn a_node_that_waited_in_vain_is_heard_with_its_cause_before_it_is_given_up() {
+async fn a_node_that_times_out_reports_its_cause_before_the_client_gives_up() {
     let cluster = Fake::hashed(1, 1);
     let client = cluster.client().await;
     let cause = "shard 10 has no quorum: nodes 2 and 3 do not answer node 1";
@@ -131,7 +131,7 @@ async fn a_node_that_waited_in_vain_is_heard_with_its_cause_before_it_is_given_u
 }
 
 #[tokio::test]
-async fn who_did_not_answer_in_time_is_named() {
+async fn a_timeout_names_the_node_that_did_not_respond() {
     let silent = [Silent::start(), Silent::start()];
     let addresses = silent.each_ref().map(|silent| silent.address.clone());
     let client = patient_client(addresses.clone()).build_lazy().unwrap();
@@ -149,7 +149,7 @@ async fn a_watch_that_does_not_start_in_time_names_the_silent_node() {
 }
 
 #[tokio::test]
-async fn a_write_that_no_node_could_be_sent_was_not_applied() {
+async fn a_write_that_could_not_be_sent_to_any_node_was_not_applied() {
     let mut cluster = Fake::hashed(2, 1);
     cluster.lead(2, 2);
     // The client has a connection to the first node only.
@@ -276,7 +276,7 @@ async fn requests_go_around_a_silent_node() {
 }
 
 #[tokio::test]
-async fn answers_find_their_calls_in_any_order_and_calls_that_wait_together_share_a_message() {
+async fn responses_match_their_calls_in_any_order_and_queued_calls_share_a_message() {
     let cluster = Fake::hashed(1, 1);
     let client = cluster.client().await;
     cluster.with(|inner| inner.reverse = true);
@@ -355,7 +355,7 @@ async fn a_deadline_is_kept_beside_calls_that_wait_longer() {
 }
 
 #[tokio::test]
-async fn calls_name_the_cluster_until_one_is_served_on_each_stream_anew() {
+async fn calls_carry_the_cluster_id_on_each_new_stream_until_one_is_served() {
     let cluster = Fake::hashed(1, 1);
     let client = cluster.client().await;
     let refused = ServiceError::NoLeader { shard: ShardId(0), retry_after: Duration::from_millis(1) };
@@ -438,7 +438,7 @@ async fn one_of_several_endpoints_is_enough() {
 }
 
 #[tokio::test]
-async fn many_who_need_routes_at_once_share_one_fetch() {
+async fn concurrent_route_lookups_share_one_fetch() {
     let cluster = Fake::hashed(1, 6);
     let client = patient_client(cluster.addresses()).build_lazy().unwrap();
     let gets = (0..100).map(|number| client.get(format!("k{number}")).into_future());

@@ -183,7 +183,7 @@ fn the_messages_that_programs_write_stay_as_they_were_released() {
 }
 
 #[test]
-fn an_answer_is_the_same_for_programs_as_on_the_wire() {
+fn a_public_error_matches_its_wire_form() {
     let (shard, retry_after) = (kv_client::ShardId(7), Duration::from_millis(5));
     let (what, name, why) = ("node".to_owned(), "name".to_owned(), "why".to_owned());
     let released_errors = [

@@ -34,7 +34,7 @@ fn sorted_by_slot(count: usize) -> Vec<Bytes> {
 }
 
 #[tokio::test]
-async fn what_was_put_is_read_and_what_was_deleted_is_not() {
+async fn a_put_key_is_read_back_and_a_deleted_key_is_absent() {
     let cluster = Fake::hashed(3, 6);
     let client = cluster.client().await;
     let version = client.put("a", "1").await.unwrap();
@@ -46,7 +46,7 @@ async fn what_was_put_is_read_and_what_was_deleted_is_not() {
 }
 
 #[tokio::test]
-async fn a_refused_compare_and_set_is_an_answer_with_the_key_as_it_is() {
+async fn a_failed_compare_and_set_returns_the_current_state_of_the_key() {
     let cluster = Fake::hashed(3, 6);
     let client = cluster.client().await;
     let applied = client.compare_and_set("k").expect_absent().set("1").await.unwrap();
@@ -59,7 +59,7 @@ async fn a_refused_compare_and_set_is_an_answer_with_the_key_as_it_is() {
 }
 
 #[tokio::test]
-async fn every_write_takes_a_time_to_live_and_every_read_of_one_key_or_a_page_tells_it() {
+async fn every_write_accepts_a_ttl_and_gets_and_scans_return_it() {
     let cluster = Fake::ranged(1, &[]);
     let client = cluster.client().await;
     let (minute, expiry) = (Duration::from_secs(60), UNIX_EPOCH + Duration::from_secs(70));
@@ -81,7 +81,7 @@ async fn every_write_takes_a_time_to_live_and_every_read_of_one_key_or_a_page_te
 }
 
 #[tokio::test]
-async fn a_batch_tells_which_condition_did_not_hold() {
+async fn a_batch_reports_which_condition_failed() {
     let cluster = Fake::hashed(3, 6);
     let client = cluster.client().await;
     let open = || client.batch().require_absent("{o}:a").require_absent("{o}:b").put("{o}:b", "1").delete("{o}:c");
@@ -111,7 +111,7 @@ async fn an_empty_batch_and_a_spread_batch_with_conditions_are_refused() {
 }
 
 #[tokio::test]
-async fn a_batch_get_answers_in_the_order_asked_also_for_absent_and_repeated_keys() {
+async fn a_batch_get_keeps_the_request_order_also_for_absent_and_repeated_keys() {
     let cluster = Fake::hashed(3, 6);
     let client = cluster.client().await;
     fill(&client, 50).await;
@@ -124,7 +124,7 @@ async fn a_batch_get_answers_in_the_order_asked_also_for_absent_and_repeated_key
 }
 
 #[tokio::test]
-async fn a_batch_get_whose_values_are_too_much_for_one_answer_is_asked_for_in_halves() {
+async fn a_batch_get_that_is_too_large_for_one_response_is_retried_in_halves() {
     let cluster = Fake::hashed(1, 1);
     let client = cluster.client().await;
     fill(&client, 8).await;
@@ -139,7 +139,7 @@ async fn a_batch_get_whose_values_are_too_much_for_one_answer_is_asked_for_in_ha
 }
 
 #[tokio::test]
-async fn a_spread_batch_writes_a_key_in_its_order_also_when_a_part_is_sent_again() {
+async fn a_spread_batch_keeps_the_write_order_of_a_key_when_a_part_is_retried() {
     let cluster = Fake::hashed(1, 1);
     let client = cluster.client().await;
     let mut batch = client.batch().put("twice", "old");
@@ -193,7 +193,7 @@ async fn a_limited_scan_reads_no_shard_it_does_not_need() {
 }
 
 #[tokio::test]
-async fn pages_go_on_where_the_last_one_ended_also_when_the_shard_was_split_meanwhile() {
+async fn a_page_resumes_after_the_last_one_even_if_the_shard_was_split() {
     for split_after in [0, 1, 3, 8] {
         let cluster = Fake::hashed(2, 2);
         let client = cluster.client().await;

@@ -36,7 +36,7 @@ fn text(value: &[u8]) -> String {
 }
 
 #[tokio::test]
-async fn a_transaction_that_was_overtaken_runs_again_whether_it_writes_or_not() {
+async fn a_conflicting_transaction_runs_again_whether_it_writes_or_not() {
     let cluster = Fake::hashed(3, 1);
     let client = cluster.client().await;
     for writes in [true, false] {
@@ -51,7 +51,7 @@ async fn a_transaction_that_was_overtaken_runs_again_whether_it_writes_or_not() 
 }
 
 #[tokio::test]
-async fn a_transaction_sees_its_own_writes_and_those_of_one_that_fails_are_never_made() {
+async fn a_transaction_reads_its_own_writes_and_a_failed_one_writes_nothing() {
     let cluster = Fake::hashed(3, 1);
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
@@ -73,7 +73,7 @@ async fn a_transaction_sees_its_own_writes_and_those_of_one_that_fails_are_never
 }
 
 #[tokio::test]
-async fn one_that_never_ends_is_ended_when_its_time_is_up_and_writes_nothing() {
+async fn a_transaction_that_never_finishes_times_out_and_writes_nothing() {
     let cluster = Fake::hashed(3, 1);
     let client = cluster.client().await;
     let endless = client.transaction(|t: Transaction| async move {

@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_budget_refuses_until_something_is_given_back() {
+    fn a_full_budget_refuses_requests_until_a_permit_is_released() {
         let admission = Arc::new(Admission::new(2, 10 << 20));
         let first = admission.admit(0).unwrap();
         let second = admission.admit(0).unwrap();
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_does_not_fit_by_its_bytes_holds_nothing() {
+    fn a_request_that_exceeds_the_byte_budget_reserves_nothing() {
         let admission = Arc::new(Admission::new(100, 1 << 20));
         let held = admission.admit(1 << 19).unwrap();
         assert!(admission.admit(1 << 19).unwrap_err().to_string().contains("request bytes"));
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_held_in_place_of_its_request_and_refused_beyond_its_budget() {
+    fn a_response_replaces_its_request_in_the_budget_and_is_refused_beyond_it() {
         let admission = Arc::new(Admission::new(1, 1 << 20));
         let mut first = admission.admit(1000).unwrap();
         first.answered(1 << 19).unwrap();
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_only_node_refuses_writes_with_the_reason_and_takes_them_again() {
+    fn a_read_only_node_refuses_writes_with_the_reason_and_later_accepts_them_again() {
         let admission = Admission::new(1, 1);
         assert!(admission.admit_write(|| DiskUse::Adds).is_ok());
         admission.set_read_only(Some(ReadOnly { why: "disk".to_owned(), refuses_from: DiskUse::Copies }));

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_says_not_applied_only_when_it_never_enters_the_log() {
+    fn a_failed_write_is_reported_as_not_applied_only_if_it_cannot_enter_the_log() {
         let leader = LeaderInfo { replica: ReplicaId(1), node: NodeId(2), term: 1 };
         let (not_applied, unknown) = (Outcome::NotApplied, Outcome::Unknown);
         let table = [

@@ -312,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_is_read_back() {
+    fn a_written_identity_is_read_back() {
         let dir = tempfile::tempdir().unwrap();
         let folder = DataDirectory::open(dir.path()).unwrap();
         assert_eq!(folder.read_identity().unwrap(), None);
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn looking_for_a_folder_that_is_none_makes_nothing() {
+    fn opening_a_missing_data_directory_creates_nothing() {
         let dir = tempfile::tempdir().unwrap();
         assert!(DataDirectory::open_existing(dir.path().join("typo")).unwrap().is_none());
         assert!(DataDirectory::open_existing(dir.path()).unwrap().is_none());
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_in_use_is_refused_with_the_name_of_the_lock() {
+    fn a_directory_in_use_is_refused_with_the_name_of_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let _held = DataDirectory::open(dir.path()).unwrap();
         let error = DataDirectory::open(dir.path()).err().unwrap();
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_cut_or_missing_owner_is_refused_by_name_and_left_alone() {
+    fn a_corrupt_truncated_or_missing_owner_file_is_refused_by_name_and_left_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let folder = DataDirectory::open(dir.path()).unwrap();
         let ours = Identity::create(Stage::Member, random_id(), NodeId(1));
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_that_vanished_beside_the_other_is_not_begun_anew() {
+    fn a_missing_engine_is_not_recreated_while_the_other_has_data() {
         let dir = tempfile::tempdir().unwrap();
         let folder = DataDirectory::open(dir.path()).unwrap();
         let ours = Identity::create(Stage::Member, random_id(), NodeId(1));

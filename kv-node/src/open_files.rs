@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_get_what_the_node_itself_leaves() {
+    fn clients_get_the_file_descriptors_that_the_node_does_not_reserve() {
         for limit in [0, 64, 256, 1024, 4096, 20_000, 1 << 30, u64::MAX] {
             let OpenFiles { tables, nodes, probes, administrators, clients, .. } = OpenFiles::of(limit);
             let all =
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_below_what_is_configured_is_told_with_its_remedy() {
+    fn a_limit_below_the_configured_need_is_reported_with_its_remedy() {
         let files = OpenFiles::of(1024);
         assert_eq!(files.too_few_for(432), None);
         let told = files.too_few_for(8192).unwrap();

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_of_storage_is_told_by_one_line() {
+    fn a_storage_failure_is_logged_as_one_line() {
         let count = Count::default();
         tracing::subscriber::with_default(
             tracing_subscriber::registry().with(WithoutEchoes).with(count.clone()),

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_addresses_with_a_port_are_taken() {
+    fn host_names_and_addresses_with_a_port_are_accepted() {
         let good =
             ["127.0.0.1:7001", "localhost:1", "kv-1.kv.svc.cluster.local:7001", "kv_1:65535", "[::1]:7001", "db1.:7"];
         for address in good {
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_taken_as_people_write_it() {
+    fn an_address_list_is_accepted_in_its_common_spellings() {
         let written = [" db1:7001, db2:7001 ,,", "", "http://db3:7001/", "db1:7001"];
         assert_eq!(list(written).unwrap(), ["db1:7001", "db2:7001", "db3:7001"]);
         assert_eq!(list(["", " , "]).unwrap(), Vec::<String>::new());
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_what_to_write() {
+    fn an_invalid_address_is_refused_with_the_correct_form() {
         let bad = [
             ("", "write host:port"),
             ("  ", "write host:port"),

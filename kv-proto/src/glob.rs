@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_mean_what_they_mean_in_redis() {
+    fn patterns_match_as_in_redis() {
         for (pattern, taken, left) in [
             ("", &[""][..], &["a"][..]),
             ("*", &["", "a", "ab"], &[]),
@@ -145,13 +145,13 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pattern_begins_with_is_what_its_keys_begin_with() {
+    fn the_prefix_of_a_pattern_ends_at_its_first_wildcard() {
         let prefix = |pattern: &str| String::from_utf8(Glob::new(pattern.as_bytes()).prefix()).unwrap();
         assert_eq!(["user:*", "*", "a\\*b?", "a[b]", "all"].map(prefix), ["user:", "", "a*b", "a", "all"]);
     }
 
     #[test]
-    fn a_pattern_that_fits_nearly_everywhere_ends_soon() {
+    fn a_pattern_with_many_wildcards_does_not_take_exponential_time() {
         let glob = Glob::new("*a".repeat(100).as_bytes());
         assert!(!glob.matches("a".repeat(99).as_bytes()));
         assert!(!glob.matches(format!("{}b", "a".repeat(4000)).as_bytes()));

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_is_found_by_its_key_as_it_is_written_and_no_other() {
+    fn only_the_canonical_key_of_a_lease_yields_its_id() {
         let lease = LeaseId(0xa7);
         assert_eq!(lease.key(), "lease:00000000000000a7");
         assert_eq!(LeaseId::of_key(&lease.key()), Some(lease));

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ranges_of_slots_follow_each_other_to_the_end_of_the_keyspace() {
+    fn slot_ranges_are_contiguous_up_to_the_end_of_the_keyspace() {
         let range = |part| slots_range(KeyspaceId(7), Slots::part(part, 2).unwrap());
         assert_eq!((range(0).end(), range(1).end()), (range(1).start(), keyspace_range(KeyspaceId(7)).end()));
         let key = encode(KeyspaceId(7), Layout::Hash, b"foo");

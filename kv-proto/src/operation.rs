@@ -39,7 +39,7 @@ mod tests {
     use crate::pb::v1::{DeleteOperation, PutOperation};
 
     #[test]
-    fn an_operation_has_a_key_and_a_size_whatever_its_kind() {
+    fn every_kind_of_operation_has_a_key_and_a_size() {
         let of = |operation| WriteOperation { operation };
         let put =
             of(Some(Operation::Put(PutOperation { key: "key".into(), value: "value".into(), ..Default::default() })));

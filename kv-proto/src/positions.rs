@@ -89,7 +89,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_key_has_the_place_told_last(told in prop::collection::vec((0u8..11, 0u8..12, 1u64..100), 0..12)) {
+        fn each_key_has_its_last_position(told in prop::collection::vec((0u8..11, 0u8..12, 1u64..100), 0..12)) {
             let (mut positions, mut expected) = (Positions::default(), vec![0; 10]);
             for (start, end, place) in told {
                 // 0 and 11 stand for no bound.

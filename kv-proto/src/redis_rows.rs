@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_refused_only_if_it_is_a_part_of_a_value_in_a_database() {
+    fn a_write_is_refused_only_if_it_touches_a_paged_value_in_a_redis_database() {
         let id = ValueId { slot: Slot::of(b"a"), number: 7 };
         let paged: &[u8] = b"\xffkv\x01\x02\x05\x07\x01\x01\x00\x00\x01\x01\x00\x03\x00\x01\x00\x00\x00";
         let small: &[u8] = b"\xffkv\x01\x02\x05\x07\x00\x01\x00\x00\x00\x01\x00\x01x\x00\x00\x00";

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_reads_as_a_person_would_write_it() {
+    fn a_list_is_formatted_with_commas_and_a_final_and() {
         let lists: [&[u64]; 4] = [&[], &[7], &[1, 2], &[1, 2, 3]];
         assert_eq!(lists.map(list), ["none", "7", "1 and 2", "1, 2 and 3"]);
         assert_eq!(lists.map(|items| short_list(items, 2)), ["none", "7", "1 and 2", "1, 2 and 1 more"]);
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_reads_as_a_person_would_have_set_it() {
+    fn a_time_limit_is_rounded_and_formatted_in_readable_units() {
         let limits = [(2_999_965_325, "3s"), (5_000_000_000, "5s"), (1_500_000_000, "1.5s"), (299_976_405, "300ms")];
         for (nanos, text) in limits.into_iter().chain([
             (1_250_000_000, "1.25s"),

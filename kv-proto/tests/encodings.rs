@@ -70,7 +70,7 @@ fn the_last_keyspace_has_no_upper_bound() {
 }
 
 #[test]
-fn every_way_to_cut_a_hash_keyspace_is_even_and_without_a_gap() {
+fn every_split_of_a_hash_keyspace_is_even_and_has_no_gap() {
     let whole = keys::keyspace_range(KeyspaceId(3));
     for shards in [1, 2, 3, 6, 7, 1000, SLOTS] {
         let ranges = keys::split_by_slots(KeyspaceId(3), shards);
@@ -87,7 +87,7 @@ fn every_way_to_cut_a_hash_keyspace_is_even_and_without_a_gap() {
 }
 
 #[test]
-fn keys_that_do_not_ascend_cut_nothing() {
+fn split_keys_that_do_not_ascend_are_refused() {
     let cut = |keys: &[&'static str]| {
         keys::split_by_keys(KeyspaceId(3), &keys.iter().map(|key| Bytes::from(*key)).collect::<Vec<_>>())
     };
@@ -98,7 +98,7 @@ fn keys_that_do_not_ascend_cut_nothing() {
 }
 
 #[test]
-fn too_short_bytes_are_no_encoded_key() {
+fn an_encoded_key_that_is_too_short_is_refused() {
     assert_eq!(keys::decode(Layout::Hash, &Bytes::from_static(&[0; 5])), None);
     assert_eq!(keys::decode(Layout::Range, &Bytes::from_static(&[0; 3])), None);
     assert_eq!(keys::slot_of(&[0, 0, 0, 1, 0xff, 0xff, b'k']), None, "no such slot");
@@ -116,7 +116,7 @@ proptest! {
     }
 
     #[test]
-    fn keys_encoded_together_are_as_each_by_itself(keyspace: u32, layout in layout(), keys in vec(key(), 0..20)) {
+    fn batch_encoding_equals_single_encoding(keyspace: u32, layout in layout(), keys in vec(key(), 0..20)) {
         let each: Vec<Bytes> = keys.iter().map(|key| keys::encode(KeyspaceId(keyspace), layout, key)).collect();
         prop_assert_eq!(keys::encode_all(KeyspaceId(keyspace), layout, keys.iter()), each);
     }
@@ -136,7 +136,7 @@ proptest! {
     }
 
     #[test]
-    fn every_key_of_a_cut_keyspace_lies_in_exactly_one_range(
+    fn every_key_of_a_split_keyspace_lies_in_exactly_one_range(
         cuts in btree_set(vec(any::<u8>(), 1..6).prop_map(Bytes::from), 0..8),
         keys in vec(key(), 1..20),
     ) {
@@ -150,7 +150,7 @@ proptest! {
     }
 
     #[test]
-    fn the_end_of_a_prefix_parts_what_begins_with_it_from_what_follows(prefix in near_key(), key in near_key()) {
+    fn the_end_of_a_prefix_separates_matching_keys_from_later_ones(prefix in near_key(), key in near_key()) {
         match keys::prefix_end(&prefix) {
             Some(end) => prop_assert_eq!(key.starts_with(&prefix), prefix <= key && key < end),
             None => prop_assert_eq!(key.starts_with(&prefix), prefix <= key),
@@ -158,7 +158,7 @@ proptest! {
     }
 
     #[test]
-    fn an_intersection_holds_what_both_ranges_hold(left in range(), right in range(), key in near_key()) {
+    fn an_intersection_contains_exactly_the_keys_of_both_ranges(left in range(), right in range(), key in near_key()) {
         let both = left.contains(&key) && right.contains(&key);
         let intersection = left.intersection(&right);
         prop_assert_eq!(intersection.as_ref().is_some_and(|range| range.contains(&key)), both);
@@ -169,7 +169,7 @@ proptest! {
     }
 
     #[test]
-    fn a_range_covers_itself_and_everything_covers_nothing_more(range in range(), other in range(), key in near_key()) {
+    fn a_range_contains_every_key_of_a_range_that_it_covers(range in range(), other in range(), key in near_key()) {
         prop_assert!(range.covers(&range) && KeyRange::all().covers(&range));
         if range.covers(&other) && other.contains(&key) {
             prop_assert!(range.contains(&key));

@@ -95,7 +95,7 @@ fn through_headers(error: &ServiceError) -> Status {
 }
 
 #[test]
-fn reasons_are_told_apart() {
+fn error_reasons_are_distinct() {
     let reasons: BTreeSet<&str> = REASONS.into_iter().collect();
     assert_eq!(reasons.len(), REASONS.len());
 }
@@ -145,7 +145,7 @@ fn long_errors() -> Vec<ServiceError> {
 }
 
 #[test]
-fn an_error_fits_into_the_headers_that_every_client_takes_whatever_it_has_to_say() {
+fn an_error_of_any_length_fits_the_header_limit_of_every_client() {
     // The bytes reserved for the other headers of a response.
     const OTHERS: usize = 200;
     for error in long_errors() {
@@ -161,7 +161,7 @@ fn an_error_fits_into_the_headers_that_every_client_takes_whatever_it_has_to_say
 }
 
 #[test]
-fn what_is_left_out_of_an_error_is_said_to_be() {
+fn a_truncated_error_reports_how_much_was_omitted() {
     let violation = |n| Violation { field: format!("keys[{n}]"), description: "is empty".to_owned() };
     let all: Vec<_> = (0..4096).map(violation).collect();
     let decoded = ServiceError::from_status(&Status::from(ServiceError::Invalid { violations: all.clone() }));
@@ -179,7 +179,7 @@ fn what_is_left_out_of_an_error_is_said_to_be() {
 }
 
 #[test]
-fn a_cause_is_told_to_people_and_programs_and_changes_nothing_else() {
+fn a_cause_appears_in_the_message_and_details_and_leaves_the_error_unchanged() {
     let cause = "shard 12 has no quorum: nodes 1 and 2 do not answer node 3";
     for error in examples(&plain()) {
         let explained = error.clone().because(cause);

@@ -44,7 +44,7 @@ fn alone(response: pb::pipeline_reply::Response) -> usize {
 }
 
 #[test]
-fn the_largest_page_is_one_that_clients_take() {
+fn the_largest_page_fits_the_message_limit_of_clients() {
     let small = vec![entry(PAGE_BYTES_MAX / PAGE_ENTRIES_MAX, 0); PAGE_ENTRIES_MAX - 1];
     let large = vec![entry(KEY_BYTES_MAX, VALUE_BYTES_MAX - KEY_BYTES_MAX - 1); PAGE_BYTES_MAX / VALUE_BYTES_MAX];
     for mut entries in [small, large] {
@@ -63,7 +63,7 @@ fn the_largest_page_is_one_that_clients_take() {
 }
 
 #[test]
-fn the_largest_batch_of_reads_is_one_that_clients_take() {
+fn the_largest_batch_of_reads_fits_the_message_limit_of_clients() {
     let each = BATCH_GET_BYTES_MAX / BATCH_OPERATIONS_MAX;
     for entries in [vec![entry(each / 2, each / 2); BATCH_OPERATIONS_MAX], vec![entry(0, BATCH_GET_BYTES_MAX)]] {
         let found = pb::BatchGetResponse { header: header(), entries };

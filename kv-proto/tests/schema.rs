@@ -48,7 +48,7 @@ fn is_pascal(name: &str) -> bool {
 }
 
 #[test]
-fn packages_are_versioned_and_lie_in_folders_of_their_name() {
+fn packages_are_versioned_and_match_their_directories() {
     let files = ours();
     assert_eq!(files.len(), 8);
     for file in files {

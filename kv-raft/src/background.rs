@@ -88,7 +88,7 @@ mod threads {
         use super::*;
 
         #[test]
-        fn work_in_the_background_is_nicer_and_so_are_the_threads_it_starts() {
+        fn background_work_and_its_child_threads_have_a_lower_priority() {
             let scheduling = || {
                 let found = uapi::sched_getattr(0, 0).unwrap();
                 (found.sched_nice, found.sched_runtime)
@@ -102,7 +102,7 @@ mod threads {
         }
 
         #[test]
-        fn a_thread_does_what_it_is_told_one_after_another_and_refuses_more_than_one_ahead() {
+        fn a_background_thread_runs_jobs_in_order_and_queues_at_most_one() {
             let thread = Thread::start().unwrap();
             let (done, told) = sync_channel(3);
             let (go_on, wait) = sync_channel::<()>(0);

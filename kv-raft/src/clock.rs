@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_clock_that_leaps_ahead_is_followed_by_the_maximum_offset_and_time_goes_on() {
+    fn a_forward_jump_of_the_wall_clock_is_limited_to_the_maximum_offset() {
         let (hand, clock) = clock();
         hand.pass(100);
         assert_eq!(clock.now(), Timestamp::from_millis(1100));
@@ -431,7 +431,7 @@ mod tests {
     const DAY_MS: u64 = 86_400_000;
 
     #[test]
-    fn a_clock_without_a_basis_gives_no_time_and_keeps_nothing_of_the_wrong_wall_clock() {
+    fn a_clock_without_a_time_basis_returns_no_timestamp_and_forgets_the_wrong_wall_time() {
         let (hand, clock) = clock();
         hand.set(DAY_MS);
         clock.set_basis(TimeBasis::Assumed(clock.sample().wall));
@@ -489,7 +489,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn whatever_wall_clock_and_other_nodes_say_the_clock_ascends_and_is_never_beyond_its_bound(
+        fn the_clock_ascends_within_its_bound_for_any_wall_clock_and_peer_timestamps(
             steps in proptest::collection::vec((0u8..4, 0u64..5000), 1..60),
         ) {
             let (hand, clock) = clock();

@@ -306,7 +306,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_entry_decodes_to_what_was_encoded_and_its_size_was_foretold(entry in entries()) {
+        fn an_entry_round_trips_and_has_its_predicted_size(entry in entries()) {
             let bytes = encoded(&entry);
             prop_assert_eq!(bytes.len(), entry_bytes(&entry));
             prop_assert_eq!(decode_entry(bytes).unwrap(), entry);
@@ -321,14 +321,14 @@ mod tests {
         }
 
         #[test]
-        fn a_cut_entry_is_refused(entry in entries(), at in any::<proptest::sample::Index>()) {
+        fn a_truncated_entry_is_refused(entry in entries(), at in any::<proptest::sample::Index>()) {
             let bytes = encoded(&entry);
             let cut = bytes.slice(..at.index(bytes.len()));
             prop_assert!(decode_entry(cut).is_err());
         }
 
         #[test]
-        fn votes_log_ids_and_memberships_decode_to_what_was_encoded(
+        fn votes_log_ids_and_memberships_round_trip(
             log_id in proptest::option::of(log_ids()), committed in any::<bool>(), membership in memberships()
         ) {
             let mut out = BytesMut::new();
@@ -347,7 +347,9 @@ mod tests {
         }
 
         #[test]
-        fn bytes_of_any_origin_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), checksummed in any::<bool>()) {
+        fn decoding_arbitrary_bytes_never_panics(
+            bytes in proptest::collection::vec(any::<u8>(), 0..200), checksummed in any::<bool>()
+        ) {
             let mut out = BytesMut::new();
             if checksummed {
                 out.put_u32(0);

@@ -35,12 +35,12 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_folder_that_takes_no_direct_writes_is_noticed() {
+    fn a_directory_without_direct_io_support_is_detected() {
         assert!(Path::new("/proc/self").is_dir() && !takes_direct_writes(Path::new("/proc/self")));
     }
 
     #[test]
-    fn nothing_is_left_of_the_probe() {
+    fn the_probe_leaves_no_file_behind() {
         let dir = tempfile::tempdir().unwrap();
         takes_direct_writes(dir.path());
         assert!(!dir.path().join(PROBE).exists());

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_reason_stays_and_is_told() {
+    fn the_first_failure_reason_is_kept_and_reported() {
         let failure = Failure::default();
         assert_eq!(failure.wait().now_or_never(), None);
         assert!(failure.set("the disk is gone"));

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_future_that_panics_releases_what_it_holds() {
+    async fn a_future_that_panics_releases_its_resources() {
         let held = Arc::new(());
         let own = Arc::clone(&held);
         let work = async move {

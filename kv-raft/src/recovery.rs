@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn transactions_that_have_not_ended_are_told() {
+    async fn unresolved_transactions_are_reported() {
         let id = |sequence| TransactionId { client: ClientId(7), sequence: Sequence(sequence) };
         let shards = [SHARD, ShardId(8)];
         let participants = encode_participants(&shards);

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_hold_and_contradictions_are_named() {
+    fn the_default_timing_is_valid_and_contradictions_are_named() {
         assert_eq!(Timing::default().check(), Ok(()));
         let slow = Timing { heartbeat: Duration::from_millis(200), ..Timing::default() };
         assert!(slow.check().unwrap_err().contains("heartbeat"));

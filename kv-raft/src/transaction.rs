@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn participants_come_back_in_their_order() {
+    fn participants_are_decoded_in_their_original_order() {
         for shards in [vec![], vec![ShardId(7)], vec![ShardId(u64::MAX), ShardId(2), ShardId(1)]] {
             assert_eq!(decode_participants(&encode_participants(&shards)), shards);
         }

@@ -344,7 +344,7 @@ impl Storm {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crash_at_any_place_loses_nothing_acknowledged() -> Result<()> {
+async fn a_crash_at_any_failpoint_loses_no_acknowledged_write() -> Result<()> {
     let mut missed = Vec::new();
     let kinds =
         [Trigger::Start, Trigger::Lead, Trigger::Vote, Trigger::Send, Trigger::Group, Trigger::Stop, Trigger::Truncate];
@@ -372,7 +372,7 @@ fn slow_everywhere() -> Result<String> {
 
 #[ignore = "long tier: waits at every failpoint"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_slow_everywhere_delays_but_breaks_nothing() -> Result<()> {
+async fn sleeping_at_every_failpoint_loses_no_acknowledged_write() -> Result<()> {
     let (mut storm, mut seen) = (Storm::start().await?, BTreeSet::new());
     for round in 0..2 {
         if round == 0 {
@@ -419,7 +419,7 @@ async fn a_node_that_is_slow_everywhere_delays_but_breaks_nothing() -> Result<()
 /// After an injected disk or network error, the node exits or retries, and no acknowledged write is lost.
 #[ignore = "long tier: restarts a node from a snapshot for each of seven errors"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_error_where_disk_and_network_may_fail_is_survived_or_ends_the_node() -> Result<()> {
+async fn an_injected_disk_or_network_error_is_retried_or_stops_the_node() -> Result<()> {
     let (mut storm, mut campaign) = (Storm::start().await?, Campaign::new("failpoints"));
     let fatal = ["log.write", "data.write", "data.flush"];
     let survived = ["transport.connect", "snapshot.file", "snapshot.chunk", "snapshot.send_chunk"];
@@ -461,7 +461,7 @@ async fn an_error_where_disk_and_network_may_fail_is_survived_or_ends_the_node()
 
 /// A node that crashes while it bootstraps or joins a cluster completes that step at its next start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crash_while_a_cluster_begins_is_made_good_by_the_next_start() -> Result<()> {
+async fn a_crash_during_bootstrap_or_join_is_repaired_by_the_next_start() -> Result<()> {
     let (mut campaign, mut missed) = (Campaign::new("failpoints"), Vec::new());
     for (name, trigger) in chosen(&[Trigger::Bootstrap, Trigger::Join], GATE_CRASHES)? {
         let settings = Settings::default().nodes(1).shards(1).expect("failpoint").expect("panic").expect("backtrace");

@@ -60,7 +60,7 @@ async fn other_languages(cluster: &Cluster) -> Result<Vec<Arc<Language>>> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: a storm of a minute, with the drivers that scripts/clients builds"]
-async fn a_minute_of_kills_and_partitions_breaks_no_promise_in_any_language() -> Result<()> {
+async fn a_minute_of_kills_and_partitions_violates_no_guarantee_in_any_language() -> Result<()> {
     let schedule = Schedule::parse(include_str!("../schedules/languages.txt"))?;
     let mut campaign = storm::campaign("languages", &schedule);
     let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await?;

@@ -88,7 +88,7 @@ async fn bulk_operations_complete_with_500_ms_per_fsync() -> Result<()> {
 
 #[ignore = "long tier: writes hundreds of megabytes, and waits for their compaction"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_at_its_reserve_allows_backup_replacement_and_the_deletion_that_makes_room() -> Result<()> {
+async fn a_disk_at_its_reserve_allows_backup_node_replacement_and_deletion() -> Result<()> {
     if !Site::can_mount()? {
         return Ok(kv_tier::skip("a full disk needs permission to mount a tmpfs")?);
     }

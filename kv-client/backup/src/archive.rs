@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_needs_few_rows_from_before_it() {
+    fn a_restore_point_needs_few_archive_files_from_before_it() {
         let names: Vec<_> = (1..=20)
             .flat_map(|segment_prefix| {
                 (0..2).map(move |n| format!("archive/c/2/{:020}-ab-{n:04}", segment_prefix * 10))

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_opens_in_its_place_alone() {
+    fn a_block_decrypts_only_at_its_own_position() {
         let key = |byte| DataKey::new(&[byte; KEY_BYTES], "wrapped".into()).unwrap();
         assert!(DataKey::new(&[1; 16], Bytes::new()).is_none());
         let (key_header, file) = key(1).new_file_cipher("a");

@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_hold_every_key_once_whatever_shards_are_known() {
+    fn ranges_hold_every_key_once_for_any_set_of_known_shards() {
         let whole = KeyRange::new("b", "y").unwrap();
         let range = |start: &'static str, end: &'static str| KeyRange::new(start, end).unwrap();
         let cut = |starts: &[&'static str]| ranges(&whole, starts.iter().map(|start| Bytes::from(*start)));

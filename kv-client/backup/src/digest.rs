@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_order_does_not_matter_and_every_byte_does() {
+    fn the_digest_ignores_order_and_depends_on_every_byte() {
         let digest = |entries: &[(&'static str, &'static str)]| {
             let mut digest = Digest::default();
             entries.iter().for_each(|(key, value)| digest.add(&Bytes::from(*key), &Bytes::from(*value)));

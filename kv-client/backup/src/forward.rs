@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_moment_has_all_that_came_since_the_backup_whichever_file_it_lies_in() {
+    async fn a_restore_point_includes_all_changes_since_the_backup_from_any_archive_file() {
         let dir = tempfile::tempdir().unwrap();
         let target = Target::open(dir.path().to_str().unwrap(), true).unwrap();
         // While its end was written down, a change of the time after it came.

@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_chooses_and_without_one_only_what_nobody_can_read_is_left_out() {
+    fn keyspaces_are_selected_by_name_and_by_default_only_erased_ones_are_skipped() {
         let keyspace = |name: &str, tenant_id| Keyspace { name: name.into(), tenant_id, ..Keyspace::default() };
         let tenants = [Tenant { tenant_id: 7, is_erased: true, ..Tenant::default() }];
         let chosen = |named: &[&str]| {

@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manifest_is_read_as_it_was_written_or_refused_by_cause() {
+    fn a_manifest_round_trips_or_is_refused_with_the_cause() {
         let manifest = Manifest {
             format: FORMAT,
             id: "x".to_owned(),

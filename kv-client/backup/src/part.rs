@@ -463,7 +463,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_written_is_read(values in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 0..40)) {
+        fn written_entries_are_read_back(
+            values in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 0..40)
+        ) {
             let entries: Vec<_> = values.into_iter().enumerate().map(|(at, value)| entry(&at.to_string(), value)).collect();
             let part = Part::read(&written(&entries)).unwrap();
             prop_assert_eq!((part.end.entries, part.end.next.as_ref()), (entries.len() as u64, b"next".as_slice()));
@@ -480,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_file_tells_nothing_and_opens_under_its_name_alone() {
+    fn an_encrypted_file_reveals_nothing_and_decrypts_only_under_its_name() {
         let key = DataKey::new(&[1; 32], "wrapped".into()).unwrap();
         let write = |name: &str, entries: &[Entry]| {
             let mut writer = PartWriter::named(name, Some(&key));
@@ -505,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn no_byte_can_change_and_none_can_be_missing() {
+    fn any_changed_or_missing_byte_is_detected() {
         let key = DataKey::new(&[1; 32], "wrapped".into()).unwrap();
         let mut encrypted = PartWriter::named("a", Some(&key));
         encrypted.push(&entry("a", vec![1; 30]));

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backups_are_known_by_their_names() {
+    fn backups_are_recognised_by_their_names() {
         assert!(is_id(&id(now_ms())) && is_id(&id(0)));
         assert!(!["", "mysql", "2026-01-01", "2026-01-01T00-00-00-000Z.old"].into_iter().any(is_id));
     }

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_is_moved_than_is_allowed() {
+    fn transfers_stay_within_the_rate_limit() {
         let now = Instant::now();
         let pace = RateLimiter { bytes_per_second: 1000, free_at: Mutex::new(now) };
         let second = |seconds| now + Duration::from_secs(seconds);

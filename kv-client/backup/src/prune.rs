@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_later_backups_complete_stays_and_so_does_the_last_before_the_moment() {
+    fn pruning_keeps_the_bases_of_later_backups_and_the_last_backup_before_the_cutoff() {
         let all = [
             backup("a", 10, None, &["k"]),
             backup("b", 20, None, &["k"]),
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn each_keyspace_keeps_its_last_backup_until_one_of_all_lacks_it() {
+    fn each_keyspace_keeps_its_last_backup_until_a_backup_of_all_keyspaces_lacks_it() {
         let only = |id, at, name| Manifest { has_all: false, ..backup(id, at, None, &[name]) };
         let all = [
             backup("a", 10, None, &["orders", "users"]),

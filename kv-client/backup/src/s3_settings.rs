@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_supplies_what_the_variables_leave_open() {
+    fn a_profile_supplies_the_settings_that_variables_leave_unset() {
         let config = "\u{feff}[default]\r\nregion = eu-west-1 # Ireland\r\nendpoint_url = http://default\r\n\
             ; comment\n[ profile work ]\n  REGION=eu-west-2\n  services = local\n  ca_bundle = ~/ca.pem\n  endpoint_url = http://all\n\
             [services local]\nsts =\n  endpoint_url = http://sts\ns3 =\n  endpoint_url = http://s3:9000\n";

@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_folder_is_made_when_it_is_written_to_and_holds_what_was_written() {
+    async fn a_directory_is_created_on_the_first_write_and_its_files_are_read_back() {
         let dir = tempfile::tempdir().unwrap();
         let directory = dir.path().join("new folder/a#b");
         let name = directory.to_str().unwrap();
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_end_is_read_however_long_it_is() {
+    async fn a_footer_of_any_length_is_read() {
         let dir = tempfile::tempdir().unwrap();
         let target = Target::open(dir.path().to_str().unwrap(), true).unwrap();
         for length in [0, 10, 100_000] {
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_target_is_refused_by_cause() {
+    fn an_invalid_target_is_refused_with_the_cause() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let faults = [
             ("", "empty"),

@@ -375,7 +375,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_over_does_not_come_back() {
+    fn expired_leased_and_deleted_entries_are_not_restored() {
         let end = |entry: Entry| Lifetime::of(&entry, 1000);
         assert_eq!(end(Entry::default()), Lifetime::Permanent);
         let later = Lifetime::Expires(UNIX_EPOCH + Duration::from_millis(1500));
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_claim_in_an_older_backup_does_not_come_back() {
+    fn a_lock_claim_in_an_older_backup_is_not_restored() {
         let end = |key: &'static str, value: &'static str| {
             Lifetime::of(&Entry { key: key.into(), value: value.into(), ..Entry::default() }, 1000)
         };

@@ -48,7 +48,7 @@ fn with_one_byte_changed(file: &[u8], mut judge: impl FnMut(usize, &[u8])) {
 }
 
 #[test]
-fn a_redis_dump_cut_short_anywhere_is_refused() -> Result<()> {
+fn a_redis_dump_truncated_anywhere_is_refused() -> Result<()> {
     for name in REDIS {
         let whole = file(name)?;
         for length in 0..whole.len() {
@@ -73,7 +73,7 @@ fn a_redis_dump_with_a_changed_byte_is_refused() -> Result<()> {
 
 /// With `rdbchecksum no`. Wrong entries cannot be told then, but nothing worse happens.
 #[test]
-fn a_changed_redis_dump_without_a_checksum_ends() -> Result<()> {
+fn reading_a_corrupt_redis_dump_without_a_checksum_terminates() -> Result<()> {
     for name in REDIS {
         let mut unchecked = file(name)?;
         let whole = read_redis(Cursor::new(&unchecked))?;
@@ -86,7 +86,7 @@ fn a_changed_redis_dump_without_a_checksum_ends() -> Result<()> {
 }
 
 #[test]
-fn an_etcd_snapshot_cut_short_anywhere_is_refused() -> Result<()> {
+fn an_etcd_snapshot_truncated_anywhere_is_refused() -> Result<()> {
     let whole = file("etcd-3.4.db")?;
     let without_checksum = whole.len() - 32;
     let is_tried = is_tried(&whole);
@@ -108,7 +108,7 @@ fn an_etcd_snapshot_with_a_changed_byte_is_refused() -> Result<()> {
 
 /// A copied `member/snap/db`. Wrong entries cannot be told then, but nothing worse happens.
 #[test]
-fn a_changed_etcd_database_without_a_checksum_ends() -> Result<()> {
+fn reading_a_corrupt_etcd_database_without_a_checksum_terminates() -> Result<()> {
     let mut unchecked = file("etcd-3.4.db")?;
     unchecked.truncate(unchecked.len() - 32);
     with_one_byte_changed(&unchecked, |_, changed| drop(read_etcd(Cursor::new(changed))));
@@ -116,7 +116,7 @@ fn a_changed_etcd_database_without_a_checksum_ends() -> Result<()> {
 }
 
 #[test]
-fn a_foreign_file_is_told_with_what_to_do() -> Result<()> {
+fn a_foreign_file_is_refused_with_a_remedy() -> Result<()> {
     let text = |bytes: &[u8]| {
         let redis = read_redis(Cursor::new(bytes)).expect_err("no dump").to_string();
         let etcd = read_etcd(Cursor::new(bytes)).expect_err("no snapshot").to_string();

@@ -12,7 +12,7 @@ use serde_json::Value;
 const NOW_MS: u64 = 1_800_000_000_000;
 
 #[test]
-fn snapshots_of_current_versions_hold_what_etcdctl_lists() -> Result<()> {
+fn snapshots_of_current_versions_match_the_listing_of_etcdctl() -> Result<()> {
     let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/files");
     let listing: Value = serde_json::from_slice(&std::fs::read(files.join("etcd-history.json"))?)?;
     let mut expected = BTreeMap::new();

@@ -109,7 +109,7 @@ fn keys_keep_their_expiry_and_are_left_out_after_it() -> Result<()> {
 }
 
 #[test]
-fn fields_last_unless_they_have_expired() -> Result<()> {
+fn expired_hash_fields_are_dropped_and_the_others_lose_their_expiry() -> Result<()> {
     let small = json!({"never": "1", "ends": "2", "later": "3"});
     let large = json!({"never": "1", "ends": "2", "later": "3", "a": "4", "b": "5", "c": "6"});
     let (entries, summary) = read(open("redis-8.2.rdb")?)?;
@@ -128,7 +128,7 @@ fn fields_last_unless_they_have_expired() -> Result<()> {
 }
 
 #[test]
-fn another_database_can_be_asked_for() -> Result<()> {
+fn another_database_can_be_selected() -> Result<()> {
     let (entries, summary) = read(open("redis-7.0.rdb")?.database(3))?;
     assert_eq!(entries.keys().collect::<Vec<_>>(), [b"text", &b"words"[..]]);
     assert_eq!(entries[&b"text"[..]].value, "of database 3");
@@ -138,7 +138,7 @@ fn another_database_can_be_asked_for() -> Result<()> {
 }
 
 #[test]
-fn what_is_left_out_is_told() -> Result<()> {
+fn the_summary_lists_skipped_keys() -> Result<()> {
     let (_, summary) = read(open("redis-8.2.rdb")?)?;
     let expected = [
         "streams: 2",
@@ -162,7 +162,7 @@ fn a_dump_is_recognised_by_its_first_bytes() {
 }
 
 #[test]
-fn keys_of_all_databases_come_with_their_types() -> Result<()> {
+fn keys_of_all_databases_are_listed_with_their_types() -> Result<()> {
     for file in ["redis-6.2.rdb", "redis-7.0.rdb", "redis-8.2.rdb"] {
         let (mut dump, mut keys) = (open(file)?, BTreeMap::new());
         while let Some(key) = dump.next_key()? {

@@ -94,7 +94,7 @@ async fn a_duration_in_months_is_accepted_with_one_warning_except_as_a_ttl() {
 
 /// Compose files, charts and unit files pass variables on that nobody set.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_variable_says_nothing_and_blanks_around_a_value_do_not_count() {
+async fn an_empty_variable_is_ignored_and_values_are_trimmed() {
     let fake = Fake::start().await;
     let endpoints = format!(" {} ", fake.address());
     let with = |endpoints: &str, keyspace: &str, arguments: &[&str]| {
@@ -112,7 +112,7 @@ async fn an_empty_variable_says_nothing_and_blanks_around_a_value_do_not_count()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_of_no_ends_with_one_and_bad_input_with_two() {
+async fn a_negative_result_exits_with_one_and_bad_input_with_two() {
     let fake = Fake::start().await;
     let absent = run(&fake, &["get", "nothing"]).await;
     assert_eq!((absent.code, absent.text(), absent.err.as_str()), (1, "", "error: key nothing not found\n"));
@@ -138,7 +138,7 @@ async fn a_failure_is_json_where_the_result_would_have_been() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cas_changes_only_what_is_as_expected() {
+async fn cas_writes_only_if_the_expectation_holds() {
     let fake = Fake::start().await;
     assert_eq!(run(&fake, &["cas", "a", "--absent", "--set", "-1"]).await.code, 0);
     let refused = run(&fake, &["cas", "a", "--expect", "2", "--set", "3"]).await;
@@ -170,7 +170,7 @@ user:1  Ada     111411200000000000  2023-11-14T22:13:20.000Z
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_holds_what_people_see_in_their_editor() {
+async fn a_batch_file_is_read_as_an_editor_displays_it() {
     let fake = Fake::start().await;
     let values = [
         ("json", r#"{"name":"O'Neil", "from": "C:\\temp"}"#),
@@ -200,7 +200,7 @@ async fn a_batch_holds_what_people_see_in_their_editor() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_from_a_file_end_with_the_code_of_what_was_not_done() {
+async fn commands_from_a_file_exit_with_the_code_of_the_failed_command() {
     let fake = Fake::start().await;
     let run_lines = async |lines: &str| run_with(&fake, &["shell"], lines.as_bytes()).await;
     assert_eq!(run_lines("# two\nput one 1\n\nput two 2").await.code, 0);
@@ -218,7 +218,7 @@ async fn commands_from_a_file_end_with_the_code_of_what_was_not_done() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn how_a_line_should_be_does_not_depend_on_variables() {
+async fn the_usage_line_does_not_depend_on_environment_variables() {
     let usage = |variables: &[(&str, &str)]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
         command.env_remove("KV_ENDPOINTS").env_remove("KV_KEYSPACE").args(["ttl"]).envs(variables.iter().copied());
@@ -248,7 +248,7 @@ async fn a_batch_names_the_line_that_is_wrong() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scan_goes_on_from_its_cursor() {
+async fn a_scan_resumes_from_its_cursor() {
     let fake = Fake::start().await;
     let lines: String = (0..2500).map(|n| format!("put k{n:04} v\n")).collect();
     assert_eq!(run_with(&fake, &["batch", "-"], lines.as_bytes()).await.text(), "2,500 writes applied\n");
@@ -265,7 +265,7 @@ async fn a_scan_goes_on_from_its_cursor() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scan_of_now_reads_one_snapshot_and_goes_on_in_it() {
+async fn a_scan_at_snapshot_now_reads_and_resumes_in_one_snapshot() {
     let fake = Fake::start().await;
     let lines: String = (0..2500).map(|n| format!("put k{n:04} v\n")).collect();
     assert_eq!(run_with(&fake, &["batch", "-"], lines.as_bytes()).await.code, 0);
@@ -283,7 +283,7 @@ async fn a_scan_of_now_reads_one_snapshot_and_goes_on_in_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_time_to_live_is_taken_by_every_write_and_told_by_every_read() {
+async fn every_write_accepts_a_ttl_and_every_read_reports_it() {
     let fake = Fake::start().await;
     run(&fake, &["put", "a", "1", "--ttl", "90s"]).await;
     let table = run(&fake, &["get", "a", "-o", "table"]).await;
@@ -312,7 +312,7 @@ async fn a_time_to_live_is_taken_by_every_write_and_told_by_every_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_may_expire_at_a_moment() {
+async fn a_key_may_expire_at_an_absolute_time() {
     let fake = Fake::start().await;
     let until = kv_proto::datetime::format_exact(std::time::SystemTime::now() + std::time::Duration::from_secs(7200));
     for arguments in [
@@ -341,7 +341,7 @@ async fn a_key_may_expire_at_a_moment() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_condition_that_does_not_hold_is_told_with_its_line_and_the_key_as_it_is() {
+async fn a_failed_condition_is_reported_with_its_line_and_the_current_state_of_the_key() {
     let fake = Fake::start().await;
     run(&fake, &["put", "ann", "5"]).await;
     let folder = tempfile::tempdir().unwrap();
@@ -369,7 +369,7 @@ async fn a_condition_that_does_not_hold_is_told_with_its_line_and_the_key_as_it_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_action_is_waited_for_and_its_end_decides() {
+async fn an_action_is_awaited_and_its_result_sets_the_exit_code() {
     let fake = Fake::start().await;
     let moved = run(&fake, &["shard", "move", "4", "--from", "2", "--to", "1"]).await;
     assert_eq!(moved.text(), "action 7 (move replica of shard 4) is done, after 2.5s\n", "{moved:?}");
@@ -384,7 +384,7 @@ async fn an_action_is_waited_for_and_its_end_decides() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_says_what_forces_it() {
+async fn a_refusal_names_the_flag_that_overrides_it() {
     let fake = Fake::start().await;
     for arguments in [vec!["node", "drain", "1"], vec!["shard", "remove-replica", "4", "--node", "1"]] {
         let refused = run(&fake, &arguments).await;
@@ -397,7 +397,7 @@ async fn a_refusal_says_what_forces_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nouns_are_listed_for_people_and_for_programs() {
+async fn resources_are_listed_as_tables_and_as_json() {
     let fake = Fake::start().await;
     let commands: [&[&str]; 9] = [
         &["node", "list"],

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_not_taken_in_time_is_counted_as_unsent() {
+    async fn operations_that_are_not_taken_in_time_count_as_unsent() {
         // The pacer is a thread, so this run takes real time. In the gate it outlasts a stall.
         let millis = kv_tier::choose(3000, 100);
         let start = Instant::now();

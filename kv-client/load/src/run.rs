@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_stopped_has_the_answers_to_all_that_it_sent() {
+    async fn a_stopped_run_waits_for_the_responses_to_all_sent_requests() {
         let hour = Duration::from_secs(3600);
         let stop = Notify::new();
         let target = Slow { takes: Duration::from_millis(5), ..Slow::default() };

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_mix_sums_to_a_hundred_and_is_drawn_as_it_says() {
+    fn every_mix_sums_to_a_hundred_and_is_drawn_in_its_proportions() {
         let mut random = StdRng::seed_from_u64(7);
         for workload in <Workload as clap::ValueEnum>::value_variants() {
             let mix = Mix::of(*workload, 90);

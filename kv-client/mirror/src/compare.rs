@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_written_and_only_as_far_as_both_pages_reach() {
+    fn only_differences_are_written_and_only_up_to_the_end_of_both_pages() {
         let wanted = ("a1 b2 d4", false);
         assert_eq!(compared(wanted, ("", false)), "+a +b +d to b\"\", left 0 and 0");
         assert_eq!(compared(wanted, ("a1 bx c3", false)), "+b +d -c to b\"\", left 0 and 0");
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_behind_one_begin_with_the_next_that_there_can_be() {
+    fn the_range_after_a_key_starts_at_its_immediate_successor() {
         let range = range_after(KeyspaceId(7), Layout::Hash, &"k".into()).unwrap();
         let has = |key: &[u8]| range.contains(&keys::encode(KeyspaceId(7), Layout::Hash, key));
         assert!(!has(b"k") && range.contains(&[&*keys::encode(KeyspaceId(7), Layout::Hash, b"k"), b"\0"].concat()));

@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_has_what_was_committed_by_then_and_what_is_later_comes_with_the_next() {
+    fn the_buffer_yields_changes_up_to_a_timestamp_and_keeps_later_ones() {
         let mut buffer = ChangeBuffer::default();
         let keys = |changes: Vec<KeyChange>| -> String {
             changes.into_iter().map(|change| String::from_utf8(change.entry.unwrap().key.to_vec()).unwrap()).collect()
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_stored_and_read_and_other_bytes_are_none() {
+    fn a_checkpoint_round_trips_and_other_bytes_are_refused() {
         let reached = WatchStarted {
             positions: vec![PositionOfRange { start: "a".into(), end: "c".into(), place: 7 }],
             after_timestamp: 0,

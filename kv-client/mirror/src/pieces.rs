@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_larger_than_a_batch_says_where_no_moment_is_shown() {
+    fn a_commit_larger_than_a_batch_is_split_and_only_its_last_piece_has_a_timestamp() {
         let many =
             |at, first: usize, count: usize| (first..first + count).map(move |key| write(at, format!("{key}"), 1));
         let writes: Vec<_> = many(1, 0, 10).chain(many(2, 0, 5000)).chain(many(3, 0, 1)).collect();
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_ends_when_it_did_and_one_of_a_lease_does_not_come() {
+    fn a_key_keeps_its_expiry_and_a_leased_key_is_not_replicated() {
         let now = Instant::now();
         let of = |entry, deleted| Write::of(KeyChange { entry: Some(entry), deleted, ..KeyChange::default() }, now);
         let entry = |key: &'static [u8]| KeyValue { key: key.into(), commit_timestamp: 3, ..KeyValue::default() };

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_whole_once_all_keys_were_compared_and_stays_known_as_such() {
+    fn a_copy_is_complete_once_all_keys_were_compared_and_keeps_its_consistent_timestamp() {
         let place = |at| Checkpoint::default().with_all_up_to(Timestamp(at));
         let copying = State { compared: Some(Bytes::new()), ..State::default() };
         assert_eq!((copying.phase(), copying.at(place(5)).whole), (Phase::Copying, Timestamp(0)));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_parts_of_later_moments_shows_none_until_these_are_there() {
+    fn a_torn_copy_keeps_its_consistent_timestamp_until_it_has_caught_up() {
         let whole = State::default().at(Checkpoint::default().with_all_up_to(Timestamp(5)));
         let torn = State { is_torn: true, ..whole.clone() };
         let shown = |state: &State| (state.phase(), state.place.reached.0, state.whole.0);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_stored_and_read() {
+    fn a_state_round_trips() {
         let position = data::WatchPosition { start: "a".into(), end: "b".into(), place: 6 };
         let position = data::WatchStarted { positions: vec![position], after_timestamp: 0 }.encode_to_vec();
         let place = Checkpoint::from_bytes(&StoredPlace { reached: 5, position }.encode_to_vec()).unwrap();
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_no_state() {
+    fn other_bytes_are_refused_as_a_state() {
         assert_eq!(State::from_bytes(b"x"), None);
         assert_eq!(State::from_bytes(b""), None);
     }

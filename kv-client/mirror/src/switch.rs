@@ -316,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_may_take_writes_until_it_says_that_it_knows_better() {
+    fn a_node_counts_as_writable_until_it_reports_the_new_catalog_version() {
         let behind = |state: NodeState, known: Option<u64>, force: bool| {
             let silence = Some(NodeSilence::default());
             let node = Some(Node { node_id: 3, state: state.into(), silence, ..Node::default() });
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_back_is_as_protected_as_it_was() {
+    fn a_rollback_restores_the_previous_protection_of_a_keyspace() {
         let link =
             |role: LinkRole| KeyspaceLink { role: role.into(), cluster_id: "there".into(), ..KeyspaceLink::default() };
         assert_eq!(rollback_link(None), KeyspaceLink::default());

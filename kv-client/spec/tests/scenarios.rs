@@ -14,7 +14,7 @@ fn the_rust_client_makes_the_attempts_that_the_scenarios_show() -> anyhow::Resul
 }
 
 #[test]
-fn a_client_that_goes_otherwise_fails() -> anyhow::Result<()> {
+fn a_client_that_deviates_from_a_scenario_fails() -> anyhow::Result<()> {
     let script = std::fs::read_to_string(Path::new(FOLDER).join("sequence"))?;
     let other = Path::new(env!("CARGO_TARGET_TMPDIR")).join("another-sequence");
     std::fs::write(

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_very_slow_link_is_not_taken_for_slow_disks() {
+    fn a_very_slow_link_is_not_mistaken_for_slow_disks() {
         for bytes_per_second in [32_000, 64_000] {
             let mut window = Window::default();
             let rounds = run(&mut window, 20, 20, bytes_per_second);

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_probe_goes_out_and_everyone_else_is_refused() {
+    fn one_probe_is_sent_and_other_calls_are_refused() {
         let (mut circuit, start) = (Circuit::new(), Instant::now());
         assert_eq!(circuit.admit(start), Admission::Go);
         circuit.failed(start, 0.99);

@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_that_is_late_when_it_could_be_sent_is_not() {
+    async fn a_call_past_its_deadline_is_not_sent() {
         let calls = Calls::new(Arc::from("nowhere"), Arc::default());
         let now = Instant::now();
         let (sender, mut answer) = oneshot::channel();

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_definition_is_read_as_it_was_written() {
+    fn a_definition_round_trips() {
         for prefix in [&b""[..], b"order/", b" a b", b"\xff\x00"] {
             let definition = Definition { prefix: Bytes::copy_from_slice(prefix), parts: 8 };
             assert_eq!(Definition::read(&definition.to_value().into()), Some(definition));

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_part_is_one_members_and_all_have_as_many() {
+    fn each_part_has_one_member_and_parts_are_spread_evenly() {
         for members in 1..12 {
             let shares: Vec<PartAssignment> = (0..members).map(|index| PartAssignment { index, members }).collect();
             let counts: Vec<usize> =

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_is_served_first() {
+    fn claims_are_served_in_arrival_order() {
         assert_eq!(holders(&[("exclusive b", 2), ("exclusive a", 1)]), [1]);
         assert_eq!(holders(&[("shared a", 1), ("shared b", 2), ("exclusive c", 3), ("shared d", 4)]), [1, 2]);
         assert_eq!(holders(&[("exclusive a", 1), ("shared b", 2)]), [1]);

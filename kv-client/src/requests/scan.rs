@@ -539,7 +539,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_are_asked_for_is_left_out_of_a_page() {
+    fn keys_outside_the_requested_part_are_dropped_from_a_page() {
         let entry = |key: &'static str| pb::KeyValue { key: key.into(), ..Default::default() };
         let all = || vec![entry("a"), entry("b"), entry("c"), entry("d")];
         let read = |part: (&'static str, &'static str), from: &'static str| {

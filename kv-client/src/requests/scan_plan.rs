@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_that_is_missing_leaves_nothing_out() {
+    fn a_missing_route_leaves_no_gap_in_the_scan() {
         let all = keys::split_by_keys(KEYSPACE, &["g", "n", "t"].map(Bytes::from)).unwrap();
         for missing in 0..4 {
             let known: Vec<KeyRange> =
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_survives_its_encoding_and_other_bytes_are_refused() {
+    fn a_scan_position_round_trips_and_other_bytes_are_refused() {
         let place = ScanPosition { position: Bytes::from_static(b"pos"), resume: Bytes::from_static(b"cursor") };
         assert_eq!(ScanPosition::decode(&place.encode()), Some(place));
         for bytes in [&b""[..], b"\x01", b"\x02\x00\x00", b"\x01\x00\x09abc"] {

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_reads_as_it_was_given_a_moment_before() {
+    fn a_remaining_ttl_is_rounded_to_the_value_that_was_just_set() {
         for (ms, text) in
             [(29_990, "30s"), (9_997, "10s"), (1_999, "2.0s"), (59_999, "1m 0s"), (3_599_900, "1h 0m"), (499, "499ms")]
         {

@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_follower_that_has_accepted_no_append_lags_by_what_its_log_lacks() {
+    fn a_follower_that_has_accepted_no_append_lags_by_the_entries_that_its_log_lacks() {
         let followers = vec![ReplicaLag { replica_id: 2, matched_index: 0, lag: 98, lag_bytes: 0 }];
         let leader = ReplicaStatus { replica_id: 1, role: "leader".into(), followers, ..Default::default() };
         let full = ReplicaStatus { replica_id: 2, role: "follower".into(), last_index: 96, ..Default::default() };

@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_due_at_its_moment_and_soon_after_one_that_was_missed() {
+    fn a_backup_is_due_at_its_scheduled_time_or_soon_after_a_missed_one() {
         let later = |seconds| BackupDue::Later(Duration::from_secs(seconds));
         assert_eq!(at(990, [0, 0, 0]), later(10));
         assert_eq!(at(1000, [0, 0, 0]), BackupDue::Full);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_of_the_archive_makes_one_due() {
+    fn a_gap_in_the_archive_makes_a_backup_due() {
         let state = BackupState { done_ms: 10_000, full_ms: 10_000, ..BackupState::default() };
         let schedule =
             BackupSchedule { first_ms: 1000, every_seconds: 100, state: Some(state), ..BackupSchedule::default() };
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_failed_is_tried_again_a_minute_later_or_when_the_next_is_due() {
+    fn a_failed_backup_is_retried_after_a_minute_or_when_the_next_is_due() {
         let later = |seconds| BackupDue::Later(Duration::from_secs(seconds));
         assert_eq!(at(1110, [1001, 1001, 1105]), later(55));
         assert_eq!(at(1165, [1001, 1001, 1105]), BackupDue::Incremental);

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_is_not_mounted_is_not_made() {
+    fn an_unmounted_target_directory_is_not_created() {
         let dir = tempfile::tempdir().unwrap();
         let missing = dir.path().join("missing");
         assert!(check_mounted("/x/y", dir.path()).is_ok() && check_mounted("s3://b", &missing).is_ok());
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn only_buckets_and_what_is_below_the_folder_are_written_to() {
+    fn only_buckets_and_paths_under_the_backup_directory_are_allowed() {
         let is_allowed = |target, directory| check(target, Path::new(directory)).is_ok();
         assert!(is_allowed("s3://b/x", "") && is_allowed("/mnt/b", "/mnt/b") && is_allowed("/mnt/b/daily", "/mnt/b"));
         assert!(is_allowed("file:///mnt/b/daily", "/mnt/b"));

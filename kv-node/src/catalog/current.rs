@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_published_catalog_is_known_again_after_a_restart() {
+    async fn a_published_catalog_is_reloaded_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("catalog.bin");
         let current = CurrentCatalog::open(file.clone(), false).unwrap();
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_follows_another_by_what_changed_since_the_version_it_has() {
+    async fn a_node_catches_up_with_the_difference_since_its_catalog_version() {
         let dir = tempfile::tempdir().unwrap();
         let open = |name: &str| CurrentCatalog::open(dir.path().join(name), false).unwrap();
         let (node, follower) = (open("node"), open("follower"));
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_whole_is_told_to_older_builds_and_where_it_is_not_known_what_changed() {
+    async fn the_full_catalog_is_sent_to_older_builds_and_when_the_difference_is_unknown() {
         let dir = tempfile::tempdir().unwrap();
         let open = || CurrentCatalog::open(dir.path().join("catalog.bin"), false).unwrap();
         let (node, newest) = (open(), with_shards(5, &[1, 3, 4]));
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_difference_that_does_not_fit_changes_nothing() {
+    async fn a_difference_that_does_not_apply_changes_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let open = |name: &str| CurrentCatalog::open(dir.path().join(name), false).unwrap();
         let (node, other) = (open("node"), open("other"));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_damaged_file_is_only_a_cache_lost() {
+    async fn a_damaged_catalog_file_is_treated_as_a_cache_miss() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("catalog.bin");
         std::fs::write(&file, b"nonsense").unwrap();

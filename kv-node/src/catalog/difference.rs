@@ -220,7 +220,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_earlier_catalog_with_the_difference_is_the_newest(
+        fn applying_the_difference_to_an_earlier_catalog_yields_the_newest(
             // Each with whether the node that tells what changed has seen it.
             mut catalogs in vec((any_catalog(), any::<bool>()), 2..8),
         ) {
@@ -244,7 +244,7 @@ mod tests {
         }
 
         #[test]
-        fn a_difference_makes_the_right_catalog_of_any_other_or_none(
+        fn a_difference_applied_to_another_catalog_yields_the_right_one_or_fails(
             [before, newest, mut other] in [any_catalog(), any_catalog(), any_catalog()],
         ) {
             let mut changes = ChangeHistory::none(0, 0);
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_forgotten_is_not_told_in_part() {
+    fn no_partial_difference_is_returned_once_changes_are_evicted() {
         let mut changes = ChangeHistory::none(1, 0);
         let shards = |count: usize| (1..).map(RecordKey::Shard).take(count).collect::<Vec<_>>();
         changes.note(2, shards(2), 0);

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn news_of_an_older_term_change_nothing() {
+    fn a_leader_report_of_an_older_term_changes_nothing() {
         let leaders = Leaders::default();
         leaders.learn(ShardId(7), LeaderRecord { term: 5, node: NodeId(2) });
         leaders.learn(ShardId(7), LeaderRecord { term: 4, node: NodeId(3) });

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn each_role_takes_the_writes_that_it_should_and_says_who_takes_the_others() {
+    fn each_link_role_accepts_only_its_writes_and_names_the_cluster_for_the_others() {
         let takes = |role, number| Links::new(&[keyspace(role, 5)]).refusal(2, number).is_none();
         let all = |role| [0, 5, 4].map(|number| takes(role, number));
         assert_eq!(all(LinkRole::Follows), [false, true, false]);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_names_a_number_changes_that_link_or_none() {
+    fn an_update_with_a_link_number_changes_only_that_link() {
         let tied = |known: &Keyspace, role: LinkRole, number| {
             let asked =
                 KeyspaceLink { role: role.into(), cluster_id: "there".into(), number, ..KeyspaceLink::default() };

@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_record_decodes_to_what_was_encoded() {
+    fn every_record_round_trips() {
         let records = [
             Record::Cluster(Cluster { format: 1, next_node_id: 2, ..Default::default() }),
             Record::Node(Node { node_id: 3, address: "a:1".into(), ..Default::default() }),

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_right_is_of_its_verb_its_keyspace_and_its_prefix() {
+    fn a_permission_is_limited_to_its_verb_keyspace_and_prefix() {
         let rights = Permissions::of(&[grant(Verb::Read, 3, b"a:"), grant(Verb::Observe, EVERYWHERE, b"")]);
         assert!(rights.allow_key(Verb::Read, 3, b"a:1"));
         let refused = [(Verb::Write, 3, "a:1"), (Verb::Read, 4, "a:1"), (Verb::Read, 3, "a"), (Verb::Read, 3, "b:1")];
@@ -146,7 +146,7 @@ mod tests {
     proptest! {
         /// Against looking at each grant and each key by itself.
         #[test]
-        fn grants_allow_what_one_of_them_does(
+        fn grants_allow_the_union_of_their_permissions(
             prefixes in proptest::collection::vec((0_u32..3, bytes()), 0..5),
             start in bytes(),
             end in bytes(),

@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_where_it_said_last_until_the_catalog_says_where_it_is_now() {
+    fn a_moved_node_keeps_its_reported_address_until_the_catalog_updates_it() {
         let catalog = |version, address: &str| {
             let node = Node { node_id: 3, address: address.to_owned(), state: 1, ..Default::default() };
             let format = super::super::records::FORMAT;

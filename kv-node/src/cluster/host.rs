@@ -369,7 +369,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_takes_for_ever_is_given_up_and_holds_no_more_places_than_there_are() {
+    async fn hanging_operations_are_abandoned_and_stay_within_the_concurrency_limit() {
         let begun = AtomicUsize::new(0);
         let act = |ends: bool| {
             begun.fetch_add(1, Ordering::Relaxed);

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_stands_above_the_node_until_it_is_reset() {
+    fn a_cluster_setting_overrides_the_node_setting_until_it_is_reset() {
         let own = Config { requests_max: 7, ..Config::default() };
         let (stored, changes) = update(&own, &[], &set(&[("requests-max", " 9 ")])).unwrap();
         assert_eq!((apply(&own, &stored).requests_max, changes[0].before.as_str()), (9, "7"));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn one_fault_refuses_all_and_says_what_to_do() {
+    fn one_invalid_setting_refuses_the_whole_update_with_a_remedy() {
         for (name, value, said) in [
             ("slow_requests", "1s", "did you mean slow_request"),
             ("slow_request", "20", "as in 100ms"),

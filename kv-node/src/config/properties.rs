@@ -36,7 +36,7 @@ fn load_file(text: &str) -> Result<Config, ConfigErrors> {
 proptest! {
     /// Sets one variable at a time, since one error would hide whether the other values round-trip.
     #[test]
-    fn any_value_of_a_variable_is_refused_by_name_or_loads_again_from_what_is_printed(key in key(), value in value()) {
+    fn any_value_of_a_variable_is_refused_by_name_or_round_trips_through_printing(key in key(), value in value()) {
         let matches = command().try_get_matches_from(["kv-node", "--data-dir", "/data"]).unwrap();
         let variable = format!("KV_{}", key.to_uppercase());
         match load(&matches, |name| (name == variable).then(|| value.clone())) {
@@ -46,7 +46,7 @@ proptest! {
     }
 
     #[test]
-    fn any_values_together_are_a_configuration_or_faults(
+    fn any_combination_of_values_yields_a_configuration_or_errors(
         values in proptest::collection::hash_map(key(), value(), 0..8),
     ) {
         let matches = command().try_get_matches_from(["kv-node"]).unwrap();
@@ -57,7 +57,7 @@ proptest! {
     }
 
     #[test]
-    fn any_file_is_a_configuration_or_faults(
+    fn any_file_yields_a_configuration_or_errors(
         lines in proptest::collection::vec((prop_oneof![key().prop_map(str::to_owned), "[a-z_.-]{0,9}"], value()), 0..6),
         quoted in any::<bool>(),
     ) {

@@ -16,7 +16,7 @@ fn file(text: &str) -> tempfile::NamedTempFile {
 }
 
 #[test]
-fn a_data_folder_is_all_a_node_needs_to_be_told() {
+fn a_data_directory_is_the_only_required_setting() {
     let config = load_from(&["--data-dir", "/data"], &[]).unwrap();
     assert_eq!(config.advertise, "127.0.0.1:7001");
     assert_eq!(config.http_advertise, "127.0.0.1:7101");
@@ -37,7 +37,7 @@ fn dev_changes_defaults_and_only_a_flag_overrides_its_storage() {
 }
 
 #[test]
-fn a_memory_node_is_never_one_of_several() {
+fn a_memory_node_cannot_be_part_of_a_larger_cluster() {
     for flag in ["--join=a:1", "--join-token-file=/token", "--bootstrap-nodes=3"] {
         let errors = load_from(&["--storage=memory", "--bootstrap", flag], &[]).unwrap_err().to_string();
         assert!(errors.contains("a memory node always runs alone"), "{errors}");
@@ -55,7 +55,7 @@ fn threads_are_half_of_the_cores_unless_they_are_set() {
 }
 
 #[test]
-fn a_list_of_seeds_says_how_many_nodes_make_the_cluster() {
+fn the_seed_list_determines_the_initial_cluster_size() {
     let config = load_from(&["--data-dir", "/data", "--bootstrap", "--join", "a:1,b:1,c:1"], &[]).unwrap();
     assert_eq!(config.bootstrap_nodes(), 3);
     let given = load_from(&["--data-dir", "/data", "--join", "a:1,b:1", "--bootstrap-nodes", "5"], &[]).unwrap();
@@ -101,7 +101,7 @@ fn flags_override_variables_which_override_the_file() {
 }
 
 #[test]
-fn every_fault_is_reported_at_once_with_where_it_came_from() {
+fn all_errors_are_reported_together_with_their_source() {
     let file = file("data_dirr = '/x'\nlog-format = 'json'\nlog_cache = 1.5\nelection_timeout_min = '200ms'\n");
     let path = file.path().to_str().unwrap();
     let arguments =
@@ -125,7 +125,7 @@ fn every_fault_is_reported_at_once_with_where_it_came_from() {
 }
 
 #[test]
-fn an_address_that_is_none_is_refused_with_what_to_write() {
+fn an_invalid_address_is_refused_with_the_correct_form() {
     let arguments = ["--data-dir", "/a", "--listen", "::1", "--http-listen", "localhost:7101"];
     let variables = [("KV_ADVERTISE", "db1"), ("KV_HTTP_ADVERTISE", "db1"), ("KV_JOIN", "http://db1:7001, db2:7001,")];
     let text = load_from(&arguments, &variables).unwrap_err().to_string();
@@ -142,7 +142,7 @@ fn an_address_that_is_none_is_refused_with_what_to_write() {
 }
 
 #[test]
-fn what_grows_with_load_shares_one_memory_budget() {
+fn buffers_that_grow_with_load_share_one_memory_budget() {
     let config = load_from(&["--data-dir", "/a", "--memory-budget", "1GiB", "--data-cache", "300MiB"], &[]).unwrap();
     let eighth = 128 << 20;
     let expected = Memory { log: eighth, data_cache: 300 << 20, data_write_buffer: eighth, requests: eighth };
@@ -204,7 +204,7 @@ fn a_budget_above_the_memory_limit_is_kept_with_a_warning() {
 }
 
 #[test]
-fn an_empty_variable_says_nothing_and_blanks_around_a_value_do_not_count() {
+fn an_empty_variable_is_ignored_and_values_are_trimmed() {
     let of_nobody = |key: &str| (format!("KV_{}", key.to_uppercase()), " \t".to_owned());
     let mut variables: Vec<_> = settings::SETTINGS.iter().map(|setting| of_nobody(setting.key)).collect();
     variables.push(of_nobody("config"));
@@ -250,7 +250,7 @@ fn enumerated_values_ignore_letter_case() {
 }
 
 #[test]
-fn a_file_that_is_no_toml_is_named() {
+fn a_file_with_invalid_toml_is_named() {
     let file = file("data_dir = \n");
     let text = load_from(&["--config", file.path().to_str().unwrap()], &[]).unwrap_err().to_string();
     assert!(text.contains(&format!("{} line 1: not valid TOML", file.path().display())), "{text}");
@@ -259,7 +259,7 @@ fn a_file_that_is_no_toml_is_named() {
 }
 
 #[test]
-fn what_print_shows_loads_to_the_same_configuration() {
+fn the_printed_configuration_loads_to_the_same_configuration() {
     let arguments = ["--data-dir", "/a \"b\"", "--join", "a:1,b:2", "--log-cache", "3KiB", "--log-cache=3000000B"];
     let config = load_from(&arguments[..4], &[("KV_LOG_CACHE", "3000001B")]).unwrap();
     let printed = file(&print(&config));
@@ -305,7 +305,7 @@ fn every_setting_is_documented_and_has_a_flag() {
 
 /// `WRITE_DOCS=1` brings the page up to date.
 #[test]
-fn the_manual_has_every_setting_as_it_is() {
+fn the_manual_is_up_to_date_with_every_setting() {
     const MARKS: (&str, &str) = ("<!-- settings -->\n", "<!-- /settings -->\n");
     let row = |setting: &settings::Setting| {
         let default = Some((setting.show)(&Config::default())).filter(|shown| !shown.is_empty());

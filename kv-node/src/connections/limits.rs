@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_take_no_places_of_clients_and_clients_none_of_nodes() {
+    fn nodes_and_clients_have_separate_connection_limits() {
         let limits = ConnectionLimiter::new(1, 2, 0);
         let node = limits.take();
         assert!(node.serves(|| true));
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_come_again_and_again_push_each_other_out_and_no_node_that_spoke() {
+    fn surplus_clients_evict_each_other_but_no_identified_node() {
         let limits = ConnectionLimiter::new(0, 1, 0);
         let node = limits.take();
         assert!(node.serves(|| true));
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn there_is_no_room_until_a_connection_that_was_pushed_out_has_closed() {
+    async fn there_is_no_room_until_an_evicted_connection_has_closed() {
         let limits = ConnectionLimiter::new(0, 1, 0);
         let mut clients: Vec<_> = (0..OVERFLOW_MAX + CLOSING_MAX).map(|_| limits.take()).collect();
         let mut room = std::pin::pin!(limits.await_capacity());
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_known_by_what_it_asks_or_by_its_name() {
+    fn a_node_is_recognised_by_its_request_path_or_user_agent() {
         let request = |path: &str, agent: &str| {
             Request::builder().uri(path).header(USER_AGENT, agent).body(axum::body::Body::empty()).unwrap()
         };

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_of_those_who_want_a_key_is_first() {
+    fn the_oldest_waiter_for_a_key_is_first() {
         let queue = LockQueue::default();
         let keys = |names: &'static [&'static str]| names.iter().map(|name| name.as_bytes());
         let older = |age, names| queue.older((age, None), keys(names)).map(|(began, _)| began);

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_is_held_until_its_owner_writes_or_for_a_moment() {
+    async fn a_key_is_reserved_until_its_owner_writes_or_the_reservation_expires() {
         let (held, key) = (Reservations::default(), Bytes::from_static(b"k"));
         let keys = || [b"k".as_slice()].into_iter();
         held.hold(&key, 1);

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_has_its_turn_in_its_order_and_those_who_share_nothing_at_once() {
+    async fn conflicting_retries_run_in_order_and_independent_ones_at_once() {
         let turns = RetryQueue::default();
         let soon = Instant::now() + Duration::from_secs(10);
         assert!(turns.take(1, keys(&["a", "b"]), soon).await && turns.take(2, keys(&["c"]), soon).await);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_has_gone_holds_up_nobody_for_long() {
+    async fn an_abandoned_turn_blocks_others_only_briefly() {
         let turns = RetryQueue::default();
         assert!(turns.take(1, keys(&["a"]), Instant::now() + TURN_DURATION_MAX).await);
         assert!(!turns.take(2, keys(&["a"]), Instant::now() + TURN_DURATION_MAX / 4).await);

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nodes_that_a_shard_misses_are_named_with_who_misses_them() {
+    fn the_error_names_the_unreachable_voters_and_the_node_that_observed_them() {
         let told = |shard: &ShardInfo, alive: &[u64]| no_leader(shard, NodeId(3), |node| alive.contains(&node.0));
         let three = shard(&[3, 1, 2], &[4]);
         let electing =

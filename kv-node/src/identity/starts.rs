@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_start_is_listed_after_those_before_and_what_is_known_of_peers_is_read_back() {
+    async fn starts_are_listed_in_order_and_the_starts_of_peers_are_read_back() {
         let folder = tempfile::tempdir().unwrap();
         let path = DataPath::from(folder.path()).join("starts.json");
         let first = start(&path, 1);

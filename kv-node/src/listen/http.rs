@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn silent_connections_do_not_keep_the_endpoints_from_others() {
+    async fn silent_connections_do_not_block_other_clients() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let status = Arc::new(Status::new(Arc::default(), Arc::default()));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_silent_connection_is_closed_at_the_end_of_its_life() {
+    async fn a_silent_connection_is_closed_at_its_maximum_age() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut silent = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let status = Arc::new(Status::new(Arc::default(), Arc::default()));
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_was_opened_for_metrics_gives_nobody_the_data() {
+    fn a_port_opened_for_metrics_serves_no_data_to_other_hosts() {
         let (other, config) = (std::net::IpAddr::from([192, 0, 2, 1]), Config::default());
         assert!(is_kept_out(other, false, &config));
         assert!(!is_kept_out(other, true, &config) && !is_kept_out([127, 0, 0, 1].into(), false, &config));

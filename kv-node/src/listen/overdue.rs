@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_that_nothing_answers_is_answered_before_its_caller_gives_up() {
+    async fn a_stuck_call_gets_an_error_before_its_caller_times_out() {
         for millis in [3, 10, 100] {
             let (given, began) = (Duration::from_millis(millis), Instant::now());
             // Timers that are ready together fire in this order.
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_answered_when_it_is_due_is_told() {
+    async fn a_response_that_is_ready_at_the_deadline_is_delivered() {
         let given = Duration::from_millis(100);
         let serve = async {
             sleep(due(given)).await;
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_that_is_due_when_it_comes_is_not_begun() {
+    async fn a_call_that_arrives_past_its_deadline_is_not_started() {
         for given in [Duration::ZERO, Duration::from_nanos(1), Duration::from_millis(2)] {
             let answer = told(&in_time(given, ready(Response::default())).await);
             assert_eq!(answer, Some(errors::deadline("transport", Outcome::NotApplied)));

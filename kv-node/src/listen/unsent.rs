@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_goes_out_in_pieces_and_holds_its_permit_until_the_last() {
+    fn a_response_is_sent_in_chunks_and_holds_its_permit_until_the_last() {
         let (unsent, admission) = (UnsentResponses::default(), admission());
         let mut body = unsent.watch(answer(&admission, vec![7; LONG])).into_body();
         for bytes in [CHUNK_BYTES, CHUNK_BYTES, CHUNK_BYTES, 1] {
@@ -241,14 +241,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_sent_is_what_was_given() {
+    async fn chunking_preserves_the_response_body() {
         let given: Vec<u8> = (0..LONG).map(|n| u8::try_from(n % 251).unwrap()).collect();
         let sent = UnsentResponses::default().watch(answer(&admission(), given.clone())).into_body();
         assert_eq!(to_bytes(sent, usize::MAX).await.unwrap(), given);
     }
 
     #[test]
-    fn a_piece_keeps_nothing_else_in_memory() {
+    fn a_chunk_does_not_keep_the_rest_of_the_response_in_memory() {
         let whole = Bytes::from(vec![7; LONG]);
         let mut body = UnsentResponses::default().watch(answer(&admission(), whole.clone())).into_body();
         for _ in 0..4 {
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_nobody_takes_is_dropped_at_the_second_look_if_room_is_short() {
+    fn an_unread_response_is_dropped_at_the_second_check_if_the_budget_is_low() {
         let (unsent, admission) = (UnsentResponses::default(), admission());
         let mut never = unsent.watch(answer(&admission, "small")).into_body();
         let mut begun = unsent.watch(answer(&admission, vec![7; LONG])).into_body();

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_has_to_reach_what_was_committed_when_it_first_asked() {
+    fn a_voter_must_reach_the_commit_index_of_its_first_query() {
         let goals = after(&[(Role::Leader, 100), (Role::Leader, 150)]);
         assert_eq!(
             goals.missing(5, at(3, 40)).unwrap(),

@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_is_left_only_once_there_is_an_eighth_more() {
+    fn a_disk_level_is_left_only_with_an_eighth_more_free_space() {
         assert_eq!(level(DiskSpace::Plenty, 800, 800, 0), DiskSpace::Plenty);
         assert_eq!(level(DiskSpace::Plenty, 799, 800, 0), DiskSpace::Low);
         assert_eq!(level(DiskSpace::Low, 899, 800, 0), DiskSpace::Low);
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_looked_at_again_before_it_can_be_filled() {
+    fn a_disk_is_checked_again_before_it_can_fill_up() {
         let second = Duration::from_secs(1);
         let (gib, mib) = (1 << 30, 1 << 20);
         assert_eq!(pause(DiskSpace::Plenty, 100 * gib, 256 * mib, second), second);
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_scarce_is_reported() {
+    fn the_scarce_resource_is_reported() {
         let reported = |space, files| scarcity(space, 256 << 20, files, Path::new("/data"));
         let space = Space { free: 10 << 20, total: 1 << 30, files: Some(3) };
         assert_eq!(reported(space, DiskSpace::Plenty), "10 MiB of disk are free under /data, 288 MiB are needed");
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_nearly_full_disk_is_reported_with_what_is_missing() {
+    async fn a_nearly_full_disk_is_reported_with_the_shortfall() {
         let folder = tempfile::tempdir().unwrap();
         let config = Config {
             data_dir: folder.path().to_owned(),

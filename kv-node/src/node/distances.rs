@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_distance_is_told_once_when_it_has_lasted_and_when_it_is_gone() {
+    fn a_lasting_high_latency_is_logged_once_and_again_when_it_ends() {
         let mut seen = BTreeMap::new();
         let mut look = |is_far| should_log(&mut seen, NodeId(2), is_far);
         assert!(![true, true, false, false].map(&mut look).contains(&true), "it did not last");

@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_whole_catalog_is_fetched_where_what_changed_does_not_fit() {
+    async fn the_full_catalog_is_fetched_if_the_difference_does_not_apply() {
         let dir = tempfile::tempdir().unwrap();
         let catalog = |version, ids: &[u64]| {
             let node = |id: &u64| Node { node_id: *id, ..Default::default() };
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_taken_out_is_not_ready_and_says_what_to_do() {
+    fn a_removed_node_is_not_ready_and_reports_the_remedy() {
         let view = |state: NodeState| {
             let node = Node { node_id: 4, state: state.into(), ..Default::default() };
             let format = crate::catalog::records::FORMAT;

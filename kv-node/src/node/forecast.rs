@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_is_taken_to_go_on_and_one_import_is_not() {
+    fn the_forecast_extrapolates_steady_growth_but_not_a_single_import() {
         assert_eq!(days(23, |hour| hour * 100), None);
         assert_eq!(days(200, |hour| hour * 100), Some((Some(100), Some(100))));
         assert_eq!(days(200, |hour| hour * 100 + hour / 120 * 900_000), Some((Some(100), Some(100))));

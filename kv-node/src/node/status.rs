@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_and_processor_time_are_read_whatever_the_process_is_called() {
+    fn memory_and_cpu_time_are_parsed_for_any_process_name() {
         let stat = "7 (a b) (c) S 1 7 7 0 -1 4194560 1 0 0 0 250 50 0 0 20 0 9 0 100 1000 20";
         let process = Process::parse("5000 1000 300 1 0 200 0\n", stat);
         assert_eq!(process, Process { resident_bytes: 4_096_000, user_seconds: 2.5, system_seconds: 0.5 });

@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn about_one_in_so_many_is_sampled() {
+    fn requests_are_sampled_at_about_the_configured_ratio() {
         let taken = |one_in| {
             let mut sampler = Sampler::new(one_in);
             (1..=100_000).filter(|number| sampler.takes(*number)).count()

@@ -183,7 +183,7 @@ fn expiring(when: Option<When>) -> Request {
 }
 
 #[test]
-fn all_faults_of_a_request_are_told_together() {
+fn all_violations_of_a_request_are_reported_together() {
     let session = Some(Session::default());
     let header = RequestHeader { wrong_node: 9, session, ..Default::default() };
     let request = Request::Put(PutRequest { header: Some(header), ..Default::default() });
@@ -198,14 +198,14 @@ fn all_faults_of_a_request_are_told_together() {
 }
 
 #[test]
-fn the_list_of_faults_is_bounded() {
+fn the_list_of_violations_is_bounded() {
     let violations = violations(&batch(vec![], vec![None; 4096]));
     assert_eq!(violations.len(), VIOLATIONS_MAX);
     assert!(violations.last().unwrap().ends_with(&format!("(and {} more errors)", 4096 - VIOLATIONS_MAX)));
 }
 
 #[test]
-fn an_error_has_room_for_the_longest_list_of_faults() {
+fn an_error_has_room_for_the_longest_list_of_violations() {
     let condition = |expected| Condition { key: "k".into(), expected };
     let conditions = (0..4096).map(|n| condition((n < 4000).then_some(Expected::Exists(true)))).collect();
     let error = check(&batch(conditions, vec![put(b"k", 0)])).unwrap_err();
@@ -233,7 +233,7 @@ fn the_shorter_deadline_counts() {
 }
 
 #[test]
-fn another_clusters_request_is_told_so_before_anything_else() {
+fn a_request_for_another_cluster_is_refused_before_any_other_check() {
     let header = RequestHeader { cluster_id: "c2".to_owned(), ..Default::default() };
     let request = Request::Put(PutRequest { header: Some(header), ..Default::default() });
     let expected = ServiceError::ClusterMismatch { ours: "c1".to_owned(), theirs: "c2".to_owned() };

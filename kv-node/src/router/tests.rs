@@ -154,7 +154,7 @@ fn scripts_of_the_router() {
 }
 
 #[test]
-fn a_node_without_a_catalog_is_not_ready_rather_than_ignorant_of_the_keyspace() {
+fn a_node_without_a_catalog_reports_not_ready_instead_of_an_unknown_keyspace() {
     let (view, leaders) = (CatalogView::default(), Leaders::default());
     let routing = RoutingState { view: &view, leaders: &leaders, node: NodeId(1) };
     let error = routing.space(&RequestHeader::default()).unwrap_err();

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_is_known_by_what_the_system_and_rocksdb_say_of_it() {
+    fn a_full_disk_is_recognised_from_os_and_rocksdb_errors() {
         for full in [
             "the log does not open: cannot use /d/log: No space left on device (os error 28)",
             "data engine: /d/data: IO error: No space left on device: While appending to file: /d/data/000012.sst: No space left on device",
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_takes_a_write_has_room_and_keeps_nothing_of_the_probe() {
+    fn a_writable_disk_has_room_and_the_probe_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         assert!(free_space(dir.path()).is_some_and(|free| free > 0));
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);

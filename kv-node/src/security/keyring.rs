@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_does_not_fit_changes_nothing() {
+    fn an_invalid_file_changes_nothing() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("secret");
         let config = Config { cluster_secret_file: path.clone(), advertise: "node1:7001".into(), ..Config::default() };
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_named_by_all_that_clients_may_dial() {
+    fn a_node_certificate_has_every_name_that_clients_may_dial() {
         let config = |advertise: &str, listen: &str| Config {
             advertise: advertise.into(),
             listen: listen.parse().unwrap(),

@@ -38,7 +38,7 @@ fn view() -> CatalogView {
 
 /// With an epoch that is out of date the answer shows the bounds of the shard that was found.
 #[test]
-fn a_cursor_that_was_made_up_tells_nothing_of_another_keyspace() {
+fn a_forged_cursor_reveals_nothing_of_another_keyspace() {
     let (view, leaders) = (view(), Leaders::default());
     let routing = RoutingState { view: &view, leaders: &leaders, node: NodeId(1) };
     let header = RequestHeader { keyspace: "ours".to_owned(), epoch: 9, ..Default::default() };

@@ -105,7 +105,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_finds_the_watches_that_take_it(
+        fn a_key_finds_the_watches_that_cover_it(
             all in prop::collection::vec((selector(), any::<bool>()), 0..12), keys in prop::collection::vec(key(), 1..8),
         ) {
             let mut index = Index::default();

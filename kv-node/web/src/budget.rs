@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unread_answers_keep_large_ones_out_until_they_are_gone() {
+    fn unread_responses_block_large_ones_until_they_are_released() {
         let (budget, large) = (Budget::new(0), Bytes::from(vec![0; BYTES_MIN]));
         let unread = budget.hold(large.clone()).unwrap();
         assert!(budget.hold(large.clone()).is_err() && budget.hold("small".into()).is_ok());

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn another_page_may_link_to_the_console_and_not_load_it() {
+    fn another_origin_may_link_to_the_console_but_not_load_it() {
         let passes = |shown_as| {
             let request = axum::http::Request::builder().header("sec-fetch-site", "cross-site");
             check(&request.header("sec-fetch-dest", shown_as).body(()).unwrap().into_parts().0, false, |_| false)
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn another_port_of_the_same_machine_is_another_page() {
+    fn another_port_of_the_same_host_is_another_origin() {
         assert!(passes("localhost:7101", ("origin", "http://localhost:7101")));
         for more in [("origin", "http://localhost:3000"), ("origin", "null"), ("sec-fetch-site", "same-site")] {
             assert!(!passes("localhost:7101", more), "{more:?}");

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_poll_reads_few_keyspaces_and_none_whose_read_would_be_audited() {
+    fn a_poll_reads_few_keyspaces_and_none_that_audit_reads() {
         let keyspace =
             |keyspace_id| Keyspace { keyspace_id, state: KeyspaceState::Ready.into(), ..Keyspace::default() };
         let mut keyspaces: Vec<_> = (100..200).map(keyspace).collect();

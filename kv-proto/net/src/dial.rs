@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nobody_at_an_address_and_no_address_are_told_in_words_for_people() {
+    async fn a_refused_connection_and_an_invalid_address_have_readable_errors() {
         // Bound without listening: it refuses connections, and no other process gets its port.
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();

@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_blocked_writer_hears_the_peer_and_keeps_the_bytes_for_the_reader() {
+    async fn a_blocked_writer_notices_incoming_bytes_and_keeps_them_for_the_reader() {
         let (stream, mut peer) = duplex(64);
         let mut watched = Watchdog::new(stream, INTERVAL, TIMEOUT, || ());
         let (written, last_byte) = tokio::join!(watched.write_all(&[0; 128]), trickle(&mut peer, [1000; 4]));

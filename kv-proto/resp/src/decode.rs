@@ -69,7 +69,7 @@ mod tests {
     use crate::encode::Protocol;
 
     #[test]
-    fn a_reply_is_read_once_it_has_come_whole() {
+    fn a_reply_is_decoded_only_once_it_is_complete() {
         let set = Reply::Set(vec![Reply::Null, (-1.5).into(), Reply::Text("a\r\nb".into()), Reply::Boolean(true)]);
         let (sent, mut out) = (Reply::record([("a", set), ("b", Reply::array([Reply::OK]))]), BytesMut::new());
         sent.encode(Protocol::Resp3, &mut out);

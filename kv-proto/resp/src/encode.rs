@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_version_has_its_own_shapes() {
+    fn each_resp_version_has_its_own_encoding() {
         let pair = || vec![("a".into(), 1.5.into())];
         for (reply, two, three) in [
             (Reply::NullArray, "*-1 ", "_ "),

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn doubles_are_as_short_as_they_can_be() {
+    fn doubles_are_formatted_with_the_fewest_digits() {
         let texts = [0.1, 3.0, -0.0, 1e17, 1.5e-7, f64::NEG_INFINITY, 1_798_000_000_000.5].map(double_text);
         assert_eq!(texts, ["0.1", "3", "-0", "1e+17", "1.5e-07", "-inf", "1798000000000.5"]);
     }

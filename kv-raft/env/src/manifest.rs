@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_valid_record_whose_ciphertext_ends_in_zeros_is_kept() {
+    fn a_valid_record_with_ciphertext_that_ends_in_zeros_is_kept() {
         for tail_bytes in [0, 100] {
             for zeros_from in 1..=3 * RECORD_BYTES {
                 assert_eq!(intact_bytes(&block(tail_bytes), zeros_from), Some(3 * RECORD_BYTES));
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_not_taken_for_a_torn_record() {
+    fn damage_is_not_mistaken_for_a_torn_record() {
         for zeros_by_chance in 0..3 {
             let zeros_from = 3 * RECORD_BYTES - zeros_by_chance;
             for bit in 0..8 * zeros_from {

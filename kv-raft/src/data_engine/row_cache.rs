@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_before_or_during_a_write_is_not_remembered() {
+    fn a_row_read_before_or_during_a_write_is_not_cached() {
         let (cache, gate) = (RowCache::new(1 << 20), CacheGate::default());
         let before = gate.ticket();
         let writing = cache.begin_write(&gate);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_have_gates_of_their_own() {
+    fn a_write_to_one_replica_does_not_block_caching_for_another() {
         let (cache, one, other) = (RowCache::new(1 << 20), CacheGate::default(), CacheGate::default());
         let ticket = one.ticket();
         drop(cache.begin_write(&other));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_weigh_no_more_than_the_cache_was_given_and_large_ones_stay_out() {
+    fn the_cache_stays_within_its_capacity_and_skips_large_rows() {
         let (cache, gate) = (RowCache::new(1 << 20), CacheGate::default());
         for number in 0..20_000_u32 {
             cache.remember(&gate, gate.ticket(), &number.to_be_bytes(), &row(1, 100));

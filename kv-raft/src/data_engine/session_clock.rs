@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leap_counts_as_one_step_and_time_goes_on_after_it_is_taken_back() {
+    fn a_clock_jump_counts_as_one_step_and_time_advances_after_its_correction() {
         let mut clock = SessionClock::default();
         for stamp in [0, 4000, 3_600_000, 3_600_001, 8000, 9000] {
             clock.advance(Timestamp::from_millis(stamp));
@@ -73,7 +73,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_stamp_moves_the_clock_backward_or_by_more_than_a_step(
+        fn no_timestamp_moves_the_clock_backward_or_by_more_than_a_step(
             stamps in proptest::collection::vec(any::<u64>(), 1..40),
         ) {
             let mut clock = SessionClock::default();

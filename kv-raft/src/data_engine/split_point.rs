@@ -115,7 +115,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn halfway_lies_between(one: Vec<u8>, other: Vec<u8>) {
+        fn the_midpoint_lies_between_its_bounds(one: Vec<u8>, other: Vec<u8>) {
             let (low, high) = (one.clone().min(other.clone()), one.max(other));
             let half = halfway(&low, &high);
             let padded = |key: &[u8]| {

@@ -446,7 +446,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_are_written_in_key_order_whatever_their_keys_have_in_common(
+        fn rows_are_written_in_key_order_regardless_of_shared_prefixes(
             common in proptest::collection::vec(any::<u8>(), 0..20),
             ends in proptest::collection::vec(proptest::collection::vec(0_u8..3, 0..40), 0..60),
         ) {

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn writers_share_the_rate_equally_whatever_their_sizes_and_concurrency() {
+    fn writers_share_the_rate_equally_regardless_of_size_and_concurrency() {
         let writers = [(MIB, 1), (256 << 10, 16), (1 << 10, 64)];
         let (mut clocked, mut written) = (Clocked::new(), [0; 3]);
         for (writer, (bytes, concurrency)) in (0..).zip(writers) {

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_whole_blocks_at_a_block_of_memory_also_if_more_was_put_than_expected() {
+    fn the_buffer_yields_whole_aligned_blocks_even_beyond_its_expected_size() {
         let mut buffer = Buffer::default();
         for (expected, bytes) in [(0, 1), (100, 100), (100, 9_000), (4_096, 4_096), (10, 3 << 20), (10, 10)] {
             buffer.begin(expected);

@@ -205,7 +205,7 @@ mod tests {
 
     /// As at a start whose oldest segment does not hold what lies between.
     #[test]
-    fn an_entry_appended_after_a_move_has_a_place_of_its_own() {
+    fn an_entry_appended_after_a_relocation_gets_its_own_index_point() {
         let (mut points, mut live) = (EntryIndex::default(), SegmentUsage::default());
         points.relocate(&(10..11), 50, at(20, 4096), &mut live);
         points.append(30, 50, at(20, 8192), &mut live);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn places_that_are_near_are_one_and_those_of_one_operation_are_read_together() {
+    fn nearby_entries_share_an_index_point_and_one_operation_is_read_at_once() {
         let (mut points, mut live) = (EntryIndex::default(), SegmentUsage::default());
         for index in 0..8 {
             points.append(index, 100, at(1, 4096 * (index + 1)), &mut live);

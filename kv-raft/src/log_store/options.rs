@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_is_whole_blocks_whatever_the_budget() {
+    fn a_segment_size_is_a_multiple_of_the_block_size_for_any_budget() {
         for bytes in [0, 1 << 20, 7_812_500, 62_500_000, 64 << 20, 12_345_678_901] {
             let segment = Sizes::of(bytes).segment;
             let bounds = *SEGMENT_BYTES.start() as u64..=*SEGMENT_BYTES.end() as u64;

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_one_of_its_segment_only_and_only_whole() {
+    fn a_record_parses_only_if_it_is_intact_and_in_its_own_segment() {
         let bytes = Bytes::from(sealed(b"operations", 7, 3));
         let record = Record::parse(&bytes, 3).unwrap();
         assert_eq!((record.sequence, &record.payload[..], record.bytes()), (7, &b"operations"[..], BLOCK_BYTES));
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_continues_where_a_later_record_of_its_segment_is_whole() {
+    fn a_log_continues_only_if_an_intact_later_record_of_the_segment_follows() {
         let rest = |records: &[Vec<u8>]| Bytes::from(records.concat());
         let (rotten, large) = (vec![0x55; BLOCK_BYTES], sealed(&[1; 9_000], 9, 3));
         assert!(continues(&rest(&[rotten.clone(), large.clone()]), 7, 3));
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_block_is_a_header_of_this_format_or_another_or_none() {
+    fn a_first_block_is_classified_as_this_format_another_format_or_no_header() {
         for key in [None, Some(KeySource::new(9).unwrap())] {
             assert_parsed_only_if_intact(Header { number: 5, first: 900, salt: 77, key });
         }

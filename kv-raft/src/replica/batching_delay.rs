@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_few_callers_nobody_is_waited_for() {
+    fn few_callers_cause_no_batching_delay() {
         let at_once =
             |answered, reading| BatchingDelay::default().gather(100, answered, reading).now_or_never().is_some();
         assert!(at_once(CALLERS_MIN - 1, 0) && at_once(ANSWERED_MIN, CALLERS_MIN - ANSWERED_MIN - 1));
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn most_of_those_answered_are_waited_for_beside_those_that_wait() {
+    async fn the_delay_waits_for_most_answered_callers_in_addition_to_the_queued_ones() {
         let batching_delay = BatchingDelay::default();
         let mut gathering = pin!(batching_delay.gather(10, 16, 0));
         assert!(poll!(&mut gathering).is_pending());
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn where_many_read_a_few_writers_are_waited_for() {
+    async fn with_many_readers_the_delay_waits_for_a_few_writers() {
         let batching_delay = BatchingDelay::default();
         let mut gathering = pin!(batching_delay.gather(1, 4, 12));
         assert!(poll!(&mut gathering).is_pending());
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_does_not_come_is_waited_for_only_a_moment() {
+    async fn the_delay_ends_at_its_maximum_if_callers_do_not_return() {
         let (batching_delay, begun) = (BatchingDelay::default(), Instant::now());
         batching_delay.gather(0, 1000, 0).await;
         assert!(begun.elapsed() >= DELAY_MAX, "{:?}", begun.elapsed());

@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn the_majority_of_voters_is_right_whoever_differs() {
+    fn a_replica_that_differs_from_the_majority_of_voters_is_marked_wrong() {
         let outcome = judged(&[1, 2, 3], &[], &[(1, 7), (2, 8), (3, 8)]);
         assert_eq!((outcome.equal, outcome.wrong), (ids(&[2, 3]), ids(&[1])));
         let outcome = judged(&[1, 2, 3], &[4], &[(1, 8), (2, 8), (4, 7)]);
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_majority_nobody_is_accused() {
+    fn without_a_majority_no_replica_is_marked_wrong() {
         let outcome = judged(&[1, 2, 3], &[], &[(1, 7), (2, 8)]);
         assert_eq!((outcome.wrong, outcome.undecided), (ids(&[]), ids(&[1, 2])));
         let outcome = judged(&[1, 2], &[], &[(1, 7), (2, 8)]);

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_that_are_there_are_taken_together_each_once() {
+    async fn ready_results_are_collected_together_and_only_once() {
         let mut answers = ProposeResults::default();
         let callers = [7, 3, 5].map(|number| answers.caller(number, None));
         assert_eq!(some(&mut answers), []);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_has_gone_with_its_task() {
+    fn a_caller_counts_as_gone_once_its_task_is_dropped() {
         let answers = ProposeResults::default();
         let caller = answers.caller(1, None);
         assert!(!caller.has_gone());
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_time_is_up_while_its_entry_is_proposed_is_answered_at_once_and_the_others_later() {
+    fn a_proposed_command_that_times_out_fails_at_once_and_the_others_complete_later() {
         let (mut answers, now) = (ProposeResults::default(), Instant::now());
         let late = answers.caller(1, Some(now));
         let mut callers = Callers::new(vec![late, answers.caller(2, Some(now + Duration::from_secs(1)))]);

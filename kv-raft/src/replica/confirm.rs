@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_are_asked_as_make_a_majority_and_others_for_those_that_are_lost() {
+    fn a_round_contacts_just_a_majority_and_replaces_voters_that_fail() {
         let membership = membership(&[&[1, 2, 3]]);
         let mut round = QuorumRound::new(&membership, 2, std::cmp::Reverse);
         assert_eq!(round.next_asked(), [3], "with itself one other is enough");
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn while_voters_change_both_sets_are_asked() {
+    fn a_joint_membership_contacts_both_sets_of_voters() {
         let membership = membership(&[&[1, 2, 3], &[3, 4, 5]]);
         let mut round = QuorumRound::new(&membership, 1, |voter| voter);
         let asked = round.next_asked();
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn when_one_is_slow_all_are_asked() {
+    fn a_slow_voter_makes_the_round_contact_all_voters() {
         let membership = membership(&[&[1, 2, 3]]);
         let mut round = QuorumRound::new(&membership, 1, |voter| voter);
         assert_eq!(round.next_asked(), [2]);

@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn processor_time_is_shared_by_what_things_cost() {
+    fn cpu_time_is_attributed_in_proportion_to_cost() {
         let (puts, gets) = (Work::led(1000, 1000, 160_000), Work { nanos: 1000 * 4700, ..Work::default() });
         let second = Duration::from_secs(1);
         let [writer, reader, idle] = shares(&[puts, gets, Work::default()], second, Some(second / 5))[..] else {
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn the_middle_has_half_of_the_requests_on_either_side_unless_one_key_takes_half() {
+    fn the_median_key_halves_the_requests_unless_one_key_has_half_of_them() {
         let middle = |named: &[(&'static str, usize)]| middle(&keys(named));
         assert_eq!(middle(&[("a", 20), ("b", 20), ("c", 40), ("d", 10)]), Some("c".into()));
         assert_eq!(middle(&[("a", 40), ("b", 20), ("c", 30)]), Some("b".into()));
@@ -448,14 +448,14 @@ mod tests {
     }
 
     #[test]
-    fn the_busiest_keys_come_first_and_those_seen_by_chance_do_not_count() {
+    fn the_busiest_keys_come_first_and_rarely_sampled_keys_are_ignored() {
         let found = busiest(&keys(&[("a", 5), ("b", 10), ("c", 65)]));
         assert_eq!(found, [("c".into(), 65.0 / 80.0), ("b".into(), 10.0 / 80.0)]);
         assert!(busiest(&keys(&[("a", 31)])).is_empty());
     }
 
     #[test]
-    fn a_sample_is_of_about_the_last_minute() {
+    fn a_sample_covers_about_the_last_minute() {
         let mut sample = Sample::default();
         let drawn = |round: u64| f64::from(u32::try_from(round * 2_654_435_761 % (1 << 32)).unwrap()) / 4_294_967_296.0;
         let mut second = |key: &'static str, round: u64| {
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn a_position_among_commands_is_a_key() {
+    fn an_operation_index_across_commands_maps_to_its_key() {
         let command = |keys: &[&'static str]| {
             let operations = keys.iter().map(|key| Operation::Delete { key: key.as_bytes() }).collect();
             EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations })

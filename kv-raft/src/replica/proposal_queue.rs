@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_together_becomes_one_entry_up_to_its_size() {
+    fn queued_commands_become_one_entry_up_to_the_size_limit() {
         let (mut queue, answers) = (Queue::default(), ProposeResults::default());
         for bytes in [10, 10, ENTRY_BYTES_TARGET, 10] {
             queue.push(waiting(bytes, answers.caller(0, None)));
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_that_has_gone_is_not_proposed() {
+    fn the_command_of_a_cancelled_caller_is_not_proposed() {
         let (mut queue, gone, answers) = (Queue::default(), ProposeResults::default(), ProposeResults::default());
         queue.push(waiting(10, gone.caller(0, None)));
         queue.push(waiting(10, answers.caller(0, None)));
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_time_is_up_while_it_waits_is_never_taken() {
+    fn a_command_that_times_out_in_the_queue_is_not_proposed() {
         let (mut queue, answers, now) = (Queue::default(), ProposeResults::default(), Deadline::now());
         let at = |seconds| now + Duration::from_secs(seconds);
         let firsts = [2, 1, 3].map(|seconds| queue.push(waiting(10, answers.caller(0, Some(at(seconds))))));
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_is_full_by_bytes() {
+    fn the_queue_is_limited_by_bytes() {
         let (mut queue, answers) = (Queue::default(), ProposeResults::default());
         let mut accepted = 0;
         while !queue.is_full() {

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_is_held_fits_the_room_and_whoever_needs_least_comes_first() {
+    fn retained_entries_fit_the_budget_and_the_smallest_need_is_served_first() {
         let need = |shard, from, bytes| RetentionNeed { shard: ShardId(shard), from, bytes };
         let needs = [need(1, 10, 600), need(1, 50, 100), need(2, 20, 300), need(3, 30, 400)];
         let held = |room| fitting(needs.to_vec(), room).into_values().map(|need| need.from).collect::<Vec<_>>();

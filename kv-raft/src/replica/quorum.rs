@@ -167,13 +167,13 @@ mod tests {
     use crate::types::Member;
 
     #[test]
-    fn a_leader_that_nobody_answers_is_silent_for_its_lease_and_an_election_and_speaks_for_as_long() {
+    fn a_leader_without_a_quorum_alternates_between_silent_and_active_periods() {
         let turns: String = (0..12).map(|polls| if is_silent_at(polls) { 's' } else { '-' }).collect();
         assert_eq!(turns, "--sss---sss-");
     }
 
     #[test]
-    fn while_voters_change_both_sets_need_a_majority() {
+    fn a_joint_membership_needs_a_majority_of_both_sets() {
         let members: BTreeMap<u64, Member> = (1..=5).map(|id| (id, Member { node: id + 10 })).collect();
         let sets = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([3, 4, 5])];
         let membership = Membership::new(sets, members).unwrap();

@@ -198,7 +198,7 @@ async fn a_voter_confirms_the_leader_it_voted_for_until_it_votes_for_another() {
 
 /// It finds its vote for itself, and what it had acknowledged need not be applied yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_that_just_began_confirms_no_index_by_the_vote_it_finds() {
+async fn a_restarted_process_confirms_no_index_with_its_stored_vote() {
     let folder = tempfile::tempdir().unwrap();
     let engines = engines(folder.path());
     let timing = Timing { election_max: Duration::from_secs(5), hibernate_after: None, ..Timing::default() };
@@ -217,7 +217,7 @@ async fn a_process_that_just_began_confirms_no_index_by_the_vote_it_finds() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_whose_former_self_led_leads_only_once_it_was_elected_again() {
+async fn a_restarted_leader_leads_only_after_a_new_election() {
     let folder = tempfile::tempdir().unwrap();
     let engines = engines(folder.path());
     let timing = Timing { election_max: Duration::from_secs(2), hibernate_after: None, ..Timing::default() };
@@ -238,7 +238,7 @@ async fn a_process_whose_former_self_led_leads_only_once_it_was_elected_again() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_index_is_confirmed_only_in_the_term_of_what_was_applied_last() {
+async fn an_index_is_confirmed_only_in_the_term_of_the_last_applied_entry() {
     let folder = tempfile::tempdir().unwrap();
     let engines = engines(folder.path());
     let context = context(&engines, &Timing::default());
@@ -251,7 +251,7 @@ async fn an_index_is_confirmed_only_in_the_term_of_what_was_applied_last() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_asks_for_a_read_index_gets_what_is_held_for_it() {
+async fn a_read_index_request_flushes_the_deferred_entries_of_that_follower() {
     let folder = tempfile::tempdir().unwrap();
     let engines = engines(folder.path());
     let context = context(&engines, &Timing::default());
@@ -287,7 +287,7 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
 
 /// openraft#2116: a core that panics kills only its own group, which would be dead for good, unnoticed by its node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn consensus_that_panics_is_noticed_at_once_and_nothing_is_acknowledged_after() {
+async fn a_panic_in_consensus_is_detected_at_once_and_stops_acknowledgements() {
     let folder = tempfile::tempdir().unwrap();
     let engines = engines(folder.path());
     let context = context(&engines, &Timing::default());
@@ -304,7 +304,7 @@ async fn consensus_that_panics_is_noticed_at_once_and_nothing_is_acknowledged_af
 
 /// A shard of one voter wrote, its data is durable, and then its log goes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_whose_log_is_gone_or_anothers_is_refused_and_left_as_it_is() {
+async fn data_with_a_missing_or_foreign_log_is_refused_and_left_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     let timing = Timing::default();
     let engines = engines(folder.path());
@@ -335,7 +335,7 @@ async fn data_whose_log_is_gone_or_anothers_is_refused_and_left_as_it_is() {
 /// A data folder that opens at an earlier state than it had, because its manifest was cut, knows neither the replica nor
 /// its end: its log may hold the only copy of what was acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_whose_data_vanished_is_kept_and_one_whose_replica_was_destroyed_goes() {
+async fn a_log_is_kept_if_its_data_vanished_and_deleted_if_its_replica_was_destroyed() {
     let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (log, data) = engines(folder.path());
     let timing = Timing::default();
@@ -375,7 +375,7 @@ impl TimeSource for Ahead {
 /// minutes nobody could read at the timestamps of what it had committed, nor at any later one of that shard: they were
 /// refused as too far ahead, although the shard itself had given them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_timestamp_that_the_shard_gave_is_readable_whatever_the_clock_says() {
+async fn a_timestamp_issued_by_the_shard_is_readable_regardless_of_the_clock() {
     let folder = tempfile::tempdir().unwrap();
     let engines = engines(folder.path());
     let timing = Timing::default();
@@ -407,7 +407,7 @@ async fn a_timestamp_that_the_shard_gave_is_readable_whatever_the_clock_says() {
 
 /// The new one is created, or was created by a process that ended before it wrote anything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_of_a_replica_destroyed_before_gives_way_to_a_new_one() {
+async fn a_new_replica_replaces_the_leftover_log_of_a_destroyed_one() {
     let folder = tempfile::tempdir().unwrap();
     let engines = engines(folder.path());
     let (log, _) = &engines;
@@ -423,7 +423,7 @@ async fn the_log_of_a_replica_destroyed_before_gives_way_to_a_new_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn peers_that_do_not_know_the_feature_level_are_refused_and_a_process_that_does_not_ends() {
+async fn an_unsupported_feature_level_refuses_a_peer_and_stops_the_local_process() {
     let folder = tempfile::tempdir().unwrap();
     let engines = engines(folder.path());
     let context = context(&engines, &Timing::default());
@@ -446,7 +446,7 @@ async fn peers_that_do_not_know_the_feature_level_are_refused_and_a_process_that
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_load_of_a_busy_replica_tells_its_busiest_keys_and_where_half_of_the_requests_are() {
+async fn the_load_of_a_busy_replica_reports_its_busiest_keys_and_median_key() {
     let folder = tempfile::tempdir().unwrap();
     let engines = engines(folder.path());
     let context = context(&engines, &Timing::default());

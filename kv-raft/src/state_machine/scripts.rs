@@ -339,12 +339,12 @@ fn increments_are_applied_once_and_keep_the_expiry() {
 }
 
 #[test]
-fn commit_timestamps_follow_the_log_whatever_leaders_clocks_say() {
+fn commit_timestamps_follow_log_order_regardless_of_leader_clocks() {
     run("commit_timestamps_follow_the_log");
 }
 
 #[test]
-fn a_condition_that_does_not_hold_changes_nothing_and_tells_what_is_there() {
+fn a_failed_condition_changes_nothing_and_returns_the_current_state() {
     run("conditions");
 }
 
@@ -354,7 +354,7 @@ fn later_operations_of_a_command_see_earlier_ones() {
 }
 
 #[test]
-fn a_write_sent_again_is_not_applied_again() {
+fn a_retried_write_is_not_applied_again() {
     run("sessions");
 }
 
@@ -400,12 +400,12 @@ proptest::proptest! {
 }
 
 #[test]
-fn a_key_expires_when_the_log_has_reached_its_time_and_does_not_come_back() {
+fn a_key_expires_permanently_once_log_time_reaches_its_expiry() {
     run("expiry");
 }
 
 #[test]
-fn a_lease_ends_once_it_was_not_renewed_for_its_time_and_what_it_kept_goes_with_it() {
+fn a_lease_that_is_not_renewed_expires_together_with_its_keys() {
     run("leases");
 }
 
@@ -420,7 +420,7 @@ fn overwritten_versions_are_kept_if_the_keyspace_keeps_history() {
 }
 
 #[test]
-fn a_transaction_over_several_shards_holds_its_part_back_until_all_have_prepared() {
+fn a_cross_shard_transaction_is_not_applied_until_all_participants_have_prepared() {
     run("transactions");
 }
 

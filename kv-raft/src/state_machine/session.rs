@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_leaps_ahead_makes_no_client_forgotten_and_does_not_stop_ageing() {
+    fn a_forward_clock_jump_expires_no_session_and_does_not_stop_ageing() {
         let mut sessions = Sessions::default();
         sessions.settle(&tag(1, 1, 1), written(at(1)));
         pass(&mut sessions, 1_000_000..=1_000_001);
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_limit_of_the_shard_the_client_used_longest_ago_gives_up_its_older_replies() {
+    fn at_the_shard_limit_the_least_recently_used_client_loses_its_older_replies() {
         let mut sessions = Sessions::default();
         let clients = (TOTAL_MAX / REPLIES_MAX) as u128;
         for client in 0..clients {

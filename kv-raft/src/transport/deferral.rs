@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_is_spared_once_it_was_late_a_few_times_in_a_row() {
+    fn a_follower_is_deferred_after_being_late_several_times_in_a_row() {
         let mut deferral = Deferral::default();
         (1..LATE).for_each(|_| deferral.was_late());
         assert!(!deferral.is_deferred());
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_missed_is_spared_no_more_until_it_is_late_again() {
+    fn a_follower_that_was_needed_is_not_deferred_until_it_is_late_again() {
         let mut deferral = deferred();
         deferral.has_waited(true);
         assert!(deferral.is_deferred());
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_spared_for_long_takes_part_again() {
+    fn deferral_ends_after_the_maximum_number_of_delays() {
         let mut deferral = deferred();
         (1..DELAYS_MAX).for_each(|_| deferral.has_waited(true));
         assert!(deferral.is_deferred());

@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_queue_fails_the_new_call_and_a_dropped_call_leaves_nothing() {
+    async fn a_full_queue_fails_the_new_call_and_a_dropped_call_leaks_nothing() {
         let (link, _queue) = link();
         let within = Duration::from_secs(60);
         let mut calls = vec![link.call(frame(LINK_QUEUE_BYTES), within)];
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_broken_link_fails_what_waits_and_drops_what_is_queued() {
+    async fn a_broken_link_fails_pending_calls_and_drops_queued_frames() {
         let (link, mut queue) = link();
         let call = link.call(frame(10), Duration::from_secs(60));
         link.broken(&mut queue, "cut");
@@ -540,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_ends_at_its_target_and_holds_at_least_one_frame() {
+    fn a_message_ends_at_its_target_size_and_holds_at_least_one_frame() {
         let (link, _queue) = link();
         link.queued_bytes.store(usize::MAX / 2, Ordering::Relaxed);
         let mut gathered = VecDeque::from([frame(3 * MESSAGE_BYTES_TARGET), frame(1), frame(MESSAGE_BYTES_TARGET)]);

@@ -374,7 +374,7 @@ mod tests {
         }
 
         #[test]
-        fn bytes_that_are_no_message_are_refused_not_fatal(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn a_malformed_message_is_refused_without_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode_append(Bytes::from(bytes.clone()));
             let _ = decode_appended(&bytes, None, None);
             let _ = decode_vote_request(&bytes);

@@ -401,7 +401,7 @@ mod tests {
     const SILENCE: Duration = Duration::from_secs(60);
 
     #[test]
-    fn a_second_process_becomes_the_node_only_once_the_first_has_ended_or_is_silent() {
+    fn a_second_process_is_accepted_as_the_node_only_after_the_first_ends_or_is_silent() {
         let peers = Peers::new();
         let cell = peers.cell(NodeId(2));
         let (link, stream) = (cell.enter(7, SILENCE).unwrap(), cell.enter(7, SILENCE).unwrap());
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_differs_from_ours_is_off_unless_most_differ_from_ours() {
+    fn a_peer_clock_is_skewed_unless_most_peers_differ_from_the_local_clock() {
         let is_first_off = |offsets: &[u64]| {
             let peers = Peers::new();
             for (node, offset) in (2..).zip(offsets) {
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_is_off_only_by_what_an_answer_proves() {
+    fn clock_skew_counts_only_as_far_as_a_response_proves_it() {
         let peers = Peers::new();
         let measured = |peer_ms, own_ms, round_trip_ms| {
             peers.cell(NodeId(2)).measured_offset(peer_ms, own_ms, Duration::from_millis(round_trip_ms));
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_distance_is_what_stays_not_what_passes() {
+    fn the_round_trip_estimate_follows_lasting_changes_and_ignores_spikes() {
         let peers = Peers::new();
         let cell = peers.cell(NodeId(2));
         let measured = |ms| {

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_folder_that_goes_on_from_the_newest_start_is_the_nodes() {
+    fn only_a_data_directory_that_continues_the_newest_start_is_accepted_as_the_node() {
         let cases = [
             ("the process itself", "2 22 500", "1 11 0, 2 22 300", true),
             ("a restart", "2 22 500", "1 11 0, 2 22 300, 3 33 500", true),
@@ -214,7 +214,7 @@ mod tests {
     /// It cannot be the node's own folder, which it would not open: the first release lists no starts and knows no
     /// levels.
     #[tokio::test]
-    async fn a_build_that_keeps_no_list_is_the_node_only_until_a_newer_one_was() {
+    async fn a_build_without_a_start_list_is_accepted_only_until_a_newer_one_was_seen() {
         let known = Starts::new(KnownStarts::default());
         let first_release = Hello::default();
         known.check_starts(NODE, &first_release).unwrap();
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_two_copies_the_first_that_is_met_is_the_node_from_then_on() {
+    async fn of_two_copies_of_a_data_directory_only_the_first_one_seen_is_accepted() {
         let known = Starts::new(KnownStarts::default());
         let [one, other] = ["1 11 0, 2 22 300", "1 11 0, 2 99 300"].map(starts);
         known.check_starts(NODE, &hello(&other)).unwrap();

@@ -73,7 +73,7 @@ fn lag(leader: &Replica, of: ReplicaId) -> u64 {
 /// Regression test: the leader purged its log while a snapshot was in transit, so the receiver needed another snapshot,
 /// and never caught up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_snapshot_is_enough_however_much_is_written_while_it_is_on_its_way() {
+async fn one_snapshot_is_enough_however_much_is_written_during_the_transfer() {
     let mut cluster = Cluster::start(3, Timing { snapshot_bytes_per_second: 1 << 20, ..short_log() }).await;
     for key in 0..24 {
         cluster.put(&format!("data-{key}"), &random(128 << 10, key)).await;
@@ -146,7 +146,7 @@ fn last_index(leader: &Replica) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_follower_holds_only_what_it_has_not_got() {
+async fn a_slow_follower_retains_only_the_log_entries_that_it_lacks() {
     let mut cluster = Cluster::start(3, short_log()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
@@ -166,7 +166,7 @@ async fn a_slow_follower_holds_only_what_it_has_not_got() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_is_too_far_behind_gets_a_snapshot_and_the_log_goes_on_without_it() {
+async fn a_follower_that_is_too_far_behind_gets_a_snapshot_and_does_not_block_purging() {
     let mut cluster = Cluster::start(3, Timing { log_bytes_held: 0, ..short_log() }).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;

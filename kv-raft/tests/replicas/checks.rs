@@ -51,7 +51,7 @@ async fn with_a_wrong_replica(wrong: impl Fn(ReplicaId) -> u64) -> (Cluster, Rep
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_that_applied_the_same_agree_also_after_a_restart() {
+async fn replicas_that_applied_the_same_entries_agree_also_after_a_restart() {
     let mut cluster = Cluster::start(3, on_demand()).await;
     for i in 0..20 {
         cluster.put(&format!("key-{i}"), "value").await;
@@ -78,7 +78,7 @@ async fn replicas_that_applied_the_same_agree_also_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_bit_puts_the_replica_in_quarantine_for_good() {
+async fn a_flipped_bit_quarantines_the_replica_permanently() {
     let (mut cluster, wrong) = with_a_wrong_replica(|leader| leader.0 % 3 + 1).await;
     let node = NodeId(wrong.0);
     let outcome = cluster.leader().await.check(HANG_TIMEOUT).await.unwrap();
@@ -113,7 +113,7 @@ fn cluster_leader(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_wrong_finds_itself_in_the_minority_and_gives_way() {
+async fn a_diverged_leader_finds_itself_in_the_minority_and_steps_down() {
     let (cluster, wrong) = with_a_wrong_replica(|leader| leader.0 % 3 + 1).await;
     let node = NodeId(wrong.0);
     let leader = cluster.nodes[&node].replica();
@@ -142,7 +142,7 @@ async fn a_leader_that_is_wrong_finds_itself_in_the_minority_and_gives_way() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shards_compare_themselves_in_time_but_not_when_nothing_was_written() {
+async fn consistency_checks_run_periodically_but_only_after_writes() {
     let interval = scaled(Duration::from_millis(400));
     let cluster = Cluster::start(3, Timing { check_interval: Some(interval), ..stable() }).await;
     cluster.put("a", "1").await;

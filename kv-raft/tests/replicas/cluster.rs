@@ -13,7 +13,7 @@ use kv_raft::timing::Timing;
 use kv_tier::HANG_TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_outlives_the_leader_and_comes_back_to_it() {
+async fn acknowledged_writes_survive_the_leader_and_reach_it_after_its_restart() {
     let mut cluster = Cluster::start(3, awake()).await;
     for i in 0..20 {
         cluster.put(&format!("before-{i}"), "1").await;
@@ -33,7 +33,7 @@ async fn what_was_acknowledged_outlives_the_leader_and_comes_back_to_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_was_away_past_the_end_of_the_log_gets_a_snapshot() {
+async fn a_follower_that_missed_purged_entries_gets_a_snapshot() {
     let timing = Timing { log_entries_kept: 5, ..stable() };
     let mut cluster = Cluster::start(3, timing).await;
     cluster.put("first", "1").await;
@@ -64,7 +64,7 @@ async fn a_follower_that_was_away_past_the_end_of_the_log_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_nodes_at_once_come_back_with_everything() {
+async fn a_restart_of_all_nodes_loses_nothing() {
     let mut cluster = Cluster::start(3, awake()).await;
     for i in 0..50 {
         cluster.put(&format!("key-{i}"), "1").await;
@@ -119,7 +119,7 @@ fn all_see_alive(cluster: &Cluster, node: NodeId) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_not_handed_to_a_dead_replica_and_leaves_one_that_may_not_lead() {
+async fn leadership_is_not_transferred_to_a_dead_replica_and_leaves_an_ineligible_one() {
     let mut cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
@@ -143,7 +143,7 @@ fn sees_alive(cluster: &Cluster, next: ReplicaId, other: ReplicaId) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_shard_sleeps_wakes_on_a_request_and_elects_when_its_leader_is_lost() {
+async fn an_idle_shard_hibernates_wakes_on_a_request_and_replaces_a_lost_leader() {
     let timing = hibernating(Duration::from_secs(1));
     let mut cluster = Cluster::start(3, timing).await;
     cluster.put("a", "1").await;
@@ -189,7 +189,7 @@ async fn an_idle_shard_sleeps_wakes_on_a_request_and_elects_when_its_leader_is_l
 /// silent and active turns of 0.9 s. Every second request that woke a shard waited for a silent turn to end, or was
 /// refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shard_serves_at_once_however_long_it_slept() {
+async fn a_shard_serves_at_once_however_long_it_hibernated() {
     let timing = hibernating(Duration::from_millis(500));
     let turn = timing.election_max * 2;
     let cluster = Cluster::start(3, timing).await;
@@ -240,7 +240,7 @@ async fn commands_that_wait_together_share_entries_and_readers_share_rounds() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_way_of_reading_gives_what_it_promises() {
+async fn each_read_consistency_level_keeps_its_guarantee() {
     let mut cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
@@ -301,7 +301,7 @@ async fn a_node_of_another_cluster_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_whose_storage_fails_is_noticed_at_once_and_acknowledges_nothing() {
+async fn a_replica_with_failed_storage_is_noticed_at_once_and_acknowledges_nothing() {
     let cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
@@ -317,7 +317,7 @@ async fn a_replica_whose_storage_fails_is_noticed_at_once_and_acknowledges_nothi
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_takes_connections_and_never_answers_slows_nobody() {
+async fn an_unresponsive_peer_does_not_slow_down_the_others() {
     let mut cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await.replica();

@@ -18,7 +18,7 @@ async fn leader_and_successor(cluster: &Cluster) -> (Arc<Replica>, Arc<Replica>)
 /// If the target does not take over, openraft's own transfer leaves a leader that accepts no writes. That lasts until
 /// the others elect a leader, or forever while reads keep renewing its lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_heir_does_not_take_over_goes_on_in_its_term() {
+async fn a_leader_keeps_its_term_if_the_transfer_target_does_not_take_over() {
     let cluster = Cluster::start(3, stable()).await;
     let (leader, successor) = leader_and_successor(&cluster).await;
     let term = leader.status().term;
@@ -31,7 +31,7 @@ async fn a_leader_whose_heir_does_not_take_over_goes_on_in_its_term() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_go_on_in_the_same_term_while_an_heir_is_cut_off() {
+async fn writes_continue_in_the_same_term_while_the_transfer_target_is_partitioned() {
     let cluster = Cluster::start(3, stable()).await;
     let (leader, successor) = leader_and_successor(&cluster).await;
     let term = leader.status().term;
@@ -45,7 +45,7 @@ async fn writes_go_on_in_the_same_term_while_an_heir_is_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_goes_to_nobody_who_cannot_use_it() {
+async fn leadership_is_not_transferred_to_a_replica_that_cannot_lead() {
     let mut cluster = Cluster::start(3, stable()).await;
     let (leader, successor) = leader_and_successor(&cluster).await;
     let term = leader.status().term;

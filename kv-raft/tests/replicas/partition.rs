@@ -16,7 +16,7 @@ use kv_tier::HANG_TIMEOUT;
 /// such a write as not applied, the client would retry under a new sequence. Had the entry survived on another replica,
 /// the write would then be applied twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_whose_entry_was_truncated_has_an_unknown_outcome() {
+async fn a_write_has_an_unknown_outcome_if_its_entry_was_truncated() {
     let cluster = Cluster::start(3, stable()).await;
     cluster.put("before", "1").await;
     let old = cluster.leader().await;
@@ -45,7 +45,7 @@ async fn a_write_whose_entry_was_truncated_has_an_unknown_outcome() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_cut_off_serves_a_bound_only_until_it_has_passed() {
+async fn a_partitioned_follower_serves_stale_reads_only_within_their_bound() {
     let bound = Duration::from_secs(kv_tier::choose(8, 3));
     let mode = ReadMode::Stale { max_staleness: Some(bound) };
     let cluster = Cluster::start(3, stable()).await;
@@ -84,7 +84,7 @@ async fn a_follower_cut_off_serves_a_bound_only_until_it_has_passed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_cut_off_serves_no_read_that_misses_what_the_others_wrote() {
+async fn a_partitioned_leader_serves_no_read_that_misses_newer_writes() {
     let cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let old = cluster.leader().await;
@@ -104,7 +104,7 @@ async fn a_leader_cut_off_serves_no_read_that_misses_what_the_others_wrote() {
 /// The one follower that still reaches the leader would refuse its vote forever, and the others need that vote for a
 /// majority. An idle leader in this position must not hibernate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_only_a_minority_answers_gives_way_to_one_that_reaches_a_majority() {
+async fn a_leader_in_the_minority_is_replaced_by_one_that_reaches_a_majority() {
     for hibernate_after in [None, Timing::default().hibernate_after.map(scaled)] {
         let cluster = Cluster::start(4, Timing { hibernate_after, ..stable() }).await;
         cluster.put("a", "1").await;
@@ -123,7 +123,7 @@ async fn a_leader_that_only_a_minority_answers_gives_way_to_one_that_reaches_a_m
 /// An unreachable node must not keep shards awake on the other nodes. When it returns, it must catch up with
 /// hibernating shards and must not take over their leadership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shard_sleeps_while_a_node_is_away_and_wakes_when_it_comes() {
+async fn a_shard_hibernates_while_a_node_is_down_and_wakes_when_it_returns() {
     let timing = hibernating(Duration::from_millis(500));
     let cluster = Cluster::start(3, timing).await;
     cluster.put("a", "1").await;
@@ -154,7 +154,7 @@ async fn a_shard_sleeps_while_a_node_is_away_and_wakes_when_it_comes() {
 /// Regression test: every response arrived too late for consensus, so no leader was confirmed by a majority, and each
 /// one stopped sending heartbeats.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_stays_although_answers_take_longer_than_lies_between_heartbeats() {
+async fn a_leader_stays_although_round_trips_exceed_the_heartbeat_interval() {
     const STABLE_FOR: Duration = Duration::from_secs(4);
     let timing = awake();
     let mut cluster = Cluster::start(3, timing.clone()).await;

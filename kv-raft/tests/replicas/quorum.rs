@@ -10,7 +10,7 @@ use kv_raft::replica::{ProposeError, ReadError, ReadMode};
 use kv_tier::HANG_TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_without_a_majority_acknowledges_nothing_and_says_so() {
+async fn a_leader_without_a_majority_acknowledges_nothing_and_reports_no_quorum() {
     let mut cluster = Cluster::start(3, stable()).await;
     cluster.put("a", "1").await;
     let leader = cluster.leader().await;
@@ -34,7 +34,7 @@ async fn a_leader_without_a_majority_acknowledges_nothing_and_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_says_that_no_majority_answers_it_awake_or_asleep() {
+async fn a_leader_reports_a_lost_quorum_whether_awake_or_hibernating() {
     for timing in [stable(), hibernating(Duration::from_secs(1))] {
         let mut cluster = Cluster::start(3, timing).await;
         cluster.put("a", "1").await;
@@ -65,7 +65,7 @@ async fn a_leader_says_that_no_majority_answers_it_awake_or_asleep() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_slept_long_is_not_said_to_lack_its_quorum_when_it_wakes() {
+async fn a_leader_reports_no_lost_quorum_when_it_wakes_from_long_hibernation() {
     let timing = hibernating(Duration::from_secs(1));
     let cluster = Cluster::start(3, timing).await;
     cluster.put("a", "1").await;
@@ -90,7 +90,7 @@ async fn a_leader_that_slept_long_is_not_said_to_lack_its_quorum_when_it_wakes()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whose_time_is_up_learns_whether_its_command_may_still_apply() {
+async fn a_timeout_reports_whether_the_command_may_still_be_applied() {
     let (mut cluster, leader, others) = support::leader_alone().await;
     let last = leader.status().last;
     let begun = tokio::time::Instant::now();
@@ -125,7 +125,7 @@ async fn whose_time_is_up_learns_whether_its_command_may_still_apply() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_waits_behind_entries_that_no_majority_answers_is_refused_and_comes_through_later() {
+async fn commands_queued_without_a_quorum_are_refused_and_writes_resume_with_a_majority() {
     let (mut cluster, leader, others) = support::leader_alone().await;
     // These writes arrive before the lease expires, so they enter the log and wait there.
     let late = tokio::time::Instant::now() + HANG_TIMEOUT;

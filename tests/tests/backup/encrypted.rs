@@ -90,7 +90,7 @@ async fn create_backups_and_archive(cluster: &Cluster, target: &str) -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sealed_values_come_back_by_their_tenants_keys_until_it_is_erased() -> Result<()> {
+async fn encrypted_backups_are_restored_with_the_tenants_keys_until_it_is_erased() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (target, keys, passphrase) = (dir.path().join("target"), dir.path().join("keys"), dir.path().join("pass"));
     let (directory, target, keys) = (target.clone(), target.display().to_string(), keys.display().to_string());
@@ -148,7 +148,7 @@ async fn sealed_values_come_back_by_their_tenants_keys_until_it_is_erased() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sealed_file_that_was_changed_cut_or_swapped_is_named() -> Result<()> {
+async fn a_modified_truncated_or_swapped_encrypted_file_is_refused_by_name() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let target = dir.path().display().to_string();
     let cluster = secure_cluster().await?;
@@ -193,7 +193,7 @@ async fn client(cluster: &Cluster, credentials: Credentials) -> Result<Client> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn users_come_back_with_their_passwords_keys_and_rights_and_no_more() -> Result<()> {
+async fn restored_users_keep_their_credentials_and_gain_no_permissions() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let target = dir.path().join("target").display().to_string();
     let (cluster, new) = (secure_cluster().await?, secure_cluster().await?);

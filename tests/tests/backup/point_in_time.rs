@@ -114,7 +114,7 @@ async fn put(keyspace: &Keyspace, keys: std::ops::Range<u32>) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deleted_recreated_new_and_stalled_keyspaces_hold_no_other_back() -> Result<()> {
+async fn deleted_recreated_new_and_stalled_keyspaces_do_not_delay_recovery_of_others() -> Result<()> {
     let fixture = Fixture::start().await?;
     let orders = fixture.create("orders", "1").await?;
     put(&fixture.create("scratch", "1").await?, 0..1).await?;

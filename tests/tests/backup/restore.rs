@@ -48,7 +48,7 @@ async fn count(client: &Client, keyspace: &str) -> Result<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_made_while_nodes_die_and_shards_are_cut_is_of_one_moment_and_fits_another_cluster() -> Result<()> {
+async fn a_backup_during_crashes_and_splits_is_consistent_and_restores_into_another_cluster() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let target = dir.path().join("backups").display().to_string();
     let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
@@ -127,7 +127,7 @@ async fn planned(target: &Path) -> Result<Value> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: waits for a snapshot to be renewed and to expire"]
-async fn a_snapshot_outlasts_an_election_and_an_interruption_but_expires_soon_after_its_backup() -> Result<()> {
+async fn a_backups_snapshot_survives_an_election_and_an_interruption_and_then_expires() -> Result<()> {
     let directories = [tempfile::tempdir()?, tempfile::tempdir()?, tempfile::tempdir()?];
     let [first, stopped, slow] = directories.each_ref().map(|directory| directory.path().display().to_string());
     let mut cluster = Cluster::start(Settings::default().shards(1)).await?;
@@ -206,7 +206,7 @@ async fn a_killed_backup_with_a_long_pin_is_resumed_after_a_default_pin_has_expi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_torn_changed_or_missing_is_named_and_nothing_is_written() -> Result<()> {
+async fn a_truncated_modified_or_missing_file_is_refused_by_name_before_any_write() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let target = dir.path().display().to_string();
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
@@ -254,7 +254,7 @@ fn id(file: &Path) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_later_backup_holds_what_changed_and_both_together_everything() -> Result<()> {
+async fn an_incremental_backup_holds_only_changes_and_its_chain_restores_everything() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let target = dir.path().display().to_string();
     let cluster = Cluster::start(Settings::default()).await?;
@@ -337,7 +337,7 @@ async fn a_backup_with_a_high_rate_reads_larger_pages_and_has_the_same_content()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_like_s3_takes_and_gives_backups_whatever_goes_wrong_on_the_way() -> Result<()> {
+async fn backups_in_s3_are_created_verified_and_restored_despite_failed_requests() -> Result<()> {
     let bucket = Bucket::serve().await?;
     let variables = bucket.variables();
     let variables: Vec<_> = variables.iter().map(|(name, value)| (*name, value.as_str())).collect();
@@ -368,7 +368,7 @@ async fn a_store_like_s3_takes_and_gives_backups_whatever_goes_wrong_on_the_way(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Result<()> {
+async fn a_restore_to_a_time_between_two_writes_has_only_the_first() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let target = dir.path().display().to_string();
     let cluster = Cluster::start(Settings::default().shards(3)).await?;
@@ -424,7 +424,7 @@ async fn a_moment_between_two_writes_holds_the_first_and_not_the_second() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_keyspace_that_was_just_created_is_in_the_backup_whichever_node_is_asked() -> Result<()> {
+async fn a_backup_through_any_node_includes_a_keyspace_that_was_just_created() -> Result<()> {
     let (cluster, directory) = (Cluster::of_three().await?, tempfile::tempdir()?);
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
     for (number, endpoint) in endpoints.chunks(1).cycle().take(choose(3, 6)).enumerate() {

@@ -56,7 +56,7 @@ async fn run(endpoints: &[String], directory: &Path, script: &str) -> Result<Ran
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_command_of_the_page_on_backups_does_what_it_says() -> Result<()> {
+async fn every_command_in_the_backup_manual_works_as_documented() -> Result<()> {
     let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/backup.md"))?;
     let directory = tempfile::tempdir()?;
     let target = directory.path().join("backups").display().to_string();

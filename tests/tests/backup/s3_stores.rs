@@ -173,7 +173,7 @@ async fn kvctl_and_schedules_report_an_outage_and_continue_after_it() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mistyped_endpoint_is_not_waited_for_like_an_outage() -> Result<()> {
+async fn a_mistyped_endpoint_is_not_retried_like_an_outage() -> Result<()> {
     let bucket = Bucket::serve().await?;
     let endpoints = ["127.0.0.1:1".to_owned()];
     let closed = format!("http://127.0.0.1:{}", free_port()?);

@@ -29,7 +29,7 @@ async fn state(cluster: &Cluster, name: &str) -> Result<BackupState> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_closed_cluster_backs_itself_up_and_goes_on_when_the_node_that_did_is_gone() -> Result<()> {
+async fn scheduled_backups_of_a_secure_cluster_continue_after_a_leader_crash() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let backup_directory = dir.path().join("shared");
     std::fs::create_dir(&backup_directory)?;
@@ -113,7 +113,7 @@ async fn a_closed_cluster_backs_itself_up_and_goes_on_when_the_node_that_did_is_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_schedule_that_fails_says_why_and_doctor_tells() -> Result<()> {
+async fn a_failed_scheduled_backup_is_reported_by_its_state_and_by_doctor() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("file");
     std::fs::write(&file, "")?;

@@ -22,7 +22,7 @@ fn dry_run<T>(message: T, value: &'static str) -> Request<T> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dry_run_answers_as_the_change_would_and_changes_nothing() -> Result<()> {
+async fn a_dry_run_returns_the_result_of_the_change_without_applying_it() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     cluster.voters(3).await?;
     // The actions that added the voters also change the catalog when they finish.
@@ -72,7 +72,7 @@ async fn a_dry_run_answers_as_the_change_would_and_changes_nothing() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn any_node_tells_what_is_done_next_and_a_pause_outlives_the_controller() -> Result<()> {
+async fn every_node_reports_the_balance_plan_and_a_pause_survives_a_controller_crash() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     cluster.voters(3).await?;
     for number in 1..=3 {

@@ -21,7 +21,7 @@ fn load() -> Load {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_away_for_longer_than_the_log_is_kept_catches_up_by_snapshot() -> Result<()> {
+async fn a_follower_behind_the_purged_log_catches_up_by_snapshot() -> Result<()> {
     let settings = Settings::default().line("flush_interval = \"200ms\"").line("log_entries_kept = 100");
     let mut cluster = Cluster::start(settings).await?;
     let load = Load { value_bytes: 512, ..load() }.start(&cluster.client().await?);
@@ -78,7 +78,7 @@ async fn a_follower_away_for_longer_than_the_log_is_kept_catches_up_by_snapshot(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_comes_back_is_ready_only_once_it_has_what_it_missed() -> Result<()> {
+async fn a_restarted_node_is_ready_only_after_it_has_caught_up() -> Result<()> {
     let settings = Settings::default().shards(1).line("flush_interval = \"200ms\"").line("log_entries_kept = 10");
     // At this rate, the snapshot takes seconds.
     let mut cluster = Cluster::start(settings.line("snapshot_bytes_per_second = \"2MiB\"")).await?;
@@ -109,7 +109,7 @@ async fn a_node_that_comes_back_is_ready_only_once_it_has_what_it_missed() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_node_comes_back_as_a_new_one_and_replaces_what_it_lost() -> Result<()> {
+async fn a_wiped_node_rejoins_with_a_new_id_and_replaces_its_replicas() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let load = load().start(&cluster.client().await?);
     load.progress(choose(100, 300)).await?;
@@ -148,7 +148,7 @@ async fn a_wiped_node_comes_back_as_a_new_one_and_replaces_what_it_lost() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_is_purged_by_its_bytes_long_before_its_entries_and_a_follower_catches_up_by_snapshot() -> Result<()> {
+async fn a_log_is_purged_by_size_and_a_follower_catches_up_by_snapshot() -> Result<()> {
     let settings = Settings::default().shards(1).line("flush_interval = \"200ms\"").line("log_bytes_kept = \"256KiB\"");
     let mut cluster = Cluster::start(settings).await?;
     let shards = cluster.admin().await?.shards("default").await?;

@@ -129,7 +129,7 @@ fn listen_for_redis(cluster: &Cluster, node: usize) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_boots_with_a_wrong_clock_uses_the_clusters_time_and_leads_once_it_is_stepped() -> Result<()> {
+async fn a_node_with_a_wrong_clock_uses_cluster_time_and_leads_once_corrected() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut cluster = Cluster::start(Settings::default().expect("clock")).await?;
     cluster.voters(3).await?;
@@ -182,7 +182,7 @@ async fn timestamps_ahead(endpoints: &[String]) -> Result<Vec<Value>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_node_follows_its_stepped_clock_and_doctors_remedy_repairs_shards_that_are_ahead() -> Result<()> {
+async fn a_single_node_follows_a_clock_step_and_doctors_remedy_repairs_future_timestamps() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut cluster = Cluster::start(Settings::default().nodes(1)).await?;
     let redis = listen_for_redis(&cluster, 1)?;

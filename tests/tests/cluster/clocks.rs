@@ -39,7 +39,7 @@ async fn node_3_may_lead(cluster: &Cluster, may: bool) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_clock_is_far_off_refuses_to_lead_and_says_so() -> Result<()> {
+async fn a_node_with_a_large_clock_skew_refuses_to_lead_and_reports_why() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let settings = Settings::default().expect("clock");
     let mut cluster = Cluster::start(settings).await?;
@@ -96,7 +96,7 @@ async fn a_node_whose_clock_is_far_off_refuses_to_lead_and_says_so() -> Result<(
 
 /// Models a power cut, after which one machine boots with a wrong time and another is slow to boot.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_starts_with_its_clock_far_ahead_ends_no_key_early() -> Result<()> {
+async fn a_node_that_starts_with_its_clock_far_ahead_expires_no_key_early() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut cluster = Cluster::start(Settings::default().shards(1).expect("clock")).await?;
     // Node 1 misses the key, so that of nodes 1 and 3 only the one with the wrong clock could lead its shard.
@@ -128,7 +128,7 @@ const KEYS: usize = 12;
 const ROUNDS: usize = 40;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_effect_has_a_higher_version_than_its_cause_whichever_clocks_their_leaders_have() -> Result<()> {
+async fn versions_respect_causality_across_leaders_with_skewed_clocks() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut cluster = Cluster::start(Settings::default().expect("the only reachable node")).await?;
     for (node, milliseconds) in [(1, SKEW_MS), (3, -SKEW_MS)] {

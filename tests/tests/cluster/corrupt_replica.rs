@@ -50,7 +50,7 @@ fn replica_on(listing: &ShardListing, node: u64) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_bit_is_found_and_the_replica_is_replaced_by_one_that_is_right() -> Result<()> {
+async fn a_replica_with_a_flipped_bit_is_detected_and_replaced() -> Result<()> {
     // Periodic checks are off, so that the test observes each step.
     let settings =
         Settings::default().line("check_interval = \"0s\"").expect("quarantined").expect("quarantining replicas");

@@ -24,7 +24,7 @@ fn voters(listing: &ShardListing) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_silent_for_too_long_is_replaced_and_serves_again_when_it_comes_back() -> Result<()> {
+async fn an_unreachable_nodes_replicas_are_replaced_and_it_serves_again_after_returning() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().nodes(4).line("node_silence_max = \"2s\"")).await?;
     let endpoints = cluster.endpoints();
     let load = Load { writers: choose(1, 12), ..Load::default() }.start(&cluster.client().await?);

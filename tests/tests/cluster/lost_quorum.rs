@@ -161,7 +161,7 @@ async fn lose_and_regain_quorum(mut cluster: Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_lost_its_majority_is_shown_without_quorum_until_it_has_one_again() -> Result<()> {
+async fn a_leader_without_quorum_is_reported_until_the_quorum_returns() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     expect(&cluster.endpoints(), &["put", "before", "x"], 0).await?;
     cluster.voters(3).await?;
@@ -170,7 +170,7 @@ async fn a_leader_that_lost_its_majority_is_shown_without_quorum_until_it_has_on
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sleeping_leader_that_lost_its_majority_is_shown_too() -> Result<()> {
+async fn a_hibernating_leader_without_quorum_is_reported() -> Result<()> {
     let settings = Settings::default().line("hibernate_after = \"1s\"");
     let cluster = Cluster::start(settings).await?;
     wait::until("the data shards to hibernate", WAIT_TIMEOUT, || async {

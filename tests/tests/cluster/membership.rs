@@ -43,7 +43,7 @@ async fn with_an_empty_node() -> Result<Cluster> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fourth_node_takes_over_from_the_first_which_is_drained_and_removed() -> Result<()> {
+async fn a_new_node_replaces_a_drained_and_removed_node_under_load() -> Result<()> {
     let settings = Settings::default().expect("this node is no longer a member");
     let mut cluster = Cluster::start(settings).await?;
     let load = Load::default().start(&cluster.client().await?);
@@ -134,7 +134,7 @@ async fn replicas_and_leaders_move_under_load() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_would_lose_quorum_is_refused_with_the_reason_and_the_name_that_forces_it() -> Result<()> {
+async fn a_change_that_endangers_quorum_is_refused_with_its_reason_and_force_flag() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let mut admin = cluster.admin().await?;
     let shard = first_shard(&mut admin).await?;
@@ -177,7 +177,7 @@ async fn a_change_planned_from_an_old_epoch_is_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_action_goes_on_after_the_leader_of_the_catalog_dies() -> Result<()> {
+async fn an_action_resumes_after_the_catalog_leader_crashes() -> Result<()> {
     let mut cluster = with_an_empty_node().await?;
     let load = Load::default().start(&cluster.client().await?);
     load.progress(200).await?;

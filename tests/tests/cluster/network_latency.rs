@@ -94,7 +94,7 @@ async fn lead(cluster: &Cluster, node: usize) -> Result<()> {
 
 #[ignore = "long tier: bounds the time of requests over slow links"]
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_on_two_continents_serve_whoever_leads_and_elect_when_a_leader_dies() -> Result<()> {
+async fn nodes_on_two_continents_serve_under_any_leader_and_survive_a_failover() -> Result<()> {
     let settings =
         Settings::default().shards(1).breakable().production_timeouts().expect("the round-trip time to a peer");
     let mut cluster = Cluster::start(settings).await?;
@@ -121,7 +121,7 @@ async fn nodes_on_two_continents_serve_whoever_leads_and_elect_when_a_leader_die
 
 #[ignore = "long tier: depends on round trips that are measured in real time"]
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_too_far_apart_say_so_with_the_settings_that_suit_them() -> Result<()> {
+async fn excessive_latency_is_reported_with_the_settings_that_tolerate_it() -> Result<()> {
     let settings = Settings::default().shards(1).breakable().production_timeouts();
     let cluster = Cluster::start(settings).await?;
     let rules = cluster.network().context("the network has no proxies")?.rules().clone();

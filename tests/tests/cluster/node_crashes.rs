@@ -29,7 +29,7 @@ async fn busiest_leader(cluster: &Cluster) -> Result<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_leader_costs_no_write_and_nobody_more_than_two_seconds() -> Result<()> {
+async fn a_leader_crash_loses_no_write_and_delays_requests_at_most_two_seconds() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let load = load().start(&cluster.client().await?);
     load.progress(choose(100, 500)).await?;
@@ -59,7 +59,7 @@ async fn every_node_in_turn_may_be_killed_under_load() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_nodes_killed_at_once_come_back_with_everything_acknowledged() -> Result<()> {
+async fn no_acknowledged_write_is_lost_when_all_nodes_are_killed_at_once() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let load = load().start(&cluster.client().await?);
     for _ in 0..2 {
@@ -73,7 +73,7 @@ async fn all_nodes_killed_at_once_come_back_with_everything_acknowledged() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_leader_is_replaced_and_finds_its_place_again() -> Result<()> {
+async fn a_paused_leader_is_replaced_and_rejoins_when_it_resumes() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let load = load().start(&cluster.client().await?);
     load.progress(choose(100, 300)).await?;
@@ -96,7 +96,7 @@ async fn rounds_by_consensus(cluster: &Cluster, number: usize) -> Result<f64> {
 /// Pauses each follower in turn, so one of them is the follower that the leader contacts first. A paused node keeps its
 /// connections, and causes no election.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_that_stands_still_leaves_reads_to_the_votes_of_the_others() -> Result<()> {
+async fn reads_are_confirmed_by_votes_while_one_follower_is_paused() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(1).rare_elections()).await?;
     let client = cluster.client().await?;
     client.put("a", "1").await?;
@@ -119,7 +119,7 @@ async fn a_follower_that_stands_still_leaves_reads_to_the_votes_of_the_others() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_two_of_three_nodes_gone_writes_wait_and_succeed_once_one_is_back() -> Result<()> {
+async fn writes_fail_without_a_quorum_and_succeed_once_it_returns() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let client = cluster.client().await?;
     client.put("before", "x").await?;

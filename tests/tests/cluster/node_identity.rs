@@ -158,7 +158,7 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_put_back_to_an_older_copy_takes_part_in_nothing_until_its_folder_is_emptied() -> Result<()> {
+async fn a_node_rolled_back_to_an_older_copy_is_rejected_until_it_is_wiped() -> Result<()> {
     let mut cluster = Cluster::start().await?;
     // Copies all files of the running process at one point in time, as a snapshot of a virtual machine does.
     let copy = cluster.directory.path().join("copy");
@@ -202,7 +202,7 @@ async fn a_node_that_is_put_back_to_an_older_copy_takes_part_in_nothing_until_it
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_several_processes_on_copies_of_one_folder_the_first_is_the_node() -> Result<()> {
+async fn only_the_first_process_on_copies_of_a_data_directory_is_accepted() -> Result<()> {
     let mut cluster = Cluster::start().await?;
     cluster.node(3).stop().await?;
     let copy = cluster.clone_node(3)?;
@@ -253,7 +253,7 @@ async fn a_cluster_whose_nodes_all_have_new_addresses_serves_again() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_that_swap_their_addresses_stay_who_they_are() -> Result<()> {
+async fn nodes_that_swap_addresses_keep_their_identities() -> Result<()> {
     let mut cluster = Cluster::start().await?;
     let [second, third] = [cluster.node(2).place(), cluster.node(3).place()];
     cluster.node(3).stop().await?;

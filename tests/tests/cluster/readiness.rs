@@ -30,7 +30,7 @@ async fn assert_three_catalog_voters(node: &NodeProcess) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_node_of_a_seed_list_is_ready_or_healthy_before_the_first_node_may_fail() -> Result<()> {
+async fn a_new_cluster_is_not_ready_until_it_tolerates_losing_its_first_node() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let nodes = (1..=3).map(|number| NodeProcess::new(number, directory.path(), &[]));
     let mut nodes = nodes.collect::<Result<Vec<_>>>()?;

@@ -94,7 +94,7 @@ fn content(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_whose_majority_is_gone_for_good_goes_on_from_the_node_that_is_left() -> Result<()> {
+async fn a_shard_that_permanently_lost_its_quorum_is_recovered_from_the_survivor() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let endpoints = cluster.endpoints();
     expect(&endpoints, &["keyspace", "create", "redis0", "--shards", "1"], 0).await?;
@@ -166,7 +166,7 @@ async fn a_shard_whose_majority_is_gone_for_good_goes_on_from_the_node_that_is_l
 
 /// The two lost nodes are a majority of the old Raft group. They could otherwise serve without the newer writes.
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_that_were_given_up_take_part_in_nothing_with_their_old_data() -> Result<()> {
+async fn nodes_excluded_by_a_recovery_are_rejected_when_they_return_with_old_data() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let all = shards(&cluster).await?;
     write_and_settle(&cluster).await?;
@@ -201,7 +201,7 @@ async fn nodes_that_were_given_up_take_part_in_nothing_with_their_old_data() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recovery_that_is_refused_says_what_to_do_and_changes_nothing() -> Result<()> {
+async fn a_refused_recovery_names_the_remedy_and_changes_nothing() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let endpoints = cluster.endpoints();
     write_and_settle(&cluster).await?;

@@ -15,7 +15,7 @@ use kv_tests::{http, wait};
 use kv_tier::{HANG_TIMEOUT, choose, is_long};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_cluster_starts_again_from_disk_with_everything() -> Result<()> {
+async fn a_stopped_cluster_restarts_from_disk_with_all_its_data() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let load = Load::default().start(&cluster.client().await?);
     load.progress(choose(300, 1_000)).await?;
@@ -79,7 +79,7 @@ async fn two_stop_signals_that_arrive_together_stop_a_node_cleanly() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopping_node_hands_its_leadership_over_first() -> Result<()> {
+async fn a_stopping_node_transfers_its_leadership_first() -> Result<()> {
     // An election would take at least this long, so a shorter wait proves that there was none.
     let without_election = Duration::from_secs(5);
     let mut cluster = Cluster::start(Settings::default().rare_elections()).await?;
@@ -105,7 +105,7 @@ async fn a_stopping_node_hands_its_leadership_over_first() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: must observe the node during a leader transfer of two seconds"]
-async fn a_stopping_node_takes_no_connection_while_it_still_looks_for_heirs() -> Result<()> {
+async fn a_stopping_node_refuses_connections_while_it_transfers_leadership() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     // The followers do not respond, so the leader transfer lasts until its timeout.
     cluster.node(2).pause()?;

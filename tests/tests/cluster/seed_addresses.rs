@@ -68,7 +68,7 @@ async fn put_with_retries(client: &Client, key: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_of_one_list_make_one_cluster_in_whatever_order_they_start() -> Result<()> {
+async fn nodes_with_one_seed_list_form_one_cluster_in_any_start_order() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut nodes = nodes_with_seed_list(directory.path())?;
     let [first, second, third] = nodes.as_mut_slice() else { anyhow::bail!("three nodes") };
@@ -92,7 +92,7 @@ async fn nodes_of_one_list_make_one_cluster_in_whatever_order_they_start() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_first_node_comes_back_to_the_cluster_and_never_begins_a_second_one() -> Result<()> {
+async fn a_wiped_first_node_rejoins_and_never_bootstraps_a_second_cluster() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut nodes = nodes_with_seed_list(directory.path())?;
     for node in &mut nodes {

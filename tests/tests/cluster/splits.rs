@@ -39,7 +39,7 @@ async fn ordered(admin: &mut Admin) -> Result<()> {
 
 /// The gate splits only up to four shards.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_shard_becomes_sixteen_and_one_again_under_load_and_nobody_notices() -> Result<()> {
+async fn splitting_into_sixteen_shards_and_merging_back_under_load_fails_no_request() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(1)).await?;
     let (client, mut admin) = (cluster.client().await?, cluster.admin().await?);
     ordered(&mut admin).await?;
@@ -78,7 +78,7 @@ async fn one_shard_becomes_sixteen_and_one_again_under_load_and_nobody_notices()
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: needs more than ten thousand requests"]
-async fn keys_that_are_written_together_are_read_together_by_snapshots_after_a_cut_between_them() -> Result<()> {
+async fn snapshots_read_a_batch_atomically_after_a_split_between_its_keys() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let (client, mut admin) = (cluster.client().await?, cluster.admin().await?);
     workload::prepare(admin.clone()).await?;
@@ -108,7 +108,7 @@ async fn keys_that_are_written_together_are_read_together_by_snapshots_after_a_c
 
 /// No flush has happened, so the new shard's writes exist only in its log.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_new_shard_acknowledged_is_there_after_all_nodes_died_at_once() -> Result<()> {
+async fn writes_acknowledged_by_a_new_shard_survive_a_crash_of_all_nodes() -> Result<()> {
     let settings = Settings::default().shards(1).line("flush_interval = \"1h\"");
     let mut cluster = Cluster::start(settings).await?;
     let mut admin = cluster.admin().await?;
@@ -138,7 +138,7 @@ async fn what_a_new_shard_acknowledged_is_there_after_all_nodes_died_at_once() -
 
 /// Scans cross shard boundaries while they move, and transactions span shards that are being split and merged.
 #[tokio::test(flavor = "multi_thread")]
-async fn scans_and_transactions_over_moving_borders_are_whole() -> Result<()> {
+async fn scans_and_transactions_stay_correct_during_splits_and_merges() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(1)).await?;
     let (client, mut admin) = (cluster.client().await?, cluster.admin().await?);
     ordered(&mut admin).await?;
@@ -274,7 +274,7 @@ async fn a_snapshot_stays_readable_through_a_later_split_and_merge() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_cut_is_refused_with_the_reason() -> Result<()> {
+async fn an_invalid_split_is_refused_with_the_reason() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
     let mut admin = cluster.admin().await?;
     ordered(&mut admin).await?;

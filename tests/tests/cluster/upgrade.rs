@@ -219,7 +219,7 @@ async fn nodes_of_release_07e7b54f_are_replaced_one_by_one_under_load() -> Resul
 
 /// The next build supports one more level, which no feature uses. Only that level may prevent a rollback.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_can_go_back_to_the_build_before_until_the_upgrade_is_finished() -> Result<()> {
+async fn a_node_can_be_rolled_back_until_the_upgrade_is_finished() -> Result<()> {
     let next = NEWEST + 1;
     let refused = format!("was used at feature level {next}, but this build supports levels up to {NEWEST}");
     let mut cluster = Cluster::start(with_short_logs().expect(refused.clone())).await?;

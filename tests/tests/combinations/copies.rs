@@ -8,7 +8,7 @@ use kv_tests::cluster::settings::Settings;
 use super::site::{HOUR, Site, content, expect_events, keys, report};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restores_and_imports_bring_back_no_lease_and_disturb_no_holder() -> Result<()> {
+async fn restores_and_imports_neither_recreate_leases_nor_release_locks() -> Result<()> {
     let site = Site::start(Settings::default().nodes(1).shards(1)).await?;
     report([
         backups_leave_out_attached_keys(&site).await.context("backups and leases"),

@@ -58,7 +58,7 @@ fn every_pair_of_features_names_tests_that_exist_and_one_that_the_gate_runs() ->
 }
 
 #[test]
-fn a_pair_without_a_cell_a_row_or_a_test_is_found() {
+fn a_missing_cell_row_or_test_is_reported() {
     let mut tests = Tests::default();
     tests.add("#[test]\nfn both() {}");
     let page = "| | B |\n| A | [1](#a) |\n\n## A\n\n| 1 | B | It works. | `both` |\n";

@@ -60,7 +60,7 @@ impl Pair {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_encrypted_standby_follows_with_limited_roles_through_splits_merges_and_a_full_quota() -> Result<()> {
+async fn an_encrypted_standby_replicates_with_limited_roles_through_resharding_and_a_full_quota() -> Result<()> {
     let pair = Pair::start().await?;
     let Pair { source, target, primary, standby } = &pair;
     let reader = source.user("reader", "orders", &["observe", "read:orders"]).await?;

@@ -20,7 +20,7 @@ use super::site::{
 
 /// Each shard has one replica, so requests, watches and merged keys cross nodes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_limited_role_keeps_its_encrypted_ttls_leases_and_lists_through_splits_and_merges() -> Result<()> {
+async fn splits_and_merges_preserve_encrypted_ttls_leases_and_lists_of_a_limited_role() -> Result<()> {
     let site = Site::start(Settings::default().closed().shards(1)).await?;
     site.run("tenant create acme --sealed").await?;
     site.keyspace("redis1", "--tenant acme --shards 2 --replicas 1").await?;

@@ -115,7 +115,7 @@ async fn await_all_processed(keys: &Keyspace, last: &Numbers) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_change_is_taken_in_once_and_in_order_while_members_nodes_and_shards_come_and_go() -> Result<()> {
+async fn each_change_is_processed_once_in_order_despite_member_node_and_shard_changes() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
     let (client, ended) = (cluster.client().await?, Arc::new(AtomicBool::new(false)));
     let (keys, mut workers) = (client.keyspace("default"), JoinSet::new());
@@ -177,7 +177,7 @@ async fn each_change_is_taken_in_once_and_in_order_while_members_nodes_and_shard
 
 /// The old member's runtime is paused, so it neither renews its lease nor learns that its part was reassigned.
 #[test]
-fn whoever_is_paused_beyond_its_lease_acknowledges_nothing_that_others_were_given() -> Result<()> {
+fn a_member_paused_beyond_its_lease_cannot_acknowledge_a_reassigned_delivery() -> Result<()> {
     let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let (others, paused) = (runtime()?, tokio::runtime::Builder::new_current_thread().enable_all().build()?);
     let cluster = others.block_on(Cluster::of_three())?;
@@ -233,7 +233,7 @@ async fn add_up(client: &Client, delivery: Delivery) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_a_range_keyspace_parts_share_the_keys_and_transactions_acknowledge_what_they_went_by() -> Result<()> {
+async fn parts_divide_a_range_keyspace_and_transactions_acknowledge_their_deliveries() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let request =
         CreateKeyspaceRequest { name: "ordered".into(), kind: KeyspaceKind::Range.into(), ..Default::default() };
@@ -302,7 +302,7 @@ async fn end_claims(client: &Client, consumer: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_is_run_for_each_change_until_it_succeeds_whoever_is_killed() -> Result<()> {
+async fn consumer_read_runs_its_command_for_each_change_until_it_succeeds_despite_crashes() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let (client, endpoints, directory) = (cluster.client().await?, cluster.endpoints(), tempfile::tempdir()?);
     let log = directory.path().join("log");

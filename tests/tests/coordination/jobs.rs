@@ -182,7 +182,7 @@ async fn a_signal_ends_every_process_of_a_job_before_its_lock_is_released() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn processes_that_a_command_leaves_behind_end_unless_it_succeeded_and_they_are_daemons() -> Result<()> {
+async fn a_jobs_leftover_processes_end_unless_they_are_daemons_of_a_successful_job() -> Result<()> {
     let fixture = Fixture::start().await?;
     let mut failed = fixture.run("lock failed --lease 1h", &format!("{TREE}; touch ready; exit 7"))?;
     let script = "sleep 150 & echo $! >pids; setsid sh -c 'echo $$ >daemon; exec sleep 150' & \

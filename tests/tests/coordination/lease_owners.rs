@@ -158,7 +158,7 @@ async fn locks_and_consumers_are_named_under_the_prefix(web: &Keyspace, billing:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_on_a_prefix_has_leases_locks_and_consumers_that_no_other_role_can_touch() -> Result<()> {
+async fn a_prefix_role_has_leases_locks_and_consumers_that_other_roles_cannot_access() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed()).await?;
     let client = cluster.client().await?;
     let admin = client.admin().latest();
@@ -184,7 +184,7 @@ async fn a_role_on_a_prefix_has_leases_locks_and_consumers_that_no_other_role_ca
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_grant_on_all_lease_keys_ends_no_lease_with_keys_that_its_user_may_not_write() -> Result<()> {
+async fn a_grant_on_lease_keys_cannot_revoke_a_lease_with_unwritable_keys() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
     let request = CreateKeyspaceRequest { name: KEYSPACE.into(), shards: 2, replicas: 1, ..Default::default() };
     cluster.admin().await?.create_keyspace(request).await?;

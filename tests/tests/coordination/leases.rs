@@ -129,7 +129,7 @@ async fn keys_of_several_shards_live_as_long_as_their_lease() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_outage_takes_no_more_than_seconds_from_a_lease() -> Result<()> {
+async fn an_outage_shortens_a_lease_by_only_a_few_seconds() -> Result<()> {
     const LONG: Duration = Duration::from_secs(16);
     const HOUR: Duration = Duration::from_secs(3600);
     let mut cluster = Cluster::of_three().await?;

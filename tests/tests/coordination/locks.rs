@@ -38,7 +38,7 @@ async fn count(client: &Client, lock: &Lock) -> Result<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_is_held_by_one_at_a_time_also_while_its_leader_is_killed() -> Result<()> {
+async fn a_lock_has_one_holder_at_a_time_across_a_leader_crash() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
     let client = cluster.client().await?;
     let mut workers = JoinSet::new();
@@ -74,7 +74,7 @@ async fn a_lock_is_held_by_one_at_a_time_also_while_its_leader_is_killed() -> Re
 
 /// The holder's runtime is paused, so it neither renews its claim nor learns that it has lost the lock.
 #[test]
-fn whoever_is_paused_beyond_its_lease_writes_nothing_that_the_lock_guards() -> Result<()> {
+fn a_holder_paused_beyond_its_lease_cannot_make_guarded_writes() -> Result<()> {
     let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let (others, paused) = (runtime()?, tokio::runtime::Builder::new_current_thread().enable_all().build()?);
     let cluster = others.block_on(Cluster::of_three())?;
@@ -113,7 +113,7 @@ fn whoever_is_paused_beyond_its_lease_writes_nothing_that_the_lock_guards() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn some_share_a_lock_and_an_exclusive_one_waits_for_all() -> Result<()> {
+async fn shared_locks_exclude_exclusive_holders_and_semaphores_limit_their_holders() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let client = cluster.client().await?;
     let soon = Duration::from_millis(300);

@@ -48,7 +48,7 @@ async fn write_and_extend_ttls(client: &Client) -> Result<Duration> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_expired_is_there_for_no_request_and_does_not_come_back() -> Result<()> {
+async fn an_expired_key_is_invisible_to_all_requests_and_never_reappears() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let client = cluster.client().await?;
     client.put("hour", "v").ttl(Duration::from_secs(3600)).await?;
@@ -93,7 +93,7 @@ async fn a_key_that_expired_is_there_for_no_request_and_does_not_come_back() -> 
 
 /// The remaining node receives no timestamps from a leader, so it must use its own clock.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_alone_shows_no_key_that_has_expired_either() -> Result<()> {
+async fn an_isolated_node_serves_no_expired_key() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let client = cluster.client().await?;
     client.put("kept", "v").await?;

@@ -59,7 +59,7 @@ async fn await_full_rooms(full: &AtomicU64) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_joins_a_range_unseen_that_others_went_by() -> Result<()> {
+async fn concurrent_inserts_into_a_scanned_range_cause_no_phantoms() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default()).await?;
     let room = ordered(&cluster).await?;
     let (ended, numbers, full) = <(Arc<AtomicBool>, Arc<AtomicU64>, Arc<AtomicU64>)>::default();
@@ -99,7 +99,7 @@ async fn nobody_joins_a_range_unseen_that_others_went_by() -> Result<()> {
 
 /// A writer atomically deletes one key and writes the other, so exactly one of them exists at any timestamp.
 #[tokio::test(flavor = "multi_thread")]
-async fn two_keys_that_take_turns_are_never_both_gone() -> Result<()> {
+async fn a_transaction_sees_exactly_one_of_two_alternating_keys() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(4)).await?;
     let client = cluster.client().await?;
     client.put("turn/0", "").await?;
@@ -152,7 +152,7 @@ async fn each_job_of_a_queue_is_taken_once() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scan_shows_what_the_transaction_did_before() -> Result<()> {
+async fn a_scan_in_a_transaction_sees_its_earlier_writes() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(4)).await?;
     let ordered = ordered(&cluster).await?;
     ["a", "h", "r", "z"].iter().fold(ordered.batch(), |batch, key| batch.put(*key, "old")).await?;

@@ -269,7 +269,7 @@ async fn missing_pages_are_reported(db: &Database) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replicated_redis_database_takes_no_local_writes_and_a_mirror_holds_only_its_strings() -> Result<()> {
+async fn a_replicated_redis_database_refuses_local_writes_and_a_mirror_holds_only_strings() -> Result<()> {
     let source = Cluster::start(Settings::default().nodes(1)).await?;
     let target = Cluster::start(Settings::default().nodes(1)).await?;
     let (primary, standby) = (Database::open(&source, 0).await?, Database::open(&target, 0).await?);

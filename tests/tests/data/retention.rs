@@ -75,7 +75,7 @@ async fn a_snapshot_is_read_from_any_replica_that_has_it() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_goes_on_after_all_nodes_were_away_and_tells_what_was_there_before() -> Result<()> {
+async fn a_watch_resumes_with_previous_values_after_all_nodes_restart() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
     let client = cluster.client().await?;
     client.put("a", "1").await?;

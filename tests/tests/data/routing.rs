@@ -26,7 +26,7 @@ use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose, limit};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_written_is_read_back_in_every_way() -> Result<()> {
+async fn gets_conditions_and_scans_see_earlier_writes() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let client = cluster.client().await?;
 
@@ -76,7 +76,7 @@ async fn a_range_keyspace_scans_in_key_order_across_its_shards() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn load_on_a_quiet_cluster_fails_nowhere() -> Result<()> {
+async fn no_request_fails_under_load_without_faults() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let load = Load::default().start(&cluster.client().await?);
     load.progress(choose(500, 2_000)).await?;
@@ -101,7 +101,7 @@ fn header_with(wrong_node: WrongNode) -> Option<RequestHeader> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_forwards_to_the_one_that_serves() -> Result<()> {
+async fn every_node_forwards_requests_to_the_leader() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     for (n, node) in cluster.nodes().enumerate() {
         let mut kv = raw::kv(&node.address()).await?;
@@ -118,7 +118,7 @@ async fn every_node_forwards_to_the_one_that_serves() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_does_not_lead_redirects_to_the_leader_when_asked_to() -> Result<()> {
+async fn a_follower_redirects_to_the_leader_when_the_request_asks_for_it() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let key = Bytes::from_static(b"redirected");
     let route = route_of(&cluster, &key).await?;

@@ -34,7 +34,7 @@ async fn transactions_over_shards_are_strictly_serializable_while_leaders_die() 
 
 /// The keyspace has no retention. Meanwhile, bank transfers run and a writer updates [`STEPS`] in order.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_shows_all_shards_at_one_moment() -> Result<()> {
+async fn a_snapshot_shows_all_shards_at_one_timestamp() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().shards(4)).await?;
     let (client, recorder) = (cluster.client().await?, Arc::new(Recorder::new(0)));
     let ended = Arc::new(AtomicBool::new(false));
@@ -83,7 +83,7 @@ async fn a_snapshot_shows_all_shards_at_one_moment() -> Result<()> {
 
 /// The client receives the acknowledgement before the shards have applied their parts of the transaction.
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_was_told_of_a_transaction_finds_all_of_it() -> Result<()> {
+async fn an_acknowledged_transaction_is_fully_visible_to_later_reads() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(4)).await?;
     let client = cluster.client().await?;
     let keys = || (0..6).map(|number| format!("told/{number}"));
@@ -110,7 +110,7 @@ async fn whoever_was_told_of_a_transaction_finds_all_of_it() -> Result<()> {
 
 /// Runs once within a shard and once across shards.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_thing_is_done_if_all_conditions_hold_and_the_other_if_not() -> Result<()> {
+async fn a_conditional_batch_applies_its_otherwise_branch_only_if_a_condition_fails() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(4)).await?;
     let client = cluster.client().await?;
     for name in ["{one}", "each/"] {

@@ -78,7 +78,7 @@ async fn follow(changes: &mut WatchStream, mut seen: Numbers, last: &Numbers) ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_change_is_told_once_and_in_order_through_splits_merges_and_lost_nodes() -> Result<()> {
+async fn each_change_is_delivered_once_in_order_through_splits_merges_and_crashes() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
     let (client, ended) = (cluster.client().await?, Arc::new(AtomicBool::new(false)));
     let changes = client.watch().prefix("count/").await?;
@@ -137,7 +137,7 @@ async fn each_change_is_told_once_and_in_order_through_splits_merges_and_lost_no
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_goes_on_where_another_one_had_come_to_or_says_that_it_cannot() -> Result<()> {
+async fn a_watch_resumes_from_a_position_or_reports_that_it_was_collected() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let client = cluster.client().await?;
     let mut changes = client.watch().key("a").await?;
@@ -208,7 +208,7 @@ async fn all_watches_of_a_stalled_stream_catch_up_in_order() -> Result<()> {
 
 /// Otherwise the nodes would keep watching keys for events that no client reads.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_watched_for_a_client_that_went_is_followed_no_more() -> Result<()> {
+async fn watches_that_a_client_drops_end_on_the_nodes() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let client = cluster.client().await?;
     let watches = "kv_watches";
@@ -228,7 +228,7 @@ async fn what_is_watched_for_a_client_that_went_is_followed_no_more() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_kept_in_memory_becomes_what_the_cluster_has() -> Result<()> {
+async fn a_client_cache_converges_on_the_clusters_state_across_restarts() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let client = cluster.client().await?;
     client.put("set/a", "1").await?;

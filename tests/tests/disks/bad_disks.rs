@@ -201,13 +201,13 @@ impl Nodes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_disk_fails_ends_by_itself_and_nothing_wrong_is_read_and_nothing_lost() -> Result<()> {
+async fn a_disk_fault_causes_no_wrong_read_and_no_lost_write() -> Result<()> {
     inject_faults(rounds(), false).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: repeats the same faults with encryption"]
-async fn an_encrypted_node_whose_disk_fails_during_key_rotations_reads_nothing_wrong_and_loses_nothing() -> Result<()> {
+async fn disk_faults_during_key_rotations_cause_no_wrong_read_and_no_lost_write() -> Result<()> {
     inject_faults(rounds().div_ceil(2), true).await
 }
 
@@ -331,7 +331,7 @@ fn put(number: u32) -> PutRequest {
 /// A single node acknowledges each write after its own sync, so a write that is acknowledged after a fault was not
 /// synced properly.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lone_node_acknowledges_nothing_after_the_first_fault_of_its_log() -> Result<()> {
+async fn a_single_node_acknowledges_no_write_after_a_log_fault() -> Result<()> {
     for (fault, exits) in [(Fault::SyncFails, true), (Fault::WriteFails, true), (Fault::DiskFull, false)] {
         let directory = tempfile::tempdir()?;
         let disk = BadDisk::new(&directory.path().join("disk"))?;

@@ -56,7 +56,7 @@ fn file_name(file: &Path) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_that_is_taken_is_named_and_nothing_is_touched() -> Result<()> {
+async fn a_port_in_use_is_named_in_the_startup_error() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut node = NodeProcess::new(1, directory.path(), &single_node_config())?;
     for address in [node.address(), node.http_address()] {
@@ -72,7 +72,7 @@ async fn a_port_that_is_taken_is_named_and_nothing_is_touched() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_folder_in_use_by_another_process_is_refused() -> Result<()> {
+async fn a_data_directory_in_use_by_another_process_is_refused() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut owner = start_single_node(1, directory.path()).await?;
     let mut intruder = NodeProcess::new(2, directory.path(), &single_node_config())?;
@@ -111,7 +111,7 @@ async fn the_files_of_another_node_are_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_configuration_at_fault_names_all_faults_at_once_and_exits_with_2() -> Result<()> {
+async fn an_invalid_configuration_reports_all_errors_and_exits_with_2() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let lines = ["bootstrap_nodes = 65", "no_such_key = 1", "heartbeat_interval = \"10s\""];
     let mut node = NodeProcess::new(1, directory.path(), &lines.map(str::to_owned))?;
@@ -125,7 +125,7 @@ async fn a_configuration_at_fault_names_all_faults_at_once_and_exits_with_2() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_folder_needs_to_know_whether_to_bootstrap_or_to_join() -> Result<()> {
+async fn an_empty_data_directory_requires_bootstrap_or_join() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut node = NodeProcess::new(1, directory.path(), &[])?;
     let (status, output) = node.start_refused().await?;
@@ -143,7 +143,7 @@ struct Damage {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_files_are_named_and_nothing_starts_on_them() -> Result<()> {
+async fn a_node_refuses_to_start_on_damaged_files_and_names_them() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut node = start_single_node(1, directory.path()).await?;
     let pristine = directory.path().join("pristine");

@@ -107,7 +107,7 @@ fn lags(replica: &ReplicaStatus, others: &[ReplicaStatus]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_a_full_disk_leads_nothing_and_follows_again_once_there_is_room() -> Result<()> {
+async fn a_node_with_a_full_disk_gives_up_leadership_and_catches_up_later() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let Some(nodes) = Nodes::start(directory.path()).await? else { return Ok(()) };
     let [disk, ..] = nodes.disks.as_slice() else { anyhow::bail!("three disks") };
@@ -140,7 +140,7 @@ async fn a_node_with_a_full_disk_leads_nothing_and_follows_again_once_there_is_r
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn when_all_disks_are_full_writes_are_refused_and_reads_go_on_until_there_is_room() -> Result<()> {
+async fn full_disks_refuse_writes_and_serve_reads_until_space_is_freed() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let Some(nodes) = Nodes::start(directory.path()).await? else { return Ok(()) };
     nodes.disks.iter().try_for_each(|disk| disk.leave(75))?;
@@ -216,7 +216,7 @@ async fn fill_until_unready(node: &NodeProcess) -> Result<()> {
 /// The next periodic disk check would come after the test has ended.
 #[ignore = "long tier: writes hundreds of megabytes, and the node must notice in time"]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_fills_within_a_second_is_noticed_while_there_is_room() -> Result<()> {
+async fn a_disk_that_fills_within_a_second_is_detected_before_it_is_full() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let lines = ["disk_check_interval = \"5m\"", "request_bytes_max = \"64MiB\""];
     let Some((mut node, _disk)) = single_node(directory.path(), 700, &lines).await? else { return Ok(()) };
@@ -244,7 +244,7 @@ async fn a_disk_that_fills_within_a_second_is_noticed_while_there_is_room() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_meets_the_end_of_its_disk_waits_for_room_and_comes_back_by_itself() -> Result<()> {
+async fn a_node_that_runs_out_of_space_recovers_when_space_is_freed() -> Result<()> {
     let directory = tempfile::tempdir()?;
     // With no reserve, the disk check never refuses a write before ENOSPC.
     let lines = ["disk_free_min = \"0B\"", "flush_interval = \"200ms\""];

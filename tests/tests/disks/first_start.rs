@@ -32,7 +32,7 @@ async fn await_write(node: &NodeProcess) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_first_start_that_is_killed_anywhere_is_begun_again_by_the_next() -> Result<()> {
+async fn a_node_recovers_from_a_kill_at_any_step_of_its_first_start() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let disk = BadDisk::new(&directory.path().join("disk"))?;
     let share = u32::try_from(setting("FIRST_START_SHARE", GATE_SHARE, 1))?.max(1);

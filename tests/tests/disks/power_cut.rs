@@ -80,7 +80,7 @@ async fn cut_repeatedly(is_encrypted: bool) -> Result<()> {
 /// A negative control: if fsync does nothing, the same power cut must lose data visibly.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: a negative control under full load"]
-async fn a_power_cut_of_disks_that_lie_about_fsync_is_seen_to_lose_writes() -> Result<()> {
+async fn a_power_cut_loses_writes_if_the_disks_ignore_fsync() -> Result<()> {
     let mut cluster = Cluster::start(settings()).await?;
     if !cluster.has_mains() {
         // The harness has reported the skip.

@@ -120,7 +120,7 @@ async fn merge_all(cluster: &Cluster) -> Result<()> {
 
 #[ignore = "long tier: splits and merges dozens of shards, which takes minutes"]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_keyspace_and_its_cluster_grow_and_shrink_and_nobody_notices() -> Result<()> {
+async fn a_keyspace_and_its_cluster_grow_and_shrink_without_a_failed_request() -> Result<()> {
     let settings = Settings::default().shards(1).line("merge_after = \"5s\"").line("flush_interval = \"1s\"");
     let mut cluster = Cluster::start(settings.expect("this node is no longer a member")).await?;
     let (client, goal, mut campaign) = (cluster.client().await?, goal(), Campaign::new("growth"));

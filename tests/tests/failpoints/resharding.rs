@@ -45,7 +45,7 @@ async fn await_no_running_actions(cluster: &Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_split_or_merge_whose_leader_dies_ends_and_keeps_every_key() -> Result<()> {
+async fn a_split_or_merge_survives_a_leader_crash_and_keeps_every_key() -> Result<()> {
     let settings = Settings::default().shards(1).expect_crashes();
     let (mut cluster, mut campaign) = (Cluster::start(settings).await?, Campaign::new("failpoints"));
     let client = cluster.client().await?;

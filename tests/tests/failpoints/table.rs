@@ -75,7 +75,7 @@ pub(crate) fn chosen(of: &[Trigger], in_gate: usize) -> Result<Vec<(String, Trig
 }
 
 #[test]
-fn every_failpoint_of_the_code_stands_in_the_table_once_and_no_other() -> Result<()> {
+fn the_table_lists_exactly_the_failpoints_in_the_code() -> Result<()> {
     let mut named = BTreeSet::new();
     for krate in ["kv-raft", "kv-node"] {
         for file in files_below(&workspace().join(krate).join("src"))? {

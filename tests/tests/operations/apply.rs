@@ -95,7 +95,7 @@ async fn every_kind_is_created_updated_and_pruned_idempotently() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_objections_of_the_cluster_are_reported_before_any_change() -> Result<()> {
+async fn all_validation_errors_are_reported_before_any_change() -> Result<()> {
     let site = Site::start().await?;
     let file = "
         tenants: {valid: {}}
@@ -137,7 +137,7 @@ async fn callers_cannot_lock_themselves_out_but_can_change_their_password() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_script_is_told_what_a_change_discards_and_is_not_stopped() -> Result<()> {
+async fn without_a_terminal_a_change_that_discards_data_warns_and_proceeds() -> Result<()> {
     let site = Site::start().await?;
     let file = |retention: &str, keep: &str| {
         format!(

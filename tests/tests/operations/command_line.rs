@@ -39,7 +39,7 @@ async fn data_is_written_and_read_from_any_endpoint() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exit_codes_tell_what_went_wrong() -> Result<()> {
+async fn exit_codes_distinguish_the_kinds_of_failure() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let endpoints = cluster.endpoints();
     expect(&endpoints, &["put", "only-a-key"], 2).await?;
@@ -55,7 +55,7 @@ async fn exit_codes_tell_what_went_wrong() -> Result<()> {
 
 /// The gate does not run `scripts/dist`, so this test checks that kvctl accepts the script's profiling loads.
 #[tokio::test(flavor = "multi_thread")]
-async fn kvctl_knows_the_loads_that_production_builds_are_guided_by() -> Result<()> {
+async fn kvctl_accepts_the_profiling_loads_of_the_release_build() -> Result<()> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/dist");
     let script = fs::read_to_string(script)?;
     let (_, loads) = script.split_once("LOADS=(\n").context("the script has no LOADS")?;
@@ -70,7 +70,7 @@ async fn kvctl_knows_the_loads_that_production_builds_are_guided_by() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_and_shards_are_listed_for_people_and_for_programs() -> Result<()> {
+async fn nodes_shards_and_keyspaces_are_listed_as_tables_and_as_json() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let endpoints = cluster.endpoints();
     for arguments in [["node", "list"], ["shard", "list"], ["keyspace", "list"]] {
@@ -86,7 +86,7 @@ async fn members_and_shards_are_listed_for_people_and_for_programs() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn doctor_names_a_dead_node_and_the_command_that_helps() -> Result<()> {
+async fn doctor_reports_a_dead_node_with_a_remedy() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let endpoints = cluster.endpoints();
     cluster.node_mut(3).kill().await?;
@@ -103,7 +103,7 @@ async fn doctor_names_a_dead_node_and_the_command_that_helps() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_that_no_node_knows_is_said_so_once_all_were_asked() -> Result<()> {
+async fn an_unknown_shard_is_reported_without_waiting_for_the_timeout() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let endpoints = cluster.endpoints();
     // The longest timeout. If kvctl waited for it, the exit code would be 3.

@@ -136,7 +136,7 @@ async fn deleting_many_keys_needs_a_confirmation_and_no_empty_argument_widens_it
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn flushdb_is_refused_if_another_keyspace_is_named_than_its_database() -> Result<()> {
+async fn flushdb_is_refused_if_the_named_keyspace_is_not_its_database() -> Result<()> {
     let site = Site::insecure().await?;
     site.run("redis SET zero v").await?;
     site.run("redis -n 3 SET three v").await?;
@@ -153,7 +153,7 @@ async fn flushdb_is_refused_if_another_keyspace_is_named_than_its_database() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restores_imports_and_benchmarks_keep_existing_keys_unless_told() -> Result<()> {
+async fn restores_imports_and_benchmarks_keep_existing_keys_by_default() -> Result<()> {
     let site = Site::insecure().await?;
     let key = "k000000000000000";
     site.run("user create ann --no-password").await?;
@@ -340,7 +340,7 @@ async fn a_standby_keeps_its_copy_of_a_keyspace_that_the_primary_created_again()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_terminal_is_asked_before_the_local_writes_of_a_standby_are_discarded() -> Result<()> {
+async fn discarding_the_local_writes_of_a_standby_needs_confirmation_in_a_terminal() -> Result<()> {
     let (primary, standby, options) = primary_and_standby().await?;
     standby.replicate(&format!("replicate run {options} --conflicts overwrite"), "old").await?;
     standby.run("-k orders put local v").await?;

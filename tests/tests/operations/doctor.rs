@@ -125,7 +125,7 @@ fn settings() -> Settings {
 
 #[ignore = "long tier: writes 1,500 entries, one at a time, to five nodes"]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_node_a_lagging_replica_and_a_full_disk_are_each_named_with_the_command_that_helps() -> Result<()> {
+async fn doctor_reports_a_dead_node_a_lagging_replica_and_a_full_disk_together() -> Result<()> {
     let mut cluster = Cluster::start(settings()).await?;
     let endpoints = cluster.endpoints();
     let shard = wide_keyspace(&cluster).await?;
@@ -177,7 +177,7 @@ async fn a_dead_node_a_lagging_replica_and_a_full_disk_are_each_named_with_the_c
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keyspaces_with_one_replica_are_reported_in_a_grown_cluster_until_either_remedy_is_applied() -> Result<()> {
+async fn doctor_reports_single_replica_keyspaces_in_a_grown_cluster_until_they_are_fixed() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
     expect(&cluster.endpoints(), &["keyspace", "create", "cache"], 0).await?;
     for _ in 0..2 {

@@ -108,7 +108,7 @@ async fn metrics_time_every_stage_of_a_request() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_tell_of_each_shard_its_role_term_indexes_and_lag() -> Result<()> {
+async fn metrics_report_the_role_term_indexes_and_lag_of_each_shard() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     cluster.voters(3).await?;
     let client = cluster.client().await?;
@@ -163,7 +163,7 @@ async fn metrics_tell_of_each_shard_its_role_term_indexes_and_lag() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_waits_for_its_cluster_lives_and_says_why_it_is_not_ready() -> Result<()> {
+async fn a_node_waiting_to_join_is_live_and_reports_why_it_is_unready() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let (absent_seed, mut node) =
         (NodeProcess::new(1, directory.path(), &[])?, NodeProcess::new(2, directory.path(), &[])?);
@@ -186,8 +186,7 @@ async fn a_node_that_waits_for_its_cluster_lives_and_says_why_it_is_not_ready() 
 /// An entry with the writes of many callers must fit in one HTTP/2 frame, so that it takes one write to the socket. All
 /// data in flight to a follower must fit in the stream's window, or replication takes additional round trips.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_takes_frames_that_hold_what_many_callers_write_and_all_that_is_on_its_way_to_a_follower() -> Result<()>
-{
+async fn http2_frame_and_window_sizes_fit_batched_entries_and_in_flight_replication() -> Result<()> {
     const CALLERS: u32 = 256;
     const PUT_BYTES: u32 = 256;
     const IN_FLIGHT_BYTES: u32 = 8 << 20;
@@ -212,7 +211,7 @@ async fn when_ready(node: &NodeProcess, path: &str) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ready_node_lists_its_checks_only_when_asked() -> Result<()> {
+async fn readyz_lists_its_checks_only_with_verbose() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     for node in cluster.nodes() {
         let (status, body) = http::get(&node.http_address(), "/livez").await?;
@@ -264,7 +263,7 @@ async fn health_is_served_as_a_whole_and_by_service() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopping_node_says_to_those_still_connected_that_it_serves_no_more() -> Result<()> {
+async fn a_stopping_node_reports_not_serving_to_health_watchers() -> Result<()> {
     let mut cluster = Cluster::of_three().await?;
     let channel = raw::channel(&cluster.node(3).address()).await?;
     let mut watches = Vec::new();

@@ -179,7 +179,7 @@ fn is_alive(pid: u32) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_five_minutes_go_as_the_readme_has_them() -> Result<()> {
+async fn the_quick_start_of_the_readme_works() -> Result<()> {
     let local = Local::new()?;
     let endpoints = local.endpoints(3);
     let up = local.succeeds(&["up", "--nodes", "3"]).await?;
@@ -300,7 +300,7 @@ async fn follows_its_log(local: &Local) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn binaries_from_elsewhere_are_not_built_and_remembered() -> Result<()> {
+async fn prebuilt_binaries_are_remembered_and_nothing_is_built() -> Result<()> {
     let mut local = Local::new()?;
     let built = binary("kv-node")?;
     let elsewhere = built.parent().context("the binary has no parent directory")?.to_owned();
@@ -319,7 +319,7 @@ async fn binaries_from_elsewhere_are_not_built_and_remembered() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nonsense_is_refused_with_a_word_on_what_is_known() -> Result<()> {
+async fn invalid_commands_are_refused_with_the_valid_choices() -> Result<()> {
     let local = Local::new()?;
     for arguments in [&["status"][..], &["down"], &["kill", "1"], &["start", "1"], &["add-node"]] {
         local.refused(arguments, "run  scripts/cluster up").await?;
@@ -356,7 +356,7 @@ async fn nonsense_is_refused_with_a_word_on_what_is_known() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_not_there_and_a_port_that_is_taken_are_named() -> Result<()> {
+async fn an_unknown_node_and_a_port_in_use_are_named() -> Result<()> {
     let local = Local::new()?;
     local.succeeds(&["up", "--nodes=1"]).await?;
     for command in ["kill", "stop", "start", "pause", "resume"] {

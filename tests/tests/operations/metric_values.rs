@@ -22,7 +22,7 @@ async fn metric(cluster: &Cluster, name: &str, labels: &[(&str, &str)]) -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_requests_that_meet_a_transaction_count_as_lock_waits() -> Result<()> {
+async fn only_requests_blocked_by_a_transaction_count_as_lock_waits() -> Result<()> {
     let cluster = one_node().await?;
     let client = cluster.client().await?;
     let waits =

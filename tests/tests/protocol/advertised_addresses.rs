@@ -12,7 +12,7 @@ use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, limit};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_node_serves_though_nobody_here_reaches_the_address_it_advertises() -> Result<()> {
+async fn a_single_node_serves_although_its_advertised_address_is_unreachable() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut node = NodeProcess::new(1, directory.path(), &[])?;
     node.advertise("kv-1.not-of-this-network..invalid:7001".to_owned());

@@ -167,7 +167,7 @@ async fn unknown_names_are_not_found() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keyspaces_at_fault_are_not_created() -> Result<()> {
+async fn invalid_keyspaces_are_not_created() -> Result<()> {
     on_a_node(|cluster, kv| async move {
         let mut admin = cluster.admin().await?;
         let valid = admin_pb::CreateKeyspaceRequest { name: "sound".to_owned(), replicas: 1, ..Default::default() };
@@ -190,7 +190,7 @@ async fn keyspaces_at_fault_are_not_created() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stale_epoch_gets_the_route_as_it_is() -> Result<()> {
+async fn a_stale_epoch_returns_the_current_route() -> Result<()> {
     on_a_node(|cluster, mut kv| async move {
         let routes = kv.list_routes(kv_proto::pb::v1::ListRoutesRequest { header: header() }).await?.into_inner();
         let slot = kv_proto::slot::Slot::of(&key(1)).get();
@@ -210,7 +210,7 @@ async fn a_stale_epoch_gets_the_route_as_it_is() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn page_sizes_and_cursors_at_fault_are_refused() -> Result<()> {
+async fn invalid_page_sizes_and_cursors_are_refused() -> Result<()> {
     on_a_node(|cluster, mut kv| async move {
         for size in [0, -1, i32::MIN, i32::try_from(PAGE_ENTRIES_MAX)? + 1, i32::MAX] {
             expect_invalid(kv.scan(scan(|request| request.page_size = size)).await, "page_size")?;
@@ -252,7 +252,7 @@ async fn a_deadline_is_needed_and_bounded() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_grpc_timeout_that_is_over_is_named_as_such() -> Result<()> {
+async fn an_expired_grpc_timeout_returns_deadline_exceeded() -> Result<()> {
     on_a_node(|cluster, _| async move {
         // Uses bare HTTP/2, because a client library would time out before the node can respond.
         let mut bare = Bare::connect(&cluster.node(1).address(), 64 << 10).await?;
@@ -271,7 +271,7 @@ async fn a_grpc_timeout_that_is_over_is_named_as_such() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deadline_that_passes_on_the_way_is_named_and_its_outcome_is_true() -> Result<()> {
+async fn a_write_that_exceeds_its_deadline_reports_a_correct_outcome() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
     let mut kv = raw::kv(&cluster.node(1).address()).await?;
     let name = |n: u64| Bytes::from(format!("hasty{n}"));
@@ -314,7 +314,7 @@ async fn a_deadline_that_passes_on_the_way_is_named_and_its_outcome_is_true() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn headers_at_fault_are_refused() -> Result<()> {
+async fn invalid_headers_are_refused() -> Result<()> {
     on_a_node(|cluster, mut kv| async move {
         let other = put_with(|header| header.cluster_id = "another-cluster".to_owned());
         expect(kv.put(other).await, Code::FailedPrecondition, "CLUSTER_MISMATCH")?;
@@ -399,7 +399,7 @@ async fn an_administrative_call_that_is_malformed_too_large_or_unknown_is_refuse
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_call_at_fault_on_a_pipeline_leaves_the_others_alone() -> Result<()> {
+async fn an_invalid_call_on_a_pipeline_does_not_affect_the_others() -> Result<()> {
     on_a_node(|cluster, mut kv| async move {
         let get = |key: Bytes| pipeline_call::Request::Get(GetRequest { header: header(), key, read: None });
         let calls = vec![

@@ -87,7 +87,7 @@ async fn by_pipeline(kv: &mut Kv, wanted: &BTreeSet<Bytes>) -> Result<BTreeSet<B
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_answer_is_one_that_a_client_takes_by_default() -> Result<()> {
+async fn every_response_fits_the_default_limits_of_a_generated_client() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
     let mut kv = KvServiceClient::new(raw::channel(&cluster.node(1).address()).await?);
     let mut wanted: BTreeSet<Bytes> = (0..LARGEST).map(largest).collect();
@@ -150,7 +150,7 @@ print(found.entry.value.decode())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_programs_that_the_docs_show_do_what_they_say() -> Result<()> {
+async fn the_python_examples_in_the_docs_print_their_documented_output() -> Result<()> {
     let Some(python) = Python::with_grpc().await? else { return Ok(()) };
     let programs = programs()?;
     let [example, list, together] = programs.as_slice() else {

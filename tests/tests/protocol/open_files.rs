@@ -62,7 +62,7 @@ async fn single_node(directory: &std::path::Path, open_files: (u64, u64)) -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn more_clients_than_files_may_be_open_leave_those_of_the_log_and_the_tables() -> Result<()> {
+async fn excess_clients_cannot_exhaust_the_file_descriptors_of_the_storage_engines() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut node = single_node(directory.path(), (OPEN_FILES, OPEN_FILES)).await?;
     let mut kv = raw::kv(&node.address()).await?;
@@ -95,7 +95,7 @@ async fn more_clients_than_files_may_be_open_leave_those_of_the_log_and_the_tabl
 
 /// Shells and service managers start programs with a low soft limit, for compatibility with old programs.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_takes_as_many_files_as_it_may_allow_itself() -> Result<()> {
+async fn a_node_raises_its_soft_file_limit_to_the_hard_limit() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let node = single_node(directory.path(), (128, 2048)).await?;
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.pid().context("the node is not running")?))?;
@@ -105,7 +105,7 @@ async fn a_node_takes_as_many_files_as_it_may_allow_itself() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_take_all_places_do_not_keep_nodes_apart() -> Result<()> {
+async fn nodes_can_connect_when_clients_use_all_connections() -> Result<()> {
     let connections_max = 40;
     let settings = Settings::default()
         .line(format!("connections_max = {connections_max}"))
@@ -130,7 +130,7 @@ async fn clients_that_take_all_places_do_not_keep_nodes_apart() -> Result<()> {
 
 /// With and without a cluster secret, since kvctl has an operator's certificate only with one.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_administrator_gets_in_at_the_connection_limit_and_raises_it() -> Result<()> {
+async fn an_administrator_connects_at_the_connection_limit_and_raises_it() -> Result<()> {
     for settings in [Settings::default(), Settings::default().closed()] {
         let is_insecure = !settings.closed;
         let settings = settings.nodes(1).shards(1).line("connections_max = 20").line("keepalive_interval = \"1h\"");

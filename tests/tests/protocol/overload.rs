@@ -37,7 +37,7 @@ fn put(key: String, value: Bytes) -> PutRequest {
 
 #[ignore = "long tier: opens two thousand connections"]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_clients_that_vanish_or_stay_silent_leave_memory_bounded() -> Result<()> {
+async fn a_thousand_disconnected_or_silent_clients_leave_memory_bounded() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
     let address = cluster.node(1).address();
     let mut kv = raw::kv(&address).await?;
@@ -110,14 +110,14 @@ async fn readers_that_do_not_read_leave_memory_bounded() -> Result<()> {
     cluster.finish().await
 }
 
-/// The number of batch gets of 4 MiB each that have no flow-control window: 800 MiB if the node built all responses.
+/// The number of batch gets of 3 MiB each that have no flow-control window: 600 MiB if the node built all responses.
 const UNREAD: usize = 200;
 /// A node that needs the memory drops unread responses within a minute.
 const DROP_TIMEOUT: Duration = Duration::from_secs(75);
 
 #[ignore = "long tier: waits up to a minute for the node to drop unread responses"]
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_that_nobody_reads_are_bounded_keep_no_write_out_and_are_dropped() -> Result<()> {
+async fn unread_responses_are_bounded_block_no_write_and_are_dropped() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1).expect("dropped unread responses")).await?;
     let address = cluster.node(1).address();
     let mut kv = raw::kv(&address).await?;
@@ -154,7 +154,7 @@ async fn answers_that_nobody_reads_are_bounded_keep_no_write_out_and_are_dropped
         .await
         .context("a write while responses are unread")?;
     let grown = cluster.node(1).resident_bytes()?.saturating_sub(before);
-    println!("{} responses of 4 MiB unread, {refused} refused: {} KiB more", unread.len(), grown >> 10);
+    println!("{} responses of 3 MiB unread, {refused} refused: {} KiB more", unread.len(), grown >> 10);
     ensure!(!unread.is_empty() && refused > 0, "{} unread, {refused} refused", unread.len());
     ensure!(grown < GROWTH_MAX, "memory grew by {grown} bytes");
 
@@ -198,7 +198,7 @@ async fn send_huge_messages(address: String) -> Result<()> {
 
 #[ignore = "long tier: opens ten thousand connections and sends more than a gigabyte"]
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_silent_connections_and_huge_messages_keep_nobody_waiting() -> Result<()> {
+async fn ten_thousand_silent_connections_and_huge_messages_delay_no_client() -> Result<()> {
     // A node reserves some file descriptors for itself.
     ensure!(raise_file_limit()? >= SILENT as u64 + 7000, "the hard limit on open files is too low");
     // The timeouts are long enough for all connections to stay open until the end.
@@ -251,7 +251,7 @@ async fn ten_thousand_silent_connections_and_huge_messages_keep_nobody_waiting()
 
 /// Any panic is logged as an error, which fails the test.
 #[tokio::test]
-async fn ports_that_somebody_only_looks_at_go_on() -> Result<()> {
+async fn the_listeners_survive_port_scans_and_truncated_handshakes() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1)).await?;
     let node = cluster.node(1);
     for address in [node.address(), node.http_address()] {

@@ -67,7 +67,7 @@ async fn appends_within_a_zone_are_compressed_only_on_a_slow_link() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn appends_between_zones_shrink_to_half_and_responses_only_for_a_client_that_asks() -> Result<()> {
+async fn appends_between_zones_are_halved_and_responses_are_compressed_on_request() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(1)).await?;
     spread_over_zones(&cluster).await?;
     let documents = Documents::json(1000);

@@ -99,7 +99,7 @@ fn check_page(path: &str, rows_min: usize) -> Result<()> {
 }
 
 #[test]
-fn every_promise_names_tests_that_exist_and_one_that_the_gate_runs() -> Result<()> {
+fn every_guarantee_names_tests_that_exist_and_one_that_the_gate_runs() -> Result<()> {
     check_page("docs/guarantees.md", 40)
 }
 
@@ -109,7 +109,7 @@ fn every_destructive_action_names_tests_that_exist_and_one_that_the_gate_runs() 
 }
 
 #[test]
-fn a_promise_that_rests_on_the_long_tier_or_on_a_helper_is_refused() {
+fn a_guarantee_without_a_test_in_the_gate_is_refused() {
     let mut tests = Tests::default();
     tests.add(
         "#[tokio::test]\n#[ignore = \"long tier: slow\"]\nasync fn slow() {}\nfn helper() {}\n#[test]\nfn fast() {}",

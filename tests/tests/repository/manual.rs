@@ -58,7 +58,7 @@ fn broken(page: &Path) -> Result<Vec<String>> {
 }
 
 #[test]
-fn every_link_leads_somewhere() -> Result<()> {
+fn every_relative_link_has_a_target() -> Result<()> {
     let listed = Command::new("git").args(["ls-files", "*.md"]).current_dir(workspace()).output()?;
     let pages: Vec<PathBuf> = String::from_utf8(listed.stdout)?.lines().map(|page| workspace().join(page)).collect();
     ensure!(pages.len() > 20, "the manual is missing: {pages:?}");
@@ -87,7 +87,7 @@ fn the_readme_shows_the_tested_python_program() -> Result<()> {
 }
 
 #[test]
-fn a_link_that_leads_nowhere_is_found() -> Result<()> {
+fn a_broken_link_is_found() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let page = folder.path().join("page.md");
     fs::write(&page, "# A `word`, two\n[a](#a-word-two) [b](#c) [d](none.md) [e](page.md#x)\n```\n[f](none)\n```\n")?;

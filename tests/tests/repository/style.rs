@@ -22,7 +22,7 @@ const TEST_FILES_PER_DIRECTORY_MAX: usize = 25;
 const FROZEN: &str = "tests/compat";
 
 #[test]
-fn every_file_says_what_lives_in_it() -> Result<()> {
+fn every_file_begins_with_a_module_comment() -> Result<()> {
     refuse("files that do not begin with `//!`", |file, text| {
         // A file of unit tests is described by the file it tests.
         let silent = !text.starts_with("//!") && file.file_name().is_some_and(|name| name != "tests.rs");
@@ -55,7 +55,7 @@ fn no_directory_of_tests_has_too_many_files() -> Result<()> {
 }
 
 #[test]
-fn no_file_outgrows_its_noun() -> Result<()> {
+fn no_file_exceeds_the_line_limit() -> Result<()> {
     refuse(&format!("files of more than {PRODUCTION_LINES_MAX} lines of code"), |file, text| {
         let lines = Source::of(text).production.len();
         (lines > PRODUCTION_LINES_MAX).then(|| format!("{}: {lines}", file.display()))
@@ -89,7 +89,7 @@ fn a_backward_import_is_found() -> Result<()> {
 }
 
 #[test]
-fn submodules_are_checked_whatever_the_path_of_the_workspace() -> Result<()> {
+fn submodules_are_checked_in_any_workspace_path() -> Result<()> {
     let survey = survey_of(&[
         ("lib.rs", "mod first;\nmod second;\n"),
         ("first.rs", ""),

@@ -59,7 +59,7 @@ fn service_error(error: kv_client::Error) -> LatestError {
 }
 
 #[tokio::test]
-async fn a_closed_cluster_answers_nobody_who_does_not_say_who_it_is() -> Result<()> {
+async fn a_secure_cluster_refuses_unauthenticated_callers() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed()).await?;
     cluster.client().await?.put("a", "1").await?;
     let address = cluster.node(1).address();
@@ -147,7 +147,7 @@ async fn refused_everywhere(client: &Client, why: &str, unreached: &[u64]) -> Re
 }
 
 #[tokio::test]
-async fn a_right_that_is_taken_away_is_gone_on_every_node_also_on_open_streams() -> Result<()> {
+async fn a_revoked_permission_ends_on_every_node_and_on_open_streams() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed()).await?;
     user(&cluster, "app", vec![grant(&[Verb::Read, Verb::Write], "", "")]).await?;
     let admin = cluster.client().await?.admin().latest();
@@ -172,7 +172,7 @@ async fn a_right_that_is_taken_away_is_gone_on_every_node_also_on_open_streams()
 }
 
 #[tokio::test]
-async fn kvctl_makes_users_and_logs_them_in() -> Result<()> {
+async fn kvctl_creates_users_and_logs_them_in() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
     let endpoints = cluster.endpoints();
     expect(&endpoints, &["role", "create", "app", "--grant", "read,write:default:app/"], 0).await?;
@@ -223,7 +223,7 @@ async fn kvctl_makes_users_and_logs_them_in() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_token_lets_one_node_in_which_is_told_the_secret() -> Result<()> {
+async fn a_join_token_admits_one_node_and_gives_it_the_cluster_secret() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
     let endpoints = cluster.endpoints();
     let directory = tempfile::tempdir()?;
@@ -295,7 +295,7 @@ async fn the_audit_log_hides_denied_keys_and_split_keys_only_with_encryption_at_
 }
 
 #[tokio::test]
-async fn who_did_what_is_recorded_and_a_changed_line_is_found() -> Result<()> {
+async fn the_audit_log_records_actions_and_detects_a_changed_line() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed()).await?;
     let endpoints = cluster.endpoints();
     user(&cluster, "app", vec![grant(&[Verb::Read], "default", "app/")]).await?;

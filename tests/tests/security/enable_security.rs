@@ -119,13 +119,13 @@ async fn secure_under_load(binaries: Option<PathBuf>) -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_open_cluster_is_closed_under_load_and_no_request_fails() -> Result<()> {
+async fn an_insecure_cluster_is_secured_under_load_and_no_request_fails() -> Result<()> {
     secure_under_load(None).await
 }
 
 #[ignore = "long tier: builds the first release"]
 #[tokio::test]
-async fn a_cluster_of_the_first_release_is_upgraded_and_closed_under_load() -> Result<()> {
+async fn a_cluster_of_the_first_release_is_upgraded_and_secured_under_load() -> Result<()> {
     match released::binaries(released::FIRST)? {
         Some(binaries) => secure_under_load(Some(binaries)).await,
         None => Ok(()),

@@ -150,7 +150,7 @@ async fn no_file_holds_a_key_or_value_once_a_running_cluster_is_encrypted() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_joins_with_a_token_encrypts_its_snapshot_and_is_reported_as_unprotected() -> Result<()> {
+async fn a_node_joined_by_token_encrypts_its_snapshot_and_is_reported_as_unprotected() -> Result<()> {
     let lines = [ENABLED_AT_START, "flush_interval = \"200ms\"", "log_entries_kept = 1"];
     let cluster = Cluster::start(lines.into_iter().fold(one_secure_node().expect("WARN"), Settings::line)).await?;
     fill(&cluster).await?;
@@ -192,7 +192,7 @@ async fn a_node_that_joins_with_a_token_encrypts_its_snapshot_and_is_reported_as
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_start_without_the_right_keys_changes_nothing_and_decryption_ends_the_need_for_them() -> Result<()> {
+async fn a_start_with_wrong_keys_changes_nothing_and_decrypted_data_needs_no_keys() -> Result<()> {
     let settings = one_secure_node().line(ENABLED_AT_START).expect("storage-keys").expect("WARN");
     let mut cluster = Cluster::start(settings).await?;
     fill(&cluster).await?;
@@ -281,7 +281,7 @@ async fn rest_and_metrics_show_encryption_and_a_node_without_the_secret_cannot_j
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: a storm of a minute"]
-async fn a_storm_breaks_no_promise_while_encryption_is_turned_on_and_keys_are_rotated() -> Result<()> {
+async fn a_storm_violates_no_guarantee_while_encryption_is_enabled_and_keys_rotate() -> Result<()> {
     const CHANGE_INTERVAL: Duration = Duration::from_secs(7);
 
     let schedule = Schedule::random(kv_tier::seed(), 4, Duration::from_secs(60));

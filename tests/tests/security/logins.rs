@@ -102,7 +102,7 @@ async fn the_last_login_is_used_at_its_own_endpoints_and_nowhere_else() -> Resul
 }
 
 #[tokio::test]
-async fn a_self_signed_certificate_is_its_own_ca_however_it_was_saved() -> Result<()> {
+async fn a_self_signed_certificate_is_trusted_as_its_own_ca_in_pem_and_der() -> Result<()> {
     let home = tempfile::tempdir()?;
     let (certificate, key) = self_signed()?;
     let exported = format!("\u{feff}Bag Attributes\n{}", pem("CERTIFICATE", &certificate)).replace('\n', "\r\n");

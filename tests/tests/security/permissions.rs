@@ -65,7 +65,7 @@ async fn code(channel: &Channel, path: &str, token: &str) -> Result<Code> {
 }
 
 #[tokio::test]
-async fn no_call_of_the_schema_is_open_to_whom_it_is_not_for() -> Result<()> {
+async fn every_rpc_of_the_schema_refuses_unauthorized_callers() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
     let (roleless, observer) =
         (user(&cluster, "nobody", &[]).await?, user(&cluster, "observer", &[Verb::Observe]).await?);
@@ -115,7 +115,7 @@ async fn no_call_of_the_schema_is_open_to_whom_it_is_not_for() -> Result<()> {
 }
 
 #[tokio::test]
-async fn tokens_outlive_restarts_and_a_user_that_went_while_a_node_was_away_is_gone_there_too() -> Result<()> {
+async fn tokens_survive_restarts_and_a_user_deletion_reaches_a_node_that_was_down() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().closed().expect("is not reachable")).await?;
     let mut tokens = Vec::new();
     for name in ["ann", "ben"] {
@@ -151,7 +151,7 @@ async fn tokens_outlive_restarts_and_a_user_that_went_while_a_node_was_away_is_g
 }
 
 #[tokio::test]
-async fn nobody_writes_under_the_session_of_another_user() -> Result<()> {
+async fn users_with_the_same_session_id_do_not_share_a_session() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
     let mut kv = KvServiceClient::new(channel(&cluster, 1).await?);
     for name in ["ann", "ben"] {
@@ -202,7 +202,7 @@ async fn a_scan_ends_once_its_user_may_no_longer_read() -> Result<()> {
 
 /// Verifying a password takes tens of milliseconds of CPU time.
 #[tokio::test]
-async fn many_logins_at_once_keep_nobody_waiting() -> Result<()> {
+async fn many_concurrent_logins_do_not_delay_reads() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
     let client = cluster.client().await?;
     client.put("a", "x").await?;

@@ -97,7 +97,7 @@ async fn an_unrelated_secret_file_is_refused_and_the_real_secret_still_opens_the
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_secret_opens_the_keys_until_every_node_has_confirmed_the_rotation() -> Result<()> {
+async fn a_removed_secret_decrypts_the_keys_until_every_node_confirms_the_rotation() -> Result<()> {
     let mut cluster = start(2).await?;
     let file = &cluster.secured().context("no secret")?.file;
     let (old, new) = (fs::read_to_string(file)?, ClusterSecret::generate()?.reveal());

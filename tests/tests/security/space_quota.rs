@@ -131,7 +131,7 @@ async fn doctor_and_the_console_name_a_full_tenant_until_its_quota_is_raised() -
 const CATCHING_UP: &[u8] = b"\x28\x01\x42\x04\x08\x01\x18\x01";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_undo_log_does_not_count_toward_the_quota_and_a_full_standby_is_rolled_back() -> Result<()> {
+async fn an_undo_log_is_exempt_from_the_quota_and_a_full_standby_rolls_back() -> Result<()> {
     let settings = || Settings::default().nodes(1).shards(1).line("flush_interval = \"200ms\"");
     let (primary, mut standby) = tokio::try_join!(Cluster::start(settings()), Cluster::start(settings()))?;
     let (client, endpoints) = (standby.client().await?, standby.endpoints());

@@ -60,7 +60,7 @@ fn files_containing(cluster: &Cluster, text: &str) -> Result<Vec<String>> {
 }
 
 #[tokio::test]
-async fn no_file_holds_a_value_of_a_sealed_tenant_after_kills_and_rotations() -> Result<()> {
+async fn no_file_holds_plaintext_of_an_encrypted_tenant_after_kills_and_rotations() -> Result<()> {
     let settings = Settings::default().closed().line("flush_interval = \"200ms\"");
     let mut cluster = Cluster::start(settings.expect("is not reachable").expect("catalog fetch failed")).await?;
     let request = SaveTenantRequest { name: "acme".into(), sealed: true, ..Default::default() };
@@ -117,7 +117,7 @@ async fn no_file_holds_a_value_of_a_sealed_tenant_after_kills_and_rotations() ->
 }
 
 #[tokio::test]
-async fn a_node_that_was_away_destroys_the_keys_of_an_erased_tenant_when_it_returns() -> Result<()> {
+async fn a_node_that_was_down_destroys_an_erased_tenants_keys_on_restart() -> Result<()> {
     let settings = Settings::default().closed().expect("is not reachable").expect("catalog fetch failed");
     let mut cluster = Cluster::start(settings).await?;
     let request = SaveTenantRequest { name: "acme".into(), sealed: true, ..Default::default() };
@@ -191,7 +191,7 @@ async fn refuses_a_burst(address: &str, reads: u64) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_limit_holds_over_all_nodes_and_says_how_long_to_wait() -> Result<()> {
+async fn a_rate_limit_applies_across_nodes_and_returns_a_retry_delay() -> Result<()> {
     let cluster = Cluster::start(Settings::default()).await?;
     let rate = choose(10, 200);
     let request = SaveTenantRequest { name: "busy".into(), operations_per_second: Some(rate), ..Default::default() };
@@ -215,7 +215,7 @@ async fn a_limit_holds_over_all_nodes_and_says_how_long_to_wait() -> Result<()> 
 }
 
 #[tokio::test]
-async fn reads_and_writes_are_recorded_where_a_keyspace_asks_for_it() -> Result<()> {
+async fn the_audit_level_of_a_keyspace_controls_whether_writes_are_recorded() -> Result<()> {
     let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
     let request = SaveTenantRequest { name: "acme".into(), ..Default::default() };
     let keys = tenant(&cluster, request, "orders", AuditLevel::Writes).await?;

@@ -298,7 +298,7 @@ async fn a_source_without_a_valid_token_is_a_clear_error() -> Result<()> {
 }
 
 #[tokio::test]
-async fn kvctl_services_continue_with_a_new_token_and_end_without_one() -> Result<()> {
+async fn kvctl_services_continue_with_a_new_token_and_exit_without_one() -> Result<()> {
     let Some(postgres) = Postgres::start().await? else { return Ok(()) };
     let (mut source, mut standby) = tokio::try_join!(Site::start(), Site::start())?;
     let backups = source.back_up().await?;
@@ -350,7 +350,7 @@ async fn kvctl_services_continue_with_a_new_token_and_end_without_one() -> Resul
 }
 
 #[tokio::test]
-async fn kvctl_follows_a_token_file_in_the_shell_and_a_renewed_login_and_reads_a_pipe_once() -> Result<()> {
+async fn kvctl_reloads_token_files_and_logins_and_reads_a_piped_token_once() -> Result<()> {
     let mut site = Site::start().await?;
     let mut command = site.kvctl(&["shell"])?;
     command.env("KV_TOKEN_FILE", site.path("token")).stdin(Stdio::piped());
@@ -398,7 +398,7 @@ async fn kvctl_follows_a_token_file_in_the_shell_and_a_renewed_login_and_reads_a
 }
 
 #[tokio::test]
-async fn the_archiver_ends_if_it_may_read_no_keyspace() -> Result<()> {
+async fn the_archiver_exits_if_it_may_read_no_keyspace() -> Result<()> {
     let site = Site::start().await?;
     let backups = site.back_up().await?;
     site.run(&["role", "create", "observing", "--grant", "observe"]).await?;

@@ -207,7 +207,7 @@ async fn subjects_of_identity_providers_are_users_at_every_entry_point() -> Resu
 }
 
 #[tokio::test]
-async fn a_subject_with_nested_roles_gets_nothing_of_a_local_user_with_its_name() -> Result<()> {
+async fn a_subject_with_nested_roles_inherits_nothing_from_a_local_namesake() -> Result<()> {
     let signer = Signer::new()?;
     let site = Site::start(&signer.recording).await?;
     site.as_operator(&["user", "create", "ann", "--role", "app", "--no-password"]).await?;

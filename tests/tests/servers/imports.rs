@@ -69,7 +69,7 @@ fn rdb(strings: &[(&[u8], &[u8], Option<u64>)]) -> Result<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_value_that_only_a_sealed_keyspace_refuses_is_named_and_skipped() -> Result<()> {
+async fn a_value_too_large_for_an_encrypted_keyspace_is_reported_and_skipped() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).closed()).await?;
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
     expect(&endpoints, &["tenant", "create", "acme", "--sealed"], 0).await?;
@@ -128,7 +128,7 @@ async fn a_redis_import_waits_for_disk_space() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_says_what_it_cannot_protect() -> Result<()> {
+async fn an_import_warns_when_it_may_not_read_the_existing_data() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).closed()).await?;
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
     let directory = tempfile::tempdir()?;

@@ -239,7 +239,7 @@ async fn the_mirror_follows_libpqs_rules_for_tls_logins_and_hosts() -> Result<()
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: needs psql 17 or newer, and logs in a thousand times"]
-async fn every_sslmode_with_every_certificate_and_root_file_ends_as_with_psql() -> Result<()> {
+async fn every_sslmode_certificate_and_root_file_has_the_same_outcome_as_psql() -> Result<()> {
     let Some(psql) = std::env::var_os("PSQL").map(PathBuf::from).filter(|program| program.is_file()) else {
         return Ok(kv_tier::skip("psql 17 or newer: name it in PSQL")?);
     };

@@ -268,7 +268,7 @@ async fn round_trip(server: &Server) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: needs MinIO"]
-async fn a_minio_bucket_with_object_lock_takes_backups_and_retains_what_is_pruned() -> Result<()> {
+async fn a_minio_bucket_with_object_lock_retains_pruned_backups() -> Result<()> {
     const RETENTION: &str = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
         <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
     let Some(minio) = Server::minio().await? else { return Ok(()) };
@@ -293,7 +293,7 @@ async fn a_minio_bucket_with_object_lock_takes_backups_and_retains_what_is_prune
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: needs SeaweedFS"]
-async fn seaweedfs_takes_and_returns_backups() -> Result<()> {
+async fn backups_round_trip_through_seaweedfs() -> Result<()> {
     let configure = |command: &mut Command, data: &Path, port: u16| {
         command.envs([("AWS_ACCESS_KEY_ID", KEY_ID), ("AWS_SECRET_ACCESS_KEY", SECRET_KEY)]);
         command.args(["server", "-ip=127.0.0.1", "-s3", "-s3.port.iceberg=0", "-master.telemetry=false"]);
@@ -325,7 +325,7 @@ async fn seaweedfs_takes_and_returns_backups() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: needs rclone"]
-async fn rclone_takes_and_returns_backups() -> Result<()> {
+async fn backups_round_trip_through_rclone() -> Result<()> {
     let configure = |command: &mut Command, data: &Path, port: u16| {
         command.args(["serve", "s3", "--addr", &format!("127.0.0.1:{port}")]);
         command.args(["--auth-key", &format!("{KEY_ID},{SECRET_KEY}")]).arg(data);

@@ -75,7 +75,7 @@ async fn one_stale_read_in_a_thousand_is_found() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: needs tens of thousands of requests"]
-async fn one_write_in_a_thousand_applied_again_is_found() -> Result<()> {
+async fn one_duplicated_write_in_a_thousand_is_found() -> Result<()> {
     let found = found(Lie::Again).await?;
     // A write that is repeated at once is detectable only by its two commit timestamps.
     let expected = ["linearizability", "exactly_once", "monotonic_commits"];

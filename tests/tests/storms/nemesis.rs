@@ -21,20 +21,20 @@ async fn run_storm(kind: &'static str, schedule: Schedule) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_random_storm_breaks_no_promise() -> Result<()> {
+async fn a_random_storm_violates_no_guarantee() -> Result<()> {
     let length = Duration::from_secs(kv_tier::choose(30, 120));
     run_storm(Variant::Plain.kind(), Schedule::random(kv_tier::seed(), 4, length)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: a fixed schedule of the faults that the gate's random storm draws from"]
-async fn the_worst_of_all_at_once_breaks_no_promise() -> Result<()> {
+async fn the_worst_faults_at_once_violate_no_guarantee() -> Result<()> {
     run_storm("scheduled", Schedule::parse(include_str!("../../schedules/worst.txt"))?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: another storm; the gate's random storm has the same fault"]
-async fn boots_with_wrong_clocks_break_no_promise() -> Result<()> {
+async fn boots_with_wrong_clocks_violate_no_guarantee() -> Result<()> {
     run_storm("scheduled", Schedule::parse(include_str!("../../schedules/clocks.txt"))?).await
 }
 

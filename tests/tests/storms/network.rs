@@ -22,7 +22,7 @@ async fn put(address: String, wrong_node: WrongNode) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_cut_off_from_other_nodes_acknowledges_nothing_to_clients_on_its_side() -> Result<()> {
+async fn a_partitioned_leader_acknowledges_no_write() -> Result<()> {
     let cluster = Cluster::start(Settings::default().shards(1).breakable()).await?;
     let mut admin = cluster.admin().await?;
     let shards = admin.shards("default").await?;

@@ -26,7 +26,7 @@ async fn entries(client: &Client, keyspace: &str) -> Result<Entries> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn entries_come_back_from_each_format_and_none_is_written_from_a_wrong_line_on() -> Result<()> {
+async fn every_format_round_trips_and_an_import_stops_at_an_invalid_line() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(kv_tier::choose(1, 3))).await?;
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
     let mut batch = client.batch();
@@ -77,7 +77,7 @@ async fn entries_come_back_from_each_format_and_none_is_written_from_a_wrong_lin
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_of_writes_set_lifetimes_and_name_their_ignored_fields() -> Result<()> {
+async fn import_batch_and_txn_files_set_ttls_and_report_ignored_fields() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1)).await?;
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
     let directory = tempfile::tempdir()?;

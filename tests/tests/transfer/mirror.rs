@@ -57,7 +57,7 @@ fn mirror(cluster: &Cluster, postgres: &Postgres, options: &[&str]) -> Result<Ch
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_reader_sees_half_a_transfer_while_mirrors_die_and_follow_each_other() -> Result<()> {
+async fn no_reader_sees_a_partial_transaction_while_mirrors_fail_over() -> Result<()> {
     let Some(postgres) = Postgres::start().await? else { return Ok(()) };
     let cluster = Cluster::start(Settings::default().shards(3)).await?;
     let client = cluster.client().await?;
@@ -108,7 +108,7 @@ async fn no_reader_sees_half_a_transfer_while_mirrors_die_and_follow_each_other(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_key_has_a_row_whatever_its_bytes_are_and_none_once_it_is_gone() -> Result<()> {
+async fn binary_keys_and_values_are_mirrored_and_deleted_keys_lose_their_rows() -> Result<()> {
     let Some(postgres) = Postgres::start().await? else { return Ok(()) };
     let mut cluster = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
     let client = cluster.client().await?;
@@ -194,7 +194,7 @@ async fn await_row_count(postgres: &Postgres, rows: usize) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tables_of_others_are_left_alone_and_a_server_that_failed_is_waited_for() -> Result<()> {
+async fn a_mirror_refuses_foreign_tables_and_waits_for_a_crashed_server() -> Result<()> {
     let Some(mut postgres) = Postgres::start().await? else { return Ok(()) };
     let cluster = Cluster::start(Settings::default().nodes(1).shards(2)).await?;
     let client = cluster.client().await?;

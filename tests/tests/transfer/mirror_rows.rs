@@ -27,7 +27,7 @@ async fn has_rows(postgres: &Postgres, table: &str, expected: &str) -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_that_postgresql_refuses_goes_to_raw_or_is_left_out_and_is_named() -> Result<()> {
+async fn a_rejected_row_is_stored_as_raw_or_skipped_and_is_reported() -> Result<()> {
     let Some(postgres) = Postgres::start().await? else { return Ok(()) };
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
     let client = cluster.client().await?;
@@ -99,7 +99,7 @@ async fn a_row_that_postgresql_refuses_goes_to_raw_or_is_left_out_and_is_named()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_that_refuses_all_rows_loses_none_and_json_output_has_the_warnings() -> Result<()> {
+async fn a_table_that_rejects_all_rows_keeps_them_and_warnings_appear_in_json() -> Result<()> {
     let Some(postgres) = Postgres::start().await? else { return Ok(()) };
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
     let client = cluster.client().await?;

@@ -141,7 +141,7 @@ async fn write(client: Client, writer: usize, writers: Arc<Writers>) -> BTreeMap
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_moment_that_the_copy_shows_is_one_that_the_source_had_whoever_dies_meanwhile() -> Result<()> {
+async fn every_snapshot_of_the_standby_is_consistent_despite_node_and_replicator_crashes() -> Result<()> {
     let mut sites = Sites::start(3).await?;
     let (client, standby) = (sites.source.client().await?, sites.target.client().await?);
     let (recorder, ended) = (Arc::new(Recorder::new(0)), Arc::new(AtomicBool::new(false)));
@@ -190,7 +190,7 @@ async fn every_moment_that_the_copy_shows_is_one_that_the_source_had_whoever_die
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_stopped_leaves_the_copy_to_the_next_and_its_bookmark_is_neither_exported_nor_restored() -> Result<()> {
+async fn a_stopped_replicator_releases_its_bookmark_which_exports_and_restores_omit() -> Result<()> {
     let sites = Sites::start(1).await?;
     let (client, standby) = (sites.source.client().await?, sites.target.client().await?);
     client.put("a", "x").await?;
@@ -216,7 +216,7 @@ async fn who_is_stopped_leaves_the_copy_to_the_next_and_its_bookmark_is_neither_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_planned_switch_under_load_loses_nothing_and_only_one_cluster_takes_writes() -> Result<()> {
+async fn a_switchover_under_load_loses_nothing_and_leaves_one_cluster_writable() -> Result<()> {
     let sites = Sites::start(3).await?;
     let (client, standby) = (sites.source.client().await?, sites.target.client().await?);
     let endpoints = sites.target.endpoints();
@@ -271,7 +271,7 @@ async fn a_planned_switch_under_load_loses_nothing_and_only_one_cluster_takes_wr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_takes_over_alone_has_all_up_to_the_moment_that_it_names_and_nothing_later() -> Result<()> {
+async fn a_promoted_standby_has_exactly_the_writes_up_to_its_reported_timestamp() -> Result<()> {
     let mut sites = Sites::start(3).await?;
     let (client, standby) = (sites.source.client().await?, sites.target.client().await?);
     let endpoints = sites.target.endpoints();
@@ -309,7 +309,7 @@ async fn a_cluster_that_takes_over_alone_has_all_up_to_the_moment_that_it_names_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_end_and_go_as_they_do_in_the_source_which_wins_where_others_write() -> Result<()> {
+async fn ttls_and_deletions_replicate_and_the_source_wins_conflicts() -> Result<()> {
     let sites = Sites::start(1).await?;
     let (client, standby) = (sites.source.client().await?, sites.target.client().await?);
     let endpoints = sites.target.endpoints();
@@ -353,7 +353,7 @@ async fn keys_end_and_go_as_they_do_in_the_source_which_wins_where_others_write(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_switch_that_fails_gives_back_what_it_closed_and_leaves_the_rest_as_it_was() -> Result<()> {
+async fn a_failed_switchover_restores_the_previous_state_of_every_keyspace() -> Result<()> {
     let sites = Sites::start(1).await?;
     let (client, standby) = (sites.source.client().await?, sites.target.client().await?);
     let (source_endpoints, endpoints) = (sites.source.endpoints(), sites.target.endpoints());
@@ -388,7 +388,7 @@ async fn a_switch_that_fails_gives_back_what_it_closed_and_leaves_the_rest_as_it
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_switch_that_was_cut_short_harms_neither_the_next_one_nor_is_harmed_by_the_way_back() -> Result<()> {
+async fn an_interrupted_switchover_loses_no_write_and_cannot_undo_the_next() -> Result<()> {
     let sites = Sites::start(1).await?;
     let (client, standby) = (sites.source.client().await?, sites.target.client().await?);
     let (source_endpoints, endpoints) = (sites.source.endpoints(), sites.target.endpoints());
@@ -421,7 +421,7 @@ async fn a_switch_that_was_cut_short_harms_neither_the_next_one_nor_is_harmed_by
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_does_not_answer_holds_up_a_switch_before_anything_is_closed() -> Result<()> {
+async fn an_unreachable_node_blocks_a_switchover_before_writes_are_stopped() -> Result<()> {
     let mut sites = Sites::start(3).await?;
     let (client, standby) = (sites.source.client().await?, sites.target.client().await?);
     let endpoints = sites.target.endpoints();
@@ -440,7 +440,7 @@ async fn a_node_that_does_not_answer_holds_up_a_switch_before_anything_is_closed
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_switch_leaves_no_keyspace_behind_unasked_and_one_that_died_does_not_end_the_following() -> Result<()> {
+async fn a_switchover_refuses_unreplicated_keyspaces_and_its_first_step_keeps_replication_running() -> Result<()> {
     let sites = Sites::start(1).await?;
     let (client, endpoints) = (sites.source.client().await?, sites.target.endpoints());
     kvctl::expect(&sites.source.endpoints(), &["keyspace", "create", "orders"], 0).await?;

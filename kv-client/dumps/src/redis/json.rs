@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_is_an_object_unless_a_name_is_no_text() {
+    fn a_hash_is_an_object_unless_a_field_name_is_binary() {
         assert_eq!(hash(&[field(b"a", b"1"), field(b"b", b"\xff")]), r#"{"a":"1","b":{"base64":"/w=="}}"#);
         assert_eq!(hash(&[field(b"a", b"1"), field(b"\xff", b"2")]), r#"[["a","1"],[{"base64":"/w=="},"2"]]"#);
     }

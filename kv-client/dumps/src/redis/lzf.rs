@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_and_a_repetition_of_itself() {
+    fn a_literal_run_and_an_overlapping_back_reference_are_decoded() {
         // "ab", then 5 bytes from 2 back.
         assert_eq!(unpack(&[1, b'a', b'b', 3 << 5, 1], 7).as_deref(), Some(&b"abababa"[..]));
         // "x", then 7 + 4 + 2 bytes from 1 back.
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_input_is_refused() {
         assert_eq!(unpack(&[1, b'a'], 2), None, "a run longer than the rest");
         assert_eq!(unpack(&[0, b'a', 1 << 5, 1], 4), None, "a repetition from before the beginning");
         assert_eq!(unpack(&[0, b'a'], 2), None, "a length that is not reached");

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn arrays_and_streams_of_redis_8_8_are_read_over() {
+    fn arrays_and_streams_of_redis_8_8_are_skipped() {
         let records: [&[u8]; 3] = [
             // Two elements, none to insert at: a string at 0 and a number at 9.
             b"\x1c\x01a\x02\0\0\x03\x01x\x09\x01\x05\0\0\0\0\0\0\0",
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_valkey_end_at_a_time_or_never() {
+    fn valkey_hash_fields_have_an_optional_expiry_time() {
         let records: [&[u8]; 1] = [&[
             &b"\x16\x01k\x03\x01a\x01x\xff\xff\xff\xff\xff\xff\xff\xff"[..],
             b"\x01b\x01y\xe8\x03\0\0\0\0\0\0",

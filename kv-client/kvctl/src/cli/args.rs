@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn the_definition_contradicts_itself_nowhere() {
+    fn the_command_line_definition_is_consistent() {
         Cli::command().debug_assert();
     }
 
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn no_command_takes_the_name_of_an_option_for_every_command() {
+    fn no_subcommand_option_shadows_a_global_option() {
         fn check(command: &clap::Command, global: &[String]) {
             for own in command.get_subcommands() {
                 for argument in own.get_arguments() {
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_itself_is_refused() {
+    fn contradictory_arguments_are_refused() {
         let lines = [
             "put a",
             "put a b --value-file f",

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_completion_brings_the_blank_behind_it() {
+    fn a_unique_completion_appends_a_space() {
         assert_eq!(completed("stat", 4), ["status "]);
         assert_eq!(completed("stat --cost", 4), ["status"], "there is one");
         assert_eq!(completed("node dr", 7), ["drain "]);

@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keyspace_that_is_not_there_is_not_used() {
+    fn a_missing_keyspace_cannot_be_selected() {
         let keyspaces = ["default".to_owned(), "users".to_owned()];
         assert_eq!(known("users", &keyspaces), Ok(()));
         let failure = known("nothing", &keyspaces).unwrap_err();
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn words_of_the_shell_are_understood() {
+    fn shell_builtins_are_recognised() {
         assert!(matches!(read("", &session()), Ok(Line::Nothing)));
         assert!(matches!(read("exit", &session()), Ok(Line::Leave)));
         assert!(matches!(read("use orders", &session()), Ok(Line::Use(name)) if name == "orders"));

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn words_of_other_stores_lead_to_the_command_that_does_the_same() {
+    fn commands_of_other_stores_suggest_the_equivalent_command() {
         for line in ["kvctl set a b", "kvctl SET a b", "kvctl -k users set a b"] {
             let text = context(line);
             assert!(text.contains("the kvctl equivalent is: put KEY VALUE\n") && !text.contains("'get'"), "{text}");
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn no_word_is_one_of_ours_and_what_it_leads_to_is() {
+    fn suggestions_shadow_no_command_and_point_to_existing_ones() {
         let ours: Vec<String> = Cli::typed().get_subcommands().map(|command| command.get_name().to_owned()).collect();
         for (words, command) in EQUIVALENTS {
             assert!(words.iter().all(|word| !ours.iter().any(|ours| ours == word)), "{words:?}");

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn words_and_json_say_the_same() {
+    fn word_and_json_syntax_parse_to_the_same_operation() {
         assert_eq!(read("put user:1 Ada"), Ok(Some(put(b"user:1", b"Ada"))));
         assert_eq!(read(r#"{"op":"put","key":"user:1","value":"Ada"}"#), Ok(Some(put(b"user:1", b"Ada"))));
         let del = Operation::Delete { key: Bytes::from_static(b"a b") };
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn blank_lines_and_comments_are_nothing() {
+    fn blank_lines_and_comments_are_skipped() {
         assert_eq!(read("  "), Ok(None));
         assert_eq!(read("# put a b"), Ok(None));
     }
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn encodings_hold_for_words() {
+    fn encodings_apply_to_word_syntax() {
         let encodings = Encodings { key: Encoding::Hex, value: Encoding::Base64 };
         assert_eq!(
             parse("put 00ff /w==", encodings, &mut IgnoredNames::default()),
@@ -270,13 +270,13 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_of_a_scan_is_a_line() {
+    fn a_line_of_scan_output_parses_as_a_put() {
         let line = r#"{"format":1,"key_base64":"/w==","value":"x","version":"7","written_ms":0}"#;
         assert_eq!(read(line), Ok(Some(put(b"\xff", b"x"))));
     }
 
     #[test]
-    fn what_the_cluster_would_refuse_is_refused_with_its_line() {
+    fn an_operation_that_the_cluster_would_refuse_is_refused_with_its_line() {
         let key = "k".repeat(KEY_BYTES_MAX + 1);
         let value = "v".repeat(VALUE_BYTES_MAX + 1);
         for line in [format!("del {key}"), format!(r#"{{"op":"del","key":"{key}"}}"#)] {
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn a_syntax_error_is_named() {
         for (line, part) in [
             ("put a", "takes a key, a value"),
             ("put a b c", "quote words that contain spaces"),

@@ -553,7 +553,7 @@ mod tests {
     const SOON: Duration = Duration::from_millis(50);
 
     #[test]
-    fn a_write_of_unknown_outcome_never_ends_like_one_that_was_not_applied() {
+    fn a_write_of_unknown_outcome_never_exits_like_one_that_was_not_applied() {
         let error = ServiceError::OutcomeUnknown { shard: ShardId(4), retry_after: SOON };
         assert_eq!(Failure::write(&error, Outcome::Unknown).exit, Exit::Unknown);
         let error = ServiceError::NoLeader { shard: ShardId(4), retry_after: SOON };
@@ -562,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_no_node_is_told_in_plain_words() {
+    fn a_server_that_is_not_a_node_gets_a_plain_error() {
         let message = "grpc-status header missing, mapped from HTTP status code 404".to_owned();
         let error = ServiceError::Foreign { code: Code::Unimplemented, message };
         let failure = Failure::write(&error, Outcome::NotApplied).doing("put a");
@@ -574,7 +574,7 @@ error: put a failed: the server does not speak gRPC
     }
 
     #[test]
-    fn a_node_of_an_older_build_is_not_taken_for_none() {
+    fn an_unimplemented_call_suggests_that_the_node_may_be_an_older_build() {
         let error = ServiceError::Foreign { code: Code::Unimplemented, message: String::new() };
         let expected = "\
 error: pause balancing failed: the server does not implement this call
@@ -585,7 +585,7 @@ error: pause balancing failed: the server does not implement this call
     }
 
     #[test]
-    fn a_long_key_does_not_hide_what_is_wrong_with_it() {
+    fn a_long_key_does_not_hide_the_reason_of_its_error() {
         let error = ServiceError::invalid("key", "is 5000 bytes; at most 4096");
         let shown = Failure::write(&error, Outcome::NotApplied).doing(format!("put {}", "k".repeat(5000))).to_string();
         assert!(shown.contains("kkk… failed") && shown.contains("at most 4096") && shown.len() < 200, "{shown}");
@@ -598,7 +598,7 @@ error: pause balancing failed: the server does not implement this call
     }
 
     #[test]
-    fn a_failure_says_what_why_and_what_to_do() {
+    fn a_failure_states_the_operation_the_cause_and_the_remedy() {
         let error = ServiceError::NoLeader { shard: ShardId(4), retry_after: SOON };
         let failure = Failure::write(&error, Outcome::NotApplied).doing("put user:1");
         let expected = "\
@@ -613,7 +613,7 @@ error: put user:1 failed: shard 4 has no leader now
     }
 
     #[test]
-    fn that_the_time_was_short_is_no_reason_to_start_nodes() {
+    fn a_timeout_does_not_advise_starting_nodes() {
         let shown = |last: Option<CallError>| {
             let timeout = Duration::from_nanos(2_999_965_325);
             let last = last.map(Box::new);
@@ -633,7 +633,7 @@ error: put a failed: no response within 3s from a:1 and b:1
     }
 
     #[test]
-    fn a_refusal_ends_with_one_and_bad_input_with_two() {
+    fn a_refusal_exits_with_one_and_bad_input_with_two() {
         let refused = ServiceError::Refused { why: "too few voters".into(), force: "quorum".into() };
         assert_eq!(Failure::write(&refused, Outcome::NotApplied).exit, Exit::No);
         let invalid = ServiceError::invalid("key", "must not be empty");

@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn json_brings_a_time_to_live_back() {
+    fn a_ttl_round_trips_through_json() {
         for ttl in [None, Some(Duration::from_millis(1)), Some(Duration::from_millis(TTL_MS_MAX))] {
             let mut object = serde_json::Map::new();
             lifetime::put_json(&mut object, ttl.map_or(TimeToLive::Forever, TimeToLive::Left));

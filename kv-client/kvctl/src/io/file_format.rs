@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_tells_the_format() {
+    fn the_file_name_determines_the_format() {
         for (name, format) in [
             ("a.jsonl", Some(FileFormat::Jsonl)),
             ("a.b/c.JSON", Some(FileFormat::Jsonl)),

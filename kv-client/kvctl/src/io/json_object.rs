@@ -168,7 +168,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn json_brings_back_every_byte(bytes: Vec<u8>) {
+        fn every_byte_round_trips_through_json(bytes: Vec<u8>) {
             let mut object = serde_json::Map::new();
             values::put_json(&mut object, "value", &bytes);
             let line = serde_json::to_string(&object).unwrap();

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_columns_go_first_and_the_first_two_stay() {
+    fn the_last_columns_are_dropped_first_and_the_first_two_stay() {
         let row = ["1", "127.0.0.1:7001", "active", "67.4 MiB"];
         assert_eq!(fitted(&row, 40), [1, 14, 6, 8]);
         assert_eq!(fitted(&row, 34), [1, 14, 6]);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sentence_takes_the_room_that_is_left_and_an_address_is_whole() {
+    fn a_sentence_gets_the_remaining_width_and_an_address_is_not_truncated() {
         let why = "nothing answers there: connection refused";
         assert_eq!(fitted(&["127.0.0.1:7001", why, "3.0ms"], 60), [14, 37, 5]);
         assert_eq!(fitted(&["1", "node-1.kv.example.internal:7001", "active", "1"], 40), [1, 31]);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_that_is_too_long_ends_with_a_mark() {
+    fn a_word_that_is_too_long_ends_with_an_ellipsis() {
         assert_eq!(truncate_words("see 127.0.0.1:7001 there", 8), "see 127.0.0… there");
         assert_eq!(truncate_words("漢字漢字", 5), "漢字…");
         assert_eq!(truncate_words("fits", 4), "fits");

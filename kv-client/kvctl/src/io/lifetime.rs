@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_to_live_is_positive_and_says_its_unit() {
+    fn a_ttl_must_be_positive_and_have_a_unit() {
         assert_eq!(parse_ttl("1h 30m"), Ok(Duration::from_secs(5400)));
         for (text, part) in [
             ("-1s", "must be positive"),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_lies_ahead_and_names_its_zone() {
+    fn an_expiry_time_must_be_in_the_future_and_have_a_time_zone() {
         let next_year = SystemTime::now() + Duration::from_secs(365 * 86_400);
         let text = datetime::format_exact(next_year);
         assert_eq!(parse_expiry_time(&text), Ok(next_year));

@@ -202,12 +202,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_mark_between_joined_files_is_no_text() {
+    async fn a_byte_order_mark_between_concatenated_files_is_dropped() {
         assert_eq!(lines("\u{feff}a\n\u{feff}b\n".as_bytes()).await.unwrap(), ["a", "b"]);
     }
 
     #[tokio::test]
-    async fn lines_are_left_out_whatever_is_wrong_with_them() {
+    async fn skipped_lines_are_not_validated() {
         let too_long = "x".repeat(LINE_BYTES_MAX + 1);
         let text = format!("a ਊ\n{too_long}\nb ਊ\nc");
         let files = [
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_text_is_refused_with_its_line_and_the_cause() {
+    async fn invalid_text_is_refused_with_its_line_and_the_cause() {
         let mut utf32 = vec![0xff, 0xfe, 0, 0];
         utf32.extend("put a b\n".chars().flat_map(|character| u32::from(character).to_le_bytes()));
         let half = [utf16("\u{feff}a\n", u16::to_le_bytes), vec![0, 0xd8, 10, 0]].concat();

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_known_by_the_address_it_was_started_with() {
+    fn a_local_node_is_identified_by_the_address_it_was_started_with() {
         let arguments = "--data-dir\n/home/a/node2/data\n--listen\n127.0.0.1:7002\n--http-listen\n127.0.0.1:7102\n";
         assert!(is_listening(arguments, "127.0.0.1:7002"));
         assert!(!is_listening(arguments, "127.0.0.1:7102"));

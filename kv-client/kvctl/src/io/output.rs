@@ -340,7 +340,7 @@ NODE  ADDRESS         STATE     MEMORY  VERSION
     }
 
     #[test]
-    fn what_explains_a_row_is_below_it_on_a_terminal_and_beside_it_in_a_pipe() {
+    fn the_note_of_a_row_is_below_it_on_a_terminal_and_beside_it_in_a_pipe() {
         let mut grid = Grid::new(&[">SHARD", "STATE", "ZONE=-", "_WHY=-"]);
         grid.row(vec![4.into(), "done".into(), "-".into(), toned("node 1 is busier than 2", Tone::Dim)]);
         grid.row(vec![12.into(), "failed".into(), "-".into(), "-".into()]);
@@ -351,7 +351,7 @@ NODE  ADDRESS         STATE     MEMORY  VERSION
     }
 
     #[test]
-    fn a_fact_goes_on_below_itself() {
+    fn a_long_value_wraps_within_its_column() {
         let known =
             [("Node", "1".to_owned(), Tone::Plain), ("Disk", "15.1 GiB of 252.0 GiB free".to_owned(), Tone::Plain)];
         let text = facts(&known, Style { width: Some(28), colour: false });
@@ -359,14 +359,14 @@ NODE  ADDRESS         STATE     MEMORY  VERSION
     }
 
     #[test]
-    fn colour_appears_only_where_it_is_welcome() {
+    fn colour_appears_only_where_it_is_enabled() {
         assert!(!grid().render(Style::default()).contains('\x1b'));
         assert!(grid().render(Style { width: None, colour: true }).contains('\x1b'));
         assert_eq!(Style::default().paint("down", Tone::Bad), "down");
     }
 
     #[test]
-    fn a_document_says_its_format() {
+    fn a_json_document_includes_its_format_version() {
         assert_eq!(document(serde_json::json!({ "key": "a" })).to_string(), r#"{"format":1,"key":"a"}"#);
     }
 }

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_terminal_would_act_upon_is_quoted_and_escaped() {
+    fn terminal_control_characters_are_quoted_and_escaped() {
         assert_eq!(show(b"a\x1b[31mred"), "\"a\\u{1b}[31mred\"");
         assert_eq!(show(b"two\nlines"), "\"two\\nlines\"");
         assert_eq!(show("\u{202e}evil".as_bytes()), "\"\\u{202e}evil\"");
@@ -125,7 +125,7 @@ mod tests {
             assert!(show(&bytes).chars().all(|character| !character.is_control()));
         }
         #[test]
-        fn hex_and_base64_bring_back_every_byte(bytes: Vec<u8>) {
+        fn every_byte_round_trips_through_hex_and_base64(bytes: Vec<u8>) {
             for encoding in [Encoding::Hex, Encoding::Base64] {
                 assert_eq!(encoding.decode("value", &encoding.show(&bytes)).unwrap(), bytes);
             }
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_cell_ends_in_a_mark() {
+    fn a_long_cell_ends_with_an_ellipsis() {
         assert_eq!(shorten("abcdef", 4), "abc…");
         assert_eq!(shorten("abcd", 4), "abcd");
     }

@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blanks_separate_and_quotes_hold_together() {
+    fn spaces_separate_words_and_quotes_group_them() {
         assert_eq!(split(r#"  put 'a b' "c d" e\ f  "" "#).unwrap(), ["put", "a b", "c d", "e f", ""]);
     }
 
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_quoted_stands_for_itself() {
+    fn unquoted_text_is_literal() {
         for word in [r"C:\temp\new", "O'Neil", r#"5'10""#, r"^\d+\.\d+$", r"C:\temp\", "{user1}:name", "#1", "a\"b\"c"]
         {
             assert_eq!(split(&format!("put k {word}")).unwrap(), ["put", "k", word]);
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_be_meant_in_two_ways_is_refused() {
+    fn ambiguous_quoting_is_refused() {
         let lines = [
             r"C:\\temp",
             r"\\server\share",

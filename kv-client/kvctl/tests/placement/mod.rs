@@ -48,7 +48,7 @@ async fn a_merge_names_the_shard_that_ceases_to_exist() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dry_run_says_what_would_begin_or_the_refusal_and_begins_nothing() {
+async fn a_dry_run_prints_the_action_or_the_refusal_and_starts_nothing() {
     let fake = Fake::start().await;
     for (call, line) in CHANGES {
         let tried = run(&fake, &words(line, &["--dry-run"])).await;
@@ -69,7 +69,7 @@ async fn a_dry_run_says_what_would_begin_or_the_refusal_and_begins_nothing() {
 
 /// They would ignore that it is one, and make the change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dry_run_is_not_sent_to_nodes_that_do_not_know_of_it() {
+async fn a_dry_run_is_not_sent_to_nodes_that_do_not_support_it() {
     let fake = Fake::start().await;
     fake.set_feature_level(5);
     for (call, line) in CHANGES {
@@ -80,7 +80,7 @@ async fn a_dry_run_is_not_sent_to_nodes_that_do_not_know_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn where_a_node_stands_and_how_much_it_takes_are_set_one_by_one() {
+async fn the_zone_and_weight_of_a_node_are_set_independently() {
     let fake = Fake::start().await;
     let set = run(&fake, &["node", "set", "1", "--zone", "eu-1", "--weight", "0.5"]).await;
     assert_eq!(set.text(), "node 1 has zone eu-1 and weight 0.5\n", "{set:?}");
@@ -96,7 +96,7 @@ async fn where_a_node_stands_and_how_much_it_takes_are_set_one_by_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_keyspace_is_told_when_to_split_and_where_to_lead() {
+async fn the_split_policy_and_leader_zone_of_a_keyspace_can_be_set() {
     let fake = Fake::start().await;
     let update = async |more: &[&str]| {
         run(&fake, &[&["keyspace", "update", "default", "-o", "json"], more].concat()).await.json()["keyspace"].clone()
@@ -109,7 +109,7 @@ async fn a_keyspace_is_told_when_to_split_and_where_to_lead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn load_and_balance_are_explained_to_people_and_to_programs() {
+async fn load_and_balance_are_explained_as_text_and_as_json() {
     let fake = Fake::start().await;
     let busy = run(&fake, &["shard", "top"]).await;
     assert!(busy.text().contains("41,210") && busy.text().contains("user:1 71 %"), "{busy:?}");

@@ -117,7 +117,7 @@ async fn ctrl_c_at_a_question_deletes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lines_are_kept_where_the_help_says_but_for_those_with_a_blank_in_front() {
+async fn history_is_saved_as_documented_except_for_lines_with_a_leading_space() {
     let fake = Fake::start().await;
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("lines");
@@ -178,7 +178,7 @@ async fn ctrl_c_during_a_write_says_that_its_outcome_is_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bench_that_is_ended_leaves_nothing_behind() {
+async fn an_interrupted_bench_leaves_nothing_behind() {
     let fake = Fake::start().await;
     let small = ["bench", "put", "--keys", "100", "--clients", "2", "--warm-up", "0s", "--duration", "1h"];
     let mut terminal = Terminal::start(fake.address(), &small);
@@ -204,7 +204,7 @@ async fn a_bench_that_is_ended_leaves_nothing_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tab_completes_a_word_and_goes_on_behind_it() {
+async fn tab_completes_a_word_and_moves_past_it() {
     let fake = Fake::start().await;
     let mut terminal = Terminal::start(fake.address(), &["shell"]);
     terminal.reads("kv> ").await;

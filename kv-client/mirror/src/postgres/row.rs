@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_text_and_never_the_same_for_two() {
+    fn distinct_keys_map_to_distinct_text() {
         assert_eq!(key_text(b"user:\xc3\xa4'\n").unwrap(), "user:\u{e4}'\n");
         assert_eq!(key_text(b"\x00a").unwrap(), "\\x0061");
         assert_eq!(key_text(b"\xff").unwrap(), "\\xff");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_postgresql_takes_is_json() {
+    fn only_json_that_postgresql_accepts_is_stored_as_json() {
         for json in [
             r#"{"a":"b","c":[1,-2.5e+300,null,true]}"#,
             "7",
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_change_of_a_key_counts_and_what_does_not_fit_stays_bytes() {
+    fn the_last_change_of_a_key_wins_and_unconvertible_values_stay_bytes() {
         let change = |key: &'static str, value: &'static str, deleted| KeyChange {
             entry: Some(KeyValue { key: key.into(), value: value.into(), ttl_ms: Some(5), ..KeyValue::default() }),
             deleted,

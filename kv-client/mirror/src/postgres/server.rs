@@ -304,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_that_fits_has_the_password() {
+    fn the_first_matching_line_supplies_the_password() {
         let text = "# all\ndb:5432:shop:ann:a\\:b\\\\c\n*:*:*:ann:other:one\n\n::";
         assert_eq!(password(text, ["db", "5432", "shop", "ann"]).unwrap(), "a:b\\c");
         assert_eq!(password(text, ["db", "5433", "shop", "ann"]).unwrap(), "other:one");
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_says_how_a_server_is_trusted_and_variables_what_it_leaves_out() {
+    fn the_url_sets_tls_verification_and_variables_supply_missing_settings() {
         let none = |_: &str| None;
         let read = Server::read("postgres://ann@db/shop?sslmode=verify-full&application_name=x", none).unwrap();
         assert_eq!((read.config.get_ssl_mode(), read.config.get_application_name()), (SslMode::Require, Some("x")));

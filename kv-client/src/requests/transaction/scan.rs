@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_that_touch_each_other_become_one() {
+    fn adjacent_ranges_are_merged() {
         let mut state = State::default();
         let range = |start: &'static str, end: &'static str| Range { start: start.into(), end: end.into() };
         for (start, end) in [("c", "d"), ("f", "g"), ("a", "b"), ("b", "c"), ("x", ""), ("e", "h")] {

@@ -67,7 +67,7 @@ fn hostile_binary_and_hidden_keys_are_named_safely() {
 }
 
 #[test]
-fn a_report_without_advice_says_what_was_examined_and_what_was_not() {
+fn a_report_without_advice_lists_the_checks_that_ran_and_those_that_did_not() {
     let stats = GetQueryStatsResponse { unreached_node_ids: vec![2], older_node_ids: vec![3], ..stats(vec![]) };
     let report = AdviceReport::of(&stats);
     assert_eq!(report.examined, "the last 10m on 1 node: about 200,000 requests in 2 keyspaces");

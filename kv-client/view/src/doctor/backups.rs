@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_fails_or_is_much_too_late_is_told() {
+    fn only_failing_or_long_overdue_backups_are_reported() {
         let wrong = |now: u64, state: BackupState| {
             let schedule = BackupSchedule {
                 name: "daily".into(),

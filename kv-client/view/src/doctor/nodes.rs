@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_is_not_its_node_is_named_whether_the_node_lives_or_not() {
+    fn a_refused_process_is_reported_whether_its_node_is_alive_or_not() {
         let mut facts = healthy();
         let process = |address: &str| RefusedProcess {
             node_id: 3,

@@ -403,7 +403,7 @@ mod tests {
     use super::super::tests::{healthy, names, text};
 
     #[test]
-    fn keys_that_a_transaction_keeps_locked_for_long_are_told_with_what_it_waits_for() {
+    fn a_transaction_that_holds_locks_for_long_is_reported_with_the_reason() {
         let mut facts = healthy();
         let leader = facts.shards[1].replicas.iter_mut().find(|replica| replica.role == "leader").unwrap();
         let lock = OldestLock { age_ms: 4_999, shard_ids: vec![3, 5], ..OldestLock::default() };

@@ -211,7 +211,7 @@ fn shards_that_miss_different_nodes_are_findings_of_their_own() {
 }
 
 #[test]
-fn a_node_that_a_quorum_needs_is_never_to_be_removed() {
+fn removal_is_never_advised_for_a_node_that_a_quorum_needs() {
     let removes = |facts: &Facts| {
         let help = diagnose(facts).into_iter().flat_map(|finding| finding.help);
         help.filter(|help| help.command.contains("node remove")).count()
@@ -235,7 +235,7 @@ fn a_dead_node_is_replaced_at_once_where_another_node_can_take_its_replicas() {
 }
 
 #[test]
-fn a_shard_without_a_leader_is_told_from_one_without_a_quorum() {
+fn a_shard_without_a_leader_is_distinguished_from_one_without_a_quorum() {
     let mut facts = healthy();
     for replica in &mut facts.shards[0].replicas {
         replica.role = "candidate".into();
@@ -250,7 +250,7 @@ fn a_shard_without_a_leader_is_told_from_one_without_a_quorum() {
 }
 
 #[test]
-fn a_leader_that_no_majority_answers_is_told_though_all_voters_answer_here() {
+fn a_leader_without_a_quorum_is_reported_although_doctor_reaches_all_voters() {
     let mut facts = healthy();
     for shard in [0, 3] {
         let leader = facts.shards[shard].replicas.iter_mut().find(|replica| replica.role == "leader").unwrap();
@@ -267,7 +267,7 @@ fn a_leader_that_no_majority_answers_is_told_though_all_voters_answer_here() {
 }
 
 #[test]
-fn a_replica_that_is_slightly_behind_is_a_problem_only_if_it_stands_still() {
+fn a_replica_that_is_slightly_behind_is_a_problem_only_if_it_makes_no_progress() {
     let mut facts = healthy();
     lag(&mut facts, 3, 2, 40);
     assert_eq!(names(&facts), [""; 0]);
@@ -390,7 +390,7 @@ fn a_cluster_that_does_not_answer_at_all_is_one_finding() {
 }
 
 #[test]
-fn an_endpoint_of_no_node_is_only_a_note() {
+fn an_endpoint_that_matches_no_node_is_only_a_note() {
     let mut facts = healthy();
     facts.endpoints.push(Endpoint { address: "127.0.0.1:7009".into(), answer: Err("connection refused".into()) });
     assert_eq!(names(&facts), ["note endpoint-unknown endpoint 127.0.0.1:7009"]);
@@ -408,7 +408,7 @@ fn notes_alone_are_no_problem_and_a_warning_is_one() {
 }
 
 #[test]
-fn a_cluster_that_cannot_say_how_it_is_is_never_called_healthy() {
+fn a_cluster_with_unknown_status_is_never_called_healthy() {
     let facts = Facts {
         endpoints: vec![Endpoint { address: address(1), answer: Ok("c1".into()) }],
         unanswered: vec!["list nodes failed: no answer within 5s".into()],
@@ -418,7 +418,7 @@ fn a_cluster_that_cannot_say_how_it_is_is_never_called_healthy() {
 }
 
 #[test]
-fn a_cluster_that_waits_for_its_first_nodes_says_so() {
+fn a_cluster_that_waits_for_its_first_nodes_is_reported_as_waiting() {
     let mut facts = healthy();
     facts.keyspaces.clear();
     facts.shards.clear();

@@ -86,7 +86,7 @@ mod tests {
     use super::super::tests::{healthy, names, text};
 
     #[test]
-    fn shards_whose_timestamps_are_ahead_are_named_once_per_keyspace_with_a_way_out() {
+    fn shards_with_future_timestamps_are_named_once_per_keyspace_with_a_remedy() {
         let mut facts = healthy();
         facts.shards[1].replicas[0].timestamps_ahead_ms = 60_000;
         facts.shards[3].replicas[2].timestamps_ahead_ms = 7_200_000;

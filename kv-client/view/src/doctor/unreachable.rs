@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_silent_node_doctor_tells_since_when_and_what_becomes_of_its_replicas_or_why_nothing_does() {
+    fn a_silent_node_is_reported_with_its_downtime_and_the_replacement_status_of_its_replicas() {
         let minutes = |minutes: u64| minutes * 60_000;
         let unreachable = |facts: &mut Facts, node: usize, counted_ms, max_ms| {
             let silence = NodeSilence { since_ms: NOW - minutes(4), counted_ms, max_ms };
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_whose_replicas_were_replaced_is_no_danger_any_more() {
+    fn a_silent_node_is_no_longer_a_risk_once_its_replicas_were_replaced() {
         let mut facts = healthy();
         kill(&mut facts, 3);
         facts.nodes.push(node(4));

@@ -71,11 +71,11 @@ fn script(name: &str) {
 }
 
 #[test]
-fn a_command_waits_only_for_those_that_it_could_overtake() {
+fn a_command_waits_only_for_earlier_commands_that_it_could_overtake() {
     script("turns");
 }
 
 #[test]
-fn a_connection_has_a_bounded_number_of_commands_and_bytes_open() {
+fn a_connection_has_a_bounded_number_of_commands_and_bytes_in_flight() {
     script("limits");
 }

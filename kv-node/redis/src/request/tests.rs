@@ -25,7 +25,7 @@ fn decoded(bytes: &[u8], cut: usize, is_known: bool) -> Vec<String> {
 }
 
 #[test]
-fn requests_are_the_same_however_they_are_cut() {
+fn requests_decode_the_same_however_they_are_chunked() {
     let bytes =
         b"*2\r\n$3\r\nGET\r\n$0\r\n\r\n*0\r\n*-1\r\n\r\n set \"a \\x41\\n\" 'it\\'s' b\"c\"\n*1\r\n$2\r\n\r\n\r\n";
     for cut in 1..=bytes.len() {
@@ -34,7 +34,7 @@ fn requests_are_the_same_however_they_are_cut() {
 }
 
 #[test]
-fn what_is_no_request_is_answered_in_the_words_of_redis() {
+fn a_malformed_request_gets_the_same_error_as_in_redis() {
     let long = "1".repeat(70_000);
     for (bytes, expected) in [
         ("*x\r\n", "invalid multibulk length"),
@@ -64,7 +64,7 @@ fn a_request_that_is_too_long_is_skipped_and_the_next_is_read() {
 }
 
 #[test]
-fn a_stranger_sends_little_also_in_many_words() {
+fn an_unauthenticated_request_is_limited_in_size_even_with_many_arguments() {
     for words in
         [vec!["x".repeat(20_000)], vec![String::new(); 4000], vec!["x".to_owned(); 4000], vec!["xx".to_owned(); 4000]]
     {
@@ -75,7 +75,7 @@ fn a_stranger_sends_little_also_in_many_words() {
 }
 
 #[test]
-fn noise_is_understood_alike_however_it_is_cut() {
+fn random_bytes_decode_the_same_however_they_are_chunked() {
     let (pieces, mut chance) = (
         ["*", "$", "1", "2", "0", "-", "\r\n", "\r\n", "\n", "\"", "\\", " ", "*1\r\n$1\r\n"],
         StdRng::seed_from_u64(1),

@@ -11,7 +11,7 @@ fn paused(count: usize) -> impl Fn(&fake::State) -> bool {
 }
 
 #[tokio::test]
-async fn jobs_of_one_lane_go_together_and_another_lane_waits() {
+async fn jobs_of_one_lane_are_batched_and_another_lane_waits() {
     let cluster = Cluster::new();
     let mut client = cluster.client(1);
     cluster.world.state.lock().paused = Some([].into());
@@ -24,7 +24,7 @@ async fn jobs_of_one_lane_go_together_and_another_lane_waits() {
 }
 
 #[tokio::test]
-async fn a_pipeline_over_many_shards_goes_on_in_one_lane_until_it_ends() {
+async fn a_pipeline_over_many_shards_stays_in_one_lane_until_it_ends() {
     let cluster = Cluster::new();
     let mut client = cluster.client(1);
     for _ in 0..2 {
@@ -64,7 +64,7 @@ async fn a_long_pipeline_is_served_although_nothing_is_read_before_its_end() {
 }
 
 #[tokio::test]
-async fn a_transaction_runs_whole_or_not_at_all() {
+async fn a_transaction_runs_completely_or_not_at_all() {
     let cluster = Cluster::new();
     let (mut client, mut other) = (cluster.client(1), cluster.client(2));
     client
@@ -86,7 +86,7 @@ async fn a_transaction_runs_whole_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn what_was_not_applied_is_an_error_and_what_may_have_been_ends_the_connection() {
+async fn an_unapplied_command_gets_an_error_and_an_unknown_outcome_closes_the_connection() {
     let cluster = Cluster::new();
     let (mut client, why) = (cluster.client(1), || "why".to_owned());
     for (failure, expected) in [
@@ -118,7 +118,7 @@ async fn a_request_for_which_the_node_has_no_room_is_refused_alone() {
 }
 
 #[tokio::test]
-async fn a_caller_does_only_what_it_may() {
+async fn a_caller_runs_only_permitted_commands() {
     let cluster = Cluster::new();
     cluster.client(1).check("AUTH x; AUTH default x", "ERR AUTH <password>..; OK").await;
     cluster.world.is_secure.store(true, SeqCst);
@@ -160,7 +160,7 @@ async fn many_keys_are_deleted_in_parts() {
 }
 
 #[tokio::test]
-async fn a_door_that_stops_answers_what_it_was_asked() {
+async fn a_stopping_server_answers_the_commands_that_it_has_accepted() {
     let cluster = Cluster::new();
     let (mut client, mut blocked) = (cluster.client(1), cluster.client(1));
     blocked.send("BLPOP c 0").await;

@@ -31,7 +31,7 @@ async fn requests_that_exceed_the_budget_take_turns() {
 }
 
 #[tokio::test]
-async fn reads_whose_replies_do_not_fit_are_repeated_in_order() {
+async fn reads_with_replies_that_do_not_fit_are_repeated_in_order() {
     let cluster = small_cluster();
     let [mut writer, mut slow, mut waiting] = [(); 3].map(|()| cluster.client(1));
     writer.check(&format!("SET b {}; SET {{b}}n 1", "x".repeat(VALUE_BYTES)), "OK; OK").await;

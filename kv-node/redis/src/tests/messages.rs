@@ -29,7 +29,7 @@ async fn messages_reach_all_nodes_in_order_and_are_counted() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_silent_for_a_moment_gets_messages_but_is_not_waited_for() {
+async fn a_briefly_silent_node_gets_messages_but_is_not_waited_for() {
     let cluster = Cluster::new();
     let mut far = cluster.client(2);
     far.check("SUBSCRIBE c", "[subscribe c 1]").await;
@@ -39,7 +39,7 @@ async fn a_node_that_is_silent_for_a_moment_gets_messages_but_is_not_waited_for(
 }
 
 #[tokio::test]
-async fn a_subscriber_of_resp3_gets_pushes_and_goes_on_working() {
+async fn a_resp3_subscriber_gets_pushes_and_can_still_run_commands() {
     let cluster = Cluster::new();
     let mut client = cluster.client(1);
     client.check("HELLO 3; SUBSCRIBE c; SET a 1; PING", "{..proto=3..}; [subscribe c 1]; OK; PONG").await;
@@ -48,7 +48,7 @@ async fn a_subscriber_of_resp3_gets_pushes_and_goes_on_working() {
 }
 
 #[tokio::test]
-async fn what_a_job_publishes_is_published_although_its_client_has_gone() {
+async fn a_job_publishes_its_messages_even_if_its_client_has_disconnected() {
     let cluster = Cluster::new();
     let (mut listener, mut writer) = (cluster.client(2), cluster.client(1));
     listener.check("CONFIG SET notify-keyspace-events EA; SUBSCRIBE __keyevent@0__:set", "OK; [subscribe..").await;
@@ -62,7 +62,7 @@ async fn what_a_job_publishes_is_published_although_its_client_has_gone() {
 }
 
 #[tokio::test]
-async fn messages_reach_only_those_who_may_hear_them() {
+async fn messages_reach_only_permitted_subscribers() {
     let cluster = Cluster::new();
     let (mut some, mut reader, mut root) =
         (cluster.user("a").await, cluster.user("reader").await, cluster.user("root").await);

@@ -97,7 +97,7 @@ async fn a_blocked_client_that_cannot_take_its_element_delays_a_command_only_bri
 }
 
 #[tokio::test]
-async fn a_key_whose_clients_have_left_is_pipelined_until_a_client_blocks_again() {
+async fn a_key_without_blocked_clients_is_pipelined_until_a_client_blocks_again() {
     for node in [1, 2] {
         let cluster = Cluster::new();
         let mut producer = cluster.client(1);

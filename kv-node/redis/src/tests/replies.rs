@@ -12,7 +12,7 @@ async fn dialogue(mut client: Client, lines: &str) {
 }
 
 #[tokio::test]
-async fn a_connection_is_told_of_itself() {
+async fn a_connection_can_query_its_own_state() {
     let lines = "
         HELLO; HELLO 4; HELLO 3 X => [server redis version 7.4.0 proto 2 id 1 mode standalone role master modules []]; NOPROTO..; ERR Syntax..
         PING a; ECHO b; TIME; SELECT 16; SELECT 15 => a; b; [1.. ..]; ERR DB index..; OK
@@ -26,7 +26,7 @@ async fn a_connection_is_told_of_itself() {
 }
 
 #[tokio::test]
-async fn a_node_tells_of_its_settings_and_figures() {
+async fn a_node_reports_its_settings_and_statistics() {
     let lines = "
         SET a 1; SET b 1 EX 1000; LPOP a; GET; WAIT 2 0; WAITAOF 1 2 0 => OK; OK; WRONGTYPE..; ERR..; 1; [1 1]
         INFO => # Server..redis_version:7.4.0..noeviction..loading:0..connected_slaves:1..errorstat_WRONGTYPE:count=1..cluster_enabled:0..
@@ -58,7 +58,7 @@ async fn commands_are_described_as_clients_need_it() {
 }
 
 #[tokio::test]
-async fn the_cluster_port_sends_clients_to_leaders_and_tells_of_its_own_slots() {
+async fn the_cluster_port_redirects_clients_to_leaders_and_reports_its_own_slots() {
     let lines = "
         CLUSTER SLOTS => [[0 8191 [127.0.0.1 21043 0000000000000000000000000000000000000001 []]] [8192 16383 [127.0.0.1 21044 ..2 []]]]
         CLUSTER NODES => 0..1 127.0.0.1:21043@0 myself,master - 0 0 1 connected 0-8191..2 127.0.0.1:21044@0 master ..8192-16383..
@@ -71,7 +71,7 @@ async fn the_cluster_port_sends_clients_to_leaders_and_tells_of_its_own_slots() 
 }
 
 #[tokio::test]
-async fn every_command_of_the_door_answers_whatever_its_arguments() {
+async fn every_server_command_replies_to_any_arguments() {
     let cluster = Cluster::new();
     for command in crate::commands::all().iter().filter(|command| !command.is_evaluated) {
         for (port, word) in [(Port::Ordinary, "x"), (Port::Cluster, "-9223372036854775808"), (Port::Cluster, "0")] {

@@ -14,7 +14,7 @@ async fn blocked(cluster: &Cluster, commands: &[&str]) -> Vec<Client> {
 }
 
 #[tokio::test]
-async fn the_longest_waiting_gets_an_element_and_the_herd_sleeps() {
+async fn the_oldest_waiter_gets_an_element_and_the_others_stay_blocked() {
     let cluster = Cluster::new();
     let (mut waiters, mut pusher) = (blocked(&cluster, &["BLPOP q 0"; 20]).await, cluster.client(2));
     let before = cluster.world.state.lock().evaluated;
@@ -29,7 +29,7 @@ async fn the_longest_waiting_gets_an_element_and_the_herd_sleeps() {
 }
 
 #[tokio::test]
-async fn a_change_between_a_try_and_the_wait_is_not_lost() {
+async fn a_change_between_an_attempt_and_the_wait_is_not_lost() {
     let cluster = Cluster::new();
     let (mut waiter, mut pusher) = (cluster.client(1), cluster.client(2));
     // First the key is not looked at yet, then it still is.

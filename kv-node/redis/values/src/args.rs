@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_read_as_strictly_as_redis_does() {
+    fn numbers_are_parsed_as_strictly_as_in_redis() {
         let whole = ["0", "-1", "-0", "+1", "01", " 1", "", "9223372036854775808"].map(|text| integer(text.as_bytes()));
         assert_eq!(whole, [Some(0), Some(-1), None, None, None, None, None, None]);
         let any = ["+inf", ".5", "0e9", "nan", "1e999", "1e-999", "1 "].map(|text| float(text.as_bytes()));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_count_from_either_end_and_stay_within() {
+    fn indexes_count_from_either_end_and_are_clamped() {
         let found = [(0, -1), (-100, 1), (2, 1), (5, i64::MAX), (i64::MIN, -4)].map(|(a, b)| positions(a, b, 3));
         assert_eq!(found, [0..3, 0..2, 2..2, 3..3, 0..0]);
     }

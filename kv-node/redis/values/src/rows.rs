@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_lies_in_the_slot_that_it_was_made_for_whatever_follows_its_tag() {
+    fn a_row_lies_in_its_intended_slot_regardless_of_the_bytes_after_its_tag() {
         for slot in (0..SLOTS).filter_map(Slot::new) {
             assert_eq!(Slot::of(&Sort::Page.key(slot, &[b"}{x}"])), slot);
         }
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_rows_are_those_that_were_stored() {
+    fn row_keys_keep_their_stored_format() {
         assert_eq!(
             &ValueId { slot: Slot::of(b"a"), number: 1 }.key(Sort::Owner, None)[..],
             b"\xffo{\xccy}\0\0\0\0\0\0\0\x01"

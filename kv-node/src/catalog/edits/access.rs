@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn users_need_a_cluster_whose_nodes_all_know_them() {
+    fn users_require_that_all_nodes_support_them() {
         let refused = save_user(&records(ACCESS - 1), &create("ann", &[])).unwrap_err().to_string();
         assert!(refused.contains("kvctl upgrade finish"), "{refused}");
     }
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_role_that_is_deleted_is_gone_from_its_users() {
+    fn a_deleted_role_is_removed_from_its_users() {
         let mut records = records(ACCESS);
         let request = SaveRoleRequest {
             name: "reads".into(),
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn grants_are_given_and_taken_verb_by_verb() {
+    fn permissions_are_granted_and_revoked_per_verb() {
         let mut records = records(ACCESS);
         let (read, write) = (Verb::Read, Verb::Write);
         let request = SaveRoleRequest {
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_password_ends_the_tokens_of_the_old_one() {
+    fn a_password_change_invalidates_earlier_tokens() {
         let mut records = records(ACCESS);
         let request = SaveUserRequest { password_hash: "x".into(), ..create("ann", &[]) };
         let (change, first) = save_user(&records, &request).unwrap();

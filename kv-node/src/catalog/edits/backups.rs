@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schedule_begins_now_or_when_it_is_told_and_its_name_is_its_own() {
+    fn a_schedule_starts_now_or_at_the_given_time_and_has_a_unique_name() {
         let (change, made) = create(&records(), &daily(), 7).unwrap();
         assert_eq!((made.schedule_id, made.first_ms), (1, 7));
         let records = change.applied_to(&records(), kv_proto::timestamp::Timestamp(1));

@@ -63,7 +63,7 @@ fn a_join_sets_only_the_zone_and_weight_that_it_names() {
 }
 
 #[test]
-fn a_node_that_comes_back_elsewhere_keeps_its_id() {
+fn a_node_that_returns_at_another_address_keeps_its_id() {
     let (records, node) = join(&one_node(), 1, "b:1");
     assert_eq!((node.node_id, node.address.as_str()), (1, "b:1"));
     assert_eq!(records.nodes.len(), 1);
@@ -78,7 +78,7 @@ fn a_new_instance_at_the_address_of_another_marks_that_one_lost() {
 }
 
 #[test]
-fn a_node_that_moves_to_the_address_of_another_takes_nobodys_place() {
+fn a_node_that_moves_to_the_address_of_another_does_not_replace_it() {
     let (records, second) = join(&one_node(), 2, "a:2");
     let (records, moved) = join(&records, 2, "a:1");
     assert_eq!((moved.node_id, moved.address.as_str()), (second.node_id, "a:1"));
@@ -90,7 +90,7 @@ fn a_node_that_moves_to_the_address_of_another_takes_nobodys_place() {
 }
 
 #[test]
-fn a_removed_node_and_a_node_of_another_cluster_are_not_let_in() {
+fn a_removed_node_and_a_node_of_another_cluster_cannot_join() {
     let mut records = one_node();
     records.nodes.get_mut(&1).unwrap().set_state(NodeState::Removed);
     assert!(matches!(nodes::join(&records, &request(1, "a:1"), &Bytes::new(), 7), Err(ServiceError::Refused { .. })));
@@ -135,7 +135,7 @@ fn range(split_keys: &[&'static str], shards: u32) -> CreateKeyspaceRequest {
 }
 
 #[test]
-fn a_name_is_taken_once_and_default_keeps_its_id() {
+fn keyspace_names_are_unique_and_default_keeps_its_id() {
     let records = one_node();
     let other = CreateKeyspaceRequest { name: "other".into(), ..Default::default() };
     let (change, other) = keyspaces::create(&records, &other, |_| true, 7).unwrap();
@@ -155,7 +155,7 @@ fn a_name_is_taken_once_and_default_keeps_its_id() {
 }
 
 #[test]
-fn a_keyspace_that_exists_is_told_apart_by_whether_it_is_what_was_asked_for() {
+fn creating_an_existing_keyspace_reports_whether_its_settings_match() {
     let asked = range(&["g", "p"], 3);
     let (change, _) = keyspaces::create(&one_node(), &asked, |_| true, 7).unwrap();
     let records = change.applied_to(&one_node(), Timestamp(2));
@@ -176,7 +176,7 @@ fn a_keyspace_that_exists_is_told_apart_by_whether_it_is_what_was_asked_for() {
 }
 
 #[test]
-fn a_check_that_does_not_exist_is_answered_with_those_that_do() {
+fn an_unknown_check_is_refused_with_the_list_of_valid_ones() {
     let error = nodes::drain(&one_node(), 1, &["everything".to_owned()], 7).unwrap_err().to_string();
     assert!(error.contains("no check is named \"everything\"; this call has quorum"), "{error}");
 }
@@ -197,7 +197,7 @@ fn a_move_does_not_begin_once_its_target_drains() {
 }
 
 #[test]
-fn a_build_that_does_not_know_the_feature_level_is_not_let_in_and_told_so() {
+fn a_build_without_the_feature_level_cannot_join_and_gets_the_reason() {
     let mut records = one_node();
     let cluster = records.cluster.as_mut().unwrap();
     // On its way: the node would end as soon as it heard of it.
@@ -224,7 +224,7 @@ fn zones(names: &[&str]) -> Option<LeaderZones> {
 }
 
 #[test]
-fn a_keyspace_says_how_its_shards_are_cut_and_where_they_are_led() {
+fn a_keyspace_configures_how_its_shards_are_split_and_where_they_are_led() {
     let records = with_keyspace(SPLITS);
     let request = |split: SplitMode, split_bytes, leader_zones| UpdateKeyspaceRequest {
         name: "a".into(),
@@ -255,7 +255,7 @@ fn a_keyspace_says_how_its_shards_are_cut_and_where_they_are_led() {
 }
 
 #[test]
-fn what_earlier_builds_would_forget_waits_for_its_feature_level() {
+fn fields_that_earlier_builds_would_drop_wait_for_their_feature_level() {
     let records = with_keyspace(SPLITS - 1);
     let placed = UpdateKeyspaceRequest { name: "a".into(), leader_zones: zones(&["b"]), ..Default::default() };
     let node = UpdateNodeRequest { node_id: 1, zone: Some("b".into()), weight: None };
@@ -294,7 +294,7 @@ fn the_default_is_three_replicas_also_while_a_node_is_down_or_draining() {
 }
 
 #[test]
-fn fewer_voters_are_wanted_as_long_as_a_person_does_not_say_otherwise() {
+fn a_forced_voter_change_lowers_the_target_and_cancelling_it_restores_the_target() {
     let (records, _) = join(&join(&one_node(), 2, "a:2").0, 3, "a:3");
     let request = CreateKeyspaceRequest { name: "a".into(), replicas: 3, shards: 1, ..Default::default() };
     let (change, _) = keyspaces::create(&records, &request, |_| true, 7).unwrap();

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_does_not_outlive_the_range_it_was_measured_of() {
+    fn a_measured_size_is_discarded_when_the_range_changes() {
         let status = |range_epoch, data_bytes| {
             let (node, mut status) = leader(1, 1, false);
             for replica in &mut status.replicas {
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_of_the_highest_term_is_believed_unless_no_majority_answers_it() {
+    fn the_leader_of_the_highest_term_counts_unless_it_has_no_quorum() {
         assert_eq!(believed([leader(1, 3, false), leader(2, 4, false), leader(3, 2, false)]), Some(2));
         assert_eq!(believed([leader(1, 4, true), leader(2, 3, false)]), Some(2));
         assert_eq!(believed([leader(1, 4, true)]), None);

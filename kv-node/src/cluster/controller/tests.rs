@@ -10,7 +10,7 @@ fn shards_and_leaders_spread_and_shard_1_grows() {
 }
 
 #[test]
-fn a_move_goes_on_from_every_intermediate_state() {
+fn a_move_resumes_from_every_intermediate_state() {
     run("a_move_goes_on_from_every_state");
 }
 
@@ -25,7 +25,7 @@ fn a_drained_node_is_emptied_leaders_first() {
 }
 
 #[test]
-fn a_replica_whose_content_is_wrong_is_replaced() {
+fn a_diverged_replica_is_replaced() {
     run("a_wrong_replica_is_replaced");
 }
 
@@ -40,7 +40,7 @@ fn a_node_that_is_silent_for_too_long_is_replaced_and_may_come_back() {
 }
 
 #[test]
-fn a_silence_that_does_not_count_replaces_nobody() {
+fn a_silence_that_does_not_count_replaces_no_node() {
     run("a_silence_that_does_not_count");
 }
 
@@ -55,7 +55,7 @@ fn a_silent_node_is_not_replaced_onto_a_disk_that_this_might_fill() {
 }
 
 #[test]
-fn an_action_onto_a_node_that_is_gone_takes_itself_back() {
+fn an_action_onto_a_lost_node_is_rolled_back() {
     run("an_action_onto_a_node_that_is_gone");
 }
 
@@ -70,22 +70,22 @@ fn a_cancelled_action_leaves_the_catalog_and_the_group_agreeing() {
 }
 
 #[test]
-fn leaders_come_home_and_replicas_even_out_only_when_calm() {
+fn leaders_and_replicas_are_rebalanced_only_while_the_cluster_is_stable() {
     run("balance_only_when_calm");
 }
 
 #[test]
-fn leaders_come_home_together_and_do_not_wait_for_one_that_cannot() {
+fn leaders_return_to_preferred_nodes_together_without_waiting_for_a_stuck_one() {
     run("leaders_come_home_together");
 }
 
 #[test]
-fn what_would_lose_quorum_is_refused() {
+fn a_change_that_would_lose_quorum_is_refused() {
     run("what_would_lose_quorum");
 }
 
 #[test]
-fn the_feature_level_rises_once_all_nodes_know_it_and_a_person_asks() {
+fn the_feature_level_rises_on_request_once_all_nodes_support_it() {
     run("the_feature_level_rises_once_all_nodes_know_it");
 }
 
@@ -95,12 +95,12 @@ fn no_zone_has_two_replicas_of_a_shard_while_there_are_enough() {
 }
 
 #[test]
-fn shards_follow_zones_that_are_named_later_and_leaders_go_where_their_keyspace_wants_them() {
+fn shards_follow_zones_assigned_later_and_leaders_follow_the_keyspace_preference() {
     run("zones_are_named_later");
 }
 
 #[test]
-fn a_node_takes_as_much_as_it_weighs() {
+fn a_node_gets_replicas_in_proportion_to_its_weight() {
     run("weights");
 }
 
@@ -115,47 +115,47 @@ fn an_even_load_and_one_hot_shard_move_nothing() {
 }
 
 #[test]
-fn a_load_that_comes_and_goes_moves_few_shards() {
+fn a_fluctuating_load_moves_few_shards() {
     run("load_that_comes_and_goes");
 }
 
 #[test]
-fn balance_pauses_and_repairs_go_on() {
+fn repairs_continue_while_balancing_is_paused() {
     run("balance_pauses");
 }
 
 #[test]
-fn what_a_person_forced_stays_until_a_person_wants_something_else() {
+fn a_forced_voter_count_stays_until_an_operator_changes_it() {
     run("fewer_voters_are_meant");
 }
 
 #[test]
-fn a_shard_is_cut_where_the_action_says_whoever_leads_the_controller() {
+fn a_split_keeps_its_key_across_controller_failovers() {
     run("a_shard_is_cut");
 }
 
 #[test]
-fn a_shard_that_keeps_a_node_busy_is_cut_until_its_halves_can_be_spread() {
+fn a_shard_that_overloads_a_node_is_split_until_its_parts_can_be_spread() {
     run("a_hot_shard_is_cut");
 }
 
 #[test]
-fn neighbours_that_the_cluster_cut_and_that_stay_small_are_joined() {
+fn automatically_split_neighbours_that_stay_small_are_merged() {
     run("small_shards_are_joined");
 }
 
 #[test]
-fn shards_are_joined_piece_by_piece_whoever_leads_the_controller() {
+fn shards_are_merged_in_pieces_across_controller_failovers() {
     run("shards_are_joined");
 }
 
 #[test]
-fn shards_that_hold_too_much_are_cut_unless_their_keyspace_says_no() {
+fn oversized_shards_are_split_unless_their_keyspace_disables_it() {
     run("large_shards_are_cut");
 }
 
 #[test]
-fn a_node_that_starts_again_is_not_taken_for_an_idle_one() {
+fn a_restarted_node_is_not_mistaken_for_an_idle_one() {
     run("load_of_a_node_that_starts_again");
 }
 

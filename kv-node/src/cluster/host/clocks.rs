@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_far_from_the_majority_refuses_to_lead() {
+    fn a_node_with_a_clock_far_from_the_majority_refuses_to_lead() {
         assert!(matches!(judged(Trusted, &[900, 950], 3, 0), Off(_)));
         assert!(matches!(judged(Open, &[-900, 0, -700], 4, 0), Off(_)));
         assert_eq!(judged(Open, &[900, 10], 3, 0), Trusted, "the other one is off");
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_nodes_neither_refuses() {
+    fn in_a_cluster_of_two_neither_node_refuses_to_lead() {
         assert_eq!(judged(Open, &[100_000], 2, 0), Trusted);
         assert_eq!(judged(Open, &[], 1, 0), Trusted);
     }

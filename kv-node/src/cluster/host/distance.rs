@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[test]
-    fn two_regions_are_no_distance_and_two_continents_are_told_which_settings_suit_them() {
+    fn only_an_intercontinental_round_trip_causes_advice_on_election_timeouts() {
         assert_eq!([1, 80, 150, 175].map(at), [const { None }; 4]);
         let far = at(240).unwrap();
         assert!(far.starts_with("leaders lose their quorum"), "{far}");
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_advised_suits() {
+    fn the_advised_timeouts_are_sufficient_for_the_round_trip() {
         for ms in (1..2000).step_by(7) {
             let Some(advice) = at(ms) else { continue };
             let mut advised = advice.rsplit("election_timeout_").map(|part| part.split_once(" to ").unwrap().1);

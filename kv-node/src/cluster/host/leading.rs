@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_gives_leadership_up_only_to_a_node_with_room_and_a_wrong_clock_to_anybody() {
+    fn a_full_disk_transfers_leadership_only_to_a_node_with_space_and_a_wrong_clock_to_any() {
         let why = || Some("why".to_owned());
         let allows = |refusals: &LeadershipBlockers, has_successor| refusals.allow(|| false, || has_successor);
         let full = LeadershipBlockers { disk: why(), clock: ClockVerdict::Trusted };
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_not_judged_yet_leads_only_shards_without_other_voters() {
+    fn a_node_with_an_unverified_clock_leads_only_shards_without_other_voters() {
         let begun = LeadershipBlockers::default();
         assert!(begun.allow(|| true, || false) && !begun.allow(|| false, || false));
         assert_eq!(begun.reason(), None);

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_preferred_replica_begins_a_group_and_only_while_it_is_created() {
+    fn only_the_preferred_replica_bootstraps_a_group_and_only_during_creation() {
         for (node, creating, begins) in [(2, true, true), (1, true, false), (2, false, false)] {
             let steps = plan(&view(&[(1, 1), (2, 2), (3, 3)], 4, creating), NodeId(node), &BTreeMap::new(), &[]);
             let [HostStep::Create(spec)] = steps.as_slice() else { unreachable!("{steps:?}") };
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_replica_begins_with_the_range_that_the_log_began_with() {
+    fn a_new_replica_starts_with_the_initial_range_of_the_log() {
         let mut catalog = view(&[(1, 1)], 2, false).catalog().clone();
         let shard = catalog.shards.first_mut().unwrap();
         (shard.range_epoch, shard.first_end) = (3, Some("x".into()));
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_about_to_be_born_here_is_neither_created_nor_destroyed() {
+    fn a_replica_that_a_pending_split_creates_is_neither_created_nor_destroyed() {
         let record = |shard: u64, range: KeyRange| ReplicaRecord {
             shard: ShardId(shard),
             replica: ReplicaId(1),

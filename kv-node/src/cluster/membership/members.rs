@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_where_it_says_whoever_was_there_before() {
+    fn a_member_is_located_at_its_reported_address_even_if_another_had_it_before() {
         let (view, own) = cluster();
         let found = |answers: &[_]| {
             let found = locate_members(&view, &own, answers);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_looked_for_where_no_other_one_is() {
+    fn members_are_searched_only_at_addresses_that_no_other_member_holds() {
         let (view, _) = cluster();
         let view = view.with_moved(NodeId(2), "n:2").unwrap();
         let list = ["n:1", "n:2", "n:3"].map(str::to_owned);

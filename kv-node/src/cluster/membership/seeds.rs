@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_of_the_list_begins_and_only_once_all_others_are_known_to_be_empty() {
+    fn only_the_first_seed_bootstraps_and_only_once_all_others_are_known_to_be_empty() {
         assert_eq!(way("a", ["a", "b", "c"]), Ok(JoinMode::Begin));
         assert_eq!(way("a", ["-", "b", "c"]), Ok(JoinMode::Begin), "a node that cannot reach itself knows its address");
         assert_eq!(way("a", ["a", "b", "c /"]), Ok(JoinMode::Begin), "one that only joins may have any list");
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_begins_beside_a_node_that_holds_the_data_of_a_cluster() {
+    fn no_node_bootstraps_while_another_holds_the_data_of_a_cluster() {
         assert_eq!(way("a", ["a", "b x", "-"]), Ok(JoinMode::Join));
         assert_eq!(way("a", ["a", "b", "c x"]), Ok(JoinMode::Join));
         assert_eq!(way("b", ["a x", "b", "c"]), Ok(JoinMode::Join));
@@ -187,12 +187,12 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_the_list_does_not_name_never_begins() {
+    fn a_node_that_is_not_in_the_seed_list_never_bootstraps() {
         assert!(way("d", ["d", "b", "c"]).unwrap_err().contains("d:1, the address of this node, is not in the list"));
     }
 
     #[test]
-    fn nodes_with_different_lists_do_not_both_begin() {
+    fn nodes_with_different_seed_lists_do_not_both_bootstrap() {
         assert!(
             way("a", ["a", "b /b:1,a:1,c:1", "c"]).unwrap_err().contains("b:1 was given another list: b:1,a:1,c:1")
         );

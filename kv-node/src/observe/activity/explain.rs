@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_summary_begins_with_what_the_caller_saw() {
+    fn the_summary_begins_with_the_outcome_that_the_caller_saw() {
         let forwarded = [(2, 790, 20, "", "forward"), (1, 789, 18, "", "apply")];
         let end = "took 20ms. Node 2 forwarded it, and it spent 18ms on node 1, being applied.";
         assert_eq!(said(&forwarded), format!("This put {end}"));
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_brief_earlier_or_of_other_shards_is_no_cause() {
+    fn brief_or_earlier_events_and_events_of_other_shards_are_not_causes() {
         let others = [
             (2, EventKind::SlowDisk, 0, 5001, 11),
             (2, EventKind::SlowDisk, 0, 4000, 500),

@@ -73,7 +73,7 @@ fn lease_of(owner: u64) -> KeyValue {
 }
 
 #[test]
-fn grants_decide_whose_leases_a_write_may_touch() {
+fn grants_decide_which_leases_a_write_may_touch() {
     let required =
         |user, request| permit(user, request).unwrap().0.map(|caller| (caller.user, caller.own, caller.own_or_unowned));
     assert_eq!(required("web", revoke()), Some((1, vec![LEASE.0], vec![])));
@@ -191,7 +191,7 @@ fn reads_and_listings_show_only_the_callers_own() {
 }
 
 #[test]
-fn a_key_is_attached_only_to_a_lease_whose_owner_may_delete_it() {
+fn a_key_is_attached_to_a_lease_only_if_the_lease_owner_may_delete_the_key() {
     let attach = |user, key: &'static str| permit(user, put(key, 1, Some(When::LeaseId(LEASE.0)))).unwrap().1;
     let check = attach("web", "web/1").unwrap();
     let allows = |owner| check.check_attachment(LEASE, owner, &access()).is_ok();

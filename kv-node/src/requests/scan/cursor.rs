@@ -51,7 +51,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_cursor_decodes_to_what_it_encodes(fingerprint: u32, next: Vec<u8>) {
+        fn a_cursor_round_trips(fingerprint: u32, next: Vec<u8>) {
             let cursor = encode(Fingerprint(fingerprint), &next);
             prop_assert_eq!(decode(Fingerprint(fingerprint), &cursor), Ok(Bytes::from(next)));
         }
@@ -79,7 +79,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_decode_panic(bytes: Vec<u8>) {
+        fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
             let _ = decode(Fingerprint(0), &bytes.into());
         }
     }

@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_large_values_is_one_that_clients_take() {
+    fn a_page_of_large_values_fits_the_message_limit_of_clients() {
         let encode = |key: u8| keys::encode(KEYSPACE, Layout::Range, &[key]);
         let value = Bytes::from(vec![0; VALUE_BYTES_MAX]);
         let data = (0..8).map(|key| (encode(key), value.clone())).collect();
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_goes_on_to_a_bounded_number_of_slots_and_over_those_without_keys_for_nothing() {
+    fn a_page_visits_a_bounded_number_of_slots_and_skips_empty_ones_for_free() {
         let in_slots = |number| {
             let slots = (0..number).filter_map(Slot::new);
             let wanted = keys::encode(KEYSPACE, Layout::Hash, b"a1");
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_that_is_late_ends_all_the_same_and_stays_within_its_keyspace_and_shards() {
+    fn a_scan_past_its_deadline_still_progresses_and_stays_within_its_keyspace_and_shards() {
         let names: Vec<String> = (0..6000).map(|number| format!("{}{number}", ["a", "b"][number % 2])).collect();
         let spaces = [KeyspaceId(KEYSPACE.0 - 1), KEYSPACE, KeyspaceId(KEYSPACE.0 + 1)];
         let now = Instant::now();

@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fingerprint_changes_with_whatever_the_cursor_must_agree_with() {
+    fn a_fingerprint_changes_with_every_parameter_that_the_cursor_depends_on() {
         let base = fingerprint(KEYSPACE, &scan(b"a", b"b", b""));
         assert_ne!(base, fingerprint(KeyspaceId(8), &scan(b"a", b"b", b"")));
         assert_ne!(base, fingerprint(KEYSPACE, &scan(b"", b"ab", b"")));

@@ -9,7 +9,7 @@ fn a_call_is_answered_a_little_before_its_caller_gives_up() {
 }
 
 #[test]
-fn grpc_timeouts_are_read_as_the_specification_has_them() {
+fn grpc_timeouts_are_parsed_according_to_the_specification() {
     let read = |text: &str| grpc_timeout(Some(text.as_bytes()));
     assert_eq!(grpc_timeout(None), GrpcTimeout::Absent);
     assert_eq!(read("5S"), GrpcTimeout::Given(Duration::from_secs(5)));

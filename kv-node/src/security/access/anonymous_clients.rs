@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_has_a_stream_open_is_named_until_it_ends() {
+    fn an_anonymous_client_is_listed_while_it_has_an_open_stream() {
         let (anonymous_clients, address) = (AnonymousClients::default(), IpAddr::from([10, 0, 0, 1]));
         let streams = [anonymous_clients.open(address), anonymous_clients.open(address)];
         assert_eq!(anonymous_clients.recent(), [address]);

@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn who_says_nothing_may_everything_until_the_cluster_asks() {
+    fn an_anonymous_caller_has_full_access_until_authentication_is_required() {
         for mode in [SecurityMode::Unspecified, SecurityMode::Open, SecurityMode::Started] {
             assert!(matches!(Caller::Anonymous.permissions(&access(mode, ann()), || 0), Ok(CallerPermissions::Free)));
         }
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_ends_with_its_password_and_its_user() {
+    fn a_token_is_invalidated_by_a_password_change_or_user_deletion() {
         let credential = |password_version| {
             Caller::User(UserCredential::Token(Claims { user_id: 7, password_version, expires_ms: 10 }))
         };
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_ends_when_it_expires_or_is_deleted() {
+    fn an_api_key_is_invalid_once_it_expires_or_is_deleted() {
         let NewApiKey { id, hash, .. } = NewApiKey::draw().unwrap();
         let key = Key { key_id: id.clone(), hash: hash.clone().into(), expires_ms: 10, ..Key::default() };
         let closed = access(SecurityMode::Required, User { keys: vec![key], ..ann() });

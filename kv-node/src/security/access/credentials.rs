@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_holds_for_whoever_knows_the_secret_and_cannot_be_changed() {
+    fn a_token_verifies_only_with_its_secret_and_cannot_be_altered() {
         let (ours, other) = (ClusterSecret::generate().unwrap(), ClusterSecret::generate().unwrap());
         let claims = Claims { user_id: 7, password_version: 2, expires_ms: 1_000 };
         let text = token(&ours, claims);
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invitation_is_no_token() {
+    fn an_invitation_is_not_accepted_as_a_token() {
         let secret = ClusterSecret::generate().unwrap();
         let join_token = JoinToken::draw("sha256:00".into(), 7).unwrap();
         let text = join_token.text(&secret);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_known_by_its_hash() {
+    fn an_api_key_is_identified_by_its_hash() {
         let key = NewApiKey::draw().unwrap();
         let Some(UserCredential::Key { id, hash }) = read(&[], &key.text) else { panic!("it is a key") };
         assert!(id == key.id && is_same(&hash, &key.hash));
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_known_by_what_was_kept_of_it_alone() {
+    fn a_password_is_verified_against_its_hash() {
         let kept = hash_password("correct horse").unwrap();
         assert!(is_password_hash(&kept) && !is_password_hash("correct horse"));
         assert!(is_password("correct horse", &kept) && !is_password("correct mule", &kept));

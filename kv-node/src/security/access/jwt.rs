@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_token_of_the_provider_for_this_cluster_holds() {
+    fn only_a_token_of_the_provider_for_this_cluster_is_valid() {
         let pair = Ed25519KeyPair::generate().unwrap();
         let key = json!({ "kty": "OKP", "crv": "Ed25519", "kid": "a", "x": encode(pair.public_key()) });
         let jwks = json!({ "keys": [key] }).to_string();

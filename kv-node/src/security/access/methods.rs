@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_call_of_the_schema_says_what_it_takes() {
+    fn every_rpc_declares_its_required_permission() {
         let files = FileDescriptorSet::decode(kv_proto::FILE_DESCRIPTOR_SET).unwrap().file;
         let paths = files.iter().flat_map(|file| {
             file.service.iter().flat_map(move |service| {

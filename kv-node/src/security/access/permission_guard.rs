@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_depends_on_the_right_to_make_it_until_it_is_made() {
+    fn a_change_commits_only_if_its_permission_still_holds() {
         let guard = PermissionGuard { user_id: 7, verb: Verb::Manage };
         assert_eq!(guard.to_string().parse(), Ok(guard));
         let grant = |verb: Verb| Grant { verbs: vec![verb.into()], ..Grant::default() };

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_changed_left_out_added_or_moved_is_found() {
+    fn a_changed_removed_added_or_moved_line_is_detected() {
         let whole = lines(5);
         assert_eq!((wrong(&whole), wrong(&whole[2..])), (None, None));
         let with = |change: &dyn Fn(&mut Vec<String>)| {
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_read_as_it_was_noted() {
+    fn an_audit_mark_round_trips_through_its_event() {
         let mark = AuditMark { number: 7, hash: "ab".into(), time_ms: 5 };
         assert_eq!(Event::of_mark(3, &mark).mark(), Some((3, mark)));
         assert_eq!(Event { does: "Put".into(), on: "3 7 ab".into(), ..Event::default() }.mark(), None);

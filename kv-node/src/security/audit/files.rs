@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_goes_on_after_a_crash_in_the_middle_of_a_line() {
+    fn the_log_continues_after_a_crash_in_the_middle_of_a_line() {
         let dir = tempfile::tempdir().unwrap();
         let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
         directory.append(vec![event("a"), event("b")], 0).unwrap();
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_files_go_and_the_rest_still_fits_together() {
+    fn the_oldest_files_are_deleted_and_the_remaining_chain_verifies() {
         let dir = tempfile::tempdir().unwrap();
         let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
         for number in 0..FILES + 3 {

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_survive_a_restart_and_a_new_secret_and_end_when_they_are_dropped() {
+    fn keys_survive_a_restart_and_a_new_secret_until_they_are_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("tenant-keys");
         let (old, new) = (ClusterSecret::generate().unwrap(), ClusterSecret::generate().unwrap());
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_secret_opens_the_keys_until_the_rotation_is_confirmed() {
+    fn a_removed_secret_decrypts_the_keys_until_the_rotation_is_confirmed() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("tenant-keys");
         let [old, new] = [(); 2].map(|()| [ClusterSecret::generate().unwrap()]);
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_by_a_key_that_is_not_in_use_here_yet_is_read_and_compared() {
+    fn a_value_encrypted_with_a_key_that_is_not_yet_active_decrypts_and_compares() {
         let dir = tempfile::tempdir().unwrap();
         let secret = [ClusterSecret::generate().unwrap()];
         let key_store = KeyStore::open(dir.path().join("tenant-keys"), &secret).unwrap();

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_opens_at_its_place_alone() {
+    fn a_value_decrypts_only_under_its_own_key_and_keyspace() {
         let own = cipher(3, &[1]);
         let encrypted = own.encrypt(b"a", b"secret").unwrap();
         assert_eq!(encrypted.len(), b"secret".len() + ENCRYPTION_OVERHEAD_BYTES);
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_files_opens_by_the_tenants_keys_whatever_the_keyspace_and_is_no_value() {
+    fn a_data_key_unwraps_with_the_tenant_keys_and_never_as_a_value() {
         let encrypted = cipher(0, &[1]).wrap_data_key(&[7; 32]).unwrap();
         assert_eq!(cipher(0, &[2, 1, 3]).open_data_key(&encrypted).as_deref(), Some(&[7; 32][..]));
         assert_eq!(cipher(0, &[2]).open_data_key(&encrypted), None);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_key_sealed_still_opens_and_compares() {
+    fn a_value_encrypted_with_an_earlier_key_still_decrypts_and_compares() {
         let (before, after) = (cipher(3, &[1]), cipher(3, &[1, 2]));
         let (old, new) = (before.encrypt(b"a", b"").unwrap(), after.encrypt(b"a", b"").unwrap());
         assert_ne!(old, new);

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_gets_its_limit_and_is_told_how_long_to_wait() {
+    fn a_tenant_gets_its_limit_and_a_retry_delay_beyond_it() {
         let (quotas, begin) = (Quotas::default(), Instant::now());
         let tenant = Tenant { tenant_id: 1, operations_per_second: 100, ..Tenant::default() };
         let count = served(&quotas, &tenant, begin, 10);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_share_a_limit_by_what_is_asked_of_them() {
+    fn nodes_share_a_limit_in_proportion_to_their_demand() {
         let (quotas, begin) = (Quotas::default(), Instant::now());
         let tenant = Tenant { tenant_id: 1, operations_per_second: 100, ..Tenant::default() };
         served(&quotas, &tenant, begin, 2);

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_tenant_whose_data_is_live_is_compacted_once() {
+    fn a_full_tenant_with_only_live_data_is_compacted_once() {
         let (mut schedule, now) = (Schedule::default(), Instant::now());
         let full = candidate(1, 5, 2, true);
         schedule.note_compacted(full.shard, full.churn, now);

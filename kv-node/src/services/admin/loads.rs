@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_named_only_to_who_may_read_them_and_none_of_the_catalog() {
+    fn keys_are_shown_only_to_permitted_readers_and_never_for_the_catalog() {
         let grants = |verb: Verb, prefix: &'static str| Grant {
             verbs: vec![verb.into()],
             keyspace_id: 3,
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn advice_is_given_where_one_key_has_half_also_to_who_may_not_read_it() {
+    fn a_key_with_half_of_the_load_causes_advice_even_for_callers_that_cannot_read_it() {
         let mut hot = load(12, 1.0, &[(b"a", 0.71), (b"b", 0.2)]);
         explain(&mut hot, &view(), &CallerPermissions::Free);
         assert_eq!(

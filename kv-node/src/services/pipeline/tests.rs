@@ -143,7 +143,7 @@ async fn calls_that_are_ready_together_are_answered_in_one_message() {
 }
 
 #[tokio::test]
-async fn a_call_at_fault_fails_alone() {
+async fn an_invalid_call_fails_alone() {
     let (sender, mut receiver) = mpsc::channel(MESSAGES_UNSENT);
     let inbound = futures::stream::iter([message([get(1), PipelineCall { id: 2, request: None }, get(3)])]);
     let serve = async |request: Request| {
@@ -171,7 +171,7 @@ async fn a_call_at_fault_fails_alone() {
 }
 
 #[tokio::test]
-async fn every_message_is_one_that_clients_take_by_default() {
+async fn every_message_fits_the_default_limit_of_clients() {
     let (sender, mut receiver) = mpsc::channel(MESSAGES_UNSENT);
     let largest = ANSWER_BYTES_MAX - 100;
     let serve = async |request: Request| {
@@ -254,7 +254,7 @@ async fn a_reader_that_does_not_read_stops_the_reading_of_its_calls() {
 }
 
 #[tokio::test]
-async fn what_a_reply_holds_is_given_back_when_the_transport_asks_for_more() {
+async fn the_permit_of_a_reply_is_released_when_the_transport_polls_again() {
     let (sender, receiver) = mpsc::channel(MESSAGES_UNSENT);
     let held = Rc::new(());
     let serve = async |_| Ok((Response::Get(GetResponse::default()), held.clone()));
@@ -278,7 +278,7 @@ async fn what_a_reply_holds_is_given_back_when_the_transport_asks_for_more() {
 }
 
 #[tokio::test]
-async fn replies_that_nobody_reads_count_as_calls_in_flight() {
+async fn unread_replies_count_as_calls_in_flight() {
     let (sender, _receiver) = mpsc::channel(MESSAGES_UNSENT);
     let read = Rc::new(Cell::new(0));
     let inbound = counted(100, read.clone());
@@ -322,7 +322,7 @@ async fn a_vanished_client_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_stopped_answers_what_it_has_and_ends() {
+async fn a_stopped_stream_answers_its_accepted_calls_and_ends() {
     let (sender, mut receiver) = mpsc::channel(MESSAGES_UNSENT);
     let stop = CancellationToken::new();
     let inbound = futures::stream::iter([message([get(1)])]).chain(futures::stream::pending());
@@ -337,7 +337,7 @@ async fn a_stream_that_is_stopped_answers_what_it_has_and_ends() {
 }
 
 #[tokio::test]
-async fn calls_that_wait_for_answers_are_answered_as_those_come_and_their_places_are_used_again() {
+async fn waiting_calls_are_answered_as_results_arrive_and_their_slots_are_reused() {
     let (sender, mut receiver) = mpsc::channel(MESSAGES_UNSENT);
     let (answer, answers) = mpsc::channel(2);
     let begun = Rc::new(RefCell::new(Vec::new()));
@@ -368,7 +368,7 @@ async fn calls_that_wait_for_answers_are_answered_as_those_come_and_their_places
 }
 
 #[tokio::test]
-async fn answers_beyond_what_may_be_unsent_wait_until_the_others_are_sent() {
+async fn replies_beyond_the_unsent_limit_wait_until_earlier_ones_are_sent() {
     // The transport takes all at once.
     let (sender, mut receiver) = mpsc::channel(16);
     let (answer, answers) = mpsc::channel(1);

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_with_a_key_is_never_tried_under_a_second_number() {
+    fn a_write_with_an_idempotency_key_is_never_retried_under_a_second_sequence() {
         let sequencer = WriteSequencer::new();
         assert!(!WriteSession::of_key("abc-1", &[]).unwrap().renew_sequence(&sequencer));
         assert!(WriteSession::Own(sequencer.begin()).renew_sequence(&sequencer));

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_knows_the_secret_is_known_and_a_stranger_is_not() {
+    async fn a_handshake_succeeds_only_with_the_ca_of_the_same_cluster_secret() {
         let secret = ClusterSecret::generate().unwrap();
         // Each end derives the authority for itself.
         let (ours, same, other) = (Authority::of(&secret).unwrap(), Authority::of(&secret).unwrap(), authority());
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_let_in_goes_on_until_the_authority_is_gone_or_the_cluster_is_closed() {
+    fn a_connection_stays_allowed_until_its_ca_is_removed_or_tls_is_required() {
         let (old, new) = (authority(), authority());
         let of =
             |authority: &Authority| PeerIdentity { holder: Holder::Node, authority: Some(authority.fingerprint()) };
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dates_count_for_clients_and_not_between_nodes() {
+    async fn certificate_expiry_is_checked_by_clients_but_not_between_nodes() {
         let ours = authority();
         let expired = ours.issue(Holder::Node, &[], Duration::ZERO).unwrap();
         tokio::time::sleep(Duration::from_millis(1100)).await;
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_with_a_file_of_authorities_goes_by_the_name_that_it_dials() {
+    async fn a_client_with_a_ca_file_verifies_the_host_name() {
         let (ours, public) = (authority(), authority());
         let own = node(&ours, &["node1.example", "10.0.0.1"]);
         let by_file =
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_of_another_authority_is_known_by_its_name_and_is_no_node() {
+    async fn a_certificate_of_the_client_ca_identifies_a_user_and_never_a_node() {
         let (ours, company, other) = (authority(), authority(), authority());
         let clients = authorities_of(company.pem().as_bytes()).unwrap();
         let acceptor = Acceptor::new(node(&ours, &[]), None, (vec![ours.fingerprint()], Some(clients))).unwrap();
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_do_not_fit_are_refused_by_cause() {
+    fn unusable_certificate_files_are_refused_with_the_cause() {
         let no_files = Trust::roots(b"hello").unwrap_err().to_string();
         assert_eq!(no_files, "holds no certificate as PEM (-----BEGIN CERTIFICATE-----)");
         let refused = Certified::from_pem(b"", b"").unwrap_err().to_string();

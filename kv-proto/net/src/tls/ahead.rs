@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_read_ahead_comes_whole_and_leaves_no_memory_behind() {
+    async fn read_ahead_delivers_every_byte_and_frees_its_buffer() {
         let (mut near, far) = duplex(1 << 20);
         let mut ahead = ReadAhead::new(far);
         let sent: Vec<u8> = (0..300_000_u32).map(|number| number.to_le_bytes()[0] ^ number.to_le_bytes()[1]).collect();

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fingerprint_is_read_as_it_is_shown() {
+    fn a_displayed_fingerprint_is_parsed_back() {
         let shown = format!("sha256:{}", "0aF1".repeat(16));
         let read: Fingerprint = shown.parse().unwrap();
         assert_eq!(read.to_string(), shown.to_lowercase());

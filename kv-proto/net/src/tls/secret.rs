@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_holds_the_secret_in_use_and_others_that_are_still_believed() {
+    fn a_secret_file_holds_the_current_secret_and_other_accepted_ones() {
         let (new, old) = (ClusterSecret::generate().unwrap(), ClusterSecret::generate().unwrap());
         let text = format!("\u{feff}# of the cluster in Basel\r\n{}\r\n\r\n  {} \r\n", new.reveal(), old.reveal());
         assert_eq!(ClusterSecret::parse_all(&text), Ok(vec![new.clone(), old]));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_for_two_purposes_differ_and_stay_what_they_are() {
+    fn derived_keys_differ_by_purpose_and_are_stable_across_builds() {
         let secret = ClusterSecret([7; BYTES]);
         assert_ne!(secret.derive("a"), secret.derive("b"));
         // Nodes of different builds must derive the same.

@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_are_what_no_range_covers() {
+    fn gaps_are_the_keys_that_no_range_covers() {
         assert_eq!(gaps(vec![]), [KeyRange::all()]);
         assert_eq!(gaps(vec![KeyRange::all(), range("b", "c")]), []);
         assert_eq!(gaps(vec![range("m", ""), range("", "m")]), []);

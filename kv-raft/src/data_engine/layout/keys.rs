@@ -285,7 +285,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn history_keys_decode_to_what_was_encoded(extent: u64, key in keys(), end: u64) {
+        fn history_keys_round_trip(extent: u64, key in keys(), end: u64) {
             let bytes = history(ExtentId(extent), &key, Timestamp(end));
             prop_assert_eq!(decode_history(&bytes), Some((key, Timestamp(end))));
             prop_assert_eq!(history_end(&bytes), Some(Timestamp(end)));
@@ -308,7 +308,7 @@ mod tests {
         }
 
         #[test]
-        fn a_history_bound_parts_the_keys_before_from_the_others(bound in keys(), key in keys(), end: u64) {
+        fn a_history_bound_separates_smaller_keys_from_the_rest(bound in keys(), key in keys(), end: u64) {
             let at_or_after = history(ExtentId(7), &key, Timestamp(end)) >= history_bound(ExtentId(7), &bound);
             prop_assert_eq!(at_or_after, key >= bound);
         }
@@ -320,7 +320,7 @@ mod tests {
         }
 
         #[test]
-        fn bytes_from_anywhere_decode_or_are_refused(bytes in vec(any::<u8>(), 0..40)) {
+        fn arbitrary_bytes_decode_or_are_refused(bytes in vec(any::<u8>(), 0..40)) {
             let _ = decode_history(&bytes);
             let _ = decode_meta(&bytes);
             let _ = decode_session(&bytes);

@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_cut_short_or_with_bytes_left_over_is_refused() {
+    fn a_truncated_row_or_one_with_trailing_bytes_is_refused() {
         let row = AppliedRow { last_commit: 70_000, safepoint: 1, ..AppliedRow::default() };
         let mut bytes = encode(&row);
         assert_eq!(decode::<AppliedRow>(&bytes, "row").unwrap(), row);

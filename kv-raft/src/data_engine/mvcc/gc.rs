@@ -127,14 +127,14 @@ mod tests {
     }
 
     #[test]
-    fn what_shares_an_extent_is_kept_as_long_as_one_of_its_replicas_permits_to_read_it() {
+    fn a_shared_extent_has_the_oldest_safepoint_of_its_replicas() {
         let safepoints = Safepoints::default();
         safepoints.publish([(vec![1, 1], Timestamp(9)), (vec![1, 2], Timestamp(4))].into_iter());
         assert_eq!(safepoints.permitted(), [(1, Timestamp(4)), (2, Timestamp(4))].into());
     }
 
     #[test]
-    fn only_what_ended_by_the_safepoint_is_dropped_and_nothing_of_unknown_ids() {
+    fn gc_drops_only_versions_that_ended_by_the_safepoint_and_skips_unknown_ids() {
         let drops = |ended: EndTimestampFn, key: &[u8]| {
             let mut collector = Collector { permitted: [(1, Timestamp(5))].into(), ended };
             matches!(collector.filter(0, key, b""), Decision::Remove)

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_kept_for_its_time_and_many_share_a_place() {
+    fn a_pin_lasts_for_its_duration_and_the_number_of_pins_is_bounded() {
         let at = |second: u64| Timestamp::from_millis(second * 1000);
         let mut pins = PinnedSnapshots::default();
         pins.keep(at(10), 5_000);
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_prolonged_lasts_and_what_is_gone_does_not_come_back() {
+    fn a_pin_can_be_extended_but_not_revived_after_it_expires() {
         let at = |second: u64| Timestamp::from_millis(second * 1000);
         let mut pins = PinnedSnapshots::default();
         pins.keep(at(12), 60_000);

@@ -93,11 +93,11 @@ impl StoreBuilder<ShardRaft, LogStore, Memory, (LogEngine, TempDir)> for Builder
 }
 
 #[tokio::test]
-async fn the_log_store_keeps_every_promise_openraft_checks() {
+async fn the_log_store_passes_the_openraft_conformance_suite() {
     Suite::test_all(Builder(Storage::default())).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_log_in_memory_keeps_every_promise_openraft_checks() {
+async fn a_log_in_memory_passes_the_openraft_conformance_suite() {
     Suite::test_all(Builder(Storage::Memory)).await.unwrap();
 }

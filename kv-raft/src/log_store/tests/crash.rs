@@ -119,7 +119,7 @@ async fn a_write_torn_anywhere_is_dropped_and_everything_acknowledged_before_sta
 }
 
 #[tokio::test]
-async fn the_end_of_the_log_cut_after_it_was_acknowledged_refuses_and_names_the_file() {
+async fn a_log_truncated_after_acknowledgement_is_refused_and_the_file_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     append(&mut store(&engine, 1), entries(1, 0..4)).await;
@@ -140,7 +140,7 @@ async fn the_end_of_the_log_cut_after_it_was_acknowledged_refuses_and_names_the_
 }
 
 #[tokio::test]
-async fn a_last_record_without_the_zeros_that_fill_its_block_is_whole_and_the_log_goes_on_after_it() {
+async fn a_last_record_without_its_padding_is_valid_and_the_log_continues() {
     let dir = disk_dir();
     let engine = open(dir.path());
     append(&mut store(&engine, 1), entries(1, 0..4)).await;
@@ -159,7 +159,7 @@ async fn a_last_record_without_the_zeros_that_fill_its_block_is_whole_and_the_lo
 
 /// Crashes at each step of beginning a segment leave what was acknowledged before.
 #[tokio::test]
-async fn a_segment_that_was_not_begun_is_dropped_whatever_is_in_it() {
+async fn an_uninitialized_segment_is_dropped_regardless_of_its_content() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_small(dir.path());
     let mut log = store(&engine, 1);

@@ -64,7 +64,7 @@ async fn damaged(
 }
 
 #[tokio::test]
-async fn a_flipped_bit_in_any_file_refuses_or_changes_nothing() {
+async fn a_flipped_bit_in_any_file_is_detected_or_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let expected = folder(dir.path()).await;
     let (mut flips, mut refusals) = (0, 0);
@@ -88,7 +88,7 @@ async fn a_flipped_bit_in_any_file_refuses_or_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_cut_in_any_file_refuses_or_changes_nothing() {
+async fn a_truncation_of_any_file_is_detected_or_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let expected = folder(dir.path()).await;
     for (path, bytes) in contents(dir.path()) {
@@ -100,7 +100,7 @@ async fn a_cut_in_any_file_refuses_or_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_missing_file_refuses_or_changes_nothing() {
+async fn a_missing_file_is_detected_or_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let expected = folder(dir.path()).await;
     assert!(files(dir.path()).iter().filter(|path| is_segment(path)).count() > 3);
@@ -114,7 +114,7 @@ async fn a_missing_file_refuses_or_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_folder_in_use_is_refused_by_name() {
+async fn a_directory_in_use_is_refused_by_name() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let refused = try_open(dir.path()).unwrap_err();
@@ -125,7 +125,7 @@ async fn a_folder_in_use_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn a_folder_of_another_format_is_refused() {
+async fn a_directory_of_another_format_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     append(&mut store(&engine, 1), entries(1, 0..4)).await;
@@ -144,7 +144,7 @@ async fn a_folder_of_another_format_is_refused() {
 }
 
 #[tokio::test]
-async fn a_rotten_record_before_whole_ones_refuses_even_when_the_note_is_old() {
+async fn a_corrupt_record_before_intact_ones_is_detected_despite_a_stale_acknowledgement_file() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let mut log = store(&engine, 1);

@@ -190,7 +190,7 @@ async fn append_unacknowledged(dir: &Path, entries: Vec<Entry>) {
 }
 
 #[tokio::test]
-async fn a_missing_or_wrong_key_is_named_and_not_taken_for_a_torn_write() {
+async fn a_missing_or_wrong_key_is_named_and_not_mistaken_for_a_torn_write() {
     let dir = tempfile::tempdir().unwrap();
     append_unacknowledged(dir.path(), large(0..1)).await;
     activate(Some(2));

@@ -7,7 +7,7 @@ fn segments(dir: &Path) -> usize {
 }
 
 #[tokio::test]
-async fn what_is_read_from_disk_is_what_was_written_over_many_segments_and_shards() {
+async fn entries_of_many_segments_and_shards_are_read_back_from_disk() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_small(dir.path());
     let sizes = [20, 3_000, 20_000, 70_000, 1];
@@ -63,7 +63,7 @@ async fn a_log_of_many_segments_keeps_few_files_open() {
 }
 
 #[tokio::test]
-async fn segments_go_once_what_they_hold_is_purged_and_their_files_are_used_again() {
+async fn purged_segments_are_released_and_their_files_are_recycled() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_small(dir.path());
     let mut log = store(&engine, 1);
@@ -130,7 +130,7 @@ async fn idle_shards_do_not_hold_old_segments_for_ever_and_lose_nothing() {
 }
 
 #[tokio::test]
-async fn what_a_file_held_before_it_was_used_again_is_not_taken_for_records() {
+async fn stale_content_of_a_recycled_file_is_not_read_as_records() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_small(dir.path());
     let mut log = store(&engine, 1);
@@ -163,7 +163,7 @@ async fn an_entry_larger_than_a_segment_is_kept() {
 
 /// One entry of it in each of many segments, and more to come while older ones are written once more.
 #[tokio::test]
-async fn entries_of_a_slow_shard_are_found_wherever_they_are_moved_to() {
+async fn entries_of_a_slow_shard_are_found_after_relocation() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_small(dir.path());
     let (mut slow, mut busy) = (store(&engine, 1), store(&engine, 2));

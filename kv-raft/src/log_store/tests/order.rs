@@ -59,7 +59,7 @@ async fn appends_of_all_shards_that_wait_together_share_one_write() {
 }
 
 #[tokio::test]
-async fn a_truncation_lies_between_what_it_removes_and_what_replaces_it_even_in_one_batch() {
+async fn a_truncation_is_ordered_between_the_removed_and_the_new_entries_within_a_batch() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let mut log = store(&engine, 1);
@@ -83,7 +83,7 @@ async fn a_truncation_lies_between_what_it_removes_and_what_replaces_it_even_in_
 }
 
 #[tokio::test]
-async fn a_truncation_takes_back_the_durability_of_what_it_removes() {
+async fn a_truncation_lowers_the_durable_index() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let mut log = store(&engine, 1);
@@ -101,7 +101,7 @@ async fn a_truncation_takes_back_the_durability_of_what_it_removes() {
 }
 
 #[tokio::test]
-async fn a_write_that_ends_after_a_truncation_says_nothing_about_what_replaces_it() {
+async fn a_write_that_completes_after_a_truncation_does_not_make_its_replacement_durable() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let mut log = store(&engine, 1);
@@ -121,7 +121,7 @@ async fn a_write_that_ends_after_a_truncation_says_nothing_about_what_replaces_i
 }
 
 #[test]
-fn entries_that_are_not_durable_stay_in_memory_whatever_was_written_at_their_index_before() {
+fn entries_stay_in_memory_until_durable_even_if_their_index_was_written_before() {
     let log = ShardLog::new(ShardId(1), State::default(), Arc::default());
     log.lock().append(ShardId(1), &entries(1, 0..6)).unwrap();
     let generation = log.lock().generation();
@@ -135,7 +135,7 @@ fn entries_that_are_not_durable_stay_in_memory_whatever_was_written_at_their_ind
 }
 
 #[tokio::test]
-async fn after_a_failed_write_nothing_is_acknowledged_and_the_engine_says_why() {
+async fn after_a_failed_write_nothing_is_acknowledged_and_the_engine_reports_the_cause() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let (mut one, mut two) = (store(&engine, 1), store(&engine, 2));
@@ -158,7 +158,7 @@ async fn after_a_failed_write_nothing_is_acknowledged_and_the_engine_says_why() 
 }
 
 #[tokio::test]
-async fn what_was_queued_before_a_failure_fails_with_it() {
+async fn writes_queued_before_a_failure_also_fail() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let (mut one, mut two) = (store(&engine, 1), store(&engine, 2));
@@ -186,7 +186,7 @@ async fn an_append_that_leaves_a_hole_is_refused() {
 }
 
 #[tokio::test]
-async fn votes_and_pointers_are_found_again() {
+async fn votes_and_log_pointers_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let mut log = store(&engine, 1);
@@ -217,7 +217,7 @@ async fn a_purge_past_the_end_leaves_an_empty_log_that_continues_after_it() {
 }
 
 #[tokio::test]
-async fn unhurried_changes_are_written_without_company() {
+async fn a_lazy_change_is_written_by_the_tick_without_another_write() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let mut log = store(&engine, 1);
@@ -278,7 +278,7 @@ async fn recent_entries_come_from_memory_and_older_ones_from_disk() {
 }
 
 #[tokio::test]
-async fn one_entry_is_read_even_if_it_is_larger_than_a_read_may_be() {
+async fn one_entry_is_read_even_if_it_exceeds_the_read_limit() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let mut log = store(&engine, 1);
@@ -287,7 +287,7 @@ async fn one_entry_is_read_even_if_it_is_larger_than_a_read_may_be() {
 }
 
 #[tokio::test]
-async fn an_engine_dropped_without_closing_keeps_what_was_queued() {
+async fn an_engine_dropped_without_closing_keeps_its_queued_writes() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let mut log = store(&engine, 1);
@@ -299,7 +299,7 @@ async fn an_engine_dropped_without_closing_keeps_what_was_queued() {
 }
 
 #[tokio::test]
-async fn a_log_knows_up_to_where_it_must_be_purged_to_fit_its_bytes_also_when_opened_again() {
+async fn the_purge_index_for_a_byte_budget_is_correct_also_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let mut log = store(&engine, 1);
@@ -323,7 +323,7 @@ async fn a_log_knows_up_to_where_it_must_be_purged_to_fit_its_bytes_also_when_op
 
 /// A follower that was sent them would append them after what it has, with a gap between.
 #[tokio::test]
-async fn what_follows_purged_entries_is_not_read_in_their_place() {
+async fn a_read_from_a_purged_index_returns_no_later_entries() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let mut log = store(&engine, 1);

@@ -127,7 +127,7 @@ async fn run(steps: Vec<(u64, Step)>) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 40, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn a_log_holds_what_the_plainest_model_holds_before_and_after_restarts(steps in steps()) {
+    fn the_log_matches_a_simple_model_across_restarts(steps in steps()) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(run(steps));
     }

@@ -50,7 +50,7 @@ fn of(range: &KeyRange, mut all: Versions, after: Timestamp) -> Versions {
 }
 
 #[tokio::test]
-async fn the_disk_tells_what_memory_told_also_after_a_split_and_to_another_node() {
+async fn changes_on_disk_match_those_in_memory_also_after_a_split_or_snapshot() {
     for seed in 81..87 {
         let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (engine, mut whole) = replica(dir.path(), HOUR);
@@ -99,7 +99,7 @@ async fn the_disk_tells_what_memory_told_also_after_a_split_and_to_another_node(
 }
 
 #[tokio::test]
-async fn what_is_not_noted_is_said_to_be_gone() {
+async fn changes_missing_from_the_journal_are_reported_as_too_old() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut whole) = replica(dir.path(), HOUR);
     apply(&mut whole, &cut(88, 60)).await;
@@ -163,7 +163,7 @@ async fn the_retention_changes_at_one_entry_for_all_replicas() {
 }
 
 #[tokio::test]
-async fn what_was_there_before_is_told_or_that_nobody_knows() {
+async fn previous_values_are_returned_or_reported_as_too_old() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = replica(dir.path(), HOUR);
     let follower = engine.follow(SHARD).unwrap();
@@ -186,7 +186,7 @@ async fn what_was_there_before_is_told_or_that_nobody_knows() {
 
 /// Whoever leads knows what lives by a lease, and nothing that does not any more.
 #[tokio::test]
-async fn what_is_deleted_or_written_again_is_no_more_kept_for_a_lease() {
+async fn a_deleted_or_overwritten_key_is_detached_from_its_lease() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = replica(dir.path(), Duration::ZERO);
     let (leased, lease) = (Arc::clone(&engine.replica_state(SHARD).unwrap().leased), kv_proto::ids::LeaseId(7));

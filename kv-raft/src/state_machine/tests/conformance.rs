@@ -26,6 +26,6 @@ impl StoreBuilder<ShardRaft, LogStore, StateMachine, TempDir> for Builder {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn log_store_and_state_machine_do_what_openraft_expects() {
+async fn log_store_and_state_machine_pass_the_openraft_conformance_suite() {
     Suite::<ShardRaft, LogStore, StateMachine, Builder, TempDir>::test_all(Builder).await.unwrap();
 }

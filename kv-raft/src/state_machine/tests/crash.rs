@@ -88,17 +88,17 @@ pub(super) async fn recover(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crash_at_any_point_loses_only_what_is_applied_again() {
+async fn a_crash_at_any_point_loses_only_writes_that_are_replayed() {
     crash_anywhere(Duration::ZERO, 11).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crash_at_any_point_loses_only_what_is_applied_again_with_history() {
+async fn a_crash_at_any_point_loses_only_writes_that_are_replayed_with_history() {
     crash_anywhere(Duration::from_secs(2), 12).await;
 }
 
 #[tokio::test]
-async fn where_chunks_are_cut_changes_nothing() {
+async fn chunk_boundaries_do_not_affect_the_state() {
     for retention in [Duration::ZERO, Duration::from_secs(2)] {
         let entries = recorded(5, 300);
         let mut sums = Vec::new();

@@ -8,7 +8,7 @@ use super::*;
 use crate::data_engine::{CreateError, DataError, OpenError, Table};
 
 #[tokio::test]
-async fn a_created_replica_is_there_after_a_crash_and_a_destroyed_one_never_comes_back() {
+async fn a_crash_keeps_a_created_replica_and_never_revives_a_destroyed_one() {
     let dir = tempfile::tempdir().unwrap();
     let other = ShardId(8);
     let engine = open(dir.path());
@@ -66,7 +66,7 @@ fn after_a_crash(engine: &DataEngine) -> (tempfile::TempDir, DataEngine) {
 }
 
 #[test]
-fn rocksdbs_threads_work_in_the_background() {
+fn rocksdb_threads_run_at_background_priority() {
     let dir = tempfile::tempdir().unwrap();
     let _engine = open(dir.path());
     let nice = |task: i32| uapi::sched_getattr(task, 0).unwrap().sched_nice;
@@ -84,7 +84,7 @@ fn rocksdbs_threads_work_in_the_background() {
 }
 
 #[test]
-fn tables_are_written_past_the_page_cache_where_the_folder_takes_that() {
+fn tables_are_written_with_direct_io_where_the_directory_supports_it() {
     let dir = crate::direct::tests::disk_dir();
     let _engine = open(dir.path());
     let written = files(dir.path(), "OPTIONS-").pop().unwrap();
@@ -96,7 +96,7 @@ fn tables_are_written_past_the_page_cache_where_the_folder_takes_that() {
 }
 
 #[test]
-fn a_folder_in_use_is_refused_by_name() {
+fn a_directory_in_use_is_refused_by_name() {
     let dir = tempfile::tempdir().unwrap();
     let _engine = open(dir.path());
     let refused = DataEngine::open(dir.path(), &options()).err().unwrap();
@@ -119,7 +119,7 @@ async fn filled(dir: &Path) {
 }
 
 #[tokio::test]
-async fn a_table_cut_short_removed_or_altered_is_named_and_nothing_is_deleted() {
+async fn a_truncated_missing_or_altered_table_is_named_and_nothing_is_deleted() {
     type Damage = fn(&Path);
     let cut: Damage = |path| {
         let file = std::fs::OpenOptions::new().write(true).open(path).unwrap();
@@ -148,7 +148,7 @@ async fn a_table_cut_short_removed_or_altered_is_named_and_nothing_is_deleted() 
 
 /// RocksDB names its manifest in CURRENT before it adds one table after the other to it.
 #[test]
-fn a_folder_whose_first_opening_was_cut_short_is_begun_anew() {
+fn an_interrupted_first_opening_of_a_directory_is_started_again() {
     // The table `Headers` is the column family that RocksDB creates by itself.
     let created: Vec<_> = Table::ALL.into_iter().filter(|table| *table != Table::Headers).collect();
     for tables in 0..=created.len() {
@@ -166,7 +166,7 @@ fn a_folder_whose_first_opening_was_cut_short_is_begun_anew() {
 }
 
 #[tokio::test]
-async fn a_folder_that_lost_all_its_tables_is_not_taken_for_a_new_one() {
+async fn a_directory_that_lost_all_its_tables_is_not_mistaken_for_a_new_one() {
     let dir = tempfile::tempdir().unwrap();
     filled(dir.path()).await;
     files(dir.path(), ".sst").iter().for_each(|table| std::fs::remove_file(table).unwrap());
@@ -199,7 +199,7 @@ async fn a_lost_or_altered_manifest_is_refused_and_nothing_is_deleted() {
 }
 
 #[tokio::test]
-async fn a_folder_of_a_later_format_is_refused() {
+async fn a_directory_of_a_later_format_is_refused() {
     use crate::data_engine::{Table, keys};
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
@@ -213,7 +213,7 @@ async fn a_folder_of_a_later_format_is_refused() {
 }
 
 #[tokio::test]
-async fn after_the_first_failure_nothing_is_written_and_whoever_waits_is_told() {
+async fn after_the_first_failure_nothing_is_written_and_waiters_get_the_error() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     engine.store().fail("the disk is gone".to_owned());
@@ -261,7 +261,7 @@ async fn nothing_is_applied_before_the_log_is_durable_through_it() {
 
 /// Much more than is kept in memory, where nothing is written out in the background.
 #[tokio::test]
-async fn what_is_not_written_stays_within_its_budget() {
+async fn the_write_buffer_stays_within_its_budget() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = replica(dir.path(), Duration::ZERO);
     let budget = options().write_buffer_bytes / 4;
@@ -282,7 +282,7 @@ async fn what_is_not_written_stays_within_its_budget() {
 
 /// The process may end once the engine is closed: nothing may be on its way into RocksDB then.
 #[tokio::test]
-async fn an_engine_is_closed_when_nothing_is_written_out_any_more() {
+async fn closing_waits_for_the_write_out_in_progress() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, _machine) = replica(dir.path(), Duration::ZERO);
     let writing = engine.hold_write_out().unwrap();
@@ -296,7 +296,7 @@ async fn an_engine_is_closed_when_nothing_is_written_out_any_more() {
 
 /// The same key again and again takes the memory of one.
 #[test]
-fn what_is_overwritten_before_it_is_written_takes_no_memory() {
+fn a_row_overwritten_in_the_write_buffer_takes_no_extra_memory() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = replica(dir.path(), Duration::ZERO);
     let mut sizes = Vec::new();
@@ -309,7 +309,7 @@ fn what_is_overwritten_before_it_is_written_takes_no_memory() {
 
 /// When it is due it is written out beside what is applied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_gathers_is_written_out_in_the_background() {
+async fn a_full_write_buffer_is_written_out_in_the_background() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
     let value = vec![b'v'; 10_000];
@@ -330,7 +330,7 @@ async fn what_gathers_is_written_out_in_the_background() {
 
 /// A replica that goes leaves nothing that is written later, and one that takes its place begins empty.
 #[tokio::test]
-async fn what_is_not_written_of_a_destroyed_replica_is_gone() {
+async fn buffered_writes_of_a_destroyed_replica_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
     apply(&mut machine, &[batch(1, Timestamp(1), &[put(b"k", b"old")])]).await;
@@ -348,7 +348,7 @@ async fn what_is_not_written_of_a_destroyed_replica_is_gone() {
 
 /// What a disk that failed did not take can be read until the process ends.
 #[test]
-fn what_cannot_be_written_stays_readable_and_is_not_durable() {
+fn rows_that_cannot_be_written_stay_readable_and_are_not_durable() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = replica(dir.path(), Duration::ZERO);
     reply_to(&machine, &batch(1, Timestamp(1), &[put(b"k", b"v")]));
@@ -364,7 +364,7 @@ fn what_cannot_be_written_stays_readable_and_is_not_durable() {
 
 /// A replica that is stopped and started again in one process knows the writes it applied.
 #[test]
-fn sessions_that_are_not_written_are_known_to_the_next_machine() {
+fn buffered_sessions_are_visible_to_the_next_state_machine() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, first) = replica(dir.path(), Duration::ZERO);
     let tag = SessionTag { client: ClientId(1), sequence: Sequence(1), lowest_unfinished: Sequence(1) };
@@ -377,7 +377,7 @@ fn sessions_that_are_not_written_are_known_to_the_next_machine() {
 }
 
 #[tokio::test]
-async fn entries_that_find_their_replica_destroyed_are_a_fault_only_while_consensus_runs() {
+async fn applying_to_a_destroyed_replica_is_an_error_only_while_consensus_runs() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
     engine.destroy(SHARD).unwrap();

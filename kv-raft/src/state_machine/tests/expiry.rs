@@ -20,7 +20,7 @@ fn at(ms: u64) -> Timestamp {
 }
 
 #[tokio::test]
-async fn what_has_expired_is_read_by_nobody_and_found_to_be_removed_also_after_a_restart() {
+async fn expired_keys_are_unreadable_and_listed_for_removal_also_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = replica(dir.path(), HOUR);
     reply_to(&machine, &batch(1, at(1000), &[put_until(b"a"), put_until(b"b"), put(b"c", b"v")]));
@@ -68,7 +68,7 @@ fn ends_so(key: &[u8], expiry: Expiry) -> Command<'_> {
 }
 
 #[tokio::test]
-async fn keys_that_live_by_a_lease_are_known_after_a_restart_and_renewing_one_tells_nobody() {
+async fn leased_keys_survive_a_restart_and_a_renewal_emits_no_change() {
     let (dir, lease) = (tempfile::tempdir().unwrap(), LeaseId(7));
     let (engine, machine) = replica(dir.path(), HOUR);
     let mut followed = engine.follow(SHARD).unwrap();

@@ -42,7 +42,7 @@ fn state(engine: &DataEngine, shard: ShardId) -> Copy {
 }
 
 #[tokio::test]
-async fn what_a_follower_takes_in_is_what_the_replica_holds() {
+async fn a_copy_built_from_the_change_feed_matches_the_replica() {
     for seed in 61..71 {
         let dir = tempfile::tempdir().unwrap();
         let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
@@ -65,7 +65,7 @@ async fn what_a_follower_takes_in_is_what_the_replica_holds() {
 }
 
 #[tokio::test]
-async fn who_followed_a_shard_goes_on_in_the_half_that_was_cut_off_and_after_both_are_joined() {
+async fn a_change_feed_continues_across_a_split_and_a_merge() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut whole) = replica(dir.path(), Duration::ZERO);
     let follower = engine.follow(SHARD).unwrap();
@@ -111,7 +111,7 @@ async fn who_followed_a_shard_goes_on_in_the_half_that_was_cut_off_and_after_bot
 
 /// The usual merge is of shards that nobody writes to.
 #[tokio::test]
-async fn who_followed_a_quiet_shard_misses_nothing_when_a_busy_one_takes_its_keys_over() {
+async fn the_feed_of_an_idle_shard_misses_nothing_when_a_busy_shard_absorbs_it() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut whole) = replica(dir.path(), Duration::ZERO);
     apply(&mut whole, &cut(74, 100)).await;
@@ -132,7 +132,7 @@ async fn who_followed_a_quiet_shard_misses_nothing_when_a_busy_one_takes_its_key
 }
 
 #[tokio::test]
-async fn nothing_is_kept_for_nobody_and_what_is_not_known_is_said() {
+async fn no_changes_are_buffered_without_a_subscriber_and_gaps_are_reported() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (_leader, mut leading) = replica(from.path(), Duration::ZERO);
     let (engine, mut machine) = replica(to.path(), Duration::ZERO);

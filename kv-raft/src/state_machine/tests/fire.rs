@@ -69,7 +69,7 @@ fn kind(path: &Path) -> String {
 }
 
 #[tokio::test]
-async fn a_flipped_bit_in_any_file_of_the_data_refuses_or_changes_nothing() {
+async fn a_flipped_bit_in_any_data_file_is_detected_or_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let digests = folder(dir.path()).await;
     let mut refused = std::collections::BTreeMap::<String, (usize, usize)>::new();
@@ -91,7 +91,7 @@ async fn a_flipped_bit_in_any_file_of_the_data_refuses_or_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_cut_or_missing_file_of_the_data_refuses_or_changes_nothing() {
+async fn a_truncated_or_missing_data_file_is_detected_or_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let digests = folder(dir.path()).await;
     for (path, bytes) in files(dir.path()) {
@@ -112,7 +112,7 @@ async fn a_cut_or_missing_file_of_the_data_refuses_or_changes_nothing() {
 
 /// A page at a timestamp comes from two tables: that one fails must not look as if it held nothing, also where the page ends early.
 #[tokio::test]
-async fn a_scan_of_a_table_that_rots_fails_and_leaves_no_keys_out() {
+async fn a_scan_of_a_corrupt_table_fails_instead_of_skipping_keys() {
     for table in [Table::Latest, Table::History] {
         let dir = tempfile::tempdir().unwrap();
         let (engine, mut machine) = replica(dir.path(), HOUR);
@@ -138,7 +138,7 @@ async fn a_scan_of_a_table_that_rots_fails_and_leaves_no_keys_out() {
 /// What a full or broken disk does to whoever applies: the entry fails, nothing follows it, and after a restart the
 /// state is that of the last flush.
 #[tokio::test]
-async fn a_batch_that_cannot_be_written_ends_the_engine_and_a_restart_goes_on_from_the_last_flush() {
+async fn a_failed_batch_write_stops_the_engine_and_a_restart_resumes_from_the_last_flush() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
     let entries = recorded(43, 60);

@@ -47,7 +47,7 @@ async fn age(engine: DataEngine) {
 }
 
 #[tokio::test]
-async fn a_folder_of_the_first_format_is_migrated_whole_and_goes_on() {
+async fn a_directory_of_the_first_format_is_fully_migrated_and_stays_usable() {
     for retention in [Duration::ZERO, HOUR] {
         let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let entries = recorded(41, 200);
@@ -76,7 +76,7 @@ async fn a_folder_of_the_first_format_is_migrated_whole_and_goes_on() {
 }
 
 #[tokio::test]
-async fn a_folder_is_refused_by_builds_that_do_not_know_the_level_it_was_used_at() {
+async fn a_directory_is_refused_by_builds_that_do_not_support_its_feature_level() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     engine.set_level(NEWEST);
@@ -115,7 +115,7 @@ async fn content(machine: &mut StateMachine) -> Vec<(&'static str, Vec<u8>)> {
 }
 
 #[tokio::test]
-async fn until_the_level_is_raised_snapshots_hold_only_what_the_builds_before_know() {
+async fn snapshots_stay_readable_by_earlier_builds_until_the_feature_level_is_raised() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (leader, mut leading) = replica(from.path(), HOUR);
     apply(&mut leading, &recorded(43, 100)).await;

@@ -27,7 +27,7 @@ pub(super) fn halves(engine: &DataEngine, whole: StateMachine) -> [StateMachine;
 }
 
 #[tokio::test]
-async fn what_was_cut_in_two_is_joined_to_what_it_was() {
+async fn merging_the_halves_of_a_split_restores_the_original_shard() {
     for retention in [Duration::ZERO, HOUR] {
         let dir = tempfile::tempdir().unwrap();
         let (engine, mut whole) = replica(dir.path(), retention);
@@ -71,7 +71,7 @@ async fn what_was_cut_in_two_is_joined_to_what_it_was() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_crashed_takes_the_same_over_again() {
+async fn a_replica_replays_a_merge_identically_after_a_crash() {
     let entries = cut(52, 80);
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut whole) = replica(dir.path(), HOUR);
@@ -92,7 +92,7 @@ async fn a_replica_that_crashed_takes_the_same_over_again() {
 }
 
 #[tokio::test]
-async fn a_piece_that_comes_too_late_is_not_taken_and_the_frozen_half_goes_on() {
+async fn a_late_merge_piece_is_rejected_and_the_frozen_shard_resumes() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut whole) = replica(dir.path(), HOUR);
     apply(&mut whole, &cut(53, 60)).await;
@@ -110,7 +110,7 @@ async fn a_piece_that_comes_too_late_is_not_taken_and_the_frozen_half_goes_on() 
 }
 
 #[tokio::test]
-async fn many_keys_go_over_piece_by_piece_and_none_is_parted() {
+async fn a_large_shard_is_merged_in_pieces_that_keep_the_versions_of_a_key_together() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut whole) = replica(dir.path(), HOUR);
     apply(&mut whole, &cut(54, 20)).await;
@@ -141,7 +141,7 @@ async fn many_keys_go_over_piece_by_piece_and_none_is_parted() {
 }
 
 #[tokio::test]
-async fn a_lease_has_as_much_left_in_the_shard_that_takes_it_over() {
+async fn a_lease_keeps_its_remaining_ttl_through_a_merge() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut whole) = replica(dir.path(), HOUR);
     apply(&mut whole, &cut(55, 30)).await;

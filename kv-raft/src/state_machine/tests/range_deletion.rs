@@ -31,7 +31,7 @@ fn keys_of(engine: &DataEngine) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn it_equals_deleting_each_key_wherever_the_rows_are() {
+async fn a_range_deletion_equals_deleting_each_key_wherever_the_rows_are() {
     let keys: Vec<_> = (0..900).map(key).collect();
     let expiring = |(number, key): (usize, _)| match number % 3 {
         0 => Operation::Put { key, value: b"value" },
@@ -70,7 +70,7 @@ async fn it_equals_deleting_each_key_wherever_the_rows_are() {
 }
 
 #[tokio::test]
-async fn it_works_in_bounded_steps_and_leaves_no_tombstones_to_step_over() {
+async fn a_range_deletion_works_in_bounded_steps_and_leaves_no_tombstones_to_skip() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = newest_replica(dir.path(), Duration::ZERO);
     let keys: Vec<_> = (0..20_000).map(key).collect();
@@ -99,7 +99,7 @@ async fn it_works_in_bounded_steps_and_leaves_no_tombstones_to_step_over() {
 }
 
 #[tokio::test]
-async fn it_copies_few_values_per_step_while_a_snapshot_is_pinned() {
+async fn a_range_deletion_copies_few_values_per_step_while_a_snapshot_is_pinned() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = newest_replica(dir.path(), Duration::ZERO);
     let (keys, value): (Vec<_>, _) = ((0..6).map(key).collect(), vec![7; 1 << 20]);
@@ -110,7 +110,7 @@ async fn it_copies_few_values_per_step_while_a_snapshot_is_pinned() {
 }
 
 #[tokio::test]
-async fn it_stops_at_a_locked_key() {
+async fn a_range_deletion_stops_at_a_locked_key() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = newest_replica(dir.path(), Duration::ZERO);
     let participants = crate::transaction::encode_participants(&[SHARD, ShardId(9)]);

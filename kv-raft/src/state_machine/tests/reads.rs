@@ -78,7 +78,7 @@ async fn every_timestamp_inside_the_retention_shows_the_state_of_its_time() {
 }
 
 #[tokio::test]
-async fn compaction_drops_what_the_durable_safepoint_permits_and_nothing_else() {
+async fn compaction_drops_only_versions_that_the_durable_safepoint_permits() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = replica(dir.path(), Duration::from_secs(2));
     let versions = replay(&engine, &mut machine, &recorded(78, 150)).await;
@@ -118,7 +118,7 @@ fn old_versions(engine: &DataEngine) -> usize {
 }
 
 #[tokio::test]
-async fn commits_ascend_in_log_order_whatever_the_stamps_say() {
+async fn commits_ascend_in_log_order_regardless_of_proposed_timestamps() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = replica(dir.path(), Duration::ZERO);
     let mut before = Timestamp(0);
@@ -158,7 +158,7 @@ pub(super) fn rest(range: &KeyRange, next: Bytes, reverse: bool) -> KeyRange {
 }
 
 #[tokio::test]
-async fn pages_join_to_the_whole_in_both_directions() {
+async fn pages_add_up_to_the_full_scan_in_both_directions() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = replica(dir.path(), HOUR);
     apply(&mut machine, &recorded(80, 100)).await;
@@ -187,7 +187,7 @@ async fn pages_join_to_the_whole_in_both_directions() {
 }
 
 #[tokio::test]
-async fn many_keys_are_read_until_they_and_their_values_are_too_large() {
+async fn a_read_of_many_keys_stops_at_its_size_limit() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = replica(dir.path(), HOUR);
     let keys = [[b'a'; 100], [b'b'; 100], [b'c'; 100]];
@@ -240,7 +240,7 @@ fn middle(key: &[u8], reverse: bool) -> ScanAction {
 }
 
 #[tokio::test]
-async fn a_scan_takes_what_it_is_told_and_goes_on_where_it_paused() {
+async fn a_scan_applies_its_filter_and_resumes_where_it_paused() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = replica(dir.path(), HOUR);
     let keys: Vec<[u8; 2]> = (b'a'..=b'd').flat_map(|letter| (b'0'..=b'9').map(move |digit| [letter, digit])).collect();
@@ -289,7 +289,7 @@ async fn a_scan_takes_what_it_is_told_and_goes_on_where_it_paused() {
 
 /// A point read remembers the row it found, beside one that changes it and one that writes out what was changed.
 #[test]
-fn point_reads_beside_a_writer_never_go_back() {
+fn point_reads_during_writes_never_return_an_older_version() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, machine) = replica(dir.path(), Duration::ZERO);
     let (ended, remembered) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -347,7 +347,7 @@ fn point_reads_beside_a_writer_never_go_back() {
 }
 
 #[tokio::test]
-async fn a_view_goes_on_showing_its_extent_while_a_snapshot_replaces_it() {
+async fn a_view_keeps_reading_its_extent_while_a_snapshot_replaces_it() {
     use openraft::storage::RaftStateMachine as _;
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (_leader, mut leading) = replica(from.path(), Duration::ZERO);

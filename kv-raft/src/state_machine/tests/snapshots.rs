@@ -30,7 +30,7 @@ pub(super) async fn receive(
 
 /// openraft keeps room for 4,096 commands in each replica, which is touched as they come by, and each has room for a snapshot.
 #[test]
-fn what_is_handed_around_as_a_snapshot_is_small() {
+fn a_snapshot_handle_is_two_words_in_size() {
     assert_eq!(size_of::<SnapshotData>(), 2 * size_of::<usize>());
 }
 
@@ -88,7 +88,7 @@ pub(super) fn rows_under(engine: &DataEngine, extent: kv_proto::ids::ExtentId) -
 }
 
 #[tokio::test]
-async fn a_write_sent_again_after_a_snapshot_gets_its_first_reply() {
+async fn a_write_retried_after_a_snapshot_gets_its_first_reply() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (_leader, mut leading) = replica(from.path(), Duration::ZERO);
     let tag = SessionTag { client: ClientId(9), sequence: Sequence(4), lowest_unfinished: Sequence(2) };
@@ -172,7 +172,7 @@ async fn starts(log: &log_store::LogEngine, data: &DataEngine) -> Result<(), Str
 /// The end of a follower's log contradicts the snapshot, and consensus had it cut off. What was cut off came back with the power,
 /// under a state that it does not lead to, and the replica did not start any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_takes_effect_only_once_what_it_contradicts_is_gone_from_the_log_for_good() {
+async fn a_snapshot_is_installed_only_after_conflicting_entries_are_durably_truncated() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut entries = recorded(5, 30);
     let (_leader, mut leading) = replica(from.path(), Duration::ZERO);
@@ -201,7 +201,7 @@ async fn a_snapshot_takes_effect_only_once_what_it_contradicts_is_gone_from_the_
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_given_up_leaves_nothing_behind() {
+async fn an_abandoned_snapshot_leaves_nothing_behind() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
     apply(&mut machine, &recorded(2, 40)).await;
@@ -237,7 +237,7 @@ async fn altered_missing_or_misplaced_chunks_are_refused() {
 }
 
 #[tokio::test]
-async fn the_builder_reports_what_is_durable_and_the_current_snapshot_what_is_applied() {
+async fn the_builder_reports_the_durable_state_and_the_current_snapshot_the_applied_state() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
     assert!(machine.get_current_snapshot().await.unwrap().is_none());
@@ -256,7 +256,7 @@ async fn the_builder_reports_what_is_durable_and_the_current_snapshot_what_is_ap
 }
 
 #[tokio::test]
-async fn what_a_snapshot_permits_to_read_is_in_it_although_compaction_goes_on_while_it_is_sent() {
+async fn a_snapshot_keeps_all_readable_versions_despite_compaction_during_the_transfer() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let retention = Duration::from_secs(2);
     let (leader, mut leading) = replica(from.path(), retention);
@@ -273,7 +273,7 @@ async fn what_a_snapshot_permits_to_read_is_in_it_although_compaction_goes_on_wh
 }
 
 #[tokio::test]
-async fn a_large_replica_travels_in_files_of_bounded_length() {
+async fn a_large_replica_is_sent_in_files_of_bounded_length() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (leader, mut leading) = replica(from.path(), Duration::ZERO);
     let mut dice = Dice(1);

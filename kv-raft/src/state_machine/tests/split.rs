@@ -40,7 +40,7 @@ pub(super) fn cut(seed: u64, count: u64) -> Vec<Entry> {
 }
 
 #[tokio::test]
-async fn both_halves_hold_together_what_the_whole_held_and_remember_its_clients() {
+async fn the_halves_of_a_split_keep_all_keys_and_sessions() {
     for retention in [Duration::ZERO, HOUR] {
         let dir = tempfile::tempdir().unwrap();
         let (engine, mut whole) = replica(dir.path(), retention);
@@ -82,7 +82,7 @@ async fn both_halves_hold_together_what_the_whole_held_and_remember_its_clients(
 }
 
 #[tokio::test]
-async fn a_view_from_before_a_cut_shows_no_mixture_and_spoils_no_memory() {
+async fn a_view_from_before_a_split_reads_no_mixed_state_and_keeps_the_cache_valid() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut whole) = replica(dir.path(), Duration::ZERO);
     let stamp = Timestamp::from_millis(1_000);
@@ -107,7 +107,7 @@ async fn a_view_from_before_a_cut_shows_no_mixture_and_spoils_no_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_crash_both_halves_are_there_or_neither_and_the_rest_is_applied_again() {
+async fn a_split_is_atomic_across_a_crash_and_later_entries_are_replayed() {
     let entries = [cut(42, 60), vec![split(62, b"never", 0)]].concat();
     let later: Vec<Entry> =
         (1..20_u64).map(|at| batch(at, Timestamp::from_millis(3_000_000 + at), &[put(b"k9", &[1])])).collect();
@@ -144,7 +144,7 @@ async fn after_a_crash_both_halves_are_there_or_neither_and_the_rest_is_applied_
 }
 
 #[tokio::test]
-async fn a_half_that_goes_takes_its_rows_along_and_none_of_the_other() {
+async fn destroying_one_half_deletes_only_its_own_rows() {
     for (goes, stays) in [(SHARD, CHILD), (CHILD, SHARD)] {
         let dir = tempfile::tempdir().unwrap();
         let (engine, mut whole) = replica(dir.path(), HOUR);
@@ -167,7 +167,7 @@ async fn a_half_that_goes_takes_its_rows_along_and_none_of_the_other() {
 }
 
 #[tokio::test]
-async fn a_follower_that_missed_the_cut_gets_each_half_by_its_own_snapshot() {
+async fn a_follower_that_missed_the_split_gets_each_half_by_its_own_snapshot() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (leader, mut leading) = replica(from.path(), HOUR);
     leader.note_level(kv_proto::levels::SPLITS).unwrap();
@@ -203,7 +203,7 @@ async fn a_follower_that_missed_the_cut_gets_each_half_by_its_own_snapshot() {
 }
 
 #[tokio::test]
-async fn what_was_planned_from_another_range_or_amid_a_change_of_voters_is_not_cut() {
+async fn a_split_with_a_stale_epoch_or_during_a_membership_change_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut whole) = replica(dir.path(), HOUR);
     let nodes: std::collections::BTreeMap<_, _> = (1..=4).map(|id| (id, Member { node: id })).collect();
@@ -223,7 +223,7 @@ async fn what_was_planned_from_another_range_or_amid_a_change_of_voters_is_not_c
 
 /// Whole table files go with what nobody holds any more, also below the first level, but none that ends with the first key of the other half.
 #[tokio::test]
-async fn the_first_key_of_a_half_stays_when_the_keys_before_it_go() {
+async fn the_first_key_of_a_half_survives_destroying_the_half_before_it() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut whole) = replica(dir.path(), Duration::ZERO);
     let stamp = Timestamp::from_millis(1_000);
@@ -241,7 +241,7 @@ async fn the_first_key_of_a_half_stays_when_the_keys_before_it_go() {
 
 /// Or it would be cut again and again for what it does not hold.
 #[tokio::test]
-async fn a_half_is_as_large_as_its_own_keys_also_where_those_of_the_other_one_expire() {
+async fn the_size_of_a_half_counts_its_own_keys_even_if_those_of_the_other_half_expire() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut whole) = replica(dir.path(), Duration::ZERO);
     let (mut dice, stamp) = (Dice(7), Timestamp::from_millis(1_000));

@@ -111,7 +111,7 @@ impl Steps {
 }
 
 #[test]
-fn entries_are_sent_at_once_and_what_only_tells_a_commit_goes_with_the_next() {
+fn entries_are_sent_at_once_and_a_commit_notice_waits_for_the_next_message() {
     let mut steps = Steps::new();
     steps.commit();
     assert_eq!(steps.sent(), Some((vec![], None)), "a probe");
@@ -130,7 +130,7 @@ fn entries_are_sent_at_once_and_what_only_tells_a_commit_goes_with_the_next() {
 }
 
 #[test]
-fn a_follower_that_comes_late_gets_a_lone_callers_entries_together() {
+fn a_late_follower_gets_the_entries_of_a_single_caller_in_one_batch() {
     let mut steps = Steps::deferred();
     for _ in 3..6 {
         steps.ask(1, 100);
@@ -144,7 +144,7 @@ fn a_follower_that_comes_late_gets_a_lone_callers_entries_together() {
 }
 
 #[test]
-fn what_waits_goes_before_what_does_not_and_is_bounded() {
+fn deferred_entries_are_bounded_and_sent_before_later_urgent_ones() {
     let mut steps = Steps::deferred();
     steps.ask(1, 100);
     steps.ask(SMALL_COMMANDS_MAX + 1, 100);
@@ -161,7 +161,7 @@ fn what_waits_goes_before_what_does_not_and_is_bounded() {
 }
 
 #[test]
-fn a_follower_without_which_nothing_is_committed_is_spared_no_more() {
+fn a_follower_that_is_needed_for_a_commit_is_no_longer_deferred() {
     let mut steps = Steps::deferred();
     steps.ask(1, 100);
     steps.appends.send_delayed(true);
@@ -180,7 +180,7 @@ fn a_follower_without_which_nothing_is_committed_is_spared_no_more() {
 }
 
 #[test]
-fn only_a_lone_callers_entries_sent_at_once_show_who_is_late() {
+fn only_small_entries_sent_at_once_mark_a_follower_as_late() {
     let mut steps = Steps::new();
     for _ in 0..10 {
         steps.ask(SMALL_COMMANDS_MAX + 1, 100);
@@ -191,7 +191,7 @@ fn only_a_lone_callers_entries_sent_at_once_show_who_is_late() {
 }
 
 #[test]
-fn a_hurry_sends_what_is_held_and_the_follower_is_still_spared() {
+fn a_hurry_signal_sends_deferred_entries_and_the_follower_stays_deferred() {
     let mut steps = Steps::deferred();
     steps.ask(1, 100);
     steps.appends.send_delayed(false);
@@ -200,7 +200,7 @@ fn a_hurry_sends_what_is_held_and_the_follower_is_still_spared() {
 }
 
 #[tokio::test]
-async fn the_stream_ends_with_what_was_held_or_with_an_error_and_hurries_when_told() {
+async fn the_stream_sends_deferred_entries_on_a_hurry_or_at_its_end_and_stops_on_rejection() {
     let begin = |sends: &Sends, hurry: &Arc<Notify>| {
         let (requests, input) = mpsc::channel(16);
         let delays = DelayLimits {

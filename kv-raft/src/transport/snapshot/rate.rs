@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_shared_and_does_not_save_up() {
+    fn the_rate_is_shared_and_unused_capacity_does_not_accumulate() {
         let rate = Rate::new(1000);
         let now = Instant::now() + Duration::from_secs(100);
         assert_eq!(rate.reserve(500, now), Duration::ZERO);

@@ -362,7 +362,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sender_is_patient_only_while_there_is_something_to_save_and_it_goes_forward() {
+    fn a_sender_waits_to_resume_only_while_the_transfer_makes_progress() {
         let (begun, second) = (Instant::now(), Duration::from_secs(1));
         let at = |file, offset| Position { file, offset };
         let mut resume_deadline = ResumeDeadline::new(10 * second);

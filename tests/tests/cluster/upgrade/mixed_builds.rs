@@ -398,7 +398,7 @@ async fn an_uncommitted_tail_is_overwritten_by_a_leader_of_each_other_build() ->
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: builds releases 10bc577 and 07e7b54f"]
-async fn a_shard_hibernates_under_a_leader_of_each_build_and_wakes_for_a_write_or_an_election() -> Result<()> {
+async fn a_shard_led_by_each_build_hibernates_and_wakes_for_writes_and_elections() -> Result<()> {
     // With the default timeouts, a node that pauses for half a second changes the term. As with them, a woken shard
     // stays awake for longer than a leader lease and an election timeout together, so missing heartbeats cause an
     // election.
@@ -436,7 +436,7 @@ async fn a_shard_hibernates_under_a_leader_of_each_build_and_wakes_for_a_write_o
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: builds releases 10bc577 and 07e7b54f"]
-async fn a_leader_of_each_build_splits_a_shard_and_moves_the_replicas_of_the_other_builds() -> Result<()> {
+async fn a_leader_of_each_build_splits_shards_and_moves_other_builds_replicas() -> Result<()> {
     let Some(mut mixed) = MixedCluster::start(Settings::default()).await? else { return Ok(()) };
     let spare = mixed.cluster.join_node().await?;
     mixed.cluster.ready().await?;

@@ -73,7 +73,7 @@ fn ensure_peak_below(node: &NodeProcess, limit_mib: u64, when: &str) -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replacing_large_values_that_are_kept_takes_bounded_memory_also_after_a_restart() -> Result<()> {
+async fn replacing_retained_large_values_uses_bounded_memory_even_after_a_restart() -> Result<()> {
     const VALUES: usize = 100;
     let mut site = Site::start(small_nodes(1).line("flush_interval = \"1h\"")).await?;
     let retained = site.keyspace("retained", "--range --retention 1h").await?;
@@ -102,7 +102,7 @@ async fn replacing_large_values_that_are_kept_takes_bounded_memory_also_after_a_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_expiry_changes_of_large_values_take_bounded_memory_also_after_a_restart() -> Result<()> {
+async fn concurrent_expiry_changes_of_large_values_use_bounded_memory_even_after_a_restart() -> Result<()> {
     let mut site = Site::start(small_nodes(1).line("flush_interval = \"1h\"")).await?;
     let keyspace = site.keyspace("docs", "--range").await?;
     let keys = fill_large(&keyspace, 20).await?;

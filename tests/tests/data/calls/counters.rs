@@ -225,7 +225,7 @@ async fn purge_log(cluster: &Cluster, keyspace: &Keyspace, shard: u64) -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repeated_increment_returns_its_first_result_whatever_happened_to_its_key_or_shard() -> Result<()> {
+async fn a_retried_increment_returns_its_first_result_after_overwrites_failovers_splits_and_merges() -> Result<()> {
     let mut site = Site::start(settings().line("log_entries_kept = 20")).await?;
     site.run("tenant create acme --sealed").await?;
     let mut admin = site.cluster.admin().await?;

@@ -77,7 +77,7 @@ async fn deletes_exactly(keyspace: &Keyspace, count: usize, is_atomic: bool) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_range_deletion_ends_beside_writers_and_counts_each_key_once() -> Result<()> {
+async fn a_range_deletion_terminates_despite_writers_and_counts_each_key_once() -> Result<()> {
     let site = Site::start(Settings::default().nodes(1).shards(1)).await?;
     let hashed = site.keyspace("hashed", "--shards 3 --retention 1h").await?;
     let sorted = site.keyspace("sorted", "--range --split k/m --retention 1h").await?;
@@ -128,7 +128,7 @@ async fn deletes_beside_a_writer(keyspace: &Keyspace, prefix: &str, is_serializa
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_repeated_or_altered_step_deletes_other_keys_and_leases_locks_and_consumers_stay() -> Result<()> {
+async fn repeated_or_altered_deletion_steps_spare_other_keys_leases_locks_and_consumers() -> Result<()> {
     let site = Site::start(Settings::default()).await?;
     let sorted = site.keyspace("sorted", "--range --split again/00005").await?;
     let mut results = Vec::new();

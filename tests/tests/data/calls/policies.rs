@@ -111,7 +111,7 @@ async fn counters_and_range_calls_stay_within_a_roles_prefix_in_an_encrypted_key
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_space_quota_stops_only_increments_and_a_rate_limit_also_counts_range_calls() -> Result<()> {
+async fn a_space_quota_stops_only_increments_and_rate_limits_also_count_range_calls() -> Result<()> {
     let site = Site::start(Settings::default().closed().nodes(1).shards(1).line("flush_interval = \"500ms\"")).await?;
     site.run("tenant create acme --bytes 1GiB").await?;
     let keyspace = site.keyspace("files", "--tenant acme --range --split app/010 --retention 1h").await?;
@@ -140,7 +140,7 @@ async fn a_space_quota_stops_only_increments_and_a_rate_limit_also_counts_range_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redis_keyspace_refuses_counters_and_range_deletions_and_kvctl_counts_whole_values() -> Result<()> {
+async fn a_redis_keyspace_refuses_counters_and_range_deletions_and_counts_whole_values() -> Result<()> {
     let site = Site::start(Settings::default().nodes(1).shards(1)).await?;
     let keyspace = site.keyspace("redis1", "--shards 2 --retention 1h").await?;
     let redis = site.client.redis(1);

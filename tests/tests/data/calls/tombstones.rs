@@ -40,7 +40,7 @@ fn largest_commit(events: &[Event]) -> usize {
 
 /// Each shard has one replica, so tombstones are forwarded.
 #[tokio::test(flavor = "multi_thread")]
-async fn tombstones_delete_exactly_a_roles_range_and_watches_snapshots_and_leases_follow() -> Result<()> {
+async fn tombstones_delete_exactly_their_range_and_keep_watches_snapshots_and_leases_correct() -> Result<()> {
     let site = Site::start(Settings::default().closed().shards(1)).await?;
     let keyspace = site.keyspace("sorted", "--range --split k/00100 --split k/04300 --replicas 1").await?;
     let owner = site.user("owner", "sorted", &["read,write:sorted:k/"]).await?.client.keyspace("sorted");
@@ -275,7 +275,7 @@ async fn fill_random(keyspace: &Keyspace, count: usize, value_bytes: usize) -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_space_of_a_large_deletion_returns_by_itself() -> Result<()> {
+async fn the_disk_space_of_a_large_deletion_is_reclaimed_automatically() -> Result<()> {
     let site = Site::start(Settings::default().nodes(1).shards(1).line("flush_interval = \"500ms\"")).await?;
     let node = site.cluster.node(1);
     for (extension, count, value_bytes) in [("sst", 20_000, 1 << 10), ("blob", 5000, 8 << 10)] {

@@ -232,7 +232,7 @@ async fn deletions_free_their_space_just_above_the_floor() -> Result<()> {
 
 /// Also shows that no value of `disk_free_min` prevents its own reset.
 #[tokio::test(flavor = "multi_thread")]
-async fn far_below_a_live_minimum_redis_values_shrink_and_an_import_waits_for_its_reset() -> Result<()> {
+async fn far_below_disk_free_min_redis_deletions_work_and_an_import_waits() -> Result<()> {
     let settings = Settings::default().line("disk_check_interval = \"100ms\"");
     let mut cluster = Cluster::start(settings.expect("the disk is full").expect("this node refuses to lead")).await?;
     let redis_ports = cluster.enable_redis_ports().await?;

@@ -33,7 +33,7 @@ async fn the_status_has_the_sync_time_and_the_console_charts_resources() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_names_the_pinned_snapshot_and_the_retention_that_keep_deleted_values() -> Result<()> {
+async fn doctor_names_the_snapshots_and_retention_that_hold_space_on_a_full_disk() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1).expect("WARN").expect("ERROR*disk")).await?;
     let endpoints = cluster.endpoints();
     kvctl::expect(&endpoints, &["keyspace", "create", "shop", "--retention", "1h"], 0).await?;

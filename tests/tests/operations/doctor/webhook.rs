@@ -122,7 +122,7 @@ async fn shown(cluster: &Cluster, node: usize, what: &str, is_done: impl Fn(&Val
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_node_reports_the_lost_quorum_and_repeats_nothing_that_the_dead_sender_had_sent() -> Result<()> {
+async fn the_last_node_reports_lost_quorum_and_repeats_no_delivered_alert() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().shards(1).expect("WARN")).await?;
     let receiver = Receiver::start().await?;
     let url = format!("http://{}/{SECRET}", receiver.address);
@@ -173,8 +173,7 @@ async fn a_message_that_always_fails_does_not_hold_up_the_next_one() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_is_reported_over_https_despite_a_failing_receiver_and_a_restart_and_no_secret_leaks() -> Result<()>
-{
+async fn https_alerts_survive_a_failing_receiver_and_a_restart_and_leak_no_secret() -> Result<()> {
     let mut cluster =
         Cluster::start(Settings::default().nodes(1).shards(1).closed().expect("WARN").expect("ERROR*disk")).await?;
     let endpoints = cluster.endpoints();

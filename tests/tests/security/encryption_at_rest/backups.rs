@@ -109,7 +109,7 @@ async fn use_secrets(cluster: &mut Cluster, secrets: &[&str]) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scheduled_backup_is_restored_after_a_rotation_of_the_secret_and_the_loss_of_the_cluster() -> Result<()> {
+async fn a_scheduled_backup_is_restorable_after_secret_rotation_and_cluster_loss() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let root = directory.path().join("target");
     let restore = format!("backup restore {}", root.display());

@@ -19,7 +19,7 @@ async fn write_key_at_majority(site: &Site, user: &str) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_client_with_a_new_key_moves_on_from_a_node_that_is_cut_off() -> Result<()> {
+async fn a_client_with_a_new_key_fails_over_from_a_partitioned_node() -> Result<()> {
     let site = Site::with(Settings::default().nodes(3).breakable()).await?;
     let deleted = fs::read_to_string(site.path("token"))?;
     site.revoke().await?;
@@ -60,7 +60,7 @@ async fn a_client_with_a_new_key_moves_on_from_a_node_that_is_cut_off() -> Resul
 }
 
 #[tokio::test]
-async fn the_archiver_outlasts_a_node_that_does_not_know_its_key_and_ends_without_its_permission() -> Result<()> {
+async fn the_archiver_survives_a_partitioned_node_and_exits_when_its_role_is_removed() -> Result<()> {
     let site = Site::with(Settings::default().nodes(3).breakable()).await?;
     let backups = site.back_up().await?;
     site.run(&["role", "create", "archiving", "--grant", "read,observe"]).await?;

@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_backup_is_at_the_first_moment_after_the_last_good_one() {
+    fn the_next_backup_is_at_the_first_scheduled_time_after_the_last_success() {
         let after = |done_ms| {
             let state = Some(BackupState { done_ms, ..BackupState::default() });
             next_backup_ms(&BackupSchedule { first_ms: 5000, every_seconds: 10, state, ..BackupSchedule::default() })

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_says_what_moves_where_and_how_far_it_is() {
+    fn the_table_shows_the_source_target_and_progress_of_a_move() {
         let expected = "\
 ACTION  KIND          SHARD  NODES  STATE      %  AGE  PROGRESS
      8  move replica      4  1->2   running   40  12s  catching up
@@ -312,7 +312,7 @@ ACTION  KIND          SHARD  NODES  STATE      %  AGE  PROGRESS
     }
 
     #[test]
-    fn a_narrow_terminal_shows_how_far_an_action_is_what_it_splits_and_why() {
+    fn a_narrow_terminal_shows_the_progress_subject_and_reason_of_an_action() {
         let kinds = Kinds::from([(2, KeyspaceKind::Hash), (3, KeyspaceKind::Range)]);
         let split = |id, split_key: Bytes| Action {
             kind: ActionKind::Split.into(),
@@ -346,14 +346,14 @@ ACTION  KIND          SHARD  NODES  STATE      %  AGE
     }
 
     #[test]
-    fn an_action_that_failed_ends_with_one_and_says_why() {
+    fn a_failed_action_exits_with_one_and_prints_the_reason() {
         let failure = action_failure(&action(8, ActionState::Failed));
         assert_eq!(failure.exit, Exit::No);
         assert_eq!(failure.to_string(), "action 8 (move replica of shard 4) failed: catching up");
     }
 
     #[test]
-    fn ctrl_c_says_that_the_action_goes_on() {
+    fn ctrl_c_reports_that_the_action_continues() {
         assert_eq!(interrupted(&[8]).to_string(), "no longer waiting; action 8 continues");
         assert_eq!(interrupted(&[8, 9]).to_string(), "no longer waiting; actions 8 and 9 continue");
     }

@@ -142,7 +142,7 @@ STEP  CHANGE
     }
 
     #[test]
-    fn without_steps_it_says_why() {
+    fn an_empty_plan_states_the_reason() {
         let said = |paused, waiting: &str, has_steps: bool| {
             let steps = if has_steps { found().steps } else { Vec::new() };
             summary(&GetBalanceResponse { paused, waiting: waiting.into(), steps, ..found() })

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_tells_living_from_dead() {
+    fn the_list_distinguishes_live_and_dead_nodes() {
         let mut dead = listing(2);
         dead.status = None;
         let expected = "\
@@ -289,7 +289,7 @@ NODE  ADDRESS         STATE   LEADERS  REPLICAS    MEMORY  DISK FREE     UP  HTT
     }
 
     #[test]
-    fn the_description_of_a_silent_node_says_why() {
+    fn the_description_of_a_silent_node_includes_the_reason() {
         let mut dead = listing(2);
         dead.status = None;
         dead.unreachable_reason = "connection refused".into();
@@ -298,7 +298,7 @@ NODE  ADDRESS         STATE   LEADERS  REPLICAS    MEMORY  DISK FREE     UP  HTT
     }
 
     #[test]
-    fn a_leader_that_no_majority_answers_is_marked_and_not_counted() {
+    fn a_leader_without_a_quorum_is_marked_and_not_counted() {
         let mut cut_off = listing(1);
         cut_off.status.as_mut().unwrap().replicas[0].no_quorum = true;
         let text = describe(&cut_off, Style::default());
@@ -309,7 +309,7 @@ NODE  ADDRESS         STATE   LEADERS  REPLICAS    MEMORY  DISK FREE     UP  HTT
     }
 
     #[test]
-    fn json_holds_what_the_node_says() {
+    fn json_includes_the_status_that_the_node_reports() {
         let json = to_json(&listing(1));
         assert_eq!(json["status"]["resident_bytes"], 48 << 20);
         assert_eq!(json["replicas"][0]["role"], "leader");

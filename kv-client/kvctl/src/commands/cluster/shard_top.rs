@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_shard_is_shown_with_its_keys_and_what_helps() {
+    fn a_busy_shard_is_shown_with_its_keys_and_advice() {
         let expected = "\
 SHARD  KEYSPACE  READS/S  WRITES/S  BYTES/S  CORES     SIZE  LEADER
    12  orders     41,210     1,204  9.1 MiB   1.31  1.5 GiB       3

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_marks_leader_learner_and_what_is_down() {
+    fn the_list_marks_leaders_learners_and_down_replicas() {
         let expected = "\
 SHARD  KEYSPACE  RANGE         LEADER  NODES       STATE    LAG     SIZE  TERM  APPLIED  EPOCH
     4  default   slots 0-8191       1  1* 2 3! 4+  serving  900  5.0 MiB     7    1,200      3";
@@ -275,7 +275,7 @@ NODE  REPLICA  VOTES  ROLE      TERM   LAST  APPLIED  LAG     SIZE
     }
 
     #[test]
-    fn a_leader_that_no_majority_answers_is_not_shown_as_serving() {
+    fn a_leader_without_a_quorum_is_not_shown_as_serving() {
         let mut listing = listing();
         listing.replicas[0].no_quorum = true;
         listing.replicas[0].hibernated = true;
@@ -298,7 +298,7 @@ SHARD  KEYSPACE  RANGE         LEADER  NODES        STATE      LAG     SIZE  TER
     }
 
     #[test]
-    fn a_leader_cut_off_does_not_hide_the_one_that_serves() {
+    fn a_partitioned_leader_does_not_hide_the_serving_one() {
         let mut listing = listing();
         listing.replicas[0].no_quorum = true;
         listing.replicas[1].role = "leader".into();
@@ -322,7 +322,7 @@ SHARD  KEYSPACE  RANGE         LEADER  NODES        STATE      LAG     SIZE  TER
     }
 
     #[test]
-    fn two_replicas_that_both_claim_to_lead_are_told_apart_by_term() {
+    fn two_replicas_that_both_claim_to_lead_are_distinguished_by_term() {
         let mut listing = listing();
         listing.replicas[1].role = "leader".into();
         listing.replicas[1].term = 8;

@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_account_says_what_is_left_to_do() {
+    fn the_summary_names_the_remaining_upgrade_step() {
         let summary = |in_force, next, levels: [Option<(u32, u32)>; 3]| {
             let member = |(id, levels)| Member { id, address: String::new(), version: String::new(), levels };
             FeatureLevels { in_force, next, nodes: (1..).zip(levels).map(member).collect() }.summary()

@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_a_failure_it_says_what_stands_and_where_to_go_on() {
+    fn a_failure_reports_the_applied_lines_and_where_to_resume() {
         let counts = BatchCounts { applied: 1000, deletes_that_found_a_key: 0 };
         let failure = with_resume_hint(Failure::unavailable("no leader"), &counts, 1001);
         assert!(failure.json().to_string().contains("at least 1,000 writes applied"));

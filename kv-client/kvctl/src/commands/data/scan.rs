@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pattern_that_cannot_be_meant_is_refused() {
+    fn a_malformed_pattern_is_refused() {
         for pattern in ["user:*", "[a-z]?", "[^a]", r"\[a", r"[\]]", r"[\!a]", "a]", "[a!]", "[^^]", "", r"a\"] {
             assert_eq!(check_pattern(pattern.as_bytes()), Ok(()), "{pattern}");
         }

@@ -208,7 +208,7 @@ mod tests {
     use kv_view::doctor::Help;
 
     #[test]
-    fn a_finding_is_shown_with_what_helps_and_fits_the_terminal() {
+    fn a_finding_is_shown_with_its_remedy_and_fits_the_terminal() {
         let finding = Finding {
             severity: Severity::Critical,
             problem: "node-down",

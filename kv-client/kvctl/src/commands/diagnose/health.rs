@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_shows_who_answers_and_why_not() {
+    fn the_table_shows_which_nodes_respond_and_why_others_do_not() {
         let probe = |address: &str, answer| Probe {
             address: address.into(),
             answer,

@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_summary_tells_shards_without_a_leader_from_those_without_a_quorum() {
+    fn the_summary_distinguishes_shards_without_a_leader_from_those_without_a_quorum() {
         let mut summary = ClusterSummary {
             cluster_id: "c".into(),
             nodes: 3,

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_is_an_object_unless_a_name_is_no_text() {
+    fn a_map_is_an_object_unless_a_field_name_is_binary() {
         let map = |name: &'static [u8]| Reply::Map(vec![(Reply::Bulk(name.into()), f64::INFINITY.into())]);
         assert_eq!(json(&map(b"a")), json!({ "a": "inf" }));
         assert_eq!(json(&map(b"\xff")), json!([[{ "base64": "/w==" }, "inf"]]));

@@ -240,7 +240,7 @@ mod tests {
     use crate::io::style::Style;
 
     #[test]
-    fn the_table_shows_what_is_used_of_each_limit() {
+    fn the_table_shows_the_usage_of_each_limit() {
         let tenant = Tenant { name: "acme".into(), operations_per_second: 500, is_sealed: true, ..Tenant::default() };
         let listing = TenantListing {
             tenant: Some(tenant),

@@ -183,7 +183,7 @@ mod tests {
     use crate::io::style::Style;
 
     #[test]
-    fn the_table_shows_who_there_is_and_how_they_log_in() {
+    fn the_table_shows_each_user_and_its_login_methods() {
         let user = |name: &str, roles: &[&str], hash: &str| User {
             name: name.into(),
             roles: roles.iter().map(|role| (*role).to_owned()).collect(),

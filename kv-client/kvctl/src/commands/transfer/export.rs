@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_gets_its_name_once_it_is_whole_and_replaces_none_unasked() {
+    fn a_file_is_renamed_only_when_complete_and_overwrites_only_on_request() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("a.jsonl");
         let (writer, destination) = open(&args(file.clone(), false), FileFormat::Jsonl).unwrap();

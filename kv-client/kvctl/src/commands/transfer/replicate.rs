@@ -507,7 +507,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_there_is_said_exactly() {
+    fn the_description_of_a_copy_states_exactly_which_writes_it_has() {
         let whole = State { whole: Timestamp::from_millis(1_767_225_600_123), ..State::default() };
         let place = whole.place.clone().with_all_up_to(whole.whole);
         let following = State { place, ..whole };

@@ -22,7 +22,7 @@ fn a_disk_is_a_problem_only_once_its_node_is_about_to_act() {
 }
 
 #[test]
-fn a_small_disk_is_judged_by_what_its_node_needs_not_by_its_share() {
+fn a_small_disk_is_judged_by_the_space_its_node_needs_not_by_percentage() {
     let mut facts = healthy();
     status(&mut facts, 1).disk_total_bytes = GIB;
     status(&mut facts, 1).disk_free_bytes = GIB / 3;

@@ -14,7 +14,7 @@ fn a_clock_that_is_off_is_blamed_on_the_node_that_refuses_to_lead() {
 }
 
 #[test]
-fn a_node_that_may_not_lead_for_another_reason_says_which() {
+fn a_node_that_may_not_lead_for_another_reason_reports_that_reason() {
     let mut facts = healthy();
     status(&mut facts, 2).may_lead = false;
     status(&mut facts, 2).may_not_lead_reason = "it is shutting down".into();
@@ -41,7 +41,7 @@ fn leaders_that_stay_on_one_node_are_handed_over_one_by_one() {
 }
 
 #[test]
-fn a_cluster_that_spreads_its_load_is_left_to_it_unless_that_is_paused() {
+fn uneven_leaders_are_left_to_the_balancer_unless_it_is_paused() {
     let mut facts = healthy();
     facts.shards = (2..=7).map(|id| shard(id, 1)).collect();
     facts.earlier = facts.shards.clone();

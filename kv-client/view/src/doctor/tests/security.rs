@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn an_open_cluster_is_a_note_and_a_certificate_that_ends_a_problem() {
+fn an_insecure_cluster_is_a_note_and_an_expiring_certificate_is_a_problem() {
     let mut facts = healthy();
     let status = |facts: &mut Facts, change: fn(&mut NodeStatus)| {
         facts.nodes.iter_mut().take(1).for_each(|node| node.status.iter_mut().for_each(change))

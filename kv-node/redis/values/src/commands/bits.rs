@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn bits_are_written_as_far_as_a_string_goes_and_read_beyond() {
+    fn bit_writes_stop_at_the_string_limit_and_reads_beyond_it_return_zero() {
         let (memory, bits) = (Memory::default(), STRING_BYTES_MAX * 8);
         assert_eq!(memory.run(&format!("SETBIT k {} 1", bits - 1)), Reply::Integer(0));
         for line in [format!("SETBIT k {bits} 1"), format!("BITFIELD k SET u8 0 1 SET u2 {} 0", bits - 1)] {

@@ -129,7 +129,7 @@ mod tests {
     use crate::round::Context;
 
     #[test]
-    fn a_key_is_there_until_its_time_and_tells_what_is_left() {
+    fn a_key_exists_until_it_expires_and_reports_its_ttl() {
         let memory = Memory::default();
         memory.run("SET a 1 PX 2500");
         let matches = ["TTL a", "PTTL a", "EXPIRETIME a", "PEXPIRETIME a"].map(|line| memory.run(line));

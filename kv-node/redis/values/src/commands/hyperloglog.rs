@@ -92,7 +92,7 @@ mod tests {
     use crate::memory::Memory;
 
     #[test]
-    fn counting_is_about_right_and_leaves_the_string_as_it_is() {
+    fn pfcount_is_approximately_right_and_leaves_the_string_unchanged() {
         let memory = Memory::default();
         memory.run(&format!("PFADD k{}", (0..100_000).map(|at| format!(" e{at}")).collect::<String>()));
         let before = memory.run("GET k");

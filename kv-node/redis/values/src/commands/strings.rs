@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_string_is_refused_with_those_beside_it() {
+    fn an_oversized_string_fails_the_other_writes_of_its_command() {
         let (memory, long) = (Memory::default(), "x".repeat(STRING_BYTES_MAX + 1));
         for line in [format!("MSET a 1 b {long}"), format!("SETRANGE a {} x", i64::MAX), format!("APPEND a {long}")] {
             assert!(matches!(memory.run(&line), Reply::Error(text) if text.contains("maximum allowed size")));

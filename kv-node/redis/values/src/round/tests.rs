@@ -37,7 +37,7 @@ fn large_list(memory: &Memory, key: &str) {
 }
 
 #[test]
-fn jobs_see_those_before_them_and_a_hot_key_is_written_once() {
+fn jobs_see_earlier_jobs_and_a_hot_key_is_written_once() {
     let rows: Rc<dyn Rows> = Rc::new(Memory::default());
     let round = evaluate(&[job_batch(&["INCR a", "INCR a", "SET b 1"])], &rows, &Context::default()).unwrap();
     assert_eq!(round.batch.conditions, [("a".into(), None)], "b was not read");
@@ -45,7 +45,7 @@ fn jobs_see_those_before_them_and_a_hot_key_is_written_once() {
 }
 
 #[test]
-fn a_bundle_that_comes_again_is_answered_as_before_and_applied_once() {
+fn a_repeated_batch_gets_the_same_replies_and_is_applied_once() {
     let (memory, sent) = (Memory::default(), named(&["INCR a", "EXISTS a", "INCR a"]));
     let twice = [sent.clone(), sent];
     assert_eq!(replies(&memory, &twice), numbers([Some(1), Some(1), Some(2)]), "the second waits for the next round");
@@ -67,7 +67,7 @@ fn a_read_before_a_write_of_its_connection_is_remembered_however_large() {
 }
 
 #[test]
-fn a_repeat_that_found_nothing_keeps_its_first_attempt_from_taking_something_later() {
+fn a_retry_that_found_nothing_prevents_its_delayed_first_attempt_from_applying() {
     let (memory, first) = (Memory::default(), named(&["GETDEL a"]));
     assert_eq!(replies(&memory, &[JobBatch { is_repeat: true, ..first.clone() }]), [Some(Reply::Null)]);
     memory.run("SET a job");
@@ -75,7 +75,7 @@ fn a_repeat_that_found_nothing_keeps_its_first_attempt_from_taking_something_lat
 }
 
 #[test]
-fn a_job_that_touches_what_it_may_not_leaves_nothing_and_costs_others_nothing() {
+fn a_job_that_touches_a_forbidden_key_changes_nothing_and_affects_no_other_job() {
     let own = vec![UserRange { start: "a".into(), end: "b".into() }];
     let rights = Some(Rights { read: own.clone(), write: own, ..Rights::default() });
     let (memory, mut sent) = (Memory::default(), job_batch(&["INCR a"]));
@@ -101,7 +101,7 @@ fn only_a_user_that_may_write_all_keys_deletes_a_lease() {
 }
 
 #[test]
-fn a_watch_waits_for_the_version_of_what_its_round_wrote_and_a_transaction_goes_by_it() {
+fn watch_waits_for_the_version_written_in_its_round_and_exec_checks_it() {
     let memory = Memory::default();
     assert_eq!(replies(&memory, &[job_batch(&["INCR a", "WATCH a", "INCR a"])]), numbers([Some(1), None, None]));
     let Reply::Array(versions) = memory.run("WATCH a") else { panic!() };
@@ -155,7 +155,7 @@ fn a_head_that_was_copied_to_another_key_leads_to_no_pages() {
 }
 
 #[test]
-fn pages_that_go_ahead_of_a_batch_that_fails_touch_no_value() {
+fn pages_written_ahead_of_a_failed_batch_change_no_value() {
     let memory = Memory::default();
     memory.run("RPUSH a first");
     let push = format!("RPUSH a{}", format!(" {}", "y".repeat(1000)).repeat(5000));
@@ -186,7 +186,7 @@ fn a_new_value_that_would_just_fill_a_batch_leaves_room_for_encryption() {
 }
 
 #[test]
-fn the_sweep_leaves_what_is_held_and_nothing_else() {
+fn the_sweep_deletes_exactly_the_unreferenced_rows() {
     let (memory, day) = (Memory::default(), 25 * 3600 * 1000);
     ["deleted", "overwritten", "expired", "renamed"].into_iter().for_each(|key| large_list(&memory, key));
     for line in ["DEL deleted", "SET overwritten x", "PEXPIRE expired 1", "RENAME renamed kept", "LTRIM kept 0 999"] {

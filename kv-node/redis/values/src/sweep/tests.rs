@@ -155,7 +155,7 @@ fn a_value_with_a_recently_written_page_is_no_orphan() {
 }
 
 #[test]
-fn the_next_sweep_frees_an_overwritten_value_whose_head_was_seen() {
+fn the_next_sweep_frees_an_overwritten_value_if_its_head_was_seen() {
     for key in ["a", "b"] {
         let memory = with_list();
         memory.run(&format!("RENAME a {key}"));
@@ -264,7 +264,7 @@ fn restored_pages_wait_an_hour_for_their_head_even_if_an_earlier_head_was_seen()
 }
 
 #[test]
-fn a_value_with_missing_pages_says_so_and_can_be_deleted() {
+fn a_value_with_missing_pages_returns_an_error_and_can_be_deleted() {
     for lost in [Sort::Page, Sort::Owner] {
         let memory = with_list();
         let row = dump(&memory).into_iter().rfind(|edit| lost.matches(&edit.key)).unwrap();

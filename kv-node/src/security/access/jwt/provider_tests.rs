@@ -52,7 +52,7 @@ fn kubernetes_names_a_service_account_and_its_namespace() {
 }
 
 #[test]
-fn a_key_verifies_only_what_its_key_set_allows() {
+fn a_key_verifies_tokens_only_as_its_key_set_allows() {
     let kubernetes = recorded("kubernetes");
     let key = &kubernetes["jwks"]["keys"][0];
     let with = |changes: Value| {

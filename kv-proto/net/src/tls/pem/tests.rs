@@ -43,7 +43,7 @@ fn certificates_and_keys_are_read_however_they_were_saved() {
 }
 
 #[test]
-fn joined_files_keep_every_certificate_that_is_not_commented_out() {
+fn concatenated_files_keep_every_certificate_that_is_not_commented_out() {
     let pem = file_text("certificate.pem");
     let count = |text: String| certificates(text.as_bytes()).unwrap().len();
     assert_eq!(count(format!("{}{pem}", pem.trim_end())), 2);
@@ -67,7 +67,7 @@ fn an_encrypted_key_is_refused_as_encrypted() {
 }
 
 #[test]
-fn other_files_are_refused_by_what_they_are() {
+fn an_error_names_the_kind_of_file_that_was_given_instead() {
     let (certificate, key) = (file("certificate.pem"), file("pkcs8.key"));
     let cases: [(&[u8], &[u8], &str); 8] = [
         (&file("archive.p12"), &key, "PKCS#12"),

@@ -115,7 +115,7 @@ async fn interrupted(to: &Node, shard: ShardId, sending: u64) -> SnapshotReady {
 }
 
 #[tokio::test]
-async fn the_same_header_goes_on_where_its_last_stream_broke_and_any_other_begins_anew() {
+async fn the_same_header_resumes_a_broken_transfer_and_any_other_restarts_it() {
     let to = Node::start(2, LONG).await;
     let first = interrupted(&to, SHARD, 5).await;
     let mut again = Hand::open(&to, SHARD, 5).await.unwrap();
@@ -154,7 +154,7 @@ fn header_of_entry(index: u64) -> Bytes {
 }
 
 #[tokio::test]
-async fn what_is_kept_goes_when_its_time_is_over() {
+async fn a_partial_snapshot_is_dropped_after_its_timeout() {
     let to = Node::start(2, LONG).await;
     let first = interrupted(&to, SHARD, 5).await;
     tokio::time::pause();
@@ -167,7 +167,7 @@ async fn what_is_kept_goes_when_its_time_is_over() {
 }
 
 #[tokio::test]
-async fn what_is_kept_goes_when_another_snapshot_of_the_shard_begins_and_does_not_come_back() {
+async fn a_partial_snapshot_is_dropped_permanently_when_another_one_of_the_shard_begins() {
     let to = Node::start(2, LONG).await;
     interrupted(&to, SHARD, 5).await;
     interrupted(&to, ShardId(2), 5).await;
@@ -185,7 +185,7 @@ async fn what_is_kept_goes_when_another_snapshot_of_the_shard_begins_and_does_no
 }
 
 #[tokio::test]
-async fn what_is_kept_and_what_comes_goes_when_the_replica_stops() {
+async fn partial_and_incoming_snapshots_are_dropped_when_the_replica_stops() {
     let to = Node::start(2, LONG).await;
     interrupted(&to, SHARD, 5).await;
     let mut coming = Hand::open(&to, ShardId(2), 6).await.unwrap();
@@ -200,7 +200,7 @@ async fn what_is_kept_and_what_comes_goes_when_the_replica_stops() {
 }
 
 #[tokio::test]
-async fn no_more_is_kept_than_the_limit() {
+async fn retained_partial_snapshots_stay_within_the_limit() {
     let to = Node::start(2, LONG).await;
     for shard in 1..=KEPT_AT_ONCE as u64 {
         interrupted(&to, ShardId(shard), 5).await;
@@ -232,7 +232,7 @@ async fn an_altered_chunk_is_refused_and_nothing_is_kept() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_announced_otherwise_after_a_break_is_refused() {
+async fn a_file_that_is_announced_differently_after_a_reconnect_is_refused() {
     let to = Node::start(2, LONG).await;
     interrupted(&to, SHARD, 5).await;
     let mut again = Hand::open(&to, SHARD, 5).await.unwrap();
@@ -244,7 +244,7 @@ async fn a_file_that_is_announced_otherwise_after_a_break_is_refused() {
 }
 
 #[tokio::test]
-async fn a_later_stream_takes_the_place_of_one_that_only_seems_to_live() {
+async fn a_new_stream_replaces_a_stale_one_that_is_still_open() {
     let to = Node::start(2, LONG).await;
     let mut first = Hand::open(&to, SHARD, 5).await.unwrap();
     let ready = first.begin().await;
@@ -259,7 +259,7 @@ async fn a_later_stream_takes_the_place_of_one_that_only_seems_to_live() {
 }
 
 #[tokio::test]
-async fn a_sender_that_gives_up_or_does_not_number_what_it_sends_leaves_nothing_behind() {
+async fn an_aborted_or_unnumbered_transfer_leaves_nothing_behind() {
     let to = Node::start(2, LONG).await;
     let mut given_up = Hand::open(&to, SHARD, 5).await.unwrap();
     given_up.begin().await;

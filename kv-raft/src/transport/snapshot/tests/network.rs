@@ -126,7 +126,7 @@ fn assert_equal(from: &Node, to: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_whose_connection_breaks_again_and_again_comes_over_once() {
+async fn a_snapshot_is_transferred_once_despite_repeated_disconnects() {
     let (from, to, wire) = two(LONG, vec![IN_SECOND_FILE, MIB / 2, MIB / 2, u64::MAX]).await;
     let sent = tokio::time::timeout(HANG_TIMEOUT, from.send()).await.unwrap();
     assert_eq!(sent, Ok(vote(3)));
@@ -145,7 +145,7 @@ async fn a_snapshot_whose_connection_breaks_again_and_again_comes_over_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sender_whose_receiver_began_another_snapshot_gives_up_and_the_next_attempt_sends_all() {
+async fn a_sender_gives_up_if_the_receiver_began_another_snapshot_and_then_resends_everything() {
     let (from, to, wire) = two(LONG, vec![IN_SECOND_FILE]).await;
     let another = async {
         eventually("a part came and is kept", || kept(&to) == 1).await;
@@ -168,7 +168,7 @@ async fn a_sender_whose_receiver_began_another_snapshot_gives_up_and_the_next_at
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sender_whose_receiver_does_not_come_back_lets_go_of_its_view_and_its_place() {
+async fn a_sender_releases_its_view_and_permit_if_the_receiver_does_not_return() {
     let waits = Waits { resume_within: Duration::from_millis(700), ..LONG };
     let (from, to, wire) = two(waits, vec![IN_SECOND_FILE]).await;
     let sent = tokio::time::timeout(HANG_TIMEOUT, from.send()).await.unwrap();
@@ -182,7 +182,7 @@ async fn a_sender_whose_receiver_does_not_come_back_lets_go_of_its_view_and_its_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sender_that_loses_the_connection_while_the_snapshot_is_installed_hears_the_answer() {
+async fn a_sender_that_loses_the_connection_during_installation_still_gets_the_response() {
     let (from, to, wire) = two(LONG, vec![u64::MAX, u64::MAX]).await;
     let installs = &to.held[&SHARD].installs;
     installs.forget_permits(8);
@@ -203,7 +203,7 @@ async fn a_sender_that_loses_the_connection_while_the_snapshot_is_installed_hear
 
 /// What waited with a view kept its disk space, and was old by the time it was sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_waits_for_a_place_holds_no_view_and_has_its_place_when_it_comes_with_a_new_one() {
+async fn a_sender_waits_for_a_permit_without_a_view_and_keeps_it_for_the_retry() {
     let (from, to, wire) = two(LONG, Vec::new()).await;
     let mut machine = from.held[&SHARD].machine.lock().await;
     let address = ReplicaAddress { shard: SHARD, replica: ReplicaId(1) };

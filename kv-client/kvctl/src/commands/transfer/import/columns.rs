@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_known_by_name_whatever_their_order_and_case() {
+    fn columns_are_matched_by_name_in_any_order_and_case() {
         let row = [b"7" as &[u8], b"note", b"007", b"a"].map(ValueRef::Text);
         let found = read(&["Expires MS ", "Notes", " VALUE", "Key"], &ColumnArgs::default(), &row);
         assert_eq!(found, Ok(("a".to_owned(), "007".to_owned(), Some(7))));
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_named() {
+    fn invalid_columns_and_cells_are_named() {
         let none = ColumnArgs::default();
         let text = |cells: [&'static str; 3]| cells.map(|cell| ValueRef::Text(cell.as_bytes()));
         let row = text(["a", "b", "1.7E+12"]);

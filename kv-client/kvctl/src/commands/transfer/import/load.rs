@@ -471,7 +471,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_failures_it_goes_on_from_the_first_place_that_may_be_missing() {
+    fn after_failures_the_import_resumes_from_the_first_position_that_may_be_missing() {
         let unknown = || Failure::interrupted_write("import").ending(Exit::Unknown);
         let (position, failure) = worse(Some((700, unknown())), (300, Failure::unavailable("no leader")));
         assert_eq!((position, failure.exit), (300, Exit::Unknown));

@@ -116,7 +116,7 @@ async fn a_table_reads_the_same_however_a_spreadsheet_saves_it() {
 }
 
 #[tokio::test]
-async fn a_record_is_told_by_the_line_on_which_it_begins() {
+async fn a_record_is_identified_by_its_first_line() {
     for end in ["\n", "\r\n", "\r"] {
         let file = table(',', end, COLUMNS).replacen(end, &format!("{end}{end}"), 1);
         let entries = found("a.csv", file.as_bytes(), "").await.unwrap();
@@ -127,7 +127,7 @@ async fn a_record_is_told_by_the_line_on_which_it_begins() {
 }
 
 #[tokio::test]
-async fn a_table_of_others_is_read_by_its_columns() {
+async fn a_foreign_table_is_read_by_its_columns() {
     let file = b"Id;Name;Age\n007;Ann;30\n8;Bob;\n";
     let entry = |position, key: &str, value: &str| (position, (key.to_owned(), value.to_owned(), None));
     let rows = [(2, r#"{"Id":"007","Name":"Ann","Age":"30"}"#), (3, r#"{"Id":"8","Name":"Bob","Age":""}"#)];
@@ -192,7 +192,7 @@ async fn a_view_may_use_virtual_tables_and_full_text_queries() {
 }
 
 #[tokio::test]
-async fn dumps_of_other_stores_are_known_by_their_first_bytes() {
+async fn dumps_of_other_stores_are_recognised_by_their_first_bytes() {
     let files = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../dumps/tests/files");
     for (file, name) in [("redis-7.0.rdb", "a.rdb"), ("etcd-3.4.db", "a.db")] {
         let dump = std::fs::read(files.join(file)).unwrap();
@@ -208,7 +208,7 @@ async fn dumps_of_other_stores_are_known_by_their_first_bytes() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_named_with_its_line() {
+async fn an_invalid_record_is_reported_with_its_line() {
     let long = format!("key,value\na,b\nc,\"{}", "x,y\n".repeat(3 << 20));
     for (name, file, part) in [
         ("a.csv", "a,b\nc,d\n", "line 1: no column is called key; the columns are: a, b"),

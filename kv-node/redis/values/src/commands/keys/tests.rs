@@ -32,7 +32,7 @@ fn scanned(memory: &Memory, command: &str, options: &str) -> (Vec<String>, usize
 }
 
 #[test]
-fn a_scan_gives_each_key_and_element_once_in_several_calls() {
+fn a_scan_returns_each_key_and_element_once_over_several_calls() {
     let memory = Memory::default();
     let mut names: Vec<_> = (0..600).map(|number| format!("k{number}")).collect();
     names.sort();
@@ -56,7 +56,7 @@ fn a_long_pattern_is_not_matched_with_long_members() {
 }
 
 #[test]
-fn chance_comes_to_every_key_and_element() {
+fn random_selection_reaches_every_key_and_element() {
     let memory = Memory::default();
     assert_eq!(memory.run("RANDOMKEY"), Reply::Null);
     memory.run("SADD a a b");
@@ -71,7 +71,7 @@ fn chance_comes_to_every_key_and_element() {
 }
 
 #[test]
-fn members_that_are_popped_come_once() {
+fn each_member_is_popped_only_once() {
     let memory = Memory::default();
     memory.run(&format!("SADD a {}", words(600, |number| format!("m{number}"))));
     let popped = ["SPOP a", "SPOP a 300", "SPOP a 200", "SPOP a 200"].map(|line| texts(memory.run(line)));
@@ -80,7 +80,7 @@ fn members_that_are_popped_come_once() {
 }
 
 #[test]
-fn encodings_and_sizes_go_by_what_a_value_holds() {
+fn reported_encodings_and_sizes_follow_the_content_of_a_value() {
     let memory = Memory::default();
     for line in ["SET a 12", "SET b x", "SADD c 1", "SADD d x", "RPUSH e x"] {
         memory.run(line);
@@ -93,7 +93,7 @@ fn encodings_and_sizes_go_by_what_a_value_holds() {
 }
 
 #[test]
-fn no_key_goes_to_another_database() {
+fn commands_that_span_databases_are_refused() {
     let memory = Memory::default();
     memory.run("SET a 1");
     for line in ["MOVE a 1", "SWAPDB 0 1", "COPY a b DB 1"] {
@@ -102,7 +102,7 @@ fn no_key_goes_to_another_database() {
 }
 
 #[test]
-fn writes_tell_their_events_in_order() {
+fn writes_publish_their_events_in_order() {
     let (memory, context) = (Memory::default(), Context { notifications: "KA".into(), ..Context::default() });
     for (line, expected) in [
         ("SET a 1 EX 5", "set expire"),

@@ -30,7 +30,7 @@ fn assert_fails(script: &str, part: &str) {
 }
 
 #[test]
-fn what_scripts_share_cannot_be_changed() {
+fn globals_shared_between_scripts_are_read_only() {
     for script in [
         "x = 1",
         "tostring = 1",
@@ -98,7 +98,7 @@ fn a_script_takes_a_value_of_64_mib_and_many_keys() {
 }
 
 #[test]
-fn nothing_leads_out_of_lua() {
+fn a_script_cannot_escape_the_lua_sandbox() {
     for name in "io debug require package module loadfile dofile print newproxy getfenv setfenv host".split(' ') {
         assert_fails(&format!("return {name}"), "nonexistent global variable");
     }
@@ -117,14 +117,14 @@ fn only_text_is_compiled() {
 }
 
 #[test]
-fn a_reader_that_collects_does_not_run_while_lua_parses() {
+fn a_load_reader_that_collects_garbage_does_not_run_while_lua_parses() {
     let script = "local parts = {'error(\"here\") end f()', 'local function f() '}
         load(function() collectgarbage() return table.remove(parts) end, '=' .. 'name')()";
     assert_fails(script, "name:1: here");
 }
 
 #[test]
-fn memory_is_limited_and_is_there_again_for_the_next() {
+fn script_memory_is_limited_and_freed_for_the_next_script() {
     for script in [
         "local all = {} for i = 1, 600 do all[i] = ('x'):rep(2^20 + i) end",
         "return ('x'):rep(2^31)",
@@ -138,7 +138,7 @@ fn memory_is_limited_and_is_there_again_for_the_next() {
 }
 
 #[test]
-fn a_script_that_runs_too_long_is_ended_and_has_changed_nothing() {
+fn a_script_that_runs_too_long_is_aborted_and_changes_nothing() {
     let endless = [
         "while true do redis.call('GET', 'same') end",
         "while true do pcall(function() while true do end end) end",
@@ -162,7 +162,7 @@ fn a_script_that_runs_too_long_is_ended_and_has_changed_nothing() {
 }
 
 #[test]
-fn a_script_whose_job_has_failed_does_not_go_on() {
+fn a_script_stops_once_its_job_has_failed() {
     let script = "while true do pcall(redis.pcall, 'XLEN', 's') end";
     let reply = eval_as(&Memory::default(), Some(Rights::default()), script);
     assert_eq!(reply, Reply::error("NOPERM this user has no permissions to access the 's' key"));
@@ -225,14 +225,14 @@ fn an_error_of_the_script_is_not_mistaken_for_the_memory_limit() {
 }
 
 #[test]
-fn what_was_written_before_an_error_stays() {
+fn writes_before_a_script_error_are_kept() {
     let (memory, script) = (Memory::default(), "redis.call('XADD', 's', '1', 'a', 'b')\nerror('late')");
     let error = format!("ERR user_script:2: late script: {}, on @user_script:2.", sha1(script.as_bytes()));
     assert_eq!([eval_as(&memory, None, script), memory.run("XLEN s")], [Reply::error(error), Reply::Integer(1)]);
 }
 
 #[test]
-fn a_script_that_is_compiled_is_known_only_where_it_is_stored() {
+fn a_compiled_script_is_found_only_in_a_database_that_stores_it() {
     let (memory, call) = (Memory::default(), format!("EVALSHA {} 0", sha1(b"return(1)")));
     assert_eq!([memory.run("EVAL return(1) 0"), memory.run(&call)], [1, 1].map(Reply::Integer));
     let unknown = Reply::error("NOSCRIPT No matching script. Please use EVAL.");
@@ -241,7 +241,7 @@ fn a_script_that_is_compiled_is_known_only_where_it_is_stored() {
 }
 
 #[test]
-fn numbers_are_passed_with_as_few_digits_as_mean_them() {
+fn numbers_are_passed_with_the_fewest_digits_that_round_trip() {
     let echoed = eval("local t = {0.1, 1e17, 1e30, -3} for i = 1, #t do t[i] = redis.call('ECHO', t[i]) end return t");
     assert_eq!(echoed, Reply::array(["0.1", "100000000000000000", "1e+30", "-3"]));
 }

@@ -24,7 +24,7 @@ fn distinct(items: &[Reply]) -> usize {
 }
 
 #[test]
-fn a_rank_comes_with_its_score_if_that_is_asked_for() {
+fn a_rank_includes_its_score_on_request() {
     let memory = filled(1000);
     assert_eq!(memory.run("ZRANK z m700 WITHSCORE"), Reply::Array(vec![Reply::Integer(700), 700.0.into()]));
     assert_eq!(memory.run("ZREVRANK z m700 withscore"), Reply::Array(vec![Reply::Integer(299), 700.0.into()]));
@@ -33,7 +33,7 @@ fn a_rank_comes_with_its_score_if_that_is_asked_for() {
 }
 
 #[test]
-fn members_by_chance_repeat_only_with_a_negative_count() {
+fn random_members_repeat_only_with_a_negative_count() {
     let memory = filled(300);
     assert_eq!(distinct(&items(memory.run("ZRANDMEMBER z 200"))), 200);
     let repeated = items(memory.run("ZRANDMEMBER z -1000"));
@@ -67,7 +67,7 @@ fn a_blocking_pop_waits_for_all_its_keys_only_if_none_exists() {
 }
 
 #[test]
-fn only_changes_are_told_to_subscribers() {
+fn only_actual_changes_notify_subscribers() {
     let (memory, context) = (filled(2), Context { notifications: "KA".to_owned(), ..Context::default() });
     let lines = ["ZADD z 0 m0", "ZINCRBY z 1 m0", "ZREM z x", "ZUNIONSTORE y 1 z", "ZDIFFSTORE y 2 z z", "ZPOPMIN z 5"];
     let told: Vec<_> = memory.execute(job(&lines), &context).publications.into_iter().map(|one| one.payload).collect();

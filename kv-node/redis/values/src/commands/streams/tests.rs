@@ -24,7 +24,7 @@ fn ids_follow_the_clock_and_never_go_back() {
 }
 
 #[test]
-fn rough_trimming_heeds_its_limit() {
+fn approximate_trimming_respects_its_limit() {
     let memory = Memory::default();
     (0..10).for_each(|_| drop(memory.run("XADD s * a b")));
     let trimmed = ["XTRIM s MAXLEN ~ 2 LIMIT 3", "XTRIM s MAXLEN ~ 2 LIMIT 0", "XTRIM s MINID ~ 2000"];
@@ -32,7 +32,7 @@ fn rough_trimming_heeds_its_limit() {
 }
 
 #[test]
-fn a_wait_goes_on_from_what_was_last_when_it_began() {
+fn a_blocked_read_resumes_from_the_last_id_at_its_start() {
     let memory = Memory::default();
     memory.run("XADD s 7-1 a b");
     let wait = at(&memory, 1, "XREAD BLOCK 50 STREAMS s none $ $").wait.unwrap();
@@ -72,7 +72,7 @@ fn a_consumer_that_never_got_an_entry_was_never_active() {
 }
 
 #[test]
-fn writes_tell_their_events() {
+fn writes_publish_their_events() {
     let memory = with_group();
     for (line, events) in [
         ("XADD s MAXLEN 0 1 a b", "xadd xtrim"),
@@ -96,7 +96,7 @@ fn writes_tell_their_events() {
 }
 
 #[test]
-fn keys_are_found_whatever_a_group_is_called() {
+fn keys_are_found_regardless_of_the_group_name() {
     let words = &job(&["XREADGROUP GROUP streams streams COUNT 1 STREAMS a b > >"]).commands[0].words;
     assert_eq!(find(words).unwrap().keys.of(words), ["a", "b"]);
 }

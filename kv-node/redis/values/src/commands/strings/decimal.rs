@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_are_as_people_reckon_them() {
+    fn sums_use_decimal_arithmetic() {
         for (left, right, expected) in [
             ("0.1", "0.2", "0.3"),
             ("5.0e3", "+2E2", "5200"),

@@ -78,7 +78,7 @@ proptest! {
 }
 
 #[test]
-fn a_page_of_a_later_version_is_not_taken_for_that_of_an_earlier_head() {
+fn a_page_of_a_later_version_is_not_used_with_an_earlier_head() {
     let memory = Memory::default();
     let mut value = new(&memory);
     (0..500).for_each(|_| value.main.insert_at(0, (Bytes::new(), "old".into())).unwrap());

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn every_way_to_expire_becomes_a_moment_that_is_held_back() {
+    fn every_form_of_expiry_becomes_a_deferred_absolute_time() {
         let at = DeferredExpiries::default().defer(0, b"k", 7000);
         for line in ["SET k v ex 2", "SET k v NX PXAT 7000", "SETEX k 2 v", "PSETEX k 2000 v", "MSETEX 1 k v XX EXAT 7"]
         {
