@@ -107,14 +107,15 @@ pub fn incoming(
 ) -> (ReceiverStream<io::Result<Connection>>, Arc<ConnectionLimiter>) {
     let files = OpenFiles::of_process();
     let limits = Arc::new(ConnectionLimiter::new(config.connection_limit(), files.nodes, files.administrators));
-    (accept(port, &limits, (config.handshake_timeout, config), serving), limits)
+    (accept(port, &limits, config.handshake_timeout, config, serving), limits)
 }
 
 /// Accepts connections under an existing limiter. A client must send its first bytes within `first_byte_timeout`.
 pub fn accept(
     Port { listener, metrics, tls, .. }: Port,
     limits: &Arc<ConnectionLimiter>,
-    (first_byte_timeout, config): (Duration, &Config),
+    first_byte_timeout: Duration,
+    config: &Config,
     serving: &Serving,
 ) -> ReceiverStream<io::Result<Connection>> {
     let (begun, connections) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);

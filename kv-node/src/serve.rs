@@ -38,7 +38,7 @@ use kv_proto::pb::v1::RequestHeader;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_raft::panic_failpoint;
-use kv_raft::replica::{ProposeResult, ProposeResults, Replica};
+use kv_raft::replica::{ProposeResult, ProposeResults, Replica, ResultSlot};
 use tokio::time::Instant;
 
 use self::counters::CounterQueues;
@@ -171,7 +171,7 @@ impl Server {
     /// Serves one call.
     pub async fn call(&self, caller: &Caller, request: Request, grpc: GrpcTimeout) -> Served {
         let answers = ProposeResults::default();
-        let next = match self.begin(caller, Box::new(request), grpc, (&answers, 0)) {
+        let next = match self.begin(caller, Box::new(request), grpc, answers.slot(0)) {
             ControlFlow::Continue(PendingCall::Proposed(write)) => self.answered(write, answers.only().await),
             ControlFlow::Continue(PendingCall::Runs(running)) => ControlFlow::Continue(running),
             ControlFlow::Break(served) => ControlFlow::Break(served),
@@ -183,13 +183,13 @@ impl Server {
     }
 
     /// Starts a request. If this node leads the shard, an unblocked write is proposed before this returns, and its
-    /// result arrives in slot `number` of `answers`.
+    /// result arrives in `slot`.
     pub fn begin(
         &self,
         caller: &Caller,
         mut request: Box<Request>,
         grpc: GrpcTimeout,
-        (answers, number): (&ProposeResults, usize),
+        slot: ResultSlot<'_>,
     ) -> ControlFlow<Served, PendingCall<Write, RequestFuture<'_>>> {
         let arrived = Instant::now();
         let call = match self.admit(caller, &mut request, grpc, arrived) {
@@ -214,7 +214,7 @@ impl Server {
             }
             Err(error) => return ControlFlow::Break(self.failed(&call, error)),
         };
-        match propose(&self.local(&target, call.admission.deadline), &call.request, &keys, (answers, number)) {
+        match propose(&self.local(&target, call.admission.deadline), &call.request, &keys, slot) {
             Ok(()) => ControlFlow::Continue(PendingCall::Proposed(Write { call, target })),
             Err(error) => self.refused(call, error).map_continue(PendingCall::Runs),
         }
@@ -453,7 +453,7 @@ impl Server {
                 Box::pin(self.increment(target, request, key, deadline)).await
             } else {
                 let answers = ProposeResults::default();
-                propose(&call, request, keys, (&answers, 0))?;
+                propose(&call, request, keys, answers.slot(0))?;
                 response(&call, request, answers.only().await)
             };
             match result {

@@ -57,7 +57,8 @@ impl Feeds {
     /// Creates an empty registry. Feeds run on `tasks`, and end soon after `stop` is cancelled.
     #[must_use]
     pub fn new(
-        (shared, metrics): (Arc<NodeShared>, Arc<EdgeMetrics>),
+        shared: Arc<NodeShared>,
+        metrics: Arc<EdgeMetrics>,
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Arc<Self> {
@@ -82,7 +83,7 @@ impl Feeds {
         if let Some(feed) = known(&feeds) {
             return Ok(feed);
         }
-        let feed = Arc::new(Feed::new((data, follower), layout));
+        let feed = Arc::new(Feed::new(data, follower, layout));
         feeds.insert(shard, Arc::clone(&feed));
         self.shared.note_followed(feeds.keys().copied());
         let feeds = Arc::clone(self);

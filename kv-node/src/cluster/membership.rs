@@ -49,7 +49,8 @@ pub async fn join(
     peers: &Peers,
     addresses: &[String],
     identity: &Identity,
-    (config, keyring): (&Config, &Keyring),
+    config: &Config,
+    keyring: &Keyring,
     cancel: &CancellationToken,
 ) -> Result<JoinResponse, JoinError> {
     for round in 0_u32.. {

@@ -75,7 +75,7 @@ impl LocalAddresses {
 impl Peers {
     /// Creates a client that uses this connection pool and the catalog's addresses.
     #[must_use]
-    pub fn new(pool: NodePool, view: Arc<ArcSwap<CatalogView>>, (config, tls): (&Config, &Connector)) -> Self {
+    pub fn new(pool: NodePool, view: Arc<ArcSwap<CatalogView>>, config: &Config, tls: &Connector) -> Self {
         let own = Arc::new(LocalAddresses::of(config));
         Self { pool: Opaque::new(pool), view, own, tls: Opaque::new(tls.clone()) }
     }

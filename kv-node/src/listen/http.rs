@@ -83,13 +83,15 @@ impl Http {
     /// Starts serving. `connections_max` limits the connections of scrapers and probes, which are few.
     #[must_use]
     pub fn start(listener: TcpListener, status: Arc<Status>, tls: Arc<Acceptor>, connections_max: u32) -> Self {
-        Self::serve((listener, tls), status, (connections_max, CONNECTION_LIFE))
+        Self::serve(listener, tls, status, connections_max, CONNECTION_LIFE)
     }
 
     fn serve(
-        (listener, tls): (TcpListener, Arc<Acceptor>),
+        listener: TcpListener,
+        tls: Arc<Acceptor>,
         status: Arc<Status>,
-        (connections_max, life): (u32, Duration),
+        connections_max: u32,
+        life: Duration,
     ) -> Self {
         let serving = Serving::default();
         let routes = Router::new()
@@ -267,7 +269,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let status = Arc::new(Status::new(Arc::default(), Arc::default()));
-        let http = Http::serve((listener, Arc::default()), status, (8, Duration::from_secs(3600)));
+        let http = Http::serve(listener, Arc::default(), status, 8, Duration::from_secs(3600));
         let mut silent = Vec::new();
         for _ in 0..12 {
             silent.push(TcpStream::connect(address).await.unwrap());
@@ -283,7 +285,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut silent = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let status = Arc::new(Status::new(Arc::default(), Arc::default()));
-        let http = Http::serve((listener, Arc::default()), status, (8, Duration::from_millis(100)));
+        let http = Http::serve(listener, Arc::default(), status, 8, Duration::from_millis(100));
         let read = tokio::time::timeout(kv_tier::HANG_TIMEOUT, silent.read(&mut [0])).await.unwrap();
         assert_eq!(read.unwrap(), 0);
         http.close().await;

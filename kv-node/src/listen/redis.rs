@@ -72,12 +72,8 @@ impl RedisPorts {
     ) {
         self.redis.start(Arc::clone(&grpc.feeds), Arc::clone(&self.frontend));
         for (clients, address, listener) in ports {
-            let mut connections = accept(
-                port(listener),
-                &grpc.limits,
-                (FIRST_REQUEST_TIMEOUT, &self.redis.shared().config),
-                &self.serving,
-            );
+            let mut connections =
+                accept(port(listener), &grpc.limits, FIRST_REQUEST_TIMEOUT, &self.redis.shared().config, &self.serving);
             let redis = Arc::clone(&self.redis);
             let frontend = Arc::clone(&self.frontend);
             let routes = grpc.routes.clone();

@@ -134,7 +134,7 @@ impl JoinContext<'_> {
         }
         if config.bootstrap {
             let waits = |why: &str| self.waits(&format!("{WAITING_FOR} the other nodes in its join list: {why}"));
-            if seeds::meet(peers, &identity, (config, list), waits, cancel).await? == JoinMode::Begin {
+            if seeds::meet(peers, &identity, config, list, waits, cancel).await? == JoinMode::Begin {
                 let identity = identity.into_first(random_id(), FIRST_NODE);
                 directory.write_identity(&identity)?;
                 tracing::info!(cluster = identity.cluster_id, "every node in the join list is new: creating a cluster");
@@ -142,7 +142,7 @@ impl JoinContext<'_> {
             }
         }
         self.waits("waiting to join the cluster");
-        let answer = membership::join(peers, &config.join, &identity, (config, keyring), cancel).await?;
+        let answer = membership::join(peers, &config.join, &identity, config, keyring, cancel).await?;
         if answer.cluster_id.is_empty() || answer.node_id == 0 {
             let why = "the join response has no cluster id or node id".to_owned();
             return Err(JoinError::Refused(ServiceError::Foreign { code: tonic::Code::Unknown, message: why }).into());

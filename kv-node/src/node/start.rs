@@ -173,7 +173,7 @@ impl Node {
         options.user_agent = NODE_AGENT.to_owned();
         options.tls = keyring.connector().clone();
         let pool = NodePool::new(options);
-        let peers = Peers::new(pool.clone(), Arc::clone(current.view()), (&config, keyring.connector()));
+        let peers = Peers::new(pool.clone(), Arc::clone(current.view()), &config, keyring.connector());
         let entry = JoinContext {
             config: &config,
             keyring: &keyring,
@@ -204,7 +204,7 @@ impl Node {
             clock.set_basis(TimeBasis::Unknown);
         }
         crate::time::install(&clock);
-        let transport = transport(&identity, (&config, &keyring), past, &current, (&clock, &raft_metrics));
+        let transport = transport(&identity, &config, &keyring, past, &current, &clock, &raft_metrics);
         if !is_new && identity.stage == Stage::Member {
             entry.rejoin(&identity, &transport, early).await?;
         }
@@ -456,10 +456,12 @@ fn timing(config: &Config) -> Timing {
 /// Creates the Raft transport, with the identity that this process presents to peers.
 fn transport(
     identity: &Identity,
-    (config, keyring): (&Config, &Keyring),
+    config: &Config,
+    keyring: &Keyring,
     past: KnownStarts,
     current: &Arc<CurrentCatalog>,
-    (clock, metrics): (&Clock, &Arc<RaftMetrics>),
+    clock: &Clock,
+    metrics: &Arc<RaftMetrics>,
 ) -> Transport {
     let config = TransportConfig {
         cluster_id: identity.cluster_id.clone(),

@@ -16,7 +16,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::command::{EncodedCommand, Lifetime, Reply, Versioned};
 use kv_raft::data_engine::{DataError, PointRead, ReadKeys, ReadView, WaiterGuard};
 use kv_raft::metrics::LockWaiter;
-use kv_raft::replica::{ProposeResult, ProposeResults, ReadMode, Replica};
+use kv_raft::replica::{ProposeResult, ReadMode, Replica, ResultSlot};
 use kv_raft::transaction::TransactionId;
 use tokio::time::{Instant, timeout_at};
 
@@ -101,7 +101,7 @@ impl Call<'_> {
     pub fn propose(
         &self,
         command: EncodedCommand,
-        slot: (&ProposeResults, usize),
+        slot: ResultSlot<'_>,
         batch_delay: Duration,
     ) -> Result<(), ServiceError> {
         let proposed = self.replica.propose_patiently(command, Some(self.deadline), slot, batch_delay);

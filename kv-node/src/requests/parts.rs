@@ -252,7 +252,8 @@ pub fn combine_snapshot_votes(answers: Vec<Result<ParticipateResponse, ServiceEr
 pub fn response(
     verdict: Verdict,
     header: ResponseHeader,
-    (sequence, began): (u64, Timestamp),
+    sequence: u64,
+    began: Timestamp,
 ) -> Result<BatchWriteResponse, ServiceError> {
     let response = BatchWriteResponse { header: Some(header), ..Default::default() };
     match verdict {

@@ -45,7 +45,7 @@ impl<'a> Writes<'a> {
         self.check_overlaps(violations);
         for (field, operations) in [("operations", self.operations), ("otherwise", self.otherwise)] {
             for (position, operation) in operations.iter().enumerate() {
-                check_operation((field, position), operation, violations);
+                check_operation(field, position, operation, violations);
             }
         }
         violations.at_most("operations", self.bytes(), BATCH_BYTES_MAX);
@@ -190,7 +190,7 @@ pub(super) fn end_of_range(condition: &WireCondition) -> Option<&Bytes> {
     if let Some(WireExpected::NoOthersBefore(before)) = &condition.expected { Some(before) } else { None }
 }
 
-fn check_operation((field, position): (&str, usize), operation: &WriteOperation, violations: &mut Violations) {
+fn check_operation(field: &str, position: usize, operation: &WriteOperation, violations: &mut Violations) {
     let (kind, key, value, expiry): (_, &[u8], &[u8], _) = match &operation.operation {
         Some(WireOperation::Put(put)) => ("put", &put.key, &put.value, put.expiry.as_ref()),
         Some(WireOperation::Delete(delete)) => ("delete", &delete.key, &[], None),

@@ -80,7 +80,7 @@ impl Audit {
         let marks = Arc::clone(&mark);
         let counts = Arc::clone(&lost);
         let writer = std::thread::Builder::new().name("audit".to_owned());
-        writer.spawn(move || write(&waiting, (&writes, &marks), &counts))?;
+        writer.spawn(move || write(&waiting, &writes, &marks, &counts))?;
         let refused = Mutex::default();
         let noted = Mutex::default();
         Ok(Self(Some(Arc::new(Shared { events, directory, lost, mark, refused, noted }))))
@@ -173,11 +173,7 @@ pub fn keyed(secret: Option<&ClusterSecret>, key: &[u8]) -> String {
 
 type QueuedEvent = (Event, Option<oneshot::Sender<()>>);
 
-fn write(
-    waiting: &Receiver<QueuedEvent>,
-    (directory, mark): (&Mutex<AuditFiles>, &Mutex<AuditMark>),
-    lost: &AtomicU64,
-) {
+fn write(waiting: &Receiver<QueuedEvent>, directory: &Mutex<AuditFiles>, mark: &Mutex<AuditMark>, lost: &AtomicU64) {
     let mut has_warned = false;
     while let Ok(first) = waiting.recv() {
         let (events, done): (Vec<Event>, Vec<_>) =

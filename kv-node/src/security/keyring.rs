@@ -30,7 +30,7 @@ use crate::catalog::CatalogView;
 use crate::config::Config;
 use crate::data_path::DataPath;
 use crate::security::access::credentials::JoinToken;
-use crate::security::access::jwt::Provider;
+use crate::security::access::jwt::{ClaimSettings, Provider};
 
 /// Validity period of the node's own certificate, and the age at which it is renewed.
 const CERTIFICATE_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
@@ -239,8 +239,9 @@ impl Keyring {
         }
         if let Some(secrets) = &files.secrets {
             self.check_related(secrets)?;
-            let names = (config.jwt_issuer.as_str(), config.jwt_audience.as_str(), config.jwt_roles.as_str());
-            let provider = files.jwks.as_ref().map(|jwks| Provider::new(jwks, names)).transpose();
+            let settings =
+                ClaimSettings { issuer: &config.jwt_issuer, audience: &config.jwt_audience, roles: &config.jwt_roles };
+            let provider = files.jwks.as_ref().map(|jwks| Provider::new(jwks, settings)).transpose();
             let provider = provider.map_err(|why| KeyringError::Provider { path: config.jwks_file.clone(), why })?;
             self.take(config, secrets, &files)?;
             if let Some(Err(why)) = provider.as_ref().map(Provider::check_keys) {

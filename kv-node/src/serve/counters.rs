@@ -20,7 +20,7 @@ use kv_proto::pb::v1::{Consistency, IncrementRequest, ReadOptions};
 use kv_raft::command::{Reply, Versioned};
 use kv_raft::data_engine::ReadKeys;
 use kv_raft::panics::{Scope, contain_future};
-use kv_raft::replica::{ProposeResult, ProposeResults};
+use kv_raft::replica::{ProposeResult, ProposeResults, ResultSlot};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -134,7 +134,7 @@ impl Server {
         let mut results = ProposeResults::default();
         let mut proposed = HashMap::with_capacity(round.len());
         for (number, queued) in round.drain(..).enumerate() {
-            match self.propose_increment(&mut counter, &queued, (&results, number)) {
+            match self.propose_increment(&mut counter, &queued, results.slot(number)) {
                 Ok(()) => _ = proposed.insert(number, queued),
                 Err(error) => queued.finish(Err(error)),
             }
@@ -157,7 +157,7 @@ impl Server {
         &self,
         counter: &mut Counter<'_>,
         queued: &QueuedIncrement,
-        slot: (&ProposeResults, usize),
+        slot: ResultSlot<'_>,
     ) -> Result<(), ServiceError> {
         let call = self.local(&queued.target, queued.deadline);
         check_write(&call, &queued.request)?;

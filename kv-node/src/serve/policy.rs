@@ -115,7 +115,7 @@ impl Server {
         } else {
             self.limit_caller(caller, view).and_then(|()| self.spend(policy, used))
         };
-        self.record(caller, view, (policy, &spent), used);
+        self.record(caller, view, policy, &spent, used);
         spent
     }
 
@@ -143,7 +143,8 @@ impl Server {
         &self,
         caller: &Caller,
         view: &CatalogView,
-        (policy, spent): (&Policy, &Result<(), ServiceError>),
+        policy: &Policy,
+        spent: &Result<(), ServiceError>,
         used: &RequestUsage<'_>,
     ) {
         let is_asked = match policy.audit {

@@ -7,7 +7,7 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{ParticipateRequest, TransactionState};
-use kv_raft::replica::{ProposeResult, ProposeResults};
+use kv_raft::replica::{ProposeResult, ResultSlot};
 
 use crate::errors;
 use crate::requests::{self, Keys, local};
@@ -26,7 +26,7 @@ pub(super) fn propose(
     call: &local::Call<'_>,
     request: &Request,
     keys: &Keys,
-    slot: (&ProposeResults, usize),
+    slot: ResultSlot<'_>,
 ) -> Result<(), ServiceError> {
     check_write(call, request)?;
     call.follow(requests::header(request));

@@ -64,8 +64,7 @@ impl KvApi {
             calls: usize::try_from(config.stream_calls_max).unwrap_or(usize::MAX),
             bytes: config.stream_bytes_max,
         };
-        let feeds =
-            Feeds::new((Arc::clone(server.shared()), Arc::clone(server.metrics())), tasks.clone(), stop.clone());
+        let feeds = Feeds::new(Arc::clone(server.shared()), Arc::clone(server.metrics()), tasks.clone(), stop.clone());
         Self { server, limits, feeds, tasks, stop }
     }
 
@@ -240,7 +239,7 @@ impl KvService for KvApi {
             metrics.streams.inc();
             let calls = StreamCalls { server: &server, caller, answers: ProposeResults::default() };
             // Boxed, or the task of every idle client would store this future several times.
-            let stream = Box::pin(pipeline::run(inbound, outbound.clone(), calls, limits, (metrics, stop)));
+            let stream = Box::pin(pipeline::run(inbound, outbound.clone(), calls, limits, metrics, stop));
             if let Err(panicked) = contain_future(Scope::Request, stream).await {
                 // If there is no room for the error, the end of the stream leaves the outcomes of its calls unknown
                 // too.
@@ -294,7 +293,7 @@ impl<'a> Serve for StreamCalls<'a> {
     type RequestFuture = RequestFuture<'a>;
 
     fn begin(&self, request: Box<Call>, number: usize) -> ControlFlow<Served, PendingCall<Write, Self::RequestFuture>> {
-        self.server.begin(&self.caller, request, GrpcTimeout::Absent, (&self.answers, number))
+        self.server.begin(&self.caller, request, GrpcTimeout::Absent, self.answers.slot(number))
     }
 
     fn poll_answers(&mut self, context: &mut Context<'_>) -> Poll<Vec<(usize, ProposeResult)>> {

@@ -166,7 +166,8 @@ pub async fn run<S: Serve>(
     outbound: mpsc::Sender<Outgoing<S::Resources>>,
     mut serve: S,
     limits: StreamLimits,
-    (metrics, stop): (&EdgeMetrics, CancellationToken),
+    metrics: &EdgeMetrics,
+    stop: CancellationToken,
 ) {
     let mut inbound = std::pin::pin!(inbound);
     // Most writes wait in this slab. A future per write would cost more than all other work for it.

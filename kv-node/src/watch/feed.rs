@@ -193,7 +193,7 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    pub(super) fn new((data, follower): (DataEngine, ChangeSubscription), layout: Layout) -> Self {
+    pub(super) fn new(data: DataEngine, follower: ChangeSubscription, layout: Layout) -> Self {
         let state = State {
             position: follower.reached(),
             range: KeyRange::all(),

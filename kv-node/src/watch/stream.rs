@@ -107,7 +107,7 @@ pub async fn run(
         let Some(Ok(WatchRequest { watch_id, request })) = next else { break };
         let begun = match request {
             Some(Request::Start(start)) => {
-                contain(Scope::Request, || begin(&feeds, &caller, (watch_id, start), &out, &running))
+                contain(Scope::Request, || begin(&feeds, &caller, watch_id, start, &out, &running))
                     .unwrap_or_else(|panicked| Err(panics::error(panicked).into()))
             }
             Some(Request::Stop(_)) => {
@@ -131,7 +131,8 @@ fn ended(watch_id: u64, error: &Explained) -> WatchResponse {
 fn begin(
     feeds: &Arc<Feeds>,
     caller: &Caller,
-    (id, start): (u64, StartWatch),
+    id: u64,
+    start: StartWatch,
     out: &mpsc::Sender<WatchResponse>,
     running: &ActiveWatches,
 ) -> Result<(), Explained> {

@@ -27,9 +27,11 @@ impl<'a> BoundedIterator<'a> {
     /// to `db`. Without a snapshot, it reads the state at this call.
     #[must_use]
     pub fn new(
-        (db, table): (&'a DB, &'a ColumnFamily),
+        db: &'a DB,
+        table: &'a ColumnFamily,
         snapshot: Option<&'a Snapshot<'a>>,
-        (start, end): (&[u8], &[u8]),
+        start: &[u8],
+        end: &[u8],
         options: IteratorOptions,
     ) -> Self {
         let sequence = snapshot.map(Snapshot::sequence_number);

@@ -108,7 +108,7 @@ fn of(
     digest.add(progress.range.start());
     digest.add(progress.range.end());
     for part in RowKind::ALL.into_iter().filter(|part| *part != RowKind::Headers) {
-        if !add_rows(part, (store, pinned, progress), &mut digest, pace)? {
+        if !add_rows(part, store, pinned, progress, &mut digest, pace)? {
             return Ok(None);
         }
     }
@@ -118,7 +118,9 @@ fn of(
 /// Adds the rows of one kind to the digest. Returns false if `pace` cancelled.
 fn add_rows(
     part: RowKind,
-    (store, pinned, progress): (&Store, &DbSnapshot, &Progress),
+    store: &Store,
+    pinned: &DbSnapshot,
+    progress: &Progress,
     digest: &mut Digest,
     pace: &mut dyn FnMut(usize) -> bool,
 ) -> Result<bool, DataError> {

@@ -119,7 +119,7 @@ impl Store {
     /// replica's writer lock, and has drained its write buffer. Blocking.
     pub(crate) fn scan_headers(&self, start: &[u8], end: &[u8], fills_cache: bool) -> HeaderCursor<'_> {
         let options = IteratorOptions { fills_cache, ..IteratorOptions::default() };
-        let mut rows = self.scan_without_blobs(Table::Latest, (start, end), options);
+        let mut rows = self.scan_without_blobs(Table::Latest, start, end, options);
         rows.seek(start);
         HeaderCursor { store: self, rows }
     }

@@ -69,17 +69,18 @@ impl Store {
     pub(super) fn scan_without_blobs(
         &self,
         table: Table,
-        bounds: (&[u8], &[u8]),
+        start: &[u8],
+        end: &[u8],
         options: IteratorOptions,
     ) -> BoundedIterator<'_> {
         let options = IteratorOptions { omits_blobs: true, ..options };
-        BoundedIterator::new((self.db(), self.table(table)), None, bounds, options)
+        BoundedIterator::new(self.db(), self.table(table), None, start, end, options)
     }
 
     /// Returns false if there is certainly no row from `start` up to, but excluding, `end`. Blocking, but briefly.
     pub(super) fn may_have_rows(&self, table: Table, start: &[u8], end: &[u8]) -> Result<bool, DataError> {
         let options = IteratorOptions { skipped_max: PROBE_SKIPPED_MAX, fills_cache: true, ..Default::default() };
-        let mut rows = self.scan_without_blobs(table, (start, end), options);
+        let mut rows = self.scan_without_blobs(table, start, end, options);
         rows.seek(start);
         Ok(rows.row().is_some() || self.checked(rows.stop_key())?.is_some())
     }

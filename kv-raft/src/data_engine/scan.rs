@@ -124,7 +124,7 @@ impl ReadView {
     }
 
     fn scan_latest(&self, snapshot: &Snapshot<'_>, range: &KeyRange, page: &mut Page<'_>) -> Result<(), DataError> {
-        let mut rows = Cursor::open(self, snapshot, Table::Latest, (range, page.spec))?;
+        let mut rows = Cursor::open(self, snapshot, Table::Latest, range, page.spec)?;
         while let Some(key) = rows.key() {
             self.check_cancelled()?;
             let key = keys::decode_latest(key).ok_or_else(|| damaged("key"))?;
@@ -155,8 +155,8 @@ impl ReadView {
         page: &mut Page<'_>,
     ) -> Result<(), DataError> {
         let reverse = page.spec.reverse;
-        let mut latest = Cursor::open(self, snapshot, Table::Latest, (range, page.spec))?;
-        let mut old = Cursor::open(self, snapshot, Table::History, (range, page.spec))?;
+        let mut latest = Cursor::open(self, snapshot, Table::Latest, range, page.spec)?;
+        let mut old = Cursor::open(self, snapshot, Table::History, range, page.spec)?;
         loop {
             self.check_cancelled()?;
             let newest = latest.key().map(|key| keys::decode_latest(key).ok_or_else(|| damaged("key")));

@@ -56,14 +56,15 @@ impl<'s> Cursor<'s> {
         view: &'s ReadView,
         snapshot: &'s Snapshot<'s>,
         table: Table,
-        (range, spec): (&KeyRange, &'s ScanSpec),
+        range: &KeyRange,
+        spec: &'s ScanSpec,
     ) -> Result<Self, DataError> {
         let mut left: Vec<_> = view.areas().within(range).collect();
         if !spec.reverse {
             left.reverse();
         }
         let here = left.pop().expect("a subrange of the replica has an extent");
-        let rows = open_iterator((view, snapshot, table), &here, spec);
+        let rows = open_iterator(view, snapshot, table, &here, spec);
         let mut cursor =
             Self { view, snapshot, table, spec, rows, header: None, stop: None, here, left, read_bytes: 0, skipped: 0 };
         cursor.finish_move()?;
@@ -132,7 +133,7 @@ impl<'s> Cursor<'s> {
     }
 
     fn enter(&mut self, there: (ExtentId, KeyRange)) -> Result<(), DataError> {
-        self.rows = open_iterator((self.view, self.snapshot, self.table), &there, self.spec);
+        self.rows = open_iterator(self.view, self.snapshot, self.table, &there, self.spec);
         self.here = there;
         self.finish_move()
     }
@@ -172,7 +173,9 @@ impl<'s> Cursor<'s> {
 
 /// Returns an iterator over a range in one extent, after its first move in scan order.
 fn open_iterator<'s>(
-    (view, snapshot, table): (&'s ReadView, &'s Snapshot<'s>, Table),
+    view: &'s ReadView,
+    snapshot: &'s Snapshot<'s>,
+    table: Table,
     (extent, range): &(ExtentId, KeyRange),
     spec: &ScanSpec,
 ) -> BoundedIterator<'s> {
@@ -183,7 +186,7 @@ fn open_iterator<'s>(
     let skipped_max = SKIPPED_PER_MOVE_MAX as u64;
     let options = IteratorOptions { skipped_max, fills_cache: view.fills_cache(), omits_blobs: spec.keys_only };
     let store = view.store();
-    let mut rows = BoundedIterator::new((store.db(), store.table(table)), Some(snapshot), (&start, &end), options);
+    let mut rows = BoundedIterator::new(store.db(), store.table(table), Some(snapshot), &start, &end, options);
     if spec.reverse {
         rows.seek_before(&end);
     } else {

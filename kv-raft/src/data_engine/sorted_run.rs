@@ -99,7 +99,8 @@ impl SortedRun {
     pub(super) fn take(
         run: &mut Option<Self>,
         store: &Store,
-        (writes, rows): (&BufferedWrites, &[&LatestRow]),
+        writes: &BufferedWrites,
+        rows: &[&LatestRow],
         may_begin: bool,
     ) -> Result<bool, DataError> {
         let Some(progress) = writes.progress.as_ref().filter(|_| run.is_some() || may_begin) else { return Ok(false) };

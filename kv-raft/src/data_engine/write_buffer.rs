@@ -60,13 +60,13 @@ impl LatestRow {
     /// Creates the row for a put.
     pub(crate) fn new(extent: ExtentId, key: &[u8], (stamp, value): (VersionHeader, &[u8])) -> Self {
         let row_bytes = rows::version_bytes(stamp, value);
-        Self::made((extent, key), (Kind::Written, row_bytes), |bytes| rows::write_version(bytes, stamp, value))
+        Self::made(extent, key, Kind::Written, row_bytes, |bytes| rows::write_version(bytes, stamp, value))
     }
 
     /// Creates the row for a deletion at `commit`.
     pub(crate) fn deleted(extent: ExtentId, key: &[u8], commit: Timestamp) -> Self {
         let commit = commit.0.to_be_bytes();
-        Self::made((extent, key), (Kind::Deleted, commit.len()), |bytes| bytes.extend_from_slice(&commit))
+        Self::made(extent, key, Kind::Deleted, commit.len(), |bytes| bytes.extend_from_slice(&commit))
     }
 
     /// Creates the row for a lease renewal, which watchers do not see.
@@ -74,7 +74,7 @@ impl LatestRow {
         Self { kind: Kind::Renewed, ..Self::new(extent, key, version) }
     }
 
-    fn made((extent, key): (ExtentId, &[u8]), (kind, rest): (Kind, usize), write: impl FnOnce(&mut Vec<u8>)) -> Self {
+    fn made(extent: ExtentId, key: &[u8], kind: Kind, rest: usize, write: impl FnOnce(&mut Vec<u8>)) -> Self {
         let mut bytes = Vec::with_capacity(keys::latest_bytes(key) + rest);
         keys::write_latest(&mut bytes, extent, key);
         let key_bytes = u32::try_from(bytes.len()).expect("a key is bounded far below u32");
@@ -358,7 +358,7 @@ impl LocalReplicaState {
             let rows = in_key_order(&writing.latest);
             // A run that is ingested at once would be a small file.
             let may_begin_run = drain == Drain::Memory;
-            if !SortedRun::take(&mut run, store, (&writing, &rows), may_begin_run)? {
+            if !SortedRun::take(&mut run, store, &writing, &rows, may_begin_run)? {
                 self.finish_run(store, &mut run)?;
                 self.write_batch(store, &writing, rows)?;
             }

@@ -299,7 +299,7 @@ impl Replay {
         sealed.pop_back();
         let (segment, unsure, end) = active.ok_or_else(|| OpenError::damaged(dir, "a sequence without a segment"))?;
         let path = segment.path.clone();
-        let active = ActiveSegment::resume(segment, (unsure, end), sizes, &mut Buffer::default());
+        let active = ActiveSegment::resume(segment, unsure, end, sizes, &mut Buffer::default());
         let active = active.map_err(OpenError::io(&path))?;
         segment::sync_dir(dir).map_err(OpenError::io(dir))?;
         let noted = acknowledged.note(sequence).and_then(|()| acknowledged.sync());

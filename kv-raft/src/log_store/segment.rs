@@ -193,7 +193,8 @@ impl ActiveSegment {
     /// `unsure` on, because the kernel marks pages clean after a failed fsync.
     pub(super) fn resume(
         segment: Arc<Segment>,
-        (unsure, end): (u64, u64),
+        unsure: u64,
+        end: u64,
         sizes: Sizes,
         buffer: &mut Buffer,
     ) -> io::Result<Self> {

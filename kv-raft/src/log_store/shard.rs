@@ -11,6 +11,7 @@
 //! Not here: ordering and performing writes (`queue`, `writer`).
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
@@ -126,8 +127,8 @@ pub(super) struct State {
 /// The division of a read between the disk and the cache.
 #[derive(Debug)]
 pub(super) struct Plan {
-    /// Half-open range to read from disk first; may be empty.
-    pub(super) disk: (u64, u64),
+    /// The indexes to read from disk first; may be empty.
+    pub(super) disk: Range<u64>,
     /// The cached entries that follow the disk range.
     pub(super) cached: Vec<Entry>,
     generation: u64,
@@ -243,7 +244,7 @@ impl State {
                 cached.push(entry.clone());
             }
         }
-        Plan { disk: (start, disk_end), cached, generation: self.generation, first: self.first }
+        Plan { disk: start..disk_end, cached, generation: self.generation, first: self.first }
     }
 
     /// Returns whether the log has not been truncated or purged since `plan` was made.

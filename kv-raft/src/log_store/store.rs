@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -167,10 +167,10 @@ impl LogStore {
     async fn read(&self, start: u64, end: u64, bytes: usize) -> Result<Vec<Entry>, LogError> {
         loop {
             let plan = self.log.lock_live()?.plan(start, end, bytes);
-            if plan.disk.0 >= plan.disk.1 {
+            if plan.disk.is_empty() {
                 return Ok(plan.cached);
             }
-            let entries = self.read_disk(plan.disk, bytes).await;
+            let entries = self.read_disk(plan.disk.clone(), bytes).await;
             // After a concurrent truncation or purge, the result may mix old and new entries.
             if !self.log.lock_live()?.confirms(&plan) {
                 continue;
@@ -179,11 +179,11 @@ impl LogStore {
         }
     }
 
-    async fn read_disk(&self, (start, end): (u64, u64), bytes: usize) -> Result<Vec<Entry>, LogError> {
+    async fn read_disk(&self, indexes: Range<u64>, bytes: usize) -> Result<Vec<Entry>, LogError> {
         let shard = self.log.shard;
-        let stretches = self.shared().files.stretches(shard, &self.log.points, &(start..end), bytes as u64)?;
+        let stretches = self.shared().files.stretches(shard, &self.log.points, &indexes, bytes as u64)?;
         self.shared().metrics.disk_reads.inc();
-        let read = crate::blocking::spawn_blocking(move || scan(shard, &stretches, (start, end), bytes)).await;
+        let read = crate::blocking::spawn_blocking(move || scan(shard, &stretches, &indexes, bytes)).await;
         read.unwrap_or_else(|error| Err(read_error(shard, &error)))
     }
 }
@@ -193,19 +193,18 @@ fn read_error(shard: ShardId, reason: &dyn std::fmt::Display) -> LogError {
 }
 
 /// Reads consecutive entries from disk. Fails if there is none.
-fn scan(
-    shard: ShardId,
-    stretches: &[EntryRun],
-    (start, end): (u64, u64),
-    bytes: usize,
-) -> Result<Vec<Entry>, LogError> {
-    let entries = read::entries(stretches, &(start..end), bytes)?;
-    if entries.is_empty() { Err(read_error(shard, &format!("entry {start} is missing"))) } else { Ok(entries) }
+fn scan(shard: ShardId, stretches: &[EntryRun], indexes: &Range<u64>, bytes: usize) -> Result<Vec<Entry>, LogError> {
+    let entries = read::entries(stretches, indexes, bytes)?;
+    if entries.is_empty() {
+        Err(read_error(shard, &format!("entry {} is missing", indexes.start)))
+    } else {
+        Ok(entries)
+    }
 }
 
 /// Appends the cached entries to those from disk, if the disk part is complete.
 fn joined(shard: ShardId, mut entries: Vec<Entry>, plan: Plan) -> Result<Vec<Entry>, LogError> {
-    let (start, end) = plan.disk;
+    let Range { start, end } = plan.disk;
     let complete = entries.len() as u64 == end - start;
     match (complete, plan.cached.is_empty()) {
         (true, _) => entries.extend(plan.cached),

@@ -31,6 +31,15 @@ pub struct ProposeResults {
     posted: Arc<CompletionQueue>,
 }
 
+/// The destination of one command's result.
+#[derive(Clone, Copy, Debug)]
+pub struct ResultSlot<'a> {
+    /// The receiver of the result.
+    pub results: &'a ProposeResults,
+    /// The number under which the result arrives.
+    pub number: usize,
+}
+
 #[derive(Debug, Default)]
 struct CompletionQueue {
     /// The results, each with the number that the task gave its command.
@@ -42,6 +51,12 @@ struct CompletionQueue {
 }
 
 impl ProposeResults {
+    /// Returns the slot for the command with this number.
+    #[must_use]
+    pub fn slot(&self, number: usize) -> ResultSlot<'_> {
+        ResultSlot { results: self, number }
+    }
+
     /// Polls for all available results, with their command numbers. A ready list is never empty.
     pub fn poll_some(&mut self, context: &mut Context<'_>) -> Poll<Vec<(usize, ProposeResult)>> {
         self.posted.reader.register(context.waker());

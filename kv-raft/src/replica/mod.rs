@@ -81,7 +81,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use self::checks::CheckOutcome;
-pub use self::completions::{ProposeResult, ProposeResults};
+pub use self::completions::{ProposeResult, ProposeResults, ResultSlot};
 pub use self::context::{ContextParts, DiskSpace, RaftContext};
 pub use self::errors::{MembershipError, ProposeError, ReadError, StartError};
 pub use self::pacing::PacedWrite;

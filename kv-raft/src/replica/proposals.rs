@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant as Deadline;
 
 use super::batching_delay::BatchingDelay;
-use super::completions::{Caller, Callers, ProposeResult, ProposeResults};
+use super::completions::{Caller, Callers, ProposeResult, ProposeResults, ResultSlot};
 use super::proposal_queue::{LARGE_BYTES, Queue, QueuedCommand};
 use super::slow_replies::Retry;
 use super::{ProposeError, Replica};
@@ -170,7 +170,7 @@ impl Replica {
     /// Proposes a command and waits for its reply. The command may still apply if the future is dropped.
     pub async fn propose(&self, command: EncodedCommand) -> ProposeResult {
         let answers = ProposeResults::default();
-        self.propose_into(command, None, &answers, 0)?;
+        self.propose_into(command, None, answers.slot(0))?;
         answers.only().await
     }
 
@@ -180,14 +180,14 @@ impl Replica {
         &self,
         command: EncodedCommand,
         deadline: Option<Deadline>,
-        (answers, number): (&ProposeResults, usize),
+        slot: ResultSlot<'_>,
         max_wait: Duration,
     ) -> Result<(), ProposeError> {
         if max_wait.is_zero() || self.locks.has_waiting() {
-            return self.propose_into(command, deadline, answers, number);
+            return self.propose_into(command, deadline, slot);
         }
-        let caller = || answers.caller(number, deadline);
-        let (is_first, ..) = self.enter(command, Instant::now(), (deadline, caller), false)?;
+        let caller = || slot.results.caller(slot.number, deadline);
+        let (is_first, ..) = self.enter(command, Instant::now(), deadline, caller, false)?;
         if is_first {
             self.proposals.earlier_deadline.notify_one();
         }
@@ -209,18 +209,17 @@ impl Replica {
         }
     }
 
-    /// Queues a command, whose result arrives in `answers` under `number`. No result follows an error. After the
+    /// Queues a command, whose result arrives in `slot`. No result follows an error. After the
     /// deadline, [`ProposeError::TimedOut`] says whether the command may still apply.
     pub fn propose_into(
         &self,
         command: EncodedCommand,
         deadline: Option<Deadline>,
-        answers: &ProposeResults,
-        number: usize,
+        slot: ResultSlot<'_>,
     ) -> Result<(), ProposeError> {
         let since = Instant::now();
-        let caller = || answers.caller(number, deadline);
-        let (is_first, start, waiting) = self.enter(command, since, (deadline, caller), true)?;
+        let caller = || slot.results.caller(slot.number, deadline);
+        let (is_first, start, waiting) = self.enter(command, since, deadline, caller, true)?;
         self.proposals.batching_delay.came(waiting);
         if start && let Some(replica) = self.arc() {
             self.tasks.spawn(replica.proposer());
@@ -236,7 +235,8 @@ impl Replica {
         &self,
         command: EncodedCommand,
         since: Instant,
-        (deadline, caller): (Option<Deadline>, impl FnOnce() -> Caller),
+        deadline: Option<Deadline>,
+        caller: impl FnOnce() -> Caller,
         begins: bool,
     ) -> Result<(bool, bool, usize), ProposeError> {
         crate::panic_failpoint!("replica.enqueue", command.as_bytes());

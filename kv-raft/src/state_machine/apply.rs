@@ -248,7 +248,7 @@ impl Core {
                         {
                             break;
                         }
-                        let deletion = RangeDeletion::of(command, &mut overlay, (&progress.range, commit), &arena)?;
+                        let deletion = RangeDeletion::of(command, &mut overlay, &progress.range, commit, &arena)?;
                         let command = deletion.as_ref().map_or(command, RangeDeletion::command);
                         // A transaction's writes use its own commit timestamp, which may be earlier than this
                         // command's.

@@ -179,7 +179,7 @@ pub(super) fn refusal<V: View>(
     for (condition, position) in conditions.iter().zip(0..) {
         if let Expected::NoOthers(before) = condition.expected {
             let named = named.get_or_insert_with(|| named_keys(conditions));
-            if has_others(view, at, (condition.key, before), named)? {
+            if has_others(view, at, condition.key, before, named)? {
                 return Ok(Some(Reply::Refused { condition: position, current: None }));
             }
         } else if !holds(view, at, condition)? {
@@ -265,7 +265,8 @@ fn named_keys<'a>(conditions: &[Condition<'a>]) -> BTreeSet<&'a [u8]> {
 fn has_others<V: View>(
     view: &V,
     at: Timestamp,
-    (start, before): (&[u8], &[u8]),
+    start: &[u8],
+    before: &[u8],
     named: &BTreeSet<&[u8]>,
 ) -> Result<bool, V::Error> {
     let copy = Bytes::copy_from_slice;

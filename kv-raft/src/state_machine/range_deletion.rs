@@ -47,7 +47,8 @@ impl<'a> RangeDeletion<'a> {
     pub(super) fn of(
         command: &Command<'a>,
         overlay: &mut Overlay<'a, '_>,
-        (shard, commit): (&KeyRange, Timestamp),
+        shard: &KeyRange,
+        commit: Timestamp,
         arena: &'a Arena<Bytes>,
     ) -> Result<Option<Self>, DataError> {
         let [Operation::DeleteRange { start, end }] = command.operations[..] else { return Ok(None) };

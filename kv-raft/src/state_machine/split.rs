@@ -55,7 +55,7 @@ impl Core {
                 if let Some((left, right)) = self.halves(&before, split) {
                     progress.range_epoch += 1;
                     let inherits_journal = matches!(admin, AdminCommand::SplitWithJournal(_));
-                    child = self.child(&progress, (split, inherits_journal), &right, &mut batch)?;
+                    child = self.child(&progress, split, inherits_journal, &right, &mut batch)?;
                     progress.areas = progress.areas.part(&left);
                     progress.range = left;
                 }
@@ -119,7 +119,8 @@ impl Core {
     fn child(
         &mut self,
         parent: &Progress,
-        (split, inherits_journal): (&Split, bool),
+        split: &Split,
+        inherits_journal: bool,
         range: &KeyRange,
         batch: &mut Batch,
     ) -> Result<Option<LocalReplicaState>, DataError> {

@@ -315,12 +315,13 @@ mod tests {
     use kv_proto::pb::admin::v1::{Keyspace, Node};
     use kv_proto::timestamp::Timestamp;
 
-    use super::super::bootstrap::first_records;
+    use super::super::bootstrap::{InitialSizes, first_records};
     use super::*;
 
     fn records(level: u32) -> Records {
         let node = Node { node_id: 1, ..Node::default() };
-        let first = first_records("c", node, (1, 1), level, SecurityMode::Required, Vec::new());
+        let sizes = InitialSizes { bootstrap_nodes: 1, default_shards: 1 };
+        let first = first_records("c", node, sizes, level, SecurityMode::Required, Vec::new());
         let mut records = first.applied_to(&Records::default(), Timestamp(1));
         records.insert(
             Record::Keyspace(Keyspace { keyspace_id: 9, name: "orders".into(), ..Keyspace::default() }),

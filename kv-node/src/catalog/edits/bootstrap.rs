@@ -22,12 +22,21 @@ pub const DEFAULT_KEYSPACE_ID: u32 = 2;
 /// Replication factor of the catalog.
 pub const SYSTEM_REPLICAS: u32 = 3;
 
+/// The sizes with which a cluster is created.
+#[derive(Clone, Copy, Debug)]
+pub struct InitialSizes {
+    /// The number of nodes to wait for before the default keyspace is created.
+    pub bootstrap_nodes: u32,
+    /// The default shard count of a new hash keyspace.
+    pub default_shards: u32,
+}
+
 /// The catalog of a cluster of one node: that node, the system keyspace, shard 1 with one voter.
 #[must_use]
 pub fn first_records(
     cluster_id: &str,
     node: Node,
-    (bootstrap_nodes, default_shards): (u32, u32),
+    InitialSizes { bootstrap_nodes, default_shards }: InitialSizes,
     feature_level: u32,
     security: SecurityMode,
     settings: Vec<Setting>,

@@ -74,7 +74,8 @@ pub fn save(records: &Records, request: &SaveTenantRequest) -> Result<(Change, T
 pub fn add_key(
     records: &Records,
     tenant_id: u64,
-    (key_id, only_opens): (u32, bool),
+    key_id: u32,
+    only_opens: bool,
 ) -> Result<(Change, Tenant), ServiceError> {
     ready(records)?;
     let found = records.tenants.get(&tenant_id).filter(|tenant| tenant.is_sealed && !tenant.is_erased);

@@ -14,7 +14,8 @@ use crate::catalog::records::Records;
 
 fn one_node() -> Records {
     let node = Node { node_id: 1, address: "a:1".into(), instance_id: vec![1; 16].into(), ..active() };
-    bootstrap::first_records("c", node, (1, 2), FIRST, SecurityMode::Open, Vec::new())
+    let sizes = bootstrap::InitialSizes { bootstrap_nodes: 1, default_shards: 2 };
+    bootstrap::first_records("c", node, sizes, FIRST, SecurityMode::Open, Vec::new())
         .applied_to(&Records::default(), Timestamp(1))
 }
 

@@ -382,7 +382,8 @@ impl World {
     pub(super) fn nodes(&mut self, count: u64) -> ScriptResult {
         if self.records.cluster.is_none() {
             let node = Node { node_id: 1, address: "n1".into(), state: NodeState::Active.into(), ..Default::default() };
-            let change = bootstrap::first_records("c", node, (0, 6), FIRST, SecurityMode::Open, Vec::new());
+            let sizes = bootstrap::InitialSizes { bootstrap_nodes: 0, default_shards: 6 };
+            let change = bootstrap::first_records("c", node, sizes, FIRST, SecurityMode::Open, Vec::new());
             self.apply(&Records::default(), &change)?;
         }
         for _ in 0..count {

@@ -20,7 +20,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::{Replica, ReplicaSpec, StartError};
 
 use crate::catalog::change::Change;
-use crate::catalog::edits::bootstrap::first_records;
+use crate::catalog::edits::bootstrap::{InitialSizes, first_records};
 use crate::catalog::edits::keyspaces::create_default;
 use crate::catalog::records::{Record, Records};
 use crate::catalog::store::{self, StoreError};
@@ -125,7 +125,7 @@ async fn write(replica: &Replica, identity: &Identity, config: &Config) -> Resul
         weight: config.weight.unwrap_or_default(),
         ..Node::default()
     };
-    let sizes = (config.bootstrap_nodes(), config.default_shards());
+    let sizes = InitialSizes { bootstrap_nodes: config.bootstrap_nodes(), default_shards: config.default_shards() };
     // A first node with a cluster secret creates a secure cluster.
     let has_secret = !config.cluster_secret_file.as_os_str().is_empty();
     let mode = if has_secret { SecurityMode::Required } else { SecurityMode::Open };

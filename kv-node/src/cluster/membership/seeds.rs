@@ -53,7 +53,8 @@ type SeedResponses = [Result<IntroduceResponse, String>];
 pub async fn meet(
     peers: &Peers,
     identity: &Identity,
-    (config, list): (&Config, &Mutex<Vec<String>>),
+    config: &Config,
+    list: &Mutex<Vec<String>>,
     waits: impl Fn(&str),
     cancel: &CancellationToken,
 ) -> Result<JoinMode, JoinError> {

@@ -69,8 +69,7 @@ async fn announce_once(shared: &NodeShared, cancel: &CancellationToken) -> Optio
         let members = view.members().filter_map(|node| view.address(NodeId(node.node_id)));
         members.map(str::to_owned).chain(shared.config.join.iter().cloned()).chain(own).collect()
     };
-    match membership::join(&shared.peers, &addresses, &shared.identity, (&shared.config, &shared.keyring), cancel).await
-    {
+    match membership::join(&shared.peers, &addresses, &shared.identity, &shared.config, &shared.keyring, cancel).await {
         Ok(answer) => {
             let nodes = answer.catalog.as_ref().map(|catalog| catalog.nodes.as_slice()).unwrap_or_default();
             let record = nodes.iter().find(|node| node.node_id == answer.node_id).cloned().unwrap_or_default();

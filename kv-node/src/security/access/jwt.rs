@@ -26,6 +26,17 @@ const ALGORITHM_CHARS_MAX: usize = 16;
 
 type Claims = serde_json::Map<String, Value>;
 
+/// The settings that say how to check and read a token's claims.
+#[derive(Clone, Copy, Debug)]
+pub struct ClaimSettings<'a> {
+    /// The required issuer.
+    pub issuer: &'a str,
+    /// The required audience.
+    pub audience: &'a str,
+    /// The name or path of the claim that names roles.
+    pub roles: &'a str,
+}
+
 /// An identity provider that the cluster trusts.
 pub struct Provider {
     keys: KeySet,
@@ -52,7 +63,7 @@ pub fn is_jwt(text: &str) -> bool {
 
 impl Provider {
     /// Creates a provider from the content of a JWKS file.
-    pub fn new(jwks: &[u8], (issuer, audience, roles): (&str, &str, &str)) -> Result<Self, String> {
+    pub fn new(jwks: &[u8], ClaimSettings { issuer, audience, roles }: ClaimSettings<'_>) -> Result<Self, String> {
         let keys = KeySet::parse(jwks)?;
         Ok(Self { keys, issuer: issuer.to_owned(), audience: audience.to_owned(), roles: roles.to_owned() })
     }
@@ -207,7 +218,8 @@ mod tests {
         let pair = Ed25519KeyPair::generate().unwrap();
         let key = json!({ "kty": "OKP", "crv": "Ed25519", "kid": "a", "x": encode(pair.public_key()) });
         let jwks = json!({ "keys": [key] }).to_string();
-        let provider = Provider::new(jwks.as_bytes(), ("https://id.example", "kv", "groups")).unwrap();
+        let settings = ClaimSettings { issuer: "https://id.example", audience: "kv", roles: "groups" };
+        let provider = Provider::new(jwks.as_bytes(), settings).unwrap();
         let token = |header: Value, claims: Value| {
             let body = format!("{}.{}", encode(header.to_string()), encode(claims.to_string()));
             format!("{body}.{}", encode(pair.sign(body.as_bytes())))
@@ -246,6 +258,7 @@ mod tests {
         let mut forged = token(header, claims);
         forged.replace_range(forged.len() - 4.., "AAAA");
         assert!(provider.read(&forged).is_err());
-        assert!(Provider::new(b"{}", ("", "", "")).is_err() && Provider::new(b"{\"keys\":[]}", ("", "", "")).is_err());
+        let settings = ClaimSettings { issuer: "", audience: "", roles: "" };
+        assert!(Provider::new(b"{}", settings).is_err() && Provider::new(b"{\"keys\":[]}", settings).is_err());
     }
 }

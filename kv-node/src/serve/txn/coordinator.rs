@@ -107,7 +107,7 @@ impl Server {
             self.spawn_resolution(transaction.clone(), Resolution::Commit(*commit));
         }
         let answered_by = self.header_of(&transaction, seen);
-        let done = response(verdict, answered_by, (transaction.session.sequence, began))?;
+        let done = response(verdict, answered_by, transaction.session.sequence, began)?;
         if matches!(request, Request::BatchWrite(_)) {
             return Ok(Response::BatchWrite(done));
         }
@@ -130,7 +130,7 @@ impl Server {
             // A snapshot changes no data, so aborting is safe whatever other participants decided.
             self.spawn_resolution(transaction.clone(), Resolution::Abort);
             let answered_by = self.header_of(&transaction, seen);
-            response(verdict, answered_by, (transaction.session.sequence, began))?;
+            response(verdict, answered_by, transaction.session.sequence, began)?;
             return Err(yielded(began));
         };
         // The snapshot is readable only once every shard has reached its timestamp, and none has aborted its part.
@@ -223,7 +223,7 @@ impl Server {
                 // An earlier attempt committed, so never abort, even if the primary shard was merged away since.
                 undecided(error, &missing, deadline)
             } else {
-                self.try_abort(&transaction, &missing, (error, began), deadline).await
+                self.try_abort(&transaction, &missing, error, began, deadline).await
             };
         }
         if matches!(verdict, Verdict::Refused { .. } | Verdict::Aborted) {
@@ -255,7 +255,8 @@ impl Server {
         &self,
         transaction: &TransactionRef,
         missing: &[ShardId],
-        (error, began): (ServiceError, Timestamp),
+        error: ServiceError,
+        began: Timestamp,
         deadline: Instant,
     ) -> Verdict {
         let ask = |shard: &ShardId| self.participate(transaction.step(*shard, TransactionStep::Inquire), deadline);

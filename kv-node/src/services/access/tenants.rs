@@ -121,7 +121,7 @@ impl AccessApi {
         self.admin.audit_refusal(&request, stored).await?;
         let decide = |records: &Records, message: &RotateTenantKeyRequest| {
             let tenant_id = tenants::by_name(records, &message.name)?.tenant_id;
-            let (change, tenant) = tenants::add_key(records, tenant_id, (message.key_id, message.only_opens))?;
+            let (change, tenant) = tenants::add_key(records, tenant_id, message.key_id, message.only_opens)?;
             Ok((change, RotateTenantKeyResponse { tenant: Some(tenant), ..Default::default() }))
         };
         self.propagate(with(request, message), decide).await

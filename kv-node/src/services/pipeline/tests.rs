@@ -135,7 +135,7 @@ async fn within<F: Future>(future: F) -> F::Output {
 async fn calls_that_are_ready_together_are_answered_in_one_message() {
     let (sender, mut receiver) = mpsc::channel(MESSAGES_UNSENT);
     let inbound = futures::stream::iter([message((1..=4).map(get))]);
-    within(run(inbound, sender, Each(echo), LIMITS, (&metrics(), CancellationToken::new()))).await;
+    within(run(inbound, sender, Each(echo), LIMITS, &metrics(), CancellationToken::new())).await;
     let mut answered = ids(&receiver.recv().await.unwrap());
     answered.sort_unstable();
     assert_eq!(answered, [1, 2, 3, 4]);
@@ -154,7 +154,7 @@ async fn an_invalid_call_fails_alone() {
             Ok((Response::Get(GetResponse::default()), ()))
         }
     };
-    within(run(inbound, sender, Each(serve), LIMITS, (&metrics(), CancellationToken::new()))).await;
+    within(run(inbound, sender, Each(serve), LIMITS, &metrics(), CancellationToken::new())).await;
     let mut reasons = std::collections::BTreeMap::new();
     while let Some((message, _)) = receiver.recv().await {
         for reply in message.unwrap().replies {
@@ -192,7 +192,7 @@ async fn every_message_fits_the_default_limit_of_clients() {
         answered
     };
     let metrics = metrics();
-    let run = run(inbound, sender, Each(serve), LIMITS, (&metrics, CancellationToken::new()));
+    let run = run(inbound, sender, Each(serve), LIMITS, &metrics, CancellationToken::new());
     assert_eq!(within(futures::future::join(run, look)).await.1, [1, 2, 3]);
 }
 
@@ -218,7 +218,7 @@ async fn a_slow_call_holds_up_no_other() {
         assert_eq!(ids(&receiver.recv().await.unwrap()), [1]);
     };
     let metrics = metrics();
-    let run = run(inbound, sender, Each(serve), LIMITS, (&metrics, CancellationToken::new()));
+    let run = run(inbound, sender, Each(serve), LIMITS, &metrics, CancellationToken::new());
     within(futures::future::join(run, look)).await;
 }
 
@@ -229,7 +229,7 @@ async fn no_more_is_read_than_the_stream_may_have_in_flight() {
     let inbound = counted(100, read.clone());
     let serve = |_| std::future::pending::<Served<()>>();
     let metrics = metrics();
-    let run = run(inbound, sender, Each(serve), LIMITS, (&metrics, CancellationToken::new()));
+    let run = run(inbound, sender, Each(serve), LIMITS, &metrics, CancellationToken::new());
     assert!(run.now_or_never().is_none());
     assert_eq!(read.get(), LIMITS.calls);
 }
@@ -246,7 +246,7 @@ async fn a_reader_that_does_not_read_stops_the_reading_of_its_calls() {
         Ok((Response::Get(GetResponse { header: None, entry }), ()))
     };
     let metrics = metrics();
-    let mut run = Box::pin(run(inbound, sender, Each(large), LIMITS, (&metrics, CancellationToken::new())));
+    let mut run = Box::pin(run(inbound, sender, Each(large), LIMITS, &metrics, CancellationToken::new()));
     goes_on(run.as_mut()).await;
     assert!(read.get() < 20, "{} calls were read though nobody reads the replies", read.get());
     drop(receiver);
@@ -261,7 +261,7 @@ async fn the_permit_of_a_reply_is_released_when_the_transport_polls_again() {
     let (calls, inbound) = mpsc::channel(1);
     let metrics = metrics();
     let inbound = tokio_stream::wrappers::ReceiverStream::new(inbound);
-    let run = run(inbound, sender, Each(serve), LIMITS, (&metrics, CancellationToken::new()));
+    let run = run(inbound, sender, Each(serve), LIMITS, &metrics, CancellationToken::new());
     let look = async {
         let mut unread = ReplyStream::new(receiver);
         for id in [1, 2] {
@@ -283,7 +283,7 @@ async fn unread_replies_count_as_calls_in_flight() {
     let read = Rc::new(Cell::new(0));
     let inbound = counted(100, read.clone());
     let metrics = metrics();
-    let mut run = Box::pin(run(inbound, sender, Each(echo), LIMITS, (&metrics, CancellationToken::new())));
+    let mut run = Box::pin(run(inbound, sender, Each(echo), LIMITS, &metrics, CancellationToken::new()));
     goes_on(run.as_mut()).await;
     assert!(read.get() <= LIMITS.calls + MESSAGES_UNSENT * LIMITS.calls, "{} calls were read", read.get());
 }
@@ -309,7 +309,7 @@ async fn a_vanished_client_leaves_nothing_behind() {
     let inbound = futures::stream::iter([message((1..=3).map(get))]).chain(futures::stream::pending());
     let metrics = metrics();
     {
-        let run = run(inbound, sender, Each(serve), LIMITS, (&metrics, CancellationToken::new()));
+        let run = run(inbound, sender, Each(serve), LIMITS, &metrics, CancellationToken::new());
         let vanish = async {
             while held.get() < 3 {
                 tokio::task::yield_now().await;
@@ -327,7 +327,7 @@ async fn a_stopped_stream_answers_its_accepted_calls_and_ends() {
     let stop = CancellationToken::new();
     let inbound = futures::stream::iter([message([get(1)])]).chain(futures::stream::pending());
     let metrics = metrics();
-    let run = run(inbound, sender, Each(echo), LIMITS, (&metrics, stop.clone()));
+    let run = run(inbound, sender, Each(echo), LIMITS, &metrics, stop.clone());
     let look = async {
         assert_eq!(ids(&receiver.recv().await.unwrap()), [1]);
         stop.cancel();
@@ -345,7 +345,7 @@ async fn waiting_calls_are_answered_as_results_arrive_and_their_slots_are_reused
     let inbound = tokio_stream::wrappers::ReceiverStream::new(inbound);
     let metrics = metrics();
     let serve = Answered { answers, begun: begun.clone(), even_go_on: true, value: "v".into() };
-    let run = run(inbound, sender, serve, LIMITS, (&metrics, CancellationToken::new()));
+    let run = run(inbound, sender, serve, LIMITS, &metrics, CancellationToken::new());
     let look = async {
         calls.send(message((11..=15).map(get))).await.unwrap();
         calls.send(message([get(16)])).await.unwrap();
@@ -377,7 +377,7 @@ async fn replies_beyond_the_unsent_limit_wait_until_earlier_ones_are_sent() {
     let calls = 3 * UNSENT_BYTES / (1 << 20);
     let inbound = futures::stream::iter([message((1..).take(calls).map(get))]);
     let metrics = metrics();
-    let run = run(inbound, sender, serve, LIMITS, (&metrics, CancellationToken::new()));
+    let run = run(inbound, sender, serve, LIMITS, &metrics, CancellationToken::new());
     let look = async {
         goes_on_reading(&begun, calls).await;
         answer.send((0..calls).map(|number| (number, Err(ProposeError::NoQuorum))).collect()).await.unwrap();
@@ -424,7 +424,7 @@ impl Serve for PanicsAfterProposing {
 async fn the_answer_to_a_call_that_panicked_reaches_no_other_call() {
     let (outbound, mut messages) = mpsc::channel(8);
     let inbound = futures::stream::iter([message([1, 2, 3].map(get))]);
-    run(inbound, outbound, PanicsAfterProposing::default(), LIMITS, (&metrics(), CancellationToken::new())).await;
+    run(inbound, outbound, PanicsAfterProposing::default(), LIMITS, &metrics(), CancellationToken::new()).await;
     let mut succeeded = Vec::new();
     while let Some((message, _)) = messages.recv().await {
         let replies = message.unwrap().replies.into_iter();
@@ -438,7 +438,7 @@ async fn a_write_that_flow_control_refuses_does_not_limit_the_other_writes_of_it
     let (sender, mut receiver) = mpsc::channel(MESSAGES_UNSENT);
     let inbound = futures::stream::iter([message([get(1)])]);
     let serve = async |_: Request| -> Served<()> { Err(crate::errors::overloaded("the backlog").into()) };
-    within(run(inbound, sender, Each(serve), LIMITS, (&metrics(), CancellationToken::new()))).await;
+    within(run(inbound, sender, Each(serve), LIMITS, &metrics(), CancellationToken::new())).await;
     let response = receiver.recv().await.unwrap().0.unwrap();
     assert!(matches!(response.replies[..], [PipelineReply { response: Some(Response::Failure(_)), .. }]));
     assert_eq!(response.calls_max, 0);

@@ -149,8 +149,7 @@ fn operations(keyspace: &str, list: &str, given: Vec<Operation>) -> RestResult<V
     let one = |(at, given): (usize, Operation)| {
         let name = |field| format!("{list}[{at}].{field}");
         let key = fields::required(&name("key"), given.key, given.key_base64)?;
-        let expiry =
-            fields::expiry(&name(""), (given.ttl, given.ttl_ms), given.expires_ms, given.lease, given.lease_ms)?;
+        let expiry = fields::expiry(&name(""), given.ttl, given.ttl_ms, given.expires_ms, given.lease, given.lease_ms)?;
         let value = fields::bytes(&name("value"), given.value, given.value_base64)?;
         redis::check_write(&name("key"), keyspace, &key, value.as_deref())?;
         let does = match (given.op.unwrap_or(Op::Put), value) {

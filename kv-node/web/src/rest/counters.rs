@@ -48,7 +48,7 @@ outputs! {
 async fn increment_key(call: Arc<Call>, input: Increment) -> RestResult<Incremented> {
     let key = fields::required("key", input.key, input.key_base64)?;
     let delta = input.delta.unwrap_or(1);
-    let expiry = fields::expiry("", (input.ttl, input.ttl_ms), None, None, None)?;
+    let expiry = fields::expiry("", input.ttl, input.ttl_ms, None, None, None)?;
     let (value, version) = if let Some(database) = database(&input.keyspace) {
         let ttl_ms = if let Some(When::AfterMs(ms)) = expiry.and_then(|expiry| expiry.when) { Some(ms) } else { None };
         let commands = redis_commands::increment(&key, delta, ttl_ms);

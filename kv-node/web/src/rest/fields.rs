@@ -56,7 +56,8 @@ pub(super) fn millis(name: &str, text: &str) -> Result<u64, Problem> {
 /// Parses a key's expiry. `at` is the prefix for field names in errors.
 pub(super) fn expiry(
     at: &str,
-    (ttl, ttl_ms): (Option<String>, Option<u64>),
+    ttl: Option<String>,
+    ttl_ms: Option<u64>,
     expires_ms: Option<u64>,
     lease: Option<String>,
     lease_ms: Option<u64>,

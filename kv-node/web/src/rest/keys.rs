@@ -245,7 +245,7 @@ async fn put_key(call: Arc<Call>, input: Put) -> RestResult<Tagged<Written>> {
         );
     }
     redis::check_write("key", &input.keyspace, &key, Some(&value))?;
-    let expiry = fields::expiry("", (input.ttl, input.ttl_ms), input.expires_ms, input.lease, None)?;
+    let expiry = fields::expiry("", input.ttl, input.ttl_ms, input.expires_ms, input.lease, None)?;
     let version = match condition(&call, &key)? {
         Some(condition) => swap(&call, &input.keyspace, condition, Some(value), expiry).await?,
         None => {

@@ -221,7 +221,7 @@ fn ids_in(
 }
 
 fn keys_between<'s>(store: &'s Store, table: Table, start: &[u8], end: &[u8]) -> BoundedIterator<'s> {
-    store.scan_without_blobs(table, (start, end), IteratorOptions::default())
+    store.scan_without_blobs(table, start, end, IteratorOptions::default())
 }
 
 /// Deletes the unclaimed rows under `id`. Returns whether there were any.

@@ -131,7 +131,7 @@ fn entries_stay_in_memory_until_durable_even_if_their_index_was_written_before()
     log.lock().append(ShardId(1), &entries(2, 3..6)).unwrap();
     assert!(log.evict(5) > 0);
     let plan = log.lock().plan(0, 6, usize::MAX);
-    assert_eq!((plan.disk, plan.cached), ((0, 3), entries(2, 3..6)));
+    assert_eq!((plan.disk, plan.cached), (0..3, entries(2, 3..6)));
 }
 
 #[tokio::test]

@@ -408,7 +408,7 @@ pub async fn leader_alone() -> (Cluster, Arc<Replica>, Vec<NodeId>) {
 /// Proposes a command until a deadline.
 pub async fn propose_by(replica: &Replica, command: EncodedCommand, deadline: tokio::time::Instant) -> ProposeResult {
     let answers = ProposeResults::default();
-    replica.propose_into(command, Some(deadline), &answers, 0)?;
+    replica.propose_into(command, Some(deadline), answers.slot(0))?;
     answers.only().await
 }
 

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use kv_net::tls::pem;
 use kv_net::tls::secret::ClusterSecret;
 use kv_node::security::access::credentials::{self, Claims, JoinToken, UserCredential};
-use kv_node::security::access::jwt::Provider;
+use kv_node::security::access::jwt::{ClaimSettings, Provider};
 use serde_json::{Value, json};
 
 use crate::support::{KEY, Seeds, fields, text, texts, utf16};
@@ -31,7 +31,7 @@ const CLAIMS: Claims = Claims { user_id: 1, password_version: 2, expires_ms: 3 }
 const JWT_HEADER: &str = r#"{"alg":"EdDSA","kid":"k"}"#;
 const JWT_CLAIMS: &str = r#"{"iss":"i","aud":["a"],"sub":"s","nbf":1,"exp":99999999999,"r":{"s":["x"]}}"#;
 /// The issuer, the audience and the claim with the roles.
-const JWT_SETTINGS: (&str, &str, &str) = ("i", "a", "r.s");
+const JWT_SETTINGS: ClaimSettings<'static> = ClaimSettings { issuer: "i", audience: "a", roles: "r.s" };
 
 static SIGNER: LazyLock<Ed25519KeyPair> = LazyLock::new(|| Ed25519KeyPair::from_seed_unchecked(&KEY).unwrap());
 
@@ -75,7 +75,9 @@ fn jwt(input: &[u8]) -> Option<()> {
     let [header, claims] = fields(input)?;
     PROVIDER.read(&sign(header, claims)).ok()?;
     let claims: Value = serde_json::from_slice(claims).unwrap();
-    for (claim, expected) in [(&claims["iss"], json!(JWT_SETTINGS.0)), (&claims["aud"], json!(JWT_SETTINGS.1))] {
+    for (claim, expected) in
+        [(&claims["iss"], json!(JWT_SETTINGS.issuer)), (&claims["aud"], json!(JWT_SETTINGS.audience))]
+    {
         assert!(*claim == expected || claim.as_array().is_some_and(|all| all.contains(&expected)));
     }
     Some(())

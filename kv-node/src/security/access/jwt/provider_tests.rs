@@ -15,8 +15,8 @@ fn read_recorded(recorded: &Value, token: &str, roles_claim: &str) -> Result<(St
     let token = recorded["tokens"][token].as_str().unwrap();
     let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1).unwrap()).unwrap();
     let issued = serde_json::from_slice::<Value>(&claims).unwrap()["iat"].as_f64().unwrap();
-    let names = (recorded["issuer"].as_str().unwrap(), "kv", roles_claim);
-    let provider = Provider::new(recorded["jwks"].to_string().as_bytes(), names)?;
+    let settings = ClaimSettings { issuer: recorded["issuer"].as_str().unwrap(), audience: "kv", roles: roles_claim };
+    let provider = Provider::new(recorded["jwks"].to_string().as_bytes(), settings)?;
     assert!(is_jwt(token));
     let UserCredential::Named { name, mut roles, .. } = provider.read_at(token, issued)? else {
         panic!("not a JWT's identity")
@@ -128,7 +128,8 @@ fn a_token_may_have_fractions_a_spaced_header_and_any_subject() {
     let pairs = [Ed25519KeyPair::generate().unwrap(), Ed25519KeyPair::generate().unwrap()];
     let key = |pair: &Ed25519KeyPair| json!({ "kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(pair.public_key()) });
     let jwks = json!({ "keys": [key(&pairs[0]), key(&pairs[1])] }).to_string();
-    let provider = Provider::new(jwks.as_bytes(), ("id", "kv", "roles")).unwrap();
+    let provider =
+        Provider::new(jwks.as_bytes(), ClaimSettings { issuer: "id", audience: "kv", roles: "roles" }).unwrap();
     let read = |header: &str, subject: &str| {
         let claims = json!({ "iss": "id", "aud": "kv", "sub": subject, "iat": 99.25, "nbf": 99.5, "exp": 100.75 });
         let body = format!("{}.{}", URL_SAFE_NO_PAD.encode(header), URL_SAFE_NO_PAD.encode(claims.to_string()));
