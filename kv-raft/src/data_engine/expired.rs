@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
-use rocksdb::{ReadOptions, ReadTier};
+use rocksdb::ReadTier;
 
 use super::error::DataError;
 use super::keys;
@@ -80,11 +80,8 @@ impl ReadView {
         let mut first: Option<(Timestamp, Bytes)> = None;
         for extent in self.areas().extents() {
             let start = keys::meta_expiry(extent, since, &from);
-            let mut options = ReadOptions::default();
-            options.set_iterate_upper_bound(RowKind::Expiries.end(extent.0));
-            let mut marks = snapshot.raw_iterator_cf_opt(self.store().table(Table::Meta), options);
-            marks.seek(start);
-            while let Some(mark) = marks.key() {
+            let mut marks = self.store().scan_at(&snapshot, Table::Meta, &start, RowKind::Expiries.end(extent.0));
+            while let Some((mark, _)) = marks.row()? {
                 let (expires, key) = keys::decode_expiry(mark).ok_or_else(|| damaged("key in the expiry index"))?;
                 let key = Bytes::copy_from_slice(key);
                 // Skip the entries of other shards that share the extent after a split.
@@ -96,9 +93,8 @@ impl ReadView {
                     }
                     expired.push((expires, key));
                 }
-                marks.next();
+                marks.advance();
             }
-            self.store().checked(marks.status())?;
         }
         *expiries.overdue_since.lock() = first.as_ref().map(|(expires, _)| *expires).filter(|expires| *expires <= now);
         if let Some((expires, key)) = first {

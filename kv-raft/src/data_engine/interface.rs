@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kv_env::{BoundedIterator, IteratorOptions};
-use rocksdb::{DBRawIterator, ErrorKind, ReadOptions, ReadTier, SstFileWriter};
+use rocksdb::{DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot, SstFileWriter};
 
 use super::error::DataError;
 use super::options::{Table, external_file};
@@ -55,10 +55,23 @@ impl Store {
 
     /// Returns the rows from `start` up to, but excluding, `end`. Blocking.
     pub(crate) fn scan(&self, table: Table, start: &[u8], end: &[u8]) -> RowCursor<'_> {
-        self.scan_with(ReadOptions::default(), table, start, end)
+        self.scan_with(ReadOptions::default(), table, start, end.to_vec())
     }
 
-    fn scan_with(&self, mut options: ReadOptions, table: Table, start: &[u8], end: &[u8]) -> RowCursor<'_> {
+    /// Like [`Store::scan`], as of a snapshot.
+    pub(super) fn scan_at<'a>(
+        &'a self,
+        snapshot: &'a Snapshot<'_>,
+        table: Table,
+        start: &[u8],
+        end: Vec<u8>,
+    ) -> RowCursor<'a> {
+        let mut options = ReadOptions::default();
+        options.set_snapshot(snapshot);
+        self.scan_with(options, table, start, end)
+    }
+
+    fn scan_with(&self, mut options: ReadOptions, table: Table, start: &[u8], end: Vec<u8>) -> RowCursor<'_> {
         options.set_iterate_upper_bound(end);
         let mut rows = self.db().raw_iterator_cf_opt(self.table(table), options);
         rows.seek(start);
@@ -139,7 +152,7 @@ impl DbSnapshot {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         options.set_snapshot(self.borrow_dependent());
-        self.borrow_owner().scan_with(options, table, start, end)
+        self.borrow_owner().scan_with(options, table, start, end.to_vec())
     }
 }
 

@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kv_proto::ids::LeaseId;
 use parking_lot::Mutex;
-use rocksdb::ReadOptions;
 
 use super::error::DataError;
 use super::keys;
@@ -146,18 +145,15 @@ impl ReadView {
         let snapshot = self.snapshot()?;
         let mut leased = Vec::new();
         for extent in self.areas().extents() {
-            let mut options = ReadOptions::default();
-            options.set_iterate_upper_bound(RowKind::Expiries.end(extent.0));
-            let mut marks = snapshot.raw_iterator_cf_opt(self.store().table(Table::Meta), options);
-            marks.seek(keys::meta_expiry(extent, LEASED, &[]));
-            while let Some(mark) = marks.key() {
+            let start = keys::meta_expiry(extent, LEASED, &[]);
+            let mut marks = self.store().scan_at(&snapshot, Table::Meta, &start, RowKind::Expiries.end(extent.0));
+            while let Some((mark, _)) = marks.row()? {
                 let (_, key) = keys::decode_expiry(mark).ok_or_else(|| damaged("key in the expiry index"))?;
                 if self.range().contains(key) && self.areas().of(key) == extent {
                     leased.push((Bytes::copy_from_slice(key), self.ends_by_lease(&snapshot, key)?));
                 }
-                marks.next();
+                marks.advance();
             }
-            self.store().checked(marks.status())?;
         }
         Ok(leased)
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
-use rocksdb::{Direction, ReadOptions};
+use rocksdb::Direction;
 
 use super::error::DataError;
 use super::journal::{JournalEntry, JournalReader};
@@ -187,21 +187,17 @@ impl Reader {
         (start, end): &(Vec<u8>, Vec<u8>),
         takes: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<Rows, DataError> {
-        let mut read = ReadOptions::default();
-        read.set_iterate_upper_bound(end.clone());
-        let mut found = self.pinned.borrow_dependent().raw_iterator_cf_opt(self.store.table(part.table()), read);
-        found.seek(start);
+        let mut found = self.store.scan_at(self.pinned.borrow_dependent(), part.table(), start, end.clone());
         let mut rows = Vec::new();
-        while let (Some(key), Some(row)) = (found.key(), found.value()) {
+        while let Some((key, row)) = found.row()? {
             if part.counts(key, &self.progress) {
                 if !takes(part.content(key), row) {
                     break;
                 }
                 rows.push((part.content(key).to_vec(), row.to_vec()));
             }
-            found.next();
+            found.advance();
         }
-        self.store.checked(found.status())?;
         Ok(rows)
     }
 }

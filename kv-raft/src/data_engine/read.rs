@@ -301,20 +301,16 @@ impl ReadView {
             return Ok(());
         }
         let (start, end) = RowKind::Transactions.in_journal(&self.progress);
-        let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(end);
-        let mut found = snapshot.raw_iterator_cf_opt(self.store.table(Table::Meta), options);
-        found.seek(start);
+        let mut found = self.store.scan_at(snapshot, Table::Meta, &start, end);
         let mut writers = Vec::new();
-        while let (Some(key), Some(row)) = (found.key(), found.value()) {
+        while let Some((key, row)) = found.row()? {
             let id = keys::decode_transaction(key).ok_or_else(|| rows::damaged("transaction's key"))?;
             let locked = TransactionRecord::decode(row)?.locked(id)?;
             if locked.keys.iter().any(|(key, access)| *access == Access::Write && range.contains(key)) {
                 writers.push(id);
             }
-            found.next();
+            found.advance();
         }
-        self.store.checked(found.status())?;
         if writers.is_empty() { Ok(()) } else { Err(DataError::Locked(writers)) }
     }
 
