@@ -12,12 +12,12 @@ use bytes::Bytes;
 use kv_proto::ids::{Epoch, KeyspaceId, NodeId, ReplicaId, SYSTEM_SHARD, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::Layout;
-use kv_proto::levels;
 use kv_proto::pb::access::v1::SecurityMode;
 use kv_proto::pb::admin::v1::{
     Action, Catalog, Keyspace, KeyspaceKind, KeyspaceState, Node, NodeState, ReplicaRole, Shard,
 };
 use kv_proto::pb::v1::{RouteReplica, ShardRoute};
+use kv_proto::{levels, redis_rows};
 
 use super::access::Access;
 use super::leaders::Leaders;
@@ -244,6 +244,14 @@ impl CatalogView {
         self.shards.get(&id)
     }
 
+    /// Returns false only if the shard is known to belong to a keyspace that is not a Redis database. A keyspace is
+    /// never renamed, so an outdated view cannot be wrong about that.
+    #[must_use]
+    pub fn may_hold_redis_keys(&self, id: ShardId) -> bool {
+        let keyspace = self.shard(id).and_then(|shard| self.keyspace_by_id(shard.keyspace()));
+        keyspace.is_none_or(|keyspace| redis_rows::database(&keyspace.name).is_some())
+    }
+
     /// Whether a shard was deleted or merged away. False for the system shard and for the child of a running split,
     /// which both exist before a view lists them.
     #[must_use]
@@ -380,6 +388,18 @@ mod tests {
                 view.shards().filter(|info| info.range.contains(&key)).map(|info| info.id()).collect();
             assert_eq!(holders, [view.shard_of_key(&key).unwrap().id()]);
         }
+    }
+
+    #[test]
+    fn a_shard_may_hold_redis_keys_unless_its_keyspace_is_known_to_be_another() {
+        let keyspace = |keyspace_id, name: &str| Keyspace { keyspace_id, name: name.to_owned(), ..Default::default() };
+        let keyspaces = vec![keyspace(2, "redis3"), keyspace(3, "orders"), keyspace(4, "redis16")];
+        let whole = |id| Shard { keyspace_id: id, ..shard(id.into(), &keys::keyspace_range(KeyspaceId(id))) };
+        let (format, shards) = (super::super::records::FORMAT, (2..=5).map(whole).collect());
+        let view = CatalogView::new(Catalog { format, version: 1, keyspaces, shards, ..Default::default() }).unwrap();
+        assert_eq!([2, 3, 4].map(|id| view.may_hold_redis_keys(ShardId(id))), [true, false, false]);
+        assert!(view.may_hold_redis_keys(ShardId(5)), "its keyspace is not listed");
+        assert!(view.may_hold_redis_keys(ShardId(6)), "the child of a split exists before the catalog lists it");
     }
 
     #[test]

@@ -213,6 +213,8 @@ impl Node {
         let metrics = raft_metrics;
         let parts = ContextParts { log, data, transport: transport.clone(), clock: clock.clone(), metrics, timing };
         let context = RaftContext::new(parts).map_err(StartError::Other)?;
+        let view = Arc::clone(current.view());
+        context.filter_expired_keys(move |shard| view.load().may_hold_redis_keys(shard));
         // The feature level must be set before any replica starts.
         let (level, next) = current.load().feature_levels();
         context.follow_level(level, next).await.map_err(StartError::Other)?;

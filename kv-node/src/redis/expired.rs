@@ -23,7 +23,7 @@ impl Redis {
             let has_database = self.has_database();
             let notifies = has_database && flags.contains(['x', 'A']) && flags.contains(['K', 'E']);
             self.shared().host.context().hurry_expiry(notifies);
-            // Subscribe only while needed, because leaders then read each expired key of any keyspace once more.
+            // Subscribe only while needed, because leaders then read each expired Redis key once more.
             let listens = (has_port && has_database) || notifies;
             removed = listens.then(|| removed.take().unwrap_or_else(|| self.shared().host.context().expired_keys()));
             tokio::select! {

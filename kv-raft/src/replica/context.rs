@@ -6,8 +6,8 @@
 //! Not here: the periodic tasks (`maintenance`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -39,6 +39,9 @@ use crate::transport::{Inbound, Transport};
 
 /// The number of batches of expired keys by which a subscriber may lag.
 const EXPIRED_UNREAD: usize = 64;
+
+/// Selects shards by their ids.
+type ShardFilter = Box<dyn Fn(ShardId) -> bool + Send + Sync>;
 
 /// The components of a [`RaftContext`].
 pub struct ContextParts {
@@ -76,6 +79,8 @@ pub(super) struct Shared {
     /// The read rate limit of checksums, in bytes per second.
     check_rate: AtomicU64,
     pub(super) expired_keys: broadcast::Sender<Arc<[Bytes]>>,
+    /// The shards whose expired keys go to subscribers; all shards if it is not set.
+    expiry_filter: OnceLock<ShardFilter>,
     /// Whether clients wait for the notifications about expired keys.
     pub(super) hurries_expiry: AtomicBool,
     pub(super) replicas: ReplicaSet<Replica>,
@@ -127,6 +132,7 @@ impl RaftContext {
             metrics,
             check_rate: timing.check_bytes_per_second.into(),
             expired_keys: broadcast::Sender::new(EXPIRED_UNREAD),
+            expiry_filter: OnceLock::new(),
             hurries_expiry: AtomicBool::new(false),
             timing,
             started: Instant::now(),
@@ -233,7 +239,14 @@ impl RaftContext {
         self.shared.expired_keys.subscribe()
     }
 
-    /// Sets whether leaders remove expired keys in the largest commands, so that subscribers learn of them sooner.
+    /// Limits [`RaftContext::expired_keys`] to the shards that `filter` accepts, because a leader must read each key
+    /// that it reports. Only the first call has an effect.
+    pub fn filter_expired_keys(&self, filter: impl Fn(ShardId) -> bool + Send + Sync + 'static) {
+        let _ = self.shared.expiry_filter.set(Box::new(filter));
+    }
+
+    /// Sets whether leaders remove the expired keys that they report in the largest commands, so that subscribers learn
+    /// of them sooner.
     pub fn hurry_expiry(&self, hurries: bool) {
         self.shared.hurries_expiry.store(hurries, Ordering::Relaxed);
     }
@@ -345,6 +358,11 @@ impl RaftContext {
 }
 
 impl Shared {
+    /// Returns whether a subscriber wants the expired keys of this shard.
+    pub(super) fn reports_expiry(&self, shard: ShardId) -> bool {
+        self.expired_keys.receiver_count() > 0 && self.expiry_filter.get().is_none_or(|accepts| accepts(shard))
+    }
+
     pub(super) fn check_rate(&self) -> u64 {
         self.check_rate.load(Ordering::Relaxed)
     }

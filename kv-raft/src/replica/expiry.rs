@@ -79,10 +79,10 @@ impl Replica {
     async fn remove_some(&self) -> Result<bool, ProposeError> {
         let view = self.view().map_err(|_| ProposeError::Stopped)?;
         let now = self.stamp()?;
-        let is_heard = self.context.expired_keys.receiver_count() > 0;
+        let is_reported = self.context.reports_expiry(self.shard);
         let found = spawn_blocking(move || {
             let expired = view.expired(now, KEYS_FOUND).ok()?;
-            let ended = expired.iter().filter(|(at, key)| is_heard && view.is_marked(key, *at));
+            let ended = expired.iter().filter(|(at, key)| is_reported && view.is_marked(key, *at));
             let ended: Arc<[_]> = ended.map(|(_, key)| key.clone()).collect();
             Some((expired, ended))
         });
@@ -91,7 +91,7 @@ impl Replica {
         while let Some((oldest, _)) = remaining.peek() {
             let lag_ms = self.stamp()?.millis().saturating_sub(oldest.millis());
             // Subscribers are notified after the last command, so small commands would delay them.
-            let count = if self.context.hurries_expiry.load(Ordering::Relaxed) {
+            let count = if is_reported && self.context.hurries_expiry.load(Ordering::Relaxed) {
                 COMMAND_KEYS_MAX
             } else {
                 command_keys(lag_ms)
