@@ -21,16 +21,26 @@ mod sweep;
 mod sweep_workers;
 mod stalled_shards;
 mod local_shards;
+#[path = "redis/submit/job_batches.rs"]
 mod job_batches;
+#[path = "redis/submit/progress.rs"]
 mod progress;
+#[path = "redis/submit/observations.rs"]
 mod observations;
+#[path = "redis/submit/deliver.rs"]
 mod deliver;
+#[path = "redis/execute/reads.rs"]
 mod reads;
+#[path = "redis/execute/rounds.rs"]
 mod rounds;
+#[path = "redis/execute/validation.rs"]
 mod validation;
+#[path = "redis/execute/threads.rs"]
 mod threads;
+#[path = "redis/execute/rows.rs"]
 mod rows;
 mod blocking;
+#[path = "redis/database.rs"]
 mod calls;
 mod large_messages;
 mod large_rounds;
