@@ -52,7 +52,6 @@ use std::time::Duration;
 
 use kv_client::latest::Lane as Numbers;
 use kv_proto::errors::{Outcome, ServiceError};
-use kv_proto::ids::ShardId;
 use kv_raft::panics::{Scope, contain_future};
 use kv_redis::node::ShardQueueId;
 use kv_redis::{BufferBudgets, Frontend};
@@ -227,7 +226,7 @@ impl Redis {
         {
             return error;
         }
-        let cause = self.shared().explain(error, queue_id.shard.map(ShardId)).cause;
+        let cause = self.shared().explain(error, queue_id.shard.id()).cause;
         crate::router::creating(if cause.is_empty() { "no leader responded in time" } else { &cause })
     }
 

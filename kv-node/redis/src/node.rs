@@ -11,6 +11,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use kv_proto::errors::ServiceError;
+use kv_proto::ids::ShardId;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
 use kv_proto::slot::Slot;
 use kv_values::round::JobResponse;
@@ -28,9 +29,8 @@ pub type PendingJob = oneshot::Receiver<Result<JobResponse, ServiceError>>;
 pub struct ShardQueueId {
     /// The database number, as in SELECT.
     pub database: u32,
-    /// The shard that holds each job's first key. `None` evaluates a job on its own, unordered with respect to all
-    /// others.
-    pub shard: Option<u64>,
+    /// The shard whose leader evaluates the jobs, if there is one.
+    pub shard: QueueShard,
     /// Selects the shard's second queue, whose jobs usually bypass its execution rounds.
     pub only_reads: bool,
 }
@@ -38,8 +38,55 @@ pub struct ShardQueueId {
 impl ShardQueueId {
     /// Returns the queue of a shard that accepts all jobs.
     #[must_use]
-    pub fn new(database: u32, shard: Option<u64>) -> Self {
+    pub fn new(database: u32, shard: QueueShard) -> Self {
         Self { database, shard, only_reads: false }
+    }
+}
+
+/// The shard of a queue. Without a shard, jobs are evaluated on the node that received them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum QueueShard {
+    /// There is no queue: each job is evaluated on its own, unordered with respect to all others.
+    Unqueued,
+    /// The database does not exist yet. Its jobs wait in this queue while it is created.
+    NewDatabase,
+    /// The shard that holds each job's first key.
+    Shard(ShardId),
+    /// The jobs belong to any shards of the database, and commit together.
+    CrossShard,
+}
+
+impl QueueShard {
+    /// Returns the shard's ID, if the queue belongs to one shard.
+    #[must_use]
+    pub fn id(self) -> Option<ShardId> {
+        if let Self::Shard(id) = self { Some(id) } else { None }
+    }
+
+    /// Returns whether jobs wait in a queue, and therefore keep their order.
+    #[must_use]
+    pub fn is_queued(self) -> bool {
+        self != Self::Unqueued
+    }
+
+    /// Decodes the `shard_id` of an `EvaluateRequest`.
+    #[must_use]
+    pub fn from_wire(shard_id: u64) -> Self {
+        match shard_id {
+            0 => Self::NewDatabase,
+            u64::MAX => Self::CrossShard,
+            id => Self::Shard(ShardId(id)),
+        }
+    }
+
+    /// Encodes the `shard_id` of an `EvaluateRequest`. No shard has the ID 0 or `u64::MAX`.
+    #[must_use]
+    pub fn to_wire(self) -> u64 {
+        match self {
+            Self::Unqueued | Self::NewDatabase => 0,
+            Self::Shard(id) => id.0,
+            Self::CrossShard => u64::MAX,
+        }
     }
 }
 

@@ -34,7 +34,7 @@ pub(crate) enum Dependency {
 impl Dependency {
     /// Returns the dependency of a job in this queue.
     pub(crate) fn of(queue_id: ShardQueueId) -> Self {
-        if queue_id.shard.is_some() { Self::Job(queue_id) } else { Self::Alone }
+        if queue_id.shard.is_queued() { Self::Job(queue_id) } else { Self::Alone }
     }
 }
 

@@ -24,7 +24,7 @@ use crate::client::{Client, Port};
 use crate::failover::Failover;
 use crate::failure::{Failure, Result, error, refusal};
 use crate::monitors::Monitors;
-use crate::node::{Caller, Identity, Node, PendingJob, ShardQueueId};
+use crate::node::{Caller, Identity, Node, PendingJob, QueueShard, ShardQueueId};
 use crate::relay::{ReceiverCount, Relay};
 use crate::sizes::DatabaseSizes;
 use crate::stats::Statistics;
@@ -253,8 +253,11 @@ impl Session {
     /// job's messages.
     pub(crate) async fn evaluate(&self, database: u32, job: Job) -> Result<JobResponse> {
         let scans = job.commands.iter().any(|one| find(&one.words).is_ok_and(|spec| spec.effect == Effect::Scans));
-        let queue_id =
-            if scans { ShardQueueId::new(database, None) } else { self.shared.queue_id(database, first_key(&job)) };
+        let queue_id = if scans {
+            ShardQueueId::new(database, QueueShard::Unqueued)
+        } else {
+            self.shared.queue_id(database, first_key(&job))
+        };
         Ok(self.shared.node.submit(queue_id, job).await.map_err(|_| Failure::Close)??)
     }
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::node::{Node, ShardQueueId};
+use crate::node::{Node, QueueShard, ShardQueueId};
 
 const CACHE_TTL: Duration = Duration::from_secs(10);
 /// Counts are cached for one `CACHE_TTL` per this many keys, because counting reads up to a million of them.
@@ -90,7 +90,7 @@ async fn count_all(
 }
 
 async fn count(node: &dyn Node, database: u32, local: Option<LocalCount>) -> Option<DatabaseSize> {
-    let alone = ShardQueueId::new(database, None);
+    let alone = ShardQueueId::new(database, QueueShard::Unqueued);
     let keys = match local {
         Some(local) => local.await,
         None => number(ask(node, alone, vec!["DBSIZE".into()]).await),

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use kv_proto::pb::redis::v1::{Command, Job};
 use kv_proto::slot::Slot;
 use kv_redis::Frontend;
-use kv_redis::node::ShardQueueId;
+use kv_redis::node::{QueueShard, ShardQueueId};
 use kv_resp::Reply;
 use kv_values::round::JobBatch;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -66,7 +66,7 @@ impl Redis {
             running.retain(|_, ended| !ended.is_cancelled());
             let mut by_queue = BTreeMap::<ShardQueueId, Vec<Bytes>>::new();
             for ((database, key), ()) in due {
-                let shard = self.shard(database, Slot::of(&key)).map(|shard| shard.0);
+                let shard = self.shard(database, Slot::of(&key)).map_or(QueueShard::Unqueued, QueueShard::Shard);
                 by_queue.entry(ShardQueueId::new(database, shard)).or_default().push(key);
             }
             // A promoted standby is searched, and a job would create a deleted database again.

@@ -19,7 +19,7 @@ use kv_proto::slot::{SLOTS, Slot};
 use kv_raft::clock::TimeBasis;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain_future};
-use kv_redis::node::{Availability, CpuTime, Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots};
+use kv_redis::node::{Availability, CpuTime, Node, NodeInfo, PendingJob, QueueShard, ShardQueueId, ShardSlots};
 use kv_redis::{BufferBudgets, Frontend};
 use kv_values::rows::{DATABASES, head_key, keyspace, user_key};
 use kv_values::version::RedisVersion;
@@ -104,14 +104,12 @@ fn first_slot(shard: &ShardInfo) -> u16 {
 
 #[tonic::async_trait]
 impl Node for NodeAdapter {
-    /// If the database does not exist yet, its jobs wait under the unused shard ID 0 while it is created.
     fn queue_id(&self, database: u32, slot: Slot) -> ShardQueueId {
         let shard = self.names.get(database as usize).and_then(|name| self.redis.shard_in(name, slot));
-        ShardQueueId::new(database, Some(shard.map_or(0, |shard| shard.0)))
+        ShardQueueId::new(database, shard.map_or(QueueShard::NewDatabase, QueueShard::Shard))
     }
 
-    /// The cross-shard queue has the unused shard ID `u64::MAX`, so its rounds run on this node and read each key by a
-    /// request.
+    /// The cross-shard queue has no shard, so its rounds run on this node and read each key by a request.
     ///
     /// Those rounds count TTLs from this node's time. Unless the wall clock is confirmed and no shard is known to be
     /// ahead of it, the jobs go to the leaders instead.
@@ -124,7 +122,7 @@ impl Node for NodeAdapter {
         }
         let view = self.redis.shared().view.load();
         let shards = view.shards_of(KeyspaceId(view.keyspace(self.names.get(database as usize)?)?.keyspace_id));
-        (shards.len() <= TRANSACTION_SHARDS_MAX).then_some(ShardQueueId::new(database, Some(u64::MAX)))
+        (shards.len() <= TRANSACTION_SHARDS_MAX).then_some(ShardQueueId::new(database, QueueShard::CrossShard))
     }
 
     fn submit(&self, queue_id: ShardQueueId, job: Job) -> PendingJob {
@@ -192,7 +190,7 @@ impl Node for NodeAdapter {
     }
 
     fn leader(&self, slot: Slot) -> Option<u64> {
-        Some(self.redis.leader(ShardId(self.queue_id(0, slot).shard?))?.0)
+        Some(self.redis.leader(self.queue_id(0, slot).shard.id()?)?.0)
     }
 
     fn databases(&self) -> Vec<u32> {

@@ -14,7 +14,7 @@ use kv_proto::pb::redis::v1::{
     EvaluateRequest, EvaluateResponse, ExecuteRequest, ExecuteResponse, Job, RelayRequest, RelayResponse,
 };
 use kv_redis::Frontend;
-use kv_redis::node::ShardQueueId;
+use kv_redis::node::{QueueShard, ShardQueueId};
 use kv_resp::{Reply, error_code, is_temporary_error};
 use kv_values::commands::find;
 use kv_values::errors::CommandError;
@@ -115,8 +115,12 @@ impl Api {
             let name = job_batch_name(slot, &[&user, &session.client_id, &session.sequence.to_be_bytes()]);
             (job_batch.name, job_batch.is_repeat) = (Some(name), true);
         }
-        let queue_id =
-            ShardQueueId::new(database, (!is_scan).then(|| redis.shard(database, slot).map_or(0, |shard| shard.0)));
+        let shard = if is_scan {
+            QueueShard::Unqueued
+        } else {
+            redis.shard(database, slot).map_or(QueueShard::NewDatabase, QueueShard::Shard)
+        };
+        let queue_id = ShardQueueId::new(database, shard);
         let job_batch = Arc::new(job_batch);
         let delivered = timeout_at(until, redis.deliver(queue_id, Arc::clone(&job_batch), until).boxed()).await;
         let answers = delivered.unwrap_or_else(|_| Err(deadline("propose", Outcome::Unknown)));
@@ -175,7 +179,7 @@ impl RedisPeerService for Api {
         }
         let _permit = self.redis.reserve(jobs.iter().map(bytes).sum())?;
         let until = Instant::now() + Duration::from_millis(timeout_ms.into());
-        let queue_id = ShardQueueId::new(database, Some(shard_id));
+        let queue_id = ShardQueueId::new(database, QueueShard::from_wire(shard_id));
         let job_batch = JobBatch { jobs, name: Some(name), is_repeat };
         let answers =
             timeout_at(until + LARGE_JOB_TIMEOUT, self.redis.evaluate(queue_id, Arc::new(job_batch), until)).await;

@@ -5,7 +5,10 @@ use std::error::Error;
 
 use goldenscript::{Command, Context};
 
+use kv_proto::ids::ShardId;
+
 use super::*;
+use crate::node::QueueShard;
 
 /// `send TURN.. [bytes=N] [times=N]`, where a turn is `free`, `message`, `alone`, `laneless` or a shard; `answer [N]`.
 #[derive(Default)]
@@ -32,8 +35,8 @@ impl goldenscript::Runner for Runner {
                 "free" => Dependency::Free,
                 "message" => Dependency::Message,
                 "alone" => Dependency::Alone,
-                "laneless" => Dependency::of(ShardQueueId::new(0, None)),
-                shard => Dependency::of(ShardQueueId::new(0, Some(shard.parse()?))),
+                "laneless" => Dependency::of(ShardQueueId::new(0, QueueShard::Unqueued)),
+                shard => Dependency::of(ShardQueueId::new(0, QueueShard::Shard(ShardId(shard.parse()?)))),
             };
             self.waiting.extend(std::iter::repeat_n((name.to_owned(), dependency, bytes), times));
         }
@@ -50,7 +53,7 @@ impl goldenscript::Runner for Runner {
 
 #[test]
 fn a_read_follows_the_writes_of_its_connection_and_a_write_waits_for_its_reads() {
-    let shard = ShardQueueId::new(0, Some(1));
+    let shard = ShardQueueId::new(0, QueueShard::Shard(ShardId(1)));
     let mut pipeline = Pipeline::default();
     let [write, read] = [false, true].map(|only_reads| pipeline.dependency(shard, only_reads));
     for _ in 0..SWITCHES_MAX {

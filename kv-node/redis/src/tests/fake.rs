@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use kv_proto::errors::ServiceError;
+use kv_proto::ids::ShardId;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
 use kv_proto::pb::v1::UserRange;
 use kv_proto::slot::Slot;
@@ -20,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::node::{
-    Availability, Caller, Identity, Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots, UserPermissions,
+    Availability, Caller, Identity, Node, NodeInfo, PendingJob, QueueShard, ShardQueueId, ShardSlots, UserPermissions,
 };
 use crate::{BufferBudgets, Frontend};
 
@@ -125,11 +126,12 @@ struct Fake(u64, Arc<World>);
 #[tonic::async_trait]
 impl Node for Fake {
     fn queue_id(&self, database: u32, slot: Slot) -> ShardQueueId {
-        ShardQueueId::new(database, self.leader(slot))
+        let shard = self.leader(slot).map_or(QueueShard::Unqueued, |leader| QueueShard::Shard(ShardId(leader)));
+        ShardQueueId::new(database, shard)
     }
 
     fn cross_shard_queue(&self, database: u32) -> Option<ShardQueueId> {
-        Some(ShardQueueId::new(database, Some(u64::MAX)))
+        Some(ShardQueueId::new(database, QueueShard::CrossShard))
     }
 
     fn submit(&self, queue_id: ShardQueueId, job: Job) -> PendingJob {

@@ -87,7 +87,7 @@ impl Redis {
         if self.stop.is_cancelled() {
             return Err(stopping());
         }
-        if queue_id.shard.is_none() || !(queue_id.only_reads || job_batch.jobs.iter().all(only_reads)) {
+        if !queue_id.shard.is_queued() || !(queue_id.only_reads || job_batch.jobs.iter().all(only_reads)) {
             return self.evaluate_in_turn(queue_id, job_batch, until).await;
         }
         let mut answers = self.read_locally(queue_id, &job_batch, until).boxed().await?;

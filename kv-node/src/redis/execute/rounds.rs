@@ -78,7 +78,7 @@ impl Redis {
         job_batch: Arc<JobBatch>,
         until: Instant,
     ) -> JobResponses {
-        if queue_id.shard.is_none() {
+        if !queue_id.shard.is_queued() {
             return self.evaluate_unqueued(queue_id, job_batch, until).await;
         }
         let (answers, answered) = oneshot::channel();
@@ -198,7 +198,7 @@ impl Redis {
                 database.until = until;
             }
             if Instant::now() >= until {
-                return Err(locked(ShardId(queue_id.shard.unwrap_or(0))));
+                return Err(locked(ShardId(queue_id.shard.to_wire())));
             }
             (context.is_last_try, misses) = (began.elapsed() >= UNREADABLE_TIMEOUT, misses + 1);
             if misses > 1 {
@@ -236,7 +236,7 @@ impl Redis {
     pub(super) fn local(&self, queue_id: ShardQueueId) -> Result<Option<Arc<Replica>>, ServiceError> {
         let shared = self.shared();
         let view = self.shared().view.load();
-        let Some(shard) = queue_id.shard.and_then(|shard| view.shard(ShardId(shard))) else { return Ok(None) };
+        let Some(shard) = queue_id.shard.id().and_then(|shard| view.shard(shard)) else { return Ok(None) };
         let Some(replica) = shared.host.replica(shard.id()).filter(|replica| replica.is_leader()) else {
             return Err(shared.routing(&view).not_leader(shard, self.leader(shard.id())));
         };
@@ -260,11 +260,11 @@ impl Redis {
             None => None,
         };
         let mut reader = RowReader::new(database.clone(), local.clone());
-        if queue_id.only_reads && queue_id.shard.is_some() {
+        if queue_id.only_reads && queue_id.shard.is_queued() {
             reader.allow_follower_reads();
         }
         context.now = self.round_time(local.as_ref()).map_err(RoundFailure::Failed)?;
-        let threads = if queue_id.shard.is_some() { &self.queue_threads } else { &self.unqueued_threads };
+        let threads = if queue_id.shard.is_queued() { &self.queue_threads } else { &self.unqueued_threads };
         let jobs = || job_batches.iter().flat_map(|job_batch| &job_batch.jobs);
         let is_scan = jobs().all(round::only_scans);
         let is_fast = local.is_some() && jobs().all(round::is_fast);

@@ -48,7 +48,7 @@ impl Redis {
         let mut tried = Vec::new();
         let mut is_unknown = false;
         loop {
-            let shard = queue_id.shard.and_then(|shard| self.shared().view.load().shard(ShardId(shard)).cloned());
+            let shard = queue_id.shard.id().and_then(|shard| self.shared().view.load().shard(shard).cloned());
             let answered = match shard.map(|shard| (self.server.leader_of(&shard, &tried), shard)) {
                 // If the shard no longer exists, as after a merge, any node can evaluate the batch.
                 None | Some((RoutePlan::Serve, _)) => self.evaluate(queue_id, Arc::clone(&job_batch), until).await,
@@ -104,7 +104,7 @@ impl Redis {
         let channel = self.shared().peers.channel(address, left.min(STATUS_TIMEOUT)).await?;
         let request = EvaluateRequest {
             database: queue_id.database,
-            shard_id: queue_id.shard.unwrap_or(0),
+            shard_id: queue_id.shard.to_wire(),
             timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
             jobs: job_batch.jobs.clone(),
             bundle: job_batch.name.clone().unwrap_or_default(),
@@ -118,11 +118,7 @@ impl Redis {
             Ok(Err(status)) => {
                 let error = ServiceError::from_status(&status);
                 let is_broken = matches!(error, ServiceError::Foreign { .. });
-                Err(if is_broken {
-                    crate::errors::outcome_unknown(ShardId(queue_id.shard.unwrap_or(0)))
-                } else {
-                    error
-                })
+                Err(if is_broken { crate::errors::outcome_unknown(ShardId(queue_id.shard.to_wire())) } else { error })
             }
             Err(_) => Err(deadline("forward", Outcome::Unknown)),
         }

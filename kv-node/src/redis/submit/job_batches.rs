@@ -56,7 +56,7 @@ impl Redis {
             }
         };
         let waiting = QueuedJob { job, bytes, caller };
-        if queue_id.shard.is_none() {
+        if !queue_id.shard.is_queued() {
             let redis = Arc::clone(self);
             self.spawn(async move {
                 let (mut left, mut progress) = (vec![waiting], Progress::default());

@@ -6,9 +6,12 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use kv_proto::errors::ServiceError;
+use kv_proto::ids::ShardId;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
 use kv_proto::slot::Slot;
-use kv_redis::node::{Caller, Identity, Node, NodeInfo, PendingJob, ShardQueueId, ShardSlots, UserPermissions};
+use kv_redis::node::{
+    Caller, Identity, Node, NodeInfo, PendingJob, QueueShard, ShardQueueId, ShardSlots, UserPermissions,
+};
 use kv_redis::{BufferBudgets, Frontend, Port};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -83,7 +86,7 @@ fn seeds() -> Seeds {
 #[tonic::async_trait]
 impl Node for Database {
     fn queue_id(&self, database: u32, _: Slot) -> ShardQueueId {
-        ShardQueueId::new(database, Some(1))
+        ShardQueueId::new(database, QueueShard::Shard(ShardId(1)))
     }
 
     fn cross_shard_queue(&self, _: u32) -> Option<ShardQueueId> {
