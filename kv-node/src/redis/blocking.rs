@@ -3,7 +3,7 @@
 //! A node blocks a thread of tokio's pool. The deterministic simulation (`cfg(kv_sim)`) has only one thread, so it runs
 //! the work as a stackful coroutine, which is suspended while it waits.
 //!
-//! Not here: blocking work that waits for no future (kv-raft, `blocking`); limits on evaluations (`threads`).
+//! Not here: blocking work that waits for no future (kv-raft, `blocking`); limits on evaluations (`execute::threads`).
 
 #[cfg(not(kv_sim))]
 pub(super) use kv_raft::blocking::spawn_blocking;

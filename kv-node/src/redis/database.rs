@@ -28,13 +28,13 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::Replica;
 use kv_values::rows::{Among, Batch, Edit, Position, Row, keyspace};
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
-use super::large_rounds::LargeRoundClaim;
-use super::{LARGE_JOB_TIMEOUT, Redis, unknown};
+use super::large_rounds::{LargeRoundClaim, LargeRounds};
+use super::tasks::Tasks;
+use super::{LARGE_JOB_TIMEOUT, unknown};
 use crate::catalog::edits::keyspaces::default_replicas;
 use crate::errors::internal;
+use crate::node::NodeShared;
 use crate::requests::scan::{cursor, ranges::Bounds};
 use crate::requests::validate::grpc_timeout;
 use crate::requests::{self};
@@ -56,14 +56,20 @@ const RETRY_POLICY: RetryPolicy = RetryPolicy {
 /// The simulation stages batches of more edits than this, because it cannot afford batches that exceed a request.
 const SIMULATED_EDITS_MAX: usize = 8;
 
+/// Opens the databases of a node, which share its write sessions and its memory for large rounds.
+pub(super) struct Databases {
+    server: Server,
+    sequencer: Arc<WriteSequencer>,
+    large_rounds: LargeRounds,
+    tasks: Tasks,
+}
+
 /// The keyspace of a database, for one round.
 #[derive(Clone)]
 pub(super) struct Database {
     pub(super) server: Server,
-    pub(super) numbers: Arc<WriteSequencer>,
-    pub(super) stop: CancellationToken,
-    /// The tasks that [`Redis::stop`] waits for.
-    pub(super) tasks: TaskTracker,
+    pub(super) sequencer: Arc<WriteSequencer>,
+    pub(super) tasks: Tasks,
     pub(super) name: String,
     pub(super) space: Space,
     /// Decrypts rows that are read directly from a replica, if the keyspace is encrypted.
@@ -79,7 +85,13 @@ pub(super) struct Database {
     pub(super) uses_disk_reserve: bool,
 }
 
-impl Redis {
+impl Databases {
+    pub(super) fn new(server: Server, tasks: Tasks) -> Self {
+        let config = &server.shared().config;
+        let large_rounds = LargeRounds::new(config.large_command_budget(), config.memory_budget());
+        Self { server, sequencer: WriteSequencer::new(), large_rounds, tasks }
+    }
+
     /// Returns a database's keyspace, if its options allow Redis data.
     pub(super) fn space(&self, name: String) -> Result<Space, ServiceError> {
         let header = RequestHeader { keyspace: name, ..RequestHeader::default() };
@@ -99,19 +111,18 @@ impl Redis {
 
     /// Opens a database, and creates its keyspace on first use.
     pub(super) async fn open(&self, database: u32, until: Instant) -> Result<Database, ServiceError> {
-        self.check_level()?;
+        check_level(self.shared())?;
         let name = keyspace(database);
         let space = match self.space(name.clone()) {
             Err(ServiceError::KeyspaceNotFound { .. }) => self.create(&name).boxed().await?,
             found => found?,
         };
         let server = self.server.clone();
-        let numbers = Arc::clone(&self.numbers);
+        let sequencer = Arc::clone(&self.sequencer);
         let owner = rand::random_range(1..u64::MAX);
         Ok(Database {
             server,
-            numbers,
-            stop: self.stop.clone(),
+            sequencer,
             tasks: self.tasks.clone(),
             name,
             space,
@@ -145,9 +156,14 @@ impl Redis {
         (replicas > 1 || view.catalog().keyspaces.len() > 1).then_some(replicas)
     }
 
-    pub(super) fn check_level(&self) -> Result<(), ServiceError> {
-        requests::local::check_level(self.shared(), &self.shared().view.load(), REDIS)
+    fn shared(&self) -> &Arc<NodeShared> {
+        self.server.shared()
     }
+}
+
+/// Fails unless the cluster's feature level allows Redis commands.
+pub(super) fn check_level(shared: &NodeShared) -> Result<(), ServiceError> {
+    requests::local::check_level(shared, &shared.view.load(), REDIS)
 }
 
 impl Database {
@@ -242,7 +258,7 @@ impl Database {
     }
 
     async fn call_with_retries(&self, request: Request) -> Result<Response, ServiceError> {
-        let mut write = requests::is_write(&request).then(|| self.numbers.begin());
+        let mut write = requests::is_write(&request).then(|| self.sequencer.begin());
         let mut retry = LocalRetry::new(RETRY_POLICY, write.is_some());
         let mut until = self.until;
         loop {
@@ -257,7 +273,7 @@ impl Database {
                 Err(failure) => failure.error,
             };
             let renew_sequence = || {
-                write = Some(self.numbers.begin());
+                write = Some(self.sequencer.begin());
                 true
             };
             if matches!(error, ServiceError::Locked { shard, .. } if self.server.is_staging(shard)) {

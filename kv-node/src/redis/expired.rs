@@ -19,7 +19,7 @@ impl Redis {
         let has_port = config.redis_listen.is_some() || config.redis_cluster_listen.is_some();
         let mut removed = None;
         loop {
-            let flags = self.notifications();
+            let flags = super::notifications(self.shared());
             let has_database = self.has_database();
             let notifies = has_database && flags.contains(['x', 'A']) && flags.contains(['K', 'E']);
             self.shared().host.context().hurry_expiry(notifies);
@@ -40,7 +40,7 @@ impl Redis {
 
     fn report_expired(&self, frontend: &Frontend, flags: &str, encoded: &[Bytes]) {
         for (database, space) in
-            (0..DATABASES).filter_map(|database| Some((database, self.space(keyspace(database)).ok()?)))
+            (0..DATABASES).filter_map(|database| Some((database, self.databases.space(keyspace(database)).ok()?)))
         {
             let range = keys::keyspace_range(space.id);
             let own = encoded.iter().filter(|key| range.contains(key));

@@ -83,7 +83,7 @@ impl Redis {
                 running.insert(queue_id, ended.clone());
                 started.push(ended.clone());
                 let (redis, frontend) = (Arc::clone(&self), Arc::clone(&frontend));
-                self.spawn(async move {
+                self.tasks.spawn(async move {
                     let _running = ended.drop_guard();
                     redis.purge(&frontend, queue_id, keys).await;
                 });
@@ -97,9 +97,9 @@ impl Redis {
     }
 
     /// Runs one job for each hash, publishes the events, and schedules the hashes that still have deadlines.
-    async fn purge(self: &Arc<Self>, frontend: &Frontend, queue_id: ShardQueueId, keys: Vec<Bytes>) {
+    async fn purge(&self, frontend: &Frontend, queue_id: ShardQueueId, keys: Vec<Bytes>) {
         let job_batch = Arc::new(JobBatch { jobs: keys.iter().map(purge_job).collect(), ..JobBatch::default() });
-        let Ok(responses) = self.deliver(queue_id, job_batch, Instant::now() + COMMAND_TIMEOUT).await else {
+        let Ok(responses) = self.submitter.deliver(queue_id, job_batch, Instant::now() + COMMAND_TIMEOUT).await else {
             return keys.into_iter().for_each(|key| self.schedule_purge(queue_id.database, key, RETRY_DELAY));
         };
         let mut responses = responses.into_iter();

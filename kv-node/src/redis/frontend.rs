@@ -29,7 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{COMMAND_TIMEOUT, Redis, availability};
+use super::{COMMAND_TIMEOUT, Redis, announced_version, availability, known_leader};
 use crate::catalog::ShardInfo;
 use crate::cluster::peers::STATUS_TIMEOUT;
 use crate::config::live;
@@ -127,7 +127,7 @@ impl Node for NodeAdapter {
 
     fn submit(&self, queue_id: ShardQueueId, job: Job) -> PendingJob {
         panic_failpoint!("redis.submit", job);
-        self.redis.submit(queue_id, job)
+        self.redis.submitter.submit(queue_id, job)
     }
 
     fn changes(&self, database: u32, key: &Bytes) -> BoxStream<'static, ()> {
@@ -137,7 +137,7 @@ impl Node for NodeAdapter {
     fn changed_keys(&self, database: u32, creates: bool) -> BoxStream<'static, Vec<Bytes>> {
         let redis = Arc::clone(&self.redis);
         let start = async move {
-            if creates && redis.open(database, Instant::now() + COMMAND_TIMEOUT).await.is_err() {
+            if creates && redis.databases.open(database, Instant::now() + COMMAND_TIMEOUT).await.is_err() {
                 return stream::empty().boxed();
             }
             // Every change of a value rewrites its head, so pages need not be watched.
@@ -173,12 +173,12 @@ impl Node for NodeAdapter {
     }
 
     async fn slots(&self) -> Result<Vec<ShardSlots>, ServiceError> {
-        let space = self.redis.open(0, Instant::now() + COMMAND_TIMEOUT).await?.space;
+        let space = self.redis.databases.open(0, Instant::now() + COMMAND_TIMEOUT).await?.space;
         let shards = self.redis.shared().view.load().shards_of(space.id);
         let ends = shards.iter().skip(1).map(|next| first_slot(next)).chain([SLOTS]);
         let others = self.reachable_nodes();
         let slots = |(shard, end): (&Arc<ShardInfo>, u16)| {
-            let leader = self.redis.leader(shard.id());
+            let leader = known_leader(self.redis.shared(), shard.id());
             let own = self.redis.shared().node();
             let mut nodes: Vec<_> = shard.nodes().collect();
             // List live replicas first: during an election they accept commands and hold them until there is a leader.
@@ -190,11 +190,11 @@ impl Node for NodeAdapter {
     }
 
     fn leader(&self, slot: Slot) -> Option<u64> {
-        Some(self.redis.leader(self.queue_id(0, slot).shard.id()?)?.0)
+        Some(known_leader(self.redis.shared(), self.queue_id(0, slot).shard.id()?)?.0)
     }
 
     fn databases(&self) -> Vec<u32> {
-        (0..DATABASES).filter(|database| self.redis.space(keyspace(*database)).is_ok()).collect()
+        (0..DATABASES).filter(|database| self.redis.databases.space(keyspace(*database)).is_ok()).collect()
     }
 
     fn node_info(&self) -> NodeInfo {
@@ -216,7 +216,7 @@ impl Node for NodeAdapter {
             replicas: view
                 .keyspace(&keyspace(0))
                 .map(|keyspace| keyspace.replicas)
-                .or(self.redis.replicas())
+                .or(self.redis.databases.replicas())
                 .unwrap_or(1),
             memory_budget: shared.config.memory_budget(),
             system_memory: shared.config.memory_limit.as_ref().map(|limit| limit.bytes),
@@ -236,7 +236,7 @@ impl Node for NodeAdapter {
     }
 
     fn redis_version(&self) -> RedisVersion {
-        self.redis.announced_version()
+        announced_version(self.redis.shared())
     }
 
     fn availability(&self) -> Availability {
@@ -248,7 +248,7 @@ impl Node for NodeAdapter {
     }
 
     fn is_congested(&self) -> bool {
-        self.redis.queued.held().1 > self.redis.request_bytes / 2 || self.redis.budget.is_half_full()
+        self.redis.submitter.is_congested() || self.redis.budget.is_half_full()
     }
 
     fn run_blocking(&self, work: &mut dyn FnMut()) {

@@ -22,7 +22,7 @@ pub(super) struct LocalShard {
 impl Redis {
     /// Returns the keyspace of a database, unless it does not exist or accepts only replicated writes.
     pub(super) fn writable_space(&self, database: u32) -> Option<Space> {
-        let space = self.space(keyspace(database)).ok()?;
+        let space = self.databases.space(keyspace(database)).ok()?;
         self.shared().view.load().links().refusal(space.id.0, 0).is_none().then_some(space)
     }
 

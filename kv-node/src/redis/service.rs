@@ -25,9 +25,8 @@ use tokio::time::{Instant, timeout_at};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-use super::deliver::slot_of;
-use super::job_batches::bytes;
 use super::large_messages::{self, LargeMessages};
+use super::submit::{job_bytes, slot_of};
 use super::{LARGE_JOB_TIMEOUT, Redis};
 use crate::errors::{deadline, internal};
 use crate::requests::validate::{self, GrpcTimeout, Violations, grpc_timeout};
@@ -101,7 +100,7 @@ impl Api {
         let job =
             Job { commands, is_transaction: true, rights: redis.permissions(caller, database)?, ..Job::default() };
         redis.admit(caller, database, &job)?;
-        let _permit = redis.reserve(bytes(&job))?;
+        let _permit = redis.reserve(job_bytes(&job))?;
         let writes = may_write(&job);
         let is_scan = only_scans(&job);
         let mut job_batch = JobBatch { jobs: vec![job], ..JobBatch::default() };
@@ -122,16 +121,18 @@ impl Api {
         };
         let queue_id = ShardQueueId::new(database, shard);
         let job_batch = Arc::new(job_batch);
-        let delivered = timeout_at(until, redis.deliver(queue_id, Arc::clone(&job_batch), until).boxed()).await;
+        let delivered =
+            timeout_at(until, redis.submitter.deliver(queue_id, Arc::clone(&job_batch), until).boxed()).await;
         let answers = delivered.unwrap_or_else(|_| Err(deadline("propose", Outcome::Unknown)));
-        let answers = answers.map_err(|error| if writes { error } else { redis.unapplied(queue_id, error) })?;
+        let answers =
+            answers.map_err(|error| if writes { error } else { redis.submitter.unapplied(queue_id, error) })?;
         let answer = answers
             .into_iter()
             .flatten()
             .next()
             .ok_or_else(|| internal("the job produced no response", Outcome::Unknown))?;
         if let Some(job) = job_batch.jobs.first().filter(|_| !is_maintenance) {
-            redis.record_query(database, job, &answer, &|| address.map(|address| address.to_string()));
+            redis.submitter.record_query(database, job, &answer, &|| address.map(|address| address.to_string()));
         }
         self.frontend.publish(answer.publications);
         replies(answer.reply)
@@ -177,12 +178,13 @@ impl RedisPeerService for Api {
             )
             .into());
         }
-        let _permit = self.redis.reserve(jobs.iter().map(bytes).sum())?;
+        let _permit = self.redis.reserve(jobs.iter().map(job_bytes).sum())?;
         let until = Instant::now() + Duration::from_millis(timeout_ms.into());
         let queue_id = ShardQueueId::new(database, QueueShard::from_wire(shard_id));
         let job_batch = JobBatch { jobs, name: Some(name), is_repeat };
         let answers =
-            timeout_at(until + LARGE_JOB_TIMEOUT, self.redis.evaluate(queue_id, Arc::new(job_batch), until)).await;
+            timeout_at(until + LARGE_JOB_TIMEOUT, self.redis.executor.evaluate(queue_id, Arc::new(job_batch), until))
+                .await;
         let answers = answers.map_err(|_| deadline("propose", Outcome::Unknown))??;
         let bytes = answers.iter().flatten().map(|answer| answer.reply.bytes()).sum();
         Ok(large_messages::response(bytes, || EvaluateResponse {

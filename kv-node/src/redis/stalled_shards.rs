@@ -11,7 +11,7 @@ use kv_values::errors::{CommandError, Result};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::rows::READ_TIMEOUT;
+use super::execute::rows::READ_TIMEOUT;
 
 /// How long the reads in a shard fail at once after one has timed out.
 pub(super) const STALL_PAUSE: Duration = Duration::from_secs(10);

@@ -152,7 +152,7 @@ impl Redis {
         let mut paused_until = Instant::now();
         loop {
             sleep(SWEEP_INTERVAL).await;
-            let written = std::mem::take(&mut *self.written_values.lock());
+            let written = self.executor.take_written_values();
             let shards = self.led_shards();
             linked_values.retain(|shard, _| shards.contains_key(shard));
             searches.retain(|shard, _| shards.contains_key(shard));
@@ -203,7 +203,7 @@ impl Redis {
     /// Returns `None` for a database that cannot be swept now. Opening a deleted one would create it again.
     async fn workers(&self, database: u32) -> Option<Workers> {
         self.writable_space(database)?;
-        let database = self.open(database, Instant::now() + COMMAND_TIMEOUT).await.ok()?;
+        let database = self.databases.open(database, Instant::now() + COMMAND_TIMEOUT).await.ok()?;
         Some(Workers::new(database, Arc::clone(&self.stalled_shards)))
     }
 }

@@ -21,8 +21,8 @@ use tokio::time::{Instant, sleep};
 
 use super::COMMAND_TIMEOUT;
 use super::blocking::spawn_blocking;
-use super::calls::Database;
-use super::rows::{READS_AT_ONCE, RowReader};
+use super::database::Database;
+use super::execute::rows::{READS_AT_ONCE, RowReader};
 use super::stalled_shards::StalledShards;
 
 /// The most values that are swept concurrently.

@@ -2,7 +2,7 @@
 //!
 //! Invariants: the keys of leases, locks, consumer groups and replication are never reported.
 //!
-//! Not here: Redis commands (`redis::observations`); whose requests count (`serve::queries`).
+//! Not here: Redis commands (`redis::submit`); whose requests count (`serve::queries`).
 
 use kv_proto::ids::LEASE_PREFIX;
 use kv_proto::pb::v1::condition::Expected;

@@ -3,7 +3,7 @@
 //! Like the query normalization of `pg_stat_statements`, a fingerprint ignores constants: scans of `user:17:` and of
 //! `user:52:` form one group.
 //!
-//! Not here: finding these facts in requests (`requests::observations`, `redis::observations`); totals (`queries`).
+//! Not here: finding these facts in requests (`requests::observations`, `redis::submit`); totals (`queries`).
 
 use kv_proto::pb::admin::v1::QueryKind;
 

@@ -20,14 +20,13 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::ReadMode;
 use kv_redis::node::ShardQueueId;
 use kv_values::errors::{CommandError, Result};
-use kv_values::round::{CurrentRows, JobBatch, evaluate_reads, is_fast, only_reads, read_keys};
+use kv_values::round::{CurrentRows, JobBatch, evaluate_reads, is_fast, read_keys};
 use kv_values::rows::{Among, Position, Row, Rows, head_key};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::rounds::JobResponses;
 use super::rows::{LocalReplica, RowReader};
 use super::threads::guard;
-use super::{Redis, stopping};
+use super::{Executor, JobResponses};
 use crate::errors::deadline;
 
 /// The number of keys per job that decide whether reading locally is worth a try.
@@ -76,46 +75,43 @@ impl CurrentRows for LeaderRows {
     }
 }
 
-impl Redis {
-    /// Evaluates a job batch on this node. Dropping the future withdraws the batch unless its round has started.
-    pub(super) async fn evaluate(
+impl Executor {
+    /// Evaluates a job batch that only reads.
+    pub(super) async fn read(
         self: &Arc<Self>,
         queue_id: ShardQueueId,
         job_batch: Arc<JobBatch>,
         until: Instant,
     ) -> JobResponses {
-        if self.stop.is_cancelled() {
-            return Err(stopping());
-        }
-        if !queue_id.shard.is_queued() || !(queue_id.only_reads || job_batch.jobs.iter().all(only_reads)) {
-            return self.evaluate_in_turn(queue_id, job_batch, until).await;
-        }
         let mut answers = self.read_locally(queue_id, &job_batch, until).boxed().await?;
         let deferred = job_batch.jobs.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
         // Reads may be repeated, so the batch needs no name.
         let deferred =
             Arc::new(JobBatch { jobs: deferred.map(|(job, _)| job.clone()).collect(), ..JobBatch::default() });
         if !deferred.jobs.is_empty() {
-            let began = Instant::now();
-            let later = match self.evaluate_once(queue_id, Arc::clone(&deferred), until).boxed().await {
-                Some(later) => later,
-                None => self.evaluate_after_conflict(queue_id, deferred, began.elapsed(), until).boxed().await?,
-            };
+            let later = self.read_in_round(queue_id, deferred, until).boxed().await?;
             answers.iter_mut().filter(|answer| answer.is_none()).zip(later).for_each(|(answer, later)| *answer = later);
         }
         answers.resize(job_batch.jobs.len(), None);
         Ok(answers)
     }
 
-    /// Repeats reads in the queue for writes, where those cannot disturb them. If that takes much longer than the first
-    /// attempt, as it does behind a slow script, they are also repeated beside the queue (a hedged request).
-    async fn evaluate_after_conflict(
+    /// Evaluates reads in an execution round, and repeats them until a round is valid.
+    ///
+    /// The first attempt runs beside the queue. After a conflict, the reads join the queue for writes, where those cannot
+    /// disturb them. If that takes much longer than the first attempt, as it does behind a slow script, they are also
+    /// repeated beside the queue (a hedged request).
+    async fn read_in_round(
         self: &Arc<Self>,
         queue_id: ShardQueueId,
         job_batch: Arc<JobBatch>,
-        attempt_time: Duration,
         until: Instant,
     ) -> JobResponses {
+        let began = Instant::now();
+        if let Some(answers) = self.evaluate_once(queue_id, Arc::clone(&job_batch), until).await {
+            return Ok(answers);
+        }
+        let attempt_time = began.elapsed();
         let hedged = async {
             sleep(HEDGE_DELAY + 2 * attempt_time).await;
             self.evaluate_unqueued(queue_id, Arc::clone(&job_batch), until).await
@@ -130,7 +126,7 @@ impl Redis {
     /// Returns the responses to a prefix of the jobs, with `None` for each job that needs an execution round.
     async fn read_locally(&self, queue_id: ShardQueueId, job_batch: &Arc<JobBatch>, until: Instant) -> JobResponses {
         let defer_all = || Ok(vec![None; job_batch.jobs.len()]);
-        let database = self.open(queue_id.database, until).await?;
+        let database = self.databases.open(queue_id.database, until).await?;
         let Some(replica) = self.local(queue_id)? else { return defer_all() };
         let current_view = || replica.read(ReadMode::Stale { max_staleness: None });
         let Ok(view) = current_view().await else { return defer_all() };

@@ -2,25 +2,21 @@
 //! validate, and retry on a conflict.
 //!
 //! A round reads the local replica without first checking that it is current. A round that writes is validated by the
-//! conditions of its write batch. A read-only round is validated afterwards by confirming that this node still leads
-//! and that nothing was applied in the meantime.
+//! conditions of its write batch. A read-only round is validated afterwards (`validation`).
 //!
 //! Invariants:
 //! - No response is sent before validation.
 //! - A round whose commit may have been applied is never evaluated again.
 //!
-//! Not here: reading rows (`rows`); retrying the write batch (`calls`).
+//! Not here: reading rows (`rows`); retrying the write batch (`database`).
 
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future, stream};
+use futures::FutureExt as _;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
-use kv_proto::levels::LARGE_REDIS;
-use kv_proto::limits::BATCH_OPERATIONS_MAX;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::panic_failpoint;
 use kv_raft::replica::{ReadMode, Replica};
@@ -31,18 +27,15 @@ use kv_values::round::{self, Context, ExecutionRound, JobBatch, JobResponse};
 use kv_values::rows::{Batch, Rows};
 use kv_values::sweep::written_values;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
-use super::calls::Database;
-use super::rows::{LocalReplica, READS_AT_ONCE, RowReader};
+use super::rows::{LocalReplica, RowReader};
 use super::threads::guard;
-use super::validation::validate_locally;
-use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN, Redis, stopping, unknown};
-use crate::errors::{deadline, internal, locked, no_time, overloaded};
-use crate::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
-
-/// One response per job of a batch. `None` means that the job was not evaluated and must be sent again.
-pub(super) type JobResponses = Result<Vec<Option<JobResponse>>, ServiceError>;
+use super::validation::{RowSources, validate};
+use super::{Executor, JobResponses, RoundFailure};
+use crate::errors::{internal, locked, overloaded};
+use crate::redis::database::Database;
+use crate::redis::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN, stopping, unknown};
 
 /// The most job batches in one round.
 const ROUND_JOB_BATCHES_MAX: usize = 256;
@@ -57,20 +50,7 @@ pub(super) struct QueuedBatch {
     answers: oneshot::Sender<JobResponses>,
 }
 
-/// Why an execution round was not committed.
-enum RoundFailure {
-    /// A row changed after the round read it.
-    Conflict,
-    /// A row could not be read.
-    Unread,
-    /// The round needs more memory than it has reserved.
-    NotAdmitted,
-    /// The keyspace does not accept writes.
-    Closed(ServiceError),
-    Failed(ServiceError),
-}
-
-impl Redis {
+impl Executor {
     /// Evaluates a job batch in the next round of its queue.
     pub(super) async fn evaluate_in_turn(
         self: &Arc<Self>,
@@ -78,17 +58,14 @@ impl Redis {
         job_batch: Arc<JobBatch>,
         until: Instant,
     ) -> JobResponses {
-        if !queue_id.shard.is_queued() {
-            return self.evaluate_unqueued(queue_id, job_batch, until).await;
-        }
         let (answers, answered) = oneshot::channel();
         if self.job_batches.push(queue_id, QueuedBatch { job_batch, until, answers }) {
-            self.spawn_queue_task(queue_id, Self::lead);
+            self.tasks.spawn_queue_task(self, queue_id, Self::lead);
         }
         match answered.await {
             Ok(answers) => answers,
             // The round may have proposed its batch before the shutdown cancelled it.
-            Err(_) if self.stop.is_cancelled() => Err(unknown(&stopping())),
+            Err(_) if self.tasks.stop.is_cancelled() => Err(unknown(&stopping())),
             Err(_) => Err(internal("the execution round ended without a response", Outcome::Unknown)),
         }
     }
@@ -111,7 +88,7 @@ impl Redis {
         job_batch: Arc<JobBatch>,
         until: Instant,
     ) -> Option<Vec<Option<JobResponse>>> {
-        let mut database = self.open(queue_id.database, until).await.ok()?;
+        let mut database = self.databases.open(queue_id.database, until).await.ok()?;
         let context = self.context(queue_id, &database);
         let local = self.local(queue_id).ok()?;
         let mut round = self.attempt(queue_id, &mut database, local, &[job_batch].into(), context).await.ok()?;
@@ -150,7 +127,7 @@ impl Redis {
     ) -> Result<Vec<Vec<Option<JobResponse>>>, ServiceError> {
         let mut began = Instant::now();
         let mut until = until.clamp(began + ROUND_TIMEOUT_MIN, began + COMMAND_TIMEOUT);
-        let mut database = self.open(queue_id.database, until).await?;
+        let mut database = self.databases.open(queue_id.database, until).await?;
         let mut context = self.context(queue_id, &database);
         // The other half of the time is for the round itself.
         let memory_until = began + LARGE_JOB_TIMEOUT / 2;
@@ -207,42 +184,6 @@ impl Redis {
         }
     }
 
-    pub(super) fn count_round<'a>(&self, answers: impl Iterator<Item = &'a Option<JobResponse>>) {
-        let metrics = &self.server.metrics().redis;
-        metrics.rounds.inc();
-        metrics.jobs.inc_by(answers.flatten().count() as u64);
-    }
-
-    /// Returns the parameters of a round, except for its time.
-    pub(super) fn context(&self, queue_id: ShardQueueId, database: &Database) -> Context {
-        Context {
-            database: queue_id.database,
-            notifications: self.notifications(),
-            redis_version: self.announced_version(),
-            uses_old_formats: self.shared().host.context().level() < LARGE_REDIS,
-            encryption_bytes: if database.cipher.is_some() { ENCRYPTION_OVERHEAD_BYTES } else { 0 },
-            ..Context::default()
-        }
-    }
-
-    /// Returns a round's Unix time in milliseconds. The log expires keys by the shard's time. If that is ahead, a TTL
-    /// counted from the node's time would end at once.
-    pub(super) fn round_time(&self, local: Option<&LocalReplica>) -> Result<u64, ServiceError> {
-        let now = self.shared().clock.stamp().ok_or_else(no_time)?;
-        Ok(local.map_or(now, |local| now.max(local.view.last_commit())).millis())
-    }
-
-    /// Returns the local replica of the queue's shard, if it has one. Fails if this node is not the leader.
-    pub(super) fn local(&self, queue_id: ShardQueueId) -> Result<Option<Arc<Replica>>, ServiceError> {
-        let shared = self.shared();
-        let view = self.shared().view.load();
-        let Some(shard) = queue_id.shard.id().and_then(|shard| view.shard(shard)) else { return Ok(None) };
-        let Some(replica) = shared.host.replica(shard.id()).filter(|replica| replica.is_leader()) else {
-            return Err(shared.routing(&view).not_leader(shard, self.leader(shard.id())));
-        };
-        Ok(Some(replica))
-    }
-
     async fn attempt(
         &self,
         queue_id: ShardQueueId,
@@ -294,15 +235,8 @@ impl Redis {
             self.commit_round(queue_id, database, std::mem::take(&mut round.batch)).await?
         } else if is_scan {
             true
-        } else if !followers.is_empty()
-            && !round.saw_expired
-            && let Some(holds) =
-                validate_locally(database, &[&followers, local.as_slice()].concat(), &round.batch.conditions).await
-        {
-            holds
         } else {
-            let local = local.filter(|_| is_all_local && !round.saw_expired);
-            confirm(database, local, &round).await?
+            validate(database, &round, RowSources { local, followers, is_all_local }).await?
         };
         if holds { Ok(round) } else { Err(RoundFailure::Conflict) }
     }
@@ -338,44 +272,4 @@ fn refused(error: ServiceError) -> RoundFailure {
     } else {
         RoundFailure::Failed(error)
     }
-}
-
-/// Validates a read-only round: returns whether all its reads were current at one point in time after its jobs arrived.
-async fn confirm(
-    database: &Database,
-    local: Option<LocalReplica>,
-    round: &ExecutionRound,
-) -> Result<bool, RoundFailure> {
-    if let Some(LocalReplica { replica, view }) = local {
-        let confirmed = timeout_at(database.until, replica.read(ReadMode::Linearizable)).await;
-        let Ok(now) = confirmed.map_err(|_| RoundFailure::Failed(deadline("read", Outcome::NotApplied)))? else {
-            return Ok(false);
-        };
-        // The order of the checks matters: a transaction that has released its locks has been applied.
-        if replica.is_unlocked() && view.is_latest() && now.range() == view.range() {
-            return Ok(true);
-        }
-    }
-    let conditions = &round.batch.conditions;
-    // A version that is read twice existed in between. A key that is missing twice may have been created and deleted
-    // (the ABA problem), so such conditions go through the log.
-    let needs_log = if conditions.len() > BATCH_OPERATIONS_MAX {
-        // That is also faster than a request for each key.
-        database.can_stage()
-    } else {
-        conditions.len() >= 2 && conditions.iter().any(|(_, version)| version.is_none())
-    };
-    if needs_log {
-        match database.commit(round.batch.clone()).await {
-            Ok(committed) => return Ok(committed.is_some()),
-            Err(error) if error.outcome() == Outcome::Unknown => return Ok(false),
-            // The batch was refused, so fall back to rereading.
-            Err(_) => {}
-        }
-    }
-    let again = |(key, version): (Bytes, Option<u64>)| async move {
-        Ok(database.get(&key).await?.map(|row| row.version) == version)
-    };
-    let all = stream::iter(conditions.clone()).map(again).buffer_unordered(READS_AT_ONCE).try_all(future::ready);
-    all.await.map_err(|_: ServiceError| RoundFailure::Unread)
 }

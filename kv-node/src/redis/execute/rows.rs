@@ -23,11 +23,11 @@ use kv_values::rows::{Among, Position, Row, Rows, is_script, user_key};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::blocking::block_on;
-use super::calls::Database;
+use crate::redis::blocking::block_on;
+use crate::redis::database::Database;
 
 /// How long an unresponsive shard may delay a shard queue per attempt. Two attempts cover an election.
-pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(1);
+pub(in crate::redis) const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// After this many bytes, a round treats even cached rows as blocking reads, so that it does not occupy a worker thread.
 const CACHED_BYTES_MAX: usize = 2 << 20;
@@ -43,17 +43,17 @@ const REQUESTS_BEFORE_FOLLOWER_READS: usize = 128;
 const SINGLE_REQUEST_WEIGHT: usize = 32;
 
 /// The most concurrent read requests of one round.
-pub(super) const READS_AT_ONCE: usize = 128;
+pub(in crate::redis) const READS_AT_ONCE: usize = 128;
 
 /// The local replica that a round reads.
 #[derive(Clone)]
-pub(super) struct LocalReplica {
+pub(in crate::redis) struct LocalReplica {
     pub(super) replica: Arc<Replica>,
     /// The view from the start of the round. Reads see that state or a later one.
     pub(super) view: ReadView,
 }
 
-pub(super) struct RowReader {
+pub(in crate::redis) struct RowReader {
     database: Database,
     local: Option<LocalReplica>,
     fetched: RefCell<HashMap<Bytes, Result<Option<Row>>>>,
@@ -72,7 +72,7 @@ pub(super) struct RowReader {
 }
 
 impl RowReader {
-    pub(super) fn new(database: Database, local: Option<LocalReplica>) -> Self {
+    pub(in crate::redis) fn new(database: Database, local: Option<LocalReplica>) -> Self {
         let (fetched, fetched_bytes, has_remote_reads, requests, followers) = Default::default();
         Self {
             database,
@@ -96,7 +96,7 @@ impl RowReader {
     }
 
     /// Makes scans start and end with these slots.
-    pub(super) fn limit_scans(&mut self, slots: RangeInclusive<Slot>) {
+    pub(in crate::redis) fn limit_scans(&mut self, slots: RangeInclusive<Slot>) {
         self.slots = Some(slots);
     }
 
@@ -106,10 +106,11 @@ impl RowReader {
     }
 
     /// Blocks this thread until the read completes or the node shuts down.
-    pub(super) fn wait<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(in crate::redis) fn wait<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
         // A timer panics if it is polled after its runtime has shut down, so a stopping node waits for this call.
-        let _waiting = self.database.tasks.token();
-        block_on(&self.runtime, self.database.stop.run_until_cancelled(read)).unwrap_or(Err(CommandError::Unreadable))
+        let _waiting = self.database.tasks.tracker.token();
+        block_on(&self.runtime, self.database.tasks.stop.run_until_cancelled(read))
+            .unwrap_or(Err(CommandError::Unreadable))
     }
 
     /// Returns whether all rows were read from the local replica.

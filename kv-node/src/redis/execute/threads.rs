@@ -13,8 +13,8 @@ use kv_values::round::JobResult;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
-use super::blocking::spawn_blocking;
-use super::stopping;
+use crate::redis::blocking::spawn_blocking;
+use crate::redis::stopping;
 
 /// The limit on concurrent evaluations of one kind. Each may occupy a blocking thread, and wait for a read that needs
 /// another.

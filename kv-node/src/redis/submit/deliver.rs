@@ -21,25 +21,28 @@ use kv_values::round::{JobBatch, JobResponse, first_key, job_batch_name};
 use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::large_messages::{self, LargeMessages};
-use super::rounds::JobResponses;
-use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, Redis, unknown};
+use super::Submitter;
 use crate::catalog::ShardInfo;
 use crate::cluster::peers::{STATUS_TIMEOUT, timed};
 use crate::errors::deadline;
+use crate::redis::database::check_level;
+use crate::redis::execute::JobResponses;
+use crate::redis::large_messages::{self, LargeMessages};
+use crate::redis::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, known_leader, unknown};
 use crate::router::RoutePlan;
 
 /// The delay between attempts. Polling for a leader change uses a multiple of it.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Returns the slot that determines where a job batch is evaluated and where its responses are stored.
-pub(super) fn slot_of(job_batch: &JobBatch) -> Slot {
+pub(in crate::redis) fn slot_of(job_batch: &JobBatch) -> Slot {
     Slot::of(job_batch.jobs.iter().find_map(first_key).map_or(&[][..], |key| key))
 }
 
-impl Redis {
-    pub(super) async fn deliver(
-        self: &Arc<Self>,
+impl Submitter {
+    /// Has a job batch evaluated by the leader of its queue, which may be this node.
+    pub(in crate::redis) async fn deliver(
+        &self,
         queue_id: ShardQueueId,
         mut job_batch: Arc<JobBatch>,
         mut until: Instant,
@@ -51,7 +54,9 @@ impl Redis {
             let shard = queue_id.shard.id().and_then(|shard| self.shared().view.load().shard(shard).cloned());
             let answered = match shard.map(|shard| (self.server.leader_of(&shard, &tried), shard)) {
                 // If the shard no longer exists, as after a merge, any node can evaluate the batch.
-                None | Some((RoutePlan::Serve, _)) => self.evaluate(queue_id, Arc::clone(&job_batch), until).await,
+                None | Some((RoutePlan::Serve, _)) => {
+                    self.executor.evaluate(queue_id, Arc::clone(&job_batch), until).await
+                }
                 Some((RoutePlan::Refuse(error), _)) => {
                     tried.clear();
                     Err(error)
@@ -99,7 +104,7 @@ impl Redis {
         address: &str,
         until: Instant,
     ) -> JobResponses {
-        self.check_level()?;
+        check_level(self.shared())?;
         let left = until.saturating_duration_since(Instant::now());
         let channel = self.shared().peers.channel(address, left.min(STATUS_TIMEOUT)).await?;
         let request = EvaluateRequest {
@@ -127,21 +132,15 @@ impl Redis {
     /// Waits until a node other than `node` is known to lead the shard or, after `until`, `node` is not a live leader.
     /// Sets `last_seen` to the last time at which it was one.
     async fn replaced(&self, shard: &ShardInfo, node: NodeId, until: Instant, last_seen: &mut Instant) {
-        while self.leader(shard.id()).is_none_or(|leader| leader == node) {
+        while known_leader(self.shared(), shard.id()).is_none_or(|leader| leader == node) {
             sleep(5 * RETRY_BACKOFF).await;
-            if self.leader(shard.id()) == Some(node) && self.shared().host.context().transport().alive(node) {
+            if known_leader(self.shared(), shard.id()) == Some(node)
+                && self.shared().host.context().transport().alive(node)
+            {
                 *last_seen = Instant::now();
             } else if Instant::now() >= until {
                 return;
             }
-        }
-    }
-
-    /// Returns the shard's leader as far as this node knows.
-    pub(super) fn leader(&self, shard: ShardId) -> Option<NodeId> {
-        match self.shared().host.replica(shard) {
-            Some(replica) => replica.leader().map(|leader| leader.node),
-            None => self.shared().leaders.leader(shard).map(|leader| leader.node),
         }
     }
 }

@@ -15,11 +15,12 @@ use kv_values::round::{JobBatch, JobResponse, may_write};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use super::Submitter;
 use super::progress::Progress;
-use super::{ROUND_TIMEOUT_MIN, Redis};
 use crate::admission::Permit;
 use crate::errors::deadline;
 use crate::panics;
+use crate::redis::ROUND_TIMEOUT_MIN;
 
 /// The limits of one job batch, which roughly match the capacity of an execution round.
 const JOB_BATCH_JOBS_MAX: usize = 1024;
@@ -31,25 +32,28 @@ const JOB_BYTES: usize = 256;
 pub(super) struct QueuedJob {
     job: Job,
     bytes: usize,
-    caller: Submitter,
+    caller: Requester,
 }
 
-struct Submitter {
+/// The connection that waits for a job.
+struct Requester {
     answer: oneshot::Sender<Result<JobResponse, ServiceError>>,
     submitted: Instant,
     _permit: Permit,
 }
 
-pub(super) fn bytes(job: &Job) -> usize {
+/// Returns the memory that a job is charged for.
+pub(in crate::redis) fn job_bytes(job: &Job) -> usize {
     JOB_BYTES + job.commands.iter().flat_map(|command| &command.words).map(|word| word.len()).sum::<usize>()
 }
 
-impl Redis {
-    pub(super) fn submit(self: &Arc<Self>, queue_id: ShardQueueId, job: Job) -> PendingJob {
+impl Submitter {
+    /// Queues a job of a Redis connection.
+    pub(in crate::redis) fn submit(self: &Arc<Self>, queue_id: ShardQueueId, job: Job) -> PendingJob {
         let (answer, pending) = oneshot::channel();
-        let bytes = bytes(&job);
+        let bytes = job_bytes(&job);
         let caller = match self.count_queued(bytes) {
-            Ok(_permit) => Submitter { answer, submitted: Instant::now(), _permit },
+            Ok(_permit) => Requester { answer, submitted: Instant::now(), _permit },
             Err(too_large) => {
                 let _ = answer.send(Err(too_large));
                 return pending;
@@ -57,15 +61,15 @@ impl Redis {
         };
         let waiting = QueuedJob { job, bytes, caller };
         if !queue_id.shard.is_queued() {
-            let redis = Arc::clone(self);
-            self.spawn(async move {
+            let submitter = Arc::clone(self);
+            self.tasks.spawn(async move {
                 let (mut left, mut progress) = (vec![waiting], Progress::default());
                 while !left.is_empty() {
-                    left = redis.send(queue_id, left, &mut progress).await;
+                    left = submitter.send(queue_id, left, &mut progress).await;
                 }
             });
         } else if self.jobs.push(queue_id, waiting) {
-            self.spawn_queue_task(queue_id, Self::gather);
+            self.tasks.spawn_queue_task(self, queue_id, Self::gather);
         }
         pending
     }
@@ -88,12 +92,7 @@ impl Redis {
     }
 
     /// Sends one batch and passes the responses to the callers. Returns the jobs that were not evaluated.
-    async fn send(
-        self: &Arc<Self>,
-        queue_id: ShardQueueId,
-        taken: Vec<QueuedJob>,
-        progress: &mut Progress,
-    ) -> Vec<QueuedJob> {
+    async fn send(&self, queue_id: ShardQueueId, taken: Vec<QueuedJob>, progress: &mut Progress) -> Vec<QueuedJob> {
         let now = Instant::now();
         let mut jobs = Vec::with_capacity(taken.len());
         let mut callers = Vec::with_capacity(taken.len());
@@ -137,14 +136,14 @@ impl Redis {
                 return Vec::new();
             }
         };
-        let answer = |(caller, job): (Submitter, &Job)| match answers.next().flatten() {
+        let answer = |(caller, job): (Requester, &Job)| match answers.next().flatten() {
             Some(answer) => {
                 let connection = || Some(format!("Redis client {} of node {}", job.connection, self.shared().node()));
                 self.record_query(queue_id.database, job, &answer, &connection);
                 let _ = caller.answer.send(Ok(answer));
                 None
             }
-            None => Some(QueuedJob { job: job.clone(), bytes: bytes(job), caller }),
+            None => Some(QueuedJob { job: job.clone(), bytes: job_bytes(job), caller }),
         };
         callers.into_iter().zip(&job_batch.jobs).filter_map(answer).collect()
     }

@@ -16,7 +16,7 @@ use kv_values::round::{JobResponse, may_write};
 use kv_values::rows::keyspace;
 use rand::seq::IndexedRandom as _;
 
-use super::Redis;
+use super::Submitter;
 use crate::observe::activity::observation::{LARGE_VALUE_BYTES, Observation};
 use crate::observe::activity::queries::describe_client;
 use crate::observe::activity::series::HEAT_ONE_IN;
@@ -27,10 +27,10 @@ const WATCHED_KEYS_MAX: usize = 4;
 /// Describes the address or connection of a job's client.
 type Origin<'o> = &'o dyn Fn() -> Option<String>;
 
-impl Redis {
+impl Submitter {
     /// Records a job if it is noteworthy or sampled.
     #[inline]
-    pub(super) fn record_query(&self, database: u32, job: &Job, response: &JobResponse, origin: Origin<'_>) {
+    pub(in crate::redis) fn record_query(&self, database: u32, job: &Job, response: &JobResponse, origin: Origin<'_>) {
         // The frontend repeats a blocked command, which must count only once.
         let is_sampled = response.wait.is_none() && rand::random_ratio(1, HEAT_ONE_IN);
         let mut observed = observe(job, response);

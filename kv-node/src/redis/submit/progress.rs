@@ -8,7 +8,7 @@ use kv_resp::{Reply, error_code};
 use kv_values::round::JobResponse;
 use tokio::time::Instant;
 
-use super::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT};
+use crate::redis::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT};
 
 /// Below feature level [`TRANSIENT_REDIS_REFUSALS`], a job batch fails once its refusals span this time.
 const REFUSALS_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,0 +1,79 @@
+//! The part of a Redis job's path on the node that received it: queue the job, send it to the shard's leader in a job
+//! batch, and return its response.
+//!
+//! Not here: evaluating jobs (`execute`), even if this node is the leader.
+
+mod job_batches;
+mod progress;
+mod observations;
+mod deliver;
+
+use std::sync::Arc;
+
+use kv_proto::errors::{Outcome, ServiceError};
+use kv_redis::node::ShardQueueId;
+use kv_values::limits::LARGE_REQUEST_BYTES;
+
+pub(super) use self::deliver::slot_of;
+use self::job_batches::QueuedJob;
+pub(super) use self::job_batches::job_bytes;
+use super::execute::Executor;
+use super::queues::Queues;
+use super::tasks::Tasks;
+use super::{LARGE_REQUESTS_FACTOR, check_size};
+use crate::admission::{Admission, Permit};
+use crate::node::NodeShared;
+use crate::serve::Server;
+
+/// Sends the jobs of this node's clients to the nodes that evaluate them.
+pub(super) struct Submitter {
+    server: Server,
+    /// Evaluates the job batches that stay on this node.
+    executor: Arc<Executor>,
+    /// Jobs that wait for the next job batch of their shard queue.
+    jobs: Queues<QueuedJob>,
+    /// Counts the jobs of Redis connections. It refuses none, because connections wait for their buffers instead.
+    queued: Arc<Admission>,
+    /// The node's `request_bytes_max`.
+    request_bytes: u64,
+    tasks: Tasks,
+}
+
+impl Submitter {
+    pub(super) fn new(server: Server, executor: Arc<Executor>, tasks: Tasks, request_bytes: u64) -> Self {
+        let queued = Arc::new(Admission::new(u32::MAX, u64::MAX));
+        Self { server, executor, jobs: Queues::default(), queued, request_bytes, tasks }
+    }
+
+    /// Drops the queued jobs, and any that are submitted later.
+    pub(super) fn close(&self) {
+        self.jobs.close();
+    }
+
+    /// Returns whether the unfinished jobs of Redis connections exceed half of the node's request budget.
+    pub(super) fn is_congested(&self) -> bool {
+        self.queued.held().1 > self.request_bytes / 2
+    }
+
+    /// Returns the error for a job that changed nothing. A timeout is replaced by its likely cause.
+    pub(super) fn unapplied(&self, queue_id: ShardQueueId, error: ServiceError) -> ServiceError {
+        if error.outcome() == Outcome::NotApplied
+            && !matches!(error, ServiceError::DeadlineExceeded { .. } | ServiceError::NoLeader { .. })
+        {
+            return error;
+        }
+        let cause = self.shared().explain(error, queue_id.shard.id()).cause;
+        crate::router::creating(if cause.is_empty() { "no leader responded in time" } else { &cause })
+    }
+
+    /// Counts a job of a Redis connection, unless it is too large for this node.
+    fn count_queued(&self, bytes: usize) -> Result<Permit, ServiceError> {
+        check_size(bytes, self.request_bytes.saturating_mul(LARGE_REQUESTS_FACTOR) / 2 + LARGE_REQUEST_BYTES as u64)?;
+        // One large job must not throttle all pipelines.
+        self.queued.admit(bytes.min(LARGE_REQUEST_BYTES) as u64)
+    }
+
+    fn shared(&self) -> &Arc<NodeShared> {
+        self.server.shared()
+    }
+}
