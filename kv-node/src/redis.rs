@@ -51,6 +51,7 @@ use crate::admission::{Admission, Permit};
 use crate::config::live::REDIS_VERSION;
 use crate::node::NodeShared;
 use crate::panics::supervise;
+use crate::refusals::{not_ready, refused};
 use crate::serve::Server;
 use crate::watch::Feeds;
 
@@ -189,11 +190,11 @@ fn check_size(bytes: usize, bytes_max: u64) -> Result<(), ServiceError> {
     }
     let why =
         format!("the request has {bytes} bytes, and this node has memory for {bytes_max}: raise its memory_budget");
-    Err(ServiceError::Refused { why, force: String::new() })
+    Err(refused(why))
 }
 
 fn stopping() -> ServiceError {
-    ServiceError::NotReady { why: "it is stopping".to_owned(), retry_after: Duration::ZERO }
+    not_ready("it is stopping", Duration::ZERO)
 }
 
 /// Wraps the last error of several attempts, one of which may have been applied.

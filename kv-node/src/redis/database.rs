@@ -35,6 +35,7 @@ use super::{LARGE_JOB_TIMEOUT, unknown};
 use crate::catalog::edits::keyspaces::default_replicas;
 use crate::errors::internal;
 use crate::node::NodeShared;
+use crate::refusals::refused;
 use crate::requests::scan::{cursor, ranges::Bounds};
 use crate::requests::validate::grpc_timeout;
 use crate::requests::{self};
@@ -106,7 +107,7 @@ impl Databases {
                 "is a range keyspace, but a Redis database needs a hash keyspace: delete it"
             }
         };
-        Err(ServiceError::Refused { why: format!("keyspace {:?} {why}", header.keyspace), force: String::new() })
+        Err(refused(format!("keyspace {:?} {why}", header.keyspace)))
     }
 
     /// Opens a database, and creates its keyspace on first use.

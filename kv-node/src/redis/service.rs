@@ -29,7 +29,9 @@ use super::large_messages::{self, LargeMessages};
 use super::submit::{job_bytes, slot_of};
 use super::{LARGE_JOB_TIMEOUT, Redis};
 use crate::errors::{deadline, internal};
+use crate::refusals::{not_ready, refused};
 use crate::requests::validate::{self, GrpcTimeout, Violations, grpc_timeout};
+use crate::router::NO_LEADER_RETRY;
 use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::services::kv::client_address;
 use crate::time::now_ms;
@@ -148,9 +150,9 @@ fn replies(reply: Reply) -> Result<Vec<Reply>, ServiceError> {
     Err(if error_code(&why) == Some("NOPERM") {
         ServiceError::PermissionDenied { who: "the caller".to_owned(), what: format!("run these commands: {why}") }
     } else if is_temporary_error(&why) {
-        crate::router::creating(&why)
+        not_ready(why, NO_LEADER_RETRY)
     } else {
-        ServiceError::Refused { why, force: String::new() }
+        refused(why)
     })
 }
 

@@ -23,6 +23,8 @@ use super::tasks::Tasks;
 use super::{LARGE_REQUESTS_FACTOR, check_size};
 use crate::admission::{Admission, Permit};
 use crate::node::NodeShared;
+use crate::refusals::not_ready;
+use crate::router::NO_LEADER_RETRY;
 use crate::serve::Server;
 
 /// Sends the jobs of this node's clients to the nodes that evaluate them.
@@ -63,7 +65,7 @@ impl Submitter {
             return error;
         }
         let cause = self.shared().explain(error, queue_id.shard.id()).cause;
-        crate::router::creating(if cause.is_empty() { "no leader responded in time" } else { &cause })
+        not_ready(if cause.is_empty() { "no leader responded in time" } else { &cause }, NO_LEADER_RETRY)
     }
 
     /// Counts a job of a Redis connection, unless it is too large for this node.

@@ -15,6 +15,7 @@ use tokio::sync::Semaphore;
 
 use crate::redis::blocking::spawn_blocking;
 use crate::redis::stopping;
+use crate::refusals::refused;
 
 /// The limit on concurrent evaluations of one kind. Each may occupy a blocking thread, and wait for a read that needs
 /// another.
@@ -37,7 +38,7 @@ impl Threads {
         is_fast: bool,
         evaluation: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServiceError> {
-        let refusal = || ServiceError::Refused { why: Panicked.to_string(), force: String::new() };
+        let refusal = || refused(Panicked.to_string());
         let permit = Arc::clone(&self.0).acquire_owned().await;
         if is_fast && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
             return contain(Scope::Redis, evaluation).map_err(|_| refusal());
