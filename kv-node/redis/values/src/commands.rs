@@ -91,6 +91,11 @@ pub fn find(words: &[Bytes]) -> Result<&'static Spec> {
     TABLE.find(words).map(|(spec, _)| spec)
 }
 
+/// Returns whether `words` invoke a known command, even if with the wrong number of arguments.
+pub(crate) fn is_known(words: &[Bytes]) -> bool {
+    TABLE.contains(words)
+}
+
 /// Runs one command. An error that aborts the whole job is recorded in `db`, and the reply is then a placeholder error.
 pub(crate) fn call(db: &mut Db, words: &[Bytes]) -> Reply {
     let ended = || Reply::error("ERR the transaction was aborted");

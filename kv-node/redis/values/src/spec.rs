@@ -190,6 +190,18 @@ impl<T> Table<T> {
         if count == arity || (arity < 0 && count >= -arity) { Ok(found) } else { Err(wrong_number(found.0.name)) }
     }
 
+    /// Returns whether `words` invoke a command of the table, with any number of arguments. A container without its
+    /// subcommand counts, because it only lacks an argument.
+    #[must_use]
+    pub fn contains(&self, words: &[Bytes]) -> bool {
+        let Some((name, rest)) = words.split_first() else { return false };
+        match (self.get(&[name]), rest.first()) {
+            (None, _) => false,
+            (Some(None), Some(sub)) => self.get(&[name, b"|", sub]).flatten().is_some(),
+            (Some(None), None) | (Some(Some(_)), _) => true,
+        }
+    }
+
     fn get(&self, parts: &[&[u8]]) -> Option<Option<&(Spec, T)>> {
         if parts.first()?.contains(&b'|') {
             return None;

@@ -163,7 +163,7 @@ fn dispatch(db: &mut Db, words: &[Bytes], may_write: bool) -> errors::Result<Rep
     let spec = match find(words) {
         Ok(spec) if spec.effect == Effect::Script || spec.name == "watch" => return Err(REFUSED),
         Ok(spec) => spec,
-        Err(CommandError::Error(text)) if text.starts_with("ERR wrong number") => return Err(WRONG_NUMBER),
+        Err(_) if commands::is_known(words) => return Err(WRONG_NUMBER),
         Err(_) if is_named("info") => return Ok(server::info(db, rest)),
         Err(_) if is_named("select") => {
             let [database] = rest else { return Err(WRONG_NUMBER) };
