@@ -147,6 +147,26 @@ async fn one_of_the_readers_with_the_same_claim_checks_for_idle_entries() {
 }
 
 #[tokio::test]
+async fn a_woken_reader_with_claim_checks_for_idle_entries_without_the_lock() {
+    let cluster = Cluster::new();
+    let (mut woken, mut writer) = (cluster.client(1), cluster.client(2));
+    let setup = "XGROUP CREATE s g $ MKSTREAM; XADD s 1-1 f v; XREADGROUP GROUP g c STREAMS s >";
+    writer.check(setup, "OK; 1-1; [[s [[1-1 [f v]]]]]").await;
+    // The response to the first reader is delayed, so it is first in the wait queue, but the second has the lock.
+    let read = "XREADGROUP GROUP g d BLOCK 0 CLAIM 1000000 STREAMS s >";
+    cluster.world.state.lock().withheld = Some(Vec::new());
+    woken.send(read).await;
+    cluster.until(|state| state.withheld.as_ref().is_some_and(|answers| answers.len() == 1)).await;
+    let answers = cluster.world.state.lock().withheld.take();
+    let _lock_holder = blocked(&cluster, &[read]).await;
+    answers.into_iter().flatten().for_each(|send| send());
+    cluster.client(1).until_info("blocked_clients:2").await;
+    // This change wakes only the first reader, half a second too early. The lock holder sleeps for 1,000 seconds.
+    writer.check("XCLAIM s g c 0 1-1 IDLE 999500", "[[1-1 [f v]]]").await;
+    woken.expect("[[s [[1-1 [f v] ..").await;
+}
+
+#[tokio::test]
 async fn a_wrong_destination_or_a_replaced_group_ends_the_wait() {
     let cluster = Cluster::new();
     let mut writer = cluster.client(2);
