@@ -16,11 +16,10 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use kv_proto::errors::{Outcome, ServiceError};
-use kv_proto::ids::ShardId;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::panic_failpoint;
 use kv_raft::replica::{ReadMode, Replica};
-use kv_redis::node::ShardQueueId;
+use kv_redis::node::{QueueShard, ShardQueueId};
 use kv_values::deadlines::HeadDeadlines;
 use kv_values::errors::CommandError;
 use kv_values::round::{self, Context, ExecutionRound, JobBatch, JobResponse};
@@ -36,6 +35,8 @@ use super::{Executor, JobResponses, RoundFailure};
 use crate::errors::{internal, locked, overloaded};
 use crate::redis::database::Database;
 use crate::redis::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN, stopping, unknown};
+use crate::refusals::not_ready;
+use crate::router::NO_LEADER_RETRY;
 
 /// The most job batches in one round.
 const ROUND_JOB_BATCHES_MAX: usize = 256;
@@ -175,7 +176,7 @@ impl Executor {
                 database.until = until;
             }
             if Instant::now() >= until {
-                return Err(locked(ShardId(queue_id.shard.to_wire())));
+                return Err(retries_exhausted(queue_id.shard));
             }
             (context.is_last_try, misses) = (began.elapsed() >= UNREADABLE_TIMEOUT, misses + 1);
             if misses > 1 {
@@ -271,5 +272,28 @@ fn refused(error: ServiceError) -> RoundFailure {
         RoundFailure::Closed(error)
     } else {
         RoundFailure::Failed(error)
+    }
+}
+
+/// Returns the error for a round that was repeated until its deadline. The round has changed nothing.
+fn retries_exhausted(shard: QueueShard) -> ServiceError {
+    let why = "other writes keep changing these keys, or one of their shards is not responding";
+    shard.id().map_or_else(|| not_ready(why, NO_LEADER_RETRY), locked)
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::ids::ShardId;
+
+    use super::*;
+
+    #[test]
+    fn a_round_that_times_out_names_a_shard_only_if_its_queue_has_one() {
+        assert_eq!(retries_exhausted(QueueShard::Shard(ShardId(7))), locked(ShardId(7)));
+        for shard in [QueueShard::Unqueued, QueueShard::NewDatabase, QueueShard::CrossShard] {
+            let error = retries_exhausted(shard);
+            assert!(!error.to_string().contains(|character: char| character.is_ascii_digit()), "{error}");
+            assert!(error.outcome() == Outcome::NotApplied && error.retry().helps(), "{error}");
+        }
     }
 }
