@@ -4,6 +4,7 @@
 //! Not here: finding the leader, and resending job batches (`submit`).
 
 mod reads;
+mod serial_reads;
 mod rounds;
 mod validation;
 mod threads;

@@ -2,7 +2,8 @@
 //!
 //! The leader confirms its leadership once for a job batch (ReadIndex), and then reads its replica. Jobs that need
 //! another shard, a locked key or an expiry run as an ordinary round. That round first runs beside the shard's queue,
-//! and joins the queue only after a conflict.
+//! and joins the queue only after a conflict. If it keeps conflicting, its jobs are read one at a time
+//! (`serial_reads`).
 //!
 //! Invariants: a read sees every write that was acknowledged, or seen by another read, before it began.
 //!
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use kv_proto::errors::Outcome;
+use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::ReadMode;
 use kv_redis::node::ShardQueueId;
@@ -98,9 +99,9 @@ impl Executor {
 
     /// Evaluates reads in an execution round, and repeats them until a round is valid.
     ///
-    /// The first attempt runs beside the queue. After a conflict, the reads join the queue for writes, where those cannot
-    /// disturb them. If that takes much longer than the first attempt, as it does behind a slow script, they are also
-    /// repeated beside the queue (a hedged request).
+    /// The first attempt runs beside the queue. After a conflict, the reads join the queue for writes, where those
+    /// cannot disturb them. If that takes much longer than the first attempt, as it does behind a slow script, they are
+    /// also repeated beside the queue (a hedged request): one job at a time if possible, because that cannot conflict.
     async fn read_in_round(
         self: &Arc<Self>,
         queue_id: ShardQueueId,
@@ -114,12 +115,22 @@ impl Executor {
         let attempt_time = began.elapsed();
         let hedged = async {
             sleep(HEDGE_DELAY + 2 * attempt_time).await;
-            self.evaluate_unqueued(queue_id, Arc::clone(&job_batch), until).await
+            match self.read_serially(queue_id, &job_batch, until).await {
+                Some(answers) => Ok(answers),
+                None => self.evaluate_unqueued(queue_id, Arc::clone(&job_batch), until).await,
+            }
         };
         let for_writes = ShardQueueId { only_reads: false, ..queue_id };
-        tokio::select! {
+        let answered = tokio::select! {
             answers = self.evaluate_in_turn(for_writes, Arc::clone(&job_batch), until) => answers,
             Ok(answers) = hedged => Ok(answers),
+        };
+        match answered {
+            // If the first attempt was very slow, the queued round times out before the hedged request has ended.
+            Err(error @ (ServiceError::Locked { .. } | ServiceError::NotReady { .. })) => {
+                self.read_serially(queue_id, &job_batch, until).await.ok_or(error)
+            }
+            answered => answered,
         }
     }
 

@@ -78,7 +78,7 @@ impl Executor {
         job_batch: Arc<JobBatch>,
         until: Instant,
     ) -> JobResponses {
-        Ok(self.round(queue_id, [job_batch].into(), until).boxed().await?.pop().unwrap_or_default())
+        Ok(self.round(queue_id, [job_batch].into(), until, || false).boxed().await?.pop().unwrap_or_default())
     }
 
     /// Makes one attempt beside the rounds of the queue. The jobs must be safe to repeat, because `None` hides the
@@ -108,8 +108,9 @@ impl Executor {
             left = Vec::new();
             let Some(until) = taken.iter().map(|waiting| waiting.until).max() else { continue };
             let until = until_min.map_or(until, |until_min| until.max(until_min));
-            let answered =
-                self.round(queue_id, taken.iter().map(|waiting| Arc::clone(&waiting.job_batch)).collect(), until).await;
+            let job_batches = taken.iter().map(|waiting| Arc::clone(&waiting.job_batch)).collect();
+            let is_withdrawn = || taken.iter().all(|waiting| waiting.answers.is_closed());
+            let answered = self.round(queue_id, job_batches, until, is_withdrawn).await;
             until_min = answered.is_ok().then(|| Instant::now() + COMMAND_TIMEOUT);
             let mut taken = taken.into_iter();
             match answered {
@@ -120,11 +121,14 @@ impl Executor {
         }
     }
 
+    /// Repeats a round until it is valid, and returns the responses to a prefix of the job batches. The prefix is empty
+    /// if all batches were withdrawn between two attempts.
     async fn round(
         &self,
         queue_id: ShardQueueId,
         job_batches: Arc<[Arc<JobBatch>]>,
         until: Instant,
+        is_withdrawn: impl Fn() -> bool,
     ) -> Result<Vec<Vec<Option<JobResponse>>>, ServiceError> {
         let mut began = Instant::now();
         let mut until = until.clamp(began + ROUND_TIMEOUT_MIN, began + COMMAND_TIMEOUT);
@@ -168,6 +172,10 @@ impl Executor {
                     context.takes_one = true;
                 }
                 Err(RoundFailure::Closed(error) | RoundFailure::Failed(error)) => return Err(error),
+            }
+            if is_withdrawn() {
+                // Further attempts would only hold up the queue, and reserve keys against other writers.
+                return Ok(Vec::new());
             }
             self.server.metrics().redis.repeated.inc();
             if misses == 0 && database.conflicts > 0 && began.elapsed() > UNREADABLE_TIMEOUT {
