@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use kv_proto::errors as wire;
 use kv_proto::errors::Outcome;
 use kv_proto::words::limit;
 
@@ -133,7 +134,7 @@ impl Error {
     /// new watch, then read the keys again.
     #[must_use]
     pub fn is_position_collected(&self) -> bool {
-        self.service().is_some_and(|error| error.reason() == "POSITION_COLLECTED")
+        self.service().is_some_and(|error| matches!(error.latest().error, wire::ServiceError::PositionCollected { .. }))
     }
 
     /// Whether the client has no valid credentials: a node refused them and no other token could be loaded.

@@ -33,6 +33,9 @@ use crate::scope::Scope;
 /// The default TTL of a claim.
 const TTL: Duration = Duration::from_secs(10);
 
+/// The kind of object in the `NOT_FOUND` error of a waiter whose claim has expired.
+pub(crate) const CLAIM: &str = "claim";
+
 /// The pause before a waiter reads the queue again after a transient error.
 pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -276,7 +279,7 @@ impl Claim {
         let claims = self.lock.claims().await?;
         claims.iter().find(|claim| claim.key == self.key).map(|own| own.holds).ok_or_else(|| {
             Error::foreseen(ServiceError::NotFound {
-                what: "claim".to_owned(),
+                what: CLAIM.to_owned(),
                 name: format!("of lock {:?}, which expired while it waited", self.lock.name),
             })
         })

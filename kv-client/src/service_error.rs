@@ -5,7 +5,11 @@
 //!
 //! Invariants:
 //! - no variant or field is ever added to [`ServiceError`];
-//! - [`ServiceError::latest`] recovers the node's error.
+//! - [`ServiceError::latest`] keeps the outcome of the node's error, but does not always recover the error itself:
+//!   - `Locked`, `ClockAhead` and `Yielded` become `NotReady`, and `KeyspaceClosed` becomes `Refused`, with the
+//!     original message in `why`;
+//!   - `PositionCollected` loses its timestamp;
+//!   - only `NoLeader`, `NotLeader`, `OutcomeUnknown` and `PositionCollected` keep the node's diagnosis of the cause.
 //!
 //! Not here: the error contract (`kv_proto::errors`), and a request's final error (`error`).
 
@@ -185,7 +189,8 @@ impl ServiceError {
         wire::ServiceError::invalid(field, description).into()
     }
 
-    /// Returns the node's full error. Its type may gain variants, so match it with a wildcard arm.
+    /// Returns this error as the current type, which may gain variants, so match it with a wildcard arm. `Locked`,
+    /// `ClockAhead` and `Yielded` are returned as `NotReady`, and `KeyspaceClosed` as `Refused`.
     #[must_use]
     pub fn latest(&self) -> Explained {
         self.clone().into()

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::future::{AbortHandle, LocalBoxFuture, abortable};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use kv_client::latest::admin::{Catalog, GetCatalogRequest, Keyspace};
-use kv_client::{Client, Timestamp};
+use kv_client::{Client, ServiceError, Timestamp, latest};
 use tokio::time::{Instant, sleep};
 
 use crate::archive::{Archive, SegmentEvent};
@@ -266,7 +266,7 @@ impl Archiver<'_> {
             self.rounds.borrow_mut().leave(keyspace_id);
             match ended {
                 Err(BackupError::Cluster { error, .. })
-                    if error.service().is_none_or(|error| error.reason() == "KEYSPACE_NOT_FOUND") =>
+                    if matches!(error.service(), None | Some(ServiceError::KeyspaceNotFound { .. })) =>
                 {
                     sleep(UNAVAILABLE_BACKOFF).await;
                 }
@@ -290,7 +290,7 @@ fn is_denied(error: &kv_client::Error) -> bool {
 }
 
 fn is_forbidden(error: &kv_client::Error) -> bool {
-    error.service().is_some_and(|error| error.reason() == "PERMISSION_DENIED")
+    error.service().is_some_and(|error| matches!(error.latest().error, latest::ServiceError::PermissionDenied { .. }))
 }
 
 /// Whether a catalog shows that a keyspace was deleted. A node that lags may not know a new keyspace yet.

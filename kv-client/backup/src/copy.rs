@@ -8,7 +8,7 @@ use std::cell::Cell;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::bulk::Limiter;
 use kv_client::latest::data::KeyValue;
-use kv_client::{Cursor, Keyspace, Snapshot};
+use kv_client::{Cursor, Keyspace, ServiceError, Snapshot};
 use kv_proto::key_range::KeyRange;
 use kv_proto::limits::PAGE_ENTRIES_MAX;
 use kv_proto::redis_rows::database;
@@ -125,7 +125,7 @@ impl KeyspaceCopier<'_> {
     }
 
     pub(crate) fn failed(&self, error: kv_client::Error) -> BackupError {
-        if error.service().is_some_and(|error| error.reason() == "SNAPSHOT_UNAVAILABLE") {
+        if matches!(error.service(), Some(ServiceError::SnapshotUnavailable { .. })) {
             return BackupError::TooSlow(self.plan.at());
         }
         BackupError::cluster(format!("read keyspace {}", self.planned.name), error)

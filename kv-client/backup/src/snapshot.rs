@@ -12,7 +12,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use kv_client::{Client, Error, Snapshot, Timestamp};
+use kv_client::{Client, Error, ServiceError, Snapshot, Timestamp};
 use kv_proto::levels::SCHEDULES;
 use kv_proto::limits::SNAPSHOT_MS_MAX;
 use kv_proto::timestamp::now_ms;
@@ -183,7 +183,7 @@ async fn pin_keyspace(client: &Client, name: &str, keep: Duration) -> Result<Tim
 
 /// Returns whether the pin was renewed, or needs no renewal because its keyspace was deleted.
 async fn renew(snapshot: Snapshot, keep: Duration) -> bool {
-    let is_gone = |error: Error| error.service().is_some_and(|error| error.reason() == "KEYSPACE_NOT_FOUND");
+    let is_gone = |error: Error| matches!(error.service(), Some(ServiceError::KeyspaceNotFound { .. }));
     snapshot.renew(keep).await.err().is_none_or(is_gone)
 }
 

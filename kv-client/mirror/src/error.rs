@@ -1,6 +1,7 @@
 //! The errors of replication to a standby cluster, of switchover and of failover.
 
 use kv_backup::error::BackupError;
+use kv_client::latest::ServiceError;
 
 /// Why a replication operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -32,18 +33,24 @@ pub enum MirrorError {
 /// The result of a replication operation.
 pub type Result<T> = std::result::Result<T, MirrorError>;
 
-/// The error reasons for which a retry does not help.
-const PERMANENT_REASONS: [&str; 5] =
-    ["PERMISSION_DENIED", "UNAUTHENTICATED", "CLUSTER_MISMATCH", "REFUSED", "INVALID_REQUEST"];
+/// Returns whether a cluster would return the same error for every retry.
+fn is_permanent(error: &ServiceError) -> bool {
+    matches!(
+        error,
+        ServiceError::PermissionDenied { .. }
+            | ServiceError::Unauthenticated { .. }
+            | ServiceError::ClusterMismatch { .. }
+            | ServiceError::Refused { .. }
+            | ServiceError::Invalid { .. }
+    )
+}
 
 impl MirrorError {
     /// Returns whether the error is transient, as when a cluster is unreachable or a node restarts.
     #[must_use]
     pub fn is_passing(&self) -> bool {
         match self {
-            Self::Cluster { error, .. } => {
-                error.service().is_none_or(|error| !PERMANENT_REASONS.contains(&error.reason()))
-            }
+            Self::Cluster { error, .. } => error.service().is_none_or(|error| !is_permanent(&error.latest().error)),
             Self::Overtaken(_) | Self::NotYet(_) => true,
             Self::Refused { .. } => false,
         }
@@ -61,7 +68,8 @@ impl MirrorError {
 
     /// Returns whether a cluster refused the request because of its current state.
     pub(crate) fn is_refused(&self) -> bool {
-        matches!(self, Self::Cluster { error, .. } if error.service().is_some_and(|error| error.reason() == "REFUSED"))
+        let Self::Cluster { error, .. } = self else { return false };
+        error.service().is_some_and(|error| matches!(error.latest().error, ServiceError::Refused { .. }))
     }
 
     /// Returns whether the primary has compacted changes that the standby has not received.

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::keys::{Definition, Keys};
 use super::ready::DeliveryQueue;
 use crate::error::{Error, Result};
-use crate::lock::{Lock, LockRequest};
+use crate::lock::{CLAIM, Lock, LockRequest};
 use crate::requests::Watch;
 use crate::scope::Scope;
 use crate::service_error::ServiceError;
@@ -128,7 +128,7 @@ pub(super) fn watch_part(scope: &Arc<Scope>, definition: &Definition, part: u16)
 
 /// Returns whether an error is retried without reporting it to the application.
 fn passes(error: &Error) -> bool {
-    let was_missed = |error: &ServiceError| matches!(error, ServiceError::NotFound { what, .. } if what == "claim");
+    let was_missed = |error: &ServiceError| matches!(error, ServiceError::NotFound { what, .. } if what == CLAIM);
     error.passes() || error.service().is_some_and(was_missed)
 }
 

@@ -166,7 +166,7 @@ impl ConsumerRequest {
 
 /// Returns whether a node refused a position: as compacted, or as invalid because its keyspace was deleted.
 fn is_refused_position(error: &Error) -> bool {
-    error.is_position_collected() || error.service().is_some_and(|error| error.reason() == "INVALID_REQUEST")
+    error.is_position_collected() || matches!(error.service(), Some(ServiceError::Invalid { .. }))
 }
 
 /// Returns the claims of the lock with this key.

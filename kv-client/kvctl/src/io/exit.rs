@@ -119,6 +119,24 @@ impl Unserved {
     }
 }
 
+/// Why a node denied access.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Denial {
+    /// The command has no valid credentials.
+    Unauthenticated,
+    /// The user lacks a permission.
+    Forbidden,
+}
+
+impl Denial {
+    fn of(error: &ServiceError) -> Option<Self> {
+        if matches!(error, ServiceError::Unauthenticated { .. }) {
+            return Some(Self::Unauthenticated);
+        }
+        matches!(error, ServiceError::PermissionDenied { .. }).then_some(Self::Forbidden)
+    }
+}
+
 /// The error of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
@@ -136,6 +154,8 @@ pub(crate) struct Failure {
     advice: String,
     /// The cause that the hint is about, if no node served the call.
     unserved: Option<Unserved>,
+    /// The cause, if a node denied access.
+    denial: Option<Denial>,
     /// Additional fields of the JSON error.
     details: Box<Map<String, Value>>,
 }
@@ -160,6 +180,7 @@ impl Failure {
             outcome: None,
             advice: String::new(),
             unserved: None,
+            denial: None,
             details: Box::default(),
         }
     }
@@ -197,12 +218,12 @@ impl Failure {
 
     /// Returns whether authentication or authorization failed.
     pub(crate) fn is_access_denied(&self) -> bool {
-        ["UNAUTHENTICATED", "PERMISSION_DENIED"].contains(&&*self.reason)
+        self.denial.is_some()
     }
 
     /// Returns whether the command has no valid credentials.
     pub(crate) fn is_unauthenticated(&self) -> bool {
-        *self.reason == *"UNAUTHENTICATED"
+        self.denial == Some(Denial::Unauthenticated)
     }
 
     /// Creates a failure for Ctrl-C.
@@ -259,7 +280,7 @@ impl Failure {
     pub(crate) fn service(error: &ServiceError) -> Self {
         let exit = exit_of(error);
         let reason = if error.reason().is_empty() { "FOREIGN" } else { error.reason() };
-        Self::new(exit, reason, message_of(error)).advise_on(error)
+        Self { denial: Denial::of(error), ..Self::new(exit, reason, message_of(error)).advise_on(error) }
     }
 
     fn advise_on(self, error: &ServiceError) -> Self {

@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use kv_client::{Consumer, ConsumerListing, ConsumerPart, ConsumerState, Delivery, Event, LockClaim};
+use kv_client::{Consumer, ConsumerListing, ConsumerPart, ConsumerState, Delivery, Event, LockClaim, ServiceError};
 use kv_proto::timestamp;
 use kv_view::human;
 use serde_json::{Map, Value, json};
@@ -199,7 +199,7 @@ impl Context {
             match delivery.acknowledge().await {
                 Ok(()) => {}
                 // This member's lease had expired, but it can continue reading.
-                Err(error) if error.service().is_some_and(|error| error.reason() == "REFUSED") => {
+                Err(error) if matches!(error.service(), Some(ServiceError::Refused { .. })) => {
                     self.output.note(&error.to_string());
                 }
                 Err(error) => return Err(error.write("acknowledge")),

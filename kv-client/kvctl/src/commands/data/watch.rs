@@ -11,7 +11,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::{StreamExt as _, TryStreamExt as _};
-use kv_client::{Entry, Event, Snapshot, Timestamp, Watch, WatchPosition};
+use kv_client::{Entry, Event, ServiceError, Snapshot, Timestamp, Watch, WatchPosition};
 use serde_json::{Map, Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -86,7 +86,7 @@ pub(crate) fn position(text: &str) -> Result<WatchPosition, Failure> {
 /// Explains why a running watch has ended.
 fn interrupted(error: &kv_client::Error) -> Failure {
     let failure = error.read("watch");
-    if error.service().is_some_and(|error| error.reason() == "CLUSTER_MISMATCH") {
+    if matches!(error.service(), Some(ServiceError::ClusterMismatch { .. })) {
         return failure.advise("another cluster has replaced the watched one: start a new watch, then scan the keys");
     }
     failure

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kv_backup::redis_values::Mode;
+use kv_client::ServiceError;
 use kv_proto::limits::EXPIRES_MS_MAX;
 use kv_proto::redis_rows::{collection_type, database};
 use kv_proto::timestamp;
@@ -248,7 +249,7 @@ impl Context {
         let SourceInfo { locator, text_bytes, file_bytes, skips_invalid, can_resume } = origin;
         // A dry run works without a cluster, but a reachable cluster must have the keyspace.
         if let Err(error) = self.here().routes().await
-            && error.service().is_some_and(|error| error.reason() == "KEYSPACE_NOT_FOUND")
+            && matches!(error.service(), Some(ServiceError::KeyspaceNotFound { .. }))
         {
             return Err(error.read("import"));
         }
