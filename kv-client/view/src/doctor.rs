@@ -495,11 +495,11 @@ fn catalog(cluster: &ClusterState<'_>) -> Option<Finding> {
         return None;
     }
     let nodes = human::count(cluster.nodes.len(), "node");
+    let verb = if cluster.nodes.len() == 1 { "has" } else { "have" };
     let what = format!(
         "there is no keyspace for data; a new cluster creates one when all its initial nodes have joined, and \
-         {nodes} have"
+         {nodes} {verb}"
     );
-    let what = if cluster.nodes.len() == 1 { what.replacen(" node have", " node has", 1) } else { what };
     let found = finding(Severity::Warning, "no-keyspace", "cluster", what)
         .help("see which nodes have joined", "kvctl node list")
         .help("or create one", "kvctl keyspace create NAME");

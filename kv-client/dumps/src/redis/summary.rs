@@ -32,8 +32,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Returns one line per kind of skipped data. The wording is an interface: kvctl matches these lines and reports
-    /// them.
+    /// Returns one line per kind of skipped data. The wording is an interface: kvctl's JSON output has these lines.
     #[must_use]
     pub fn left_out(&self) -> Vec<String> {
         let kinds = [
@@ -50,6 +49,12 @@ impl Summary {
         let databases =
             self.other_databases.iter().map(|(number, count)| format!("keys of database {number}: {count}"));
         kinds.chain(databases).collect()
+    }
+
+    /// Returns whether streams or keys of other databases were skipped. A typed import of the whole dump keeps both.
+    #[must_use]
+    pub fn has_skipped_streams_or_databases(&self) -> bool {
+        self.streams > 0 || !self.other_databases.is_empty()
     }
 
     pub(super) fn skip(&mut self, skipped: Skipped) {

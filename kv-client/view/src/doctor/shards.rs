@@ -27,7 +27,7 @@ const OLD_LOCK_MS: u64 = 5_000;
 
 pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let mut problems: BTreeMap<ShardProblem, Vec<&ShardListing>> = BTreeMap::new();
-    let mut lagging: BTreeMap<u64, Vec<String>> = BTreeMap::new();
+    let mut lagging: BTreeMap<u64, Vec<Lag>> = BTreeMap::new();
     let mut wrong = Vec::new();
     for listing in &cluster.facts.shards {
         let Some(shard) = &listing.shard else { continue };
@@ -44,8 +44,8 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
             if let Some(problem) = voters(cluster, listing, shard) {
                 problems.entry(problem).or_default().push(listing);
             }
-            for (node, text) in lags(cluster, listing, shard) {
-                lagging.entry(node).or_default().push(text);
+            for (node, description) in lags(cluster, listing, shard) {
+                lagging.entry(node).or_default().push(Lag { shard_id: shard.shard_id, description });
             }
         }
         wrong.extend(wrong_replicas(cluster, listing, shard));
@@ -323,6 +323,13 @@ fn old_lock(listing: &ShardListing, shard: &Shard) -> Option<Finding> {
     )
 }
 
+/// A replica that lags behind its leader.
+struct Lag {
+    shard_id: u64,
+    /// Such as "shard 7 by 12,000 entries".
+    description: String,
+}
+
 /// Returns the replicas on reachable nodes that are far behind, or behind and stalled.
 fn lags(cluster: &ClusterState<'_>, listing: &ShardListing, shard: &Shard) -> Vec<(u64, String)> {
     let Some(leader) = leader_of(listing) else { return Vec::new() };
@@ -364,15 +371,15 @@ fn lags(cluster: &ClusterState<'_>, listing: &ShardListing, shard: &Shard) -> Ve
     lags
 }
 
-fn lag_finding(cluster: &ClusterState<'_>, node: u64, replicas: &[String]) -> Finding {
-    let noun = if replicas.len() == 1 { "a replica" } else { "replicas" };
+fn lag_finding(cluster: &ClusterState<'_>, node: u64, replicas: &[Lag]) -> Finding {
+    let (noun, verb) = if replicas.len() == 1 { ("a replica", "lags") } else { ("replicas", "lag") };
     let cause = match cluster.status(node) {
         Some(status) if status.read_only => "; its disk is full",
         Some(_) | None => "",
     };
-    let what = format!("{noun} on {} lag behind the leader{cause}: {}", cluster.name(node), human::list(replicas));
-    let what = if replicas.len() == 1 { what.replacen(" lag ", " lags ", 1) } else { what };
-    let first = replicas.first().and_then(|text| text.split(' ').nth(1)).unwrap_or_default();
+    let lags: Vec<&str> = replicas.iter().map(|lag| lag.description.as_str()).collect();
+    let what = format!("{noun} on {} {verb} behind the leader{cause}: {}", cluster.name(node), human::list(&lags));
+    let first = replicas.first().map_or(0, |lag| lag.shard_id);
     finding(Severity::Warning, "replica-lagging", format!("node {node}"), what)
         .help("watch it catch up", format!("kvctl shard describe {first}"))
         .help(

@@ -22,7 +22,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use self::collections::Collections;
 use self::load::Loader;
-use self::record::{Chunk, Locator, Record, RecordError, Sink};
+use self::record::{Chunk, LeftOut, Locator, Record, RecordError, Sink};
 use self::report::{ERRORS_SHOWN_MAX, InputStats};
 use self::selection::ColumnArgs;
 use self::sorting::SortArgs;
@@ -62,8 +62,8 @@ mod record;
 #[cfg(test)]
 mod tests;
 
-/// The result of a reader: descriptions of the source's data that kv cannot represent.
-type ReadResult = Result<Vec<String>, Failure>;
+/// The result of a reader.
+type ReadResult = Result<LeftOut, Failure>;
 
 /// Arguments of `import`.
 #[derive(Clone, Debug, clap::Args)]
@@ -218,7 +218,7 @@ impl Context {
             let origin =
                 SourceInfo { locator, text_bytes: None, file_bytes: None, skips_invalid: true, can_resume: false };
             let chosen = args.chosen.clone();
-            return self.load(args, origin, move |sink| table.read(&chosen, encodings, sink)).await;
+            return self.load(args, origin, move |sink| table.read(&chosen, encodings, sink).map(LeftOut::from)).await;
         }
         source::refuse_unknown_url(&args.file)?;
         if args.databases.is_for_file()? {
@@ -381,9 +381,8 @@ impl Context {
             }
         }
         drop(progress);
-        stats.left_out.iter().for_each(|what| self.output.note(&format!("not imported: {what}")));
-        // These prefixes come from the summary of a Redis dump in kv-dumps.
-        if stats.left_out.iter().any(|what| what.starts_with("streams") || what.starts_with("keys of database")) {
+        stats.left_out.descriptions.iter().for_each(|what| self.output.note(&format!("not imported: {what}")));
+        if stats.left_out.needs_typed_import {
             self.output.note("--typed imports a whole Redis dump with its types, for Redis clients");
         }
         if stats.expiring > 0 {
@@ -434,7 +433,7 @@ fn read_file(args: ImportArgs, source: SourceFormat, encodings: Encodings, sink:
         SourceFormat::Csv | SourceFormat::Tsv => table::read(&file, &CsvOptions { chosen, layout, encodings }, sink)?,
         SourceFormat::Sqlite => sqlite::read(&file, table.as_deref(), &chosen, encodings, sink)?,
         SourceFormat::Rdb => return dump::read_redis(&file, database.unwrap_or(0), sink),
-        SourceFormat::Etcd => return dump::read_etcd(&file, sink),
+        SourceFormat::Etcd => return dump::read_etcd(&file, sink).map(LeftOut::from),
     }
-    Ok(Vec::new())
+    Ok(LeftOut::default())
 }

@@ -10,19 +10,20 @@ use std::time::UNIX_EPOCH;
 use kv_dumps::{DumpError, Entry, etcd, redis};
 use kv_proto::limits::EXPIRES_MS_MAX;
 
-use super::record::{Record, Sink};
+use super::record::{LeftOut, Record, Sink};
 use crate::io::exit::Failure;
 use crate::io::lifetime;
 
-/// Reads one database of a dump. Returns descriptions of the data that was not imported.
-pub(super) fn read_redis(file: &Path, database: u64, sink: &mut Sink) -> Result<Vec<String>, Failure> {
+/// Reads one database of a dump. Returns the data that was not imported.
+pub(super) fn read_redis(file: &Path, database: u64, sink: &mut Sink) -> Result<LeftOut, Failure> {
     let dump = redis::open(file).map_err(|error| unreadable(file, error))?;
     // Keys that had expired when the dump was written are skipped and get no number.
     let saved = file.metadata().and_then(|metadata| metadata.modified()).ok();
     let saved = saved.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).map_or(0, lifetime::millis);
     let mut dump = dump.database(database).at(saved);
     read(file, &mut dump, sink)?;
-    Ok(dump.summary().left_out())
+    let summary = dump.summary();
+    Ok(LeftOut { descriptions: summary.left_out(), needs_typed_import: summary.has_skipped_streams_or_databases() })
 }
 
 /// Reads the latest revision of a snapshot. Returns descriptions of the data that was not imported.

@@ -84,6 +84,21 @@ pub(super) struct Chunk {
     pub(super) shares_lines: bool,
 }
 
+/// The data of a source that a reader did not import.
+#[derive(Debug, Default)]
+pub(super) struct LeftOut {
+    /// One description for each kind of data.
+    pub(super) descriptions: Vec<String>,
+    /// Whether `--typed` would import some of it.
+    pub(super) needs_typed_import: bool,
+}
+
+impl From<Vec<String>> for LeftOut {
+    fn from(descriptions: Vec<String>) -> Self {
+        Self { descriptions, needs_typed_import: false }
+    }
+}
+
 /// Collects a reader's records into chunks.
 pub(super) struct Sink {
     chunk: Chunk,

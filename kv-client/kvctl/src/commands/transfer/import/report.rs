@@ -6,6 +6,7 @@ use kv_view::human;
 use serde_json::json;
 
 use super::load::WriteCounts;
+use super::record::LeftOut;
 use super::skipped::SkippedEntries;
 use crate::context::Context;
 use crate::io::exit::{Exit, Failure};
@@ -28,8 +29,7 @@ pub(super) struct InputStats {
     pub(super) first_faults: Vec<String>,
     pub(super) skipped: SkippedEntries,
     pub(super) warnings: Vec<String>,
-    /// Descriptions of the source's data that kv cannot represent.
-    pub(super) left_out: Vec<String>,
+    pub(super) left_out: LeftOut,
 }
 
 impl Context {
@@ -43,7 +43,7 @@ impl Context {
             "expiring": stats.expiring,
             "faults": stats.faults,
             "first_faults": stats.first_faults,
-            "left_out": stats.left_out,
+            "left_out": stats.left_out.descriptions,
             "warnings": stats.warnings,
         });
         self.output.show(json, |_| {
@@ -74,7 +74,7 @@ impl Context {
             "existed": existed,
             "skipped": stats.skipped.count,
             "first_skipped": stats.skipped.first,
-            "left_out": stats.left_out,
+            "left_out": stats.left_out.descriptions,
             "warnings": stats.warnings,
         });
         self.output.show(json, |_| {
