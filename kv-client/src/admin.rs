@@ -467,9 +467,10 @@ impl<M> Admin<M> {
             // Fail early once every endpoint has refused, a single one twice. A slow node is waited for unless it was
             // singled out.
             rotation.reached |= !matches!(&error, CallFailure::Connection(error) if !error.sent());
-            let all_refuse = || self.addresses().iter().all(|address| self.core.pool.get(address).refuses());
-            let all_silent =
-                !rotation.reached && number > 1 && rotation.all_asked && (self.only.is_some() || all_refuse());
+            let all_silent = !rotation.reached
+                && number > 1
+                && rotation.all_asked
+                && (self.only.is_some() || self.core.pool.all_refuse(&self.addresses()));
             // One node's catalog may lag, so the shard counts as missing only after all endpoints were tried.
             let unknown_to_all =
                 matches!(error.service(), Some(ServiceError::ShardNotFound { .. })) && rotation.all_asked;

@@ -104,7 +104,7 @@ impl CacheRequest {
                         news.send_modify(|news| *news += 1);
                         break changes;
                     }
-                    Err(error) if error.passes() => {}
+                    Err(error) if error.is_transient() => {}
                     Err(error) => {
                         if state.write().error.replace(error).is_none() {
                             news.send_modify(|news| *news += 1);

@@ -379,12 +379,11 @@ impl Client {
         let deadline = Deadline::after(self.core.timeouts.request);
         let loaded = self.core.pool.load_first_token(deadline.at).await;
         loaded.map_err(|error| Error::from_call(error, Outcome::NotApplied, 0))?;
-        // This process may be the slow one, so fail before the deadline only if every endpoint refuses.
-        let all_refuse = || self.core.endpoints().iter().all(|address| self.core.pool.get(address).refuses());
         loop {
             let Err(error) = self.default.0.routes.refresh(deadline.at).await else { return Ok(()) };
             match error.service() {
-                None if !all_refuse() && deadline.remaining() > CONNECT_BACKOFF => {
+                // This process may be the slow one, so fail before the deadline only if every endpoint refuses.
+                None if !self.core.pool.all_refuse(self.core.endpoints()) && deadline.remaining() > CONNECT_BACKOFF => {
                     tokio::time::sleep(CONNECT_BACKOFF).await
                 }
                 Some(ServiceError::ClusterMismatch { .. } | ServiceError::Invalid { .. }) | None => {

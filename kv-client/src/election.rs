@@ -94,7 +94,7 @@ impl Observer {
             match self.read_after_change().await {
                 Ok(leader) if self.reported.as_ref() == Some(&leader) => {}
                 Ok(leader) => return Ok(self.reported.insert(leader).clone()),
-                Err(error) if error.passes() || error.is_position_collected() => {
+                Err(error) if error.is_transient() || error.is_position_collected() => {
                     self.changes = None;
                     sleep(RETRY_BACKOFF).await;
                 }

@@ -108,7 +108,7 @@ impl Error {
     }
 
     /// Returns whether the error is transient, so that a background task retries without reporting it.
-    pub(crate) fn passes(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         match self {
             Self::Connection { error, .. } => !error.is_untrusted(),
             Self::DeadlineExceeded { .. } => true,

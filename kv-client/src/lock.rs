@@ -242,7 +242,7 @@ impl Claim {
     async fn follow(&self) -> Result<()> {
         loop {
             match self.turn().await {
-                Err(error) if error.passes() => sleep(RETRY_BACKOFF).await,
+                Err(error) if error.is_transient() => sleep(RETRY_BACKOFF).await,
                 ended => return ended,
             }
         }

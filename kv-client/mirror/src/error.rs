@@ -48,12 +48,19 @@ fn is_permanent(error: &ServiceError) -> bool {
 impl MirrorError {
     /// Returns whether the error is transient, as when a cluster is unreachable or a node restarts.
     #[must_use]
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self {
             Self::Cluster { error, .. } => error.service().is_none_or(|error| !is_permanent(&error.latest().error)),
             Self::Overtaken(_) | Self::NotYet(_) => true,
             Self::Refused { .. } => false,
         }
+    }
+
+    /// The released name of [`Self::is_transient`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_passing(&self) -> bool {
+        self.is_transient()
     }
 
     /// Whether the client of one of the clusters has no valid credentials.

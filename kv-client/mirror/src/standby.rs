@@ -217,7 +217,7 @@ pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(doing: impl F
     let until = Instant::now() + RETRY_TIMEOUT;
     loop {
         match doing().await {
-            Err(error) if error.is_passing() && Instant::now() < until => sleep(RETRY_BACKOFF).await,
+            Err(error) if error.is_transient() && Instant::now() < until => sleep(RETRY_BACKOFF).await,
             ended => return ended,
         }
     }

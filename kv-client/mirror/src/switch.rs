@@ -210,7 +210,7 @@ async fn freeze(pair: &Pair, copies: &[Replication<'_>], frozen: &mut Vec<Frozen
                 let number = linked.link.unwrap_or_default().number;
                 frozen.push(FrozenKeyspace { name, number, before: rollback_link(before) });
             }
-            Err(error) if error.is_passing() => {
+            Err(error) if error.is_transient() => {
                 let why = format!("{error}; keyspace {name} of the primary may now refuse writes");
                 ended = Err(MirrorError::refused(why, FROZEN_ADVICE));
             }

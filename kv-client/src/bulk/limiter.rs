@@ -292,7 +292,7 @@ impl Permit<'_> {
     }
 
     fn backoff(&self, error: &Error) -> Option<Duration> {
-        if !error.passes() {
+        if !error.is_transient() {
             return None;
         }
         let Sender { shared, began, .. } = *self.sender;

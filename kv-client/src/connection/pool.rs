@@ -124,6 +124,11 @@ impl NodePool {
         node
     }
 
+    /// Returns whether each of these nodes refused the last attempt to connect.
+    pub(crate) fn all_refuse(&self, addresses: &[Arc<str>]) -> bool {
+        addresses.iter().all(|address| self.get(address).refuses())
+    }
+
     /// Returns whether streams offer compression.
     pub(crate) fn compression(&self) -> bool {
         self.0.options.compression

@@ -72,7 +72,7 @@ impl Member {
 
     /// Reports an error to the application, unless the error is transient.
     pub(super) fn report(&self, source: Option<u16>, error: Error) {
-        if !passes(&error) {
+        if !is_retried_silently(&error) {
             self.ready.put(source, Err(error));
         }
     }
@@ -127,9 +127,9 @@ pub(super) fn watch_part(scope: &Arc<Scope>, definition: &Definition, part: u16)
 }
 
 /// Returns whether an error is retried without reporting it to the application.
-fn passes(error: &Error) -> bool {
+fn is_retried_silently(error: &Error) -> bool {
     let was_missed = |error: &ServiceError| matches!(error, ServiceError::NotFound { what, .. } if what == CLAIM);
-    error.passes() || error.service().is_some_and(was_missed)
+    error.is_transient() || error.service().is_some_and(was_missed)
 }
 
 #[cfg(test)]

@@ -97,7 +97,8 @@ impl TableError {
 
     /// Whether the server or the TLS handshake rejected a login for good.
     pub(super) fn is_login_rejected(&self) -> bool {
-        !self.passes() && self.database().is_some_and(|error| error.code().is_some() || tls_error(error).is_some())
+        !self.is_transient()
+            && self.database().is_some_and(|error| error.code().is_some() || tls_error(error).is_some())
     }
 
     /// Whether the other transport, TLS or plain text, may succeed. As in libpq, an error after the authentication,
@@ -122,27 +123,34 @@ impl TableError {
 
     /// Returns whether the error is transient, so that a retry may succeed without intervention.
     #[must_use]
-    pub fn passes(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self {
             Self::Cluster(error) => {
                 error.service().map_or(!matches!(**error, kv_client::Error::Usage { .. }), |error| {
-                    let passing = [Code::Unavailable, Code::DeadlineExceeded, Code::ResourceExhausted, Code::Aborted];
-                    passing.contains(&error.code())
+                    let transient = [Code::Unavailable, Code::DeadlineExceeded, Code::ResourceExhausted, Code::Aborted];
+                    transient.contains(&error.code())
                 })
             }
             Self::Database(error) => match error.as_db_error() {
-                Some(error) => passes(error.code()) && !is_pooler_refusal(error.code(), error.message()),
+                Some(error) => is_transient(error.code()) && !is_pooler_refusal(error.code(), error.message()),
                 None => error.is_closed() || is_of_the_network(error),
             },
             Self::Overtaken => true,
             Self::Refused { advice, .. } => advice == TRY_LATER,
         }
     }
+
+    /// The released name of [`Self::is_transient`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn passes(&self) -> bool {
+        self.is_transient()
+    }
 }
 
 /// Returns whether a code is transient: the server is starting, stopping, out of resources or a standby, or
 /// transactions conflicted.
-fn passes(code: &SqlState) -> bool {
+fn is_transient(code: &SqlState) -> bool {
     const CLASSES: [&str; 4] = ["08", "40", "53", "57"];
     let class = code.code().get(..2).unwrap_or_default();
     CLASSES.contains(&class) || [SqlState::READ_ONLY_SQL_TRANSACTION, SqlState::LOCK_NOT_AVAILABLE].contains(code)
@@ -182,10 +190,10 @@ mod tests {
     #[test]
     fn a_server_that_restarts_is_waited_for_and_a_wrong_password_is_not() {
         for code in ["57P01", "57P03", "08006", "53300", "53100", "40P01", "25006"] {
-            assert!(passes(&SqlState::from_code(code)), "{code}");
+            assert!(is_transient(&SqlState::from_code(code)), "{code}");
         }
         for code in ["28P01", "28000", "3D000", "42501", "42P01", "23505", "22P05"] {
-            assert!(!passes(&SqlState::from_code(code)), "{code}");
+            assert!(!is_transient(&SqlState::from_code(code)), "{code}");
         }
     }
 

@@ -154,7 +154,7 @@ impl Server {
                         }
                         Some(mismatch) => format!("{mismatch} (target_session_attrs)"),
                     },
-                    Ok(Err(error)) if error.passes() => error.cause(),
+                    Ok(Err(error)) if error.is_transient() => error.cause(),
                     Ok(Err(error)) => {
                         refusal.get_or_insert(error);
                         continue;
@@ -230,8 +230,8 @@ impl Server {
 /// Chooses between the errors of a login with TLS and of one without. A server that forbids one transport says only
 /// that, so the cause is in the other error.
 fn more_specific(with_tls: TableError, plain: TableError) -> TableError {
-    let is_plain_specific = plain.passes() || (plain.is_login_rejected() && !plain.is_transport_forbidden());
-    if with_tls.passes() || !is_plain_specific { with_tls } else { plain }
+    let is_plain_specific = plain.is_transient() || (plain.is_login_rejected() && !plain.is_transport_forbidden());
+    if with_tls.is_transient() || !is_plain_specific { with_tls } else { plain }
 }
 
 /// The settings that depend neither on the host nor on TLS.
@@ -326,7 +326,7 @@ mod tests {
         let gone = Server::read("postgres://db?sslmode=verify-ca&sslrootcert=%2Fnowhere", none).unwrap_err();
         assert!(gone.to_string().contains("sslrootcert /nowhere"), "{gone}");
         for wrong in ["mysql://db", "db", "postgres://db?sslmode=maybe", "postgres://db?port=x"] {
-            assert!(!Server::read(wrong, none).unwrap_err().passes(), "{wrong}");
+            assert!(!Server::read(wrong, none).unwrap_err().is_transient(), "{wrong}");
         }
     }
 
@@ -354,6 +354,6 @@ mod tests {
         let url = format!("postgres://ann@{}?sslmode=disable", listener.local_addr().unwrap());
         let server = Server { timeout: Duration::from_millis(50), ..Server::read(&url, |_| None).unwrap() };
         let error = server.connect().await.err().unwrap();
-        assert!(error.passes() && error.to_string().contains("connect_timeout"), "{error}");
+        assert!(error.is_transient() && error.to_string().contains("connect_timeout"), "{error}");
     }
 }

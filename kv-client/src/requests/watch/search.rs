@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn locks_consumers_and_caches_report_an_unknown_ca_but_not_an_outage() {
-        let is_retried = |error: ConnectionError| Error::from_call(error.into(), Outcome::NotApplied, 1).passes();
+        let is_retried = |error: ConnectionError| Error::from_call(error.into(), Outcome::NotApplied, 1).is_transient();
         assert!(!is_retried(ConnectionError::untrusted("a:1".into(), UNKNOWN_CA).unwrap()));
         assert!(is_retried(ConnectionError::Unreachable { address: "a:1".into(), why: "connection refused".into() }));
     }

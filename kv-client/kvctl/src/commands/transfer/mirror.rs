@@ -115,7 +115,7 @@ impl Context {
                 let Err(error) = mirror
                     .follow_reporting(|event| reporter.report(event), |warning| reporter.note_warning(warning))
                     .await;
-                if !error.passes() {
+                if !error.is_transient() {
                     return Err(failed(&error));
                 }
                 reporter.note_error(&error);

@@ -239,7 +239,7 @@ impl Context {
         let is_first = known.is_empty();
         let found = match pair.followed(only).await {
             Ok(found) => found,
-            Err(error) if (is_idle && error.is_unauthenticated()) || (is_first && !error.is_passing()) => {
+            Err(error) if (is_idle && error.is_unauthenticated()) || (is_first && !error.is_transient()) => {
                 return Err(failed(error));
             }
             Err(error) => {
@@ -270,7 +270,7 @@ impl Context {
                     followers.push(follower);
                 }
                 Err(error) if is_idle && error.is_unauthenticated() => return Err(failed(error)),
-                Err(error) if error.is_passing() || error.is_unauthenticated() => {
+                Err(error) if error.is_transient() || error.is_unauthenticated() => {
                     // Keep the first error, so that every retry reports the same one.
                     waiting.get_or_insert(error);
                     continue;
@@ -343,7 +343,7 @@ impl Context {
                 // Either cluster may be unavailable; the retry below waits for it.
                 Err(_) => {}
             }
-            if !error.is_passing() {
+            if !error.is_transient() {
                 self.output.note(&format!("{error}: replication of keyspace {name} has stopped"));
                 return Err(failed(error));
             }

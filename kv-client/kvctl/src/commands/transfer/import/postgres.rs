@@ -213,7 +213,7 @@ fn wait<T>(bridge: &RuntimeBridge, response: impl Future<Output = Result<T, Tabl
 }
 
 fn failure(error: &TableError) -> Failure {
-    if error.passes() {
+    if error.is_transient() {
         Failure::unavailable(error.to_string())
     } else if let TableError::Refused { why, advice } = error {
         Failure::no("REFUSED", why).advise(advice)
