@@ -28,7 +28,7 @@ use crate::error::{BackupError, ErrorContext as _, Result, keyspace_not_found};
 use crate::newest::NewestBackups;
 use crate::part::{Entry, PartWriter};
 use crate::plan::position;
-use crate::record::{ARCHIVE, Record};
+use crate::record::{ARCHIVE, ArchiveId, Record};
 use crate::rounds::Rounds;
 use crate::target::Target;
 
@@ -40,7 +40,7 @@ const FEED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LOOKBACK_SEGMENTS: usize = 4;
 
 /// Returns the directory of a keyspace's archive.
-pub(crate) fn directory((cluster_id, keyspace_id): (&str, u32)) -> String {
+pub(crate) fn directory(ArchiveId { cluster_id, keyspace_id }: ArchiveId<'_>) -> String {
     format!("{ARCHIVE}/{cluster_id}/{keyspace_id}")
 }
 
@@ -72,8 +72,8 @@ pub(crate) fn needed_from<'f>(names: impl DoubleEndedIterator<Item = &'f str>, s
 pub(crate) struct Archive {
     target: Target,
     keyspace: Keyspace,
-    /// The cluster ID and the keyspace ID.
-    ids: (String, u32),
+    cluster_id: String,
+    keyspace_id: u32,
     /// The record to write if the archive has none for the keyspace yet.
     record: Record,
     directory: String,
@@ -96,18 +96,32 @@ struct ResumePoint {
     position: WatchPosition,
 }
 
+/// A file of this archiver.
+#[derive(Clone, Copy, Debug)]
+struct FileId {
+    /// The timestamp after which the file's segment begins.
+    after: Timestamp,
+    /// The file's number in its segment, from 1. The only file of a segment without changes has the number 0.
+    number: usize,
+}
+
 impl Archive {
     /// Creates the archive of a keyspace, which must have a retention period.
     #[must_use]
-    pub(crate) fn new(
-        target: &Target,
-        keyspace: Keyspace,
-        (cluster_id, keyspace_id): (&str, u32),
-        record: Record,
-    ) -> Self {
-        let directory = directory((cluster_id, keyspace_id));
-        let ids = (cluster_id.to_owned(), keyspace_id);
-        Self { target: target.clone(), keyspace, ids, record, directory, writer: rand::random() }
+    pub(crate) fn new(target: &Target, keyspace: Keyspace, id: ArchiveId<'_>, record: Record) -> Self {
+        Self {
+            target: target.clone(),
+            keyspace,
+            cluster_id: id.cluster_id.to_owned(),
+            keyspace_id: id.keyspace_id,
+            record,
+            directory: directory(id),
+            writer: rand::random(),
+        }
+    }
+
+    fn id(&self) -> ArchiveId<'_> {
+        ArchiveId { cluster_id: &self.cluster_id, keyspace_id: self.keyspace_id }
     }
 
     /// Writes segments and reports its progress. Returns `Ok` if it must be called again with new keys: the segment
@@ -123,9 +137,9 @@ impl Archive {
         report: impl Fn(SegmentEvent),
     ) -> Result<()> {
         let admin = Admin::of(&self.keyspace).latest();
-        let tenant = find_encrypting_tenant(&admin, self.keyspace.name(), self.ids.1).await?;
+        let tenant = find_encrypting_tenant(&admin, self.keyspace.name(), self.keyspace_id).await?;
         let keys = WriteKeys::create(&admin, tenant.as_deref()).await?;
-        let newest = backups.read(&self.target, (&self.ids.0, self.ids.1)).await?;
+        let newest = backups.read(&self.target, self.id()).await?;
         let continuous_since = self.continuous_since().await?;
         let last = self.last(&keys).await?;
         // The previous archiver may have stopped before the backup that it asked for was made.
@@ -146,7 +160,7 @@ impl Archive {
                 Some(last) => last,
                 None => self.begin(&keys, &report).await?,
             };
-            match self.copy((from, &keys), rounds, &report).await {
+            match self.copy(from, &keys, rounds, &report).await {
                 // The position is compacted, so the next segment will not connect to the previous one.
                 Err(BackupError::Cluster { error, .. }) if error.is_position_collected() => {}
                 ended => return ended,
@@ -156,7 +170,8 @@ impl Archive {
 
     async fn copy(
         &self,
-        (from, keys): (ResumePoint, &WriteKeys),
+        from: ResumePoint,
+        keys: &WriteKeys,
         rounds: &RefCell<Rounds>,
         report: &impl Fn(SegmentEvent),
     ) -> Result<()> {
@@ -171,7 +186,7 @@ impl Archive {
         let mut newest = Timestamp(0);
         let mut reached = after;
         loop {
-            let mut writer = PartWriter::named(&self.name((after, 1)), key);
+            let mut writer = PartWriter::named(&self.name(FileId { after, number: 1 }), key);
             let mut number = 1;
             let mut open_round = None;
             loop {
@@ -188,15 +203,15 @@ impl Archive {
                     if !keys.are_current(&admin).await? {
                         return Ok(());
                     }
-                    let next = PartWriter::named(&self.name((after, number + 1)), key);
+                    let next = PartWriter::named(&self.name(FileId { after, number: number + 1 }), key);
                     let full = std::mem::replace(&mut writer, next);
-                    self.close(keys, full, (after, number), Timestamp(0), &WatchPosition::default()).await?;
+                    self.close(keys, full, FileId { after, number }, Timestamp(0), &WatchPosition::default()).await?;
                     number += 1;
                 }
                 let is_idle = writer.is_empty() && number == 1;
                 if open_round.is_none() {
                     open_round =
-                        rounds.borrow_mut().poll_open(self.ids.1, !is_idle || newest > reached, Instant::now());
+                        rounds.borrow_mut().poll_open(self.keyspace_id, !is_idle || newest > reached, Instant::now());
                 }
                 let Some(round) = open_round else { continue };
                 if !feed.has_barrier() {
@@ -204,7 +219,7 @@ impl Archive {
                 }
                 // The segment stores every delivered change, so the next one resumes at the feed's current position.
                 let Some(Resolved { timestamp: own, .. }) = feed.resolved() else { continue };
-                let Some(common) = rounds.borrow_mut().poll_end(self.ids.1, round, own, Instant::now()) else {
+                let Some(common) = rounds.borrow_mut().poll_end(self.keyspace_id, round, own, Instant::now()) else {
                     continue;
                 };
                 let at = if common > floor { common } else { own };
@@ -213,10 +228,11 @@ impl Archive {
                 }
                 if is_idle {
                     // An idle keyspace overwrites one empty file with a later timestamp each time.
-                    let writer = PartWriter::named(&self.name((after, 0)), key);
-                    self.close(keys, writer, (after, 0), at, &feed.position()).await?;
+                    let file = FileId { after, number: 0 };
+                    let writer = PartWriter::named(&self.name(file), key);
+                    self.close(keys, writer, file, at, &feed.position()).await?;
                 } else {
-                    self.close(keys, writer, (after, number), at, &feed.position()).await?;
+                    self.close(keys, writer, FileId { after, number }, at, &feed.position()).await?;
                     after = at;
                 }
                 feed.clear_barrier();
@@ -230,10 +246,9 @@ impl Archive {
 
     /// Returns where the last gap ends, and records the keyspace if the archive does not know it yet.
     async fn continuous_since(&self) -> Result<u64> {
-        let ids = (self.ids.0.as_str(), self.ids.1);
-        match Record::read(&self.target, ids).await? {
+        match Record::read(&self.target, self.id()).await? {
             Some(record) => Ok(record.continuous_since),
-            None => self.record.write(&self.target, ids).await.map(|()| 0),
+            None => self.record.write(&self.target, self.id()).await.map(|()| 0),
         }
     }
 
@@ -251,9 +266,10 @@ impl Archive {
         self.check_not_recreated().await.doing(|| self.doing())?;
         let reached = self.now().await?;
         let record = Record { continuous_since: reached.0, ..self.record.clone() };
-        record.write(&self.target, (&self.ids.0, self.ids.1)).await?;
-        let writer = PartWriter::named(&self.name((reached, 0)), keys.data_key.as_ref());
-        self.close(keys, writer, (reached, 0), reached, &position).await?;
+        record.write(&self.target, self.id()).await?;
+        let file = FileId { after: reached, number: 0 };
+        let writer = PartWriter::named(&self.name(file), keys.data_key.as_ref());
+        self.close(keys, writer, file, reached, &position).await?;
         report(SegmentEvent::Gap(reached));
         Ok(ResumePoint { reached, position })
     }
@@ -261,7 +277,7 @@ impl Archive {
     /// A new keyspace of the same name also refuses the archive's position, but its changes belong in another
     /// directory.
     async fn check_not_recreated(&self) -> kv_client::Result<()> {
-        if self.keyspace.routes().await?.keyspace().0 == self.ids.1 {
+        if self.keyspace.routes().await?.keyspace().0 == self.keyspace_id {
             return Ok(());
         }
         Err(keyspace_not_found(self.keyspace.name()))
@@ -278,7 +294,7 @@ impl Archive {
         Ok(None)
     }
 
-    fn name(&self, (after, number): (Timestamp, usize)) -> String {
+    fn name(&self, FileId { after, number }: FileId) -> String {
         format!("{}/{:020}-{:08x}-{number:04}", self.directory, after.0, self.writer)
     }
 
@@ -287,12 +303,12 @@ impl Archive {
         &self,
         keys: &WriteKeys,
         writer: PartWriter,
-        at: (Timestamp, usize),
+        file: FileId,
         reached: Timestamp,
         position: &WatchPosition,
     ) -> Result<()> {
         let (bytes, _) = writer.finish_at(keys.key_names.encrypt(&position.to_bytes()), reached);
-        self.target.write(&self.name(at), bytes).await
+        self.target.write(&self.name(file), bytes).await
     }
 }
 

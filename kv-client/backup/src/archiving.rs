@@ -24,7 +24,7 @@ use crate::keyspaces::{self, serves};
 use crate::listing::of_cluster;
 use crate::newest::NewestBackups;
 use crate::plan::last_complete_millisecond;
-use crate::record::Record;
+use crate::record::{ArchiveId, Record};
 use crate::rounds::{IDLE_INTERVAL, Rounds};
 use crate::target::Target;
 
@@ -123,7 +123,8 @@ impl Archiver<'_> {
                     self.rounds.borrow_mut().leave(id);
                     (self.report)(ArchiveEvent::Gone(&followed.name));
                 }
-                Record { deleted_by: Some(catalog.version), ..record }.write(self.target, (&cluster_id, id)).await?;
+                let archive = ArchiveId { cluster_id: &cluster_id, keyspace_id: id };
+                Record { deleted_by: Some(catalog.version), ..record }.write(self.target, archive).await?;
             }
             for Keyspace { name, keyspace_id: id, .. } in archivable(&catalog, self.only) {
                 if self.followed.borrow().contains_key(&id) {
@@ -131,7 +132,8 @@ impl Archiver<'_> {
                 }
                 let record = Record::new(&name, catalog.version);
                 existing.insert(id, record.clone());
-                let archive = Archive::new(self.target, self.client.keyspace(&name), (&cluster_id, id), record);
+                let archive_id = ArchiveId { cluster_id: &cluster_id, keyspace_id: id };
+                let archive = Archive::new(self.target, self.client.keyspace(&name), archive_id, record);
                 let (following, task) = abortable(self.follow(archive, name.clone(), id));
                 tasks.push(following);
                 let followed = ArchivedKeyspace {

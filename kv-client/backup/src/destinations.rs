@@ -131,7 +131,7 @@ impl Destinations {
     }
 
     /// Decides what to do with the keyspace `to`, which is to receive `wanted`, the state of the keyspace `from`.
-    pub(crate) fn work(&self, (from, to): (&str, &str), wanted: &SourceState, overwrite: bool) -> Result<Work> {
+    pub(crate) fn work(&self, from: &str, to: &str, wanted: &SourceState, overwrite: bool) -> Result<Work> {
         if self.existing.get(to).is_none_or(|existing| existing.is_empty) {
             return Ok(Work::Fill);
         }
@@ -241,7 +241,7 @@ mod tests {
         use Work::{Fill, Overwrite, Resume, Skip};
         let works = |at, overwrite| {
             ["done", "half", "later", "live", "absent"]
-                .map(|name| destinations().work((name, name), &state(at), overwrite).ok())
+                .map(|name| destinations().work(name, name, &state(at), overwrite).ok())
         };
         assert_eq!(works(7, false), [Some(Skip), Some(Resume), Some(Fill), None, Some(Fill)]);
         assert_eq!(works(7, true), [Overwrite, Fill, Fill, Overwrite, Fill].map(Some));

@@ -14,6 +14,7 @@ use crate::archive::{begins_after, directory, needed_from, number, segment_prefi
 use crate::encryption::KeyspaceFiles;
 use crate::error::Result;
 use crate::part::Entry;
+use crate::record::ArchiveId;
 use crate::target::Target;
 use crate::write::{Writer, Written};
 
@@ -50,8 +51,8 @@ pub(crate) struct ArchiveCoverage {
 
 impl SegmentIndex {
     /// Reads the ends of the files that may hold changes after `since`.
-    pub(crate) async fn read(target: &Target, keyspace: (&str, u32), since: Timestamp) -> Result<Self> {
-        let names: Vec<String> = target.files(&directory(keyspace)).await?.into_iter().map(|file| file.name).collect();
+    pub(crate) async fn read(target: &Target, archive: ArchiveId<'_>, since: Timestamp) -> Result<Self> {
+        let names: Vec<String> = target.files(&directory(archive)).await?.into_iter().map(|file| file.name).collect();
         let from = needed_from(names.iter().map(String::as_str), since);
         let mut segments = Vec::new();
         let mut damages = Vec::new();
@@ -144,7 +145,8 @@ impl ArchivedChanges {
     pub(crate) async fn check(
         files: KeyspaceFiles<'_>,
         segments: Vec<Vec<String>>,
-        (since, until): (Timestamp, Timestamp),
+        since: Timestamp,
+        until: Timestamp,
     ) -> Result<Self> {
         let mut versions = HashMap::<Bytes, u64>::new();
         for name in segments.iter().flatten() {
@@ -196,7 +198,7 @@ mod tests {
     use super::*;
     use crate::part::PartWriter;
 
-    const KEYSPACE: (&str, u32) = ("c", 2);
+    const KEYSPACE: ArchiveId<'static> = ArchiveId { cluster_id: "c", keyspace_id: 2 };
 
     /// A file with the versions of a key, under a name that says after which moment it begins.
     async fn archived(target: &Target, name: &str, versions: &[u64], reached: u64) {
@@ -217,7 +219,7 @@ mod tests {
             return Err(reach);
         }
         let plain = KeyspaceFiles { target, decryptor: None };
-        let archived = ArchivedChanges::check(plain, reach.segments, (since, until)).await.unwrap();
+        let archived = ArchivedChanges::check(plain, reach.segments, since, until).await.unwrap();
         for files in archived.segments.iter().rev() {
             if let Some(entry) = archived.last(plain, files).await.unwrap().into_values().next() {
                 return Ok(Some(entry.version));

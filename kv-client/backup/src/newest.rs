@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::error::Result;
 use crate::listing::{Backup, of_cluster};
+use crate::record::ArchiveId;
 use crate::target::Target;
 
 /// A summary of the backups and baselines that contain one keyspace.
@@ -31,7 +32,11 @@ pub(crate) struct NewestBackups {
 
 impl NewestBackups {
     /// Returns the summary of a keyspace, from a read that began after this call did.
-    pub(crate) async fn read(&self, target: &Target, (cluster_id, keyspace_id): (&str, u32)) -> Result<NewestBackup> {
+    pub(crate) async fn read(
+        &self,
+        target: &Target,
+        ArchiveId { cluster_id, keyspace_id }: ArchiveId<'_>,
+    ) -> Result<NewestBackup> {
         let called = Instant::now();
         let mut last_read = self.last_read.lock().await;
         if last_read.as_ref().is_none_or(|(begun, _)| *begun <= called) {
@@ -69,11 +74,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let target = Target::open(dir.path().to_str().unwrap(), true).unwrap();
         let backups = NewestBackups::default();
+        let archive = |keyspace_id| ArchiveId { cluster_id: "c", keyspace_id };
         for (at_ms, position) in [(10, Some("first".to_owned())), (20, None)] {
             let mut manifest = Backup::full(at_ms, &[("a", 2)]).manifest;
             manifest.keyspaces.get_mut("a").unwrap().position = position;
             target.write(&file(&id(at_ms), MANIFEST), to_file(&manifest)).await.unwrap();
-            let (own, other) = futures::join!(backups.read(&target, ("c", 2)), backups.read(&target, ("c", 3)));
+            let (own, other) = futures::join!(backups.read(&target, archive(2)), backups.read(&target, archive(3)));
             let position = Some((Timestamp::from_millis(10), "first".to_owned()));
             assert_eq!(own.unwrap(), NewestBackup { at: Some(Timestamp::from_millis(at_ms)), position });
             assert_eq!(other.unwrap(), NewestBackup::default());

@@ -16,6 +16,13 @@ use crate::target::Target;
 /// The directory of a target that holds the archive.
 pub(crate) const ARCHIVE: &str = "archive";
 
+/// Identifies the archive of one keyspace in a target.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ArchiveId<'a> {
+    pub(crate) cluster_id: &'a str,
+    pub(crate) keyspace_id: u32,
+}
+
 /// The record of one keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
@@ -34,7 +41,7 @@ fn directory(cluster_id: &str) -> String {
     format!("{ARCHIVE}/{cluster_id}/keyspaces")
 }
 
-fn file((cluster_id, keyspace_id): (&str, u32)) -> String {
+fn file(ArchiveId { cluster_id, keyspace_id }: ArchiveId<'_>) -> String {
     format!("{}/{keyspace_id}.json", directory(cluster_id))
 }
 
@@ -48,8 +55,8 @@ impl Record {
         self.deleted_by.is_some_and(|deleted| deleted <= limit.0)
     }
 
-    pub(crate) async fn read(target: &Target, keyspace: (&str, u32)) -> Result<Option<Self>> {
-        let name = file(keyspace);
+    pub(crate) async fn read(target: &Target, archive: ArchiveId<'_>) -> Result<Option<Self>> {
+        let name = file(archive);
         Ok(target.read_if_there(&name).await?.and_then(|bytes| from_file(&name, &bytes).ok()))
     }
 
@@ -59,12 +66,14 @@ impl Record {
         for listed in target.files(&directory(cluster_id)).await? {
             let id = listed.name.rsplit('/').next().and_then(|name| name.strip_suffix(".json")?.parse::<u32>().ok());
             let Some(id) = id else { continue };
-            records.extend(Self::read(target, (cluster_id, id)).await?.map(|record| (id, record)));
+            records.extend(
+                Self::read(target, ArchiveId { cluster_id, keyspace_id: id }).await?.map(|record| (id, record)),
+            );
         }
         Ok(records)
     }
 
-    pub(crate) async fn write(&self, target: &Target, keyspace: (&str, u32)) -> Result<()> {
-        target.write(&file(keyspace), to_file(self)).await
+    pub(crate) async fn write(&self, target: &Target, archive: ArchiveId<'_>) -> Result<()> {
+        target.write(&file(archive), to_file(self)).await
     }
 }

@@ -243,7 +243,7 @@ pub async fn restore_keyspaces<'c>(
     let keys = KeyCheck { client, target, selected: &selected };
     let tenants = keys.explain(existing.check(client, &manifest, &chosen)).await?;
     let work = |from: &str, one: &Selected<'_>| {
-        existing.work((from, options.destination(from)), &source_state(from, one), options.overwrite)
+        existing.work(from, options.destination(from), &source_state(from, one), options.overwrite)
     };
     // Refuse before the files are verified, which may take long.
     selected.iter().try_for_each(|(from, one)| work(from, one).map(drop))?;
@@ -271,8 +271,8 @@ pub async fn restore_keyspaces<'c>(
         let files = |target| KeyspaceFiles { target, decryptor: decryptors.get(from) };
         let chain = chains.get(&backup.key()).map(Vec::as_slice).unwrap_or_default();
         let to = options.destination(from);
-        let source = source(chain, (from, to), files(location(backup.is_baseline)), &spans)?;
-        let archived = keys.explain(ArchivedChanges::check(files(target), segments.clone(), (source.at, *at))).await?;
+        let source = source(chain, from, to, files(location(backup.is_baseline)), &spans)?;
+        let archived = keys.explain(ArchivedChanges::check(files(target), segments.clone(), source.at, *at)).await?;
         let source = Source { at: *at, archived: Some((archived, files(target))), ..source };
         let destination = existing.destination(to, &source.last.settings);
         jobs.push(Job { source, state: source_state(from, one), destination, work: work(from, one)? });
@@ -378,7 +378,8 @@ fn with_selected(start: &Manifest, selected: &BTreeMap<String, Selected<'_>>, op
 
 fn source<'a>(
     chain: &'a [Manifest],
-    (from, to): (&'a str, &'a str),
+    from: &'a str,
+    to: &'a str,
     files: KeyspaceFiles<'a>,
     spans: &'a KeySpans,
 ) -> Result<Source<'a>> {

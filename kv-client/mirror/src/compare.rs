@@ -129,7 +129,8 @@ pub(crate) struct Comparison<'a> {
 impl<'a> Comparison<'a> {
     /// Starts after the key `after`. With `keeps_others`, keys that only the standby has are not deleted.
     pub(crate) fn new(
-        (source, at): (&'a RoutedKeyspace, Timestamp),
+        source: &'a RoutedKeyspace,
+        at: Timestamp,
         target: &'a RoutedKeyspace,
         after: &Bytes,
         keeps_others: bool,

@@ -234,14 +234,14 @@ impl Replication<'_> {
         let source = &self.source;
         let target = &self.target;
         let writer = &mut self.writer;
-        let mut comparison = Comparison::new((source, at), target, &after, self.follower.merges);
+        let mut comparison = Comparison::new(source, at, target, &after, self.follower.merges);
         let mut compared = Some(comparison.next().await?);
         let until = Instant::now() + COMPARISON_ROUND;
-        while let Some(RangeDiff { writes, up_to }) = compared.take() {
+        while let Some(diff) = compared.take() {
             // The next range is read while this one is written.
-            let has_more = up_to.is_some() && Instant::now() < until;
+            let has_more = diff.up_to.is_some() && Instant::now() < until;
             let next = async { if has_more { comparison.next().await.map(Some) } else { Ok(None) } };
-            compared = try_join(next, write_range(writer, target, (writes, up_to))).await?.0;
+            compared = try_join(next, write_range(writer, target, diff)).await?.0;
         }
         Ok(())
     }
@@ -280,7 +280,7 @@ impl Replication<'_> {
 async fn write_range(
     writer: &mut FencedWriter,
     target: &RoutedKeyspace,
-    (writes, up_to): (Vec<Write>, Option<Bytes>),
+    RangeDiff { writes, up_to }: RangeDiff,
 ) -> Result<()> {
     let mut writes: VecDeque<_> = writes.into_iter().map(|write| (Timestamp(0), write)).collect();
     let mut last = None;

@@ -56,7 +56,7 @@ impl Standby {
     /// If the cluster does not respond.
     pub async fn can_roll_back(&self, client: &Client) -> Result<bool> {
         Ok(self.needs_rollback()
-            && read(&client.keyspace(&self.name)).await?.is_some_and(|(_, undo, _)| undo.is_complete))
+            && read(&client.keyspace(&self.name)).await?.is_some_and(|stored| stored.undo.is_complete))
     }
 
     fn needs_rollback(&self) -> bool {
@@ -86,7 +86,7 @@ pub async fn standbys(client: &Client, only: &[String]) -> Result<Vec<Standby>> 
         let Some(link) = link.filter(|_| only.is_empty() || only.contains(&name)) else { continue };
         let mut standby = Standby { name, link, state: None };
         if standby.follows() {
-            standby = standby.with(read(&client.keyspace(&standby.name)).await?.map(|(state, ..)| state));
+            standby = standby.with(read(&client.keyspace(&standby.name)).await?.map(|stored| stored.state));
         }
         found.push(standby);
     }
@@ -113,7 +113,7 @@ pub async fn check_recreated(pair: &Pair, source: &Keyspace, options: LinkOption
         return Ok(());
     }
     let copy = pair.target.client.keyspace(name);
-    if read(&copy).await?.is_none_or(|(state, ..)| state.source == source.keyspace_id) {
+    if read(&copy).await?.is_none_or(|stored| stored.state.source == source.keyspace_id) {
         return Ok(());
     }
     let keys = user_keys(&copy).keys_only().limit(2).stream();

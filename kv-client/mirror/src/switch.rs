@@ -75,7 +75,7 @@ pub async fn switch(
 ) -> Result<Vec<(String, Timestamp)>> {
     let source = &pair.source.client;
     let target = &pair.target.client;
-    await_nodes(source, &[], (Instant::now() + PREFLIGHT_TIMEOUT, force)).await?;
+    await_nodes(source, &[], Instant::now() + PREFLIGHT_TIMEOUT, force).await?;
     let successors = successors(pair, sources).await?;
     // Catch up while the primary still accepts writes, to keep the freeze short.
     let all = Barrier::new(successors.len());
@@ -116,7 +116,7 @@ async fn successors(pair: &Pair, sources: &[Keyspace]) -> Result<Vec<Successor>>
         let linked = listed.iter().find(|other| other.name == *name);
         match linked.filter(|linked| is_linked(linked, &STANDBY_ROLES, &id)).and_then(|linked| linked.link.clone()) {
             Some(link) => {
-                let state = read(&target.keyspace(name)).await?.map(|(state, ..)| state);
+                let state = read(&target.keyspace(name)).await?.map(|stored| stored.state);
                 refuse_partial(name, state.as_ref())?;
                 let options = LinkOptions { merges: link.role() == LinkRole::Merges, overwrites: false };
                 check_recreated(pair, keyspace, options).await?;
@@ -183,11 +183,11 @@ async fn hand_over(
     let known = Barrier::new(copies.len() + 1);
     let all = Barrier::new(copies.len());
     let knowing = async {
-        await_nodes(source, frozen, (until, force)).await?;
+        await_nodes(source, frozen, until, force).await?;
         known.wait().await;
         Ok(())
     };
-    let finishing = copies.iter_mut().map(|copy| finish(copy, (&known, &all), until));
+    let finishing = copies.iter_mut().map(|copy| finish(copy, &known, &all, until));
     try_join(knowing, try_join_all(finishing)).await?;
     // Another process may have unfrozen the primary meanwhile.
     let listed = keyspaces(source).await?;
@@ -232,7 +232,7 @@ fn rollback_link(before: Option<KeyspaceLink>) -> KeyspaceLink {
 
 /// Replicates the last changes once all of the primary's nodes know of the freeze, then sends heartbeats until all
 /// standbys are finished.
-async fn finish(copy: &mut Replication<'_>, (known, all): (&Barrier, &Barrier), until: Instant) -> Result<()> {
+async fn finish(copy: &mut Replication<'_>, known: &Barrier, all: &Barrier, until: Instant) -> Result<()> {
     copy.writer.with_heartbeats(known.wait()).await?;
     // Every write from before the freeze is earlier than a timestamp taken now.
     copy.catch_up().await?;
@@ -261,7 +261,7 @@ impl FrozenKeyspace {
 
 /// Waits until every node of the primary knows of the freeze, since each node admits writes by its own copy of the
 /// catalog.
-async fn await_nodes(source: &Client, frozen: &[FrozenKeyspace], (until, force): (Instant, bool)) -> Result<()> {
+async fn await_nodes(source: &Client, frozen: &[FrozenKeyspace], until: Instant, force: bool) -> Result<()> {
     let admin = source.admin().latest();
     loop {
         let catalog = admin.get_catalog(GetCatalogRequest {}).await.doing(|| "read the catalog".to_owned())?;

@@ -58,8 +58,16 @@ pub(crate) struct FencedWriter {
     is_rolling_back: bool,
 }
 
-/// Reads the replication state of a standby keyspace, with its undo log and version.
-pub(crate) async fn read(keyspace: &Keyspace) -> Result<Option<(State, UndoLog, Timestamp)>> {
+/// The key that holds a standby's replication state.
+#[derive(Debug)]
+pub(crate) struct StateEntry {
+    pub(crate) state: State,
+    pub(crate) undo: UndoLog,
+    version: Timestamp,
+}
+
+/// Reads the replication state of a standby keyspace.
+pub(crate) async fn read(keyspace: &Keyspace) -> Result<Option<StateEntry>> {
     let entry =
         keyspace.get(KEY).await.doing(|| format!("read the replication state of keyspace {}", keyspace.name()))?;
     let Some(entry) = entry else { return Ok(None) };
@@ -67,7 +75,7 @@ pub(crate) async fn read(keyspace: &Keyspace) -> Result<Option<(State, UndoLog, 
         let why = format!("the replication state of keyspace {} has an unknown format", keyspace.name());
         MirrorError::refused(why, "try a newer kvctl")
     })?;
-    Ok(Some((state, undo, entry.version)))
+    Ok(Some(StateEntry { state, undo, version: entry.version }))
 }
 
 impl FencedWriter {
@@ -76,14 +84,14 @@ impl FencedWriter {
     pub(crate) async fn acquire(keyspace: &Keyspace, owner: u64, waiting: impl Fn()) -> Result<Option<Self>> {
         let mut seen = None;
         loop {
-            let Some((state, undo, version)) = read(keyspace).await? else { return Ok(None) };
+            let Some(known) = read(keyspace).await? else { return Ok(None) };
             let (since, is_new) = match seen {
-                Some((last, since)) if last == version => (since, false),
+                Some((last, since)) if last == known.version => (since, false),
                 _ => (Instant::now(), seen.is_none()),
             };
-            seen = Some((version, since));
-            if [owner, NO_OWNER].contains(&state.owner) || since.elapsed() >= OWNER_TIMEOUT {
-                return Self::claim(keyspace, (state, undo, version), owner).await.map(Some);
+            seen = Some((known.version, since));
+            if [owner, NO_OWNER].contains(&known.state.owner) || since.elapsed() >= OWNER_TIMEOUT {
+                return Self::claim(keyspace, known, owner).await.map(Some);
             }
             if is_new {
                 waiting();
@@ -106,7 +114,7 @@ impl FencedWriter {
     /// Releases the keyspace to the next process, if `owner` still owns it.
     pub(crate) async fn resign(keyspace: &Keyspace, owner: u64) -> Result<()> {
         // The owner's last batch may still be in flight and be applied first.
-        while let Some(known) = read(keyspace).await?.filter(|(state, ..)| state.owner == owner) {
+        while let Some(known) = read(keyspace).await?.filter(|known| known.state.owner == owner) {
             match Self::claim(keyspace, known, NO_OWNER).await {
                 Err(MirrorError::Overtaken(_)) => {}
                 ended => return ended.map(drop),
@@ -115,11 +123,7 @@ impl FencedWriter {
         Ok(())
     }
 
-    async fn claim(
-        keyspace: &Keyspace,
-        (state, undo, version): (State, UndoLog, Timestamp),
-        owner: u64,
-    ) -> Result<Self> {
+    async fn claim(keyspace: &Keyspace, StateEntry { state, undo, version }: StateEntry, owner: u64) -> Result<Self> {
         let mut writer = Self {
             keyspace: keyspace.clone(),
             limiter: Limiter::new(WRITE_TIMEOUT),

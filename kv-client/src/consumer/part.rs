@@ -102,7 +102,7 @@ impl Part {
             let Some(commit) = next else { return Ok(()) };
             let events = self.gather(commit, &mut changes);
             if !events.is_empty() {
-                let Some(next) = self.deliver(lock, events, (checkpoint, changes.position())).await? else {
+                let Some(next) = self.deliver(lock, events, checkpoint, changes.position()).await? else {
                     return Ok(());
                 };
                 (checkpoint, written_at) = (next, Instant::now());
@@ -141,7 +141,8 @@ impl Part {
         &self,
         lock: &Lock,
         events: Vec<Event>,
-        (before, after): (Checkpoint, WatchPosition),
+        before: Checkpoint,
+        after: WatchPosition,
     ) -> Result<Option<Checkpoint>> {
         let (delivery, mut acknowledged) =
             Delivery::new(events, self.number, before.clone(), after.clone(), lock.validity());

@@ -193,7 +193,7 @@ impl Batch {
 
     async fn run(self) -> Result<BatchResult> {
         let deadline = self.scope.deadline(self.timeout);
-        write(&self.scope, (Spans::Any, 0), &self.conditions, &self.operations, deadline).await
+        write(&self.scope, Spans::Any, 0, &self.conditions, &self.operations, deadline).await
     }
 }
 
@@ -222,7 +222,8 @@ fn end_of_range(condition: &pb::Condition) -> Option<&Bytes> {
 
 pub(super) async fn write(
     scope: &Scope,
-    (spans, reserve): (Spans, u64),
+    spans: Spans,
+    reserve: u64,
     conditions: &[pb::Condition],
     operations: &[pb::WriteOperation],
     deadline: Deadline,
@@ -332,7 +333,7 @@ async fn write_in_order(scope: &Scope, spans: Spans, parts: Vec<Part>, deadline:
     let mut parts = parts.into_iter();
     while let Some(part) = parts.next() {
         let (positions, operations): (Vec<_>, Vec<_>) = part.into_iter().unzip();
-        match write(scope, (spans, 0), &[], &operations, deadline).await {
+        match write(scope, spans, 0, &[], &operations, deadline).await {
             // The shard was split first, so regroup this part and the later ones.
             Err(Error::Service { error: ServiceError::CrossShard { .. }, outcome: Outcome::NotApplied, .. }) => {
                 return (done, positions.into_iter().zip(operations).chain(parts.flatten()).collect());

@@ -190,7 +190,7 @@ impl Transaction {
         if operations.is_empty() {
             return Ok(self.holds().await?.then_some(Timestamp(0)));
         }
-        match batch::write(&self.scope, (Spans::Any, self.reserve), &conditions, &operations, self.deadline).await? {
+        match batch::write(&self.scope, Spans::Any, self.reserve, &conditions, &operations, self.deadline).await? {
             BatchResult::Applied { version, .. } => Ok(Some(version)),
             BatchResult::Refused { .. } => Ok(None),
         }
@@ -242,7 +242,7 @@ impl Transaction {
     /// conflict, so that it reruns on a snapshot.
     async fn holds_at_once(&self) -> Result<bool> {
         let conditions = conditions(&self.state.lock());
-        match batch::write(&self.scope, (Spans::Any, self.reserve), &conditions, &[], self.deadline).await {
+        match batch::write(&self.scope, Spans::Any, self.reserve, &conditions, &[], self.deadline).await {
             Err(Error::Service { error: ServiceError::Invalid { .. }, .. }) if self.state.lock().writes.is_empty() => {
                 Ok(false)
             }

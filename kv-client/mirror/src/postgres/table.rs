@@ -135,7 +135,7 @@ impl Table {
                 .await?;
         }
         let oid: u32 = client.query_typed_one(number, &[(&name, Type::TEXT)]).await?.get(0);
-        let found = check_mirror(&session, &mirrors, (&name, oid), source).await?;
+        let found = check_mirror(&session, &mirrors, &name, oid, source).await?;
         if let Some(wanted) = values.filter(|wanted| *wanted != found) {
             let why = format!("the values of table {name} are {}, not {}", found.column(), wanted.column());
             return Err(TableError::refused(
@@ -390,7 +390,8 @@ fn millis(at: Timestamp) -> i64 {
 async fn check_mirror(
     Session { client, .. }: &Session,
     mirrors: &str,
-    (name, oid): (&str, u32),
+    name: &str,
+    oid: u32,
     source: &Source,
 ) -> Result<Values> {
     let other = "choose another table with --table";

@@ -193,9 +193,9 @@ fn explain(cluster: &ClusterState<'_>, problem: &ShardProblem, shards: &Affected
     match problem {
         ShardProblem::NoQuorum { missing, needed } => no_quorum(cluster, shards, missing, *needed),
         ShardProblem::NoLeader { alive, voters } => no_leader(shards, *alive, *voters),
-        ShardProblem::CutOff { leader, alive, voters } => cut_off(cluster, shards, *leader, (*alive, *voters)),
+        ShardProblem::CutOff { leader, alive, voters } => cut_off(cluster, shards, *leader, *alive, *voters),
         ShardProblem::UnderReplicated { have, want, remedy } => {
-            under_replicated(cluster, shards, (*have, *want), *remedy)
+            under_replicated(cluster, shards, *have, *want, *remedy)
         }
         ShardProblem::ReplicaDown { node } => {
             let verb = shards.verbs.1;
@@ -248,12 +248,7 @@ fn no_leader(shards: &AffectedShards, alive: usize, voters: usize) -> Finding {
         .help(shards.each("choose a leader manually"), format!("kvctl shard transfer-leader {id}"))
 }
 
-fn cut_off(
-    cluster: &ClusterState<'_>,
-    shards: &AffectedShards,
-    leader: u64,
-    (alive, voters): (usize, usize),
-) -> Finding {
+fn cut_off(cluster: &ClusterState<'_>, shards: &AffectedShards, leader: u64, alive: usize, voters: usize) -> Finding {
     let node = cluster.name(leader);
     let what = format!(
         "{} {} no quorum: the leader on {node} cannot reach a majority, though {alive} of {voters} voters are \
@@ -268,7 +263,8 @@ fn cut_off(
 fn under_replicated(
     cluster: &ClusterState<'_>,
     shards: &AffectedShards,
-    (have, want): (usize, usize),
+    have: usize,
+    want: usize,
     remedy: Remedy,
 ) -> Finding {
     let severity = if remedy == Remedy::Running { Severity::Note } else { Severity::Warning };
