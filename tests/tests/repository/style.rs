@@ -63,6 +63,20 @@ fn no_file_exceeds_the_line_limit() -> Result<()> {
 }
 
 #[test]
+fn production_code_does_not_compare_an_error_reason_with_a_literal() -> Result<()> {
+    let comparisons = ["reason() == \"", "reason() != \"", "reason == \"", "reason != \""];
+    refuse("comparisons that should match the error's variant", |file, text| {
+        let path = file.strip_prefix(workspace()).ok()?.to_string_lossy();
+        if path.contains("tests/") || path.ends_with("tests.rs") {
+            return None;
+        }
+        let mut lines = Source::of(text).production.into_iter().map(without_comment);
+        let line = lines.find(|line| comparisons.iter().any(|comparison| line.contains(comparison)))?;
+        Some(format!("{path}: {line}"))
+    })
+}
+
+#[test]
 fn a_module_imports_only_modules_declared_after_it() -> Result<()> {
     let found = Survey::of(&workspace())?.backward_imports;
     ensure!(found.is_empty(), "imports of modules that are declared earlier: {found:#?}");
