@@ -16,7 +16,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest, UpdateKeyspaceRequest};
 use kv_client::latest::bulk::is_worth_sorting;
 use kv_client::latest::changefeed::barrier_timestamp;
-use kv_client::{Client, Keyspace, Outcome, ServiceError, Timestamp};
+use kv_client::{Client, Keyspace, Outcome, Routes, ServiceError, Timestamp};
 use tokio::time::{Instant, sleep};
 
 use crate::destinations::{Destination, Destinations, Work};
@@ -31,7 +31,7 @@ use crate::missing_keys::KeyCheck;
 use crate::progress::Progress;
 use crate::resume::{Marker, Markers, Origin, SourceState};
 use crate::selection::{Inventory, Request, Selected, Selection};
-use crate::shards::with_shards;
+use crate::shards::{with_shards, with_shards_at};
 use crate::target::Target;
 use crate::users::Users;
 use crate::verify::{KeySpans, read_listed, verify_decrypting};
@@ -483,6 +483,22 @@ fn choose(manifest: &Manifest, options: &Options) -> Result<BTreeMap<String, Str
 /// If the cluster refuses the keyspace, or its shards are not ready in time.
 pub async fn create(client: &Client, (name, tenant): (&str, &str), settings: &Settings) -> Result<()> {
     create_and_wait(client, &CreateKeyspaceRequest { tenant: tenant.to_owned(), ..settings.create(name) }).await
+}
+
+/// Like [`create`], for the copy of a range keyspace. The copy has no tenant, and gets the split keys of `original`,
+/// for at most `shards_max` shards.
+///
+/// # Errors
+/// If the cluster refuses the keyspace, or its shards are not ready in time.
+pub async fn create_copy(
+    client: &Client,
+    name: &str,
+    settings: &Settings,
+    original: &Routes,
+    shards_max: usize,
+) -> Result<()> {
+    let starts: Vec<_> = original.shards().iter().map(|shard| shard.range().start().clone()).collect();
+    create_and_wait(client, &with_shards_at(settings.create(name), &starts, shards_max)).await
 }
 
 async fn create_and_wait(client: &Client, request: &CreateKeyspaceRequest) -> Result<()> {

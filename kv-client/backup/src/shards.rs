@@ -1,4 +1,5 @@
-//! Derives the shards of a restored keyspace from the files of its full backup.
+//! Derives the shards of a keyspace's copy: for a restore from the files of its full backup, and for a standby from
+//! the routes of the original range keyspace.
 //!
 //! A backup stores no split keys, but it writes one sequence of files for each shard. A range keyspace is therefore split
 //! between the last key of one sequence and the first key of the next, so that keys share a shard as they did before.
@@ -8,6 +9,7 @@
 
 use bytes::Bytes;
 use kv_client::latest::admin::CreateKeyspaceRequest;
+use kv_proto::keys::{Layout, decode};
 use kv_proto::limits::KEY_BYTES_MAX;
 use kv_proto::slot::Slots;
 
@@ -35,16 +37,37 @@ pub(crate) fn with_shards<'s>(
         Some((files.iter().find_map(&span)?.first.as_slice(), files.iter().rev().find_map(&span)?.last.as_slice()))
     });
     let bounds: Vec<Option<Bounds<'_>>> = bounds.collect();
-    let (shards, split_keys) = if full.settings.is_range {
+    if full.settings.is_range {
         let neighbours = bounds.iter().flatten().zip(bounds.iter().flatten().skip(1));
-        let keys = within_limits(neighbours.filter_map(|((_, last), (first, _))| separator(last, first)).collect());
-        (u16::try_from(keys.len() + 1).ok(), keys)
+        let keys = neighbours.filter_map(|((_, last), (first, _))| separator(last, first));
+        with_split_keys(request, keys.collect(), SHARDS_MAX.into())
     } else {
-        (equal_shards(&bounds), Vec::new())
-    };
-    // Otherwise the keyspace gets the new cluster's default.
-    let shards = shards.filter(|shards| *shards > 1).map_or(0, u32::from);
-    CreateKeyspaceRequest { shards, split_keys, ..request }
+        with_count(request, equal_shards(&bounds).map_or(0, usize::from))
+    }
+}
+
+/// Adds the split keys of an existing range keyspace to the request that creates its copy, for at most `shards_max`
+/// shards. `starts` has the encoded first key of each shard, in order.
+pub(crate) fn with_shards_at(
+    request: CreateKeyspaceRequest,
+    starts: &[Bytes],
+    shards_max: usize,
+) -> CreateKeyspaceRequest {
+    let keys = starts.iter().filter_map(|start| decode(Layout::Range, start));
+    let keys = keys.filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
+    with_split_keys(request, keys.collect(), shards_max.clamp(1, SHARDS_MAX.into()))
+}
+
+fn with_split_keys(request: CreateKeyspaceRequest, keys: Vec<Bytes>, shards_max: usize) -> CreateKeyspaceRequest {
+    let split_keys = within_limits(keys, shards_max);
+    let shards = split_keys.len() + 1;
+    CreateKeyspaceRequest { split_keys, ..with_count(request, shards) }
+}
+
+/// With fewer than two shards, the keyspace gets the new cluster's default.
+fn with_count(request: CreateKeyspaceRequest, shards: usize) -> CreateKeyspaceRequest {
+    let shards = u32::try_from(shards).ok().filter(|shards| *shards > 1).unwrap_or(0);
+    CreateKeyspaceRequest { shards, ..request }
 }
 
 /// Returns the number of a hash keyspace's shards, if as many equal shards would hold the same keys. Otherwise a file would
@@ -70,8 +93,8 @@ fn separator(last: &[u8], first: &[u8]) -> Option<Bytes> {
 }
 
 /// Drops every other key until the rest are within the limits.
-fn within_limits(mut keys: Vec<Bytes>) -> Vec<Bytes> {
-    while keys.len() >= usize::from(SHARDS_MAX) || keys.iter().map(Bytes::len).sum::<usize>() > SPLIT_KEYS_BYTES_MAX {
+fn within_limits(mut keys: Vec<Bytes>, shards_max: usize) -> Vec<Bytes> {
+    while keys.len() >= shards_max || keys.iter().map(Bytes::len).sum::<usize>() > SPLIT_KEYS_BYTES_MAX {
         keys = keys.into_iter().skip(1).step_by(2).collect();
     }
     keys
@@ -80,6 +103,9 @@ fn within_limits(mut keys: Vec<Bytes>) -> Vec<Bytes> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+
+    use kv_proto::ids::KeyspaceId;
+    use kv_proto::keys::encode;
 
     use super::*;
 
@@ -110,6 +136,20 @@ mod tests {
     }
 
     #[test]
+    fn the_copy_of_an_existing_keyspace_gets_its_shards_up_to_the_limit() {
+        let copy = |starts: &[&str], shards_max| {
+            let starts: Vec<_> =
+                starts.iter().map(|key| encode(KeyspaceId(2), Layout::Range, key.as_bytes())).collect();
+            let request = with_shards_at(CreateKeyspaceRequest::default(), &starts, shards_max);
+            (request.shards, request.split_keys)
+        };
+        let starts = ["", "g", "m", "t"];
+        assert_eq!(copy(&starts, 4), (4, vec!["g".into(), "m".into(), "t".into()]));
+        assert_eq!(copy(&starts, 3), (2, vec!["m".into()]));
+        assert_eq!(copy(&[""], 4), (0, Vec::new()));
+    }
+
+    #[test]
     fn a_hash_keyspace_keeps_its_number_of_shards_if_they_were_equal() {
         // The slots of b, c, d and a are 3300, 7365, 11298 and 15495.
         assert_eq!(request(false, &[&["b b"], &[""], &["d d", "a a"]]), (3, Vec::new()));
@@ -122,8 +162,8 @@ mod tests {
     #[test]
     fn too_many_or_too_long_split_keys_are_thinned_evenly() {
         let keys = |count: usize, width: usize| (0..count).map(|key| Bytes::from(format!("{key:0width$}"))).collect();
-        assert_eq!(within_limits(keys(127, 4)).len(), 127);
-        assert_eq!(within_limits(keys(128, 4))[..2], ["0001", "0003"]);
-        assert_eq!(within_limits(keys(1000, KEY_BYTES_MAX)).len(), 62);
+        assert_eq!(within_limits(keys(127, 4), 128).len(), 127);
+        assert_eq!(within_limits(keys(128, 4), 128)[..2], ["0001", "0003"]);
+        assert_eq!(within_limits(keys(1000, KEY_BYTES_MAX), 128).len(), 62);
     }
 }

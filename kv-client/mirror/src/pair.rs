@@ -12,7 +12,7 @@ use futures::TryStreamExt as _;
 use kv_backup::keyspaces::tenants_of;
 use kv_backup::manifest::Settings;
 use kv_backup::redis_values::user_keys;
-use kv_backup::restore::create;
+use kv_backup::restore::{create, create_copy};
 use kv_client::Client;
 use kv_client::latest::admin::{Keyspace, KeyspaceLink, LinkRole, UpdateKeyspaceRequest};
 use kv_proto::ids::SYSTEM_KEYSPACE;
@@ -20,6 +20,7 @@ use kv_proto::redis_rows::database;
 
 use crate::error::{ErrorContext as _, MirrorError, Result};
 use crate::follower::Follower;
+use crate::pieces::SHARDS_MAX;
 use crate::state;
 
 /// Why [`LinkOptions::merges`] does not apply to a Redis database.
@@ -167,7 +168,19 @@ impl Pair {
             }
             None => {
                 let settings = Settings::of(source);
-                create(client, (name, ""), &settings).await?;
+                if settings.is_range {
+                    let routes = self.source.client.keyspace(name).routes().await;
+                    let routes = routes.doing(|| format!("find keyspace {name}"))?;
+                    if routes.keyspace().0 != source.keyspace_id {
+                        return Err(MirrorError::NotYet(format!(
+                            "keyspace {name} of the primary was just created again"
+                        )));
+                    }
+                    // With more shards, batches would end at the shard limit, and could split small transactions.
+                    create_copy(client, name, &settings, &routes, SHARDS_MAX).await?;
+                } else {
+                    create(client, (name, ""), &settings).await?;
+                }
                 change(client, UpdateKeyspaceRequest { link: Some(link), ..settings.complete(name) }).await?
             }
         };

@@ -18,7 +18,7 @@ use crate::state;
 
 /// A batch also holds the replication state, whose key may be in a shard of its own.
 const WRITES_MAX: usize = BATCH_OPERATIONS_MAX - 1;
-const SHARDS_MAX: usize = TRANSACTION_SHARDS_MAX - 1;
+pub(crate) const SHARDS_MAX: usize = TRANSACTION_SHARDS_MAX - 1;
 
 /// A put or delete of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -313,8 +313,8 @@ async fn ttls_and_deletions_replicate_and_the_source_wins_conflicts() -> Result<
     let sites = Sites::start(1).await?;
     let (client, standby) = (sites.source.client().await?, sites.target.client().await?);
     let endpoints = sites.target.endpoints();
-    kvctl::expect(&sites.source.endpoints(), &["keyspace", "create", "orders", "--range", "--retention", "1h"], 0)
-        .await?;
+    let create = ["keyspace", "create", "orders", "--range", "--split", "m", "--retention", "1h"];
+    kvctl::expect(&sites.source.endpoints(), &create, 0).await?;
     client.put("gone", "x").await?;
     client.put("both", "first").await?;
     let written = Instant::now();
@@ -342,6 +342,12 @@ async fn ttls_and_deletions_replicate_and_the_source_wins_conflicts() -> Result<
     let listed: Value = serde_json::from_str(&listed.stdout)?;
     let orders = listed["keyspaces"].as_array().and_then(|all| all.iter().find(|one| one["name"] == "orders"));
     ensure!(orders.is_some_and(|one| one["kind"] == "range" && one["retention_seconds"] == 3600), "{listed}");
+    let routes = standby.keyspace("orders").routes().await?;
+    let shard_of = |key: &[u8]| routes.shard_of(key).map(|route| route.shard());
+    ensure!(
+        routes.shards().len() == 2 && shard_of(b"lz") != shard_of(b"m"),
+        "the standby has other shards: {routes:?}"
+    );
     // A read-only standby must equal the source, so a replicator without `--conflicts overwrite` deletes the local
     // writes.
     running.kill().await?;
