@@ -1,9 +1,11 @@
-//! Property: a cache that follows keys ends with what a scan finds, and never shows an older version of a key after a newer one. What one request
-//! wrote to keys of one hash tag it shows together.
+//! Checks client-side caches for convergence, monotonic reads and atomic visibility.
 //!
-//! Invariants: a look at a cache is at one moment.
+//! The last snapshot of a cache must equal a final scan. No snapshot may show an older version of a key than an earlier
+//! snapshot did. Keys with the same hash tag that one request wrote must become visible together.
 //!
-//! Not here: what watches tell a cache (feed_complete).
+//! Invariants: each snapshot of a cache was taken atomically.
+//!
+//! Not here: the watch events that update a cache (feed_complete).
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,31 +15,32 @@ use crate::violation::Violation;
 
 const PROPERTY: &str = "caches_follow";
 
-/// By a key and the value that was written to it, all that was written with it.
-type Together<'h> = HashMap<(&'h str, &'h str), &'h [(String, String)]>;
+/// Maps each key and value that a batch wrote to all entries of that batch.
+type Batches<'h> = HashMap<(&'h str, &'h str), &'h [(String, String)]>;
 
-/// Judges all caches; how many looks at them, and what is wrong.
+/// Checks every cache. Returns the number of snapshots checked, and the violations.
 #[must_use]
 pub fn check(history: &History) -> (usize, Vec<Violation>) {
     if history.caches.is_empty() {
         return (0, Vec::new());
     }
-    let mut together = Together::new();
+    let mut batches = Batches::new();
     for operation in &history.operations {
         if let Call::WriteMany { entries } = &operation.call {
-            together.extend(entries.iter().map(|(key, value)| ((key.as_str(), value.as_str()), entries.as_slice())));
+            batches.extend(entries.iter().map(|(key, value)| ((key.as_str(), value.as_str()), entries.as_slice())));
         }
     }
-    let judged = history.caches.iter().map(|cache| cache.looks.len()).sum();
+    let checked = history.caches.iter().map(|cache| cache.looks.len()).sum();
     let violations = history.caches.iter().filter_map(|cache| {
-        let fault = back(cache).or_else(|| parted(cache, &together)).or_else(|| unlike(cache))?;
+        let fault =
+            version_regression(cache).or_else(|| fractured_read(cache, &batches)).or_else(|| divergence(cache))?;
         Some(Violation::new(PROPERTY, format!("process {}, which caches {:?}: {fault}", cache.process, cache.prefix)))
     });
-    (judged, violations.collect())
+    (checked, violations.collect())
 }
 
-/// An older version after a newer one, also if the key was gone in between.
-fn back(cache: &Cache) -> Option<String> {
+/// Finds a key whose version decreases between snapshots, even if the key was absent in between.
+fn version_regression(cache: &Cache) -> Option<String> {
     let mut newest: BTreeMap<&str, u64> = BTreeMap::new();
     cache.looks.iter().flatten().find_map(|Entry { key, version, .. }| {
         let known = newest.entry(key).or_default();
@@ -46,16 +49,16 @@ fn back(cache: &Cache) -> Option<String> {
     })
 }
 
-/// A key that is shown as it was before something was written to it together with what another one shows.
-fn parted(cache: &Cache, together: &Together<'_>) -> Option<String> {
-    cache.looks.iter().find_map(|look| {
-        look.iter().find_map(|shown| {
+/// Finds a snapshot that shows one key of a batch, and another key of that batch at an older version.
+fn fractured_read(cache: &Cache, batches: &Batches<'_>) -> Option<String> {
+    cache.looks.iter().find_map(|snapshot| {
+        snapshot.iter().find_map(|shown| {
             let tag = hash_tag(&shown.key)?;
-            let others = together.get(&(shown.key.as_str(), shown.value.as_str()))?;
+            let others = batches.get(&(shown.key.as_str(), shown.value.as_str()))?;
             let mut others = others.iter().filter(|(key, _)| hash_tag(key) == Some(tag));
             let (key, _) = others.find(|(key, _)| {
                 let is_behind = |other: &Entry| other.key == *key && other.version < shown.version;
-                look.iter().any(is_behind)
+                snapshot.iter().any(is_behind)
             })?;
             Some(format!(
                 "{} is shown at version {} beside an older {key}, which was written with it",
@@ -65,8 +68,8 @@ fn parted(cache: &Cache, together: &Together<'_>) -> Option<String> {
     })
 }
 
-/// What the cache ended with, if that is not what is there.
-fn unlike(cache: &Cache) -> Option<String> {
+/// Describes how the last snapshot differs from the final scan, if it does.
+fn divergence(cache: &Cache) -> Option<String> {
     let last = cache.looks.last().map(Vec::as_slice).unwrap_or_default();
     (last != cache.scanned).then(|| format!("it ended with {last:?}, a scan finds {:?}", cache.scanned))
 }
@@ -76,15 +79,15 @@ mod tests {
     use super::*;
     use crate::history::{Operation, Outcome};
 
-    fn look(entries: &[(&str, u64)]) -> Vec<Entry> {
+    fn snapshot(entries: &[(&str, u64)]) -> Vec<Entry> {
         let entry =
             |(key, version): &(&str, u64)| Entry { key: (*key).into(), value: version.to_string(), version: *version };
         entries.iter().map(entry).collect()
     }
 
-    fn judged(looks: &[&[(&str, u64)]], scanned: &[(&str, u64)]) -> Vec<String> {
+    fn violations_of(looks: &[&[(&str, u64)]], scanned: &[(&str, u64)]) -> Vec<String> {
         let entries = vec![("{t}a".to_owned(), "5".to_owned()), ("{t}b".to_owned(), "5".to_owned())];
-        let together = Operation {
+        let batch = Operation {
             process: 1,
             shard: None,
             invoke: 1,
@@ -92,10 +95,10 @@ mod tests {
             call: Call::WriteMany { entries },
             outcome: Outcome::Written { version: 5 },
         };
-        let looks = looks.iter().map(|entries| look(entries)).collect();
-        let caches = vec![Cache { process: 1, prefix: String::new(), looks, scanned: look(scanned) }];
-        let (judged, violations) = check(&History { operations: vec![together], caches, ..History::default() });
-        assert!(judged > 0);
+        let looks = looks.iter().map(|entries| snapshot(entries)).collect();
+        let caches = vec![Cache { process: 1, prefix: String::new(), looks, scanned: snapshot(scanned) }];
+        let (checked, violations) = check(&History { operations: vec![batch], caches, ..History::default() });
+        assert!(checked > 0);
         violations.into_iter().map(|violation| violation.what).collect()
     }
 
@@ -103,24 +106,25 @@ mod tests {
     fn a_cache_that_follows_passes() {
         let looks: [&[(&str, u64)]; 4] =
             [&[("{t}a", 3)], &[("{t}a", 5), ("{t}b", 5)], &[("{t}a", 5), ("{t}b", 6)], &[("{t}b", 6)]];
-        assert_eq!(judged(&looks, &[("{t}b", 6)]), [""; 0]);
+        assert_eq!(violations_of(&looks, &[("{t}b", 6)]), [""; 0]);
     }
 
     #[test]
     fn an_older_version_after_a_newer_one_is_caught() {
-        let found = judged(&[&[("a", 3)], &[], &[("a", 2)]], &[("a", 2)]);
+        let found = violations_of(&[&[("a", 3)], &[], &[("a", 2)]], &[("a", 2)]);
         assert!(found[0].contains("key a is shown at version 2 after 3"), "{found:?}");
     }
 
     #[test]
     fn a_batch_that_is_shown_in_parts_is_caught() {
-        let found = judged(&[&[("{t}a", 5), ("{t}b", 4)], &[("{t}a", 5), ("{t}b", 5)]], &[("{t}a", 5), ("{t}b", 5)]);
+        let found =
+            violations_of(&[&[("{t}a", 5), ("{t}b", 4)], &[("{t}a", 5), ("{t}b", 5)]], &[("{t}a", 5), ("{t}b", 5)]);
         assert!(found[0].contains("beside an older {t}b"), "{found:?}");
     }
 
     #[test]
     fn a_cache_that_stays_behind_is_caught() {
-        let found = judged(&[&[("a", 3)]], &[("a", 4)]);
+        let found = violations_of(&[&[("a", 3)]], &[("a", 4)]);
         assert!(found[0].contains("a scan finds"), "{found:?}");
     }
 }

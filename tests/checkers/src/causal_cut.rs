@@ -1,10 +1,13 @@
-//! Property: what somebody writes has a higher version than all that they had been told of before, in whichever shards: a state at one
-//! timestamp that shows an effect also shows its cause.
+//! Checks causal consistency of commit timestamps (monotonic writes, and writes follow reads).
 //!
-//! Invariants: only what a process was told itself counts as a cause. Nothing is promised of clocks that are far off: a history is judged up to its
-//! first fault of clocks.
+//! Each write of a process must get a higher version than every version that the process has observed before, in any
+//! shard. A snapshot that contains an effect then also contains its cause. The checker replays the operations of each
+//! process in order and tracks the highest version observed.
 //!
-//! Not here: the order within one shard (monotonic_commits); that a state at one timestamp is whole (consistent_cut).
+//! Invariants: only the responses to a process's own requests count as causes. The guarantee assumes bounded clock
+//! skew, so a history is checked only up to its first clock fault.
+//!
+//! Not here: the order within one shard (monotonic_commits); the completeness of a snapshot (consistent_cut).
 
 use std::collections::HashMap;
 
@@ -13,33 +16,33 @@ use crate::violation::Violation;
 
 const PROPERTY: &str = "causal_cut";
 
-/// When a clock was set wrong first.
-fn sound_until(history: &History) -> u64 {
+/// The time of the first clock fault, or `u64::MAX` if there was none.
+fn first_clock_fault(history: &History) -> u64 {
     let of_clocks = |fault: &&Fault| ["clock", "drift"].iter().any(|kind| fault.what.starts_with(kind));
     history.faults.iter().filter(of_clocks).map(|fault| fault.at).min().unwrap_or(u64::MAX)
 }
 
-/// Judges each process; how many of its writes came after something it had been told, and what is wrong.
+/// Checks every process. Returns the number of writes that followed an observed version, and the violations.
 #[must_use]
 pub fn check(history: &History) -> (usize, Vec<Violation>) {
-    let until = sound_until(history);
+    let until = first_clock_fault(history);
     let mut operations: Vec<&Operation> =
         history.operations.iter().filter(|operation| operation.complete.is_some_and(|at| at < until)).collect();
     operations.sort_by_key(|operation| operation.invoke);
-    let mut told: HashMap<u64, u64> = HashMap::new();
+    let mut observed: HashMap<u64, u64> = HashMap::new();
     let (mut judged, mut violations) = (0, Vec::new());
     for operation in operations {
-        let told = told.entry(operation.process).or_default();
-        if let Some(version) = operation.outcome.written().filter(|_| *told > 0) {
+        let observed = observed.entry(operation.process).or_default();
+        if let Some(version) = operation.outcome.written().filter(|_| *observed > 0) {
             judged += 1;
-            if version <= *told {
+            if version <= *observed {
                 let Operation { process, invoke, .. } = operation;
                 let what =
-                    format!("process {process} wrote version {version} at {invoke}, after it was told of {told}");
+                    format!("process {process} wrote version {version} at {invoke}, after it had observed {observed}");
                 violations.push(Violation::new(PROPERTY, what));
             }
         }
-        *told = operation.outcome.latest().max(*told);
+        *observed = operation.outcome.latest().max(*observed);
     }
     (judged, violations)
 }

@@ -1,9 +1,11 @@
-//! Property: a scan finds every key that existed throughout, once, no key that did not exist at any time of it, and
-//! of each key a value that was not replaced before the scan began.
+//! Checks that scans are complete and fresh, by comparing each scan with the known writes under its prefix.
 //!
-//! Invariants: writes and deletes of unknown outcome excuse what they could explain, and no more.
+//! A scan must return every key that existed for its whole duration, exactly once. It must not return a key that
+//! existed at no time during the scan, or a value that was overwritten before the scan started.
 //!
-//! Not here: scans at a commit timestamp, but for repeated keys (consistent_cut judges the rest).
+//! Invariants: a write or delete of unknown outcome excuses only the results that it could have caused.
+//!
+//! Not here: scans at a commit timestamp, except for repeated and unknown keys (consistent_cut checks the rest).
 
 use std::collections::HashMap;
 
@@ -13,15 +15,15 @@ use crate::violation::Violation;
 
 const PROPERTY: &str = "complete_scans";
 
-/// The time of a scan.
+/// The time interval of a scan.
 #[derive(Clone, Copy)]
 struct Span {
-    /// What was acknowledged before counts; None if the scan may be however old.
+    /// The scan must reflect writes acknowledged before this time. `None` if its staleness is unbounded.
     begin: Option<u64>,
     end: u64,
 }
 
-/// Judges all scans; how many entries they listed, and what is wrong.
+/// Checks every scan. Returns the number of entries that the scans returned, and the violations.
 #[must_use]
 pub fn check(history: &History) -> (usize, Vec<Violation>) {
     let known = KnownWrites::of(history);
@@ -32,9 +34,9 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
             continue;
         };
         listed += entries.len();
-        let place = format!("scan of {prefix:?} at {}", operation.invoke);
+        let context = format!("scan of {prefix:?} at {}", operation.invoke);
         let faults = repeated(operation).into_iter().chain(judge(operation, prefix, *mode, &known));
-        violations.extend(faults.map(|what| Violation::new(PROPERTY, format!("{place}: {what}"))));
+        violations.extend(faults.map(|what| Violation::new(PROPERTY, format!("{context}: {what}"))));
     }
     (listed, violations)
 }
@@ -57,7 +59,7 @@ fn judge(operation: &Operation, prefix: &str, mode: Mode, known: &KnownWrites<'_
         .into_iter()
         .filter(|seen| !known.is_counter(seen.key))
         .filter(|seen| !seen.key.starts_with(prefix) || known.of_key(seen.key).is_empty())
-        .map(|seen| format!("{} was never written or was not asked for", seen.key))
+        .map(|seen| format!("{} was never written or is outside the prefix", seen.key))
         .collect();
     if matches!(mode, Mode::Snapshot { .. }) {
         return faults;
@@ -66,7 +68,7 @@ fn judge(operation: &Operation, prefix: &str, mode: Mode, known: &KnownWrites<'_
         Span { begin: mode.looks_back().map(|back| operation.invoke.saturating_sub(back)), end: operation.over() };
     for (key, writes) in known.keys_with(prefix) {
         let fault = match found.get(key) {
-            Some(&(value, version)) => span.wrong(writes, value, version),
+            Some(&(value, version)) => span.wrong_value(writes, value, version),
             None => span.missing(writes),
         };
         faults.extend(fault.map(|fault| format!("{key} {fault}")));
@@ -75,7 +77,7 @@ fn judge(operation: &Operation, prefix: &str, mode: Mode, known: &KnownWrites<'_
 }
 
 impl Span {
-    /// Why this key should have been found.
+    /// Given the writes to a key that the scan omitted, describes the violation if the key had to be returned.
     fn missing(self, writes: &[KnownWrite<'_>]) -> Option<String> {
         let begin = self.begin?;
         let written = writes.iter().any(|write| write.value.is_some() && write.acknowledged_before(begin));
@@ -83,8 +85,8 @@ impl Span {
         (written && !deleted).then(|| "existed throughout and is missing".to_owned())
     }
 
-    /// Why this key should not have been found with this value.
-    fn wrong(self, writes: &[KnownWrite<'_>], value: &str, version: u64) -> Option<String> {
+    /// Given the writes to a key, describes the violation if the scan could not have returned this value.
+    fn wrong_value(self, writes: &[KnownWrite<'_>], value: &str, version: u64) -> Option<String> {
         let mut sources = writes.iter().filter(|write| write.value == Some(value));
         if !sources.clone().any(|write| write.fate != Fate::NotApplied) {
             return Some(format!("holds {:?}, which was not written", value.trim()));
@@ -191,7 +193,7 @@ mod tests {
 
     #[test]
     fn a_key_that_was_not_asked_for_is_caught() {
-        broken(check, vec![done(1, "other", "a"), scan(5, &[("other", "a", 1)])], "not asked for");
+        broken(check, vec![done(1, "other", "a"), scan(5, &[("other", "a", 1)])], "outside the prefix");
     }
 
     #[test]

@@ -1,12 +1,12 @@
-//! Property: what is read together from one shard is one point of its history; what is read at a commit timestamp is
-//! the state at that timestamp, today and in every later read at it.
+//! Checks snapshot reads: a multi-key read of one shard returns a consistent cut of that shard's history, and a read at
+//! a commit timestamp returns the state at that timestamp, however often it is repeated.
 //!
-//! Commit timestamps order a shard's history. So a read at T must show of every key the last write at or before T, and
-//! a read of several keys without a timestamp must do so for the latest timestamp that it saw.
+//! Commit timestamps order a shard's history. A read at T must therefore return, for every key, the last write at or
+//! before T. For a multi-key read without a timestamp, T is the highest version that it returned.
 //!
-//! Invariants: a write whose timestamp nothing tells demands nothing.
+//! Invariants: a write whose commit timestamp is unknown does not constrain any read.
 //!
-//! Not here: whether that point is recent enough (linearizability, complete_scans).
+//! Not here: whether the snapshot is recent enough (linearizability, complete_scans).
 
 use crate::history::{Call, Fate, History, Mode, Operation, Outcome, Seen};
 use crate::known_writes::{KnownWrite, KnownWrites};
@@ -14,14 +14,14 @@ use crate::violation::Violation;
 
 const PROPERTY: &str = "consistent_cut";
 
-/// Judges all reads at a timestamp and all reads of several keys; how many, and what is wrong.
+/// Checks every snapshot read and multi-key read. Returns the number of reads checked, and the violations.
 #[must_use]
 pub fn check(history: &History) -> (usize, Vec<Violation>) {
     let known = KnownWrites::of(history);
     let mut violations = vec![];
     let mut judged = 0;
     for operation in &history.operations {
-        let Some(at) = moment(operation) else { continue };
+        let Some(at) = read_timestamp(operation) else { continue };
         judged += 1;
         let faults = covered(operation, &known).into_iter().filter_map(|seen| judge(operation, at, seen, &known));
         violations.extend(faults.map(|what| Violation::new(PROPERTY, what)));
@@ -29,9 +29,10 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
     (judged, violations)
 }
 
-/// The timestamp whose state it must show; None if it is no such read, was not answered, or says nothing.
-fn moment(operation: &Operation) -> Option<u64> {
-    let (mode, together) = match &operation.call {
+/// The timestamp of the state that the operation must return. `None` if the operation is not a snapshot read or
+/// multi-key read, if it failed, or if its response implies no timestamp.
+fn read_timestamp(operation: &Operation) -> Option<u64> {
+    let (mode, is_multi_key) = match &operation.call {
         Call::Read { mode, .. } | Call::Scan { mode, .. } => (*mode, false),
         Call::ReadMany { mode, .. } => (*mode, true),
         Call::Write { .. }
@@ -45,14 +46,14 @@ fn moment(operation: &Operation) -> Option<u64> {
     }
     match mode {
         Mode::Snapshot { at } => Some(at),
-        Mode::Linearizable | Mode::Lease | Mode::Stale { .. } if together => {
+        Mode::Linearizable | Mode::Lease | Mode::Stale { .. } if is_multi_key => {
             operation.seen().into_iter().filter_map(|seen| Some(seen.entry?.1)).max()
         }
         Mode::Linearizable | Mode::Lease | Mode::Stale { .. } => None,
     }
 }
 
-/// What it says of every key it is about; of a scan also the keys it did not find.
+/// The observations of a read, one for each key that it covers. For a scan this includes the keys that it omitted.
 fn covered<'h>(operation: &'h Operation, known: &KnownWrites<'h>) -> Vec<Seen<'h>> {
     let mut seen = operation.seen();
     if let Call::Scan { prefix, .. } = &operation.call {
@@ -65,9 +66,9 @@ fn covered<'h>(operation: &'h Operation, known: &KnownWrites<'h>) -> Vec<Seen<'h
 
 fn judge(operation: &Operation, at: u64, seen: Seen<'_>, known: &KnownWrites<'_>) -> Option<String> {
     let Seen { key, entry } = seen;
-    let place = || format!("key {key} at timestamp {at}, read at {}", operation.invoke);
+    let context = || format!("key {key} at timestamp {at}, read at {}", operation.invoke);
     if let Some((value, version)) = entry.filter(|(_, version)| *version > at) {
-        return Some(format!("{}: {:?} is of {version}, later", place(), value.trim()));
+        return Some(format!("{}: {:?} has the later version {version}", context(), value.trim()));
     }
     let writes = known.of_key(key);
     let last = writes.iter().filter(|write| write.version.is_some_and(|version| version <= at));
@@ -76,14 +77,14 @@ fn judge(operation: &Operation, at: u64, seen: Seen<'_>, known: &KnownWrites<'_>
     if shown == last.value {
         return None;
     }
-    // What a delete of unknown outcome did, nothing tells.
-    let perhaps = writes.iter().any(|write| write.value.is_none() && write.fate == Fate::Unknown);
-    if shown.is_none() && perhaps {
+    // A delete of unknown outcome has no known timestamp, so it can explain any missing key.
+    let may_be_deleted = writes.iter().any(|write| write.value.is_none() && write.fate == Fate::Unknown);
+    if shown.is_none() && may_be_deleted {
         return None;
     }
     let text = |value: Option<&str>| value.map_or("nothing".to_owned(), |value| format!("{:?}", value.trim()));
     let version = last.version.unwrap_or_default();
-    Some(format!("{}: shows {}, but {} was written at {version}", place(), text(shown), text(last.value)))
+    Some(format!("{}: shows {}, but {} was written at {version}", context(), text(shown), text(last.value)))
 }
 
 #[cfg(test)]
@@ -173,7 +174,7 @@ mod tests {
 
     #[test]
     fn a_state_that_changes_afterwards_is_caught() {
-        // The write is told only afterwards, with a timestamp that was read already.
+        // The write is acknowledged after the read, with a timestamp below the read's.
         let mut operations = vec![get(1, 50, None), write(3, "a", "late", 45)];
         let (_, violations) = check(&History { operations: operations.clone(), ..History::default() });
         assert_eq!(violations.len(), 1);

@@ -1,8 +1,9 @@
-//! Property: replicas of a shard that have applied the same entries hold the same content.
+//! Checks replica consistency (Raft's State Machine Safety): replicas of a shard that have applied the same log index
+//! must have the same content checksum.
 //!
-//! Invariants: a checksum that nothing can be compared with proves nothing and is not counted.
+//! Invariants: a checksum without a counterpart from another node proves nothing and is not counted.
 //!
-//! Not here: how a checksum is computed (the state machine does it, at a place in the log).
+//! Not here: computing a checksum (the state machine does that at a given log index).
 
 use std::collections::BTreeMap;
 
@@ -11,16 +12,16 @@ use crate::violation::Violation;
 
 const PROPERTY: &str = "equal_replicas";
 
-/// Judges all checksums; how many pairs of replicas were compared, and what is wrong.
+/// Compares the checksums. Returns the number of replica pairs compared, and the violations.
 #[must_use]
 pub fn check(history: &History) -> (usize, Vec<Violation>) {
-    let mut places: BTreeMap<(u64, u64), Vec<&Replica>> = BTreeMap::new();
+    let mut by_index: BTreeMap<(u64, u64), Vec<&Replica>> = BTreeMap::new();
     for replica in &history.replicas {
-        places.entry((replica.shard, replica.index)).or_default().push(replica);
+        by_index.entry((replica.shard, replica.index)).or_default().push(replica);
     }
     let mut compared = 0;
     let mut violations = vec![];
-    for ((shard, index), replicas) in places {
+    for ((shard, index), replicas) in by_index {
         let Some((first, others)) = replicas.split_first() else { continue };
         compared += others.iter().filter(|other| other.node != first.node).count();
         let differing = others.iter().find(|other| other.checksum != first.checksum);

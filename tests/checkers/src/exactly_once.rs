@@ -1,9 +1,12 @@
-//! Property: a write is applied once, however often it is sent. A counter is what its acknowledged increments make it;
-//! an increment of unknown outcome may count or not, one that was refused or not applied does not.
+//! Checks exactly-once semantics with counters: a write is applied once, however often the client retries it.
 //!
-//! Invariants: every counter with an acknowledged increment must be read after the last of them, or nothing is proved.
+//! Each read of a counter must lie between the number of increments acknowledged before the read and the number invoked
+//! before it completed. An increment of unknown outcome may or may not count. A refused or unapplied increment must not
+//! count. Reads must also be monotonic.
 //!
-//! Not here: values written once (nothing_lost).
+//! Invariants: a counter must be read after its last acknowledged increment, or the history proves nothing.
+//!
+//! Not here: registers (nothing_lost).
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -20,7 +23,7 @@ struct Increment {
     from: u64,
 }
 
-/// A read of a counter that sees all that was acknowledged before.
+/// A read of a counter that must reflect every increment acknowledged before it.
 struct Read {
     invoke: u64,
     over: u64,
@@ -34,7 +37,7 @@ struct Counter {
     faults: Vec<String>,
 }
 
-/// Judges every counter; how many acknowledged increments were counted, and what is wrong.
+/// Checks every counter. Returns the number of acknowledged increments, and the violations.
 #[must_use]
 pub fn check(history: &History) -> (usize, Vec<Violation>) {
     let mut counters = counters(history);
@@ -80,7 +83,7 @@ fn counters(history: &History) -> BTreeMap<&str, Counter> {
             let Some(counter) = counters.get_mut(seen.key) else { continue };
             match seen.entry.map_or(Ok(0), |(value, _)| value.trim().parse::<u64>()) {
                 Ok(found) => counter.reads.push(Read { invoke: operation.invoke, over: operation.over(), found }),
-                Err(_) => counter.faults.push(format!("holds {:?}, which is no number", seen.entry)),
+                Err(_) => counter.faults.push(format!("holds {:?}, which is not a number", seen.entry)),
             }
         }
     }
@@ -98,7 +101,7 @@ impl Counter {
         }
     }
 
-    /// No two acknowledged increments go from the same number.
+    /// Checks that no two acknowledged increments start from the same value.
     fn judge_steps(&mut self) {
         let mut from: HashMap<u64, usize> = HashMap::new();
         for increment in self.increments.iter().filter(|increment| increment.fate == Fate::Applied) {
@@ -109,7 +112,8 @@ impl Counter {
         self.faults.extend(twice.into_iter().map(|from| format!("two increments from {from} were acknowledged")));
     }
 
-    /// At least what was acknowledged before the read, at most what was begun before its end.
+    /// Checks that each read counts at least the increments acknowledged before it, and at most those invoked before it
+    /// completed.
     fn judge_reads(&mut self) {
         let sorted = |mut times: Vec<u64>| {
             times.sort_unstable();
@@ -118,27 +122,27 @@ impl Counter {
         let applied = self.increments.iter().filter(|increment| increment.fate == Fate::Applied);
         let acknowledged = sorted(applied.map(|increment| increment.over).collect());
         let possible = self.increments.iter().filter(|increment| increment.fate != Fate::NotApplied);
-        let begun = sorted(possible.map(|increment| increment.invoke).collect());
+        let invoked = sorted(possible.map(|increment| increment.invoke).collect());
         for read in &self.reads {
             let least = acknowledged.partition_point(|over| *over < read.invoke) as u64;
-            let most = begun.partition_point(|invoke| *invoke <= read.over) as u64;
+            let most = invoked.partition_point(|invoke| *invoke <= read.over) as u64;
             if !(least..=most).contains(&read.found) {
                 self.faults.push(format!(
-                    "was read as {} at {}; increments acknowledged before were {least}, begun {most}",
+                    "was read as {} at {}; {least} increments were acknowledged before, and {most} invoked",
                     read.found, read.invoke
                 ));
             }
         }
     }
 
-    /// A counter never goes back.
+    /// Checks that reads are monotonic.
     fn judge_order(&mut self) {
-        let mut by_begin: Vec<&Read> = self.reads.iter().collect();
-        by_begin.sort_by_key(|read| read.invoke);
+        let mut by_start: Vec<&Read> = self.reads.iter().collect();
+        by_start.sort_by_key(|read| read.invoke);
         let mut by_end: Vec<&Read> = self.reads.iter().collect();
         by_end.sort_by_key(|read| read.over);
         let (mut ended, mut most) = (by_end.into_iter().peekable(), 0);
-        for read in by_begin {
+        for read in by_start {
             while let Some(before) = ended.next_if(|before| before.over < read.invoke) {
                 most = most.max(before.found);
             }
@@ -187,8 +191,8 @@ mod tests {
 
     #[test]
     fn an_increment_lost_or_applied_twice_is_caught() {
-        broken(check, vec![done(1, 0), done(3, 1), read(5, 1)], "acknowledged before were 2");
-        broken(check, vec![done(1, 0), read(5, 2)], "begun 1");
+        broken(check, vec![done(1, 0), done(3, 1), read(5, 1)], "2 increments were acknowledged before");
+        broken(check, vec![done(1, 0), read(5, 2)], "1 invoked");
     }
 
     #[test]
@@ -227,6 +231,6 @@ mod tests {
     fn a_counter_that_holds_no_number_is_caught() {
         let entry = Some(Versioned { value: "x".into(), version: 1 });
         let found = operation(3, Call::read("c"), Outcome::Found { entry });
-        broken(check, vec![done(1, 0), found, read(5, 1)], "no number");
+        broken(check, vec![done(1, 0), found, read(5, 1)], "not a number");
     }
 }

@@ -1,12 +1,15 @@
-//! Property: whoever watches is told every change of its keys once, each key's in the order of their versions, and what one request
-//! changed in a shard together. Where that cannot be it is told so and begins anew; what it was told before still holds.
+//! Checks that watches are reliable, ordered, unique and atomic, by comparing each watcher's events with the writes.
 //!
-//! Keys of one hash tag always share a shard: of these it is known what has to come together.
+//! A watcher must receive every change of its keys exactly once, in version order for each key. The changes that one
+//! request made in one shard must arrive in one commit. If the watch position was compacted, the watcher is notified
+//! and starts a new watch; the events that it received before are still checked.
 //!
-//! Invariants: a write of unknown outcome may be told or not, but once at most; one that was asked for before a watch began may be missing, unless
-//! something older of its key was told.
+//! Atomicity is checked for keys with the same hash tag, because they always share a shard.
 //!
-//! Not here: what reads see (linearizability).
+//! Invariants: a write of unknown outcome is delivered at most once. A write that was invoked before a watch started
+//! may be missing, unless that watch delivered an older version of the key.
+//!
+//! Not here: the results of reads (linearizability).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -17,10 +20,10 @@ use crate::violation::Violation;
 
 const PROPERTY: &str = "feed_complete";
 
-/// Faults told of one watcher: each further one most likely has the same cause.
-const TOLD: usize = 5;
+/// The most violations reported for one watcher. Further violations most likely have the same cause.
+const VIOLATIONS_PER_WATCHER_MAX: usize = 5;
 
-/// Judges all watchers; how many changes they were told, and what is wrong.
+/// Checks every watcher. Returns the number of changes that the watchers received, and the violations.
 #[must_use]
 pub fn check(history: &History) -> (usize, Vec<Violation>) {
     if history.feeds.is_empty() {
@@ -30,64 +33,68 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
     let keys = by_key(&requests);
     let (mut judged, mut violations) = (0, Vec::new());
     for feed in &history.feeds {
-        let heard = Heard::of(feed);
-        judged +=
-            heard.told.iter().filter(|(key, _)| keys.contains_key(*key)).map(|(_, told)| told.len()).sum::<usize>();
+        let received = Received::of(feed);
+        judged += received
+            .delivered
+            .iter()
+            .filter(|(key, _)| keys.contains_key(*key))
+            .map(|(_, delivered)| delivered.len())
+            .sum::<usize>();
         let failed = feed.news.iter().filter_map(|news| match news {
             News::Failed { reason } => Some(format!("the watch failed: {reason}")),
             News::Began { .. } | News::Commit { .. } | News::Collected => None,
         });
         let wrong = watched(&keys, &feed.of)
-            .filter_map(|(key, writes)| Some(format!("key {key}: {}", heard.judge(key, writes)?)));
-        let faults = failed.chain(wrong).chain(parted(feed, &requests, &keys));
+            .filter_map(|(key, writes)| Some(format!("key {key}: {}", received.judge(key, writes)?)));
+        let faults = failed.chain(wrong).chain(split_commits(feed, &requests, &keys));
         let name = |fault| format!("process {}, which watches {:?}: {fault}", feed.process, feed.of);
-        violations.extend(faults.take(TOLD).map(|fault| Violation::new(PROPERTY, name(fault))));
+        violations.extend(faults.take(VIOLATIONS_PER_WATCHER_MAX).map(|fault| Violation::new(PROPERTY, name(fault))));
     }
     (judged, violations)
 }
 
-/// What a write leaves of a key.
+/// The state in which a write leaves a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Left<'h> {
+enum Effect<'h> {
     Nothing,
     Value(&'h str),
     Count(u64),
 }
 
-impl Left<'_> {
-    fn is(self, told: Option<&str>) -> bool {
+impl Effect<'_> {
+    fn is(self, delivered: Option<&str>) -> bool {
         match self {
-            Self::Nothing => told.is_none(),
-            Self::Value(value) => told == Some(value),
-            Self::Count(count) => told.is_some_and(|told| told.parse() == Ok(count)),
+            Self::Nothing => delivered.is_none(),
+            Self::Value(value) => delivered == Some(value),
+            Self::Count(count) => delivered.is_some_and(|delivered| delivered.parse() == Ok(count)),
         }
     }
 }
 
-/// A request that wrote, or tried to.
+/// A write request or transaction, with any outcome.
 struct Request<'h> {
     invoke: u64,
     fate: Fate,
     version: Option<u64>,
-    writes: Vec<(&'h str, Left<'h>)>,
+    writes: Vec<(&'h str, Effect<'h>)>,
 }
 
-/// Refusals wrote nothing.
+/// Collects the write requests. A refused conditional write is omitted, because it wrote nothing.
 fn requests(history: &History) -> Vec<Request<'_>> {
     let operations = history.operations.iter().map(|operation| {
         let mut writes: Vec<_> = written(operation)
             .into_iter()
-            .map(|(key, value)| (key, value.map_or(Left::Nothing, Left::Value)))
+            .map(|(key, value)| (key, value.map_or(Effect::Nothing, Effect::Value)))
             .collect();
         if let (Call::Increment { key, from }, false) =
             (&operation.call, matches!(operation.outcome, Outcome::Refused { .. }))
         {
-            writes.push((key, Left::Count(from + 1)));
+            writes.push((key, Effect::Count(from + 1)));
         }
         (operation.invoke, &operation.outcome, writes)
     });
     let transactions = history.transactions.iter().map(|one| {
-        let writes = one.writes.iter().map(|(key, value)| (key.as_str(), Left::Value(value)));
+        let writes = one.writes.iter().map(|(key, value)| (key.as_str(), Effect::Value(value)));
         (one.invoke, &one.outcome, writes.collect())
     });
     let all = operations.chain(transactions).filter(|(_, _, writes): &(_, _, Vec<_>)| !writes.is_empty());
@@ -95,21 +102,21 @@ fn requests(history: &History) -> Vec<Request<'_>> {
         .collect()
 }
 
-/// A write to one key, and its request's place among all.
+/// A write to one key, with the index of its request.
 #[derive(Clone, Copy)]
 struct Write<'h> {
     request: usize,
     invoke: u64,
-    left: Left<'h>,
+    effect: Effect<'h>,
 }
 
 /// The writes to one key.
 #[derive(Default)]
 struct Writes<'h> {
-    /// Those that were acknowledged, by their versions.
+    /// The acknowledged writes, by version.
     known: BTreeMap<u64, Write<'h>>,
-    /// Of unknown outcome.
-    perhaps: Vec<Write<'h>>,
+    /// The writes of unknown outcome.
+    uncertain: Vec<Write<'h>>,
 }
 
 type Keys<'h> = BTreeMap<&'h str, Writes<'h>>;
@@ -117,12 +124,12 @@ type Keys<'h> = BTreeMap<&'h str, Writes<'h>>;
 fn by_key<'h>(requests: &[Request<'h>]) -> Keys<'h> {
     let mut keys = Keys::new();
     for (request, Request { invoke, fate, version, writes }) in requests.iter().enumerate() {
-        for (key, left) in writes {
-            let write = Write { request, invoke: *invoke, left: *left };
+        for (key, effect) in writes {
+            let write = Write { request, invoke: *invoke, effect: *effect };
             let own = keys.entry(*key).or_default();
             match (fate, version) {
                 (Fate::Applied, Some(version)) => _ = own.known.insert(*version, write),
-                (Fate::Applied, None) | (Fate::Unknown, _) => own.perhaps.push(write),
+                (Fate::Applied, None) | (Fate::Unknown, _) => own.uncertain.push(write),
                 (Fate::NotApplied, _) => {}
             }
         }
@@ -130,7 +137,7 @@ fn by_key<'h>(requests: &[Request<'h>]) -> Keys<'h> {
     keys
 }
 
-/// The keys that a watch is of.
+/// The keys that a watch covers.
 fn watched<'k, 'h>(keys: &'k Keys<'h>, of: &'k Watched) -> impl Iterator<Item = (&'h str, &'k Writes<'h>)> {
     let (Watched::Key(first) | Watched::Prefix(first)) = of;
     let from = (Bound::Included(first.as_str()), Bound::Unbounded);
@@ -138,62 +145,63 @@ fn watched<'k, 'h>(keys: &'k Keys<'h>, of: &'k Watched) -> impl Iterator<Item = 
 }
 
 impl<'h> Writes<'h> {
-    /// Which request left this.
+    /// The index of the request that made this change.
     fn source(&self, change: &Change) -> Option<usize> {
         let known = self.known.get(&change.version);
-        let write = known.or_else(|| self.perhaps.iter().find(|write| write.left.is(change.value.as_deref())));
+        let write = known.or_else(|| self.uncertain.iter().find(|write| write.effect.is(change.value.as_deref())));
         write.map(|write| write.request)
     }
 
-    /// Whether the write of this version has changed anything: a key that is not there can be deleted, and nobody is told.
+    /// Whether the write at this version certainly changed the key. Deleting an absent key produces no event.
     fn has_changed(&self, version: u64, write: &Write<'_>) -> bool {
         let before = self.known.range(..version).next_back();
-        let was_there = before.is_some_and(|(_, before)| before.left != Left::Nothing);
-        write.left != Left::Nothing || was_there && self.perhaps.iter().all(|write| write.left != Left::Nothing)
+        let was_there = before.is_some_and(|(_, before)| before.effect != Effect::Nothing);
+        write.effect != Effect::Nothing
+            || was_there && self.uncertain.iter().all(|write| write.effect != Effect::Nothing)
     }
 }
 
 /// One of a watcher's watches.
 struct Watch {
     began: u64,
-    /// It went on to the end.
+    /// Whether the watch ran until the end of the history.
     is_last: bool,
 }
 
-/// A change that was told, and by which watch.
-struct Told<'h> {
+/// A delivered change, with the index of the watch that delivered it.
+struct Delivery<'h> {
     watch: usize,
     value: Option<&'h str>,
     version: u64,
 }
 
-/// What a watcher was told, by key.
-struct Heard<'h> {
+/// The changes that a watcher received, by key.
+struct Received<'h> {
     watches: Vec<Watch>,
-    told: BTreeMap<&'h str, Vec<Told<'h>>>,
+    delivered: BTreeMap<&'h str, Vec<Delivery<'h>>>,
 }
 
-impl<'h> Heard<'h> {
+impl<'h> Received<'h> {
     fn of(feed: &'h Feed) -> Self {
-        let mut heard = Self { watches: Vec::new(), told: BTreeMap::new() };
+        let mut received = Self { watches: Vec::new(), delivered: BTreeMap::new() };
         for news in &feed.news {
             match news {
                 News::Began { at } => {
-                    heard.end();
-                    heard.watches.push(Watch { began: *at, is_last: true });
+                    received.end();
+                    received.watches.push(Watch { began: *at, is_last: true });
                 }
-                News::Collected => heard.end(),
+                News::Collected => received.end(),
                 News::Failed { .. } => {}
                 News::Commit { changes } => {
-                    let watch = heard.watches.len().saturating_sub(1);
+                    let watch = received.watches.len().saturating_sub(1);
                     for Change { key, value, version } in changes {
-                        let told = Told { watch, value: value.as_deref(), version: *version };
-                        heard.told.entry(key).or_default().push(told);
+                        let delivered = Delivery { watch, value: value.as_deref(), version: *version };
+                        received.delivered.entry(key).or_default().push(delivered);
                     }
                 }
             }
         }
-        heard
+        received
     }
 
     fn end(&mut self) {
@@ -202,48 +210,55 @@ impl<'h> Heard<'h> {
         }
     }
 
-    /// What is wrong with what was told of a key.
+    /// Describes the first violation in the events of one key, if there is one.
     fn judge(&self, key: &str, writes: &Writes<'_>) -> Option<String> {
-        let told = self.told.get(key).map(Vec::as_slice).unwrap_or_default();
-        let (mut last, mut perhaps) = (0, writes.perhaps.clone());
-        for Told { value, version, .. } in told {
-            let name = || format!("{} is told at version {version}", text(*value));
+        let delivered = self.delivered.get(key).map(Vec::as_slice).unwrap_or_default();
+        let (mut last, mut uncertain) = (0, writes.uncertain.clone());
+        for Delivery { value, version, .. } in delivered {
+            let name = || format!("{} was delivered at version {version}", text(*value));
             if *version <= last {
                 return Some(format!("{}, after version {last}", name()));
             }
             last = *version;
             let is_right = match writes.known.get(version) {
-                Some(write) => write.left.is(*value),
+                Some(write) => write.effect.is(*value),
                 None => {
-                    let source = perhaps.iter().position(|write| write.left.is(*value));
-                    source.map(|source| perhaps.swap_remove(source)).is_some()
+                    let source = uncertain.iter().position(|write| write.effect.is(*value));
+                    source.map(|source| uncertain.swap_remove(source)).is_some()
                 }
             };
             if !is_right {
-                return Some(format!("{}, which nobody wrote then", name()));
+                return Some(format!("{}, which no request wrote at that version", name()));
             }
         }
         let missing = writes.known.iter().find(|(version, write)| {
-            let is_told = told.binary_search_by_key(*version, |told| told.version).is_ok();
-            !is_told && writes.has_changed(**version, write) && self.had_to_come(told, write.invoke, **version)
+            let is_delivered = delivered.binary_search_by_key(*version, |delivered| delivered.version).is_ok();
+            !is_delivered
+                && writes.has_changed(**version, write)
+                && self.must_be_delivered(delivered, write.invoke, **version)
         });
         missing
-            .map(|(version, write)| format!("what was written at {}, as version {version}, is not told", write.invoke))
+            .map(|(version, write)| format!("the write at {}, with version {version}, was not delivered", write.invoke))
     }
 
-    /// Whether one of the watches had to tell of a write: it had begun before, and went on beyond it.
-    fn had_to_come(&self, told: &[Told<'_>], invoke: u64, version: u64) -> bool {
+    /// Whether a watch had to deliver this write, because it started before the write and continued past it.
+    fn must_be_delivered(&self, delivered: &[Delivery<'_>], invoke: u64, version: u64) -> bool {
         self.watches.iter().enumerate().any(|(watch, Watch { began, is_last })| {
-            let mut own = told.iter().filter(|told| told.watch == watch).map(|told| told.version);
+            let mut own =
+                delivered.iter().filter(|delivered| delivered.watch == watch).map(|delivered| delivered.version);
             let is_after = |first: u64| first < version;
-            let has_begun = *began < invoke || own.clone().next().is_some_and(is_after);
-            has_begun && (*is_last || own.any(|told| told > version))
+            let has_started = *began < invoke || own.clone().next().is_some_and(is_after);
+            has_started && (*is_last || own.any(|delivered| delivered > version))
         })
     }
 }
 
-/// Changes that came without others of the same request in the same shard.
-fn parted<'h>(feed: &'h Feed, requests: &'h [Request<'h>], keys: &'h Keys<'h>) -> impl Iterator<Item = String> + 'h {
+/// Finds changes that arrived without the other changes that their request made in the same shard.
+fn split_commits<'h>(
+    feed: &'h Feed,
+    requests: &'h [Request<'h>],
+    keys: &'h Keys<'h>,
+) -> impl Iterator<Item = String> + 'h {
     let commits =
         feed.news.iter().filter_map(|news| if let News::Commit { changes } = news { Some(changes) } else { None });
     commits.flat_map(move |changes| {
@@ -252,11 +267,11 @@ fn parted<'h>(feed: &'h Feed, requests: &'h [Request<'h>], keys: &'h Keys<'h>) -
             let request = requests.get(keys.get(change.key.as_str())?.source(change)?)?;
             let mut others = request.writes.iter().map(|(key, _)| *key);
             let missing = others.find(|key| {
-                let is_concerned = feed.of.takes(key) && hash_tag(key) == Some(tag);
-                is_concerned && !changes.iter().any(|change| change.key == *key)
+                let is_expected = feed.of.takes(key) && hash_tag(key) == Some(tag);
+                is_expected && !changes.iter().any(|change| change.key == *key)
             })?;
             Some(format!(
-                "key {} is told at version {} without {missing}, of the same request",
+                "key {} was delivered at version {} without {missing}, of the same request",
                 change.key, change.version
             ))
         })
@@ -276,7 +291,7 @@ mod tests {
         Operation { process: 0, shard: None, invoke: at, complete: Some(at + 1), call, outcome }
     }
 
-    /// At this time, as this version.
+    /// An acknowledged write whose start time and version are both `at`.
     fn write(at: u64, key: &str, value: &str) -> Operation {
         operation(at, Call::Write { key: key.into(), value: value.into() }, Outcome::Written { version: at })
     }
@@ -328,12 +343,16 @@ mod tests {
 
     #[test]
     fn a_change_that_is_missing_is_caught() {
-        broken(vec![write(1, "a", "1")], vec![BEGAN], "version 1, is not told");
-        broken(vec![write(1, "a", "1"), write(2, "a", "2")], vec![BEGAN, one("a", "2", 2)], "version 1, is not told");
-        broken(vec![write(1, "a", "1"), delete(2, "a")], vec![BEGAN, one("a", "1", 1)], "version 2, is not told");
+        broken(vec![write(1, "a", "1")], vec![BEGAN], "version 1, was not delivered");
+        broken(
+            vec![write(1, "a", "1"), write(2, "a", "2")],
+            vec![BEGAN, one("a", "2", 2)],
+            "version 1, was not delivered",
+        );
+        broken(vec![write(1, "a", "1"), delete(2, "a")], vec![BEGAN, one("a", "1", 1)], "version 2, was not delivered");
         let all = vec![write(1, "a", "1"), write(2, "a", "2"), write(5, "a", "3")];
-        // Asked for before the watch began, but something older was told.
-        broken(all, vec![News::Began { at: 3 }, one("a", "1", 1), one("a", "3", 5)], "version 2, is not told");
+        // Version 2 was invoked before the watch started, but the watch delivered an older version.
+        broken(all, vec![News::Began { at: 3 }, one("a", "1", 1), one("a", "3", 5)], "version 2, was not delivered");
     }
 
     #[test]
@@ -345,10 +364,10 @@ mod tests {
 
     #[test]
     fn a_change_that_nobody_made_is_caught() {
-        broken(vec![write(1, "a", "1")], vec![BEGAN, one("a", "2", 1)], "nobody wrote");
-        broken(vec![write(1, "a", "1")], vec![BEGAN, one("a", "1", 1), one("a", "", 2)], "nobody wrote");
+        broken(vec![write(1, "a", "1")], vec![BEGAN, one("a", "2", 1)], "no request wrote");
+        broken(vec![write(1, "a", "1")], vec![BEGAN, one("a", "1", 1), one("a", "", 2)], "no request wrote");
         let refused = Operation { outcome: Outcome::NotApplied { reason: String::new() }, ..write(1, "a", "1") };
-        broken(vec![refused], vec![BEGAN, one("a", "1", 1)], "nobody wrote");
+        broken(vec![refused], vec![BEGAN, one("a", "1", 1)], "no request wrote");
     }
 
     #[test]
@@ -356,7 +375,7 @@ mod tests {
         let writes = || vec![unknown(write(1, "a", "1")), write(2, "a", "2"), unknown(delete(3, "a")), delete(4, "a")];
         assert_eq!(judged(writes(), vec![BEGAN, one("a", "2", 2)]), [""; 0]);
         assert_eq!(judged(writes(), vec![BEGAN, one("a", "2", 2), one("a", "1", 3), one("a", "", 4)]), [""; 0]);
-        broken(writes(), vec![BEGAN, one("a", "1", 1), one("a", "2", 2), one("a", "1", 3)], "nobody wrote");
+        broken(writes(), vec![BEGAN, one("a", "1", 1), one("a", "2", 2), one("a", "1", 3)], "no request wrote");
     }
 
     #[test]
@@ -367,22 +386,22 @@ mod tests {
             vec![count(1, 0, Outcome::Written { version: 1 }), refused, count(3, 1, Outcome::Written { version: 3 })]
         };
         assert_eq!(judged(counts(), vec![BEGAN, one("n", "1", 1), one("n", "2", 3)]), [""; 0]);
-        broken(counts(), vec![BEGAN, one("n", "1", 1)], "version 3, is not told");
-        broken(counts(), vec![BEGAN, one("n", "1", 1), one("n", "1", 2), one("n", "2", 3)], "nobody wrote");
+        broken(counts(), vec![BEGAN, one("n", "1", 1)], "version 3, was not delivered");
+        broken(counts(), vec![BEGAN, one("n", "1", 1), one("n", "1", 2), one("n", "2", 3)], "no request wrote");
     }
 
     #[test]
     fn what_nobody_knew_any_more_may_be_missing_and_the_rest_still_holds() {
         let writes = || (1..=6).map(|at| write(at, "a", &at.to_string())).collect::<Vec<_>>();
-        let news = |told: &[u64], then: &[u64]| {
-            let all = |told: &[u64]| told.iter().map(|at| one("a", &at.to_string(), *at)).collect::<Vec<_>>();
-            [vec![BEGAN], all(told), vec![News::Collected, News::Began { at: 4 }], all(then)].concat()
+        let news = |delivered: &[u64], then: &[u64]| {
+            let all = |delivered: &[u64]| delivered.iter().map(|at| one("a", &at.to_string(), *at)).collect::<Vec<_>>();
+            [vec![BEGAN], all(delivered), vec![News::Collected, News::Began { at: 4 }], all(then)].concat()
         };
         assert_eq!(judged(writes(), news(&[1, 2], &[5, 6])), [""; 0]);
         assert_eq!(judged(writes(), news(&[], &[4, 5, 6])), [""; 0]);
-        broken(writes(), news(&[1, 3], &[5, 6]), "version 2, is not told");
-        broken(writes(), news(&[1, 2], &[6]), "version 5, is not told");
-        broken(writes(), news(&[1, 2], &[5]), "version 6, is not told");
+        broken(writes(), news(&[1, 3], &[5, 6]), "version 2, was not delivered");
+        broken(writes(), news(&[1, 2], &[6]), "version 5, was not delivered");
+        broken(writes(), news(&[1, 2], &[5]), "version 6, was not delivered");
         broken(writes(), news(&[1, 2], &[2, 5, 6]), "after version 2");
         let ended = vec![BEGAN, one("a", "1", 1), News::Collected];
         assert_eq!(judged(writes(), ended), [""; 0]);

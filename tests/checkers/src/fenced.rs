@@ -1,10 +1,12 @@
-//! Property: what an exclusive lock guards is written by one holder after the other. Whoever claims the lock later has a higher token, and
-//! once a holder has written, nothing that an earlier one guarded is applied any more: what two holders write never interleaves.
+//! Checks mutual exclusion by fencing tokens: the guarded writes of two holders of an exclusive lock never interleave.
 //!
-//! Invariants: the order of writes is that of their versions, which no client's clock has a part in; a write whose version nothing tells demands
-//! nothing.
+//! A client that requests the lock after another has acquired it must get a higher token. For each key, the checker
+//! sorts the guarded writes by version and requires that their tokens never decrease.
 //!
-//! Not here: whether a guarded write that was acknowledged is there (linearizability, nothing_lost).
+//! Invariants: writes are ordered by version, so no client's clock affects the order. A write whose version is unknown
+//! is ignored.
+//!
+//! Not here: the durability of an acknowledged guarded write (linearizability, nothing_lost).
 
 use std::collections::BTreeMap;
 
@@ -14,7 +16,7 @@ use crate::violation::Violation;
 
 const PROPERTY: &str = "fenced";
 
-/// Judges all locks; how many guarded writes, and what is wrong.
+/// Checks every lock. Returns the number of guarded writes checked, and the violations.
 #[must_use]
 pub fn check(history: &History) -> (usize, Vec<Violation>) {
     if history.turns.is_empty() {
@@ -29,15 +31,16 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
     for (lock, turns) in locks {
         let writes = by_key(&turns, &known);
         judged += writes.values().map(Vec::len).sum::<usize>();
-        let overtaken = writes.into_iter().filter_map(|(key, writes)| Some(format!("key {key}: {}", late(writes)?)));
-        let faults = back(&turns).into_iter().chain(overtaken);
+        let overtaken =
+            writes.into_iter().filter_map(|(key, writes)| Some(format!("key {key}: {}", stale_write(writes)?)));
+        let faults = token_regression(&turns).into_iter().chain(overtaken);
         violations.extend(faults.map(|what| Violation::new(PROPERTY, format!("lock {lock}: {what}"))));
     }
     (judged, violations)
 }
 
-/// A token that is not higher than that of somebody who held the lock before it was claimed.
-fn back(turns: &[&Turn]) -> Option<String> {
+/// Finds a token that is not higher than the token of a holder that acquired the lock before this request.
+fn token_regression(turns: &[&Turn]) -> Option<String> {
     let (mut by_claim, mut by_hold) = (turns.to_vec(), turns.to_vec());
     by_claim.sort_by_key(|turn| turn.invoke);
     by_hold.sort_by_key(|turn| turn.held);
@@ -52,7 +55,7 @@ fn back(turns: &[&Turn]) -> Option<String> {
     })
 }
 
-/// The versions of guarded writes that were applied, with their tokens.
+/// The version and token of each guarded write that was applied, by key.
 fn by_key<'h>(turns: &[&'h Turn], known: &KnownWrites<'_>) -> BTreeMap<&'h str, Vec<(u64, u64)>> {
     let mut writes: BTreeMap<&str, Vec<(u64, u64)>> = BTreeMap::new();
     for turn in turns {
@@ -66,8 +69,8 @@ fn by_key<'h>(turns: &[&'h Turn], known: &KnownWrites<'_>) -> BTreeMap<&'h str, 
     writes
 }
 
-/// A write that was applied after one of a later holder.
-fn late(mut writes: Vec<(u64, u64)>) -> Option<String> {
+/// Finds a write that was applied after a write with a higher token.
+fn stale_write(mut writes: Vec<(u64, u64)>) -> Option<String> {
     writes.sort_unstable();
     let mut pairs = writes.iter().zip(writes.iter().skip(1));
     let ((_, later), (version, earlier)) = pairs.find(|((_, before), (_, after))| before > after)?;
@@ -79,7 +82,8 @@ mod tests {
     use super::*;
     use crate::history::{Call, Change, Feed, News, Operation, Outcome, Watched};
 
-    /// A turn that was claimed at its token's time and held at the next, with versions of its writes; 0 for one of unknown outcome.
+    /// An acquisition that is requested at time `token` and granted one unit later, with writes at `versions`. Version
+    /// 0 stands for an unknown outcome.
     fn turn(token: u64, versions: &[u64]) -> (Turn, Vec<Operation>) {
         let value = |number: usize| format!("{token}/{number}");
         let writes = (0..versions.len()).map(|number| ("k".to_owned(), value(number))).collect();
@@ -105,7 +109,7 @@ mod tests {
     #[track_caller]
     fn broken(history: &History, part: &str) {
         let (_, found) = check(history);
-        assert!(found.len() == 1 && found[0].what.contains(part), "{part:?} is not what {found:?} says");
+        assert!(found.len() == 1 && found[0].what.contains(part), "{part:?} does not match {found:?}");
     }
 
     #[test]
@@ -137,7 +141,7 @@ mod tests {
         let mut turns = vec![turn(1, &[10]), turn(5, &[])];
         turns[1].0.token = 1;
         broken(&history(turns), "got token 1 at 5, after 1 had held it");
-        // Whoever claimed it before the other held it may have come first.
+        // The two acquisitions are concurrent, so either may have the lower token.
         let mut turns = vec![turn(1, &[]), turn(5, &[])];
         (turns[0].0.token, turns[0].0.held) = (9, 5);
         assert!(check(&history(turns)).1.is_empty());

@@ -1,6 +1,6 @@
-//! How much a history holds and how long its clients waited.
+//! Statistics of a history: operation counts and client latencies.
 //!
-//! Not here: whether it is right (verdict).
+//! Not here: correctness (verdict).
 
 use std::collections::HashSet;
 use std::fmt;
@@ -11,29 +11,29 @@ use crate::history::{Call, Fate, History, Mode, Operation, Outcome};
 /// Counts and times of a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
-    /// All operations.
+    /// The number of operations.
     pub operations: usize,
     /// Requests and committed transactions whose result the checkers compare with the rest of the history. Failed
     /// requests and reads of one key with unbounded staleness do not count, because almost any result of theirs passes.
     pub checked: usize,
-    /// Writes acknowledged.
+    /// Acknowledged writes.
     pub acknowledged: usize,
-    /// Reads answered, refusals included.
+    /// Completed reads, including refused conditional writes.
     pub read: usize,
     /// Requests that failed and were not applied.
     pub not_applied: usize,
-    /// Requests that may be applied.
+    /// Requests of unknown outcome.
     pub unknown: usize,
-    /// Longest time without any acknowledged write, over all processes.
+    /// The longest interval without an acknowledged write, over all processes.
     pub longest_gap: Duration,
-    /// Longest time from the sending of a request to its answer, good or bad.
+    /// The highest latency of a request, whether it succeeded or failed.
     pub slowest: Duration,
-    /// A few of the reasons of failures.
+    /// A sample of the distinct failure reasons.
     pub reasons: Vec<String>,
 }
 
 impl Figures {
-    /// Of this history.
+    /// Computes the statistics of a history.
     #[must_use]
     pub fn of(history: &History) -> Self {
         let operations = || history.operations.iter();

@@ -1,15 +1,16 @@
-//! The one history format: what each process asked, when, and what it was told. A file of JSON lines.
+//! The history format: the invocation and completion of every request of every client process, stored as JSON Lines.
 //!
-//! The first line is `{"history": {"version": 1, ...}}`; each further line is one of `operation`, `transaction`, `feed`, `turn`,
-//! `leased`, `cache`, `replica` and `fault`. Lines may come in any order: times tell what happened before what.
+//! The first line is `{"history": {"version": 1, ...}}`. Each further line is one of `operation`, `transaction`,
+//! `feed`, `turn`, `leased`, `cache`, `replica` and `fault`. Lines may come in any order, because their times order the
+//! events.
 //!
 //! Invariants:
-//! - times are nanoseconds of one clock that never goes back, from any begin; two events at the same time count as
-//!   concurrent, so a coarse clock makes checkers miss violations, never invent them;
-//! - a process has one operation at a time;
-//! - values written to one key by writes and compare-and-sets are unique, which is what makes checking fast.
+//! - times are nanoseconds of one monotonic clock with an arbitrary origin. Two events with the same time count as
+//!   concurrent, so a coarse clock can hide a violation but never causes a false one;
+//! - a process has at most one operation in flight;
+//! - writes and compare-and-sets never write the same value to a key twice, which makes checking fast.
 //!
-//! Not here: the judgement (one module per property).
+//! Not here: the checkers (one module per property).
 
 use std::io::{self, BufRead, Write};
 
@@ -18,37 +19,37 @@ use serde::{Deserialize, Serialize};
 /// The format's version; a reader refuses any other.
 pub const VERSION: u32 = 1;
 
-/// All that was seen of one run.
+/// Everything that was recorded during one run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// Where it comes from.
+    /// The origin of the history.
     pub header: Header,
-    /// Of all processes.
+    /// The operations of all processes.
     pub operations: Vec<Operation>,
-    /// Transactions, on keys that nothing else writes.
+    /// The transactions. No other request writes their keys.
     pub transactions: Vec<Transaction>,
-    /// What those were told who watched.
+    /// The events that each watcher received.
     pub feeds: Vec<Feed>,
-    /// Of exclusive locks.
+    /// The acquisitions of exclusive locks.
     pub turns: Vec<Turn>,
-    /// Of leases.
+    /// The lifetimes of keys attached to leases.
     pub leases: Vec<Leased>,
-    /// What those saw who kept keys in memory.
+    /// The snapshots of client-side caches.
     pub caches: Vec<Cache>,
     /// Content checksums of replicas.
     pub replicas: Vec<Replica>,
-    /// For whoever reads a violation.
+    /// The injected faults, which help to diagnose a violation.
     pub faults: Vec<Fault>,
 }
 
-/// Where a history comes from.
+/// The origin of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// [`VERSION`].
     pub version: u32,
-    /// What was driven: "cluster", "simulation", ...
+    /// The system under test, such as "cluster" or "simulation".
     pub source: String,
-    /// Of the run.
+    /// The random seed of the run.
     pub seed: u64,
 }
 
@@ -58,222 +59,223 @@ impl Default for Header {
     }
 }
 
-/// One request and how it ended.
+/// One request and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
-    /// Who asked.
+    /// The client process that sent the request.
     pub process: u64,
-    /// The shard that holds its keys, where that is known.
+    /// The shard that holds the request's keys, if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<u64>,
-    /// When it was sent.
+    /// When the request was sent.
     pub invoke: u64,
-    /// When the answer came; None if it never did.
+    /// When the response arrived; `None` if it never did.
     pub complete: Option<u64>,
-    /// What was asked.
+    /// The request.
     pub call: Call,
-    /// What was answered.
+    /// The response or error.
     pub outcome: Outcome,
 }
 
-/// What one try of a transaction read and wrote, and what became of it.
+/// The reads, writes and outcome of one attempt of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// Who ran it.
+    /// The client process that ran the transaction.
     pub process: u64,
     /// When its first read or its commit was sent.
     pub invoke: u64,
-    /// When the last answer came; None if it never did.
+    /// When the last response arrived; `None` if it never did.
     pub complete: Option<u64>,
-    /// What it found, by key; None for keys that did not exist.
+    /// The read set. `None` stands for a key that did not exist.
     pub reads: Vec<(String, Option<Versioned>)>,
-    /// What it left, by key; each value is unique for its key.
+    /// The write set. Each value is unique for its key.
     pub writes: Vec<(String, String)>,
-    /// Written, not applied, or unknown. One that wrote nothing is written as well, if its reads held at one moment.
+    /// Written, not applied, or unknown. A read-only transaction counts as written if its reads were all valid at one
+    /// point in time.
     pub outcome: Outcome,
 }
 
-/// All that one watcher was told, from its first watch to its last.
+/// The events that one watcher received, from its first watch to its last.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Feed {
-    /// Who watched.
+    /// The watcher's process.
     pub process: u64,
-    /// Which keys.
+    /// The watched keys.
     pub of: Watched,
-    /// In the order in which it came.
+    /// The events, in order of arrival.
     pub news: Vec<News>,
 }
 
-/// Which keys are watched.
+/// The keys that a watch covers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Watched {
-    /// This one.
+    /// A single key.
     Key(String),
-    /// Those that begin so.
+    /// All keys with this prefix.
     Prefix(String),
 }
 
-/// What a watcher is told. Where a watch goes on after the position of an earlier one, nothing is.
+/// An event that a watcher receives. Resuming a watch from the position of an earlier watch records no event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum News {
-    /// A watch has begun that is of all that is written from then on.
+    /// A new watch has started, and covers every later write.
     Began {
-        /// When that was known.
+        /// When the watcher learned that the watch had started.
         at: u64,
     },
-    /// What was changed together.
+    /// The changes of one commit.
     Commit {
-        /// Each key once.
+        /// One change for each key.
         changes: Vec<Change>,
     },
-    /// Nobody knows any more what came after the last commit.
+    /// The watch position was compacted, so the changes after the last commit are no longer available.
     Collected,
     /// The watch ended for another reason.
     Failed {
-        /// Which.
+        /// The error message.
         reason: String,
     },
 }
 
-/// What became of a key.
+/// A change of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// The key.
     pub key: String,
-    /// None: it was deleted.
+    /// The new value; `None` for a deletion.
     pub value: Option<String>,
     /// Commit timestamp.
     pub version: u64,
 }
 
-/// One claim of an exclusive lock, and what was written under it.
+/// One acquisition of an exclusive lock, and the writes that it guarded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Turn {
-    /// Who claimed it.
+    /// The process that acquired the lock.
     pub process: u64,
     /// The lock's name.
     pub lock: String,
-    /// When it was claimed.
+    /// When the lock was requested.
     pub invoke: u64,
-    /// When its holder knew that it held the lock.
+    /// When the process learned that it held the lock.
     pub held: u64,
-    /// What proves it.
+    /// The fencing token.
     pub token: u64,
-    /// Keys and their values that it guarded, whatever became of them: that is told by operations.
+    /// The keys and values of all guarded writes. Their outcomes are in [`History::operations`].
     pub writes: Vec<(String, String)>,
 }
 
-/// A key that lived as long as a lease.
+/// The lifetime of a key that was attached to a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leased {
-    /// Who renewed the lease.
+    /// The process that renewed the lease.
     pub process: u64,
     /// The key.
     pub key: String,
-    /// For how long each renewal was, in nanoseconds.
+    /// The lease's TTL, in nanoseconds.
     pub ttl: u64,
-    /// When the last one was sent that succeeded.
+    /// When the last successful renewal was sent.
     pub renewed: u64,
-    /// When it was known that the key is gone; None if it stayed for long after nobody renewed the lease any more.
+    /// When the key was observed to be gone; `None` if it still existed long after the renewals had stopped.
     pub gone: Option<u64>,
 }
 
-/// Keys that were kept in memory and followed.
+/// The observed contents of a client-side cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cache {
-    /// Who looked at them.
+    /// The process that read the cache.
     pub process: u64,
-    /// How they begin.
+    /// The prefix of the cached keys.
     pub prefix: String,
-    /// What was there, one look after the other; the last one once nobody wrote any more.
+    /// Successive snapshots of the cache. The last one was taken after all writers had stopped.
     pub looks: Vec<Vec<Entry>>,
-    /// What a scan found then.
+    /// The result of a scan at the time of the last snapshot.
     pub scanned: Vec<Entry>,
 }
 
-/// What was asked.
+/// A request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Call {
-    /// One key.
+    /// Reads one key.
     Read {
-        /// Which.
+        /// The key.
         key: String,
-        /// What the read promises.
+        /// The consistency level.
         mode: Mode,
     },
-    /// Several keys of one shard at one point of its history.
+    /// Reads several keys of one shard from one snapshot.
     ReadMany {
-        /// Which.
+        /// The keys.
         keys: Vec<String>,
-        /// What the read promises.
+        /// The consistency level.
         mode: Mode,
     },
-    /// All keys that begin so, from all shards, page after page to the end.
+    /// Reads all keys with a prefix from all shards, through every page.
     Scan {
-        /// How they begin.
+        /// The key prefix.
         prefix: String,
-        /// What each page promises.
+        /// The consistency level of each page.
         mode: Mode,
     },
     /// Writes a value that no other request writes to this key.
     Write {
-        /// Which.
+        /// The key.
         key: String,
         /// Unique for the key.
         value: String,
     },
-    /// Deletes.
+    /// Deletes a key.
     Delete {
-        /// Which.
+        /// The key.
         key: String,
     },
-    /// Writes a value, unique for the key, if the key is as expected.
+    /// Writes a value if the key has the expected value.
     CompareAndSet {
-        /// Which.
+        /// The key.
         key: String,
-        /// None: the key does not exist.
+        /// The expected value; `None` if the key must not exist.
         expect: Option<String>,
-        /// Unique for the key.
+        /// The new value, unique for the key.
         set: String,
     },
     /// Adds one to a counter that was read as `from`, by a compare-and-set. An absent counter is 0.
     Increment {
         /// The counter.
         key: String,
-        /// What was read before.
+        /// The value that the client read before.
         from: u64,
     },
-    /// Writes several keys together; each value is unique for its key.
+    /// Writes several keys atomically. Each value is unique for its key.
     WriteMany {
         /// Keys and values.
         entries: Vec<(String, String)>,
     },
 }
 
-/// What a read promises.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mode {
-    /// Sees all that was acknowledged before it began.
+    /// Reflects every write that was acknowledged before the read started.
     Linearizable,
-    /// The same, by the leader's lease.
+    /// Linearizable, but served under the leader's lease.
     Lease,
-    /// A state at most this old; 0: however old.
+    /// Bounded staleness.
     Stale {
-        /// Milliseconds.
+        /// The bound in milliseconds; 0 means unbounded.
         max_ms: u64,
     },
-    /// The state at this commit timestamp.
+    /// The state at a commit timestamp.
     Snapshot {
-        /// Which.
+        /// The timestamp.
         at: u64,
     },
 }
 
-/// What was answered.
+/// The result of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
@@ -284,92 +286,92 @@ pub enum Outcome {
     },
     /// The condition did not hold; nothing changed.
     Refused {
-        /// The key as it was then.
+        /// The key's state when the condition was evaluated.
         current: Option<Versioned>,
     },
-    /// The answer to a read of one key.
+    /// The response to a read of one key.
     Found {
         /// None: the key does not exist.
         entry: Option<Versioned>,
     },
-    /// The answer to a read of several keys, in the order they came.
+    /// The response to a multi-key read or a scan.
     Listed {
-        /// Those that exist.
+        /// The keys that exist, in the order of the response.
         entries: Vec<Entry>,
     },
-    /// It failed, was not applied and never will be.
+    /// The request failed, was not applied and never will be.
     NotApplied {
-        /// Why.
+        /// The error message.
         reason: String,
     },
-    /// It failed and may be applied, now or later.
+    /// The request failed, but may have been applied or may be applied later.
     Unknown {
-        /// Why.
+        /// The error message.
         reason: String,
     },
 }
 
-/// A value and the commit timestamp of the write that left it.
+/// A value and the commit timestamp of its write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versioned {
-    /// As written.
+    /// The value.
     pub value: String,
-    /// Commit timestamp; 0 where it is not known.
+    /// The commit timestamp; 0 if it is unknown.
     pub version: u64,
 }
 
-/// A key with what it holds.
+/// A key with its value and version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The key.
     pub key: String,
-    /// As written.
+    /// The value.
     pub value: String,
-    /// Commit timestamp; 0 where it is not known.
+    /// The commit timestamp; 0 if it is unknown.
     pub version: u64,
 }
 
-/// The content of one replica, as a checksum that went through the log found it.
+/// The content checksum of one replica, computed when it applied a checksum command from the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
-    /// When it was asked.
+    /// When the checksum was requested.
     pub at: u64,
-    /// On which node.
+    /// The replica's node.
     pub node: u64,
-    /// Of which shard.
+    /// The replica's shard.
     pub shard: u64,
-    /// The applied index it counts for.
+    /// The applied index at which the checksum was computed.
     pub index: u64,
-    /// Of data, sessions and whatever else must be equal.
+    /// The checksum of the data, the sessions and all other replicated state.
     pub checksum: String,
 }
 
-/// Something that was done to the cluster.
+/// A fault that was injected into the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// When.
+    /// When the fault was injected.
     pub at: u64,
-    /// As the schedule names it.
+    /// The fault, in the notation of the schedule.
     pub what: String,
 }
 
 /// Whether a request took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It did, before it was over.
+    /// The request took effect before it completed.
     Applied,
-    /// Perhaps.
+    /// The request may have taken effect, or may do so later.
     Unknown,
-    /// It did not and never will.
+    /// The request did not take effect and never will.
     NotApplied,
 }
 
-/// What an answer says about one key.
+/// The state of one key according to a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen<'h> {
     /// The key.
     pub key: &'h str,
-    /// Its value and its version (0 where that is not known); None if it did not exist.
+    /// The value and its version (0 if unknown); `None` if the key did not exist.
     pub entry: Option<(&'h str, u64)>,
 }
 
@@ -388,7 +390,7 @@ enum Line {
 }
 
 impl Watched {
-    /// Whether this key is among them.
+    /// Whether the watch covers this key.
     #[must_use]
     pub fn takes(&self, key: &str) -> bool {
         match self {
@@ -399,7 +401,7 @@ impl Watched {
 }
 
 impl Feed {
-    /// All changes, in the order in which they came.
+    /// All changes, in order of arrival.
     pub fn changes(&self) -> impl Iterator<Item = &Change> {
         self.news.iter().flat_map(|news| if let News::Commit { changes } = news { changes.as_slice() } else { &[] })
     }
@@ -412,7 +414,7 @@ impl Call {
         Self::Read { key: key.to_owned(), mode: Mode::Linearizable }
     }
 
-    /// The key of a request about one key.
+    /// The key of a single-key request.
     #[must_use]
     pub fn key(&self) -> Option<&str> {
         match self {
@@ -425,13 +427,13 @@ impl Call {
         }
     }
 
-    /// The keys of a read of several.
+    /// The keys of a multi-key read.
     fn keys(&self) -> impl Iterator<Item = &str> {
         let keys = if let Self::ReadMany { keys, .. } = self { keys.as_slice() } else { &[] };
         keys.iter().map(String::as_str)
     }
 
-    /// Whether it can change anything.
+    /// Whether the request can change data.
     #[must_use]
     pub fn is_write(&self) -> bool {
         match self {
@@ -446,8 +448,8 @@ impl Call {
 }
 
 impl Mode {
-    /// How much earlier than its begin the read may look, in nanoseconds; None if that has no bound, or if it names
-    /// its moment itself.
+    /// The permitted staleness in nanoseconds, measured from the start of the read. `None` if it is unbounded, or if
+    /// the read specifies its own timestamp.
     #[must_use]
     pub fn looks_back(self) -> Option<u64> {
         match self {
@@ -459,7 +461,7 @@ impl Mode {
 }
 
 impl Outcome {
-    /// Whether the request took effect; a refusal did, as a read.
+    /// Whether the request took effect. A refused conditional write took effect as a read.
     #[must_use]
     pub fn fate(&self) -> Fate {
         match self {
@@ -469,8 +471,8 @@ impl Outcome {
         }
     }
 
-    /// What a read of a counter found: 0 if there is none yet. None if it found no number, which is told at the end, or if
-    /// nothing is known.
+    /// The value that a read of a counter returned, or 0 if the counter does not exist yet. `None` if the read failed,
+    /// or if the value is not a number, which the checker reports later.
     #[must_use]
     pub fn count(&self) -> Option<u64> {
         match self {
@@ -484,7 +486,7 @@ impl Outcome {
         }
     }
 
-    /// The highest version that was told; 0 if none was.
+    /// The highest version in the response; 0 if it contains none.
     #[must_use]
     pub fn latest(&self) -> u64 {
         match self {
@@ -510,7 +512,7 @@ impl Outcome {
 }
 
 impl Operation {
-    /// When it was over; the end of time if its answer never came or says nothing.
+    /// The completion time; `u64::MAX` if no response arrived or the outcome is unknown.
     #[must_use]
     pub fn over(&self) -> u64 {
         match self.outcome.fate() {
@@ -519,7 +521,7 @@ impl Operation {
         }
     }
 
-    /// What the answer says about the keys it was about. A scan says it only of keys that it found.
+    /// The state of each requested key according to the response. For a scan, only the keys that it returned.
     #[must_use]
     pub fn seen(&self) -> Vec<Seen<'_>> {
         match &self.outcome {
@@ -528,11 +530,11 @@ impl Operation {
                 self.call.key().map(|key| Seen { key, entry }).into_iter().collect()
             }
             Outcome::Listed { entries } => {
-                let there = entries
+                let present = entries
                     .iter()
                     .map(|entry| Seen { key: entry.key.as_str(), entry: Some((entry.value.as_str(), entry.version)) });
                 let missing = self.call.keys().filter(|key| !entries.iter().any(|entry| entry.key == *key));
-                there.chain(missing.map(|key| Seen { key, entry: None })).collect()
+                present.chain(missing.map(|key| Seen { key, entry: None })).collect()
             }
             Outcome::Written { .. } | Outcome::NotApplied { .. } | Outcome::Unknown { .. } => vec![],
         }
@@ -540,10 +542,10 @@ impl Operation {
 }
 
 impl History {
-    /// Writes it as a file of lines.
+    /// Writes the history as JSON Lines.
     ///
     /// # Errors
-    /// Of the writer.
+    /// If the writer fails.
     pub fn write(&self, mut to: impl Write) -> io::Result<()> {
         let mut line = |line: &Line| {
             serde_json::to_writer(&mut to, line)?;
@@ -560,18 +562,18 @@ impl History {
         self.faults.iter().try_for_each(|fault| line(&Line::Fault(fault.clone())))
     }
 
-    /// Reads a file of lines.
+    /// Reads a history from JSON Lines.
     ///
     /// # Errors
-    /// If a line is none of ours, the header is missing, or the version is another.
+    /// If a line is malformed, the header is missing, or the format version differs.
     pub fn read(from: impl BufRead) -> io::Result<Self> {
         let mut history = Self::default();
-        let mut headed = false;
+        let mut has_header = false;
         for line in from.lines() {
             match serde_json::from_str(&line?)? {
                 Line::History(header) if header.version == VERSION => {
                     history.header = header;
-                    headed = true;
+                    has_header = true;
                 }
                 Line::History(header) => {
                     return Err(io::Error::other(format!("history of version {}, not {VERSION}", header.version)));
@@ -586,7 +588,7 @@ impl History {
                 Line::Fault(fault) => history.faults.push(fault),
             }
         }
-        if headed { Ok(history) } else { Err(io::Error::other("a history begins with its header")) }
+        if has_header { Ok(history) } else { Err(io::Error::other("the history has no header")) }
     }
 }
 

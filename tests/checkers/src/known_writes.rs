@@ -1,10 +1,10 @@
-//! What a history tells about the writes to each key: which values were written when, and at which commit timestamp.
+//! An index of the writes in a history: for each key, the values written, their times and their commit timestamps.
 //!
-//! A timestamp is known from the acknowledgement, or from any answer or watch that saw the value.
+//! A commit timestamp is known from the write's acknowledgement, or from any read or watch that returned the value.
 //!
 //! Invariants: counters are left out, since two increments may both have tried to write the same number.
 //!
-//! Not here: any judgement.
+//! Not here: the checkers that use the index.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -13,15 +13,15 @@ use crate::history::{Call, Fate, Feed, History, Operation, Seen};
 /// One write of a value to a key, or its deletion.
 #[derive(Clone, Debug)]
 pub struct KnownWrite<'h> {
-    /// None: it deletes.
+    /// The value; `None` for a deletion.
     pub value: Option<&'h str>,
-    /// When it began.
+    /// When the request was sent.
     pub invoke: u64,
-    /// When it was over.
+    /// When the request completed; `u64::MAX` if its outcome is unknown.
     pub over: u64,
-    /// What became of it.
+    /// Whether the write was applied.
     pub fate: Fate,
-    /// Its commit timestamp, if anything tells.
+    /// The commit timestamp, if it is known.
     pub version: Option<u64>,
 }
 
@@ -39,7 +39,7 @@ impl KnownWrite<'_> {
     }
 }
 
-/// By key.
+/// The writes of a history, by key.
 #[derive(Clone, Debug, Default)]
 pub struct KnownWrites<'h> {
     keys: BTreeMap<&'h str, Vec<KnownWrite<'h>>>,
@@ -47,7 +47,7 @@ pub struct KnownWrites<'h> {
 }
 
 impl<'h> KnownWrites<'h> {
-    /// Of this history.
+    /// Indexes the writes of a history.
     #[must_use]
     pub fn of(history: &'h History) -> Self {
         let mut known = Self::default();
@@ -68,13 +68,13 @@ impl<'h> KnownWrites<'h> {
                 known.keys.entry(key).or_default().push(write);
             }
         }
-        known.complete(history);
+        known.fill_in_versions(history);
         known.keys.retain(|key, _| !known.counters.contains(key));
         known
     }
 
-    /// Takes timestamps from answers and watches that saw a value.
-    fn complete(&mut self, history: &'h History) {
+    /// Fills in missing commit timestamps from the reads and watches that returned a value.
+    fn fill_in_versions(&mut self, history: &'h History) {
         let mut versions: HashMap<(&str, &str), u64> = HashMap::new();
         for Seen { key, entry } in history.operations.iter().flat_map(Operation::seen) {
             if let Some((value, version)) = entry.filter(|(_, version)| *version > 0) {
@@ -93,12 +93,12 @@ impl<'h> KnownWrites<'h> {
         }
     }
 
-    /// Every key that was written, in order, but for counters.
+    /// Every written key except counters, in order, with its writes.
     pub fn keys(&self) -> impl Iterator<Item = (&'h str, &[KnownWrite<'h>])> {
         self.keys.iter().map(|(key, writes)| (*key, writes.as_slice()))
     }
 
-    /// The same, of keys that begin so.
+    /// The written keys with this prefix, in order, with their writes. Counters are excluded.
     pub fn keys_with(&self, prefix: &str) -> impl Iterator<Item = (&'h str, &[KnownWrite<'h>])> {
         let from = (std::ops::Bound::Included(prefix), std::ops::Bound::Unbounded);
         let range = self.keys.range::<str, _>(from).take_while(move |(key, _)| key.starts_with(prefix));
@@ -111,14 +111,14 @@ impl<'h> KnownWrites<'h> {
         self.keys.get(key).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Whether it is a counter, of which nothing is known here.
+    /// Whether the key is a counter. The index has no writes for counters.
     #[must_use]
     pub fn is_counter(&self, key: &str) -> bool {
         self.counters.contains(key)
     }
 }
 
-/// What an operation writes if it takes effect. A refusal writes nothing.
+/// The keys and values that an operation writes if it takes effect. A refused conditional write has none.
 pub(crate) fn written(operation: &Operation) -> Vec<(&str, Option<&str>)> {
     let refused = matches!(operation.outcome, crate::history::Outcome::Refused { .. });
     match &operation.call {
@@ -133,7 +133,7 @@ pub(crate) fn written(operation: &Operation) -> Vec<(&str, Option<&str>)> {
     }
 }
 
-/// What decides where a key of a hash keyspace lies, if it has such a part: keys that share it share a shard, always.
+/// The key's hash tag, if it has one. In a hash keyspace, keys with the same tag always share a shard.
 pub(crate) fn hash_tag(key: &str) -> Option<&str> {
     // Between the first `{` and the next `}`.
     let (tag, _) = key.split_once('{')?.1.split_once('}')?;

@@ -1,19 +1,19 @@
-//! Property: a key that lives as long as a lease is there for the lease's time after each renewal that succeeded, and is gone once nobody
-//! renews it any more.
+//! Checks the safety and liveness of leases: a key attached to a lease exists for at least the TTL after the last
+//! successful renewal was sent, and is eventually deleted once the renewals stop.
 //!
-//! Invariants: clocks of nodes may run a tenth too fast, and differ by a second where one leader follows another.
+//! Invariants: the bound tolerates node clocks that run 10% fast, and one second of skew between successive leaders.
 //!
-//! Not here: when a key is gone that nobody renewed during an outage, which takes as long as that and some seconds more.
+//! Not here: an upper bound on the expiry time. An outage delays expiry by its own length and a few seconds more.
 
 use crate::history::{History, Leased};
 use crate::violation::Violation;
 
 const PROPERTY: &str = "lease_bounds";
 
-/// Nanoseconds by which the clocks of leaders may differ.
-const OFF: u64 = 1_000_000_000;
+/// The tolerated skew between the clocks of successive leaders.
+const CLOCK_SKEW_MAX_NANOS: u64 = 1_000_000_000;
 
-/// Judges each lease; how many there were, and what is wrong.
+/// Checks every lease. Returns the number of leases, and the violations.
 #[must_use]
 pub fn check(history: &History) -> (usize, Vec<Violation>) {
     let violations = history.leases.iter().filter_map(|leased| Some(Violation::new(PROPERTY, fault(leased)?)));
@@ -22,9 +22,9 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
 
 fn fault(Leased { process, key, ttl, renewed, gone }: &Leased) -> Option<String> {
     let Some(gone) = gone else {
-        return Some(format!("key {key} of process {process} is still there, and nobody renews its lease"));
+        return Some(format!("key {key} of process {process} still exists, although its lease is no longer renewed"));
     };
-    let least = renewed + (ttl - ttl / 10).saturating_sub(OFF);
+    let least = renewed + (ttl - ttl / 10).saturating_sub(CLOCK_SKEW_MAX_NANOS);
     (*gone < least).then(|| {
         let after = gone.saturating_sub(*renewed) / 1_000_000;
         format!(

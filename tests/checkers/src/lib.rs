@@ -1,6 +1,6 @@
-//! Histories of what clients asked and were told, and checkers that say whether a history keeps the promise.
+//! Histories of client operations, and checkers that verify a history against the documented guarantees.
 //!
-//! A history is recorded by whoever drives a cluster, of real processes or a simulated one, and judged afterwards:
+//! A test records a history while it drives a real or simulated cluster, and checks the history afterwards:
 //!
 //! ```
 //! use kv_checkers::history::{Call, History, Operation, Outcome};
@@ -26,9 +26,9 @@
 //! ```
 //!
 //! Invariants:
-//! - checkers know the promise (docs/guarantees.md), not the code;
-//! - one property a file, and beside each checker tests that plant each kind of violation;
-//! - what cannot be decided is a violation too.
+//! - checkers depend on the guarantees (docs/guarantees.md), not on the implementation;
+//! - each file checks one property, and its tests plant each kind of violation;
+//! - a history that a checker cannot decide counts as a violation.
 //!
 //! Not here: recording (kv-tests, the simulation).
 

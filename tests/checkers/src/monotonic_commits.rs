@@ -1,10 +1,11 @@
-//! Property: commit timestamps of a shard rise with its log. A write that begins after another answer of its shard
-//! gets a later timestamp than that answer told; no two writes share one; and a value keeps the timestamp it was
-//! acknowledged with.
+//! Checks that the commit timestamps of a shard are strictly monotonic in real time.
 //!
-//! Invariants: where the shard of an operation is not known, the property is judged for its key alone.
+//! A write must get a higher timestamp than any that its shard returned before the write was invoked. No two writes may
+//! share a timestamp, and a value must keep the timestamp with which it was acknowledged.
 //!
-//! Not here: what a read at a timestamp sees (consistent_cut).
+//! Invariants: an operation whose shard is unknown is compared only with operations on the same key.
+//!
+//! Not here: the results of snapshot reads (consistent_cut).
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -27,10 +28,10 @@ struct Commit {
     is_write: bool,
 }
 
-/// Judges every shard; how many acknowledged writes were looked at, and what is wrong.
+/// Checks every shard. Returns the number of acknowledged writes checked, and the violations.
 #[must_use]
 pub fn check(history: &History) -> (usize, Vec<Violation>) {
-    let mut faults = kept(history);
+    let mut faults = changed_timestamps(history);
     let logs = logs(history);
     let mut writes = 0;
     for (log, mut commits) in logs {
@@ -39,7 +40,9 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
             Log::Key(key) => format!("key {key}"),
         };
         writes += commits.iter().filter(|commit| commit.is_write).count();
-        faults.extend(shared(&mut commits).into_iter().chain(back(&mut commits)).map(|what| format!("{name}: {what}")));
+        faults.extend(
+            duplicates(&mut commits).into_iter().chain(regressions(&mut commits)).map(|what| format!("{name}: {what}")),
+        );
     }
     (writes, faults.into_iter().map(|what| Violation::new(PROPERTY, what)).collect())
 }
@@ -53,15 +56,15 @@ fn logs(history: &History) -> BTreeMap<Log<'_>, Vec<Commit>> {
             (None, None) => continue,
         };
         let commit = |version, is_write| Commit { invoke: operation.invoke, over: operation.over(), version, is_write };
-        let told = operation.outcome.written().map(|version| commit(version, true));
+        let returned = operation.outcome.written().map(|version| commit(version, true));
         let seen = operation.seen().into_iter().filter_map(|seen| Some(commit(seen.entry?.1, false)));
-        logs.entry(log).or_default().extend(told.into_iter().chain(seen).filter(|commit| commit.version > 0));
+        logs.entry(log).or_default().extend(returned.into_iter().chain(seen).filter(|commit| commit.version > 0));
     }
     logs
 }
 
-/// Timestamps that two writes share.
-fn shared(commits: &mut [Commit]) -> Vec<String> {
+/// Finds timestamps that two writes share.
+fn duplicates(commits: &mut [Commit]) -> Vec<String> {
     commits.sort_by_key(|commit| commit.version);
     let writes: Vec<&Commit> = commits.iter().filter(|commit| commit.is_write).collect();
     let pairs = writes.iter().zip(writes.iter().skip(1));
@@ -69,34 +72,36 @@ fn shared(commits: &mut [Commit]) -> Vec<String> {
     equal.map(|(one, _)| format!("two writes were acknowledged with timestamp {}", one.version)).collect()
 }
 
-/// Writes with a timestamp not above one that was told before they began.
-fn back(commits: &mut [Commit]) -> Vec<String> {
+/// Finds writes whose timestamp is not above every timestamp returned before they were invoked.
+fn regressions(commits: &mut [Commit]) -> Vec<String> {
     commits.sort_by_key(|commit| commit.over);
     let by_end = commits.to_vec();
     commits.sort_by_key(|commit| commit.invoke);
-    let (mut ended, mut told) = (by_end.into_iter().peekable(), 0);
+    let (mut ended, mut returned) = (by_end.into_iter().peekable(), 0);
     let mut faults = vec![];
     for commit in commits.iter().filter(|commit| commit.is_write) {
         while let Some(before) = ended.next_if(|before| before.over < commit.invoke) {
-            told = told.max(before.version);
+            returned = returned.max(before.version);
         }
-        if commit.version <= told {
-            faults
-                .push(format!("a write got timestamp {} at {}, after {told} was told", commit.version, commit.invoke));
+        if commit.version <= returned {
+            faults.push(format!(
+                "a write got timestamp {} at {}, after {returned} was returned",
+                commit.version, commit.invoke
+            ));
         }
     }
     faults
 }
 
-/// Values that were acknowledged with one timestamp and seen with another.
-fn kept(history: &History) -> Vec<String> {
+/// Finds values that were returned with two different timestamps.
+fn changed_timestamps(history: &History) -> Vec<String> {
     let mut versions: HashMap<(&str, &str), u64> = HashMap::new();
     let mut faults = vec![];
-    let told = history.operations.iter().flat_map(acknowledged);
+    let returned = history.operations.iter().flat_map(acknowledged);
     let seen = history.operations.iter().flat_map(|operation| {
         operation.seen().into_iter().filter_map(|seen| seen.entry.map(|(value, version)| (seen.key, value, version)))
     });
-    for (key, value, version) in told.chain(seen).filter(|(_, _, version)| *version > 0) {
+    for (key, value, version) in returned.chain(seen).filter(|(_, _, version)| *version > 0) {
         let first = *versions.entry((key, value)).or_insert(version);
         if first != version {
             faults.push(format!("key {key}: {:?} had timestamp {first} and then {version}", value.trim()));
@@ -152,8 +157,8 @@ mod tests {
 
     #[test]
     fn a_timestamp_that_goes_back_is_caught() {
-        broken(check, vec![write(ONE, 1, "a", 10), write(ONE, 3, "b", 9)], "after 10 was told");
-        broken(check, vec![write(None, 1, "a", 10), write(None, 3, "a", 9)], "after 10 was told");
+        broken(check, vec![write(ONE, 1, "a", 10), write(ONE, 3, "b", 9)], "after 10 was returned");
+        broken(check, vec![write(None, 1, "a", 10), write(None, 3, "a", 9)], "after 10 was returned");
         let unknown = Outcome::Unknown { reason: String::new() };
         let call = Call::Write { key: "a".into(), value: "value 1".into() };
         broken(check, vec![operation(ONE, 1, call, unknown), read(ONE, 3, 1, 10), write(ONE, 5, "b", 9)], "after 10");

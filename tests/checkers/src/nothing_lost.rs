@@ -1,8 +1,10 @@
-//! Property: an acknowledged write is there. A key that was written and never deleted is found by every read that
-//! begins after the acknowledgement, with its value if it was written only once; a write that failed as not applied is
-//! never seen by anyone.
+//! Checks durability: no acknowledged write is lost, and no failed write becomes visible (an aborted read).
 //!
-//! Invariants: a key that was acknowledged must be read afterwards, or nothing is proved.
+//! If a key is never deleted, every strongly consistent read that starts after an acknowledged write must find the key,
+//! and must return that value if the key was written only once. No read of any kind may return the value of a write
+//! that failed as not applied.
+//!
+//! Invariants: a key must be read after its last acknowledged write, or the history proves nothing.
 //!
 //! Not here: which of several values is right (linearizability).
 
@@ -14,23 +16,23 @@ use crate::violation::Violation;
 
 const PROPERTY: &str = "nothing_lost";
 
-/// What one answer said of a key.
-struct Sight<'h> {
+/// The state of a key according to one response.
+struct KeyRead<'h> {
     invoke: u64,
-    /// Whether it had to see all that was acknowledged before.
+    /// Whether the read had to reflect every write acknowledged before it.
     fresh: bool,
     value: Option<&'h str>,
 }
 
-/// Judges every key but counters; how many acknowledged writes were found, and what is wrong.
+/// Checks every key except counters. Returns the number of acknowledged writes verified, and the violations.
 #[must_use]
 pub fn check(history: &History) -> (usize, Vec<Violation>) {
     let known = KnownWrites::of(history);
-    let sights = sights(history);
+    let key_reads = key_reads(history);
     let mut violations = vec![];
     let mut found = 0;
     for (key, writes) in known.keys() {
-        let seen = sights.get(key).map(Vec::as_slice).unwrap_or_default();
+        let seen = key_reads.get(key).map(Vec::as_slice).unwrap_or_default();
         match judge(writes, seen) {
             Ok(acknowledged) => found += acknowledged,
             Err(fault) => violations.push(Violation::new(PROPERTY, format!("key {key}: {fault}"))),
@@ -39,16 +41,16 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
     (found, violations)
 }
 
-fn sights(history: &History) -> HashMap<&str, Vec<Sight<'_>>> {
-    let mut sights: HashMap<&str, Vec<Sight<'_>>> = HashMap::new();
+fn key_reads(history: &History) -> HashMap<&str, Vec<KeyRead<'_>>> {
+    let mut key_reads: HashMap<&str, Vec<KeyRead<'_>>> = HashMap::new();
     for operation in &history.operations {
         let fresh = is_fresh(operation);
         for seen in operation.seen() {
             let value = seen.entry.map(|(value, _)| value);
-            sights.entry(seen.key).or_default().push(Sight { invoke: operation.invoke, fresh, value });
+            key_reads.entry(seen.key).or_default().push(KeyRead { invoke: operation.invoke, fresh, value });
         }
     }
-    sights
+    key_reads
 }
 
 fn is_fresh(operation: &Operation) -> bool {
@@ -59,11 +61,11 @@ fn is_fresh(operation: &Operation) -> bool {
     }
 }
 
-/// How many writes were acknowledged and found again.
-fn judge(writes: &[KnownWrite<'_>], seen: &[Sight<'_>]) -> Result<usize, String> {
+/// Checks one key, and returns the number of acknowledged writes verified.
+fn judge(writes: &[KnownWrite<'_>], seen: &[KeyRead<'_>]) -> Result<usize, String> {
     for write in writes.iter().filter(|write| write.fate == Fate::NotApplied && write.value.is_some()) {
         let same = writes.iter().any(|other| other.value == write.value && other.fate != Fate::NotApplied);
-        if !same && seen.iter().any(|sight| sight.value == write.value) {
+        if !same && seen.iter().any(|key_read| key_read.value == write.value) {
             return Err(format!("{} failed as not applied and was seen", name(write.value)));
         }
     }
@@ -74,17 +76,17 @@ fn judge(writes: &[KnownWrite<'_>], seen: &[Sight<'_>]) -> Result<usize, String>
     }
     let possible = writes.iter().filter(|write| write.fate != Fate::NotApplied).count();
     let only = acknowledged.first().filter(|_| possible == 1);
-    for sight in seen.iter().filter(|sight| sight.fresh && sight.invoke > first) {
-        match (sight.value, only) {
-            (None, _) => return Err(format!("was acknowledged at {first} and is not there at {}", sight.invoke)),
+    for key_read in seen.iter().filter(|key_read| key_read.fresh && key_read.invoke > first) {
+        match (key_read.value, only) {
+            (None, _) => return Err(format!("was acknowledged at {first} and is missing at {}", key_read.invoke)),
             (Some(value), Some(only)) if only.value != Some(value) => {
-                return Err(format!("holds {value:?}, written was {}", name(only.value)));
+                return Err(format!("holds {value:?}, but the only write was {}", name(only.value)));
             }
             (Some(_), _) => {}
         }
     }
     let last = acknowledged.iter().map(|write| write.over).max().unwrap_or(first);
-    if !seen.iter().any(|sight| sight.fresh && sight.invoke > last) {
+    if !seen.iter().any(|key_read| key_read.fresh && key_read.invoke > last) {
         return Err("was acknowledged and never read afterwards".to_owned());
     }
     Ok(acknowledged.len())
@@ -135,8 +137,8 @@ mod tests {
 
     #[test]
     fn a_lost_acknowledged_write_is_caught() {
-        broken(check, vec![done(1, "a"), read(3, "")], "is not there");
-        broken(check, vec![done(1, "a"), done(3, "b"), read(5, "")], "is not there");
+        broken(check, vec![done(1, "a"), read(3, "")], "is missing");
+        broken(check, vec![done(1, "a"), done(3, "b"), read(5, "")], "is missing");
     }
 
     #[test]

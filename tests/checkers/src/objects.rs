@@ -1,25 +1,26 @@
-//! Whether a counter, a queue, a lock or a key range behaved as one that is linearizable.
+//! Linearizability checkers for counters, queues, locks and key ranges.
 //!
-//! Each object has a few ways not to, which are looked for one by one instead of searching for an order. An operation that surely was not
-//! applied is no part of a history. One whose outcome is unknown has no end, and may take effect at any time after its begin, or never.
+//! Each checker looks for the few anomalies of its data type instead of searching for a linearization. Callers leave
+//! operations that were certainly not applied out of the history. An operation of unknown outcome never completes: it
+//! may take effect at any time after its invocation, or never.
 
 pub mod counter;
 pub mod lock;
 pub mod queue;
 pub mod range;
 
-/// An operation, with times of one clock.
+/// An operation with its real-time interval. All times of a history come from one clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timed<T> {
-    /// Before it was sent.
+    /// A time before the request was sent.
     pub invoke: u64,
-    /// After its answer came; [`UNKNOWN`] if none did.
+    /// A time after the response arrived; [`UNKNOWN`] if none did.
     pub complete: u64,
-    /// What it was and came to.
+    /// The operation and its result.
     pub what: T,
 }
 
-/// The end of an operation that was not answered.
+/// The completion time of an operation that got no response.
 pub const UNKNOWN: u64 = u64::MAX;
 
 /// Counts the operations whose outcome is known.

@@ -1,21 +1,24 @@
-//! What the tests of checkers share: a planted history is judged, and the violation is looked for.
+//! Test helpers that run a checker on a history with a planted violation.
 //!
-//! Not here: the plants (beside each checker).
+//! Not here: the planted histories (in the tests of each checker).
 
 use crate::history::{History, Operation};
 use crate::violation::Violation;
 
 type Check = fn(&History) -> (usize, Vec<Violation>);
 
-/// What the checker finds wrong.
+/// Returns the messages of the violations that the checker finds.
 pub(crate) fn judged(check: Check, operations: Vec<Operation>) -> Vec<String> {
     let (_, violations) = check(&History { operations, ..History::default() });
     violations.into_iter().map(|violation| violation.what).collect()
 }
 
-/// It finds something, and all that it finds says this.
+/// Asserts that the checker finds a violation, and that every message contains `part`.
 #[track_caller]
 pub(crate) fn broken(check: Check, operations: Vec<Operation>, part: &str) {
     let found = judged(check, operations);
-    assert!(!found.is_empty() && found.iter().all(|what| what.contains(part)), "{part:?} is not all of {found:?}");
+    assert!(
+        !found.is_empty() && found.iter().all(|what| what.contains(part)),
+        "{part:?} is not in every message of {found:?}"
+    );
 }

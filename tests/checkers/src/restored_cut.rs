@@ -1,5 +1,5 @@
-//! Property: a restored backup is the state of its keyspace at the backup's timestamp, and that timestamp covers every
-//! write that was acknowledged before the backup began.
+//! Checks point-in-time consistency of backups: a restored backup equals the state of its keyspace at the backup's
+//! timestamp, and that timestamp covers every write that was acknowledged before the backup started.
 //!
 //! Not here: comparing a copy with the state at a timestamp (standby_cut).
 
@@ -12,8 +12,8 @@ use crate::violation::Violation;
 
 const PROPERTY: &str = "restored_cut";
 
-/// Judges the keys and values that were restored from a backup, which is given by its times and its timestamp. Returns
-/// the number of keys compared, and the violations.
+/// Checks the keys and values restored from a backup. `backup` holds the backup's real-time interval and its timestamp.
+/// Returns the number of keys compared, and the violations.
 #[must_use]
 pub fn check(history: &History, backup: Timed<u64>, entries: BTreeMap<String, String>) -> (usize, Vec<Violation>) {
     let timestamp = backup.what;

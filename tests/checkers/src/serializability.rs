@@ -1,13 +1,14 @@
-//! Property: committed transactions act as if they had run one after the other, in an order that agrees with real time.
+//! Checks strict serializability: committed transactions appear to run one at a time, in an order consistent with real
+//! time.
 //!
-//! What transactions read and wrote tells which must come first: whoever wrote a version before who read it and who replaced it,
-//! whoever read a version before who replaced it, and one that was over before another began. Where that goes in a circle there is
-//! no order (Adya, Generalized Isolation Level Definitions; Kingsbury and Alvaro, Elle). The versions of a key are ordered by their commit
-//! timestamps, which rise for each key.
+//! The checker builds the dependency graph of the transactions and searches it for cycles (Adya, "Generalized Isolation
+//! Level Definitions"; Kingsbury and Alvaro, "Elle"). Its edges are write-write, write-read, read-write
+//! (anti-dependency) and real-time dependencies. A cycle means that no valid serial order exists. The version order of
+//! a key is the order of its commit timestamps, which increase for each key.
 //!
-//! Invariants: a transaction whose outcome is unknown counts once anybody saw what it wrote, and then all that it wrote does.
+//! Invariants: a transaction of unknown outcome counts as committed, with all its writes, once one of them was read.
 //!
-//! Not here: reads and writes of one key alone (linearizability).
+//! Not here: single-key reads and writes (linearizability).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -16,32 +17,32 @@ use crate::violation::Violation;
 
 const PROPERTY: &str = "serializability";
 
-/// Circles that are told: each further one most likely has the same cause.
-const TOLD: usize = 5;
+/// The most cycles reported. Further cycles most likely have the same cause.
+const CYCLES_MAX: usize = 5;
 
-/// Transactions of a circle that are looked at to find a short one.
-const TRIED: usize = 50;
+/// The number of transactions from which the search for a short cycle starts.
+const CYCLE_SEARCH_STARTS: usize = 50;
 
-/// Why one transaction comes before another.
+/// An edge of the dependency graph: the reason why one transaction precedes another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Because {
-    /// It was over when the other began.
-    Time,
-    /// The other replaced what it wrote.
-    Replaced,
-    /// The other read what it wrote.
-    Read,
-    /// The other replaced what it read.
-    Overtaken,
+enum Dependency {
+    /// The first completed before the second started.
+    RealTime,
+    /// The second overwrote a version that the first wrote.
+    WriteWrite,
+    /// The second read a version that the first wrote.
+    WriteRead,
+    /// The second overwrote a version that the first read (an anti-dependency).
+    ReadWrite,
 }
 
-/// By transaction, those that must come after it.
-type Order = BTreeMap<usize, BTreeSet<(usize, Because)>>;
+/// The dependency graph: the outgoing edges of each transaction, by its index in the history.
+type Graph = BTreeMap<usize, BTreeSet<(usize, Dependency)>>;
 
 /// A key and the value that was written to it.
 type Written<'h> = (&'h str, &'h str);
 
-/// Judges all transactions; how many, and what is wrong.
+/// Checks all transactions. Returns their number, and the violations.
 #[must_use]
 pub fn check(history: &History) -> (usize, Vec<Violation>) {
     let all = &history.transactions;
@@ -52,13 +53,14 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
         .collect();
     let mut faults = Vec::new();
     let versions = versions(all, &writers, &mut faults);
-    let mut order = dependencies(all, &writers, &versions);
-    in_time(all, &versions, &mut order);
-    faults.extend(circles(&order).iter().map(|circle| describe(all, circle)));
+    let mut graph = dependencies(all, &writers, &versions);
+    add_real_time_edges(all, &versions, &mut graph);
+    faults.extend(cycles(&graph).iter().map(|cycle| describe(all, cycle)));
     (all.len(), faults.into_iter().map(|what| Violation::new(PROPERTY, what)).collect())
 }
 
-/// The commit timestamps of those that took effect. What others saw must be theirs.
+/// Returns the commit timestamps of the transactions that took effect. Adds to `faults` each read of a value that was
+/// never written, was not applied, or has a different version than its transaction.
 fn versions(
     all: &[Transaction],
     writers: &HashMap<Written<'_>, usize>,
@@ -68,22 +70,22 @@ fn versions(
     let committed = all.iter().enumerate().filter(|(_, one)| is_committed(one));
     let mut versions: BTreeMap<usize, u64> =
         committed.map(|(at, one)| (at, one.outcome.written().unwrap_or_default())).collect();
-    // One of unknown outcome may have seen another: whoever was seen is looked at as well.
-    let mut seeing: VecDeque<usize> = versions.keys().copied().collect();
-    while let Some(reader) = seeing.pop_front() {
+    // A transaction of unknown outcome may have read from another, so each one found to be committed is queued too.
+    let mut readers: VecDeque<usize> = versions.keys().copied().collect();
+    while let Some(reader) = readers.pop_front() {
         for (key, found) in all.get(reader).into_iter().flat_map(|one| &one.reads) {
             let Some(found) = found else { continue };
-            let place =
+            let context =
                 || format!("key {key} in the transaction of process {}", all.get(reader).map_or(0, |one| one.process));
             let Some(writer) = writers.get(&(key.as_str(), found.value.as_str())).copied() else {
-                faults.push(format!("{}: {:?} was read, which nobody wrote", place(), found.value));
+                faults.push(format!("{}: {:?} was read, which no transaction wrote", context(), found.value));
                 continue;
             };
             match (versions.get(&writer), all.get(writer).map(|one| one.outcome.fate())) {
                 (_, Some(Fate::NotApplied)) => {
                     faults.push(format!(
                         "{}: {:?} was read, of a transaction that was not applied",
-                        place(),
+                        context(),
                         found.value
                     ));
                 }
@@ -91,14 +93,14 @@ fn versions(
                     let other = found.version;
                     faults.push(format!(
                         "{}: {:?} has version {other}, and its transaction {version}",
-                        place(),
+                        context(),
                         found.value
                     ));
                 }
                 (Some(_), _) => {}
                 (None, _) => {
                     versions.insert(writer, found.version);
-                    seeing.push_back(writer);
+                    readers.push_back(writer);
                 }
             }
         }
@@ -106,47 +108,48 @@ fn versions(
     versions
 }
 
-/// What follows from the versions of each key.
-fn dependencies(all: &[Transaction], writers: &HashMap<Written<'_>, usize>, versions: &BTreeMap<usize, u64>) -> Order {
+/// Builds the write-write, write-read and read-write edges from the version order of each key.
+fn dependencies(all: &[Transaction], writers: &HashMap<Written<'_>, usize>, versions: &BTreeMap<usize, u64>) -> Graph {
     let mut chains: BTreeMap<&str, Vec<(u64, usize)>> = BTreeMap::new();
     for (writer, version) in versions {
         for (key, _) in all.get(*writer).into_iter().flat_map(|one| &one.writes) {
             chains.entry(key).or_default().push((*version, *writer));
         }
     }
-    let mut order = Order::new();
-    let mut before = |one: usize, other: usize, because| {
+    let mut graph = Graph::new();
+    let mut before = |one: usize, other: usize, dependency| {
         if one != other {
-            order.entry(one).or_default().insert((other, because));
+            graph.entry(one).or_default().insert((other, dependency));
         }
     };
     for chain in chains.values_mut() {
         chain.sort_unstable();
         for ((_, one), (_, next)) in chain.iter().zip(chain.iter().skip(1)) {
-            before(*one, *next, Because::Replaced);
+            before(*one, *next, Dependency::WriteWrite);
         }
     }
     for reader in versions.keys() {
         for (key, found) in all.get(*reader).into_iter().flat_map(|one| &one.reads) {
             let seen = found.as_ref().map_or(0, |found| found.version);
             if let Some(writer) = found.as_ref().and_then(|found| writers.get(&(key.as_str(), found.value.as_str()))) {
-                before(*writer, *reader, Because::Read);
+                before(*writer, *reader, Dependency::WriteRead);
             }
             let chain = chains.get(key.as_str()).map_or(&[][..], Vec::as_slice);
             let next = chain.get(chain.partition_point(|(version, _)| *version <= seen));
             if let Some((_, next)) = next {
-                before(*reader, *next, Because::Overtaken);
+                before(*reader, *next, Dependency::ReadWrite);
             }
         }
     }
-    order
+    graph
 }
 
-/// One that was over before another began comes before it. Only the last ones are named: through them so do those before them.
-fn in_time(all: &[Transaction], versions: &BTreeMap<usize, u64>, order: &mut Order) {
+/// Adds the real-time edges. Only the most recently completed transactions get an edge, because earlier ones are
+/// ordered transitively.
+fn add_real_time_edges(all: &[Transaction], versions: &BTreeMap<usize, u64>, graph: &mut Graph) {
     let committed = || versions.keys().filter_map(|at| Some((*at, all.get(*at)?)));
     let ends = committed().filter(|(_, one)| one.outcome.fate() == Fate::Applied);
-    // At one moment, begins come first: then they are concurrent.
+    // At equal times, invocations sort before completions, so the transactions count as concurrent.
     let mut events: Vec<(u64, bool, usize)> = committed().map(|(at, one)| (one.invoke, false, at)).collect();
     events.extend(ends.filter_map(|(at, one)| Some((one.complete?, true, at))));
     events.sort_unstable();
@@ -158,45 +161,50 @@ fn in_time(all: &[Transaction], versions: &BTreeMap<usize, u64>, order: &mut Ord
             last.push((time, at));
         } else {
             for (_, earlier) in &last {
-                order.entry(*earlier).or_default().insert((at, Because::Time));
+                graph.entry(*earlier).or_default().insert((at, Dependency::RealTime));
             }
         }
     }
 }
 
-/// Short circles, one for each part of the order that has any.
-fn circles(order: &Order) -> Vec<Vec<(usize, Because)>> {
-    let mut left = in_circles(order);
+/// Finds short, disjoint cycles, at most [`CYCLES_MAX`].
+fn cycles(graph: &Graph) -> Vec<Vec<(usize, Dependency)>> {
+    let mut remaining = cycle_candidates(graph);
     let mut found = Vec::new();
-    while found.len() < TOLD && !left.is_empty() {
-        let shortest = left.iter().take(TRIED).filter_map(|from| circle(order, &left, *from)).min_by_key(Vec::len);
+    while found.len() < CYCLES_MAX && !remaining.is_empty() {
+        let shortest = remaining
+            .iter()
+            .take(CYCLE_SEARCH_STARTS)
+            .filter_map(|from| cycle(graph, &remaining, *from))
+            .min_by_key(Vec::len);
         let Some(shortest) = shortest else { break };
         for (member, _) in &shortest {
-            left.remove(member);
+            remaining.remove(member);
         }
         found.push(shortest);
-        // What was only part of a circle by those is in none now.
-        left = in_circles(&within(order, &left));
+        // Drops the transactions whose only cycles went through the members just removed.
+        remaining = cycle_candidates(&subgraph(graph, &remaining));
     }
     found
 }
 
-fn within(order: &Order, left: &BTreeSet<usize>) -> Order {
-    let inner =
-        |after: &BTreeSet<(usize, Because)>| after.iter().copied().filter(|(to, _)| left.contains(to)).collect();
-    order.iter().filter(|(from, _)| left.contains(from)).map(|(from, after)| (*from, inner(after))).collect()
+fn subgraph(graph: &Graph, remaining: &BTreeSet<usize>) -> Graph {
+    let inner = |after: &BTreeSet<(usize, Dependency)>| {
+        after.iter().copied().filter(|(to, _)| remaining.contains(to)).collect()
+    };
+    graph.iter().filter(|(from, _)| remaining.contains(from)).map(|(from, after)| (*from, inner(after))).collect()
 }
 
-/// Those that are left once whoever has nobody before it is taken away, again and again.
-fn in_circles(order: &Order) -> BTreeSet<usize> {
-    let mut before: BTreeMap<usize, usize> = order.keys().map(|from| (*from, 0)).collect();
-    for (to, _) in order.values().flatten() {
+/// The transactions that remain after repeatedly removing those without a predecessor (Kahn's algorithm).
+fn cycle_candidates(graph: &Graph) -> BTreeSet<usize> {
+    let mut before: BTreeMap<usize, usize> = graph.keys().map(|from| (*from, 0)).collect();
+    for (to, _) in graph.values().flatten() {
         *before.entry(*to).or_default() += 1;
     }
     let mut free: Vec<usize> = before.iter().filter(|(_, count)| **count == 0).map(|(at, _)| *at).collect();
     while let Some(at) = free.pop() {
         before.remove(&at);
-        for (to, _) in order.get(&at).into_iter().flatten() {
+        for (to, _) in graph.get(&at).into_iter().flatten() {
             if let Some(count) = before.get_mut(to) {
                 *count -= 1;
                 if *count == 0 {
@@ -208,24 +216,24 @@ fn in_circles(order: &Order) -> BTreeSet<usize> {
     before.into_keys().collect()
 }
 
-/// The shortest way from one back to itself: each member with why it comes before the next.
-fn circle(order: &Order, left: &BTreeSet<usize>, from: usize) -> Option<Vec<(usize, Because)>> {
-    let mut came: BTreeMap<usize, (usize, Because)> = BTreeMap::new();
+/// The shortest cycle through `from`, by breadth-first search. Each member comes with its edge to the next.
+fn cycle(graph: &Graph, remaining: &BTreeSet<usize>, from: usize) -> Option<Vec<(usize, Dependency)>> {
+    let mut predecessors: BTreeMap<usize, (usize, Dependency)> = BTreeMap::new();
     let mut next = VecDeque::from([from]);
     while let Some(at) = next.pop_front() {
-        for (to, because) in order.get(&at)?.iter().filter(|(to, _)| left.contains(to)) {
+        for (to, dependency) in graph.get(&at)?.iter().filter(|(to, _)| remaining.contains(to)) {
             if *to == from {
-                let mut way = vec![(at, *because)];
+                let mut path = vec![(at, *dependency)];
                 let mut last = at;
-                while let Some((earlier, because)) = came.get(&last) {
-                    way.push((*earlier, *because));
+                while let Some((earlier, dependency)) = predecessors.get(&last) {
+                    path.push((*earlier, *dependency));
                     last = *earlier;
                 }
-                way.reverse();
-                return Some(way);
+                path.reverse();
+                return Some(path);
             }
-            if !came.contains_key(to) {
-                came.insert(*to, (at, *because));
+            if !predecessors.contains_key(to) {
+                predecessors.insert(*to, (at, *dependency));
                 next.push_back(*to);
             }
         }
@@ -233,28 +241,28 @@ fn circle(order: &Order, left: &BTreeSet<usize>, from: usize) -> Option<Vec<(usi
     None
 }
 
-/// The name that the literature has for it, and who it is about.
-fn describe(all: &[Transaction], circle: &[(usize, Because)]) -> String {
-    let has = |because| circle.iter().filter(|(_, why)| *why == because).count();
-    let name = match (has(Because::Overtaken), has(Because::Read), has(Because::Time)) {
-        (0, 0, 0) => "writes in a circle (G0)",
-        (0, _, 0) => "reads in a circle (G1c)",
+/// Names the anomaly in Adya's terms, and lists the transactions of the cycle.
+fn describe(all: &[Transaction], cycle: &[(usize, Dependency)]) -> String {
+    let has = |dependency| cycle.iter().filter(|(_, why)| *why == dependency).count();
+    let name = match (has(Dependency::ReadWrite), has(Dependency::WriteRead), has(Dependency::RealTime)) {
+        (0, 0, 0) => "a write cycle (G0)",
+        (0, _, 0) => "circular information flow (G1c)",
         (1, _, 0) => "a read that missed a write (G-single)",
         (_, _, 0) => "write skew (G2)",
-        _ => "an order against real time",
+        _ => "a cycle that contradicts real time",
     };
-    let step = |(at, because): &(usize, Because)| {
+    let step = |(at, dependency): &(usize, Dependency)| {
         let one = all.get(*at);
-        let why = match because {
-            Because::Time => "was over before",
-            Because::Replaced => "wrote what was replaced by",
-            Because::Read => "wrote what was read by",
-            Because::Overtaken => "read what was replaced by",
+        let why = match dependency {
+            Dependency::RealTime => "completed before",
+            Dependency::WriteWrite => "wrote a version overwritten by",
+            Dependency::WriteRead => "wrote a version read by",
+            Dependency::ReadWrite => "read a version overwritten by",
         };
         let (process, invoke) = one.map_or((0, 0), |one| (one.process, one.invoke));
-        format!("that of process {process} at {invoke} {why}")
+        format!("the transaction of process {process} at {invoke} {why}")
     };
-    format!("{name}: {} the first", circle.iter().map(step).collect::<Vec<_>>().join(" "))
+    format!("{name}: {} the first", cycle.iter().map(step).collect::<Vec<_>>().join(" "))
 }
 
 #[cfg(test)]
@@ -264,7 +272,7 @@ mod tests {
 
     type Reads<'a> = &'a [(&'a str, Option<(&'a str, u64)>)];
 
-    /// Of a process of its own, from `at` on, for ten units.
+    /// A transaction that runs in its own process for ten time units from `at`.
     fn transaction(at: u64, reads: Reads<'_>, writes: &[(&str, &str)], outcome: Outcome) -> Transaction {
         let found = |(value, version): (&str, u64)| Versioned { value: value.to_owned(), version };
         Transaction {
@@ -360,7 +368,7 @@ mod tests {
         let refused = transaction(0, &[], &[("a", "1")], Outcome::NotApplied { reason: String::new() });
         let read = |version| transaction(20, &[("a", Some(("1", version)))], &[], written(0));
         broken(vec![refused, read(1)], "not applied");
-        broken(vec![read(1)], "nobody wrote");
+        broken(vec![read(1)], "no transaction wrote");
         broken(vec![transaction(0, &[], &[("a", "1")], written(2)), read(3)], "has version 3");
     }
 

@@ -1,5 +1,5 @@
-//! Property: a standby that reports a timestamp has every write that its primary committed up to that timestamp, and no
-//! later one.
+//! Checks that a standby holds a consistent prefix of its primary's history: every write that the primary committed up
+//! to the timestamp that the standby reports, and no later write.
 //!
 //! Keys get new versions in a standby, so only values are compared.
 //!

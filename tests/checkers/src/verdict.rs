@@ -1,4 +1,4 @@
-//! All checkers on one history.
+//! Runs all checkers on one history and combines their results.
 //!
 //! Not here: the properties (one module each).
 
@@ -12,17 +12,17 @@ use crate::{
     lease_bounds, linearizability, monotonic_commits, nothing_lost, serializability,
 };
 
-/// Shown of the violations of one history; the file has them all.
-const SHOWN: usize = 20;
+/// The most violations printed for one history. Checking the history file again finds them all.
+const PRINTED_VIOLATIONS_MAX: usize = 20;
 
-/// What all checkers say.
+/// The combined result of all checkers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// What the history holds.
+    /// The statistics of the history.
     pub figures: Figures,
-    /// How many things each checker looked at, by its name: of nothing, nothing is proved.
+    /// The number of items that each checker examined, by checker name. A count of 0 proves nothing.
     pub judged: Vec<(&'static str, usize)>,
-    /// Of all checkers.
+    /// The violations that the checkers found.
     pub violations: Vec<Violation>,
 }
 
@@ -31,7 +31,7 @@ pub struct Verdict {
 pub fn judge(history: &History) -> Verdict {
     let linear = linearizability::check(history);
     let causal = causal_cut::check(history);
-    let is_timeless = causal.0 == 0 && !history.faults.is_empty();
+    let lacks_sound_clocks = causal.0 == 0 && !history.faults.is_empty();
     let checks = [
         ("linearizability", (linear.steps, linear.violations)),
         ("exactly_once", exactly_once::check(history)),
@@ -47,9 +47,10 @@ pub fn judge(history: &History) -> Verdict {
         ("lease_bounds", lease_bounds::check(history)),
         ("equal_replicas", equal_replicas::check(history)),
     ];
-    // A load without transactions, watchers, caches, locks or leases says nothing about them, and one whose clocks were wrong from the first on nothing about time.
+    // Omits the checkers that have no input: the workload had no transactions, watchers, caches, locks or leases, or a
+    // clock fault came before any causally ordered write.
     let absent = [
-        ("causal_cut", is_timeless),
+        ("causal_cut", lacks_sound_clocks),
         ("serializability", history.transactions.is_empty()),
         ("feed_complete", history.feeds.is_empty()),
         ("caches_follow", history.caches.is_empty()),
@@ -68,7 +69,7 @@ pub fn judge(history: &History) -> Verdict {
 }
 
 impl Verdict {
-    /// How many things the checker of this name looked at.
+    /// The number of items that the named checker examined.
     #[must_use]
     pub fn judged(&self, property: &str) -> usize {
         self.judged.iter().find(|(name, _)| *name == property).map_or(0, |(_, judged)| *judged)
@@ -80,7 +81,7 @@ impl fmt::Display for Verdict {
         writeln!(f, "{}", self.figures)?;
         let judged: Vec<String> = self.judged.iter().map(|(name, judged)| format!("{name} {judged}")).collect();
         write!(f, "judged: {}; violations: {}", judged.join(", "), self.violations.len())?;
-        self.violations.iter().take(SHOWN).try_for_each(|violation| write!(f, "\n  {violation}"))
+        self.violations.iter().take(PRINTED_VIOLATIONS_MAX).try_for_each(|violation| write!(f, "\n  {violation}"))
     }
 }
 

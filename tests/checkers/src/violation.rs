@@ -1,27 +1,27 @@
-//! A broken promise, for people.
+//! A violation of a guarantee, as a checker reports it.
 
 use std::fmt;
 
-/// What a checker says that could not decide.
+/// The word that marks the message of a checker that could not decide.
 pub(crate) const UNDECIDED: &str = "undecided";
 
-/// What a checker found.
+/// A violated property, with a description.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Violation {
     /// The name of the checker's module.
     pub property: &'static str,
-    /// What is wrong and where, in one line.
+    /// A one-line description that locates the violation.
     pub what: String,
 }
 
 impl Violation {
-    /// Of this property.
+    /// Creates a violation of `property`.
     #[must_use]
     pub fn new(property: &'static str, what: impl Into<String>) -> Self {
         Self { property, what: what.into() }
     }
 
-    /// Whether the checker could not tell right from wrong.
+    /// Whether the checker could not decide if the history is valid.
     #[must_use]
     pub fn is_undecided(&self) -> bool {
         self.what.contains(UNDECIDED)

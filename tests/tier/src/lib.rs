@@ -1,8 +1,8 @@
-//! What differs between the two test tiers: the gate (`scripts/test`) and the long tier (`scripts/proof`).
+//! The differences between the two test tiers: the gate (`scripts/test`) and the long tier (`scripts/proof`).
 //!
-//! The gate runs unoptimised builds side by side on a machine that may be busy, so it asserts no upper bound on real time. The
-//! long tier runs one test at a time on optimised builds, and asserts the times that the product promises. A test that only the
-//! long tier runs is marked `#[ignore = "long tier: REASON"]`.
+//! The gate runs unoptimised builds in parallel on a machine that may be busy, so it asserts no upper bound on real
+//! time. The long tier runs one test at a time on optimised builds, and asserts the times that the product guarantees.
+//! A test that only the long tier runs is marked `#[ignore = "long tier: REASON"]`.
 //!
 //! The scripts set three variables, which tests in other languages read too:
 //!
@@ -32,11 +32,11 @@ pub fn choose<T>(gate: T, long: T) -> T {
     if is_long() { long } else { gate }
 }
 
-/// The time limit for something that the product promises within `promise`: the promise in the long tier, and at least
-/// [`HANG_TIMEOUT`] in the gate.
+/// The time limit for an event that the product guarantees within `bound`: exactly `bound` in the long tier, and at
+/// least [`HANG_TIMEOUT`] in the gate.
 #[must_use]
-pub fn limit(promise: Duration) -> Duration {
-    choose(promise.max(HANG_TIMEOUT), promise)
+pub fn limit(bound: Duration) -> Duration {
+    choose(bound.max(HANG_TIMEOUT), bound)
 }
 
 /// The seed of this process's random choices. The first call prints it, so that a failure can be replayed.

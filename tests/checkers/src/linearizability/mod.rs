@@ -1,10 +1,13 @@
-//! Property: every key is linearizable: a register with writes, deletes and compare-and-sets, whose reads, lease reads
-//! and refusals see what the last write before them left. Linearizability is local, so keys are judged one by one.
+//! Checks linearizability (Herlihy and Wing) of each key, modelled as a register with writes, deletes and
+//! compare-and-sets. Reads, lease reads and refused compare-and-sets must return the value of the last preceding write.
 //!
-//! A read of bounded staleness may look back by its bound: it is judged as if it had begun that much earlier.
+//! Linearizability is a local property, so each key is checked separately: by [`zones`] if its values are unique and it
+//! is never deleted, and by the search in [`wgl`] otherwise.
 //!
-//! Invariants: a write of unknown outcome takes effect at some time after its begin, or never; one that was not applied
-//! never does.
+//! A bounded-staleness read is checked as if it had been invoked earlier by its bound.
+//!
+//! Invariants: a write of unknown outcome takes effect at any time after its invocation, or never. A write that failed
+//! as not applied never takes effect.
 //!
 //! Not here: counters (exactly_once), reads at a commit timestamp (consistent_cut), scans (complete_scans).
 
@@ -18,45 +21,45 @@ use crate::violation::{UNDECIDED, Violation};
 
 const PROPERTY: &str = "linearizability";
 
-/// Steps of the search for one key before it counts as undecided; some seconds.
+/// The search budget for one key, a few seconds of work. A key that exceeds it is undecided.
 const STEPS_MAX: usize = 2_000_000;
 
 /// One operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step<'h> {
-    /// When it began.
+    /// When the operation was invoked.
     pub invoke: i64,
-    /// When it was over; [`i64::MAX`] if its answer never came.
+    /// When the operation completed; [`i64::MAX`] if its outcome is unknown.
     pub complete: i64,
-    /// What it did.
+    /// The operation's effect on the register.
     pub action: Action<'h>,
-    /// What is known about it.
+    /// Whether the operation was applied.
     pub fate: Fate,
 }
 
-/// What a step did to a register; None is the absent key, which every register begins as.
+/// An operation on a register. `None` is the absent key, which is the initial state of every register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action<'h> {
-    /// Saw this.
+    /// Returned this value.
     Read(Option<&'h str>),
-    /// Left this.
+    /// Wrote this value.
     Write(Option<&'h str>),
-    /// Was refused although the register was as expected: no state explains it.
+    /// A compare-and-set that was refused although it returned the expected value. No state explains that.
     Never,
-    /// Saw the first and left the second, at one moment.
+    /// Atomically replaced the first value with the second.
     Swap(Option<&'h str>, &'h str),
 }
 
-/// How many steps were judged and what was found.
+/// The result of a linearizability check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Judgement {
-    /// Steps on keys, over all keys.
+    /// The number of steps checked, over all keys.
     pub steps: usize,
-    /// Sorted by key.
+    /// The violations, sorted by key.
     pub violations: Vec<Violation>,
 }
 
-/// Judges every key.
+/// Checks every key.
 #[must_use]
 pub fn check(history: &History) -> Judgement {
     let keys = by_key(history);
@@ -70,12 +73,12 @@ pub fn check(history: &History) -> Judgement {
     judgement
 }
 
-/// By the fast algorithm where values are unique and nothing is deleted, by search otherwise.
+/// Uses the fast algorithm if values are unique and the key is never deleted, and the search otherwise.
 fn check_key(steps: &[Step<'_>]) -> Result<(), String> {
     match zones::check(steps) {
         Err(zones::Fault::Unfit) => match wgl::check(steps, STEPS_MAX) {
             wgl::Answer::Linearizable => Ok(()),
-            wgl::Answer::Not => Err(format!("no order of its {} operations explains the answers", steps.len())),
+            wgl::Answer::Not => Err(format!("no order of its {} operations explains the responses", steps.len())),
             wgl::Answer::Undecided => Err(format!("{UNDECIDED} after {STEPS_MAX} steps of the search")),
         },
         Err(zones::Fault::Violated(why)) => Err(why),
@@ -102,16 +105,18 @@ fn by_key(history: &History) -> BTreeMap<&str, Vec<Step<'_>>> {
 fn steps(operation: &Operation) -> Vec<(&str, Step<'_>)> {
     match &operation.call {
         Call::Read { key, mode } => {
-            let (Outcome::Found { entry }, Some(back)) = (&operation.outcome, mode.looks_back()) else { return vec![] };
-            vec![(key, read(operation, value(entry.as_ref()), back))]
+            let (Outcome::Found { entry }, Some(staleness)) = (&operation.outcome, mode.looks_back()) else {
+                return vec![];
+            };
+            vec![(key, read(operation, value(entry.as_ref()), staleness))]
         }
         Call::ReadMany { keys, mode } => {
-            let (Outcome::Listed { entries }, Some(back)) = (&operation.outcome, mode.looks_back()) else {
+            let (Outcome::Listed { entries }, Some(staleness)) = (&operation.outcome, mode.looks_back()) else {
                 return vec![];
             };
             let found = |key: &String| entries.iter().find(|entry| entry.key == *key);
             let seen = |key: &String| found(key).map(|entry| entry.value.as_str());
-            keys.iter().map(|key| (key.as_str(), read(operation, seen(key), back))).collect()
+            keys.iter().map(|key| (key.as_str(), read(operation, seen(key), staleness))).collect()
         }
         Call::Write { key, value } => vec![(key, write(operation, Action::Write(Some(value))))],
         Call::Delete { key } => vec![(key, write(operation, Action::Write(None)))],
@@ -134,12 +139,12 @@ fn value(entry: Option<&Versioned>) -> Option<&str> {
     entry.map(|entry| entry.value.as_str())
 }
 
-fn read<'h>(operation: &Operation, seen: Option<&'h str>, back: u64) -> Step<'h> {
+fn read<'h>(operation: &Operation, seen: Option<&'h str>, staleness: u64) -> Step<'h> {
     let step = write(operation, Action::Read(seen));
-    Step { invoke: step.invoke.saturating_sub_unsigned(back), ..step }
+    Step { invoke: step.invoke.saturating_sub_unsigned(staleness), ..step }
 }
 
-/// A refusal is a read. One that saw just what was expected is no read of any state: it can be of none.
+/// Models a refused compare-and-set as a read. A refusal that returned the expected value is always a violation.
 fn refusal<'h>(operation: &Operation, seen: Option<&'h str>, expected: Option<&str>) -> Step<'h> {
     let step = read(operation, seen, 0);
     if seen == expected { Step { action: Action::Never, ..step } } else { step }

@@ -3,10 +3,10 @@ use crate::history::{Mode, Versioned};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-const UNSURE: i64 = i64::MAX;
+const NO_RESPONSE: i64 = i64::MAX;
 
 fn step(invoke: i64, complete: i64, action: Action<'_>) -> Step<'_> {
-    let fate = if complete == UNSURE { Fate::Unknown } else { Fate::Applied };
+    let fate = if complete == NO_RESPONSE { Fate::Unknown } else { Fate::Applied };
     Step { invoke, complete, action, fate }
 }
 
@@ -28,14 +28,14 @@ fn swap<'h>(from: &'h str, to: &'h str) -> Action<'h> {
     Action::Swap(Some(from), to)
 }
 
-/// Both algorithms agree that an order explains the answers.
+/// Asserts that both algorithms find the steps linearizable.
 #[track_caller]
-fn explained(steps: &[Step<'_>]) {
+fn linearizable(steps: &[Step<'_>]) {
     assert_eq!(zones::check(steps), Ok(()));
     assert_eq!(wgl::check(steps, STEPS_MAX), wgl::Answer::Linearizable);
 }
 
-/// Both algorithms agree that none does.
+/// Asserts that both algorithms find a violation.
 #[track_caller]
 fn broken(steps: &[Step<'_>]) {
     assert!(matches!(zones::check(steps), Err(zones::Fault::Violated(_))), "{:?}", zones::check(steps));
@@ -44,14 +44,14 @@ fn broken(steps: &[Step<'_>]) {
 
 #[test]
 fn writes_and_reads_one_after_the_other_are_explained() {
-    explained(&[]);
-    explained(&[step(1, 2, ABSENT), step(3, 4, write("a")), step(5, 6, read("a")), step(7, 8, write("b"))]);
+    linearizable(&[]);
+    linearizable(&[step(1, 2, ABSENT), step(3, 4, write("a")), step(5, 6, read("a")), step(7, 8, write("b"))]);
 }
 
 #[test]
 fn a_read_during_a_write_may_see_either() {
     for seen in [read("a"), read("b")] {
-        explained(&[step(1, 2, write("a")), step(3, 9, write("b")), step(5, 6, seen)]);
+        linearizable(&[step(1, 2, write("a")), step(3, 9, write("b")), step(5, 6, seen)]);
     }
 }
 
@@ -83,30 +83,30 @@ fn a_lost_write_is_caught() {
 
 #[test]
 fn a_write_of_unknown_outcome_may_take_effect_late_or_never() {
-    let unknown = step(1, UNSURE, write("a"));
-    explained(&[unknown.clone(), step(3, 4, ABSENT), step(5, 6, ABSENT)]);
-    explained(&[unknown.clone(), step(3, 4, ABSENT), step(5, 6, read("a"))]);
-    explained(&[unknown.clone(), step(3, 4, write("b")), step(5, 6, read("b")), step(7, 8, read("a"))]);
+    let unknown = step(1, NO_RESPONSE, write("a"));
+    linearizable(&[unknown.clone(), step(3, 4, ABSENT), step(5, 6, ABSENT)]);
+    linearizable(&[unknown.clone(), step(3, 4, ABSENT), step(5, 6, read("a"))]);
+    linearizable(&[unknown.clone(), step(3, 4, write("b")), step(5, 6, read("b")), step(7, 8, read("a"))]);
     broken(&[unknown.clone(), step(5, 6, read("a")), step(7, 8, ABSENT)]);
     broken(&[unknown, step(5, 6, read("a")), step(7, 8, write("b")), step(9, 10, read("b")), step(11, 12, read("a"))]);
 }
 
 #[test]
 fn a_write_that_was_not_applied_is_caught_if_it_is_seen() {
-    explained(&[failed(1, 2, write("a")), step(3, 4, ABSENT)]);
+    linearizable(&[failed(1, 2, write("a")), step(3, 4, ABSENT)]);
     broken(&[failed(1, 2, write("a")), step(3, 4, read("a"))]);
     broken(&[failed(1, 2, write("a")), step(3, 4, swap("a", "b"))]);
 }
 
 #[test]
 fn compare_and_sets_form_a_chain() {
-    explained(&[
+    linearizable(&[
         step(1, 9, write("a")),
         step(1, 9, swap("b", "c")),
         step(1, 9, swap("a", "b")),
         step(10, 11, read("c")),
     ]);
-    explained(&[step(1, 2, Action::Swap(None, "a")), step(3, 4, read("a"))]);
+    linearizable(&[step(1, 2, Action::Swap(None, "a")), step(3, 4, read("a"))]);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_compare_and_set_that_did_not_see_the_write_before_it_is_caught() {
 
 #[test]
 fn a_write_between_the_two_halves_of_a_compare_and_set_is_caught() {
-    // b must lie after a's last read and before c, but a and c stand next to each other.
+    // b must come after the last read of a and before c, but the compare-and-set makes a and c adjacent.
     broken(&[
         step(1, 2, write("a")),
         step(3, 4, read("a")),
@@ -135,10 +135,10 @@ fn a_write_between_the_two_halves_of_a_compare_and_set_is_caught() {
 
 #[test]
 fn a_compare_and_set_of_unknown_outcome_counts_if_its_value_was_seen() {
-    let unknown = step(3, UNSURE, swap("a", "b"));
-    explained(&[step(1, 2, write("a")), unknown.clone(), step(5, 6, read("a"))]);
-    explained(&[step(1, 2, write("a")), unknown.clone(), step(5, 6, read("b"))]);
-    explained(&[step(1, 2, write("a")), unknown.clone(), step(5, 6, swap("b", "c"))]);
+    let unknown = step(3, NO_RESPONSE, swap("a", "b"));
+    linearizable(&[step(1, 2, write("a")), unknown.clone(), step(5, 6, read("a"))]);
+    linearizable(&[step(1, 2, write("a")), unknown.clone(), step(5, 6, read("b"))]);
+    linearizable(&[step(1, 2, write("a")), unknown.clone(), step(5, 6, swap("b", "c"))]);
     broken(&[step(1, 2, write("a")), unknown, step(5, 6, read("b")), step(7, 8, read("a"))]);
 }
 
@@ -169,37 +169,37 @@ fn a_search_that_takes_too_long_says_so() {
     assert_eq!(wgl::check(&steps, 1000), wgl::Answer::Undecided);
 }
 
-/// Runs operations against a real register, each at one moment between its begin and its end, and then perhaps spoils
-/// what one of them saw.
+/// Generates a linearizable history by applying random operations to a register, each at one instant between its
+/// invocation and its completion.
 fn random(random: &mut SmallRng, names: &[String]) -> Vec<Step<'static>> {
     let names: Vec<&'static str> = names.iter().map(|name| &*Box::leak(name.clone().into_boxed_str())).collect();
     let count = random.random_range(2..9);
-    let mut moments: Vec<i64> = (0..count).map(|_| random.random_range(0..12)).collect();
-    moments.sort();
+    let mut instants: Vec<i64> = (0..count).map(|_| random.random_range(0..12)).collect();
+    instants.sort();
     let mut register: Option<&'static str> = None;
     let mut steps = vec![];
-    for (moment, name) in moments.iter().zip(names) {
-        let (invoke, complete) = (moment - random.random_range(0..4), moment + random.random_range(0..4));
-        let unsure = random.random_bool(0.2);
+    for (instant, name) in instants.iter().zip(names) {
+        let (invoke, complete) = (instant - random.random_range(0..4), instant + random.random_range(0..4));
+        let is_unknown = random.random_bool(0.2);
         let action = match random.random_range(0..3) {
             0 => Action::Read(register),
             1 => Action::Write(Some(name)),
             _ => Action::Swap(register, name),
         };
-        let applied = !unsure || random.random_bool(0.5);
+        let applied = !is_unknown || random.random_bool(0.5);
         match action {
             Action::Write(value) if applied => register = value,
             Action::Swap(_, value) if applied => register = Some(value),
             Action::Read(_) | Action::Never | Action::Write(_) | Action::Swap(..) => {}
         }
-        if !(unsure && matches!(action, Action::Read(_))) {
-            steps.push(step(invoke, if unsure { UNSURE } else { complete }, action));
+        if !(is_unknown && matches!(action, Action::Read(_))) {
+            steps.push(step(invoke, if is_unknown { NO_RESPONSE } else { complete }, action));
         }
     }
     steps
 }
 
-fn spoil(random: &mut SmallRng, steps: &mut [Step<'static>]) {
+fn corrupt(random: &mut SmallRng, steps: &mut [Step<'static>]) {
     let written: Vec<Option<&'static str>> = steps
         .iter()
         .filter_map(|step| match step.action {
@@ -211,8 +211,8 @@ fn spoil(random: &mut SmallRng, steps: &mut [Step<'static>]) {
         .collect();
     for _ in 0..random.random_range(1..3) {
         let other = written[random.random_range(0..written.len())];
-        let place = random.random_range(0..steps.len());
-        let step = &mut steps[place];
+        let index = random.random_range(0..steps.len());
+        let step = &mut steps[index];
         step.action = match step.action {
             Action::Read(_) => Action::Read(other),
             Action::Swap(_, value) => Action::Swap(other, value),
@@ -232,9 +232,9 @@ fn both_algorithms_agree_on_random_histories() {
         if steps.is_empty() {
             continue;
         }
-        let spoiled = round % 4 != 0;
-        if spoiled {
-            spoil(&mut rng, &mut steps);
+        let corrupted = round % 4 != 0;
+        if corrupted {
+            corrupt(&mut rng, &mut steps);
         }
         let search = wgl::check(&steps, STEPS_MAX);
         let fast = zones::check(&steps);
@@ -244,7 +244,7 @@ fn both_algorithms_agree_on_random_histories() {
             wgl::Answer::Undecided => false,
         };
         assert!(agree, "seed {seed}, round {round}: search {search:?}, zones {fast:?}, of {steps:#?}");
-        assert!(spoiled || fast == Ok(()), "seed {seed}, round {round}: {fast:?} of a real register: {steps:#?}");
+        assert!(corrupted || fast == Ok(()), "seed {seed}, round {round}: {fast:?} of a real register: {steps:#?}");
         if fast.is_ok() { kept += 1 } else { violated += 1 }
     }
     assert!(kept > 2_000 && violated > 2_000, "one-sided: {kept} kept, {violated} violated");

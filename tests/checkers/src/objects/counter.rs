@@ -1,19 +1,19 @@
-//! A counter from 0: no increment is lost or applied twice, and nobody sees it go back.
+//! Checks a linearizable counter that starts at 0: no increment is lost or applied twice, and reads are monotonic.
 
 use std::collections::HashSet;
 
 use super::Timed;
 
-/// What is done to it.
+/// An operation on the counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
-    /// By one, with the value after it if that was told.
+    /// An increment by one, with the new value if the response arrived.
     Increment(Option<u64>),
-    /// With the value.
+    /// A read, with the value that it returned.
     Read(u64),
 }
 
-/// What no linearizable counter does.
+/// Returns the violations in a counter's history.
 #[must_use]
 pub fn judge(history: &[Timed<Call>]) -> Vec<String> {
     let value = |one: &Timed<Call>| match one.what {
@@ -21,26 +21,26 @@ pub fn judge(history: &[Timed<Call>]) -> Vec<String> {
         Call::Read(value) => Some(value),
     };
     let is_increment = |one: &Timed<Call>| matches!(one.what, Call::Increment(_));
-    let mut begun: Vec<u64> = history.iter().filter(|one| is_increment(one)).map(|one| one.invoke).collect();
-    begun.sort_unstable();
-    let mut told: Vec<_> = history.iter().filter_map(|one| Some((one.complete, value(one)?))).collect();
-    told.sort_unstable();
-    told.iter_mut().fold(0, |highest, (_, value)| {
+    let mut invoked: Vec<u64> = history.iter().filter(|one| is_increment(one)).map(|one| one.invoke).collect();
+    invoked.sort_unstable();
+    let mut returned: Vec<_> = history.iter().filter_map(|one| Some((one.complete, value(one)?))).collect();
+    returned.sort_unstable();
+    returned.iter_mut().fold(0, |highest, (_, value)| {
         *value = highest.max(*value);
         *value
     });
     let (mut given, mut found) = (HashSet::new(), Vec::new());
     for (one, value) in history.iter().filter_map(|one| Some((one, value(one)?))) {
-        let earlier = told.partition_point(|(complete, _)| *complete < one.invoke).checked_sub(1);
-        let before = earlier.and_then(|at| told.get(at)).map_or(0, |(_, value)| *value);
+        let earlier = returned.partition_point(|(complete, _)| *complete < one.invoke).checked_sub(1);
+        let before = earlier.and_then(|at| returned.get(at)).map_or(0, |(_, value)| *value);
         if value < before + u64::from(is_increment(one)) {
-            found.push(format!("{one:?} came after {before} was told"));
+            found.push(format!("{one:?} came after {before} was returned"));
         }
-        if value > begun.partition_point(|invoke| *invoke <= one.complete) as u64 {
-            found.push(format!("{one:?} counts more increments than were begun"));
+        if value > invoked.partition_point(|invoke| *invoke <= one.complete) as u64 {
+            found.push(format!("{one:?} counts more increments than were invoked"));
         }
         if is_increment(one) && !given.insert(value) {
-            found.push(format!("{one:?} got the value of another"));
+            found.push(format!("{one:?} got the same value as another increment"));
         }
     }
     found
@@ -63,10 +63,10 @@ mod tests {
 
     #[test]
     fn what_is_lost_doubled_or_stale_is_found() {
-        for (second, said) in
+        for (second, expected) in
             [((3, 4, Read(0)), "came after"), ((3, 4, Read(2)), "more"), ((1, 4, Increment(Some(1))), "another")]
         {
-            assert!(judge(&history(&[(1, 2, Increment(Some(1))), second])).concat().contains(said), "{second:?}");
+            assert!(judge(&history(&[(1, 2, Increment(Some(1))), second])).concat().contains(expected), "{second:?}");
         }
     }
 }

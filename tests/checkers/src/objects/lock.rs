@@ -1,8 +1,9 @@
-//! A lock that does not expire: no two hold it at once.
+//! Checks mutual exclusion for a lock that does not expire: the intervals of its holders must not overlap.
 
 use super::Timed;
 
-/// Each holding lasts from the answer that granted it until its release was sent; `what` names the holder.
+/// Returns the violations. Each interval lasts from the response that granted the lock until the release was sent, and
+/// `what` identifies the holder.
 #[must_use]
 pub fn judge(holdings: &[Timed<u64>]) -> Vec<String> {
     let mut holdings = holdings.to_vec();

@@ -1,22 +1,24 @@
-//! A queue whose elements are all different, and which was emptied in the end: each comes out once, in the order in which they went in.
+//! Checks a linearizable FIFO queue: each element is popped exactly once, in the order of the pushes. The elements must
+//! be distinct, and the queue must have been drained at the end of the history.
 //!
-//! The ways to fail are those of Henzinger, Sezgin and Vafeiadis, "Aspect-Oriented Linearizability Proofs": an element that nobody pushed,
-//! one that comes twice, one that overtakes, and a queue that is empty while it is not. A pop without an answer excuses one that is missing.
+//! The checker looks for the four violations of Henzinger, Sezgin and Vafeiadis, "Aspect-Oriented Linearizability
+//! Proofs": a popped element that was never pushed, an element that is popped twice, elements that are popped out of
+//! order, and an empty result from a non-empty queue. Each pop of unknown outcome excuses one missing element.
 
 use std::collections::{HashMap, HashSet};
 
 use super::{Timed, UNKNOWN};
 
-/// What is done to it.
+/// An operation on the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
-    /// This element.
+    /// A push of this element.
     Push(u64),
-    /// What it got; None also if it was not answered.
+    /// A pop, with its element; `None` if the queue was empty or no response arrived.
     Pop(Option<u64>),
 }
 
-/// What no linearizable queue does.
+/// Returns the violations in a queue's history.
 #[must_use]
 pub fn judge(history: &[Timed<Call>]) -> Vec<String> {
     let (mut pushes, mut pops, mut empty, mut found) = (HashMap::new(), HashMap::new(), Vec::new(), Vec::new());
@@ -24,14 +26,14 @@ pub fn judge(history: &[Timed<Call>]) -> Vec<String> {
         match one.what {
             Call::Push(element) => drop(pushes.insert(element, one)),
             Call::Pop(Some(element)) => {
-                found.extend(pops.insert(element, one).map(|_| format!("{element} came twice")))
+                found.extend(pops.insert(element, one).map(|_| format!("{element} was popped twice")))
             }
             Call::Pop(None) => empty.push(one),
         }
     }
-    let (open, empty): (Vec<&Timed<Call>>, Vec<&Timed<Call>>) =
+    let (unanswered, empty): (Vec<&Timed<Call>>, Vec<&Timed<Call>>) =
         empty.into_iter().partition(|one: &&Timed<Call>| one.complete == UNKNOWN);
-    // For each element that surely went in and came out: from when it surely was in, and until when.
+    // For each element that was certainly pushed and popped: the interval during which it was certainly queued.
     let mut stays: Vec<(u64, u64)> = Vec::new();
     let mut missing = HashSet::new();
     for push in history.iter().filter(|one| one.complete != UNKNOWN) {
@@ -41,15 +43,15 @@ pub fn judge(history: &[Timed<Call>]) -> Vec<String> {
             None => drop(missing.insert(element)),
         }
     }
-    if missing.len() > open.len() {
-        found.push(format!("{} elements are missing, and {} pops were not answered", missing.len(), open.len()));
+    if missing.len() > unanswered.len() {
+        found.push(format!("{} elements are missing, and {} pops were not answered", missing.len(), unanswered.len()));
     }
     stays.sort_unstable();
     stays.iter_mut().fold(0, |latest, (_, until)| {
         *until = latest.max(*until);
         *until
     });
-    // Whether an element that was in before the one moment still was after the other.
+    // Whether some element was queued before the time `before` and was still queued after the time `after`.
     let outstays = |before: u64, after: u64| {
         let last = stays.partition_point(|(since, _)| *since < before).checked_sub(1);
         last.and_then(|at| stays.get(at)).is_some_and(|(_, until)| *until > after)
@@ -57,7 +59,7 @@ pub fn judge(history: &[Timed<Call>]) -> Vec<String> {
     for pop in history {
         let Call::Pop(Some(element)) = pop.what else { continue };
         match pushes.get(&element).filter(|push| push.invoke <= pop.complete) {
-            None => found.push(format!("{element} came out, and had not gone in")),
+            None => found.push(format!("{element} was popped before it was pushed")),
             Some(push) if outstays(push.invoke, pop.complete) => found.push(format!("{element} overtook another")),
             Some(_) => {}
         }
@@ -88,14 +90,14 @@ mod tests {
 
     #[test]
     fn each_way_to_fail_is_found() {
-        for (pops, said) in [
+        for (pops, expected) in [
             (&[Some(1), Some(2), Some(2)][..], "twice"),
             (&[Some(1), None], "missing"),
             (&[Some(2), Some(1)], "overtook"),
-            (&[Some(1), Some(2), Some(3)], "not gone in"),
+            (&[Some(1), Some(2), Some(3)], "before it was pushed"),
             (&[Some(1), None, Some(2)], "found nothing"),
         ] {
-            assert!(after_two_pushes(pops, &[]).contains(said), "{pops:?}");
+            assert!(after_two_pushes(pops, &[]).contains(expected), "{pops:?}");
         }
     }
 }
