@@ -1,4 +1,4 @@
-//! Builds what answers for libc in the simulation.
+//! Compiles the simulation's replacements for libc's time, randomness and process id functions.
 
 fn main() {
     println!("cargo:rerun-if-changed=src/libc.c");

@@ -1,8 +1,8 @@
-//! The figures of one test that repeats itself, and the line it leaves for docs/proof.md.
+//! Accumulates the figures of a test that runs many rounds, and records them as one line for docs/proof.md.
 //!
-//! Invariants: a test that ends before it says that all was well leaves its figures with a violation.
+//! Invariants: a campaign that is dropped without [`Campaign::finish`] records its figures with a violation.
 //!
-//! Not here: where the line goes (runs), the page (report).
+//! Not here: storing the line (runs), and generating the page (report).
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -19,7 +19,7 @@ pub fn setting(variable: &str, gate: u64, long: u64) -> u64 {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(kv_tier::choose(gate, long))
 }
 
-/// What was done and seen so far.
+/// The faults injected and the operations checked so far.
 #[derive(Debug)]
 pub struct Campaign {
     kind: &'static str,
@@ -31,11 +31,11 @@ pub struct Campaign {
     read_back: u64,
     judged: BTreeMap<&'static str, usize>,
     details: Map<String, Value>,
-    is_told: bool,
+    is_reported: bool,
 }
 
 impl Campaign {
-    /// Of the kind that the page adds up by.
+    /// Starts a campaign. The report sums up runs by `kind`.
     #[must_use]
     pub fn new(kind: &'static str) -> Self {
         let (began, faults) = (Instant::now(), BTreeMap::new());
@@ -49,16 +49,16 @@ impl Campaign {
             read_back: 0,
             judged: BTreeMap::new(),
             details: Map::new(),
-            is_told: false,
+            is_reported: false,
         }
     }
 
-    /// A fault was injected.
+    /// Counts an injected fault.
     pub fn fault(&mut self, name: impl Into<String>) {
         *self.faults.entry(name.into()).or_default() += 1;
     }
 
-    /// A load was judged and nothing found.
+    /// Adds the figures of a history in which the checkers found no violation.
     pub fn judged(&mut self, figures: &Figures) {
         self.operations += figures.checked;
         self.acknowledged += figures.acknowledged;
@@ -85,13 +85,13 @@ impl Campaign {
         self.read_back += read_back;
     }
 
-    /// Ends without a violation: says the figures, and leaves them where a proof wants them.
+    /// Ends the campaign without a violation: prints its figures, and records them for the report.
     pub fn finish(mut self) -> Result<()> {
-        self.tell(0)
+        self.report(0)
     }
 
-    fn tell(&mut self, violations: u64) -> Result<()> {
-        self.is_told = true;
+    fn report(&mut self, violations: u64) -> Result<()> {
+        self.is_reported = true;
         let mut run = json!({
             "seconds": self.began.elapsed().as_secs(),
             "operations": self.operations,
@@ -111,10 +111,10 @@ impl Campaign {
 
 impl Drop for Campaign {
     fn drop(&mut self) {
-        if !self.is_told
-            && let Err(error) = self.tell(1)
+        if !self.is_reported
+            && let Err(error) = self.report(1)
         {
-            eprintln!("the figures of a test that failed are lost: {error:#}");
+            eprintln!("could not record the figures of a failed test: {error:#}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The ways in which tests call a node besides kv-client's data API: administration, kvctl, Python and plain gRPC.
+//! Clients that tests use besides kv-client's data API: the admin service, kvctl, Python and plain gRPC.
 
 pub mod admin;
 pub mod kvctl;

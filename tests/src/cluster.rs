@@ -1,10 +1,10 @@
-//! A cluster of real processes, from start to the check of its logs.
+//! A test cluster of real kv-node processes, from its start to the final check of its logs.
 //!
 //! Invariants:
-//! - node ids follow the numbers (1, 2, ...), since nodes start one after the other;
-//! - a test ends with [`Cluster::finish`]; without it (a failure) the folder is kept and its place printed.
+//! - node ids equal the node numbers (1, 2, ...), because the nodes start one after the other;
+//! - a test ends with [`Cluster::finish`]. If it fails before that, the directory is kept and its path is printed.
 //!
-//! Not here: load and what it must find (load, kv-checkers).
+//! Not here: workloads (load) and the checks of their results (kv-checkers).
 
 pub mod rolling;
 pub mod replicas;
@@ -33,19 +33,19 @@ use crate::http;
 use crate::servers::node::NodeProcess;
 use crate::wait;
 
-/// From the last start until every shard has a leader.
-const READY_WITHIN: Duration = kv_tier::HANG_TIMEOUT;
-/// Of the disk of each node whose disk can be filled; storms write far less.
+/// The time limit from the last node's start until every shard has a leader.
+const READY_TIMEOUT: Duration = kv_tier::HANG_TIMEOUT;
+/// The size of each node's fillable disk. Storms write far less.
 const DISK_MEBIBYTES: u64 = 1024;
-/// Of one request of a test's own client, in the long tier.
+/// The request timeout of a test's own client in the long tier.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new node gets to crash at a failpoint before it is killed.
 const CRASH_WAIT: Duration = Duration::from_secs(10);
 
-/// Nodes that belong together.
+/// The nodes of one test cluster, with their network and disks.
 #[derive(Debug)]
 pub struct Cluster {
-    folder: Option<TempDir>,
+    directory: Option<TempDir>,
     settings: Settings,
     network: Option<Network>,
     nodes: Vec<NodeProcess>,
@@ -54,11 +54,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the nodes and waits until every shard has a leader and, of three nodes or more, any one may die.
+    /// Starts the nodes and waits until every shard has a leader. A cluster of three or more nodes then tolerates the
+    /// loss of any one node.
     pub async fn start(settings: Settings) -> Result<Self> {
-        let folder = tempfile::Builder::new().prefix("kv-test-").tempdir()?;
-        let network = settings.breakable.then(|| Network::new(folder.path().to_owned()));
-        let mut cluster = Self::empty(folder, settings, network);
+        let directory = tempfile::Builder::new().prefix("kv-test-").tempdir()?;
+        let network = settings.breakable.then(|| Network::new(directory.path().to_owned()));
+        let mut cluster = Self::empty(directory, settings, network);
         for _ in 0..cluster.settings.nodes {
             cluster.join_node().await?;
         }
@@ -69,10 +70,11 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The catalog begins on the first node alone, and would go with that node for about a second after the cluster serves.
+    /// Waits until the catalog has three voters. It starts on the first node alone, which remains a single point of
+    /// failure for about a second after the cluster starts to serve.
     async fn catalog_replicated(&self) -> Result<()> {
-        wait::until("the catalog to have three voters", READY_WITHIN, || async {
-            let shard = self.admin().await?.shard(1).await?.shard.context("a listing is of a shard")?;
+        wait::until("the catalog to have three voters", READY_TIMEOUT, || async {
+            let shard = self.admin().await?.shard(1).await?.shard.context("the listing has no shard")?;
             let voters = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter).count();
             ensure!(voters >= 3, "it has {voters}");
             Ok(())
@@ -80,18 +82,20 @@ impl Cluster {
         .await
     }
 
-    /// As [`Cluster::start`], but node `number`, one more than the settings say if it joins, has these failpoints at its
-    /// first start; tells whether it ended of them. It is killed otherwise, and started again without them.
+    /// Like [`Cluster::start`], but node `number` has these failpoints at its first start. For a node that joins later,
+    /// `number` is one more than `settings.nodes`. Also returns whether the node crashed.
+    ///
+    /// A node that does not crash is killed. Either way it is restarted without the failpoints.
     pub async fn start_with_failpoints(settings: Settings, number: usize, failpoints: &str) -> Result<(Self, bool)> {
-        let folder = tempfile::Builder::new().prefix("kv-test-").tempdir()?;
-        let mut cluster = Self::empty(folder, settings, None);
+        let directory = tempfile::Builder::new().prefix("kv-test-").tempdir()?;
+        let mut cluster = Self::empty(directory, settings, None);
         for _ in 1..number {
             cluster.join_node().await?;
         }
-        let below = cluster.folder.as_ref().context("the cluster is finished")?.path();
+        let parent = cluster.directory.as_ref().context("the cluster is finished")?.path();
         let mut lines = cluster.settings.node_lines();
-        lines.extend(cluster.origin(number));
-        let mut node = NodeProcess::new(number, below, &lines)?;
+        lines.extend(cluster.membership_lines(number));
+        let mut node = NodeProcess::new(number, parent, &lines)?;
         node.set_failpoints(Some(failpoints.to_owned()));
         node.start_to_crash()?;
         let ended = node.end_within(CRASH_WAIT).await?;
@@ -105,63 +109,63 @@ impl Cluster {
         Ok((cluster, ended.is_some()))
     }
 
-    fn empty(folder: TempDir, settings: Settings, network: Option<Network>) -> Self {
+    fn empty(directory: TempDir, settings: Settings, network: Option<Network>) -> Self {
         let (nodes, disks, images) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
-        Self { folder: Some(folder), settings, network, nodes, disks, images }
+        Self { directory: Some(directory), settings, network, nodes, disks, images }
     }
 
-    /// Three nodes with the usual settings.
+    /// Starts three nodes with the default settings.
     pub async fn of_three() -> Result<Self> {
         Self::start(Settings::default()).await
     }
 
-    /// Node `number`, from 1.
+    /// The node with this number, counted from 1.
     #[must_use]
     pub fn node(&self, number: usize) -> &NodeProcess {
-        self.nodes.get(number - 1).expect("tests name nodes they started")
+        self.nodes.get(number - 1).expect("the test started this node")
     }
 
-    /// The same, to start and stop it.
+    /// Like [`Cluster::node`], but mutable, for starting and stopping the node.
     pub fn node_mut(&mut self, number: usize) -> &mut NodeProcess {
-        self.nodes.get_mut(number - 1).expect("tests name nodes they started")
+        self.nodes.get_mut(number - 1).expect("the test started this node")
     }
 
-    /// All of them, started or not.
+    /// All nodes, whether they are running or not.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeProcess> {
         self.nodes.iter()
     }
 
-    /// Its network, if it can be broken.
+    /// The proxied network, if the cluster is [`Settings::breakable`].
     #[must_use]
     pub fn network(&self) -> Option<&Network> {
         self.network.as_ref()
     }
 
-    /// The disk of node `number`, if it has one of its own.
+    /// The fillable disk of node `number`, if it has one.
     #[must_use]
     pub fn disk(&self, number: usize) -> Option<&SmallDisk> {
         self.disks.get(&number)
     }
 
-    /// From here on lines of WARN and ERROR with this part are no surprise.
+    /// Allows WARN and ERROR log lines that match this pattern.
     pub fn expect(&mut self, part: impl Into<String>) {
         self.settings.expected.push(part.into());
     }
 
-    /// Starts one more node, as a new member; returns its number. It is a member when this returns.
+    /// Starts an additional node, waits until it is a member, and returns its number.
     pub async fn join_node(&mut self) -> Result<usize> {
         let number = self.nodes.len() + 1;
-        let folder = self.folder.as_ref().context("the cluster is finished")?.path();
+        let directory = self.directory.as_ref().context("the cluster is finished")?.path();
         let mut lines = self.settings.node_lines();
-        lines.extend(self.origin(number));
-        let secret = folder.join("secret");
+        lines.extend(self.membership_lines(number));
+        let secret = directory.join("secret");
         if self.settings.closed {
             if number == 1 {
                 fs::write(&secret, ClusterSecret::generate()?.reveal())?;
             }
             lines.push(format!("cluster_secret_file = {secret:?}"));
         }
-        let mut node = NodeProcess::new(number, folder, &lines)?;
+        let mut node = NodeProcess::new(number, directory, &lines)?;
         node.set_binaries(self.settings.binaries.clone());
         if let Some(network) = &mut self.network {
             node.advertise(network.add(number, &node.address()).await?);
@@ -179,7 +183,7 @@ impl Cluster {
         node.start().await?;
         let address = node.address();
         self.nodes.push(node);
-        wait::until(&format!("node {number} to be a member"), READY_WITHIN, || async {
+        wait::until(&format!("node {number} to be a member"), READY_TIMEOUT, || async {
             let status = Admin::to(&address).await?.node_status().await?;
             ensure!(status.node_id == number as u64, "it is node {}", status.node_id);
             Ok(())
@@ -188,8 +192,8 @@ impl Cluster {
         Ok(number)
     }
 
-    /// How node `number` finds its cluster while its folder is empty.
-    fn origin(&self, number: usize) -> Vec<String> {
+    /// The settings with which node `number` bootstraps or joins the cluster while its data directory is empty.
+    fn membership_lines(&self, number: usize) -> Vec<String> {
         if number == 1 {
             return vec![
                 "bootstrap = true".to_owned(),
@@ -201,19 +205,19 @@ impl Cluster {
         vec![format!("join = [{}]", members.join(", "))]
     }
 
-    /// Kills all nodes that run, at once.
+    /// Kills all running nodes concurrently.
     pub async fn kill_all(&mut self) -> Result<()> {
         try_join_all(self.nodes.iter_mut().filter(|node| node.is_started()).map(NodeProcess::kill)).await?;
         Ok(())
     }
 
-    /// Whether the power of every node can be cut.
+    /// Whether every node has a disk that supports [`Cluster::cut_power`].
     #[must_use]
     pub fn has_mains(&self) -> bool {
         self.images.len() == self.nodes.len()
     }
 
-    /// Takes the power from all disks at once, then from the nodes: what was not synced is gone. None runs afterwards.
+    /// Simulates a power loss: shuts down all disks at once, so that unsynced data is lost, and then kills all nodes.
     pub async fn cut_power(&mut self) -> Result<()> {
         ImageDisk::cut(self.images.values())?;
         self.kill_all().await?;
@@ -221,16 +225,16 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts all nodes that were stopped or killed, at once; fails if one ended by itself.
+    /// Concurrently starts all nodes that were stopped or killed. Fails if a node has exited by itself.
     pub async fn start_missing(&mut self) -> Result<()> {
         for node in &mut self.nodes {
-            ensure!(!node.has_ended()?, "node {} ended by itself; its log is {}", node.number(), node.log().display());
+            ensure!(!node.has_ended()?, "node {} exited by itself; its log is {}", node.number(), node.log().display());
         }
         try_join_all(self.nodes.iter_mut().filter(|node| !node.is_started()).map(NodeProcess::start)).await?;
         Ok(())
     }
 
-    /// Starts all nodes that do not run, at once, and waits until every shard has a leader.
+    /// Concurrently starts all nodes that are not running, and waits until every shard has a leader.
     pub async fn start_all(&mut self) -> Result<()> {
         try_join_all(self.nodes.iter_mut().filter(|node| !node.is_started()).map(NodeProcess::start)).await?;
         self.ready().await
@@ -259,21 +263,21 @@ impl Cluster {
     /// Waits until every started node is ready and every shard has a leader.
     pub async fn ready(&self) -> Result<()> {
         for node in self.nodes.iter().filter(|node| node.is_started()) {
-            wait::until(&format!("node {} to be ready", node.number()), READY_WITHIN, || async {
+            wait::until(&format!("node {} to be ready", node.number()), READY_TIMEOUT, || async {
                 let (status, body) = http::get(&node.http_address(), "/readyz?verbose").await?;
                 ensure!(status == 200, "/readyz answers {status}: {body}");
                 Ok(())
             })
             .await?;
         }
-        wait::until("every shard to have a leader", READY_WITHIN, || async {
+        wait::until("every shard to have a leader", READY_TIMEOUT, || async {
             let mut admin = self.admin().await?;
             ensure!(!admin.shards("default").await?.is_empty(), "the default keyspace has no shards yet");
             for listing in admin.shards("").await? {
                 let shard = listing.shard.as_ref().map_or(0, |shard| shard.shard_id);
                 let leaders = listing.replicas.iter().filter(|replica| replica.role == "leader").count();
                 ensure!(leaders == 1, "shard {shard} has {leaders} leaders");
-                // Until the catalog knows, it begins no action on the shard.
+                // The controller starts no action on a shard that the catalog still lists as being created.
                 let creating = listing.shard.as_ref().is_some_and(|shard| shard.creating);
                 ensure!(!creating, "the catalog does not know yet that shard {shard} has a leader");
             }
@@ -282,12 +286,12 @@ impl Cluster {
         .await
     }
 
-    /// Waits until every shard, that of the catalog too, has a voter on so many nodes: it begins with fewer.
+    /// Waits until every shard, including the catalog's, has `wanted` voters. A new shard starts with fewer.
     pub async fn voters(&self, wanted: usize) -> Result<()> {
-        wait::until(&format!("every shard to have {wanted} voters"), READY_WITHIN, || async {
+        wait::until(&format!("every shard to have {wanted} voters"), READY_TIMEOUT, || async {
             for listing in self.admin().await?.shards("").await? {
                 let shard = listing.shard.as_ref().map_or(0, |shard| shard.shard_id);
-                // As the group itself has them, and as the catalog says.
+                // The Raft group's own membership and the catalog's record must both have the count.
                 let leader = listing.replicas.iter().find(|replica| replica.role == "leader").context("no leader")?;
                 let in_catalog = listing.shard.iter().flat_map(|shard| &shard.replicas);
                 let in_catalog = in_catalog.filter(|replica| replica.role() == ReplicaRole::Voter).count();
@@ -299,7 +303,7 @@ impl Cluster {
         .await
     }
 
-    /// Administration through any node that answers.
+    /// Connects to the admin service of the first node that responds.
     pub async fn admin(&self) -> Result<Admin> {
         let mut last = anyhow::anyhow!("no node is started");
         for node in self.nodes.iter().filter(|node| node.is_started()) {
@@ -311,13 +315,13 @@ impl Cluster {
         Err(last)
     }
 
-    /// Addresses of all nodes, started or not.
+    /// The addresses of all nodes, whether they are running or not.
     #[must_use]
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.iter().map(NodeProcess::advertised).collect()
     }
 
-    /// What there is to know of its secret, if it has one.
+    /// The cluster's secret and credentials, if it is secure.
     #[must_use]
     pub fn secured(&self) -> Option<Secured> {
         self.nodes.first().and_then(|node| secured::of(&node.address()))
@@ -328,7 +332,7 @@ impl Cluster {
         Ok(self.network().context("only a breakable network counts its traffic")?.traffic())
     }
 
-    /// A counter without labels, of all started nodes together.
+    /// The sum of a counter without labels over all running nodes.
     pub async fn counted(&self, name: &str) -> Result<u64> {
         let mut sum = 0;
         for node in self.nodes().filter(|node| node.is_started()) {
@@ -337,13 +341,13 @@ impl Cluster {
         Ok(sum)
     }
 
-    /// Returns a counter without labels of node `number`. Counters begin at 0 with each start.
+    /// Returns a counter without labels of node `number`. Counters restart at 0 with each start of the node.
     pub async fn counted_on(&self, number: usize, name: &str) -> Result<u64> {
         let (_, metrics) = http::get(&self.node(number).http_address(), "/metrics").await?;
         Ok(metrics.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok()).sum())
     }
 
-    /// A client of its own that knows all nodes.
+    /// Connects a new client with all nodes as its endpoints.
     pub async fn client(&self) -> Result<Client> {
         let mut client = Client::builder().endpoints(self.endpoints()).timeout(kv_tier::limit(CLIENT_TIMEOUT));
         if let Some(secured) = self.secured() {
@@ -352,9 +356,9 @@ impl Cluster {
         Ok(client.connect().await?)
     }
 
-    /// Ends the test: looks through the logs, stops the nodes gracefully, looks again, removes everything.
+    /// Ends a test: checks the logs, stops the nodes gracefully, checks the logs again, and removes all files.
     pub async fn finish(mut self) -> Result<()> {
-        self.no_surprises()?;
+        self.check_logs()?;
         let stops = self.nodes.iter_mut().filter(|node| node.is_started()).map(|node| async {
             let number = node.number();
             let status = node.stop().await?;
@@ -362,13 +366,13 @@ impl Cluster {
             Ok(())
         });
         try_join_all(stops).await?;
-        self.no_surprises()?;
+        self.check_logs()?;
         self.images.clear();
-        self.folder = None;
+        self.directory = None;
         Ok(())
     }
 
-    /// Ends a test of faults: warnings and errors are what it provoked, a panic is not.
+    /// Ends a fault test. Warnings and errors in the logs are expected, but a panic fails the test.
     pub async fn finish_storm(mut self) -> Result<()> {
         for node in &self.nodes {
             ensure!(!logs::contains(&node.log(), "panicked")?, "node {} panicked", node.number());
@@ -382,29 +386,29 @@ impl Cluster {
         try_join_all(stops).await?;
         self.disks.clear();
         self.images.clear();
-        self.folder = None;
+        self.directory = None;
         Ok(())
     }
 
-    /// Kills the nodes and removes everything, whatever the logs say.
+    /// Kills the nodes and removes all files, without checking the logs.
     pub async fn discard(mut self) -> Result<()> {
         self.kill_all().await?;
         self.disks.clear();
         self.images.clear();
-        self.folder = None;
+        self.directory = None;
         Ok(())
     }
 
-    fn no_surprises(&self) -> Result<()> {
-        let mut surprises = Vec::new();
+    fn check_logs(&self) -> Result<()> {
+        let mut unexpected_lines = Vec::new();
         for node in &self.nodes {
             let lines = logs::unexpected(&node.log(), &self.settings.expected)?;
-            surprises.extend(lines.into_iter().map(|line| format!("node {}: {line}", node.number())));
+            unexpected_lines.extend(lines.into_iter().map(|line| format!("node {}: {line}", node.number())));
         }
-        if !surprises.is_empty() {
-            surprises.sort();
-            surprises.truncate(20);
-            bail!("lines of WARN or ERROR that this test does not expect:\n{}", surprises.join("\n"));
+        if !unexpected_lines.is_empty() {
+            unexpected_lines.sort();
+            unexpected_lines.truncate(20);
+            bail!("lines of WARN or ERROR that this test does not expect:\n{}", unexpected_lines.join("\n"));
         }
         Ok(())
     }
@@ -412,8 +416,8 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if let Some(folder) = self.folder.take() {
-            eprintln!("the test did not finish: data and logs are kept in {}", folder.keep().display());
+        if let Some(directory) = self.directory.take() {
+            eprintln!("the test did not finish: data and logs are kept in {}", directory.keep().display());
         }
     }
 }

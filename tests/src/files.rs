@@ -1,11 +1,11 @@
-//! Damage and copies of data folders.
+//! Copies and corrupts the files of data directories.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 
-/// Copies a folder with all in it. No process may write there meanwhile.
+/// Copies a directory recursively. No process may write to it during the copy.
 pub fn copy_folder(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from).with_context(|| format!("reading {}", from.display()))? {
@@ -20,10 +20,10 @@ pub fn copy_folder(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// All files below a folder, in order of their paths. A running node may remove a folder in it meanwhile.
-pub fn files_below(folder: &Path) -> Result<Vec<PathBuf>> {
+/// Lists all files under a directory, sorted by path. Tolerates a running node that removes a subdirectory.
+pub fn files_below(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).with_context(|| format!("reading {}", folder.display()))? {
+    for entry in fs::read_dir(directory).with_context(|| format!("reading {}", directory.display()))? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             match files_below(&entry.path()) {
@@ -38,20 +38,20 @@ pub fn files_below(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The largest file below a folder whose name ends so.
-pub fn largest_file(folder: &Path, suffix: &str) -> Result<PathBuf> {
-    let size = |file: &PathBuf| fs::metadata(file).map(|facts| facts.len()).unwrap_or(0);
+/// The largest non-empty file with this suffix under a directory.
+pub fn largest_file(directory: &Path, suffix: &str) -> Result<PathBuf> {
+    let size = |file: &PathBuf| fs::metadata(file).map(|metadata| metadata.len()).unwrap_or(0);
     let fits = |file: &PathBuf| file.to_string_lossy().ends_with(suffix) && size(file) > 0;
-    let files = files_below(folder)?.into_iter().filter(fits);
-    files.max_by_key(size).with_context(|| format!("no {suffix} file below {}", folder.display()))
+    let files = files_below(directory)?.into_iter().filter(fits);
+    files.max_by_key(size).with_context(|| format!("no {suffix} file below {}", directory.display()))
 }
 
-/// Cuts the file to the given share of its length.
+/// Truncates the file to a percentage of its length.
 pub fn truncate(file: &Path, percent: u64) -> Result<()> {
     keep_only(file, fs::metadata(file)?.len() * percent / 100)
 }
 
-/// Cuts the file to its first bytes.
+/// Truncates the file to this many bytes.
 pub fn keep_only(file: &Path, bytes: u64) -> Result<()> {
     let length = fs::metadata(file)?.len();
     ensure!(bytes < length, "{} has only {length} bytes", file.display());
@@ -59,7 +59,8 @@ pub fn keep_only(file: &Path, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Turns one bit around, at the given share of the bytes that are not zero: zeros may be what fills a file up.
+/// Flips one bit, `percent` of the way through the file's non-zero bytes. Zeros are skipped because they may be
+/// padding.
 pub fn flip_bit(file: &Path, percent: usize) -> Result<()> {
     let mut bytes = fs::read(file)?;
     let written = bytes.iter().filter(|byte| **byte != 0).count();

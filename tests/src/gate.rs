@@ -11,7 +11,8 @@ use tokio::time::sleep;
 
 use crate::wait;
 
-/// Checks something that an idle machine shows at once. The long tier checks once; the gate waits until the check succeeds.
+/// Checks a condition that holds immediately on an idle machine. The long tier checks once; the gate retries until the
+/// check succeeds.
 pub async fn eventually<T, F, Fut>(what: &str, mut check: F) -> Result<T>
 where
     F: FnMut() -> Fut,

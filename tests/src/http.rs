@@ -1,4 +1,4 @@
-//! The one HTTP request the tests need.
+//! A minimal HTTP/1.1 client for tests.
 
 use std::time::Duration;
 
@@ -8,19 +8,19 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// What was answered.
+/// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// As in 200.
+    /// The status code.
     pub status: u16,
-    /// The lines before the empty one.
+    /// The status line and the headers.
     pub head: String,
-    /// What follows it.
+    /// The body.
     pub body: String,
 }
 
 impl Answer {
-    /// A header by its name in small letters; empty if there is none.
+    /// The value of a header, whose name is case-insensitive; empty if the header is missing.
     #[must_use]
     pub fn header(&self, name: &str) -> &str {
         let headers = self.head.lines().filter_map(|line| line.split_once(':'));
@@ -29,18 +29,18 @@ impl Answer {
     }
 }
 
-/// Status and body of `GET path`.
+/// Returns the status and body of `GET path`.
 pub async fn get(address: &str, path: &str) -> Result<(u16, String)> {
-    let answer = exchange(address, path).await?;
-    Ok((answer.status, answer.body))
+    let response = exchange(address, path).await?;
+    Ok((response.status, response.body))
 }
 
-/// The whole answer to `GET path`.
+/// Returns the whole response to `GET path`.
 pub async fn exchange(address: &str, path: &str) -> Result<Answer> {
     send(address, "GET", path, "").await
 }
 
-/// The whole answer to a request whose body is JSON or empty.
+/// Sends a request whose body is JSON or empty, and returns the whole response.
 pub async fn send(address: &str, method: &str, path: &str, body: &str) -> Result<Answer> {
     let content = match body.len() {
         0 => String::new(),
@@ -51,14 +51,13 @@ pub async fn send(address: &str, method: &str, path: &str, body: &str) -> Result
         let request =
             format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{content}\r\n{body}");
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await?;
-        anyhow::Ok(String::from_utf8_lossy(&answer).into_owned())
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await?;
+        anyhow::Ok(String::from_utf8_lossy(&response).into_owned())
     };
     let within = limit(Duration::from_secs(5));
-    let answer =
-        timeout(within, exchange).await.with_context(|| format!("no answer over HTTP within {within:?}"))??;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
+    let response = timeout(within, exchange).await.with_context(|| format!("no HTTP response within {within:?}"))??;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).context("no HTTP status")?;
     Ok(Answer { status, head: head.to_owned(), body: body.to_owned() })
 }

@@ -1,7 +1,8 @@
-//! The text of `/metrics`, read as strictly as the OpenMetrics specification writes it (version 1.0).
+//! A strict parser of the OpenMetrics 1.0 text format, for testing `/metrics`.
 //!
-//! Invariants: whatever a parser may refuse is refused: a sample without a family, a family twice or in pieces, a sample
-//! twice, a unit that is no suffix, buckets that do not ascend, text after the end.
+//! Invariants: it rejects everything that a conforming parser may reject: a sample without a family, a repeated or
+//! interleaved family, a duplicate sample, a unit that is not the name's suffix, buckets that do not ascend, and text
+//! after `# EOF`.
 //!
 //! Not here: exemplars, which no node sends.
 
@@ -9,19 +10,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-/// One line of values.
+/// One sample line.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample {
-    /// With its suffix.
+    /// The metric name, including a suffix such as `_total`.
     pub name: String,
-    /// By name.
+    /// The label values by label name.
     pub labels: BTreeMap<String, String>,
-    /// Infinity and NaN are values too.
+    /// The value, which may be infinite or NaN.
     pub value: f64,
 }
 
 impl Sample {
-    /// A label's value; empty if it has none.
+    /// A label's value; empty if the sample lacks the label.
     #[must_use]
     pub fn label(&self, name: &str) -> &str {
         self.labels.get(name).map_or("", String::as_str)
@@ -35,14 +36,14 @@ struct Family {
     samples: Vec<Sample>,
 }
 
-/// All that one scrape said.
+/// The metric families of one scrape.
 #[derive(Clone, Debug, Default)]
 pub struct Exposition {
     families: BTreeMap<String, Family>,
 }
 
 impl Exposition {
-    /// Reads a whole text.
+    /// Parses and validates a complete response.
     pub fn parse(text: &str) -> Result<Self> {
         let body = text.strip_suffix("# EOF\n").context("it does not end with # EOF")?;
         let mut exposition = Self::default();
@@ -56,12 +57,12 @@ impl Exposition {
         Ok(exposition)
     }
 
-    /// Names of all families.
+    /// The names of all families.
     pub fn families(&self) -> impl Iterator<Item = &str> {
         self.families.keys().map(String::as_str)
     }
 
-    /// The type of a family, as in `counter`.
+    /// The type of a family, such as `counter`.
     #[must_use]
     pub fn kind(&self, family: &str) -> Option<&str> {
         Some(self.families.get(family)?.kind.as_str())
@@ -83,12 +84,12 @@ impl Exposition {
         })
     }
 
-    /// The samples of this name.
+    /// The samples with this name.
     pub fn samples(&self, name: &str) -> impl Iterator<Item = &Sample> {
         self.families.values().flat_map(|family| &family.samples).filter(move |sample| sample.name == name)
     }
 
-    /// The only sample of this name with these labels among its own.
+    /// The value of the sample that has this name and at least these labels. Fails unless exactly one matches.
     pub fn value(&self, name: &str, labels: &[(&str, &str)]) -> Result<f64> {
         let fits = |sample: &&Sample| labels.iter().all(|(label, value)| sample.label(label) == *value);
         let found: Vec<&Sample> = self.samples(name).filter(fits).collect();
@@ -100,25 +101,25 @@ impl Exposition {
 
     fn line(&mut self, line: &str, current: &mut String) -> Result<()> {
         if let Some(meta) = line.strip_prefix("# ") {
-            let (word, rest) = meta.split_once(' ').context("no name")?;
-            let (name, said) = rest.split_once(' ').context("nothing said")?;
+            let (keyword, rest) = meta.split_once(' ').context("no name")?;
+            let (name, argument) = rest.split_once(' ').context("no text after the name")?;
             if name != current {
-                ensure!(!self.families.contains_key(name), "{name} begins a second time");
+                ensure!(!self.families.contains_key(name), "{name} appears a second time");
                 name.clone_into(current);
             }
             let family = self.families.entry(name.to_owned()).or_default();
-            ensure!(family.samples.is_empty(), "what is said of a family comes before its samples");
-            match word {
-                "TYPE" => ensure!(std::mem::replace(&mut family.kind, said.to_owned()).is_empty(), "a second TYPE"),
-                "HELP" => ensure!(family.help.replace(said.to_owned()).is_none(), "a second HELP"),
-                "UNIT" => ensure!(name.ends_with(&format!("_{said}")), "{said} is not the end of {name}"),
-                other => bail!("{other} means nothing"),
+            ensure!(family.samples.is_empty(), "a family's metadata must precede its samples");
+            match keyword {
+                "TYPE" => ensure!(std::mem::replace(&mut family.kind, argument.to_owned()).is_empty(), "a second TYPE"),
+                "HELP" => ensure!(family.help.replace(argument.to_owned()).is_none(), "a second HELP"),
+                "UNIT" => ensure!(name.ends_with(&format!("_{argument}")), "{argument} is not a suffix of {name}"),
+                other => bail!("unknown keyword {other}"),
             }
             return Ok(());
         }
-        ensure!(!line.starts_with('#') && !line.is_empty(), "neither a sample nor said of a family");
+        ensure!(!line.starts_with('#') && !line.is_empty(), "neither a sample nor metadata");
         let sample = parse_sample(line)?;
-        let family = self.families.get_mut(current).context("a sample before every family")?;
+        let family = self.families.get_mut(current).context("a sample before the first family")?;
         let suffix = sample.name.strip_prefix(current.as_str()).context("a sample of another family")?;
         let fits: &[&str] = match family.kind.as_str() {
             "counter" => &["_total", "_created"],
@@ -127,7 +128,7 @@ impl Exposition {
             "info" => &["_info"],
             kind => bail!("type {kind:?}"),
         };
-        ensure!(fits.contains(&suffix), "no suffix of a {}", family.kind);
+        ensure!(fits.contains(&suffix), "an invalid suffix for a {}", family.kind);
         family.samples.push(sample);
         Ok(())
     }
@@ -138,13 +139,13 @@ impl Family {
         ensure!(!self.kind.is_empty() && self.help.is_some(), "it has no TYPE or no HELP");
         let mut seen = BTreeSet::new();
         for sample in &self.samples {
-            ensure!(seen.insert((&sample.name, &sample.labels)), "{sample:?} comes twice");
+            ensure!(seen.insert((&sample.name, &sample.labels)), "{sample:?} is a duplicate");
             ensure!(self.kind != "counter" || sample.value >= 0.0, "{sample:?} is below 0");
         }
         if self.kind == "histogram" { self.check_buckets(name) } else { Ok(()) }
     }
 
-    /// Buckets of each set of labels ascend, and the last holds all.
+    /// Checks that the buckets of each label set ascend, and that the last one is `+Inf` and equals the count.
     fn check_buckets(&self, name: &str) -> Result<()> {
         let mut last: BTreeMap<BTreeMap<String, String>, (f64, f64)> = BTreeMap::new();
         for bucket in self.samples.iter().filter(|sample| sample.name.ends_with("_bucket")) {
@@ -176,17 +177,17 @@ fn parse_sample(line: &str) -> Result<Sample> {
             match after.strip_prefix(',') {
                 Some(more) => inner = more,
                 None => {
-                    rest = after.strip_prefix('}').context("labels do not end")?;
+                    rest = after.strip_prefix('}').context("unterminated labels")?;
                     break;
                 }
             }
         }
     }
-    let value = number(rest.strip_prefix(' ').context("no blank before the value")?)?;
+    let value = number(rest.strip_prefix(' ').context("no space before the value")?)?;
     Ok(Sample { name, labels, value })
 }
 
-/// Up to the closing quote, and what follows it.
+/// Unescapes a label value up to its closing quote. Returns the value and the remaining text.
 fn quoted(text: &str) -> Result<(String, &str)> {
     let mut value = String::new();
     let mut characters = text.char_indices();
@@ -201,7 +202,7 @@ fn quoted(text: &str) -> Result<(String, &str)> {
             c => value.push(c),
         }
     }
-    bail!("a value without an end")
+    bail!("an unterminated label value")
 }
 
 fn number(text: &str) -> Result<f64> {
@@ -209,7 +210,7 @@ fn number(text: &str) -> Result<f64> {
         "+Inf" => Ok(f64::INFINITY),
         "-Inf" => Ok(f64::NEG_INFINITY),
         "NaN" => Ok(f64::NAN),
-        _ => text.parse().with_context(|| format!("{text:?} is no number")),
+        _ => text.parse().with_context(|| format!("{text:?} is not a number")),
     }
 }
 

@@ -1,8 +1,8 @@
 //! Free loopback ports that stay reserved across restarts of a node.
 //!
-//! Invariants: ports lie below the kernel's range for outgoing connections, so no connection takes one while its node is down.
-//! No two callers get the same port, even in different processes: a process reserves a block by listening on the block's first
-//! port until it exits.
+//! Invariants: ports lie below the kernel's ephemeral range, so no outgoing connection takes one while its node is
+//! down. No two callers get the same port, even in different processes: a process reserves a block by listening on the
+//! block's first port until it exits.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;

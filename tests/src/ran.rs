@@ -1,21 +1,21 @@
-//! A command that was run to its end.
+//! Runs a command to completion and captures its output.
 
 use anyhow::{Context as _, Result};
 use tokio::process::Command;
 
-/// What it did.
+/// The exit code and the output of a finished command.
 #[derive(Debug)]
 pub struct Ran {
-    /// None if a signal ended it.
+    /// The exit code; `None` if a signal ended the process.
     pub code: Option<i32>,
-    /// Its whole output.
+    /// The standard output.
     pub stdout: String,
-    /// Its errors and notes.
+    /// The standard error.
     pub stderr: String,
 }
 
 impl Ran {
-    /// Runs it.
+    /// Runs the command and waits for it to exit.
     pub async fn of(command: &mut Command) -> Result<Self> {
         let output = command.output().await.with_context(|| format!("running {command:?}"))?;
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();

@@ -1,8 +1,8 @@
-//! The figures of proofs, one line of JSON a run, for the page of the last campaign.
+//! Stores the figures of long-tier runs, one JSON line for each run, as the input of docs/proof.md.
 //!
-//! Invariants: without the directory [`record`] writes nothing, so a test behaves the same in both tiers.
+//! Invariants: [`record`] writes nothing unless the directory is set, so a test behaves the same in both tiers.
 //!
-//! Not here: what the page makes of them (report).
+//! Not here: generating the page (report).
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 
-/// Names the folder; `scripts/proof` sets it.
-const FOLDER: &str = "KV_PROOF_RUNS";
+/// The environment variable that names the directory. `scripts/proof` sets it.
+const DIRECTORY_VARIABLE: &str = "KV_PROOF_RUNS";
 
-/// Adds a run of this kind to `KIND.jsonl`; its further fields are those of docs/testing/README.md.
+/// Appends a run of this kind to `KIND.jsonl`. docs/testing/README.md describes its fields.
 pub fn record(kind: &str, mut run: Value) -> Result<()> {
-    let Some(folder) = std::env::var_os(FOLDER) else { return Ok(()) };
+    let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) else { return Ok(()) };
     run.as_object_mut().context("a run is an object")?.insert("kind".to_owned(), kind.into());
-    let path = PathBuf::from(folder).join(format!("{kind}.jsonl"));
+    let path = PathBuf::from(directory).join(format!("{kind}.jsonl"));
     let file = OpenOptions::new().create(true).append(true).open(&path);
     let mut file = file.with_context(|| format!("opening {}", path.display()))?;
     Ok(writeln!(file, "{run}")?)

@@ -1,6 +1,6 @@
-//! Waiting on conditions, with a deadline and the last reason why not.
+//! Polls a condition until it holds or a deadline passes.
 //!
-//! Not here: pauses; no test sleeps for a time it guessed.
+//! Not here: fixed sleeps, which tests must not use to wait for an event.
 
 use std::future::Future;
 use std::time::Duration;
@@ -8,24 +8,24 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Between two looks; a process on two cores needs its time for itself.
-const LOOK_INTERVAL: Duration = Duration::from_millis(30);
+/// The pause between two attempts, which leaves the CPU to the nodes under test.
+const POLL_INTERVAL: Duration = Duration::from_millis(30);
 
-/// Looks until `look` succeeds; fails after `within` with the last reason.
-pub async fn until<T, F, Fut>(what: &str, within: Duration, mut look: F) -> Result<T>
+/// Calls `check` until it succeeds. Fails after `within` with the last error, and with `what` as the context.
+pub async fn until<T, F, Fut>(what: &str, within: Duration, mut check: F) -> Result<T>
 where
     F: FnMut() -> Fut,
     Fut: Future<Output = Result<T>>,
 {
     let deadline = Instant::now() + within;
-    let mut last = anyhow::anyhow!("no look finished");
+    let mut last = anyhow::anyhow!("no attempt finished");
     while Instant::now() < deadline {
-        match timeout_at(deadline, look()).await {
+        match timeout_at(deadline, check()).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(reason)) => last = reason,
             Err(_) => break,
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
     Err(last).with_context(|| format!("waited {within:?} for: {what}"))
 }

@@ -1,9 +1,10 @@
-//! The command line: one seed, or fresh ones until there were enough or the time is up, each in a process of its own.
+//! The simulator's command line. It runs one seed, or fresh seeds up to a count or a time limit, each in its own
+//! process.
 //!
-//! Invariants: each seed is printed with the command that replays it as soon as it fails; the last line on standard
+//! Invariants: a failing seed is printed immediately, with the command that replays it. The last line on standard
 //! output is the summary as JSON.
 //!
-//! Not here: what a seed does (run).
+//! Not here: the simulation of one seed (run).
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -23,46 +24,47 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::plan::{FULL, Plan, Shape, WRONG_BOOTS};
 use crate::{run, workloads};
 
-/// The seed of a simulated process; see libc.c.
+/// The environment variable with the seed of a simulated process; see libc.c.
 const SEED: &str = "KV_SIM_SEED";
-/// The directory of its nodes' files. The parent creates it, because a simulated process would always draw the same
-/// name, and removes it even if the process dies.
+/// The environment variable with the directory of the nodes' files. The parent process creates the directory, because a
+/// simulated process would always draw the same name, and removes it even if the child dies.
 const DISKS: &str = "KV_SIM_DISKS";
-/// Milliseconds with faults, unless told.
+/// The default length of the fault phase, in simulated milliseconds.
 const TICKS: u64 = 30_000;
-/// A seed that takes longer than this hangs. Time spent waiting for a CPU does not count.
-const SEED_WITHIN: Duration = Duration::from_secs(300);
+/// A seed that takes longer than this counts as hung. Time spent waiting for a CPU does not count.
+const SEED_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Between the first seeds of the campaigns of two consecutive values of `TEST_SEED`.
-const SEEDS_APART: u64 = 10_000;
+/// The distance between the first seeds of campaigns with consecutive values of `TEST_SEED`.
+const CAMPAIGN_SEED_STRIDE: u64 = 10_000;
 
 /// How many seeds `cover` chooses each set from.
 const COVER_CANDIDATES: u64 = 200;
 /// The shapes that the sets of `cover` take in turn.
 const COVER_SHAPES: [&str; 4] = ["figure-8", "churn", "splits", "any"];
 
-/// Faults can leave a workload nothing to judge in one seed, but not in so many.
+/// Faults can leave a workload with no checked operation in one seed, but not in this many seeds.
 const IDLE_SEEDS: u64 = 6;
 
-/// If set, a campaign draws seeds that are not full, which are cheaper.
+/// If this environment variable is set, a campaign draws seeds that are not full, which are cheaper.
 const BASIC: &str = "KV_SIM_BASIC";
 
-/// Names a file that takes one more line for each seed of a campaign; see docs/testing/README.md.
+/// The environment variable that names a file to which a campaign appends one line for each seed; see
+/// docs/testing/README.md.
 const RUNS: &str = "KV_SIM_RUNS";
 
 const USAGE: &str = "\
 usage: kv-sim seed SEED [TICKS]        one seed; KV_SIM_LOG=info shows the nodes' logs
-       kv-sim twice SEED [TICKS]       one seed twice: both runs must be the same
+       kv-sim twice SEED [TICKS]       one seed twice; both runs must be identical
        kv-sim cover SETS               prints sets of fresh seeds; each set has one shape and runs every workload
        kv-sim campaign SECONDS JOBS [SEEDS] [TICKS]
-                                       fresh seeds for so long, at most so many (0: no limit on either)
+                                       fresh seeds, for up to SECONDS and up to SEEDS (0 means no limit)
        kv-sim shape NAME SECONDS JOBS  fresh seeds of a shape until one fails: figure-8, churn, lost-tail, leases, clocks, splits, any
 TEST_SEED, if it is set, decides which seeds are fresh.";
 
 pub(crate) fn main() -> Result<ExitCode> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let number = |at: usize, default: u64| -> Result<u64> {
-        arguments.get(at).map_or(Ok(default), |text| text.parse().with_context(|| format!("{text} is no number")))
+        arguments.get(at).map_or(Ok(default), |text| text.parse().with_context(|| format!("{text} is not a number")))
     };
     match arguments.first().map(String::as_str) {
         Some("run") => one(number(1, TICKS)?),
@@ -96,7 +98,7 @@ pub(crate) fn main() -> Result<ExitCode> {
 }
 
 fn first_fresh_seed(lowest: u64) -> u64 {
-    lowest + kv_tier::seed() * SEEDS_APART
+    lowest + kv_tier::seed() * CAMPAIGN_SEED_STRIDE
 }
 
 /// Returns the fresh plans from which `cover` chooses a set. They have one shape, and the next set has the next shape.
@@ -107,9 +109,10 @@ fn cover_candidates(set: u64) -> Result<Vec<Plan>> {
     Ok((first..first + COVER_CANDIDATES).map(|tens| Plan::draw(tens * 10 + digit, TICKS)).collect())
 }
 
-/// In the process of a seed.
+/// Runs the simulation of one seed. This is the entry point of the child process.
 fn one(ticks: u64) -> Result<ExitCode> {
-    // Always, and by nothing that draws the keys of hash maps: a run that is looked at is the same run.
+    // The subscriber is always installed and creates no hash maps, which would consume random numbers. Enabling logs
+    // therefore does not change the run.
     let filter: Targets = std::env::var("KV_SIM_LOG").unwrap_or_else(|_| "off".to_owned()).parse()?;
     tracing_subscriber::fmt()
         .with_max_level(tracing::Level::TRACE)
@@ -128,7 +131,7 @@ fn is_clean(found: &Value) -> bool {
     found.get("violations").and_then(Value::as_array).is_some_and(Vec::is_empty)
 }
 
-/// Runs a seed in a process of its own; a process that dies is a violation.
+/// Runs a seed in a child process. A child that dies counts as a violation.
 fn child(seed: u64, ticks: u64) -> Result<Value> {
     let base = if Path::new("/dev/shm").is_dir() { "/dev/shm".into() } else { std::env::temp_dir() };
     let disks = TempDir::with_prefix_in("kv-sim-", base).context("cannot create a directory for the disks")?;
@@ -143,7 +146,7 @@ fn child(seed: u64, ticks: u64) -> Result<Value> {
     let reader = std::thread::spawn(move || std::io::read_to_string(stdout));
     let began = Instant::now();
     while process.try_wait()?.is_none() {
-        let overrun = began.elapsed().saturating_sub(SEED_WITHIN);
+        let overrun = began.elapsed().saturating_sub(SEED_TIMEOUT);
         if !overrun.is_zero() && overrun > cpu_wait(process.id()).unwrap_or_default() {
             process.kill()?;
         }
@@ -171,7 +174,7 @@ fn twice(seed: u64, ticks: u64) -> Result<ExitCode> {
     Ok(if is_clean(&one) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// What all seeds together saw.
+/// The totals of all seeds of a campaign.
 #[derive(Default)]
 struct Total {
     seeds: u64,
@@ -200,7 +203,7 @@ impl Total {
         *self.sums.entry("simulated_ms".to_owned()).or_default() += simulated;
     }
 
-    /// A workload that had nothing to judge in any of many seeds, and so proves nothing.
+    /// Finds a workload that had no checked operation in many seeds, and therefore proves nothing.
     fn idle_workload(&self) -> Option<&str> {
         let judged = self.group("workloads.");
         let is_idle = |(name, seeds): &(&str, u64)| *seeds >= IDLE_SEEDS && judged.get(name) == Some(&0);
@@ -216,7 +219,7 @@ impl Total {
     }
 }
 
-/// A run as the page of all proofs takes it.
+/// Converts a seed's result to the run format of docs/proof.md.
 fn run_line(found: &Value) -> Value {
     let count = |group: &str, name: &str| found.get(group).and_then(|group| group.get(name)).and_then(Value::as_u64);
     let workloads = found.get("workloads").and_then(Value::as_object).cloned().unwrap_or_default();
@@ -236,11 +239,11 @@ fn run_line(found: &Value) -> Value {
     })
 }
 
-/// Many seeds.
+/// A series of seeds that run in parallel.
 struct Campaign {
     budget: Duration,
     jobs: u64,
-    /// At most so many.
+    /// The maximum number of seeds.
     seeds: u64,
     first: u64,
     step: u64,
@@ -265,7 +268,7 @@ impl Campaign {
         let began = Instant::now();
         let total = parking_lot::Mutex::new(Total::default());
         let append = |path| OpenOptions::new().create(true).append(true).open(path);
-        let runs = std::env::var_os(RUNS).map(append).transpose().context("no file for the runs")?;
+        let runs = std::env::var_os(RUNS).map(append).transpose().context("cannot open the file for the runs")?;
         eprintln!("seeds from {}, {} simulated ms with faults each", self.first, self.ticks);
         let next = AtomicU64::new(0);
         let work = || -> Result<()> {

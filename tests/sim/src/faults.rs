@@ -1,13 +1,13 @@
-//! When what breaks, and when it is mended: drawn as the run goes on.
+//! The fault injector, which draws faults and their durations at random while the simulation runs.
 //!
-//! To add a kind: name it in `plan`, begin it in `Faults::begin`, and let what ends it be an [`End`]. It must end by
-//! itself or in `Faults::heal`, which mends everything.
+//! To add a kind of fault, name it in `plan`, start it in `Faults::begin`, and add an [`End`] that undoes it. It must
+//! end by itself or in `Faults::heal`, which ends all faults.
 //!
-//! Kinds of several steps that wait for what the cluster does are in `acts`.
+//! Multi-step faults that react to the cluster are in `acts`.
 //!
-//! Invariants: every fault ends; nothing of a healed cluster remembers a fault but its nodes.
+//! Invariants: every fault ends. After healing, only the nodes' own state shows that there were faults.
 //!
-//! Not here: which kinds a seed has (plan); what a crash loses (kv-raft, simulated).
+//! Not here: the kinds of faults of a seed (plan); the data that a crash loses (kv-raft, simulated).
 
 mod acts;
 mod copies;
@@ -34,22 +34,23 @@ use crate::plan::Kind;
 use crate::workloads;
 use crate::world::World;
 
-/// How much faster a node's clocks may run, in thousandths: a fast one among slow ones, each off by a twentieth. Leases
-/// must bear a tenth.
+/// The maximum clock drift, in thousandths. It models one clock that is 5% fast among clocks that are 5% slow. Leases
+/// must tolerate 10%.
 const DRIFT_MAX: u64 = 100;
 /// How far a clock is off at boot: more than the TTL in `times`, and spread so widely that no two wrong clocks agree.
 const BOOT_OFFSETS_MS: std::ops::Range<i64> = 86_400_000..1_000 * 86_400_000;
-/// Administrative calls that may wait; more faults than this at once do not fit a run.
+/// The most administrative calls that can be queued. A run never has that many faults at once.
 const CALLS_MAX: usize = 256;
 
-/// What ends a fault.
+/// The action that ends a fault.
 #[derive(Clone, Debug)]
 enum End {
     /// Starts a node that is down.
     Start(usize),
-    /// Starts a node that is down or stopped; one that does not stop in time is killed.
+    /// Starts a node that is down or was asked to stop. A node that has not stopped yet is killed first.
     StartStopped(usize),
-    /// Starts these once all of them have stopped. Those that were started meanwhile listen to another call to stop.
+    /// Starts these nodes once all of them have stopped. A node that was restarted in the meantime has a new stop
+    /// signal, and is skipped.
     StartAll(Vec<(usize, Arc<Notify>)>),
     Repair(Vec<String>, Vec<String>),
     RepairOneWay(String, String),
@@ -60,41 +61,41 @@ enum End {
     Clock(usize),
     Drift(usize),
     Undrain(u64),
-    Speak,
+    ResumeClients,
 }
 
-/// Milliseconds for all nodes to stop, to start, and to raise the feature level if all know it.
-const UPGRADES_WITHIN: u64 = 7_000;
+/// The milliseconds that all nodes get to stop, to restart, and to raise the feature level if they all support it.
+const UPGRADE_DURATION_MS: u64 = 7_000;
 
-/// See the module.
+/// The active faults, and the time of the next one.
 pub(crate) struct Faults {
     world: World,
     rng: StdRng,
     next: u64,
     ends: BTreeMap<(u64, u64), End>,
-    numbered: u64,
+    last_end_id: u64,
     down: Vec<bool>,
     act: Option<Act>,
     copied: Option<Copied>,
     required: Option<Required>,
-    /// A disk was lost for good: another one might be one too many.
+    /// Whether a disk has been lost permanently. A second loss could destroy a quorum.
     has_lost: bool,
-    /// All nodes are started anew first, most of them with the newest build.
+    /// Whether the first fault is a restart of all nodes, most of them with the newest build.
     is_upgrade_due: bool,
     orders: mpsc::Sender<Order>,
-    /// By kind.
+    /// The number of injected faults, by kind.
     pub(crate) counts: BTreeMap<Kind, u64>,
 }
 
 impl Faults {
-    /// The receiver is for [`carry_out`].
+    /// Creates the injector. The receiver is for [`carry_out`].
     pub(crate) fn new(world: &World) -> (Self, mpsc::Receiver<Order>) {
         let (orders, receiver) = mpsc::channel(CALLS_MAX);
         let faults = Self {
             rng: StdRng::seed_from_u64(world.plan.seed ^ 0xfa17),
             next: 0,
             ends: BTreeMap::new(),
-            numbered: 0,
+            last_end_id: 0,
             down: vec![false; world.plan.nodes],
             act: None,
             copied: None,
@@ -108,7 +109,7 @@ impl Faults {
         (faults, receiver)
     }
 
-    /// The next millisecond.
+    /// Advances the faults by one simulated millisecond.
     pub(crate) fn tick(&mut self, sim: &mut Sim<'_>, now: u64) {
         while let Some(entry) = self.ends.first_entry().filter(|entry| entry.key().0 <= now) {
             let end = entry.remove();
@@ -124,7 +125,7 @@ impl Faults {
         }
         if std::mem::take(&mut self.is_upgrade_due) {
             self.begin(sim, Kind::StopAll, now);
-            self.next = now + UPGRADES_WITHIN;
+            self.next = now + UPGRADE_DURATION_MS;
             return;
         }
         let gap = self.world.plan.gap.mul_f64(self.rng.random_range(0.1..2.0));
@@ -135,7 +136,7 @@ impl Faults {
         }
     }
 
-    /// Begins a fault and records it. Returns false if it cannot happen now.
+    /// Starts a fault and records it. Returns false if it cannot happen now.
     fn inject(&mut self, sim: &mut Sim<'_>, kind: Kind, now: u64) -> bool {
         let has_begun = self.begin(sim, kind, now);
         if has_begun {
@@ -146,12 +147,12 @@ impl Faults {
         has_begun
     }
 
-    /// Mends everything. Later ticks only continue the rolling upgrade.
+    /// Ends all faults. Later ticks only continue the rolling upgrade.
     pub(crate) fn heal(&mut self, sim: &mut Sim<'_>, now: u64) {
         self.next = u64::MAX;
         for end in std::mem::take(&mut self.ends).into_values() {
-            if let End::StartAll(told) = &end {
-                self.start_all(sim, told, now);
+            if let End::StartAll(signalled) = &end {
+                self.start_all(sim, signalled, now);
             } else {
                 self.end(sim, end, now);
             }
@@ -178,12 +179,12 @@ impl Faults {
     }
 
     fn after(&mut self, now: u64, range: std::ops::Range<u64>, end: End) {
-        self.numbered += 1;
+        self.last_end_id += 1;
         let at = now + self.rng.random_range(range);
-        self.ends.insert((at, self.numbered), end);
+        self.ends.insert((at, self.last_end_id), end);
     }
 
-    /// False if it cannot happen now.
+    /// Starts a fault. Returns false if it cannot happen now.
     fn begin(&mut self, sim: &mut Sim<'_>, kind: Kind, now: u64) -> bool {
         let nodes = self.world.plan.nodes;
         let node = self.rng.random_range(0..nodes);
@@ -211,14 +212,14 @@ impl Faults {
                 self.after(now, 500..4_000, End::StartStopped(node));
             }
             Kind::StopAll => {
-                let mut told = Vec::new();
+                let mut signalled = Vec::new();
                 for node in (0..nodes).filter(|node| !self.is_down(*node)) {
                     self.seat(node, |seat| {
                         seat.stop.notify_one();
-                        told.push((node, Arc::clone(&seat.stop)));
+                        signalled.push((node, Arc::clone(&seat.stop)));
                     });
                 }
-                self.after(now, 500..4_000, End::StartAll(told));
+                self.after(now, 500..4_000, End::StartAll(signalled));
             }
             Kind::Partition => {
                 let (one, rest): (Vec<_>, Vec<_>) =
@@ -320,7 +321,7 @@ impl Faults {
             Kind::Silence => {
                 self.world.state.lock().silent = true;
                 let least = millis(self.world.plan.hibernate_after) + 300;
-                self.after(now, least..least + 2_500, End::Speak);
+                self.after(now, least..least + 2_500, End::ResumeClients);
             }
         }
         true
@@ -331,17 +332,17 @@ impl Faults {
             End::Start(node) => self.start(sim, node),
             End::StartStopped(node) => {
                 if !self.is_down(node) {
-                    // Whatever is left of it is killed, as a supervisor does after its patience.
+                    // A node that has not stopped yet is killed, as a supervisor would do after its timeout.
                     self.crash(sim, node);
                 }
                 self.after(now, 1..200, End::Start(node));
             }
-            End::StartAll(told) => {
-                let waits = self.told(&told).into_iter().any(|(_, has_stopped)| !has_stopped);
+            End::StartAll(signalled) => {
+                let waits = self.stop_states(&signalled).into_iter().any(|(_, has_stopped)| !has_stopped);
                 if waits {
-                    self.after(now, 100..200, End::StartAll(told));
+                    self.after(now, 100..200, End::StartAll(signalled));
                 } else {
-                    self.start_all(sim, &told, now);
+                    self.start_all(sim, &signalled, now);
                 }
             }
             End::Repair(one, rest) => pairs(&one, &rest).for_each(|(one, other)| sim.repair(one, other)),
@@ -353,22 +354,22 @@ impl Faults {
             End::Clock(node) => self.seat(node, |seat| seat.clock_ms = 0),
             End::Drift(node) => self.seat(node, |seat| seat.drift = 0),
             End::Undrain(node) => self.order(Order::Undrain { node }),
-            End::Speak => self.world.state.lock().silent = false,
+            End::ResumeClients => self.world.state.lock().silent = false,
         }
     }
 
-    /// Those that were told to stop and have not been down since, and whether they have stopped.
-    fn told(&self, told: &[(usize, Arc<Notify>)]) -> Vec<(usize, bool)> {
+    /// Returns the signalled nodes that have not been down since, and whether each has stopped.
+    fn stop_states(&self, signalled: &[(usize, Arc<Notify>)]) -> Vec<(usize, bool)> {
         let state = self.world.state.lock();
         let is_the_same = |(node, stop): &(usize, Arc<Notify>)| {
             let seat = state.seats.get(*node).filter(|seat| Arc::ptr_eq(&seat.stop, stop) && !self.is_down(*node))?;
             Some((*node, seat.stopped))
         };
-        told.iter().filter_map(is_the_same).collect()
+        signalled.iter().filter_map(is_the_same).collect()
     }
 
-    fn start_all(&mut self, sim: &mut Sim<'_>, told: &[(usize, Arc<Notify>)], now: u64) {
-        for (node, _) in self.told(told) {
+    fn start_all(&mut self, sim: &mut Sim<'_>, signalled: &[(usize, Arc<Notify>)], now: u64) {
+        for (node, _) in self.stop_states(signalled) {
             self.end(sim, End::StartStopped(node), now);
         }
     }
@@ -401,18 +402,18 @@ impl Faults {
         }
     }
 
-    /// A node that takes itself for the leader of a shard.
+    /// A random node that considers itself the leader of a shard.
     fn leader(&mut self) -> Option<(usize, ShardId)> {
         self.world.leaders().choose(&mut self.rng).copied()
     }
 
-    /// The id of the node at this place; nodes join in any order.
+    /// The id of a running node, chosen by index. Ids differ from machine numbers, because nodes join in any order.
     fn node_id(&self, node: usize) -> u64 {
         let running = self.world.running();
         running.get(node % running.len().max(1)).map_or(0, |shared| shared.node().0)
     }
 
-    /// A shard with the nodes that hold it, as some node knows it.
+    /// A random shard from a random node's catalog, with the nodes that hold it and the nodes that do not.
     fn shard(&mut self) -> Option<(u64, Vec<u64>, Vec<u64>)> {
         let shared = self.world.running().choose(&mut self.rng).cloned()?;
         let view = shared.view.load();
@@ -441,7 +442,7 @@ impl Faults {
     }
 
     fn order(&self, order: Order) {
-        // One too many is a fault that does not happen.
+        // If the queue is full, the fault is skipped.
         let _ = self.orders.try_send(order);
     }
 }

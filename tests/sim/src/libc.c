@@ -1,10 +1,10 @@
 /*
- * Time, randomness and the process id of the simulation, in place of libc's.
+ * Replaces libc's time, randomness and process id with deterministic versions.
  *
- * On the main thread of a process started with KV_SIM_SEED the clocks stand still until the thread sleeps, which moves
- * them at once by as much, and random bytes come from the seed. So Instant, SystemTime, thread_rng and the order of hash
- * maps are part of the simulation without a change of the code that uses them. Other threads (RocksDB's flushes and
- * compactions) have the real ones, and gettimeofday, which only RocksDB calls, is real everywhere.
+ * On the main thread of a process started with KV_SIM_SEED, the clocks advance only when the thread sleeps, instantly
+ * and by the requested time, and random bytes come from the seed. Instant, SystemTime, thread_rng and the order of hash
+ * maps thus become deterministic without changes to the code that uses them. Other threads (RocksDB's flushes and
+ * compactions) use the real functions. gettimeofday, which only RocksDB calls, is never replaced.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -16,9 +16,9 @@
 #include <time.h>
 #include <unistd.h>
 
-/* 2030-01-01, in seconds: a run looks the same on every day. */
+/* The simulated start time, 2030-01-01 in Unix seconds, so that a run does not depend on the real date. */
 #define EPOCH 1893456000LL
-/* What the monotonic clock counts before the simulation begins; Instants are subtracted from. */
+/* The monotonic clock's initial value in seconds, which leaves room to subtract durations from an Instant. */
 #define UPTIME 1000000LL
 #define SECOND 1000000000LL
 /* Clients write their process id into leases, locks and consumer groups. Linux never assigns this one. */

@@ -1,7 +1,7 @@
-//! One simulated node: what `kv-node` does when it runs, without signals, HTTP and the watch over free disk space.
+//! One simulated node: the main loop of `kv-node` without signals, HTTP and the free-space monitor.
 //!
-//! Invariants: a node that cannot start, or whose storage or consensus fails, is a violation, for nothing here damages
-//! what was synced; so is one that does not stop in time.
+//! Invariants: the simulation never damages synced data, so it is a violation if a node cannot start, or if its storage
+//! or consensus fails. It is also a violation if a node does not stop in time.
 //!
 //! Not here: the node itself (kv-node).
 
@@ -29,7 +29,7 @@ use turmoil::Sim;
 
 use crate::world::World;
 
-/// Where all nodes listen.
+/// The gRPC port of every node.
 pub(crate) const PORT: u16 = 7001;
 pub(crate) const REDIS_PORT: u16 = 6379;
 
@@ -39,13 +39,13 @@ pub(crate) const REDIS_SHARE: f64 = 0.3;
 /// Pages and stored replies make the shards of that workload larger, and their snapshots must still arrive within a run.
 const REDIS_SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 
-/// How often a clock that drifts is moved on.
-const DRIFT_EVERY: Duration = Duration::from_millis(5);
+/// How often a drifting clock is advanced.
+const DRIFT_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How often somebody looks whether a node of an old build starts.
-const LOOK: Duration = Duration::from_secs(1);
+/// How often a starting node of the old build is checked for [`NEWER_BUILD`].
+const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a node says whose build does not know what the cluster has come to.
+/// Part of the message of a node whose build does not support the cluster's feature level.
 const NEWER_BUILD: &str = "start a newer build";
 
 /// The name of a node's host.
@@ -53,14 +53,14 @@ pub(crate) fn name(node: usize) -> String {
     format!("n{}", node + 1)
 }
 
-/// Ends a machine's process, with all that it remembers.
+/// Crashes a machine's process, and discards its volatile state.
 pub(crate) fn crash(world: &World, sim: &mut Sim<'_>, machine: usize) {
     sim.crash(name(machine));
     let forget = world.state.lock().seats.get_mut(machine).map(|seat| std::mem::take(&mut seat.forget));
     forget.into_iter().flatten().for_each(|forget| forget());
 }
 
-/// Starts a newer build where a node ended for want of one, as an operator would.
+/// Restarts the nodes that need a newer build, as an operator would.
 pub(crate) fn start_newer_builds(world: &World, sim: &mut Sim<'_>) {
     for node in world.take_too_old() {
         crash(world, sim, node);
@@ -68,7 +68,7 @@ pub(crate) fn start_newer_builds(world: &World, sim: &mut Sim<'_>) {
     }
 }
 
-/// Until it is told to stop; then it waits for the end.
+/// Runs a node until it is asked to stop, and then idles until the simulation ends its process.
 pub(crate) async fn run(world: World, node: usize) -> turmoil::Result {
     world.enter(node);
     let served = async {
@@ -92,14 +92,14 @@ pub(crate) async fn run(world: World, node: usize) -> turmoil::Result {
     tokio::join!(served, drift(&world, node)).0
 }
 
-/// Moves the clock of this node's timers ahead of the simulation's as far as it drifts. No clock can be slowed; one that is
-/// slow by a twentieth among others that are fast by a twentieth is one in order among others that are fast by a tenth.
+/// Advances this node's timer clock ahead of the simulation's by its drift. Clocks cannot be slowed, so a clock that is
+/// 5% slow among clocks that are 5% fast is modelled as a correct clock among clocks that are 10% fast.
 async fn drift(world: &World, node: usize) {
     let begun = Instant::now();
     let (mut last, _) = world.time(node);
     let mut due = Duration::ZERO;
     loop {
-        tokio::time::sleep(DRIFT_EVERY).await;
+        tokio::time::sleep(DRIFT_INTERVAL).await;
         let (now, thousandths) = world.time(node);
         due += Duration::from_micros((now - last) * (1_000 + thousandths));
         last = now;
@@ -111,17 +111,17 @@ async fn drift(world: &World, node: usize) {
     }
 }
 
-/// How a process ended that did not fail.
+/// How a node's process ended without a failure.
 enum Ended {
     Stopped,
-    /// The others do not take it for its node; it starts again.
+    /// The peers refused this process as their member, so the node starts again.
     Refused,
 }
 
-/// Until a node says that it waits for a newer build, as an operator would read it.
-async fn taken_back_too_late(readiness: &Readiness) {
+/// Waits until the node's readiness message asks for a newer build, which is how an operator would learn of it.
+async fn needs_newer_build(readiness: &Readiness) {
     while !readiness.why_not().is_some_and(|why| why.contains(NEWER_BUILD)) {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(READINESS_POLL_INTERVAL).await;
     }
 }
 
@@ -147,16 +147,18 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
     let mut start = pin!(Node::start(parts));
     let started = tokio::select! {
         started = &mut start => started,
-        () = taken_back_too_late(&readiness), if known_feature_level < NEWEST => {
+        () = needs_newer_build(&readiness), if known_feature_level < NEWEST => {
             cancel.cancel();
             start.await
         }
     };
     let why = || readiness.why_not().unwrap_or_default();
-    let node_running = started.map_err(|error| format!("it does not start: {error}; {}", why()))?;
+    let node_running = started.map_err(|error| format!("the node did not start: {error}; {}", why()))?;
     let stop = {
         let mut state = world.state.lock();
-        let Some(seat) = state.seats.get_mut(node) else { return Err("it has no seat".to_owned()) };
+        let Some(seat) = state.seats.get_mut(node) else {
+            return Err("the simulation has no state for this machine".to_owned());
+        };
         seat.shared = Arc::downgrade(node_running.shared());
         Arc::clone(&seat.stop)
     };
@@ -185,10 +187,10 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
         _ = node_running.refused() => Ended::Refused,
         () = stop.notified() => Ended::Stopped,
     };
-    let patience = config.shutdown_timeout;
-    tokio::time::timeout(patience, listen::stop(node_running, &listeners))
+    let limit = config.shutdown_timeout;
+    tokio::time::timeout(limit, listen::stop(node_running, &listeners))
         .await
-        .map_err(|_| format!("it did not stop within {patience:?}"))?;
+        .map_err(|_| format!("it did not stop within {limit:?}"))?;
     if matches!(ended, Ended::Stopped)
         && let Some(seat) = world.state.lock().seats.get_mut(node)
     {
@@ -200,7 +202,7 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
 fn config(world: &World, node: usize) -> Config {
     let (plan, begun) = (&world.plan, world.state.lock().begun);
     let address = |node: usize| format!("{}:{PORT}", name(node));
-    // Nodes that change their places find each other by the list.
+    // The join list lets the nodes find each other after they have swapped addresses.
     let others = (0..plan.nodes).filter(|other| *other != node).map(address);
     let snapshot_rate_min = if plan.draws(REDIS, REDIS_SHARE) { REDIS_SNAPSHOT_BYTES_PER_SECOND_MIN } else { 0 };
     Config {

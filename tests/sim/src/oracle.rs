@@ -1,10 +1,12 @@
-//! Judges every step of every replica: Raft's invariants (Ongaro, 2014, figure 3.2) and what follows from them.
+//! Checks every step of every replica against Raft's safety properties (Ongaro, 2014, figure 3.2) and their
+//! consequences.
 //!
-//! It keeps its own account of each disk from what was written there, and compares what a node finds after a crash.
+//! The oracle keeps its own model of each disk, built from the writes, and compares it with the state that a node
+//! recovers after a crash.
 //!
-//! Invariants: only what has happened is judged, at the moment it happens; the first violation ends the run.
+//! Invariants: each event is checked when it happens, using only earlier events. The first violation ends the run.
 //!
-//! Not here: what clients were promised (history).
+//! Not here: the guarantees to clients (kv-checkers).
 
 mod committed_on_quorum;
 mod disks;
@@ -28,30 +30,30 @@ use self::leadership::Leadership;
 use self::log_matching::LogMatching;
 use self::state_machine_safety::StateMachineSafety;
 
-/// What stands for the first entry of a shard that was cut off another one.
+/// The log id that stands for the first entry of a shard created by a split.
 const BIRTH: LogId = LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index: 0 };
 
-/// What of a step is broken.
+/// The result of checking one step. The error describes the violation.
 type Verdict = Result<(), String>;
 
-/// How much was judged.
+/// The numbers of events that the oracle has checked.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counts {
-    /// Steps in all.
+    /// All steps.
     pub(crate) steps: u64,
-    /// Entries applied, on all replicas together.
+    /// Applied entries, summed over all replicas.
     pub(crate) applied: u64,
-    /// Terms with a leader.
+    /// Elected leaders.
     pub(crate) elections: u64,
-    /// Snapshots installed.
+    /// Installed snapshots.
     pub(crate) snapshots: u64,
     /// Linearizable reads.
     pub(crate) reads: u64,
-    /// Logs found again after a crash.
+    /// Logs recovered after a crash.
     pub(crate) recoveries: u64,
 }
 
-/// See the module.
+/// The safety checks, with their models of the cluster.
 #[derive(Default)]
 pub(crate) struct Oracle {
     pub(crate) counts: Counts,
@@ -66,7 +68,7 @@ pub(crate) struct Oracle {
 }
 
 impl Oracle {
-    /// A node did something.
+    /// Checks an event of a node, and adds it to the trace.
     pub(crate) fn saw(&mut self, node: usize, shard: ShardId, event: &Event<'_>) {
         self.counts.steps += 1;
         self.trace(node, shard, event);
@@ -75,33 +77,33 @@ impl Oracle {
         }
     }
 
-    /// Something is broken.
+    /// Records a violation.
     pub(crate) fn violated(&mut self, what: String) {
         self.violations.push(what);
     }
 
-    /// Whether a node on what this one's disk holds could be elected by its own vote: a young shard has one voter.
+    /// Whether a node with this disk could be elected by its own vote alone. A new shard has only one voter.
     pub(crate) fn could_lead_alone(&self, node: usize) -> bool {
         let is_alone = |joint: &Joint| joint.iter().all(|voters| voters.len() == 1);
         self.disks.on(node).any(|(shard, disk)| self.commits.membership_on(shard, disk).is_some_and(is_alone))
     }
 
-    /// What the disk of a node that is down holds.
+    /// Copies the model of a stopped node's disk.
     pub(crate) fn copy_disk(&self, node: usize) -> Copy {
         self.disks.copy(node)
     }
 
-    /// The disk of a node that is down is replaced.
+    /// Replaces the model of a stopped node's disk.
     pub(crate) fn put_disk(&mut self, node: usize, copy: Copy) {
         self.disks.put(node, copy);
     }
 
-    /// The same for the same run.
+    /// The hash of the trace, which is equal for identical runs.
     pub(crate) fn trace_hash(&self) -> u64 {
         self.trace.0
     }
 
-    /// Adds to the trace.
+    /// Adds bytes to the trace.
     pub(crate) fn mix(&mut self, bytes: &[u8]) {
         self.trace.mix(bytes);
     }
@@ -149,7 +151,7 @@ impl Oracle {
     }
 
     fn written(&mut self, node: usize, shard: ShardId, replica: Option<u64>, write: &Write<'_>) -> Verdict {
-        // A log has no owner from the moment its destruction is queued.
+        // A log has no owner once its destruction is queued.
         if replica.is_some() {
             self.disks.disk(node, shard).replica = replica;
         }
@@ -213,7 +215,7 @@ impl Oracle {
     }
 }
 
-/// What an entry holds.
+/// A checksum of an entry's payload.
 fn digest(entry: &Entry) -> u32 {
     match &entry.payload {
         EntryPayload::Blank => 0,
@@ -222,7 +224,7 @@ fn digest(entry: &Entry) -> u32 {
     }
 }
 
-/// FNV-1a over everything that happened.
+/// An FNV-1a hash of all events.
 struct Trace(u64);
 
 impl Default for Trace {

@@ -1,9 +1,10 @@
-//! What the simulated nodes share with the run: which node runs now, how its disk and clock behave, who judges.
+//! The state that the simulated nodes share with the run: which node is executing, its disk and clock faults, and the
+//! oracle.
 //!
-//! Invariants: a machine is known by its runtime, which ends with its crash, and has one data folder at a time, by which its node
-//! is judged; everything is drawn from the seed.
+//! Invariants: a machine is identified by its Tokio runtime, which ends when the machine crashes. A machine has one
+//! data directory at a time, by which the oracle identifies its node. All randomness derives from the seed.
 //!
-//! Not here: the judgement (oracle); what changes disks and clocks (faults).
+//! Not here: checking invariants (oracle); injecting disk and clock faults (faults).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -27,36 +28,36 @@ use crate::history::History;
 use crate::oracle::Oracle;
 use crate::plan::Plan;
 
-/// One node as the run sees it.
+/// The simulation's state for one machine.
 #[derive(Default)]
 pub(crate) struct Seat {
-    /// While it runs and has started.
+    /// The node's shared state, while it is running.
     pub(crate) shared: Weak<NodeShared>,
-    /// What ends with its process.
+    /// Callbacks that discard the node's volatile state when its process ends.
     pub(crate) forget: Vec<Box<dyn FnOnce() + Send>>,
-    /// Asks it to stop in good order.
+    /// Requests a graceful shutdown.
     pub(crate) stop: Arc<Notify>,
-    /// It stopped in good order.
+    /// Whether the node has shut down gracefully.
     pub(crate) stopped: bool,
-    /// Its process ended since the cluster needs a newer build than it was.
+    /// Whether the node's process ended because the cluster needs a newer build.
     too_old: bool,
-    /// The feature level of the build that it last started, in a run with an upgrade.
+    /// The feature level of the build that the machine last started, in a run with an upgrade.
     pub(crate) known_level: u32,
-    /// How many times slower its disk is.
+    /// The factor by which the disk is slowed.
     pub(crate) disk: u32,
-    /// How far its wall clock is ahead, in milliseconds.
+    /// The offset of the wall clock, in milliseconds.
     pub(crate) clock_ms: i64,
-    /// How much faster its clocks run, in thousandths.
+    /// How much faster the clocks run, in thousandths.
     pub(crate) drift: u64,
 }
 
-/// How far the run has come.
+/// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Load,
-    /// All faults have ended, and no workload begins another operation.
+    /// All faults have ended, and no workload starts another operation.
     Healing,
-    /// The cluster has served again.
+    /// The cluster has served requests again.
     Healed,
 }
 
@@ -76,7 +77,7 @@ impl Completed {
     }
 }
 
-/// What may be changed while the simulation runs.
+/// The mutable state of the simulation.
 pub(crate) struct State {
     pub(crate) oracle: Oracle,
     pub(crate) history: History,
@@ -85,31 +86,32 @@ pub(crate) struct State {
     pub(crate) completed: Completed,
     /// A key of the range keyspace that a workload has just used.
     pub(crate) hot_key: Option<String>,
-    /// The judged operations of each workload that has ended.
+    /// The number of checked operations of each workload that has ended.
     pub(crate) workloads: BTreeMap<&'static str, usize>,
     /// Acknowledged keys whose TTL outlasts the run.
     pub(crate) lasting_keys: Vec<String>,
-    /// Milliseconds of the simulation.
+    /// The simulated time in milliseconds.
     pub(crate) now: u64,
-    /// Clients hold still.
+    /// Whether clients must pause.
     pub(crate) silent: bool,
-    /// Clients only read.
+    /// Whether clients may only read.
     pub(crate) only_reads: bool,
-    /// Clients end.
+    /// Whether clients must exit.
     pub(crate) over: bool,
-    /// The cluster has served: no node begins another one.
+    /// Whether the cluster has served requests. From then on no node bootstraps a new cluster.
     pub(crate) begun: bool,
-    /// A node has noted a later feature level than the old one: nobody starts a build any more that does not know it.
+    /// Whether a node has recorded a feature level above the old build's. From then on no node starts the old build.
     upgraded: bool,
-    /// The data folder of each machine.
+    /// The number of each machine's data directory.
     pub(crate) folders: Vec<usize>,
-    /// Folders that are older copies: who runs on one must take part in nothing.
+    /// The data directories that are stale copies. A node that runs on one must not vote, append entries or serve
+    /// reads.
     pub(crate) outdated: BTreeSet<usize>,
     runtimes: BTreeMap<u64, usize>,
     rng: StdRng,
 }
 
-/// See the module; clones share it.
+/// A handle to the plan and the shared state of a simulation. Clones share the state.
 #[derive(Clone)]
 pub(crate) struct World {
     pub(crate) plan: Arc<Plan>,
@@ -118,7 +120,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// One machine more than the plan has nodes, for copies; their disks lie below this folder.
+    /// Creates the plan's machines, and a spare one for disk copies. Their data directories are in `disks`.
     pub(crate) fn new(plan: Plan, disks: &Path) -> Self {
         let seats = (0..=plan.nodes).map(|_| Seat { disk: 1, ..Seat::default() }).collect();
         let state = State {
@@ -144,13 +146,13 @@ impl World {
         Self { plan: Arc::new(plan), disks: disks.into(), state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Where a machine's data lies now.
+    /// The current data directory of a machine.
     pub(crate) fn folder(&self, machine: usize) -> PathBuf {
         let folder = self.state.lock().folder(machine);
         self.disks.join(format!("disk{folder}"))
     }
 
-    /// The feature level that the process knows which starts now.
+    /// Chooses the build of a process that is starting, and returns its feature level.
     pub(crate) fn known_level(&self, node: usize) -> u32 {
         if !self.plan.upgrades {
             return NEWEST;
@@ -158,7 +160,7 @@ impl World {
         let running = self.running();
         let mut state = self.state.lock();
         state.upgraded |= running.iter().any(|node| node.host.context().data().noted_level() > self.plan.old_level);
-        // The first node gives the cluster the level that it knows. For encryption, the upgrade must restart every node
+        // The first node sets the cluster's initial feature level. For encryption, the upgrade must restart every node
         // with the secret.
         let is_old = !state.begun && (node == 0 || self.plan.encrypts());
         let is_new = state.upgraded || (!is_old && state.rng.random_bool(0.8));
@@ -193,7 +195,8 @@ impl World {
         self.disks.join("secret")
     }
 
-    /// The node's process ended since the cluster needs a newer build: an older one is started nowhere any more.
+    /// Records that the node's process ended because the cluster needs a newer build. No node starts the old build
+    /// afterwards.
     pub(crate) fn was_taken_back_too_late(&self, node: usize) {
         let mut state = self.state.lock();
         state.upgraded = true;
@@ -202,29 +205,29 @@ impl World {
         }
     }
 
-    /// The nodes whose process ended so since the last call.
+    /// The nodes that have ended for lack of a newer build since the last call.
     pub(crate) fn take_too_old(&self) -> Vec<usize> {
         let too_old = |(node, seat): (usize, &mut Seat)| std::mem::take(&mut seat.too_old).then_some(node);
         self.state.lock().seats.iter_mut().enumerate().filter_map(too_old).collect()
     }
 
-    /// The caller's runtime is this node's from now on.
+    /// Associates the caller's runtime with this node.
     pub(crate) fn enter(&self, node: usize) {
-        self.state.lock().runtimes.insert(number(Handle::current().id()), node);
+        self.state.lock().runtimes.insert(runtime_number(Handle::current().id()), node);
     }
 
-    /// Broken for good.
+    /// Records a violation, which fails the run.
     pub(crate) fn violated(&self, what: String) {
         self.state.lock().oracle.violated(what);
     }
 
-    /// Milliseconds of the simulation, and how much faster this node's clocks run, in thousandths.
+    /// The simulated time in milliseconds, and this node's clock drift in thousandths.
     pub(crate) fn time(&self, node: usize) -> (u64, u64) {
         let state = self.state.lock();
         (state.now, state.seats.get(node).map_or(0, |seat| seat.drift))
     }
 
-    /// The places of nodes that take themselves for the leader of a shard, with the shard.
+    /// The machine and shard of every replica that considers itself a leader.
     pub(crate) fn leaders(&self) -> Vec<(usize, ShardId)> {
         let running: Vec<_> = self.state.lock().seats.iter().map(|seat| seat.shared.upgrade()).enumerate().collect();
         let led = |(node, shared): (usize, Option<Arc<NodeShared>>)| {
@@ -234,23 +237,23 @@ impl World {
         running.into_iter().flat_map(led).collect()
     }
 
-    /// The nodes that run, in order.
+    /// The running nodes, in the order of their machines.
     pub(crate) fn running(&self) -> Vec<Arc<NodeShared>> {
         self.state.lock().seats.iter().filter_map(|seat| seat.shared.upgrade()).collect()
     }
 }
 
-/// Ids are opaque but for their text.
-fn number(id: Id) -> u64 {
+/// A runtime id is opaque, but its text is a number.
+fn runtime_number(id: Id) -> u64 {
     id.to_string().parse().unwrap_or_default()
 }
 
 impl State {
     fn node(&self) -> Option<usize> {
-        self.runtimes.get(&number(Handle::try_current().ok()?.id())).copied()
+        self.runtimes.get(&runtime_number(Handle::try_current().ok()?.id())).copied()
     }
 
-    /// The number of a machine's data folder.
+    /// The number of a machine's data directory.
     pub(crate) fn folder(&self, machine: usize) -> usize {
         self.folders.get(machine).copied().unwrap_or(machine)
     }
@@ -270,9 +273,9 @@ impl kv_raft::simulated::World for World {
                 Event::Written { write: Write::Entries(_) | Write::Vote(_), .. } | Event::Served { .. }
             );
             if takes_part && state.outdated.contains(&folder) {
-                state
-                    .oracle
-                    .violated(format!("a node takes part on an older copy of its folder: shard {shard}, {event:?}"));
+                state.oracle.violated(format!(
+                    "a node participates with a stale copy of its data directory: shard {shard}, {event:?}"
+                ));
             }
             state.oracle.saw(folder, shard, &event);
         }
@@ -305,7 +308,7 @@ impl kv_raft::simulated::World for World {
     }
 
     fn tick_phase(&self) -> Duration {
-        // No two nodes of a cluster get the same part of a tick of 100 ms.
+        // Each node of a cluster gets a different phase within the 100 ms tick.
         Duration::from_millis(self.state.lock().node().map_or(0, |node| node as u64 * 37 % 100))
     }
 }

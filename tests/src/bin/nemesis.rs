@@ -1,6 +1,6 @@
-//! Storms by hand: one of a seed or of a schedule file, a campaign of many, and the page about them.
+//! Runs a storm from a seed or a schedule file, prints schedules, and writes the report of the long tier.
 //!
-//! Not here: what a storm is (kv-tests, nemesis).
+//! Not here: the storm itself (kv-tests, nemesis).
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use kv_tests::report;
 use kv_tests::workload::Workload;
 
 #[derive(Parser)]
-#[command(about = "Lets faults loose on a cluster under load and judges what clients saw")]
+#[command(about = "Injects faults into a cluster under load and checks the clients' history")]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -22,46 +22,47 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs one storm. It asserts the promised recovery times only with `TEST_TIER=long`.
+    /// Runs one storm. It asserts the guaranteed recovery times only with `TEST_TIER=long`.
     Storm {
         /// The seed of the schedule and the load. The default is `TEST_SEED`, or a fresh seed if that is unset.
         #[arg(long)]
         seed: Option<u64>,
-        /// How long.
+        /// The length of the storm; fractions are allowed.
         #[arg(long, default_value_t = 1.0)]
         minutes: f64,
-        /// How many nodes.
+        /// The number of nodes.
         #[arg(long, default_value_t = 4)]
         nodes: usize,
-        /// The deployment that the storm hits.
+        /// The kind of deployment under test.
         #[arg(long, value_enum, default_value_t = Variant::Plain)]
         variant: Variant,
-        /// The load, in crews of 24 clients. The default is the variant's full load, which needs an otherwise idle machine.
+        /// The load, in groups of 24 clients. The default is the variant's full load, which needs an otherwise idle
+        /// machine.
         #[arg(long)]
         crews: Option<usize>,
-        /// A schedule instead of a drawn one.
+        /// A schedule file to run instead of a random schedule.
         #[arg(long)]
         schedule: Option<PathBuf>,
-        /// Writes what clients saw, as lines of JSON.
+        /// A file to which the history is written, as JSON Lines.
         #[arg(long)]
         history: Option<PathBuf>,
     },
-    /// Prints the schedule of a seed, to be changed and given back.
+    /// Prints the schedule of a seed, which can be edited and passed to `storm --schedule`.
     Schedule {
-        /// Draws it.
+        /// The seed of the schedule.
         #[arg(long)]
         seed: u64,
-        /// How long.
+        /// The length of the schedule; fractions are allowed.
         #[arg(long, default_value_t = 1.0)]
         minutes: f64,
-        /// How many nodes.
+        /// The number of nodes.
         #[arg(long, default_value_t = 4)]
         nodes: usize,
     },
     /// Writes docs/proof.md and the README's summary from the results of the long tier.
     Report {
         /// The directory with each part's `PART.json` and `PART.jsonl`: tests/proof.
-        folder: PathBuf,
+        directory: PathBuf,
     },
 }
 
@@ -86,6 +87,6 @@ async fn main() -> Result<()> {
             print!("{}", Schedule::random(seed, nodes, length(minutes)?));
             Ok(())
         }
-        Command::Report { folder } => report::write(&folder, &folder.join("../..")),
+        Command::Report { directory } => report::write(&directory, &directory.join("../..")),
     }
 }

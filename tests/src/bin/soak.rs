@@ -1,6 +1,6 @@
 //! Runs the soak or the leak check. `scripts/proof soak` and `scripts/proof leaks` build and start this program.
 //!
-//! Not here: what they do (kv-tests, soak).
+//! Not here: the soak and the leak check themselves (kv-tests, soak).
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The administration service, through one node, as the tests use it.
+//! A test client for the admin service of one node.
 
 use std::time::Duration;
 
@@ -12,30 +12,30 @@ use tonic::transport::Channel;
 use crate::clients::raw;
 use crate::wait;
 
-/// A shard that is busy with transactions may keep its keys.
+/// The number of merge attempts. A merge can fail while a shard is busy with transactions.
 const MERGE_TRIES: u32 = 5;
 
-/// A small shard is moved well within this on a loaded machine of two cores.
-const ACTION_WITHIN: Duration = Duration::from_secs(60);
+/// The time limit for an action. Moving a small shard takes far less, even on a busy two-core machine.
+const ACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time that a node gives a change if the request names none.
+/// A node's timeout for a change whose request specifies none.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A request for a change that must succeed. In the gate the node waits longer for it than it does by default.
+/// Wraps the request for a change that must succeed. In the gate its timeout is longer than the node's default.
 pub fn patient<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(limit(CHANGE_TIMEOUT));
     request
 }
 
-/// A connection to one node's administration.
+/// A connection to one node's admin service.
 #[derive(Clone, Debug)]
 pub struct Admin {
     service: AdminServiceClient<Channel>,
 }
 
 impl Admin {
-    /// Through the node at this address.
+    /// Connects to the node at this address.
     pub async fn to(address: &str) -> Result<Self> {
         Ok(Self { service: raw::admin(address).await? })
     }
@@ -45,23 +45,23 @@ impl Admin {
         &mut self.service
     }
 
-    /// What the node says of itself.
+    /// The node's own status.
     pub async fn node_status(&mut self) -> Result<pb::NodeStatus> {
-        let answer = self.service.get_node_status(pb::GetNodeStatusRequest::default()).await?;
-        answer.into_inner().status.context("the answer has no status")
+        let response = self.service.get_node_status(pb::GetNodeStatusRequest::default()).await?;
+        response.into_inner().status.context("the response has no status")
     }
 
-    /// Makes the node know every change of the catalog that was made before, also one whose caller got no answer: it shows
-    /// what an edit left, and this one of an active node leaves all as it is.
+    /// Makes the node's catalog include every earlier change, even one whose caller got no response. Undraining an
+    /// active node changes nothing, but the node updates its catalog to the result of that edit.
     pub async fn catch_up(&mut self, active_node: u64) -> Result<()> {
         self.service.undrain_node(patient(pb::UndrainNodeRequest { node_id: active_node })).await?;
         Ok(())
     }
 
-    /// The catalog as the node knows it.
+    /// The node's copy of the catalog.
     pub async fn catalog(&mut self) -> Result<pb::Catalog> {
-        let answer = self.service.get_catalog(pb::GetCatalogRequest {}).await?;
-        answer.into_inner().catalog.context("the answer has no catalog")
+        let response = self.service.get_catalog(pb::GetCatalogRequest {}).await?;
+        response.into_inner().catalog.context("the response has no catalog")
     }
 
     /// All nodes.
@@ -75,7 +75,7 @@ impl Admin {
         nodes.into_iter().find(|entry| entry.node_id == node).with_context(|| format!("no node {node}"))
     }
 
-    /// Shards of a keyspace; of all if the name is empty.
+    /// The shards of a keyspace, or of all keyspaces if the name is empty.
     pub async fn shards(&mut self, keyspace: &str) -> Result<Vec<pb::ShardListing>> {
         let request = pb::ListShardsRequest { keyspace: keyspace.to_owned(), shard_id: 0 };
         Ok(self.service.list_shards(request).await?.into_inner().shards)
@@ -87,7 +87,8 @@ impl Admin {
         Ok(shards.map(|shard| shard.shard_id).collect())
     }
 
-    /// Cuts a shard where its data is halved, or at a key, and waits until the catalog shows it.
+    /// Splits a shard at a key, or in the middle of its data if `at` is empty, and waits until the catalog shows the
+    /// split.
     pub async fn cut(&mut self, shard: u64, at: &str) -> Result<pb::Action> {
         let request = pb::SplitShardRequest { shard_id: shard, at: at.to_owned().into(), epoch: 0 };
         let action = self
@@ -96,12 +97,13 @@ impl Admin {
             .await?
             .into_inner()
             .action
-            .context("the answer has no action")?;
+            .context("the response has no action")?;
         self.done(Some(action.clone())).await?;
         Ok(action)
     }
 
-    /// Has a shard take over the keys of the next one, and waits until it has. Where transactions go on all the time it is asked again, as people would.
+    /// Merges the next shard into this one, and waits for the merge. Like an operator, it retries a merge that fails
+    /// because of cross-shard transactions.
     pub async fn join(&mut self, shard: u64) -> Result<()> {
         let mut tries = 1;
         loop {
@@ -123,10 +125,10 @@ impl Admin {
         shards.pop().with_context(|| format!("no shard {shard}"))
     }
 
-    /// The node that leads a shard; waits for one.
+    /// Waits until the shard has a leader, and returns the leader's node id.
     pub async fn leader(&mut self, shard: u64) -> Result<u64> {
         let admin = self.clone();
-        wait::until(&format!("shard {shard} to have a leader"), ACTION_WITHIN, || {
+        wait::until(&format!("shard {shard} to have a leader"), ACTION_TIMEOUT, || {
             let mut admin = admin.clone();
             async move {
                 let listing = admin.shard(shard).await?;
@@ -137,7 +139,7 @@ impl Admin {
         .await
     }
 
-    /// Asks for the leaderships of all shards to go to one node, which may refuse some or crash of it.
+    /// Requests a leader transfer of every shard to one node. Errors are ignored, because the node may refuse or crash.
     pub async fn lead_all(&mut self, node: u64) {
         for listing in self.shards("").await.unwrap_or_default() {
             let shard_id = listing.shard.map_or(0, |shard| shard.shard_id);
@@ -146,7 +148,7 @@ impl Admin {
         }
     }
 
-    /// Asks for each leadership to go where the catalog has it; some may be refused.
+    /// Requests a leader transfer of every shard to its preferred leader in the catalog. Refusals are ignored.
     pub async fn lead_as_placed(&mut self) -> Result<()> {
         for shard in self.catalog().await?.shards {
             let is_preferred = |replica: &&pb::Replica| replica.replica_id == shard.preferred_leader_replica_id;
@@ -163,11 +165,14 @@ impl Admin {
         let name = request.name.clone();
         self.service.create_keyspace(patient(request)).await?;
         let admin = self.clone();
-        wait::until(&format!("keyspace {name} to be ready"), ACTION_WITHIN, || {
+        wait::until(&format!("keyspace {name} to be ready"), ACTION_TIMEOUT, || {
             let (mut admin, name) = (admin.clone(), name.clone());
             async move {
                 let keyspaces = admin.catalog().await?.keyspaces;
-                let keyspace = keyspaces.into_iter().find(|keyspace| keyspace.name == name).context("not there")?;
+                let keyspace = keyspaces
+                    .into_iter()
+                    .find(|keyspace| keyspace.name == name)
+                    .context("the catalog does not list it")?;
                 ensure!(keyspace.state() == pb::KeyspaceState::Ready, "it is {:?}", keyspace.state());
                 let shards = admin.shards(&name).await?;
                 ensure!(!shards.is_empty(), "it has no shards");
@@ -179,11 +184,11 @@ impl Admin {
         .await
     }
 
-    /// Waits until an action is done; its failure is one here.
+    /// Waits until an action has ended, and fails unless it succeeded.
     pub async fn done(&mut self, action: Option<pb::Action>) -> Result<()> {
-        let id = action.context("the answer has no action")?.action_id;
+        let id = action.context("the response has no action")?.action_id;
         let admin = self.clone();
-        let ended = wait::until(&format!("action {id} to end"), ACTION_WITHIN, || {
+        let ended = wait::until(&format!("action {id} to end"), ACTION_TIMEOUT, || {
             let mut admin = admin.clone();
             async move {
                 let request = pb::ListActionsRequest { running: false };

@@ -1,7 +1,7 @@
-//! gRPC as bare HTTP/2: what no client library lets its user do, as never making room for an answer, or asking for one by a
-//! time that has passed already; and what a server says before any call.
+//! gRPC over a bare HTTP/2 connection, for behaviour that client libraries do not allow, such as never opening the
+//! flow-control window or sending an expired deadline. It also reads a server's initial SETTINGS frame.
 //!
-//! Not here: clients that keep the rules (raw).
+//! Not here: well-behaved gRPC clients (raw).
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -20,25 +20,25 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 
-/// A connection that gives the server no more room than it is told to.
+/// An HTTP/2 connection whose receive windows grow only when the test releases capacity.
 pub struct Bare {
     requests: SendRequest<Bytes>,
     _connection: JoinSet<()>,
 }
 
 impl Bare {
-    /// Connects; each answer has room for `window` bytes until more is made.
+    /// Connects with an initial stream window of `window` bytes.
     pub async fn connect(address: &str, window: u32) -> Result<Self> {
         let stream = TcpStream::connect(address).await.with_context(|| format!("connecting to {address}"))?;
         let builder = h2::client::Builder::new().initial_window_size(window).to_owned();
-        let (requests, connection) = within(builder.handshake(stream)).await??;
+        let (requests, connection) = or_timeout(builder.handshake(stream)).await??;
         let mut tasks = JoinSet::new();
-        // Why it ends is seen by the streams.
+        // The streams report any error of the connection.
         tasks.spawn(async { _ = connection.await });
         Ok(Self { requests, _connection: tasks })
     }
 
-    /// Sends a message to a method (as in `kv.v1.KvService/Get`); the response has its head and nothing of its body yet.
+    /// Sends a message to a method, such as `kv.v1.KvService/Get`, and returns the response with its body unread.
     pub async fn call(
         &mut self,
         method: &str,
@@ -52,11 +52,12 @@ impl Bare {
             request = request.header("grpc-timeout", timeout);
         }
         let body = framed(message)?;
-        let mut ready = within(self.requests.clone().ready()).await??;
+        let mut ready = or_timeout(self.requests.clone().ready()).await??;
         let (response, mut stream) = ready.send_request(request.body(())?, false)?;
-        // A node that answers by the head alone, as if its time is over, may have ended the stream before; the answer tells.
+        // A node that replies with headers only, as it does after an expired deadline, may already have closed the
+        // stream. The response reports that error.
         _ = stream.send_data(body.freeze(), true);
-        Ok(within(response).await??)
+        Ok(or_timeout(response).await??)
     }
 
     /// Sends all but the last byte of a message. The call stays open while its stream is kept.
@@ -71,7 +72,7 @@ impl Bare {
             .header("user-agent", user_agent);
         let mut body = framed(message)?;
         body.truncate(body.len() - 1);
-        let mut ready = within(self.requests.clone().ready()).await??;
+        let mut ready = or_timeout(self.requests.clone().ready()).await??;
         let (response, mut stream) = ready.send_request(request.body(())?, false)?;
         stream.send_data(body.freeze(), false)?;
         Ok((response, stream))
@@ -88,46 +89,46 @@ fn framed(message: &impl Message) -> Result<BytesMut> {
     Ok(body)
 }
 
-/// The setting of a server that says how many bytes may be on their way to it over one stream (RFC 9113).
+/// The HTTP/2 setting for the initial flow-control window of a stream, in bytes (RFC 9113).
 pub const INITIAL_WINDOW_SIZE: u16 = 4;
-/// The same for what one frame may carry.
+/// The HTTP/2 setting for the largest frame payload, in bytes.
 pub const MAX_FRAME_SIZE: u16 = 5;
 
-/// What a server says of itself when a connection begins.
+/// Returns the SETTINGS frame that a server sends on a new connection.
 pub async fn settings(address: &str) -> Result<BTreeMap<u16, u32>> {
     const SETTINGS: u8 = 4;
     let mut stream = TcpStream::connect(address).await.with_context(|| format!("connecting to {address}"))?;
-    within(stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")).await??;
-    within(stream.write_all(&[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0])).await??;
+    or_timeout(stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")).await??;
+    or_timeout(stream.write_all(&[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0])).await??;
     let mut head = [0; 9];
-    within(stream.read_exact(&mut head)).await??;
+    or_timeout(stream.read_exact(&mut head)).await??;
     let [high, middle, low, kind, ..] = head;
-    ensure!(kind == SETTINGS, "a server begins with a frame of kind {kind}");
+    ensure!(kind == SETTINGS, "the server's first frame has type {kind}");
     let mut settings = vec![0; usize::try_from(u32::from_be_bytes([0, high, middle, low]))?];
-    within(stream.read_exact(&mut settings)).await??;
+    or_timeout(stream.read_exact(&mut settings)).await??;
     Ok(settings.chunks_exact(6).map(|mut setting| (setting.get_u16(), setting.get_u32())).collect())
 }
 
-/// How a call ended, once its answer has been read to the end.
+/// Reads a response to its end, and returns the call's status.
 pub async fn ended(response: Response<RecvStream>) -> Result<Result<(), ServiceError>> {
     if let Some(refused) = status(response.headers()) {
         return Ok(Err(refused));
     }
     let mut body = response.into_body();
-    while let Some(data) = within(body.data()).await? {
+    while let Some(data) = or_timeout(body.data()).await? {
         body.flow_control().release_capacity(data?.len())?;
     }
-    let trailers = within(body.trailers()).await??.context("a call ends with trailers")?;
+    let trailers = or_timeout(body.trailers()).await??.context("the response has no trailers")?;
     Ok(status(&trailers).map_or(Ok(()), Err))
 }
 
-/// The refusal that headers carry; None if they carry none.
+/// The error in the gRPC status headers, if there is one.
 #[must_use]
 pub fn status(headers: &HeaderMap) -> Option<ServiceError> {
     let status = Status::from_header_map(headers)?;
     (status.code() != tonic::Code::Ok).then(|| ServiceError::from_status(&status))
 }
 
-async fn within<F: Future>(step: F) -> Result<F::Output> {
+async fn or_timeout<F: Future>(step: F) -> Result<F::Output> {
     timeout(HANG_TIMEOUT, step).await.context("a step of a bare call hangs")
 }

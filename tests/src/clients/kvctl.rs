@@ -1,4 +1,4 @@
-//! The command line tool as a process.
+//! Runs kvctl as a child process.
 
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
@@ -33,7 +33,7 @@ pub fn command_of(program: &Path, endpoints: &[String], arguments: &[&str]) -> C
     command
 }
 
-/// Runs it to its end.
+/// Runs kvctl to completion. On a secure cluster it authenticates with the cluster secret.
 pub async fn kvctl(endpoints: &[String], arguments: &[&str]) -> Result<Ran> {
     let mut command = command(endpoints, arguments)?;
     if let Some(secured) = endpoints.first().and_then(|address| secured::of(address)) {
@@ -42,19 +42,20 @@ pub async fn kvctl(endpoints: &[String], arguments: &[&str]) -> Result<Ran> {
     Ran::of(command.args(arguments)).await
 }
 
-/// Starts it, for those who end it themselves; it ends when it is dropped.
+/// Starts kvctl in the background. Dropping the child kills the process.
 pub fn start(endpoints: &[String], arguments: &[&str]) -> Result<Child> {
     Ok(command(endpoints, arguments)?.args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?)
 }
 
-/// Asks one that was started to end, as a service manager does, and waits until it has.
+/// Sends SIGTERM to a started kvctl, as a service manager does, and waits until it exits.
 pub async fn stop(mut running: Child) -> Result<ExitStatus> {
-    let pid = running.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)).context("it has ended")?;
+    let pid = running.id().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)).context("kvctl has already exited")?;
     kill_process(pid, Signal::TERM)?;
     Ok(running.wait().await?)
 }
 
-/// Runs it as somebody who knows no cluster's secret, with these variables; it must end with this code.
+/// Runs kvctl with these environment variables and without the cluster secret, and requires this exit code. Returns its
+/// standard output followed by its standard error.
 pub async fn expect_of(
     endpoints: &[String],
     variables: &[(&str, &str)],
@@ -66,7 +67,7 @@ pub async fn expect_of(
     Ok(ran.stdout + &ran.stderr)
 }
 
-/// The same, which must end with this code.
+/// Like [`kvctl`], but requires this exit code.
 pub async fn expect(endpoints: &[String], arguments: &[&str], code: i32) -> Result<Ran> {
     let ran = kvctl(endpoints, arguments).await?;
     let Ran { code: ended, stdout, stderr } = &ran;

@@ -1,4 +1,4 @@
-//! Python with its gRPC library, to see what clients of other languages get.
+//! Runs Python programs with the gRPC library, to test the API as clients in other languages see it.
 //!
 //! `KV_PYTHON` names the interpreter; the test scripts install the pinned packages and set it.
 //!
@@ -12,37 +12,37 @@ use tokio::time::timeout;
 
 use crate::ran::Ran;
 
-/// An interpreter, and a folder with the code that is generated from the schema.
+/// A Python interpreter, and a directory with the stubs generated from the schema.
 #[derive(Debug)]
 pub struct Python {
     interpreter: PathBuf,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Python {
-    /// None, reported as a skip, if there is none on this machine.
+    /// Generates the stubs. Returns `None`, and reports a skip, if no interpreter is configured.
     pub async fn with_grpc() -> Result<Option<Self>> {
         let Some(interpreter) = std::env::var_os("KV_PYTHON").map(PathBuf::from) else {
             kv_tier::skip("KV_PYTHON names no Python interpreter with the packages of tests/compat/requirements.txt")?;
             return Ok(None);
         };
-        let python = Self { interpreter, folder: tempfile::tempdir()? };
+        let python = Self { interpreter, directory: tempfile::tempdir()? };
         let schema = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kv-proto/proto");
         let schema = format!("-I{}", schema.display());
         let generate = ["-m", "grpc_tools.protoc", &schema, "--python_out=.", "--grpc_python_out=.", "kv/v1/kv.proto"];
-        python.ran(&generate).await?;
+        python.execute(&generate).await?;
         Ok(Some(python))
     }
 
-    /// Runs a program with these arguments, which must end well; gives what it printed.
+    /// Runs a program with these arguments, requires it to succeed, and returns its standard output.
     pub async fn run(&self, program: &str, arguments: &[String]) -> Result<String> {
         let arguments = ["-c", program].into_iter().chain(arguments.iter().map(String::as_str));
-        self.ran(&arguments.collect::<Vec<_>>()).await
+        self.execute(&arguments.collect::<Vec<_>>()).await
     }
 
-    async fn ran(&self, arguments: &[&str]) -> Result<String> {
+    async fn execute(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(&self.interpreter);
-        let run = Ran::of(command.current_dir(self.folder.path()).args(arguments).kill_on_drop(true));
+        let run = Ran::of(command.current_dir(self.directory.path()).args(arguments).kill_on_drop(true));
         let Ran { code, stdout, stderr } =
             timeout(kv_tier::HANG_TIMEOUT, run).await.context("a Python program hangs")??;
         ensure!(code == Some(0), "Python ended with {code:?}:\n{stdout}\n{stderr}");

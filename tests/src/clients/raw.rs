@@ -1,4 +1,4 @@
-//! Plain gRPC: the generated clients without kv-client, for what kv-client would never send.
+//! The generated gRPC clients without kv-client, for requests that kv-client would never send.
 
 use std::time::Duration;
 
@@ -17,34 +17,34 @@ use tonic::transport::{Channel, Endpoint};
 use crate::clients::secured;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time that [`header`] gives a node.
+/// The request timeout that [`header`] sets.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// A call that has no answer this long after its request's timeout is hung.
-const ANSWER_MARGIN: Duration = Duration::from_secs(20);
+/// A call that has no response this long after its request's timeout counts as hung.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(20);
 
-/// The data interface of the node at an address.
+/// Connects to the data service of the node at this address.
 pub async fn kv(address: &str) -> anyhow::Result<KvServiceClient<Channel>> {
-    // Above the server's limit, so that it is the server that refuses.
+    // The client's limit is above the server's, so that the server is the one to refuse a large message.
     let bytes = 8 * MESSAGE_BYTES_MAX;
     Ok(KvServiceClient::new(channel(address).await?).max_decoding_message_size(bytes).max_encoding_message_size(bytes))
 }
 
-/// The administration of the node at an address.
+/// Connects to the admin service of the node at this address.
 pub async fn admin(address: &str) -> anyhow::Result<AdminServiceClient<Channel>> {
     Ok(AdminServiceClient::new(channel(address).await?).max_decoding_message_size(8 * MESSAGE_BYTES_MAX))
 }
 
-/// A connection of its own.
+/// Opens a new connection. On a secure cluster it authenticates as an operator.
 pub async fn channel(address: &str) -> anyhow::Result<Channel> {
     if let Some(secured) = secured::of(address) {
         return channel_by(address, &secured.operator).await;
     }
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-    let endpoint = endpoint.connect_timeout(limit(CONNECT_TIMEOUT)).timeout(limit(REQUEST_TIMEOUT) + ANSWER_MARGIN);
+    let endpoint = endpoint.connect_timeout(limit(CONNECT_TIMEOUT)).timeout(limit(REQUEST_TIMEOUT) + RESPONSE_MARGIN);
     endpoint.connect().await.with_context(|| format!("connecting to {address}"))
 }
 
-/// The same, secured by this.
+/// Opens a new connection with this TLS configuration.
 pub async fn channel_by(address: &str, tls: &Connector) -> anyhow::Result<Channel> {
     let settings = Settings { within: Some(limit(CONNECT_TIMEOUT)), tls: Some(tls), ..Settings::default() };
     dial(address, settings).await.with_context(|| format!("connecting to {address}"))
@@ -57,10 +57,10 @@ pub fn header() -> Option<RequestHeader> {
     Some(RequestHeader { timeout_ms, ..RequestHeader::default() })
 }
 
-/// The refusal, as the contract has it; an answer is a failure.
-pub fn refusal<T: std::fmt::Debug>(answer: Result<tonic::Response<T>, Status>) -> anyhow::Result<ServiceError> {
-    match answer {
-        Ok(answer) => bail!("answered instead of refused: {answer:?}"),
+/// Decodes the error of a call that must be refused, and fails if the call succeeded.
+pub fn refusal<T: std::fmt::Debug>(response: Result<tonic::Response<T>, Status>) -> anyhow::Result<ServiceError> {
+    match response {
+        Ok(response) => bail!("the call succeeded instead of being refused: {response:?}"),
         Err(status) => Ok(ServiceError::from_status(&status)),
     }
 }

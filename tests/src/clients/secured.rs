@@ -1,6 +1,6 @@
-//! Clusters that ask callers who they are: tests speak to their nodes as operators, unless they say otherwise.
+//! The credentials of secure test clusters, by node address. Tests authenticate as an operator by default.
 //!
-//! Invariants: a node is known by its address from before its first start on.
+//! Invariants: a node's address is registered before the node first starts.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,57 +21,57 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-/// Longer than any test runs.
-const VALID: Duration = Duration::from_secs(24 * 3600);
+/// The lifetime of the operator's certificate, which is longer than any test.
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
-/// What is known of a secured cluster.
+/// The secret and the credentials of a secure cluster.
 #[derive(Clone, Debug)]
 pub struct Secured {
-    /// Holds its secret.
+    /// The file with the cluster secret.
     pub file: PathBuf,
-    /// Of its authority.
+    /// The fingerprint of the cluster's CA.
     pub fingerprint: Fingerprint,
-    /// Speaks to it as an operator.
+    /// A TLS connector with an operator's certificate.
     pub operator: Connector,
     /// The API key of a storm's load, which is anonymous without one.
     pub load_key: Option<String>,
 }
 
 impl Secured {
-    /// Of the secret in a file.
+    /// Derives the credentials from the cluster secret in a file.
     pub fn of_file(file: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(file)?;
         let secret = ClusterSecret::parse_all(&text)?.into_iter().next().context("no secret")?;
         let authority = Authority::of(&secret)?;
-        let own = authority.issue(Holder::Operator, &[], VALID)?;
+        let own = authority.issue(Holder::Operator, &[], CERTIFICATE_LIFETIME)?;
         let fingerprint = authority.fingerprint();
         let operator = Connector::new(Trust::Cluster(vec![fingerprint]), Some(own))?;
         Ok(Self { file: file.to_owned(), fingerprint, operator, load_key: None })
     }
 
-    /// A client that says nothing of itself.
+    /// A TLS connector that trusts the cluster's CA and presents no client certificate.
     pub fn stranger(&self) -> Result<Connector> {
         Ok(Connector::new(Trust::Cluster(vec![self.fingerprint]), None)?)
     }
 }
 
-fn known() -> &'static RwLock<BTreeMap<String, Secured>> {
-    static KNOWN: OnceLock<RwLock<BTreeMap<String, Secured>>> = OnceLock::new();
-    KNOWN.get_or_init(RwLock::default)
+fn registry() -> &'static RwLock<BTreeMap<String, Secured>> {
+    static REGISTRY: OnceLock<RwLock<BTreeMap<String, Secured>>> = OnceLock::new();
+    REGISTRY.get_or_init(RwLock::default)
 }
 
-/// The node at this address is of a secured cluster.
+/// Records that the node at this address belongs to a secure cluster.
 pub fn register(address: String, secured: Secured) {
-    known().write().expect("nobody panics with it").insert(address, secured);
+    registry().write().expect("no thread panics while it holds the lock").insert(address, secured);
 }
 
-/// The cluster of the node at an address, if it is secured.
+/// The credentials for the node at this address, if its cluster is secure.
 #[must_use]
 pub fn of(address: &str) -> Option<Secured> {
-    known().read().expect("nobody panics with it").get(address).cloned()
+    registry().read().expect("no thread panics while it holds the lock").get(address).cloned()
 }
 
-/// Begins a client of a storm's load. In a secure cluster it uses TLS and [`Secured::load_key`].
+/// Returns the builder for a client of a storm's load. In a secure cluster it uses TLS and [`Secured::load_key`].
 pub fn load_client(endpoints: &[String]) -> ClientBuilder {
     let builder = Client::builder().endpoints(endpoints);
     let Some(secured) = endpoints.first().and_then(|address| of(address)) else { return builder };

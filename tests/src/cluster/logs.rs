@@ -1,7 +1,7 @@
-//! What the nodes' logs say that no test expected.
+//! Finds unexpected lines in the nodes' logs.
 //!
-//! Invariants: every line of WARN or ERROR, and every line that is not a structured one (a panic, a sanitizer), is
-//! unexpected unless the test lists a part of it or, in the gate, a slow machine alone can cause it.
+//! Invariants: every WARN or ERROR line and every unstructured line (a panic, a sanitizer report) is unexpected, unless
+//! it matches a pattern of the test or, in the gate, a slow machine alone can cause it.
 
 use std::fs;
 use std::path::Path;
@@ -10,22 +10,23 @@ use anyhow::{Context as _, Result};
 
 /// Warnings that a busy CPU causes in a healthy cluster. The long tier, which has the machine to itself, does not allow them.
 /// The second wording is that of released builds, which upgrade tests run.
-const OF_A_SLOW_MACHINE: [&str; 3] =
+const SLOW_MACHINE_WARNINGS: [&str; 3] =
     ["WARN*the round-trip time to a peer", "WARN*the way to a node", "WARN*flushes and compactions cannot keep up"];
 
-/// Lines of WARN and ERROR that match none of the `expected` patterns: parts that must all be there, joined by `*`.
+/// Returns the WARN, ERROR and unstructured lines that match none of the `expected` patterns. A pattern consists of
+/// substrings joined by `*`, and matches a line that contains them all.
 pub fn unexpected(log: &Path, expected: &[String]) -> Result<Vec<String>> {
     let text = fs::read_to_string(log).with_context(|| format!("reading {}", log.display()))?;
     let mut allowed: Vec<&str> = expected.iter().map(String::as_str).collect();
     if !kv_tier::is_long() {
-        allowed.extend(OF_A_SLOW_MACHINE);
+        allowed.extend(SLOW_MACHINE_WARNINGS);
     }
     let matches = |line: &str, pattern: &str| pattern.split('*').all(|part| line.contains(part));
-    let surprising = |line: &&str| is_alarming(line) && !allowed.iter().any(|pattern| matches(line, pattern));
-    Ok(text.lines().filter(surprising).map(str::to_owned).collect())
+    let is_unexpected = |line: &&str| is_alarming(line) && !allowed.iter().any(|pattern| matches(line, pattern));
+    Ok(text.lines().filter(is_unexpected).map(str::to_owned).collect())
 }
 
-/// Whether a log holds a line with this part.
+/// Whether a line of the log contains `part`.
 pub fn contains(log: &Path, part: &str) -> Result<bool> {
     let text = fs::read_to_string(log).with_context(|| format!("reading {}", log.display()))?;
     Ok(text.lines().any(|line| line.contains(part)))
@@ -55,8 +56,8 @@ mod tests {
 
     #[test]
     fn what_a_test_expects_does_not_count() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = folder.path().join("log");
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("log");
         fs::write(
             &log,
             "{\"level\":\"WARN\",\"message\":\"peer 2 is lost\"}\n{\"level\":\"WARN\",\"message\":\"odd\"}\n",

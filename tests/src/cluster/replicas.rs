@@ -1,8 +1,8 @@
-//! Orders checks of shards' content, as `kvctl shard check` does, and records what each replica reported.
+//! Runs consistency checks of shards, as `kvctl shard check` does, and records each replica's checksum.
 //!
-//! Invariants: what is recorded is each replica's own report, not what the cluster concludes from it.
+//! Invariants: the history gets each replica's own checksum, not the cluster's verdict on them.
 //!
-//! Not here: the judgement (kv-checkers, equal_replicas).
+//! Not here: comparing the checksums (kv-checkers, equal_replicas).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,12 +17,12 @@ use crate::cluster::Cluster;
 use crate::recorder::Recorder;
 use crate::{gate, wait};
 
-/// Until every replica of a shard reported; one may still be taking a snapshot, on a loaded machine.
-const REPORTED_WITHIN: Duration = Duration::from_secs(60);
+/// The time limit for all replicas of a shard to report. On a busy machine one may still be receiving a snapshot.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Checks one shard once.
 pub async fn check(admin: &mut Admin, listing: &ShardListing, recorder: &Recorder) -> Result<CheckShardResponse> {
-    let shard = listing.shard.as_ref().context("a listing is of a shard")?;
+    let shard = listing.shard.as_ref().context("the listing has no shard")?;
     let request = CheckShardRequest { shard_id: shard.shard_id, index: 0 };
     let found = admin.service().check_shard(request).await?.into_inner();
     record(shard, &found, recorder);
@@ -32,7 +32,7 @@ pub async fn check(admin: &mut Admin, listing: &ShardListing, recorder: &Recorde
 /// Checks one shard, all of whose replicas must report. A node waits only seconds for them, so the gate repeats a check that
 /// lacks a report, and records only the complete one.
 pub async fn check_complete(admin: &Admin, listing: &ShardListing, recorder: &Recorder) -> Result<CheckShardResponse> {
-    let shard = listing.shard.as_ref().context("a listing is of a shard")?;
+    let shard = listing.shard.as_ref().context("the listing has no shard")?;
     let found = gate::eventually(&format!("all replicas of shard {} to report", shard.shard_id), || async {
         let request = CheckShardRequest { shard_id: shard.shard_id, index: 0 };
         let found = admin.clone().service().check_shard(request).await?.into_inner();
@@ -46,7 +46,7 @@ pub async fn check_complete(admin: &Admin, listing: &ShardListing, recorder: &Re
 
 fn record(shard: &Shard, found: &CheckShardResponse, recorder: &Recorder) {
     for report in &found.digests {
-        // Replaced since the listing was made: nothing is known of where it is.
+        // A replica that was added after the listing is skipped, because its node is unknown.
         let Some(replica) = shard.replicas.iter().find(|of| of.replica_id == report.replica_id) else { continue };
         recorder.replica(Replica {
             at: recorder.now(),
@@ -66,13 +66,13 @@ pub async fn check_all(cluster: &Cluster, recorder: &Recorder) -> Result<()> {
     Ok(())
 }
 
-/// Checks every shard until all its replicas have reported of one index. Each attempt lists the shards again, because a
-/// node may still list one that was just merged away.
+/// Checks every shard until all its replicas have reported for the same index. Each attempt lists the shards again,
+/// because a node may still list a shard that was just merged away.
 pub async fn record_all(cluster: &Cluster, recorder: &Recorder) -> Result<()> {
     let mut checked = BTreeSet::new();
     loop {
         let next = || check_another(cluster, recorder, &checked);
-        let Some(shard) = wait::until("all replicas of a shard to report", REPORTED_WITHIN, next).await? else {
+        let Some(shard) = wait::until("all replicas of a shard to report", REPORT_TIMEOUT, next).await? else {
             return Ok(());
         };
         checked.insert(shard);

@@ -1,28 +1,29 @@
-//! What a test's cluster is made of.
+//! The configuration of a test cluster.
 
 use std::path::PathBuf;
 
 /// The gate's election timeouts: a node that waits a second for a busy CPU keeps its leadership.
-const PATIENT_ELECTIONS: [&str; 2] = ["election_timeout_min = \"1500ms\"", "election_timeout_max = \"2s\""];
+const GATE_ELECTION_TIMEOUTS: [&str; 2] = ["election_timeout_min = \"1500ms\"", "election_timeout_max = \"2s\""];
 
-/// Nodes and the lines of their configuration file.
+/// The size of a test cluster, its fault injection, and the lines of its nodes' configuration files.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// How many begin together.
+    /// The initial number of nodes.
     pub nodes: usize,
-    /// Shards of the default keyspace.
+    /// The number of shards of the default keyspace.
     pub default_shards: u32,
-    /// Further lines of every node's file.
+    /// Additional lines of every node's configuration file.
     pub lines: Vec<String>,
-    /// Parts of lines of WARN and ERROR that this test provokes.
+    /// Patterns of the WARN and ERROR log lines that this test provokes.
     pub expected: Vec<String>,
-    /// Whether the network goes through proxies and, where that is allowed, each node has a small disk of its own.
+    /// Whether connections go through fault-injecting proxies and, where mounting is allowed, each node has a small
+    /// disk of its own.
     pub breakable: bool,
     /// Whether each node has a disk whose power can be cut.
     pub mains: bool,
-    /// Whether the cluster has a secret, and so asks callers who they are.
+    /// Whether the cluster has a secret, and therefore requires authentication.
     pub closed: bool,
-    /// The folder of the nodes' program, if it is not the one beside this program.
+    /// The directory with the kv-node binary, if it is not the current build.
     pub binaries: Option<PathBuf>,
     /// Whether nodes keep their default election timeouts in the gate too, as they always do in the long tier.
     pub production_timeouts: bool,
@@ -45,55 +46,55 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// With another number of nodes.
+    /// Sets the number of nodes.
     #[must_use]
     pub fn nodes(mut self, nodes: usize) -> Self {
         self.nodes = nodes;
         self
     }
 
-    /// With another number of shards of the default keyspace.
+    /// Sets the number of shards of the default keyspace.
     #[must_use]
     pub fn shards(mut self, shards: u32) -> Self {
         self.default_shards = shards;
         self
     }
 
-    /// With a network and disks that can be broken.
+    /// Enables network faults and fillable disks.
     #[must_use]
     pub fn breakable(mut self) -> Self {
         self.breakable = true;
         self
     }
 
-    /// With a disk for each node whose power can be cut, where that is allowed.
+    /// Gives each node a disk whose power can be cut, where mounting is allowed.
     #[must_use]
     pub fn mains(mut self) -> Self {
         self.mains = true;
         self
     }
 
-    /// With a secret: callers must say who they are.
+    /// Makes the cluster secure: it has a secret, and callers must authenticate.
     #[must_use]
     pub fn closed(mut self) -> Self {
         self.closed = true;
         self
     }
 
-    /// With a secret, and with encryption at rest from the first start.
+    /// Makes the cluster secure, with encryption at rest from the first start.
     #[must_use]
     pub fn encrypted(self) -> Self {
         self.closed().line("encrypt_at_rest = true")
     }
 
-    /// With a line in every node's file, as in `flush_interval = "200ms"`.
+    /// Adds a line, such as `flush_interval = "200ms"`, to every node's configuration file.
     #[must_use]
     pub fn line(mut self, line: impl Into<String>) -> Self {
         self.lines.push(line.into());
         self
     }
 
-    /// With the default election timeouts in the gate too. The test must tolerate an election at any time.
+    /// Keeps the default election timeouts in the gate too. The test must tolerate an election at any time.
     #[must_use]
     pub fn production_timeouts(mut self) -> Self {
         self.production_timeouts = true;
@@ -105,12 +106,12 @@ impl Settings {
     pub fn node_lines(&self) -> Vec<String> {
         let mut lines = self.lines.clone();
         if !self.production_timeouts && !lines.iter().any(|line| line.starts_with("election_timeout")) {
-            lines.extend(PATIENT_ELECTIONS.map(str::to_owned));
+            lines.extend(GATE_ELECTION_TIMEOUTS.map(str::to_owned));
         }
         lines
     }
 
-    /// With elections that take more than five seconds: what is done sooner was done without one.
+    /// Sets election timeouts above five seconds, so that a faster leader change cannot have come from a timeout.
     #[must_use]
     pub fn rare_elections(self) -> Self {
         let lines =
@@ -118,14 +119,14 @@ impl Settings {
         lines.into_iter().fold(self, Self::line)
     }
 
-    /// Lines of WARN and ERROR with this part are no surprise; `*` joins parts that must all be there.
+    /// Allows WARN and ERROR log lines that match this pattern: substrings joined by `*`, which must all occur.
     #[must_use]
     pub fn expect(mut self, part: impl Into<String>) -> Self {
         self.expected.push(part.into());
         self
     }
 
-    /// The same of what a crash at a failpoint leaves in the log of the node that crashes, and what others say of it.
+    /// Allows the log lines that a crash at a failpoint causes, on the crashing node and on its peers.
     #[must_use]
     pub fn expect_crashes(self) -> Self {
         ["failpoint", "panic", "stack backtrace", "WARN"].into_iter().fold(self, Self::expect)

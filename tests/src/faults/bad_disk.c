@@ -1,4 +1,4 @@
-/* Loaded before the C library of one process: reads, writes and syncs of chosen files fail as the mapped control file says. */
+/* An LD_PRELOAD library that makes reads, writes and syncs of chosen files fail, as set in a mapped control file. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -11,7 +11,7 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-/* bad_disk.rs writes the same order. */
+/* The numbers and the layout must match bad_disk.rs. */
 enum fault { NONE, SYNC_FAILS, SYNC_LIES, WRITE_FAILS, DISK_FULL, TORN, ROT, SHORT_READ, READ_FAILS, SLOW, DIES };
 
 struct control {
@@ -21,7 +21,7 @@ struct control {
 
 static struct control *control;
 
-__attribute__((constructor)) static void begin(void) {
+__attribute__((constructor)) static void map_control_file(void) {
     int fd = open(CONTROL, O_RDWR | O_CLOEXEC);
     if (fd < 0) return;
     void *at = mmap(NULL, sizeof *control, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
@@ -38,7 +38,7 @@ static uint32_t armed(void) {
     return control ? __atomic_load_n(&control->fault, __ATOMIC_ACQUIRE) : NONE;
 }
 
-/* Whether it is this file's turn; counts it then. */
+/* Whether the fault applies to this call on this file. If so, counts the hit. */
 static int hit_path(const char *path) {
     if (!strstr(path, control->part) || !ends_with(path, control->suffix)) return 0;
     if (__atomic_load_n(&control->skip, __ATOMIC_ACQUIRE)) {
@@ -62,7 +62,7 @@ static int hit(int fd) {
     return hit_path(path);
 }
 
-/* A crash before a call. */
+/* Crashes the process before a call. */
 static void dies(int is_hit) {
     if (is_hit) kill(getpid(), SIGKILL);
 }
@@ -72,7 +72,7 @@ static ssize_t fail(int code) {
     return -1;
 }
 
-/* 0: go on as ever. */
+/* Returns 1 if *result replaces the sync, and 0 if the real sync must run. */
 static int sync_instead(int fd, int *result) {
     uint32_t fault = armed();
     if (fault == DIES) dies(hit(fd));
@@ -103,18 +103,18 @@ int rename(const char *from, const char *to) {
     return (int)syscall(SYS_renameat, AT_FDCWD, from, AT_FDCWD, to);
 }
 
-/* How much of it is written before the fault; all of it without one. */
+/* The number of bytes to write before the fault: all of them if there is none, and -1 if the write fails. */
 static ssize_t writable(int fd, size_t bytes) {
     uint32_t fault = armed();
     if (fault == DIES) dies(hit(fd));
     if (fault != WRITE_FAILS && fault != DISK_FULL && fault != TORN) return (ssize_t)bytes;
     if (!hit(fd)) return (ssize_t)bytes;
-    /* A direct write takes whole blocks. */
+    /* Direct I/O requires whole blocks. */
     if (fault == TORN) return (ssize_t)(bytes > 8192 ? bytes / 2 & ~(size_t)4095 : bytes / 2);
     return fail(fault == DISK_FULL ? ENOSPC : EIO);
 }
 
-/* A crash in the middle of a write. */
+/* Crashes the process after a partial write. */
 static ssize_t torn(ssize_t written, size_t wanted, ssize_t allowed) {
     if ((size_t)allowed < wanted) kill(getpid(), SIGKILL);
     return written;

@@ -1,9 +1,9 @@
-//! A disk that fails one process on demand: a small library, loaded before the C library, that stands in its calls.
+//! Disk fault injection for one process, by an `LD_PRELOAD` library that intercepts its reads, writes and syncs.
 //!
-//! Invariants: disarmed, every call does what it always does; the process that has it sees a fault at once when it is
-//! armed, without a restart.
+//! Invariants: while the library is disarmed, every call behaves normally. Arming it affects the running process
+//! immediately, without a restart.
 //!
-//! Not here: whole disks that fill (disk) or lose their power (image).
+//! Not here: disks that fill up (disk) or lose power (image).
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt as _;
@@ -14,18 +14,18 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 const SOURCE: &str = include_str!("bad_disk.c");
-/// Of the control file, as the library maps it: five numbers, a part of a path, an ending.
+/// The layout of the control file that the library maps: five 32-bit numbers, a path substring and a path suffix.
 const NUMBERS_BYTES: usize = 20;
 const PART_BYTES: usize = 32;
 const SUFFIX_BYTES: usize = 16;
 const SLOW_SYNC_DELAY: Duration = Duration::from_millis(100);
 
-/// What a call does instead; the numbers are those of bad_disk.c.
+/// The fault that an intercepted call suffers. The numbers match those in bad_disk.c.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// fsync and fdatasync fail with EIO, and nothing was synced.
     SyncFails = 1,
-    /// fsync and fdatasync say that all is well, and nothing was synced.
+    /// fsync and fdatasync report success, but nothing was synced.
     SyncLies = 2,
     /// A write fails with EIO.
     WriteFails = 3,
@@ -33,34 +33,34 @@ pub enum Fault {
     DiskFull = 4,
     /// Half of a write is written, then the process dies.
     Torn = 5,
-    /// A read gives one bit wrong.
+    /// A read returns one flipped bit.
     Rot = 6,
-    /// A read ends before anything was read, as at the end of the file.
+    /// A read returns no bytes, as at the end of the file.
     ShortRead = 7,
     /// A read fails with EIO.
     ReadFails = 8,
     /// A sync takes 100 ms longer.
     Slow = 9,
-    /// The process dies before a write, a sync or a renaming.
+    /// The process dies before a write, a sync or a rename.
     Dies = 10,
 }
 
-/// Which calls meet a fault.
+/// Selects the calls that suffer a fault.
 #[derive(Clone, Copy, Debug)]
 pub struct Rule {
-    /// What happens.
+    /// The fault to inject.
     pub fault: Fault,
-    /// To files with this in their path.
+    /// A substring that the file's path must contain.
     pub part: &'static str,
-    /// And whose path ends so.
+    /// A suffix that the file's path must have.
     pub suffix: &'static str,
-    /// After this many of them went well.
+    /// The number of matching calls that succeed first.
     pub skip: u32,
-    /// To so many of them.
+    /// The number of matching calls that then suffer the fault.
     pub times: u32,
 }
 
-/// The disk of one process.
+/// The fault injector of one process.
 #[derive(Debug)]
 pub struct BadDisk {
     control: File,
@@ -68,21 +68,23 @@ pub struct BadDisk {
 }
 
 impl BadDisk {
-    /// Compiles the library and lays its control file into a folder. The compiler is there: it has built the storage engine.
-    pub fn new(folder: &Path) -> Result<Self> {
-        fs::create_dir_all(folder)?;
-        let folder = folder.canonicalize()?;
-        let (source, library, path) = (folder.join("bad_disk.c"), folder.join("bad_disk.so"), folder.join("control"));
+    /// Compiles the library, and creates its control file in a directory. A C compiler is available, because RocksDB
+    /// needs one.
+    pub fn new(directory: &Path) -> Result<Self> {
+        fs::create_dir_all(directory)?;
+        let directory = directory.canonicalize()?;
+        let (source, library, path) =
+            (directory.join("bad_disk.c"), directory.join("bad_disk.so"), directory.join("control"));
         fs::write(&source, SOURCE)?;
         fs::write(&path, [0; NUMBERS_BYTES + PART_BYTES + SUFFIX_BYTES])?;
         let mut compiler = Command::new("cc");
         compiler.args(["-shared", "-fPIC", "-O1", "-Wall", "-Werror", &format!("-DCONTROL={path:?}"), "-o"]);
-        let ran = compiler.arg(&library).arg(&source).output().context("starting cc")?;
-        ensure!(ran.status.success(), "cc: {}", String::from_utf8_lossy(&ran.stderr));
+        let output = compiler.arg(&library).arg(&source).output().context("starting cc")?;
+        ensure!(output.status.success(), "cc: {}", String::from_utf8_lossy(&output.stderr));
         Ok(Self { control: OpenOptions::new().read(true).write(true).open(path)?, library })
     }
 
-    /// For `LD_PRELOAD`.
+    /// The library's path, for `LD_PRELOAD`.
     #[must_use]
     pub fn library(&self) -> PathBuf {
         self.library.clone()
@@ -111,25 +113,25 @@ impl BadDisk {
 
     fn arm_with_delay(&self, rule: Rule, delay: Duration) -> Result<()> {
         self.disarm()?;
-        let mut words = vec![0; PART_BYTES + SUFFIX_BYTES];
+        let mut patterns = vec![0; PART_BYTES + SUFFIX_BYTES];
         for (text, from, length) in [(rule.part, 0, PART_BYTES), (rule.suffix, PART_BYTES, SUFFIX_BYTES)] {
             ensure!(text.len() < length, "{text} is too long");
-            let place = words.get_mut(from..from + text.len()).context("it fits")?;
-            place.copy_from_slice(text.as_bytes());
+            let field = patterns.get_mut(from..from + text.len()).context("the pattern fits into its field")?;
+            field.copy_from_slice(text.as_bytes());
         }
-        self.control.write_all_at(&words, NUMBERS_BYTES as u64)?;
-        for (place, number) in [(4, rule.skip), (8, rule.times), (12, 0), (16, u32::try_from(delay.as_micros())?)] {
-            self.control.write_all_at(&number.to_ne_bytes(), place)?;
+        self.control.write_all_at(&patterns, NUMBERS_BYTES as u64)?;
+        for (offset, number) in [(4, rule.skip), (8, rule.times), (12, 0), (16, u32::try_from(delay.as_micros())?)] {
+            self.control.write_all_at(&number.to_ne_bytes(), offset)?;
         }
         Ok(self.control.write_all_at(&(rule.fault as u32).to_ne_bytes(), 0)?)
     }
 
-    /// Nothing fails any more.
+    /// Stops injecting faults.
     pub fn disarm(&self) -> Result<()> {
         Ok(self.control.write_all_at(&0_u32.to_ne_bytes(), 0)?)
     }
 
-    /// How often the rule was met since it was armed.
+    /// The number of faults injected since the rule was armed.
     pub fn hits(&self) -> Result<u32> {
         let mut hits = [0; 4];
         self.control.read_exact_at(&mut hits, 12)?;

@@ -1,7 +1,8 @@
-//! Wrong clocks for one process: a small library that is loaded before the C library and changes what it says.
+//! Clock fault injection for one process, by an `LD_PRELOAD` library that intercepts `clock_gettime`.
 //!
-//! Invariants: a jump is one of the wall clock only, so that timeouts and intervals are as ever; drift is one of both
-//! clocks, from the first look of the process on. A jump can be taken back while the process runs, as NTP does ([`step`]).
+//! Invariants: an offset affects only the wall clock, so timeouts and intervals are unchanged. Drift affects both the
+//! wall clock and the monotonic clock, from the process's first reading on. An offset can be corrected while the
+//! process runs, as NTP would ([`step`]).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -47,31 +48,32 @@ int clock_gettime(clockid_t id, struct timespec *now) {
 /// A [`Wrong::UntilStepped`] clock is wrong while this file exists beside the library.
 const WRONG_WHILE: &str = "clock.wrong";
 
-/// What is wrong with a clock.
+/// A clock fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wrong {
-    /// It is off by so many milliseconds.
+    /// The wall clock is off by this many milliseconds.
     By(i64),
-    /// It is off by so many milliseconds until [`step`] is called.
+    /// The wall clock is off by this many milliseconds until [`step`] is called.
     UntilStepped(i64),
-    /// It runs at so many percent of its speed.
+    /// Both clocks run at this percentage of real speed.
     Rate(u32),
-    /// The monotonic clock leaps ahead by so many days when [`step`] is called, which fires the pending timers.
+    /// The monotonic clock leaps ahead by this many days when [`step`] is called, which fires the pending timers.
     LeapsWhenStepped(u32),
 }
 
-/// Compiles the library into a folder; for `LD_PRELOAD`. The compiler is there: it has built the storage engine.
-pub fn library(wrong: Wrong, folder: &Path) -> Result<PathBuf> {
+/// Compiles the library in a directory, and returns its path for `LD_PRELOAD`. A C compiler is available, because
+/// RocksDB needs one.
+pub fn library(wrong: Wrong, directory: &Path) -> Result<PathBuf> {
     let (shift, rate, leap) = match wrong {
         Wrong::By(milliseconds) | Wrong::UntilStepped(milliseconds) => (milliseconds, 100, 0),
         Wrong::Rate(percent) => (0, percent, 0),
         Wrong::LeapsWhenStepped(days) => (0, 100, days),
     };
-    let (source, library) = (folder.join("clock.c"), folder.join(format!("clock{shift}at{rate}leap{leap}.so")));
+    let (source, library) = (directory.join("clock.c"), directory.join(format!("clock{shift}at{rate}leap{leap}.so")));
     fs::write(&source, SOURCE)?;
     let steps = matches!(wrong, Wrong::UntilStepped(_) | Wrong::LeapsWhenStepped(_));
     if steps {
-        fs::write(folder.join(WRONG_WHILE), "")?;
+        fs::write(directory.join(WRONG_WHILE), "")?;
     }
     let mut compiler = Command::new("cc");
     compiler.args([
@@ -82,10 +84,10 @@ pub fn library(wrong: Wrong, folder: &Path) -> Result<PathBuf> {
         &format!("-DRATE_PERCENT={rate}"),
         &format!("-DLEAP_DAYS={leap}"),
         &format!("-DSTEPS={}", u8::from(steps)),
-        &format!("-DWRONG_WHILE=\"{}\"", folder.join(WRONG_WHILE).display()),
+        &format!("-DWRONG_WHILE=\"{}\"", directory.join(WRONG_WHILE).display()),
     ]);
-    let ran = compiler.arg("-o").arg(&library).arg(&source).output().context("starting cc")?;
-    ensure!(ran.status.success(), "cc: {}", String::from_utf8_lossy(&ran.stderr));
+    let output = compiler.arg("-o").arg(&library).arg(&source).output().context("starting cc")?;
+    ensure!(output.status.success(), "cc: {}", String::from_utf8_lossy(&output.stderr));
     Ok(library)
 }
 

@@ -1,6 +1,6 @@
-//! A small file system of its own for a node's data folder.
+//! A small tmpfs for a node's data directory, which a test can fill up.
 //!
-//! Invariants: it is unmounted when dropped, whatever the test did.
+//! Invariants: the file system is unmounted on drop, even if the test failed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use rustix::io::Errno;
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Over this folder, which is made; None where mounting is not allowed.
+    /// Creates the directory and mounts a file system on it. Returns `None` where mounting is not allowed.
     pub fn mount(at: &Path, mebibytes: u64) -> Result<Option<Self>> {
         fs::create_dir_all(at)?;
         let size = format!("size={mebibytes}m");
@@ -22,7 +22,7 @@ impl SmallDisk {
         Ok(mounted.is_ok_and(|output| output.status.success()).then(|| Self(at.to_owned())))
     }
 
-    /// Takes so much of it that this many MiB are free.
+    /// Fills the disk until only `free_mib` MiB are free.
     pub fn leave(&self, free_mib: u64) -> Result<()> {
         loop {
             self.empty()?;
@@ -30,14 +30,14 @@ impl SmallDisk {
             let surplus = (stats.f_bavail * stats.f_frsize).saturating_sub(free_mib << 20);
             let filler = fs::File::create(self.filler())?;
             match rustix::fs::fallocate(&filler, rustix::fs::FallocateFlags::empty(), 0, surplus.max(1)) {
-                // A node took some of it meanwhile.
+                // The node has used some of the space in the meantime, so the surplus is measured again.
                 Err(Errno::NOSPC) if surplus > 1 => {}
                 taken => return Ok(taken?),
             }
         }
     }
 
-    /// Gives back what was taken.
+    /// Frees the space that [`SmallDisk::leave`] filled.
     pub fn empty(&self) -> Result<()> {
         if self.filler().exists() {
             fs::remove_file(self.filler())?;

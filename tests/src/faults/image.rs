@@ -1,8 +1,8 @@
-//! A file system of its own in a file, for a node's data folder, whose power can be cut: what was not synced is gone.
+//! Simulates power loss with an ext4 image on a loop device as a node's data directory. A cut loses all unsynced data.
 //!
-//! Invariants: after a cut nothing reaches the file any more, the journal neither; it is unmounted when dropped.
+//! Invariants: after a cut no write reaches the image, not even the journal's. The image is unmounted on drop.
 //!
-//! Not here: small disks that can be filled (disk), disks that fail now and then (bad_disk).
+//! Not here: fillable disks (disk), and I/O errors (bad_disk).
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -13,12 +13,13 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::wait;
 
-/// More than a node wants free; sparse, it takes what is written.
-const BYTES: u64 = 1 << 30;
-/// Processes that were killed close their files within this.
-const FREE_WITHIN: Duration = kv_tier::HANG_TIMEOUT;
-/// `FS_IOC_SHUTDOWN` with `FS_SHUTDOWN_FLAGS_NOLOGFLUSH` on every folder named. The call has no safe wrapper; perl is part of every Debian.
-const CUT: &str = r#"
+/// The size of the sparse image, which exceeds the free space that a node requires.
+const IMAGE_BYTES: u64 = 1 << 30;
+/// The time limit for killed processes to close their files.
+const RELEASE_TIMEOUT: Duration = kv_tier::HANG_TIMEOUT;
+/// Calls `FS_IOC_SHUTDOWN` with `FS_SHUTDOWN_FLAGS_NOLOGFLUSH` on each directory in its arguments. Rust has no safe
+/// wrapper for this ioctl, and every Debian system has Perl.
+const SHUTDOWN_SCRIPT: &str = r#"
     my ($how, @disks) = (pack("L", 2), map { open(my $disk, "<", $_) or die "$_: $!"; $disk } @ARGV);
     for my $disk (@disks) { ioctl($disk, 0x8004587d, $how) or die "shutdown: $!" }
 "#;
@@ -31,12 +32,13 @@ pub struct ImageDisk {
 }
 
 impl ImageDisk {
-    /// Over this folder, which is made; the file lies beside it. None, reported as a skip, where that is not allowed.
+    /// Creates the directory and mounts a new image, which is stored beside it. Returns `None`, and reports a skip,
+    /// where that is not allowed.
     pub fn mount(at: &Path) -> Result<Option<Self>> {
         fs::create_dir_all(at)?;
         let disk = Self { image: at.with_extension("ext4"), at: at.to_owned() };
-        File::create(&disk.image)?.set_len(BYTES)?;
-        let made = ran(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&disk.image)).and_then(|()| disk.attach());
+        File::create(&disk.image)?.set_len(IMAGE_BYTES)?;
+        let made = run(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&disk.image)).and_then(|()| disk.attach());
         match made {
             Ok(()) => Ok(Some(disk)),
             Err(reason) => {
@@ -47,22 +49,23 @@ impl ImageDisk {
     }
 
     fn attach(&self) -> Result<()> {
-        ran(Command::new("mount").args(["-t", "ext4", "-o", "loop"]).arg(&self.image).arg(&self.at))
+        run(Command::new("mount").args(["-t", "ext4", "-o", "loop"]).arg(&self.image).arg(&self.at))
     }
 
-    /// Cuts the power of all of them within microseconds; whoever uses them gets errors from here on.
+    /// Cuts the power of all these disks within microseconds. Their users get I/O errors from then on.
     pub fn cut<'a>(disks: impl IntoIterator<Item = &'a Self>) -> Result<()> {
-        ran(Command::new("perl").args(["-e", CUT]).args(disks.into_iter().map(|disk| &disk.at)))
+        run(Command::new("perl").args(["-e", SHUTDOWN_SCRIPT]).args(disks.into_iter().map(|disk| &disk.at)))
     }
 
-    /// After a cut and the death of whoever used it: what the disk itself holds. The kernel recovers the journal.
+    /// Remounts the image after a cut, once its users have been killed. The kernel recovers the journal, and only the
+    /// data that reached the image remains.
     pub async fn power_on(&self) -> Result<()> {
-        wait::until(&format!("{} to be unused", self.at.display()), FREE_WITHIN, || async {
-            ran(Command::new("umount").arg(&self.at))
+        wait::until(&format!("{} to be unused", self.at.display()), RELEASE_TIMEOUT, || async {
+            run(Command::new("umount").arg(&self.at))
         })
         .await?;
-        // Another mount of it, in a namespace of another process, would keep what the cut should have taken.
-        wait::until("the kernel to let the disk go", FREE_WITHIN, || async {
+        // A remaining mount in another process's namespace would keep the cached data that the cut must lose.
+        wait::until("the kernel to release the loop device", RELEASE_TIMEOUT, || async {
             let held = Command::new("losetup").arg("--associated").arg(&self.image).output()?.stdout;
             ensure!(held.is_empty(), "still in use: {}", String::from_utf8_lossy(&held));
             Ok(())
@@ -78,9 +81,9 @@ impl Drop for ImageDisk {
     }
 }
 
-fn ran(command: &mut Command) -> Result<()> {
+fn run(command: &mut Command) -> Result<()> {
     let output = command.output().with_context(|| format!("starting {:?}", command.get_program()))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{:?}: {}", command.get_program(), said.trim());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{:?}: {}", command.get_program(), stderr.trim());
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! A server in front of a cluster that breaks the promise now and then: what the checkers must catch.
+//! The negative control: a gRPC proxy in front of a cluster that periodically violates the guarantees, to show that the
+//! checkers catch such violations.
 //!
-//! Invariants: it forwards everything else unchanged; how often it lied is counted.
+//! Invariants: the proxy forwards all other unary requests unchanged, and counts the violations that it injects.
 //!
 //! Not here: the checkers (kv-checkers).
 
@@ -24,18 +25,18 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::clients::raw;
 
-/// How it lies.
+/// The violation that the proxy injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lie {
     /// Acknowledges a put and drops it.
     Lost,
-    /// Answers a read with what it read before.
+    /// Responds to a read with the first response that it saw for that key.
     Stale,
-    /// Applies a write again, under no session, after other writes.
+    /// Repeats a write without its session. A compare-and-set of a counter is repeated as a second increment.
     Again,
 }
 
-/// A lying server that runs.
+/// A running proxy that injects violations.
 #[derive(Debug)]
 pub struct Liar {
     address: String,
@@ -44,7 +45,7 @@ pub struct Liar {
 }
 
 impl Liar {
-    /// In front of the node at `target`; lies at every `every`th chance.
+    /// Starts a proxy for the node at `target`, which injects the violation into one of `every` eligible requests.
     pub async fn start(target: &str, lie: Lie, every: usize) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?.to_string();
@@ -55,25 +56,25 @@ impl Liar {
             every,
             chances: AtomicUsize::new(0),
             lies: lies.clone(),
-            read: Mutex::default(),
+            first_responses: Mutex::default(),
         };
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             let incoming = TcpListenerStream::new(listener);
             let server = Server::builder().add_service(KvServiceServer::new(service));
-            // A liar that cannot serve is found by the load, which then has no answers.
+            // If serving fails, the workload gets no responses and fails the test.
             let _ = server.serve_with_incoming(incoming).await;
         });
         Ok(Self { address, lies, _tasks: tasks })
     }
 
-    /// Where it listens.
+    /// The proxy's address.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// How often it lied.
+    /// The number of violations injected so far.
     #[must_use]
     pub fn lies(&self) -> usize {
         self.lies.load(Ordering::Relaxed)
@@ -86,8 +87,8 @@ struct Service {
     every: usize,
     chances: AtomicUsize,
     lies: Arc<AtomicUsize>,
-    /// The first answer about each key, and the write to be applied again.
-    read: Mutex<HashMap<Bytes, pb::GetResponse>>,
+    /// The first response for each key.
+    first_responses: Mutex<HashMap<Bytes, pb::GetResponse>>,
 }
 
 impl Service {
@@ -99,7 +100,7 @@ impl Service {
         now
     }
 
-    /// What a lost session would do: the write comes a second time and does not know that it was there.
+    /// Repeats a write as if its session had been lost, so that the cluster cannot deduplicate it.
     async fn again(&self, request: pb::PutRequest) -> Result<(), Status> {
         let header = request.header.map(|header| pb::RequestHeader { session: None, ..header });
         self.node.clone().put(pb::PutRequest { header, ..request }).await?;
@@ -117,13 +118,13 @@ impl KvService for Service {
 
     async fn get(&self, request: Request<pb::GetRequest>) -> Result<Response<pb::GetResponse>, Status> {
         let key = request.get_ref().key.clone();
-        let old = self.read.lock().await.get(&key).cloned();
+        let old = self.first_responses.lock().await.get(&key).cloned();
         if let Some(old) = old.filter(|_| self.lies(Lie::Stale)) {
             return Ok(Response::new(old));
         }
-        let answer = self.node.clone().get(request.into_inner()).await?;
-        self.read.lock().await.entry(key).or_insert_with(|| answer.get_ref().clone());
-        Ok(answer)
+        let response = self.node.clone().get(request.into_inner()).await?;
+        self.first_responses.lock().await.entry(key).or_insert_with(|| response.get_ref().clone());
+        Ok(response)
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
@@ -131,11 +132,11 @@ impl KvService for Service {
             return Ok(Response::new(pb::PutResponse::default()));
         }
         let request = request.into_inner();
-        let answer = self.node.clone().put(request.clone()).await?;
+        let response = self.node.clone().put(request.clone()).await?;
         if self.lies(Lie::Again) {
             self.again(request).await?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn compare_and_set(
@@ -143,15 +144,15 @@ impl KvService for Service {
         request: Request<pb::CompareAndSetRequest>,
     ) -> Result<Response<pb::CompareAndSetResponse>, Status> {
         let request = request.into_inner();
-        let answer = self.node.clone().compare_and_set(request.clone()).await?;
-        if answer.get_ref().succeeded && self.lies(Lie::Again) {
+        let response = self.node.clone().compare_and_set(request.clone()).await?;
+        if response.get_ref().succeeded && self.lies(Lie::Again) {
             let key = request.condition.map(|condition| condition.key).unwrap_or_default();
             let value = request.new_value.unwrap_or_default();
             let count = std::str::from_utf8(&value).ok().and_then(|text| text.parse::<u64>().ok());
             let value = count.map_or(value, |count| Bytes::from((count + 1).to_string()));
             self.again(pb::PutRequest { header: request.header, key, value, ..Default::default() }).await?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn delete(&self, request: Request<pb::DeleteRequest>) -> Result<Response<pb::DeleteResponse>, Status> {
@@ -206,17 +207,17 @@ impl KvService for Service {
     }
 
     async fn watch(&self, _: Request<Streaming<pb::WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
-        Err(Status::unimplemented("the liar speaks unary calls only"))
+        Err(Status::unimplemented("this proxy supports only unary calls"))
     }
 
     async fn scan_stream(&self, _: Request<pb::ScanStreamRequest>) -> Result<Response<Self::ScanStreamStream>, Status> {
-        Err(Status::unimplemented("the liar speaks unary calls only"))
+        Err(Status::unimplemented("this proxy supports only unary calls"))
     }
 
     async fn pipeline(
         &self,
         _: Request<Streaming<pb::PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
-        Err(Status::unimplemented("the liar speaks unary calls only"))
+        Err(Status::unimplemented("this proxy supports only unary calls"))
     }
 }

@@ -1,8 +1,8 @@
-//! When the machine stood still, so that a bound on the time of requests is one on the cluster and not on its host.
+//! Records stalls of the whole machine, so that a latency bound applies to the cluster and not to its host.
 //!
-//! Invariants: only time in which this process could not run is noted; a slow cluster alone causes none.
+//! Invariants: only time during which this process could not run is recorded. A slow cluster alone causes no stall.
 //!
-//! Not here: the bound (load).
+//! Not here: the latency bound (load).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,33 +14,33 @@ use tokio::time::sleep;
 use crate::recorder::Recorder;
 
 const TICK: Duration = Duration::from_millis(20);
-/// Nanoseconds; a tick that takes longer has not just waited for its turn on a busy core.
-const STALL_MIN: u64 = 200_000_000;
+/// A tick that takes longer than this is a stall, not just scheduling delay on a busy core.
+const STALL_MIN_NANOS: u64 = 200_000_000;
 
-/// Stretches of a recorder's time.
+/// The intervals of the stalls, on a recorder's clock.
 #[derive(Clone, Debug, Default)]
 pub struct Stalls(Arc<Mutex<Vec<Range<u64>>>>);
 
 impl Stalls {
-    /// Notes them until `is_over`.
+    /// Records stalls until `is_over` returns true.
     pub async fn watch(self, recorder: Arc<Recorder>, is_over: impl Fn() -> bool) {
         let mut before = recorder.now();
         while !is_over() {
             sleep(TICK).await;
             let now = recorder.now();
-            if now - before > STALL_MIN {
+            if now - before > STALL_MIN_NANOS {
                 self.0.lock().push(before..now);
             }
             before = now;
         }
     }
 
-    /// For how much of a stretch the machine ran.
+    /// The length of an interval, minus the stalls within it.
     #[must_use]
     pub fn ran(&self, during: Range<u64>) -> Duration {
-        let shared = |stall: &Range<u64>| stall.end.min(during.end).saturating_sub(stall.start.max(during.start));
-        let stood: u64 = self.0.lock().iter().map(shared).sum();
-        Duration::from_nanos(during.end - during.start - stood)
+        let overlap = |stall: &Range<u64>| stall.end.min(during.end).saturating_sub(stall.start.max(during.start));
+        let stalled: u64 = self.0.lock().iter().map(overlap).sum();
+        Duration::from_nanos(during.end - during.start - stalled)
     }
 }
 

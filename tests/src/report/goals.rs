@@ -1,9 +1,9 @@
-//! The goals of the long tier, beside what its runs reached.
+//! The goals of the long tier, and the figures that its runs reached.
 //!
 //! A goal reads the runs of its own part only, because the part `cluster` runs short versions of the same tests. It is not
 //! met if that part failed or is unfinished, or if any attempt of any part found a violation in a run of its kinds.
 //!
-//! Not here: adding up (sums), the rest of the page (sections).
+//! Not here: summing figures (sums), and the rest of the page (sections).
 
 use super::kinds::STORMS;
 use super::parts::{self, Outcome, Part};
@@ -19,9 +19,9 @@ type Reached = (String, bool);
 struct Goal {
     name: &'static str,
     target: &'static str,
-    /// The part that shows it.
+    /// The part whose runs count for this goal.
     part: &'static str,
-    /// The kinds of runs that show it.
+    /// The kinds of runs that count for this goal.
     kinds: &'static [&'static str],
     reached: fn(&Sum<'_>) -> Reached,
 }
@@ -348,7 +348,7 @@ fn storm_variant(sum: &Sum<'_>, events: &[(&str, &str)]) -> Reached {
     all_occur(&counts)
 }
 
-/// Reached if each protocol failed to serve at most one in so many requests or seconds.
+/// The goal is reached if each protocol failed to serve at most one in `one_in` requests or seconds.
 fn served(protocols: &Sum<'_>, unit: &str, one_in: u64) -> Reached {
     let is_reached = |run: &&Run| (run.count(unit) - run.count(&format!("{unit}_served"))) * one_in <= run.count(unit);
     (format!("{} {unit}", served_shares(protocols, unit)), protocols.runs.iter().all(is_reached))

@@ -1,4 +1,4 @@
-//! The kinds of runs, in the reader's words.
+//! The kinds of runs, and their titles on the page.
 
 /// The storms on real clusters.
 pub(super) const STORMS: &[&str] = &[

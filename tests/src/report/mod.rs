@@ -24,7 +24,7 @@ use self::summary::summary;
 use self::sums::Sum;
 use self::text::{counted, lines, percent};
 
-/// The README's summary stands between these lines.
+/// The README's summary is between these two lines.
 const MARKS: (&str, &str) = ("<!-- proof -->\n", "<!-- /proof -->");
 
 const INTRODUCTION: &str = "# Results of the long test tier

@@ -1,9 +1,9 @@
 //! The parts of the long tier, and the last result of each as `scripts/proof` left it in `tests/proof`.
 //!
-//! `PART.json` says how the part ended, and `PART.jsonl` holds its runs. Any other JSON file is an error, so that a renamed
-//! part cannot drop out of the page unnoticed.
+//! `PART.json` records how the part ended, and `PART.jsonl` holds its runs. Any other JSON file is an error, so that a
+//! renamed part cannot drop out of the page unnoticed.
 //!
-//! Not here: what the runs add up to (sums, goals).
+//! Not here: totals of the runs (sums, goals).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,7 +31,7 @@ pub(super) const NAMES: [&str; 13] = [
     "soak",
 ];
 
-/// What a part tests, for readers who do not know the parts' names.
+/// Describes a part for readers who do not know the parts' names.
 pub(super) fn title(name: &str) -> &str {
     match name {
         "cluster" => "the unit and cluster tests",
@@ -86,7 +86,7 @@ pub(super) struct Part {
     /// A remark on the conditions of the run.
     #[serde(default)]
     pub(super) scope: String,
-    /// Other work ran on the same CPUs, which the summary says of the soak.
+    /// Whether other work ran on the same CPUs. The summary mentions this for the soak.
     #[serde(default)]
     pub(super) shared_cpus: bool,
     /// The features that the tested build did not have yet.

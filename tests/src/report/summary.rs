@@ -16,7 +16,7 @@ use super::text::{alternatives, counted, lines, list, number, seconds};
 /// The parts that examine the code or its tests with a tool, as opposed to running a suite of tests.
 const ANALYSES: [&str; 4] = ["mutants", "fuzz", "coverage", "leaks"];
 
-/// What was tested and found, what did not pass, and what has not run.
+/// Summarizes the tests and their findings, the parts that did not pass, and the parts that have not run.
 pub(super) fn summary(parts: &[Part]) -> String {
     let sentences = [leader_kill_pause(parts).into_iter().collect(), not_passed(parts), not_run(parts)].concat();
     format!("{}\n{}", tested(parts), lines(&sentences))

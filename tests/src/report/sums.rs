@@ -1,15 +1,16 @@
-//! Runs, and their figures added up.
+//! Runs, and the totals of their figures.
 //!
 //! A run is one line of JSON, with the fields that docs/testing/README.md lists.
 //!
-//! Not here: which runs are added up for what (goals, sections).
+//! Not here: choosing the runs for each total (goals, sections).
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// The kind of run that tests the checkers against a deliberately faulty server. Its operations say nothing of the product.
+/// The kind of run that tests the checkers against a deliberately faulty server. Its operations prove nothing about the
+/// product.
 pub(super) const NEGATIVE_CONTROL: &str = "negative-control";
 
 /// One line of a part's runs.

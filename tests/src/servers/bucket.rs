@@ -1,7 +1,7 @@
-//! A store that speaks as S3 does, in memory and with its faults: answers that are late, refused for a while or broken off, and lists that
-//! come in pages.
+//! An in-memory mock of S3 that injects the faults of real stores: slow responses, transient errors and truncated
+//! bodies. Its listings are paginated.
 //!
-//! Invariants: it is reached on loopback alone.
+//! Invariants: the mock listens only on loopback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -23,13 +23,13 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-/// Entries of a page: few, so that there are many.
-const PAGE: usize = 3;
+/// The number of entries in a listing page. It is small, so that tests exercise pagination.
+const PAGE_ENTRIES: usize = 3;
 
-/// One request in so many goes wrong, each time in another way.
+/// One in this many requests suffers a fault. The kinds of fault alternate.
 const FAULT_EVERY: usize = 7;
 
-/// See the module. It ends when it is dropped.
+/// A running S3 mock, which stops when it is dropped.
 #[derive(Debug)]
 pub struct Bucket {
     address: SocketAddr,
@@ -40,7 +40,7 @@ pub struct Bucket {
 #[derive(Debug, Default)]
 struct Store {
     objects: Mutex<BTreeMap<String, Bytes>>,
-    asked: AtomicUsize,
+    request_count: AtomicUsize,
     fails_after_conditional_writes: AtomicBool,
     quirk: Mutex<Option<Quirk>>,
     /// Objects that left a delete marker.
@@ -90,20 +90,20 @@ impl Quirk {
 }
 
 impl Bucket {
-    /// An empty one.
+    /// Starts an empty bucket.
     ///
     /// # Errors
     /// If no port is free.
     pub async fn serve() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let (address, store) = (listener.local_addr()?, Arc::new(Store::default()));
-        let routes = Router::new().fallback(answer).layer(DefaultBodyLimit::disable()).with_state(Arc::clone(&store));
-        #[expect(clippy::disallowed_methods, reason = "it ends with its owner")]
+        let routes = Router::new().fallback(handle).layer(DefaultBodyLimit::disable()).with_state(Arc::clone(&store));
+        #[expect(clippy::disallowed_methods, reason = "dropping the bucket aborts the task")]
         let serving = tokio::spawn(async move { drop(axum::serve(listener, routes).await) });
         Ok(Self { address, store, serving })
     }
 
-    /// What the tools of AWS, and kvctl, find it by.
+    /// The environment variables that point kvctl and the AWS tools at this mock.
     #[must_use]
     pub fn variables(&self) -> Vec<(&'static str, String)> {
         vec![
@@ -118,13 +118,13 @@ impl Bucket {
         self.store.fails_after_conditional_writes.store(true, Ordering::Relaxed);
     }
 
-    /// Where it listens.
+    /// The mock's address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Replaces its quirk.
+    /// Sets or clears the quirk.
     pub fn set_quirk(&self, quirk: Option<Quirk>) {
         *self.store.quirk.lock() = quirk;
     }
@@ -144,13 +144,13 @@ impl Bucket {
         std::mem::take(&mut self.store.reads.lock())
     }
 
-    /// Names of all objects.
+    /// The names of all objects.
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         self.store.objects.lock().keys().cloned().collect()
     }
 
-    /// Changes an object; None deletes it.
+    /// Replaces an object with the result of `change`, or deletes it if that is `None`.
     pub fn change(&self, name: &str, change: impl FnOnce(Vec<u8>) -> Option<Vec<u8>>) {
         let mut objects = self.store.objects.lock();
         let before = objects.remove(name).unwrap_or_default();
@@ -171,15 +171,15 @@ fn refusal(status: StatusCode, code: &str) -> Response {
         .into_response()
 }
 
-/// Says so many bytes of a body, and breaks off.
-fn broken(bytes: &Bytes) -> Response {
+/// A response that announces the full length and breaks off after half of the body.
+fn truncated_response(bytes: &Bytes) -> Response {
     let half = bytes.slice(..bytes.len() / 2);
     let parts = [Ok(half), Err(std::io::Error::other("the connection is broken"))];
     let length = bytes.len().to_string();
     ([("content-length", length)], Body::from_stream(stream::iter(parts))).into_response()
 }
 
-async fn answer(
+async fn handle(
     State(store): State<Arc<Store>>,
     method: Method,
     uri: Uri,
@@ -202,15 +202,15 @@ async fn answer(
     if let Some(refusal) = quirk.and_then(|quirk| quirk.refusal(&method, &headers)) {
         return refusal;
     }
-    let asked = store.asked.fetch_add(1, Ordering::Relaxed);
-    let fault = asked.is_multiple_of(FAULT_EVERY).then_some(asked / FAULT_EVERY % 4);
+    let request_count = store.request_count.fetch_add(1, Ordering::Relaxed);
+    let fault = request_count.is_multiple_of(FAULT_EVERY).then_some(request_count / FAULT_EVERY % 4);
     match fault {
         Some(0) => return refusal(StatusCode::SERVICE_UNAVAILABLE, "SlowDown"),
         Some(1) => return refusal(StatusCode::INTERNAL_SERVER_ERROR, "InternalError"),
         Some(2) => sleep(Duration::from_millis(300)).await,
         Some(_) | None => {}
     }
-    // Of /BUCKET/NAME.
+    // The path is /BUCKET/NAME.
     let name = uri.path().trim_start_matches('/').split_once('/').map_or("", |(_, name)| name).to_owned();
     let mut objects = store.objects.lock();
     match method {
@@ -244,10 +244,10 @@ async fn answer(
         Method::GET if name.is_empty() => list(&objects, &store.deleted.lock(), &query),
         Method::GET | Method::HEAD => match objects.get(&name) {
             None => refusal(StatusCode::NOT_FOUND, "NoSuchKey"),
-            Some(object) if fault == Some(3) => broken(object),
+            Some(object) if fault == Some(3) => truncated_response(object),
             Some(object) => {
                 store.reads.lock().push(name.clone());
-                let mut response = object_answer(object, headers.get("range").and_then(|range| range.to_str().ok()));
+                let mut response = object_response(object, headers.get("range").and_then(|range| range.to_str().ok()));
                 if quirk == Some(Quirk::NonstandardRanges) {
                     let suffix = header("range").strip_prefix("bytes=-").and_then(|bytes| bytes.parse::<usize>().ok());
                     if suffix.is_some_and(|bytes| bytes > object.len()) {
@@ -262,10 +262,10 @@ async fn answer(
     }
 }
 
-fn object_answer(object: &Bytes, range: Option<&str>) -> Response {
-    let facts = [("etag", "\"1\""), ("last-modified", "Wed, 21 Oct 2015 07:28:00 GMT")];
+fn object_response(object: &Bytes, range: Option<&str>) -> Response {
+    let metadata = [("etag", "\"1\""), ("last-modified", "Wed, 21 Oct 2015 07:28:00 GMT")];
     let Some(wanted) = range.and_then(|range| range.strip_prefix("bytes=")) else {
-        return (facts, object.clone()).into_response();
+        return (metadata, object.clone()).into_response();
     };
     let (first, last) = wanted.split_once('-').unwrap_or((wanted, ""));
     let (first, last) = match (first.parse::<usize>(), last.parse::<usize>()) {
@@ -274,14 +274,15 @@ fn object_answer(object: &Bytes, range: Option<&str>) -> Response {
         (Err(_), Ok(tail)) => (object.len().saturating_sub(tail), object.len()),
         (Err(_), Err(_)) => return refusal(StatusCode::BAD_REQUEST, "InvalidArgument"),
     };
-    let told = format!("bytes {first}-{}/{}", last.saturating_sub(1), object.len());
-    (StatusCode::PARTIAL_CONTENT, facts, [("content-range", told)], object.slice(first..last)).into_response()
+    let content_range = format!("bytes {first}-{}/{}", last.saturating_sub(1), object.len());
+    (StatusCode::PARTIAL_CONTENT, metadata, [("content-range", content_range)], object.slice(first..last))
+        .into_response()
 }
 
 fn list(objects: &BTreeMap<String, Bytes>, deleted: &BTreeSet<String>, query: &BTreeMap<String, String>) -> Response {
-    let said = |name: &str| query.get(name).map(String::as_str).unwrap_or_default();
-    let (prefix, delimiter, after) = (said("prefix"), said("delimiter"), said("continuation-token"));
-    // A folder stands for all that is in it.
+    let parameter = |name: &str| query.get(name).map(String::as_str).unwrap_or_default();
+    let (prefix, delimiter, after) = (parameter("prefix"), parameter("delimiter"), parameter("continuation-token"));
+    // With a delimiter, a common prefix stands for all objects under it.
     let listed = |name: &String| {
         let rest = name.strip_prefix(prefix)?;
         let end = if delimiter.is_empty() { None } else { rest.find(delimiter) };
@@ -291,7 +292,7 @@ fn list(objects: &BTreeMap<String, Bytes>, deleted: &BTreeSet<String>, query: &B
     let all: BTreeSet<String> =
         objects.keys().filter_map(listed).chain(remnants).filter(|name| name.as_str() > after).collect();
     let mut text = "<?xml version=\"1.0\"?><ListBucketResult>".to_owned();
-    for name in all.iter().take(PAGE) {
+    for name in all.iter().take(PAGE_ENTRIES) {
         let _ = match objects.get(name) {
             None => write!(text, "<CommonPrefixes><Prefix>{name}</Prefix></CommonPrefixes>"),
             Some(object) => write!(
@@ -301,7 +302,7 @@ fn list(objects: &BTreeMap<String, Bytes>, deleted: &BTreeSet<String>, query: &B
             ),
         };
     }
-    let next = all.iter().take(PAGE).next_back().filter(|_| all.len() > PAGE);
+    let next = all.iter().take(PAGE_ENTRIES).next_back().filter(|_| all.len() > PAGE_ENTRIES);
     let _ = write!(text, "<IsTruncated>{}</IsTruncated>", next.is_some());
     if let Some(next) = next {
         let _ = write!(text, "<NextContinuationToken>{next}</NextContinuationToken>");

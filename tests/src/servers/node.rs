@@ -1,6 +1,7 @@
 //! One real kv-node process on loopback.
 //!
-//! Invariants: the process dies with the value; its data, log and address stay the same from start to start, unless it is moved.
+//! Invariants: dropping a [`NodeProcess`] kills its process. Its data and log persist across restarts, and so do its
+//! addresses unless the test moves the node.
 //!
 //! Not here: how nodes form a cluster (cluster).
 
@@ -21,16 +22,16 @@ use crate::ports::free_port;
 use crate::ran::Ran;
 use crate::wait;
 
-/// A graceful stop hands leadership over and flushes; longer is a fault.
-const STOP_WITHIN: Duration = Duration::from_secs(30);
-/// From the start of the process until it answers at all.
-const ALIVE_WITHIN: Duration = kv_tier::HANG_TIMEOUT;
+/// The time limit for a graceful stop, which transfers leadership and flushes.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time limit from the start of the process until its first response.
+const START_TIMEOUT: Duration = kv_tier::HANG_TIMEOUT;
 
-/// A kv-node process and all it needs to be started again.
+/// A kv-node process, and the configuration with which it is restarted.
 #[derive(Debug)]
 pub struct NodeProcess {
     number: usize,
-    folder: PathBuf,
+    directory: PathBuf,
     grpc_port: u16,
     http_port: u16,
     preload: Option<PathBuf>,
@@ -44,13 +45,14 @@ pub struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// A node with a folder of its own and ports that are free; not started. `settings` are lines of its file.
-    pub fn new(number: usize, below: &Path, settings: &[String]) -> Result<Self> {
-        let folder = below.join(format!("node{number}"));
-        fs::create_dir_all(&folder)?;
+    /// Creates a node with its own directory in `parent` and with free ports, but does not start it. `settings` are
+    /// lines of its configuration file.
+    pub fn new(number: usize, parent: &Path, settings: &[String]) -> Result<Self> {
+        let directory = parent.join(format!("node{number}"));
+        fs::create_dir_all(&directory)?;
         let node = Self {
             number,
-            folder,
+            directory,
             grpc_port: free_port()?,
             http_port: free_port()?,
             preload: None,
@@ -66,7 +68,7 @@ impl NodeProcess {
         Ok(node)
     }
 
-    /// Writes its file anew; counts from the next start.
+    /// Rewrites the configuration file. Takes effect at the next start.
     pub fn configure(&self, settings: &[String]) -> Result<()> {
         let mut lines = vec![
             format!("data_dir = {:?}", self.data_dir()),
@@ -80,70 +82,72 @@ impl NodeProcess {
             lines.push("memory_budget = \"512MiB\"".to_owned());
         }
         lines.extend_from_slice(settings);
-        Ok(fs::write(self.folder.join("node.toml"), lines.join("\n") + "\n")?)
+        Ok(fs::write(self.directory.join("node.toml"), lines.join("\n") + "\n")?)
     }
 
-    /// Adds a line to its file; counts from the next start.
+    /// Adds a line to the configuration file. Takes effect at the next start.
     pub fn add_line(&self, line: impl AsRef<str>) -> Result<()> {
-        let path = self.folder.join("node.toml");
+        let path = self.directory.join("node.toml");
         let text = fs::read_to_string(&path)?;
         Ok(fs::write(path, format!("{text}{}\n", line.as_ref()))?)
     }
 
-    /// A library to load before all others; counts from the next start.
+    /// Sets the `LD_PRELOAD` library. Takes effect at the next start.
     pub fn preload(&mut self, library: Option<PathBuf>) {
         self.preload = library;
     }
 
-    /// From the next start on it is the program in this folder; None: the one that was built with this program.
-    pub fn set_binaries(&mut self, folder: Option<PathBuf>) {
-        self.binaries = folder;
+    /// From the next start on, runs the binary in this directory; `None` selects the current build.
+    pub fn set_binaries(&mut self, directory: Option<PathBuf>) {
+        self.binaries = directory;
     }
 
-    /// How many files the process may open, and allow itself to, from the next start on; None: as many as this one.
+    /// Sets the soft and hard limits on open files from the next start on; `None` inherits the limits of this process.
     pub fn limit_open_files(&mut self, limits: Option<(u64, u64)>) {
         self.open_files = limits;
     }
 
-    /// From the next start on it is the build with failpoints, with these set (docs/testing/failpoints.md); None: the product.
+    /// From the next start on, runs the failpoint build with these failpoints (docs/testing/failpoints.md); `None`
+    /// selects the production build.
     pub fn set_failpoints(&mut self, failpoints: Option<String>) {
         self.failpoints = failpoints;
     }
 
-    /// From the next start on it is a build that knows this feature level; None: the product.
+    /// From the next start on, runs a build whose highest known feature level is `level`; `None` selects the production
+    /// build.
     pub fn set_known_level(&mut self, level: Option<u32>) {
         self.known_level = level;
     }
 
-    /// Environment variables for its next starts.
+    /// Sets the environment variables of later starts.
     pub fn set_variables(&mut self, variables: Vec<(&'static str, String)>) {
         self.variables = variables;
     }
 
-    /// The failpoints it came to, over all starts.
+    /// The failpoints that the node has reached, over all starts.
     pub fn failpoints_seen(&self) -> Result<BTreeSet<String>> {
-        match fs::read_to_string(self.seen()) {
+        match fs::read_to_string(self.failpoints_file()) {
             Ok(names) => Ok(names.lines().map(str::to_owned).collect()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeSet::new()),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// As if it had never come to a failpoint.
+    /// Clears the record of reached failpoints.
     pub fn forget_failpoints_seen(&self) -> Result<()> {
-        Ok(fs::write(self.seen(), "")?)
+        Ok(fs::write(self.failpoints_file(), "")?)
     }
 
-    fn seen(&self) -> PathBuf {
-        self.folder.join("failpoints-seen")
+    fn failpoints_file(&self) -> PathBuf {
+        self.directory.join("failpoints-seen")
     }
 
-    /// Starts the process, which may end at any time.
+    /// Starts the process without waiting for it to respond, because it may crash at any time.
     pub fn start_to_crash(&mut self) -> Result<()> {
         self.spawn()
     }
 
-    /// How the process ended, once it has within this time; None if it still runs.
+    /// Waits up to `within` for the process to exit. Returns its status, or `None` if it is still running.
     pub async fn end_within(&mut self, within: Duration) -> Result<Option<ExitStatus>> {
         let child = self.child.as_mut().with_context(|| format!("node {} is not started", self.number))?;
         let Ok(status) = timeout(within, child.wait()).await else { return Ok(None) };
@@ -156,18 +160,19 @@ impl NodeProcess {
         self.signal(Signal::HUP)
     }
 
-    /// SIGTERM, without waiting for the end.
+    /// Sends SIGTERM without waiting for the exit.
     pub fn ask_to_stop(&self) -> Result<()> {
         self.signal(Signal::TERM)
     }
 
-    /// Its place in the cluster, from 1; also its node id unless it was wiped.
+    /// The node's number in the cluster, from 1. It equals the node id unless the node was wiped.
     #[must_use]
     pub fn number(&self) -> usize {
         self.number
     }
 
-    /// Gives it new ports, or those another one has or had; counts from the next [`NodeProcess::configure`].
+    /// Assigns these gRPC and HTTP ports, such as another node's, or free ones for `None`. Takes effect at the next
+    /// [`NodeProcess::configure`].
     pub fn move_to(&mut self, place: Option<[u16; 2]>) -> Result<()> {
         [self.grpc_port, self.http_port] = match place {
             Some(ports) => ports,
@@ -176,65 +181,65 @@ impl NodeProcess {
         Ok(())
     }
 
-    /// Its ports, for [`NodeProcess::move_to`].
+    /// The gRPC and HTTP ports, for [`NodeProcess::move_to`].
     #[must_use]
     pub fn place(&self) -> [u16; 2] {
         [self.grpc_port, self.http_port]
     }
 
-    /// Has others reach it by another address than its own; counts from the next [`NodeProcess::configure`].
+    /// Sets the advertised address. Takes effect at the next [`NodeProcess::configure`].
     pub fn advertise(&mut self, address: String) {
         self.advertised = Some(address);
     }
 
-    /// The gRPC address others reach it by.
+    /// The gRPC address that peers and clients connect to.
     #[must_use]
     pub fn advertised(&self) -> String {
         self.advertised.clone().unwrap_or_else(|| self.address())
     }
 
-    /// Its own gRPC address.
+    /// The gRPC address that the node listens on.
     #[must_use]
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.grpc_port)
     }
 
-    /// HTTP address.
+    /// The HTTP address.
     #[must_use]
     pub fn http_address(&self) -> String {
         format!("127.0.0.1:{}", self.http_port)
     }
 
-    /// Its data folder.
+    /// The data directory.
     #[must_use]
     pub fn data_dir(&self) -> PathBuf {
-        self.folder.join("data")
+        self.directory.join("data")
     }
 
-    /// All it wrote to its outputs, over all starts.
+    /// The file with the standard output and standard error of all starts.
     #[must_use]
     pub fn log(&self) -> PathBuf {
-        self.folder.join("log")
+        self.directory.join("log")
     }
 
-    /// Whether a process was started and not yet ended by this value.
+    /// Whether the process was started and has not been stopped or reaped since.
     #[must_use]
     pub fn is_started(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Its process id while it runs.
+    /// The process id, while the node is running.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().and_then(Child::id)
     }
 
-    /// Starts the process and waits until it answers.
+    /// Starts the process and waits until it responds.
     pub async fn start(&mut self) -> Result<()> {
         self.spawn()?;
         let address = self.http_address();
         let what = format!("node {} to answer", self.number);
-        let alive = wait::until(&what, ALIVE_WITHIN, || async {
+        let alive = wait::until(&what, START_TIMEOUT, || async {
             let (status, _) = http::get(&address, "/livez").await?;
             ensure!(status == 200, "/livez answers {status}");
             Ok(())
@@ -245,28 +250,28 @@ impl NodeProcess {
         }
     }
 
-    /// Starts a process that is meant to refuse; its exit status and what it wrote.
+    /// Starts a process that must refuse to run. Returns its exit status and its output.
     pub async fn start_refused(&mut self) -> Result<(ExitStatus, String)> {
-        let before = fs::metadata(self.log()).map_or(0, |facts| facts.len());
+        let before = fs::metadata(self.log()).map_or(0, |metadata| metadata.len());
         self.spawn()?;
         let child = self.child.as_mut().context("just spawned")?;
-        let status = timeout(ALIVE_WITHIN, child.wait()).await;
-        let status = status.with_context(|| format!("node {} still runs after {ALIVE_WITHIN:?}", self.number))??;
+        let status = timeout(START_TIMEOUT, child.wait()).await;
+        let status = status.with_context(|| format!("node {} still runs after {START_TIMEOUT:?}", self.number))??;
         self.child = None;
         let log = fs::read(self.log())?;
-        let said = log.get(usize::try_from(before)?..).unwrap_or_default();
-        Ok((status, String::from_utf8_lossy(said).into_owned()))
+        let output = log.get(usize::try_from(before)?..).unwrap_or_default();
+        Ok((status, String::from_utf8_lossy(output).into_owned()))
     }
 
-    /// Runs another command of the program to its end, with its file; the node itself may run or not.
+    /// Runs a kv-node subcommand to completion with this node's configuration file. The node itself may be running.
     pub async fn run(&self, arguments: &[&str]) -> Result<Ran> {
         let mut command = Command::new(self.program("kv-node")?);
         without_settings(&mut command);
-        command.args(arguments).arg("--config").arg(self.folder.join("node.toml"));
+        command.args(arguments).arg("--config").arg(self.directory.join("node.toml"));
         Ran::of(command.stdin(Stdio::null()).kill_on_drop(true)).await
     }
 
-    /// Whether the process ended although nobody stopped it.
+    /// Whether the process has exited by itself.
     pub fn has_ended(&mut self) -> Result<bool> {
         Ok(match self.child.as_mut() {
             Some(child) => child.try_wait()?.is_some(),
@@ -274,14 +279,14 @@ impl NodeProcess {
         })
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL and waits for the exit.
     pub async fn kill(&mut self) -> Result<()> {
         let mut child = self.child.take().with_context(|| format!("node {} is not started", self.number))?;
         child.kill().await?;
         Ok(())
     }
 
-    /// SIGTERM; waits for the end.
+    /// Sends SIGTERM and waits for the exit.
     pub async fn stop(&mut self) -> Result<ExitStatus> {
         self.ask_to_stop()?;
         self.stopped().await
@@ -292,39 +297,40 @@ impl NodeProcess {
         self.signal(Signal::INT)
     }
 
-    /// Waits for the end of a process that was told to stop.
+    /// Waits for the exit of a process that was signalled to stop.
     pub async fn stopped(&mut self) -> Result<ExitStatus> {
-        // It stays ours until it has ended, also if whoever waits here gives up before: its port is taken until then.
+        // The child is kept until it has exited, even if this wait is cancelled, because it holds its ports until then.
         let child = self.child.as_mut().with_context(|| format!("node {} is not started", self.number))?;
-        let limit = kv_tier::limit(STOP_WITHIN);
+        let limit = kv_tier::limit(STOP_TIMEOUT);
         let status = timeout(limit, child.wait()).await;
         let status = status.with_context(|| format!("node {} did not stop within {limit:?}", self.number))??;
         self.child = None;
         Ok(status)
     }
 
-    /// SIGSTOP: alive to the kernel, silent to everyone. Returns when its last thread stands still, since each goes on
-    /// for a moment after the signal: long enough to answer a request or to rename a file.
+    /// Sends SIGSTOP: the kernel keeps the node's connections open, but the node responds to nothing. Returns when the
+    /// last thread has stopped, because a thread can run long enough after the signal to serve a request or rename a
+    /// file.
     pub fn pause(&self) -> Result<()> {
         self.signal(Signal::STOP)?;
-        // An end is left to whoever waits for the child.
+        // NOWAIT leaves an exit status for the code that reaps the child.
         let until = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         waitid(WaitId::Pid(self.process()?), until)?;
         Ok(())
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     pub fn resume(&self) -> Result<()> {
         self.signal(Signal::CONT)
     }
 
-    /// Removes all its data; it must not run.
+    /// Removes all data of the node, which must not be running.
     pub fn wipe(&self) -> Result<()> {
         ensure!(self.child.is_none(), "node {} still runs", self.number);
         Ok(fs::remove_dir_all(self.data_dir())?)
     }
 
-    /// The whole memory the process holds, in bytes.
+    /// The resident set size of the process, in bytes.
     pub fn resident_bytes(&self) -> Result<u64> {
         let pid = self.pid().with_context(|| format!("node {} is not started", self.number))?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
@@ -348,7 +354,7 @@ impl NodeProcess {
             }
         };
         if let Some(failpoints) = &self.failpoints {
-            command.env("FAILPOINTS", failpoints).env("FAILPOINTS_SEEN", self.seen());
+            command.env("FAILPOINTS", failpoints).env("FAILPOINTS_SEEN", self.failpoints_file());
         }
         if let Some(level) = self.known_level {
             command.env("KNOWN_FEATURE_LEVEL", level.to_string());
@@ -358,20 +364,20 @@ impl NodeProcess {
         if let Some(library) = &self.preload {
             command.env("LD_PRELOAD", library);
         }
-        command.arg("--config").arg(self.folder.join("node.toml"));
+        command.arg("--config").arg(self.directory.join("node.toml"));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).kill_on_drop(true);
         self.child = Some(command.spawn().context("starting kv-node")?);
         Ok(())
     }
 
     fn program(&self, name: &str) -> Result<PathBuf> {
-        let Some(folder) = &self.binaries else { return binary(name) };
-        let path = folder.join(name);
+        let Some(directory) = &self.binaries else { return binary(name) };
+        let path = directory.join(name);
         ensure!(path.is_file(), "there is no {}", path.display());
         Ok(path)
     }
 
-    /// Ends when the process does, with its last words.
+    /// Waits for the process to exit, and returns an error with the end of its log.
     async fn ended(&mut self) -> anyhow::Error {
         let Some(child) = self.child.as_mut() else {
             return anyhow::anyhow!("node {} was not started", self.number);
@@ -382,7 +388,7 @@ impl NodeProcess {
         let last: Vec<&str> = log.lines().rev().take(5).collect();
         let last: Vec<&str> = last.into_iter().rev().collect();
         anyhow::anyhow!(
-            "node {} ended instead of answering ({status:?}); its log ends:\n{}",
+            "node {} exited before it responded ({status:?}); its log ends:\n{}",
             self.number,
             last.join("\n")
         )
@@ -398,7 +404,7 @@ impl NodeProcess {
     }
 }
 
-/// The settings of whoever runs the tests are not theirs.
+/// Keeps a process from inheriting the settings of the user who runs the tests.
 fn without_settings(command: &mut Command) {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KV_")) {
         command.env_remove(name);
@@ -421,7 +427,7 @@ pub(crate) fn without_aws_settings(command: &mut Command) {
 /// program.
 pub fn binary(name: &str) -> Result<PathBuf> {
     let own = std::env::current_exe()?;
-    let beside = own.parent().context("a binary lies in a folder")?;
+    let beside = own.parent().context("the test binary has no parent directory")?;
     let built = if beside.ends_with("deps") { beside.parent().unwrap_or(beside) } else { beside };
     let path = std::env::var_os("TEST_BINARIES").as_ref().map_or(built, Path::new).join(name);
     ensure!(

@@ -1,6 +1,6 @@
-//! A PostgreSQL server of its own for a test, on loopback, with a password.
+//! A private PostgreSQL server for one test, on loopback, with password authentication.
 //!
-//! Not here: what is mirrored into it (tests/mirror).
+//! Not here: the tests of `kvctl mirror` that write to it.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, chown};
@@ -17,37 +17,37 @@ use crate::ports::free_port;
 use crate::ran::Ran;
 use crate::wait;
 
-/// PostgreSQL refuses to run as root, and is `nobody` then.
-const NOBODY: u32 = 65_534;
+/// The id of the unprivileged user that runs the server when the tests run as root, which PostgreSQL refuses.
+const UNPRIVILEGED_ID: u32 = 65_534;
 
 const PASSWORD: &str = "p:\\w";
 
-const STARTED_WITHIN: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// See the module. It ends with this, and its data with it.
+/// A PostgreSQL server. Dropping it stops the server and removes its data.
 #[derive(Debug)]
 pub struct Postgres {
     programs: PathBuf,
-    folder: TempDir,
+    directory: TempDir,
     port: u16,
     server: Option<Child>,
 }
 
-/// A row as text, NULL as None.
+/// A row as text, with `None` for NULL.
 pub type Row = Vec<Option<String>>;
 
 impl Postgres {
-    /// None, with the test reported as skipped, where PostgreSQL is not installed.
+    /// Creates and starts a server. Returns `None`, and reports a skip, where PostgreSQL is not installed.
     pub async fn start() -> Result<Option<Self>> {
         let Some(programs) = programs() else {
             kv_tier::skip("PostgreSQL: run scripts/install --postgresql, or put initdb and postgres on the PATH")?;
             return Ok(None);
         };
-        let folder = tempfile::Builder::new().prefix("kv-test-postgres-").tempdir()?;
+        let directory = tempfile::Builder::new().prefix("kv-test-postgres-").tempdir()?;
         if geteuid().is_root() {
-            chown(folder.path(), Some(NOBODY), Some(NOBODY))?;
+            chown(directory.path(), Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID))?;
         }
-        let mut postgres = Self { programs, folder, port: free_port()?, server: None };
+        let mut postgres = Self { programs, directory, port: free_port()?, server: None };
         let (data, password) = (postgres.path("data"), postgres.path("password"));
         fs::write(&password, PASSWORD)?;
         let mut create = postgres.command("initdb");
@@ -68,7 +68,7 @@ impl Postgres {
     /// A path in the server's directory, which has `data`, `log` and the Unix socket.
     #[must_use]
     pub fn path(&self, name: &str) -> String {
-        self.folder.path().join(name).display().to_string()
+        self.directory.path().join(name).display().to_string()
     }
 
     /// The TCP port.
@@ -83,7 +83,7 @@ impl Postgres {
         fs::write(&path, content)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
         if geteuid().is_root() {
-            chown(&path, Some(NOBODY), Some(NOBODY))?;
+            chown(&path, Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID))?;
         }
         Ok(path)
     }
@@ -94,7 +94,7 @@ impl Postgres {
             self.rows(&format!("ALTER SYSTEM SET {name} = '{value}'")).await?;
         }
         self.rows("SELECT pg_reload_conf()").await?;
-        wait::until("PostgreSQL to reload its settings", STARTED_WITHIN, || async {
+        wait::until("PostgreSQL to reload its settings", START_TIMEOUT, || async {
             for (name, value) in settings {
                 let found = self.value(&format!("SHOW {name}")).await?;
                 ensure!(found.as_deref() == Some(*value), "{name} is {found:?}");
@@ -106,45 +106,45 @@ impl Postgres {
 
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.programs.join(program));
-        command.current_dir(self.folder.path()).env("LC_ALL", "C").kill_on_drop(true);
+        command.current_dir(self.directory.path()).env("LC_ALL", "C").kill_on_drop(true);
         if geteuid().is_root() {
-            command.uid(NOBODY).gid(NOBODY);
+            command.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
         }
         command
     }
 
-    /// On its data.
+    /// Starts the server on its existing data.
     pub async fn start_again(&mut self) -> Result<()> {
         let log = fs::File::options().create(true).append(true).open(self.path("log"))?;
         let mut command = self.command("postgres");
         command.args(["-D", &self.path("data"), "-k", &self.path(""), "-p", &self.port.to_string()]);
         command.args(["-c", "listen_addresses=127.0.0.1", "-c", "fsync=off"]).stdout(log.try_clone()?).stderr(log);
         self.server = Some(command.spawn()?);
-        let started = wait::until("PostgreSQL to answer", STARTED_WITHIN, || self.rows("SELECT 1")).await;
+        let started = wait::until("PostgreSQL to answer", START_TIMEOUT, || self.rows("SELECT 1")).await;
         started.with_context(|| fs::read_to_string(self.path("log")).unwrap_or_default())?;
         Ok(())
     }
 
-    /// As if its machine had failed.
+    /// Stops the server without a checkpoint, as if its machine had failed.
     pub async fn crash(&mut self) -> Result<()> {
-        let mut server = self.server.take().context("it runs")?;
-        end(&server);
+        let mut server = self.server.take().context("PostgreSQL is not running")?;
+        shut_down(&server);
         server.wait().await?;
         Ok(())
     }
 
-    /// For `kvctl mirror`.
+    /// The connection URL for `kvctl mirror`.
     #[must_use]
     pub fn url(&self) -> String {
         format!("postgres://kv:p%3A%5Cw@127.0.0.1:{}/postgres", self.port)
     }
 
-    /// What a statement answers.
+    /// Runs a statement and returns its rows.
     pub async fn rows(&self, sql: &str) -> Result<Vec<Row>> {
         rows_at(&self.url(), sql).await
     }
 
-    /// The only field of the only row.
+    /// Runs a statement and returns the first field of its only row.
     pub async fn value(&self, sql: &str) -> Result<Option<String>> {
         let rows = self.rows(sql).await?;
         let [row] = rows.as_slice() else { bail!("{sql} gives {rows:?}") };
@@ -155,25 +155,25 @@ impl Postgres {
 /// The rows that a statement returns at this URL.
 pub async fn rows_at(url: &str, sql: &str) -> Result<Vec<Row>> {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
-    let ask = async {
-        let answer = client.simple_query(sql).await;
+    let query = async {
+        let response = client.simple_query(sql).await;
         drop(client);
-        answer
+        response
     };
-    let (answer, ended) = tokio::join!(ask, connection);
-    let answer = answer.with_context(|| sql.to_owned())?;
+    let (response, ended) = tokio::join!(query, connection);
+    let response = response.with_context(|| sql.to_owned())?;
     ended?;
-    let rows = answer.into_iter().filter_map(|message| {
+    let rows = response.into_iter().filter_map(|message| {
         let SimpleQueryMessage::Row(row) = message else { return None };
         Some((0..row.len()).map(|at| row.get(at).map(str::to_owned)).collect())
     });
     Ok(rows.collect())
 }
 
-/// It ends its own processes, and leaves nothing in shared memory.
-fn end(server: &Child) {
+/// Requests an immediate shutdown. Unlike SIGKILL, this ends the server's child processes and frees its shared memory.
+fn shut_down(server: &Child) {
     if let Some(pid) = server.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) {
-        // It may have ended by itself.
+        // The server may already have exited.
         let _ = kill_process(pid, Signal::QUIT);
     }
 }
@@ -181,7 +181,7 @@ fn end(server: &Child) {
 impl Drop for Postgres {
     fn drop(&mut self) {
         let Some(mut server) = self.server.take() else { return };
-        end(&server);
+        shut_down(&server);
         for _ in 0..100 {
             if !matches!(server.try_wait(), Ok(None)) {
                 return;
@@ -191,11 +191,11 @@ impl Drop for Postgres {
     }
 }
 
-/// The folder of its programs: that of a path, or the newest of Debian's.
+/// The directory with PostgreSQL's programs: one on the PATH, or else the newest of Debian's.
 fn programs() -> Option<PathBuf> {
     let debian = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let mut known: Vec<PathBuf> = debian.map(|version| version.path().join("bin")).collect();
     known.sort();
     known.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()));
-    known.into_iter().rev().find(|folder| folder.join("initdb").is_file() && folder.join("postgres").is_file())
+    known.into_iter().rev().find(|directory| directory.join("initdb").is_file() && directory.join("postgres").is_file())
 }

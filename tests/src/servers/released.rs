@@ -1,13 +1,13 @@
-//! Programs of released commits, as users still run them.
+//! The binaries of released commits, for upgrade and compatibility tests.
 //!
-//! Not here: how they are built (`scripts/released`).
+//! Not here: building them (`scripts/released`).
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-/// 0.1.0: the first release. Its builds know no feature levels.
+/// The first release, 0.1.0, which predates feature levels.
 pub const FIRST: &str = "583d185";
 
 /// The second release, which supports feature level 10.
@@ -17,17 +17,17 @@ pub const SECOND: &str = "10bc577";
 pub const THIRD: &str = "07e7b54f";
 
 /// The fault that a load records if it runs on nodes of [`FIRST`], so that causality across shards is not checked.
-pub const NO_TIME: &str = "clocks: nodes of the first release do not tell what time a client has seen";
+pub const NO_TIME: &str = "clocks: nodes of the first release do not propagate the timestamp that a client has seen";
 
-/// The folder of a released commit's programs; None, reported as a skip, where the clone does not hold the commit.
+/// The directory with a released commit's binaries. Returns `None`, and reports a skip, if the clone lacks the commit.
 pub fn binaries(commit: &str) -> Result<Option<PathBuf>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/released");
     let built = Command::new(script).arg(commit).output()?;
-    let said = String::from_utf8_lossy(&built.stderr);
-    if said.contains("does not hold commit") {
-        kv_tier::skip(said.trim())?;
+    let stderr = String::from_utf8_lossy(&built.stderr);
+    if stderr.contains("does not hold commit") {
+        kv_tier::skip(stderr.trim())?;
         return Ok(None);
     }
-    ensure!(built.status.success(), "{said}");
+    ensure!(built.status.success(), "{stderr}");
     Ok(Some(PathBuf::from(String::from_utf8_lossy(&built.stdout).trim())))
 }

@@ -1,15 +1,15 @@
-//! Faults of several steps that wait for what the cluster does: each aims at one bug.
+//! Multi-step faults that react to the cluster. Each targets one known bug.
 //!
-//! - A fast restart: one follower cannot hear the leader for a while and stands again and again, with a log that lacks
-//!   nothing since nobody writes; then the others die, come back at once and cannot hear the leader either. If they vote
-//!   although the leader's lease runs, it serves stale reads.
-//! - Figure eight: a leader is cut off with one companion, both hold entries that are not committed. The rest elects a new
-//!   leader, which writes over those entries at the old one and at nobody else; then the companion is elected and commits
-//!   them. If the old leader had told clients that they were not applied, that was a lie. It takes five replicas.
+//! - Fast restart: one follower is partitioned from the leader and campaigns repeatedly. Its log is up to date, because
+//!   clients only read. Then the other followers crash and restart immediately, also partitioned from the leader. If
+//!   they vote while the leader's lease is still valid, the leader serves stale reads.
+//! - Figure 8 of the Raft paper, with five replicas: a leader and one follower are partitioned from the rest, and both
+//!   hold uncommitted entries. The rest elect a new leader, which overwrites those entries on the old leader only. Then
+//!   the follower is elected and commits them. The old leader must not have reported them to clients as not applied.
 //!
-//! Invariants: one act at a time; what an act does is over when it ends, or taken back by `Faults::heal`.
+//! Invariants: only one act runs at a time. Its faults end with it, or in `Faults::heal`.
 //!
-//! Not here: faults of one step (faults).
+//! Not here: single-step faults (faults).
 
 use kv_proto::ids::ShardId;
 use rand::RngExt as _;
@@ -18,34 +18,34 @@ use turmoil::Sim;
 use super::{End, Faults, pairs};
 use crate::node::name;
 
-/// A new leader was elected by then, or the act is over.
-const ELECTED_WITHIN: u64 = 3_000;
+/// The act is abandoned if no new leader is elected within this time.
+const ELECTION_WAIT_MS: u64 = 3_000;
 
-/// Where an act stands; a step begins at its time, in milliseconds.
+/// The current step of an act. The next step starts at `at`, in simulated milliseconds.
 #[derive(Clone, Debug)]
 pub(super) enum Act {
-    /// Writes end; at the time one follower becomes deaf.
+    /// Clients have stopped writing. At `at`, one follower is partitioned from the leader.
     Quiet { at: u64, leader: usize, deaf: usize, others: Vec<usize> },
-    /// One follower is deaf; at the time the others restart.
+    /// One follower is partitioned from the leader. At `at`, the others restart.
     Deaf { at: u64, leader: usize, others: Vec<usize> },
-    /// A leader and its companion are cut off; once another leads, the next step comes.
+    /// A leader and one follower are partitioned from the rest. The next step starts when the rest have a leader.
     Split { until: u64, shard: ShardId, cut: [usize; 2], rest: Vec<usize> },
-    /// The new leader cuts the old one's log; at the time it dies, and the rest is back.
+    /// The new leader overwrites the old leader's log. At `at`, it crashes and the rest restart.
     Overwrites { at: u64, cut: [usize; 2], new: usize, rest: Vec<usize> },
-    /// At the time everything is mended.
+    /// At `at`, all links are healed.
     Last { at: u64 },
 }
 
 impl Faults {
-    /// The leader of a shard that clients use with all other nodes, if all run.
-    fn cast(&mut self) -> Option<(usize, ShardId, Vec<usize>)> {
+    /// Chooses a shard that clients use, and returns its leader and all other nodes. `None` unless all nodes are up.
+    fn choose_target(&mut self) -> Option<(usize, ShardId, Vec<usize>)> {
         let mut leaders = self.world.leaders();
         if self.world.plan.is_full() {
             let view = self.world.catalog()?;
             let keyspace = view.keyspace(self.world.plan.keyspace())?.keyspace_id;
             leaders.retain(|(_, shard)| view.shard(*shard).is_some_and(|shard| shard.keyspace().0 == keyspace));
         }
-        // In other seeds, the newest shards are theirs.
+        // In seeds that are not full, the clients use the newest shards.
         let (leader, shard) = leaders.into_iter().max_by_key(|(_, shard)| *shard)?;
         let others: Vec<usize> = (0..self.down.len()).filter(|node| *node != leader).collect();
         (!self.down.contains(&true) && others.len() > 1).then_some((leader, shard, others))
@@ -56,27 +56,27 @@ impl Faults {
         pairs(&names(one), &names(other)).for_each(|(one, other)| sim.hold(one, other));
     }
 
-    /// See the module; false if it cannot begin now.
+    /// Starts a fast restart. Returns false if it cannot start now.
     pub(super) fn begin_fast_restart(&mut self, now: u64) -> bool {
-        let Some((leader, _, mut others)) = self.cast() else { return false };
+        let Some((leader, _, mut others)) = self.choose_target() else { return false };
         let deaf = others.swap_remove(self.rng.random_range(0..others.len()));
         self.world.state.lock().only_reads = true;
         self.act = Some(Act::Quiet { at: now + self.rng.random_range(100..400), leader, deaf, others });
         true
     }
 
-    /// See the module; false if it cannot begin now.
+    /// Starts the Figure 8 scenario. Returns false if it cannot start now.
     pub(super) fn begin_figure_eight(&mut self, sim: &Sim<'_>, now: u64) -> bool {
-        let Some((leader, shard, mut rest)) = self.cast().filter(|(_, _, others)| others.len() == 4) else {
+        let Some((leader, shard, mut rest)) = self.choose_target().filter(|(_, _, others)| others.len() == 4) else {
             return false;
         };
         let companion = rest.swap_remove(self.rng.random_range(0..rest.len()));
         self.hold(sim, &[leader, companion], &rest);
-        self.act = Some(Act::Split { until: now + ELECTED_WITHIN, shard, cut: [leader, companion], rest });
+        self.act = Some(Act::Split { until: now + ELECTION_WAIT_MS, shard, cut: [leader, companion], rest });
         true
     }
 
-    /// The next millisecond of the act that goes on, if any.
+    /// Advances the current act, if there is one, by one simulated millisecond.
     pub(super) fn act(&mut self, sim: &mut Sim<'_>, now: u64) {
         self.act = match self.act.take() {
             Some(Act::Quiet { at, leader, deaf, others }) if at <= now => {
@@ -109,7 +109,7 @@ impl Faults {
                 pairs(&all, &all).filter(|(one, other)| one < other).for_each(|(one, other)| sim.release(one, other));
                 None
             }
-            going_on => going_on,
+            unchanged => unchanged,
         };
     }
 
@@ -124,7 +124,7 @@ impl Faults {
         let Some(at) = rest.iter().position(leads) else {
             return Some(if now < until { Act::Split { until, shard, cut, rest } } else { Act::Last { at: now } });
         };
-        // What it wrote as a new leader has reached nobody yet, and will reach only the old one.
+        // The new leader's first entries have not been replicated yet, and will reach only the old leader.
         let new = rest.swap_remove(at);
         for other in &rest {
             self.crash(sim, *other);

@@ -1,12 +1,15 @@
-//! Older copies of a node's disk: put in its place, or into another machine while the node runs.
+//! Faults with a stale copy of a node's disk. The copy either replaces the node's disk, or starts on a spare machine
+//! while the node is still running.
 //!
-//! A copy is used once every other node has met a later process of the node. From then on whoever runs on it must take part in
-//! nothing, whatever else is broken, also when it starts before the others do: no copy is made of a disk on which a node needs
-//! no vote but its own. In the end the disk is emptied, and the node joins as a new one.
+//! A copy is used only after every other node has seen a later incarnation of the node. From then on a process on the
+//! copy must not participate in consensus, regardless of other faults, and even if it starts before its peers. No copy
+//! is made of a disk whose node could elect itself alone. At the end the disk is wiped, and the node joins as a new
+//! member.
 //!
-//! Invariants: one copy at a time; at most one disk is lost in a run, since the shards need time to get over it.
+//! Invariants: only one copy exists at a time. At most one disk is lost in a run, because the shards need time to
+//! recover.
 //!
-//! Not here: what a node on a copy must not do (world).
+//! Not here: detecting that a node on a copy participates (world).
 
 use std::fs;
 use std::io;
@@ -21,37 +24,37 @@ use super::{End, Faults};
 use crate::node::{self, name};
 use crate::oracle::Copy;
 
-/// If the others have not met the node by then, the copy is thrown away.
-const MET_WITHIN: u64 = 8_000;
+/// The copy is discarded if the peers have not seen a later incarnation within this time.
+const INCARNATION_WAIT_MS: u64 = 8_000;
 
-/// What the node said arrives within this, and is true of the disk that it had.
-const ON_THE_WAY: u64 = 3_000;
+/// The time for the stopped node's messages to arrive, which must happen while the oracle still models its old disk.
+const MESSAGE_DRAIN_MS: u64 = 3_000;
 
-/// What becomes of a copy.
+/// Where a copy is started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Use {
-    /// The node's own machine runs on it.
+    /// On the node's own machine, replacing its disk.
     InItsPlace,
-    /// Another machine does.
+    /// On the spare machine.
     BesideIt,
 }
 
-/// A copy and where it stands.
+/// The state of a fault with a disk copy.
 pub(super) struct Copied {
     how: Use,
     /// The node that was copied.
     machine: usize,
-    /// What the oracle knows of the copy; none once it is used.
+    /// The oracle's model of the copy; `None` once the copy is in use.
     copy: Option<Copy>,
-    /// Not before this, in milliseconds, the next step comes.
+    /// The earliest time of the next step, in simulated milliseconds.
     at: u64,
     until: u64,
-    /// Whether every other node has met a later process; the node is stopped then.
+    /// Whether every peer has seen a later incarnation, and the node has been stopped for the replacement.
     is_met: bool,
 }
 
 impl Faults {
-    /// Copies a node's disk; false if it cannot be done now.
+    /// Copies a node's disk. Returns false if that is not possible now.
     pub(super) fn begin_copied(&mut self, sim: &mut Sim<'_>, now: u64, machine: usize, how: Use) -> bool {
         // A lost node blocks the upgrade and merges until it is replaced, which takes longer than a run.
         let is_too_early = self.world.plan.is_full() && !self.world.state.lock().completed.has_all();
@@ -67,7 +70,8 @@ impl Faults {
         self.put(&self.world.folder(machine), &self.world.folder(self.spare()));
         self.after(now, 1..200, End::Start(machine));
         let at = now + self.rng.random_range(500..4_000);
-        self.copied = Some(Copied { how, machine, copy: Some(copy), at, until: at + MET_WITHIN, is_met: false });
+        self.copied =
+            Some(Copied { how, machine, copy: Some(copy), at, until: at + INCARNATION_WAIT_MS, is_met: false });
         true
     }
 
@@ -81,7 +85,7 @@ impl Faults {
         self.world.plan.nodes
     }
 
-    /// The next millisecond of a copy, if there is one.
+    /// Advances the fault with a copy, if there is one, by one simulated millisecond.
     pub(super) fn copied(&mut self, sim: &mut Sim<'_>, now: u64) {
         let Some(mut copied) = self.copied.take_if(|copied| copied.at <= now) else { return };
         let Some(copy) = copied.copy.take() else {
@@ -97,7 +101,7 @@ impl Faults {
         if copied.how == Use::InItsPlace && !self.is_down(machine) {
             self.crash(sim, machine);
             copied.copy = Some(copy);
-            copied.at = now + ON_THE_WAY;
+            copied.at = now + MESSAGE_DRAIN_MS;
             copied.is_met = true;
             self.copied = Some(copied);
             return;
@@ -121,11 +125,11 @@ impl Faults {
         self.copied = Some(copied);
     }
 
-    /// The copy goes; a node that has nothing else begins anew.
+    /// Discards the copy. A node whose disk it replaced starts with an empty disk.
     pub(super) fn end_copied(&mut self, sim: &mut Sim<'_>) {
         let Some(Copied { how, machine, copy, is_met, .. }) = self.copied.take() else { return };
         if copy.is_some() {
-            // The machine waits for its old disk, which it does not get any more.
+            // The machine was stopped for a replacement that no longer happens.
             if is_met {
                 self.start(sim, machine);
             }
@@ -149,8 +153,8 @@ impl Faults {
         }
     }
 
-    /// Whether every other node runs and has met the process that a machine's node is now, and the catalog can lose a disk: a
-    /// young one has one voter.
+    /// Whether every other node is running and has seen the current incarnation of this machine's node, and the catalog
+    /// tolerates the loss of a disk. A new catalog has only one voter.
     fn is_met(&self, machine: usize) -> bool {
         let state = self.world.state.lock();
         let running: Vec<_> = state.seats.iter().take(self.spare()).map(|seat| seat.shared.upgrade()).collect();
@@ -159,7 +163,7 @@ impl Faults {
         let mut replicas = running.iter().flatten().flat_map(|node| node.host.replicas());
         let can_lose_one = |replica: &Replica| {
             let state = replica.standing();
-            // While voters change a majority of those before is needed, too.
+            // A joint configuration also needs a majority of the old voters.
             state.voters.len() >= 3 && !state.joint && state.committed == state.last
         };
         let leads = |replica: &Replica| replica.is_leader() && replica.shard() == SYSTEM_SHARD;
@@ -175,28 +179,28 @@ impl Faults {
 
     fn put(&self, from: &Path, to: &Path) {
         self.empty(to);
-        if let Err(error) = copy_folder(from, to) {
-            self.world.violated(format!("a disk was not copied: {error}"));
+        if let Err(error) = copy_directory(from, to) {
+            self.world.violated(format!("could not copy a disk: {error}"));
         }
     }
 
     fn empty(&self, folder: &Path) {
         match fs::remove_dir_all(folder) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                self.world.violated(format!("a disk was not emptied: {error}"));
+                self.world.violated(format!("could not wipe a disk: {error}"));
             }
             Ok(()) | Err(_) => {}
         }
     }
 }
 
-fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            copy_folder(&entry.path(), &target)?;
+            copy_directory(&entry.path(), &target)?;
         } else {
             fs::copy(entry.path(), &target)?;
         }

@@ -1,6 +1,6 @@
-//! The faults that are administrative calls, and the client that sends them.
+//! Faults that consist of administrative calls, and the client that sends them.
 //!
-//! Not here: when they are sent (faults).
+//! Not here: scheduling the calls (faults).
 
 use kv_client::admin::pb;
 use kv_proto::pb::admin::v1::{MergeShardsRequest, SplitShardRequest};
@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use crate::world::World;
 
-/// A call to the cluster's administration.
+/// A call to the admin service.
 #[derive(Clone, Debug)]
 pub(crate) enum Order {
     Transfer { shard: u64, to: u64 },
@@ -19,7 +19,7 @@ pub(crate) enum Order {
     Undrain { node: u64 },
 }
 
-/// Sends orders on, each once, except that a drain is always taken back.
+/// Sends each order once. Only an undrain is retried, so that every drain is undone.
 pub(crate) async fn carry_out(world: World, mut orders: mpsc::Receiver<Order>) -> turmoil::Result {
     let admin = crate::clients::connect(&world)?.admin();
     while let Some(order) = orders.recv().await {

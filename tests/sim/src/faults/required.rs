@@ -9,7 +9,7 @@ use turmoil::Sim;
 use super::{End, Faults};
 use crate::plan::{Kind, Plan};
 
-/// Between the restarts of two nodes of the old build.
+/// The interval between the restarts of two nodes of the old build.
 const RESTART_INTERVAL_MS: u64 = 1_500;
 
 /// When these faults are due, in milliseconds of the simulation.
@@ -27,7 +27,7 @@ impl Required {
 }
 
 impl Faults {
-    /// Begins the required faults that are due. One that cannot begin stays due.
+    /// Starts the required faults that are due. A fault that cannot start yet stays due.
     pub(super) fn begin_required(&mut self, sim: &mut Sim<'_>, now: u64) {
         let mut required = self.required.take().unwrap_or_else(|| Required::draw(&self.world.plan, now));
         required.pending.retain(|(at, kind)| now < *at || !self.inject(sim, *kind, now));

@@ -1,8 +1,10 @@
-//! An entry is committed only once a majority of its voters has it on disk, and no committed entry is ever replaced.
+//! Checks quorum commit: an entry is committed only once a majority of its voters has it on disk, and no committed
+//! entry is ever replaced.
 //!
-//! Which voters count is the last membership in the leader's log, which need not be committed: any membership after the
-//! last committed one is taken for it. It need not be on any disk either: once a joint one is committed, the leader counts by
-//! the last part of it as soon as it has that in memory. No majority of the joint one can do without a majority of that part.
+//! The voters are those of the last membership in the leader's log, which need not be committed, so the check accepts
+//! any membership from the last committed one on. That membership need not be on any disk either: once a joint
+//! configuration is committed, the leader uses its new half as soon as it has that in memory. Every quorum of the joint
+//! configuration includes a majority of that half.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +16,7 @@ use super::disks::{Disk, Disks};
 
 pub(super) type Joint = Vec<BTreeSet<u64>>;
 
-/// What is known to be committed in one shard.
+/// The entries known to be committed in one shard, and its memberships.
 #[derive(Debug, Default)]
 struct Chain {
     committed: BTreeMap<u64, Commit>,
@@ -25,17 +27,17 @@ struct Chain {
 #[derive(Clone, Copy, Debug)]
 struct Commit {
     log_id: LogId,
-    /// An entry of the leader that committed it, or of a later one. A leader commits what earlier ones left behind only
-    /// together with an entry of its own.
+    /// An entry of the leader that committed this entry, or of a later leader. A leader commits entries of earlier
+    /// terms only together with an entry of its own.
     by: LogId,
 }
 
-/// See the module.
+/// The committed entries of every shard.
 #[derive(Debug, Default)]
 pub(super) struct CommittedOnQuorum(BTreeMap<ShardId, Chain>);
 
 impl CommittedOnQuorum {
-    /// A membership was written somewhere.
+    /// Records a membership that a replica has written.
     pub(super) fn membership(&mut self, shard: ShardId, log_id: LogId, joint: &[BTreeSet<u64>]) {
         let known = self.0.entry(shard).or_default().memberships.entry(log_id.index).or_default();
         if known.iter().all(|(known, _)| *known != log_id) {
@@ -43,7 +45,7 @@ impl CommittedOnQuorum {
         }
     }
 
-    /// Some replica takes an entry for committed.
+    /// Checks an entry that a replica considers committed.
     pub(super) fn committed(&mut self, shard: ShardId, log_id: LogId, disks: &Disks) -> Verdict {
         let chain = self.0.entry(shard).or_default();
         match chain.committed.get(&log_id.index) {
@@ -54,7 +56,7 @@ impl CommittedOnQuorum {
         let next = chain.committed.range(log_id.index..).next().map(|(_, next)| next.by);
         chain.committed.insert(log_id.index, Commit { log_id, by: next.unwrap_or(log_id) });
         if next.is_some() {
-            // What comes after it was on a majority, and its log holds this too.
+            // A later entry was on a majority, and by Log Matching those logs contain this entry too.
             return Ok(());
         }
         let has = |replica: &u64| disks.of(shard, *replica).any(|disk| disk.has(log_id));
@@ -72,24 +74,24 @@ impl CommittedOnQuorum {
         known.flatten().map(|(_, joint)| joint)
     }
 
-    /// The membership that whoever has this disk goes by.
+    /// The effective membership of a replica with this disk.
     pub(super) fn membership_on(&self, shard: ShardId, disk: &Disk) -> Option<&Joint> {
         let known = self.0.get(&shard)?.memberships.values().rev().flatten();
         known.into_iter().find(|(log_id, _)| disk.has(*log_id)).map(|(_, joint)| joint)
     }
 
-    /// A log is cut: nothing committed may go.
+    /// Checks that truncating a log at `from` removes no committed entry.
     pub(super) fn may_truncate(&self, shard: ShardId, from: u64, disk: &Disk) -> Verdict {
         let lost = self.after(shard, from).map(|commit| commit.log_id).find(|log_id| disk.keeps(*log_id));
-        lost.map_or(Ok(()), |lost| Err(format!("{lost} is committed and cut off")))
+        lost.map_or(Ok(()), |lost| Err(format!("{lost} is committed and was truncated")))
     }
 
-    /// What a leader with this disk must have: all that was committed before it was elected.
+    /// The entries that a leader with this disk must have: all that were committed before its election.
     pub(super) fn owed(&self, shard: ShardId, disk: &Disk) -> impl Iterator<Item = LogId> {
         self.after(shard, 0).filter(|commit| disk.is_after(commit.by)).map(|commit| commit.log_id)
     }
 
-    /// What is known to be committed from an index on.
+    /// The entries known to be committed from an index on.
     fn after(&self, shard: ShardId, from: u64) -> impl Iterator<Item = &Commit> {
         self.0.get(&shard).into_iter().flat_map(move |chain| chain.committed.range(from..).map(|(_, commit)| commit))
     }

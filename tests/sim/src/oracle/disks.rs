@@ -1,4 +1,5 @@
-//! What each disk holds, by what was written there: after a crash a node finds exactly that, and a vote never goes back.
+//! Checks durability with a model of each disk, built from its writes: a node must recover exactly the modelled state
+//! after a crash, and its vote must never decrease.
 
 use std::collections::BTreeMap;
 
@@ -10,28 +11,28 @@ use super::Verdict;
 /// One log on one disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
-    /// Whose log.
+    /// The id of the replica that owns the log.
     pub(super) replica: Option<u64>,
     /// The vote.
     vote: Option<Vote>,
     purged: Option<LogId>,
-    /// A snapshot through this entry took the place of what came before; the log may still say otherwise.
+    /// The last entry of an installed snapshot, which supersedes all earlier entries even if the log still has them.
     pub(super) installed: Option<LogId>,
     entries: BTreeMap<u64, LogId>,
 }
 
 impl Disk {
-    /// The last entry, or the purged one.
+    /// The last entry, or the last purged entry if the log is empty.
     pub(super) fn last(&self) -> Option<LogId> {
         self.entries.last_key_value().map(|(_, log_id)| *log_id).or(self.purged)
     }
 
-    /// Whether this entry is there, or was there before it was purged.
+    /// Whether the log has this entry, or a purge or snapshot covers its index.
     pub(super) fn has(&self, log_id: LogId) -> bool {
         self.purged.max(self.installed).is_some_and(|gone| gone.index >= log_id.index) || self.keeps(log_id)
     }
 
-    /// Whether this entry itself is there: what a snapshot took the place of cannot be cut off.
+    /// Whether the log itself has this entry. A truncation cannot remove an entry that a snapshot has replaced.
     pub(super) fn keeps(&self, log_id: LogId) -> bool {
         self.entries.get(&log_id.index) == Some(&log_id)
     }
@@ -39,7 +40,7 @@ impl Disk {
     pub(super) fn append(&mut self, log_id: LogId) -> Verdict {
         let last = self.last();
         if last.is_some_and(|last| last.index + 1 != log_id.index || last > log_id) {
-            return Err(format!("the log does not go on: {log_id} after {last:?}"));
+            return Err(format!("the log is not contiguous: {log_id} after {last:?}"));
         }
         self.entries.insert(log_id.index, log_id);
         Ok(())
@@ -67,18 +68,18 @@ impl Disk {
     pub(super) fn vote(&mut self, vote: Vote) -> Verdict {
         match self.vote.replace(vote) {
             Some(before) if !matches!(vote.partial_cmp(&before), Some(order) if order.is_ge()) => {
-                Err(format!("a vote went back: {vote} after {before}"))
+                Err(format!("the vote decreased: {vote} after {before}"))
             }
             _ => Ok(()),
         }
     }
 }
 
-/// What one node's disk held at some time; the default is an empty disk.
+/// A copy of the model of one node's disk. The default is an empty disk.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Copy(BTreeMap<ShardId, Disk>);
 
-/// All of them, by node and shard.
+/// The models of all logs, by node and shard.
 #[derive(Debug, Default)]
 pub(super) struct Disks {
     live: BTreeMap<(usize, ShardId), Disk>,
@@ -95,7 +96,7 @@ impl Disks {
         self.destroyed.extend(self.live.remove(&(node, shard)).map(|disk| (shard, disk)));
     }
 
-    /// A shard was cut off another one: its log begins after that, or began so before a crash.
+    /// Records a shard created by a split. Its log starts after the split, also if a crash repeats this event.
     pub(super) fn born(&mut self, node: usize, shard: ShardId) {
         let disk = self.disk(node, shard);
         disk.installed = disk.installed.max(Some(super::BIRTH));
@@ -106,12 +107,12 @@ impl Disks {
         self.live.iter().filter(move |((of, _), _)| *of == node).map(|((_, shard), disk)| (*shard, disk))
     }
 
-    /// What a node's disk holds now, to be given back to [`Disks::put`].
+    /// Copies the model of a node's disk, for [`Disks::put`].
     pub(super) fn copy(&self, node: usize) -> Copy {
         Copy(self.on(node).map(|(shard, disk)| (shard, disk.clone())).collect())
     }
 
-    /// A node's disk holds what this copy does, and nothing else.
+    /// Replaces the model of a node's disk with a copy.
     pub(super) fn put(&mut self, node: usize, copy: Copy) {
         self.live.retain(|(of, _), _| *of != node);
         self.live.extend(copy.0.into_iter().map(|(shard, disk)| ((node, shard), disk)));
@@ -124,7 +125,7 @@ impl Disks {
         all.filter(move |(of, disk)| *of == shard && disk.replica == Some(replica)).map(|(_, disk)| disk)
     }
 
-    /// A node found a log when it opened its engine.
+    /// Checks the log that a node recovered when it opened its engine.
     pub(super) fn found(
         &mut self,
         node: usize,
@@ -134,7 +135,7 @@ impl Disks {
     ) -> Verdict {
         let Some(disk) = self.live.get(&(node, shard)) else { return Ok(()) };
         let kept = (disk.vote, disk.purged, disk.last());
-        // One that was born notes how far it is committed before it ever votes.
+        // A replica created by a split records its commit index before its first vote.
         let is_of_another = disk.replica.is_some() && disk.replica != replica.map(|replica| replica.0);
         if kept != (vote, purged, last) || is_of_another {
             return Err(format!("the disk held {kept:?} of replica {:?}", disk.replica));
@@ -142,12 +143,12 @@ impl Disks {
         Ok(())
     }
 
-    /// A replica with applied state has its log.
+    /// Checks that a replica with applied state also has the log up to that state.
     pub(super) fn has_log(&self, node: usize, shard: ShardId, applied: Option<LogId>) -> Verdict {
         applied.map_or(Ok(()), |applied| self.holds(node, shard, applied))
     }
 
-    /// Nothing is applied before it is on the disk of that node.
+    /// Checks that an entry is on a node's disk before the node applies it.
     pub(super) fn holds(&self, node: usize, shard: ShardId, log_id: LogId) -> Verdict {
         match self.live.get(&(node, shard)) {
             Some(disk) if disk.has(log_id) => Ok(()),

@@ -1,8 +1,9 @@
-//! Election Safety: a leader is elected by a majority whose votes are on disk, so of two leaders one supersedes the other.
+//! Checks Election Safety: every leader is elected by a majority whose votes are on disk, so of two leaders one
+//! supersedes the other.
 //!
-//! openraft orders leaders by term and replica, as Paxos orders ballots: a term may have two leaders, of which the one with the
-//! higher replica id comes later. Which voters counted is what the candidate's log said, which may be any membership that
-//! was ever written.
+//! openraft orders leaders by term and replica, as Paxos orders ballots. A term may therefore have two leaders, and the
+//! one with the higher replica id is the later. The voters come from the candidate's log, so the check accepts a
+//! majority of any membership that was ever written.
 
 use std::collections::BTreeSet;
 
@@ -13,17 +14,17 @@ use super::Verdict;
 use super::committed_on_quorum::CommittedOnQuorum;
 use super::disks::{Disk, Disks};
 
-/// The leaders there were.
+/// The shard, term and replica of every elected leader.
 #[derive(Debug, Default)]
 pub(super) struct ElectionSafety(BTreeSet<(ShardId, u64, u64)>);
 
 impl ElectionSafety {
-    /// How many.
+    /// The number of elected leaders.
     pub(super) fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// A vote was saved.
+    /// Checks a vote that a replica has saved.
     pub(super) fn voted(&mut self, shard: ShardId, vote: &Vote, commits: &CommittedOnQuorum, disks: &Disks) -> Verdict {
         if !vote.committed || !self.0.insert((shard, vote.leader_id.term, vote.leader_id.node_id)) {
             return Ok(());

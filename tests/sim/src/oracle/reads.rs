@@ -1,8 +1,9 @@
-//! A linearizable read, by ReadIndex or by lease, sees at least what any replica had applied when it began.
+//! Checks that a linearizable read, by ReadIndex or by lease, reflects every entry that any replica had applied when
+//! the read started.
 
 use super::Verdict;
 
-/// A read that began when some replica had applied `floor` saw the state at `applied`.
+/// Checks a read that was served at index `applied`, and that started when the highest applied index was `floor`.
 pub(super) fn fresh(floor: u64, applied: u64) -> Verdict {
     if applied >= floor {
         return Ok(());

@@ -1,5 +1,6 @@
-//! State Machine Safety: if a replica has applied an entry at a given index, no other replica applies another there; and
-//! applying it gives the same replies everywhere, also when it is applied again after a crash.
+//! Checks State Machine Safety: if a replica has applied an entry at a given index, no replica applies a different
+//! entry at that index. Applying must also be deterministic: it gives the same replies on every replica, and when it is
+//! repeated after a crash.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use kv_raft::types::{Entry, LogId};
 
 use super::{Verdict, digest};
 
-/// What was applied at each index first, and how far each replica is.
+/// The first entry and replies applied at each index, and each replica's progress.
 #[derive(Debug, Default)]
 pub(super) struct StateMachineSafety {
     applied: BTreeMap<(ShardId, u64), (LogId, u32, u32)>,
@@ -22,7 +23,7 @@ impl StateMachineSafety {
         self.highest.get(&shard).copied().unwrap_or_default()
     }
 
-    /// A replica goes on from what survived.
+    /// Records the applied state that a replica recovered at its start.
     pub(super) fn loaded(&mut self, node: usize, shard: ShardId, applied: Option<LogId>) {
         self.progress.insert((node, shard), applied);
     }
@@ -51,9 +52,9 @@ impl StateMachineSafety {
     pub(super) fn installed(&mut self, node: usize, shard: ShardId, last: Option<LogId>) -> Verdict {
         let before = self.progress.insert((node, shard), last).flatten();
         if before > last {
-            return Err(format!("a snapshot took {before:?} back to {last:?}"));
+            return Err(format!("a snapshot rolled the state back from {before:?} to {last:?}"));
         }
         let other = last.and_then(|last| self.applied.get(&(shard, last.index)).filter(|first| first.0 != last));
-        other.map_or(Ok(()), |other| Err(format!("a snapshot ends with {last:?}, applied was {other:?}")))
+        other.map_or(Ok(()), |other| Err(format!("a snapshot ends with {last:?}, but the applied entry was {other:?}")))
     }
 }

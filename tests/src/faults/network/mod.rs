@@ -1,12 +1,12 @@
-//! A network that can be broken: every connection to a node goes through a TCP proxy that knows who opened it.
+//! Network fault injection: every connection to a node passes through a TCP proxy that knows which process opened it.
 //!
-//! A node advertises its proxy's address, so other nodes and clients reach it through the proxy. Who opened a
-//! connection is looked up in /proc, so cuts are per pair and per direction without any rights.
+//! A node advertises its proxy's address, so other nodes and clients reach it through the proxy. The proxy looks up the
+//! origin of each connection in /proc, so partitions can apply to one pair and one direction without privileges.
 //!
-//! Invariants: bytes of one connection are delayed or withheld, never lost, changed or reordered: TCP promises no less.
-//! What is lost is the connection. Messages on different connections may overtake each other.
+//! Invariants: as TCP guarantees, the bytes of one connection may be delayed or withheld, but are never lost, changed
+//! or reordered. Only a whole connection can be lost. Messages on different connections may overtake each other.
 //!
-//! Not here: which faults come when (nemesis).
+//! Not here: the schedule of faults (nemesis).
 
 mod proxy;
 mod owner;
@@ -33,18 +33,18 @@ pub struct Network {
 }
 
 impl Network {
-    /// For nodes whose folders lie in this one.
+    /// Creates a network for the nodes whose directories are in `directory`.
     #[must_use]
-    pub fn new(folder: PathBuf) -> Self {
+    pub fn new(directory: PathBuf) -> Self {
         Self {
-            owners: Arc::new(Owners::new(folder)),
+            owners: Arc::new(Owners::new(directory)),
             rules: Rules::default(),
             traffic: Traffic::default(),
             proxies: vec![],
         }
     }
 
-    /// Begins to listen for node `number`, which itself listens at `target`; where it is reached from now on.
+    /// Starts a proxy for node `number`, which listens at `target`. Returns the address that the node must advertise.
     pub async fn add(&mut self, number: usize, target: &str) -> Result<String> {
         let proxy =
             Proxy::start(number, target.to_owned(), self.owners.clone(), self.rules.clone(), self.traffic.clone())
@@ -54,13 +54,13 @@ impl Network {
         Ok(address)
     }
 
-    /// The bytes that have passed.
+    /// The byte counts of the links.
     #[must_use]
     pub fn traffic(&self) -> &Traffic {
         &self.traffic
     }
 
-    /// What is broken now.
+    /// The active faults.
     #[must_use]
     pub fn rules(&self) -> &Rules {
         &self.rules

@@ -1,6 +1,6 @@
-//! The proxy of one node.
+//! The fault-injecting TCP proxy of one node.
 //!
-//! Invariants: a withheld piece is sent when the link is whole again, as TCP would; all tasks end with the value.
+//! Invariants: withheld data is delivered when the link heals, as with TCP. Dropping the proxy ends all its tasks.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,25 +20,25 @@ use super::rules::{Party, Rule, Rules, Shocks, Table};
 use super::traffic::Traffic;
 use crate::ports::free_port;
 
-/// Read at once; small, so that a limited rate is even.
-const PIECE_BYTES: usize = 16 << 10;
-/// Of one direction of a connection; what does not fit waits at its origin.
-const PIECES_ON_THE_WAY: usize = 256;
-/// A frozen connection is held this long; every keepalive gives up before.
-const FROZEN_FOR: Duration = Duration::from_secs(60);
-/// A node that does not accept by then is down.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// Connections at once; more wait to be accepted.
+/// The most bytes read at once. Small chunks keep a rate limit smooth.
+const CHUNK_BYTES: usize = 16 << 10;
+/// The most chunks in flight in one direction of a connection. Beyond that the sender gets backpressure.
+const CHUNKS_IN_FLIGHT_MAX: usize = 256;
+/// How long a frozen connection stays open, which is longer than every keepalive timeout.
+const FREEZE_DURATION: Duration = Duration::from_secs(60);
+/// A node that does not accept a connection within this time counts as down.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most concurrent connections. Further ones wait in the accept queue.
 const CONNECTIONS_MAX: usize = 2048;
 
-/// Listens in place of a node.
+/// Listens on a node's advertised address.
 #[derive(Debug)]
 pub(super) struct Proxy {
     address: String,
     _tasks: JoinSet<()>,
 }
 
-/// What a connection needs to know.
+/// The state that all connections to one node share.
 #[derive(Clone)]
 struct Node {
     number: usize,
@@ -74,7 +74,7 @@ async fn accept(listener: TcpListener, node: Node) {
         tokio::select! {
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
-                // Out of descriptors: the next one may succeed.
+                // The process may be out of file descriptors; a later accept can succeed.
                 let Ok((stream, from)) = accepted else { continue };
                 connections.spawn(serve(stream, from, node.clone()));
             }
@@ -82,7 +82,7 @@ async fn accept(listener: TcpListener, node: Node) {
     }
 }
 
-/// One connection from its begin to its end; errors end it, which is all a proxy can say.
+/// Forwards one connection until it ends. A proxy can report an error only by closing the connection.
 async fn serve(stream: TcpStream, from: SocketAddr, node: Node) {
     let Ok(to) = stream.local_addr() else { return };
     let Ok(party) = node.owners.of(from, to).await else { return };
@@ -91,34 +91,34 @@ async fn serve(stream: TcpStream, from: SocketAddr, node: Node) {
     let towards =
         Direction { rules: rules.clone(), traffic: node.traffic.clone(), from: party, to: Party::Node(node.number) };
     let back = Direction { from: towards.to, to: party, ..towards.clone() };
-    let passes = async {
+    let forward = async {
         if towards.rule().refused {
             return;
         }
-        towards.clone().whole().await;
-        let Ok(Ok(target)) = timeout(CONNECT_WITHIN, TcpStream::connect(&node.target)).await else { return };
+        towards.clone().unblocked().await;
+        let Ok(Ok(target)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(&node.target)).await else { return };
         let _ = stream.set_nodelay(true);
         let _ = target.set_nodelay(true);
         let ((client_in, client_out), (node_in, node_out)) = (stream.into_split(), target.into_split());
         let (frozen, held) = (rules.clone(), shocks);
         let pumps = async {
-            // Either end closing its half ends that direction; an error ends both.
+            // A half-close ends one direction; an error ends both.
             let _ = tokio::try_join!(pump(client_in, node_out, towards), pump(node_in, client_out, back));
         };
         tokio::select! {
             () = pumps => {}
-            () = shocked(frozen, node.number, held) => {}
+            () = disrupted(frozen, node.number, held) => {}
         }
     };
-    passes.await;
+    forward.await;
 }
 
-/// Returns when the connections of now are to be closed; waits before if they are to be left open without anyone.
-async fn shocked(mut rules: watch::Receiver<Table>, number: usize, before: Shocks) {
+/// Returns when the connection must be closed: immediately after a reset, and [`FREEZE_DURATION`] after a freeze.
+async fn disrupted(mut rules: watch::Receiver<Table>, number: usize, before: Shocks) {
     let changed = rules.wait_for(|table| table.shocks(number) != before).await;
     let frozen = changed.is_ok_and(|table| table.shocks(number).freezes != before.freezes);
     if frozen {
-        sleep(FROZEN_FOR).await;
+        sleep(FREEZE_DURATION).await;
     }
 }
 
@@ -135,20 +135,20 @@ impl Direction {
         self.rules.borrow().rule(self.from, self.to)
     }
 
-    /// Waits until it is not blocked.
-    async fn whole(mut self) {
+    /// Waits until this direction is not blocked.
+    async fn unblocked(mut self) {
         let (from, to) = (self.from, self.to);
         // The rules outlive the proxy; without them nothing is blocked.
         let _ = self.rules.wait_for(|table| !table.rule(from, to).blocked).await;
     }
 
-    /// When a piece that sets out now arrives, if nothing is in its way.
+    /// The arrival time of a chunk that is sent now, from the link's delay and jitter alone.
     fn arrival(&self) -> Instant {
         let rule = self.rule();
         Instant::now() + rule.delay + rule.jitter.mul_f64(rand::random())
     }
 
-    /// Waits as long as a piece takes that is due at a time.
+    /// Waits until a chunk may be delivered: for its arrival time, the rate limits, and the end of a partition.
     async fn pass(&self, bytes: usize, due: Instant) {
         sleep_until(due).await;
         let rate = self.rule().bytes_per_second;
@@ -161,41 +161,45 @@ impl Direction {
             sleep_until(self.traffic.reserve(self.from, self.to, duration)).await;
         }
         if self.rule().blocked {
-            self.clone().whole().await;
+            self.clone().unblocked().await;
         }
     }
 }
 
-/// A piece on its way; an empty one ends it.
-type Piece = (Vec<u8>, Instant);
+/// A chunk in flight, with its arrival time. An empty chunk ends the stream.
+type Chunk = (Vec<u8>, Instant);
 
-/// Pieces follow each other at the distance at which they came, however long the way is.
+/// Forwards one direction. Chunks are pipelined, so a delay adds latency without changing their spacing.
 async fn pump(from: OwnedReadHalf, to: OwnedWriteHalf, direction: Direction) -> io::Result<()> {
-    let (sets_out, arrives) = mpsc::channel(PIECES_ON_THE_WAY);
-    tokio::try_join!(take(from, sets_out, &direction), give(to, arrives, &direction)).map(|_| ())
+    let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT_MAX);
+    tokio::try_join!(read_chunks(from, sender, &direction), write_chunks(to, receiver, &direction)).map(|_| ())
 }
 
-async fn take(mut from: OwnedReadHalf, sets_out: mpsc::Sender<Piece>, direction: &Direction) -> io::Result<()> {
+async fn read_chunks(mut from: OwnedReadHalf, sender: mpsc::Sender<Chunk>, direction: &Direction) -> io::Result<()> {
     loop {
-        let mut piece = vec![0; PIECE_BYTES];
-        let read = from.read(&mut piece).await?;
-        piece.truncate(read);
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let read = from.read(&mut chunk).await?;
+        chunk.truncate(read);
         direction.traffic.add(direction.from, direction.to, read);
-        // Nobody takes it any more: the other half has ended with an error.
-        let has_gone = sets_out.send((piece, direction.arrival())).await.is_err();
-        if read == 0 || has_gone {
+        // The receiver is gone if the writing half has failed.
+        let is_closed = sender.send((chunk, direction.arrival())).await.is_err();
+        if read == 0 || is_closed {
             return Ok(());
         }
     }
 }
 
-async fn give(mut to: OwnedWriteHalf, mut arrives: mpsc::Receiver<Piece>, direction: &Direction) -> io::Result<()> {
-    while let Some((piece, due)) = arrives.recv().await {
-        direction.pass(piece.len(), due).await;
-        if piece.is_empty() {
+async fn write_chunks(
+    mut to: OwnedWriteHalf,
+    mut receiver: mpsc::Receiver<Chunk>,
+    direction: &Direction,
+) -> io::Result<()> {
+    while let Some((chunk, due)) = receiver.recv().await {
+        direction.pass(chunk.len(), due).await;
+        if chunk.is_empty() {
             break;
         }
-        to.write_all(&piece).await?;
+        to.write_all(&chunk).await?;
     }
     to.shutdown().await
 }

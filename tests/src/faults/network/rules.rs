@@ -1,6 +1,7 @@
-//! What is wrong with which links.
+//! The active network faults, by link.
 //!
-//! Invariants: faults that overlap add up, and each ends by itself: a link is whole when none of its faults is left.
+//! Invariants: overlapping faults combine, and each ends independently. A link is healthy when all its faults have
+//! ended.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,39 +12,39 @@ use tokio::sync::watch;
 /// One end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Party {
-    /// The node of this number.
+    /// The node with this number.
     Node(usize),
-    /// Everyone else.
+    /// Every process that is not a node.
     Clients,
 }
 
-/// What is wrong with one direction of a link.
+/// The faults of one direction of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
-    /// Nothing passes.
+    /// No data is delivered.
     pub blocked: bool,
-    /// New connections are closed at once.
+    /// New connections are closed immediately.
     pub refused: bool,
-    /// Every piece waits at least this long.
+    /// The minimum delay of all data.
     pub delay: Duration,
-    /// And up to this long in addition, at random.
+    /// The maximum random delay in addition to `delay`.
     pub jitter: Duration,
-    /// Most bytes per second of each connection; 0: no limit.
+    /// The rate limit of each connection; 0 means no limit.
     pub bytes_per_second: u64,
-    /// Most bytes per second of all connections together; 0: no limit.
+    /// The rate limit of all connections together; 0 means no limit.
     pub link_bytes_per_second: u64,
 }
 
-/// What happens at once to all connections of a node that are open now.
+/// Counts the faults that hit all open connections to a node at once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shocks {
-    /// How often they were closed.
+    /// How often the connections were closed.
     pub resets: u64,
-    /// How often they were left open with nobody at the other end.
+    /// How often the connections were frozen.
     pub freezes: u64,
 }
 
-/// From one party to another.
+/// A sender, a receiver, and the rule for that direction.
 pub type Link = (Party, Party, Rule);
 
 #[derive(Clone, Debug, Default)]
@@ -54,7 +55,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// All that is wrong with a direction.
+    /// The combined rule of all active faults for one direction.
     pub(super) fn rule(&self, from: Party, to: Party) -> Rule {
         let links = self.faults.values().flatten().filter(|(one, other, _)| (*one, *other) == (from, to));
         links.fold(Rule::default(), |all, (_, _, rule)| all.and(*rule))
@@ -66,7 +67,7 @@ impl Table {
 }
 
 impl Rule {
-    /// Nothing passes.
+    /// A rule that blocks all data.
     #[must_use]
     pub fn blocked() -> Self {
         Self { blocked: true, ..Self::default() }
@@ -99,15 +100,15 @@ impl Default for Rules {
 }
 
 impl Rules {
-    /// Begins a fault; the name that ends it.
+    /// Starts a fault, and returns its id for [`Rules::end`].
     pub fn begin(&self, links: Vec<Link>) -> u64 {
-        let mut name = 0;
+        let mut id = 0;
         self.0.send_modify(|table| {
             table.last += 1;
-            name = table.last;
-            table.faults.insert(name, links);
+            id = table.last;
+            table.faults.insert(id, links);
         });
-        name
+        id
     }
 
     /// Ends a fault.
@@ -122,12 +123,12 @@ impl Rules {
         self.0.send_modify(|table| table.faults.clear());
     }
 
-    /// Closes all connections to a node that are open now.
+    /// Closes all open connections to a node.
     pub fn reset(&self, node: usize) {
         self.0.send_modify(|table| table.shocks.entry(node).or_default().resets += 1);
     }
 
-    /// Leaves all connections to a node that are open now open, with nobody at the other end.
+    /// Freezes all open connections to a node, as if their other end had vanished without closing them.
     pub fn freeze(&self, node: usize) {
         self.0.send_modify(|table| table.shocks.entry(node).or_default().freezes += 1);
     }

@@ -1,4 +1,4 @@
-//! Counts the TCP payload that passes the proxies, and lets the connections of a slow link take turns.
+//! Counts the TCP payload that passes the proxies, and shares the bandwidth of a slow link among its connections.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
