@@ -14,7 +14,7 @@ use crate::measurements::{failover, large};
 use crate::ours::Guard;
 use crate::smoke::Size;
 
-/// As for the sizes in MiB.
+/// The upper bound of `--gib`, like that of the sizes in MiB.
 const GIB_MAX: f64 = 1024.0;
 
 /// Command-line arguments.

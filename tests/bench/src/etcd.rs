@@ -18,10 +18,10 @@ use tonic::transport::Channel;
 
 use crate::etcd_client::{EtcdTarget, connect, grant_lease, status};
 
-/// As many as our own cluster has.
+/// The same number of members as the kv cluster has.
 const MEMBERS: usize = 3;
 /// Timeout for all members to agree on a leader.
-const READY_WITHIN: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// etcd's storage quota. A run could reach the default, but stays far below this.
 const QUOTA_BYTES: u64 = 8 << 30;
 
@@ -31,9 +31,9 @@ const COMMIT_INTERVAL: Duration = Duration::from_millis(100);
 /// How client connections are distributed over the members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Spread {
-    /// One to each member.
+    /// One connection to each member.
     Members,
-    /// All to the leader.
+    /// All connections to the leader.
     Leader,
 }
 
@@ -58,7 +58,7 @@ impl Etcd {
         }
         let addresses = ports.iter().map(|(client, _)| format!("127.0.0.1:{client}")).collect();
         let etcd = Self { children, addresses, _directory: directory };
-        wait::until("etcd to have a leader", READY_WITHIN, || async { etcd.leader().await.map(|_| ()) }).await?;
+        wait::until("etcd to have a leader", READY_TIMEOUT, || async { etcd.leader().await.map(|_| ()) }).await?;
         Ok(etcd)
     }
 

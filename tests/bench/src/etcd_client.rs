@@ -107,7 +107,7 @@ impl EtcdTarget {
         Ok(Answer::Keys(1))
     }
 
-    /// One transaction; it may name each key only once.
+    /// Writes the keys in one transaction, which may name each key only once.
     async fn batch(&self, entries: Vec<(Bytes, Bytes)>) -> Result<Answer, Status> {
         let keys = entries.len() as u64;
         let entries: BTreeMap<Bytes, Bytes> = entries.into_iter().collect();

@@ -23,14 +23,14 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The cluster's security mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Guard {
-    /// No TLS and no authentication (alias: open).
+    /// No TLS and no authentication (alias: `open`).
     #[default]
     #[value(alias = "open")]
     Insecure,
-    /// TLS and API keys (alias: closed).
+    /// TLS and API keys (alias: `closed`).
     #[value(alias = "closed")]
     Secure,
-    /// TLS, API keys and encryption at rest (alias: sealed).
+    /// TLS, API keys and encryption at rest (alias: `sealed`).
     #[value(alias = "sealed")]
     Encrypted,
 }

@@ -186,7 +186,7 @@ pub(crate) struct Splitting {
     pub(crate) calm_p99_ms: f64,
 }
 
-/// Keys of one shard that are backed up and restored, and puts meanwhile.
+/// Results of the backup benchmark: backup and restore of one shard, and concurrent puts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Backups {
@@ -257,26 +257,26 @@ pub(crate) struct Redis {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Served {
-    /// Our cluster, through its port for Redis clients.
+    /// The kv cluster, through its Redis port.
     Resp,
     /// The kv cluster, through kv-client.
     Grpc,
     /// One redis-server.
     Single,
-    /// One with two replicas that every write waits for.
+    /// A redis-server with two replicas that every write waits for.
     Replicated,
     /// One Kvrocks server.
     Kvrocks,
 }
 
-/// Many shards with nothing to do; figures are by node.
+/// Results of the benchmark of idle shards, by node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Idle {
     pub(crate) shards: u32,
-    /// Of one core.
+    /// CPU use in percent of one core.
     pub(crate) node_percent: Vec<f64>,
-    /// Memory that came with the shards, for each replica.
+    /// The memory growth per replica.
     pub(crate) replica_kib: Vec<f64>,
     /// CPU use while a watch covers all shards.
     #[serde(default)]
@@ -291,9 +291,9 @@ pub(crate) struct Idle {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Memory {
     pub(crate) empty_mib: Vec<f64>,
-    /// A while after a million keys were written.
+    /// Resident memory some time after a million keys were written.
     pub(crate) million_mib: Vec<f64>,
-    /// The most at any time until then.
+    /// Peak resident memory up to that time.
     pub(crate) million_peak_mib: Vec<f64>,
 }
 
@@ -331,7 +331,7 @@ pub(crate) struct OnDisk {
     pub(crate) load_seconds: f64,
     /// CPU time of all nodes for loading and the compactions that followed.
     pub(crate) load_cpu_seconds: f64,
-    /// What the mean node wrote to disk for loading and the compactions that followed.
+    /// The mean node's disk writes for loading and the compactions that followed.
     pub(crate) written_mib: f64,
     /// The mean node's SST and blob files after loading.
     pub(crate) stored_mib: f64,

@@ -8,7 +8,7 @@ use kv_load::{Chooser, Distribution, Mix, Plan, Workload};
 
 use crate::smoke::Size;
 
-/// Keys that are loaded before and drawn from.
+/// The number of keys that are preloaded and then drawn from.
 pub(crate) const KEYS: Size<u64> = Size { full: 100_000, smoke: 2000 };
 /// Bytes of a key.
 pub(crate) const KEY_BYTES: usize = 16;
@@ -26,12 +26,12 @@ const READS: u32 = 90;
 pub(crate) enum Keyspace {
     /// The default keyspace.
     Default,
-    /// One with [`SPREAD_SHARDS`].
+    /// A keyspace with [`SPREAD_SHARDS`] shards.
     Spread,
 }
 
 impl Keyspace {
-    /// Its name.
+    /// The keyspace's name.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Default => "default",
@@ -77,7 +77,7 @@ const fn shape(name: &'static str, title: &'static str, workload: Workload, clie
     }
 }
 
-/// All of them, in the order they run and are shown.
+/// All shapes, in the order in which they run and are shown.
 pub(crate) const SHAPES: [Shape; 16] = [
     Shape { quick: true, against: true, ..shape("put-1", "put, 1 client", Workload::Put, 1) },
     shape("put-64", "put, 64 clients", Workload::Put, 64),
@@ -122,7 +122,7 @@ impl Shape {
         self.workload == Workload::Get
     }
 
-    /// The shape as a plan; rounds draw different keys.
+    /// Converts the shape to a load plan. Each round draws different keys.
     pub(crate) fn plan(&self, warm_up: Duration, duration: Duration, round: u64) -> Plan {
         Plan {
             mix: Mix::of(self.workload, READS),

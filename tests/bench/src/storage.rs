@@ -1,5 +1,5 @@
-//! Observes what storage servers write and store, waits for their compactions, and evicts their files from the page
-//! cache.
+//! Measures the disk writes and file sizes of storage servers, waits for their compactions, and evicts their files from
+//! the page cache.
 //!
 //! Not here: the benchmarks that need this (`on_disk`, `large_data`, large), memory use (footprint).
 
@@ -72,7 +72,7 @@ pub(crate) fn mean_cpu_seconds(pids: &[u32]) -> Result<f64> {
     Ok(seconds / pids.len() as f64)
 }
 
-/// Returns the mean of what the processes have written to storage, as the kernel counts it.
+/// Returns the mean of the bytes that the processes have written to storage, as the kernel counts them.
 pub(crate) fn written_mib(pids: &[u32]) -> Result<f64> {
     let mut bytes = 0.0;
     for pid in pids {
@@ -115,7 +115,7 @@ pub(crate) async fn evict(directories: Vec<PathBuf>) -> Result<()> {
     Ok(evicted.await??)
 }
 
-/// Lists the SST and blob files below a directory. Skips whatever a running node deletes meanwhile.
+/// Lists the SST and blob files below a directory. Skips files that a running node deletes during the listing.
 fn data_files(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for path in fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()) {

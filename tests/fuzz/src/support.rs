@@ -1,4 +1,4 @@
-//! What all targets share: inputs of several fields, temporary files, and a runtime.
+//! Helpers for all targets: inputs of several fields, temporary files, and a runtime.
 
 use std::path::PathBuf;
 

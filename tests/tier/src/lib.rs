@@ -57,7 +57,7 @@ pub fn seed() -> u64 {
     })
 }
 
-/// Reports that the calling test cannot run on this machine. `missing` names what the machine lacks.
+/// Reports that the calling test cannot run on this machine. `missing` names the missing requirement.
 ///
 /// # Errors
 ///

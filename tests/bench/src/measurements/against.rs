@@ -194,7 +194,7 @@ mod tests {
         assert_eq!(verdict(true, &[(9.0, 10.0), (8.0, 10.0)]), "WORSE in every round");
         assert_eq!(verdict(false, &[(9.0, 10.0), (8.0, 10.0)]), "better in every round");
         assert_eq!(verdict(true, &[(9.0, 10.0), (11.0, 10.0)]), "the same within the noise");
-        assert_eq!(verdict(true, &[(9.0, 10.0)]), "-", "one round tells nothing");
+        assert_eq!(verdict(true, &[(9.0, 10.0)]), "-", "one round proves nothing");
     }
 
     #[test]

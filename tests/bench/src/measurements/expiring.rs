@@ -103,7 +103,7 @@ fn mebibytes(cluster: &Cluster) -> Result<f64> {
     let mut most = 0;
     for node in cluster.nodes() {
         let files = files_below(&node.data_dir().join("data"))?;
-        // RocksDB deletes files meanwhile.
+        // RocksDB may delete files during the listing.
         let bytes = files.iter().filter_map(|file| fs::metadata(file).ok()).map(|file| file.len()).sum();
         most = most.max(bytes);
     }

@@ -17,11 +17,11 @@ use tokio::task::JoinSet;
 
 use crate::record::{Gap, rounded};
 
-/// Kills, each of the node that leads most shards.
+/// The default number of kills. Each kills the node that leads the most shards.
 pub(crate) const KILLS: usize = 20;
 /// Writers per shard: enough to time a gap precisely and to keep the nodes under load.
 const WRITERS: u32 = 4;
-/// Load before a kill.
+/// The duration of the load before a kill.
 const STEADY: Duration = Duration::from_secs(2);
 /// How long the load continues after all shards recover, so that a repeated election is included.
 const AFTERWARDS: Duration = Duration::from_secs(1);
@@ -34,10 +34,10 @@ struct Pulse {
     longest: Duration,
 }
 
-/// By shard.
+/// The progress of each shard.
 type Pulses = BTreeMap<u64, Mutex<Pulse>>;
 
-/// Kills and restarts nodes under load; one gap for each shard that lost its leader.
+/// Kills and restarts nodes under load. Returns one gap for each shard that lost its leader.
 pub(crate) async fn measure(lines: &[String], kills: usize) -> Result<Vec<Gap>> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(3) };
     let mut cluster = Cluster::start(settings).await?;

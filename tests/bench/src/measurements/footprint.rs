@@ -21,10 +21,10 @@ use crate::record::{Idle, Memory, rounded};
 use crate::shapes::{KEY_BYTES, VALUE_BYTES};
 use crate::smoke::Size;
 
-/// Shards that do nothing, with a replica on each of three nodes.
+/// The number of idle shards, each with a replica on all three nodes.
 const SHARDS: Size<u32> = Size { full: 1000, smoke: 12 };
 /// Timeout for a thousand shards to be created or to hibernate.
-const CREATED_WITHIN: Duration = Duration::from_secs(300);
+const CREATION_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for a watch of all shards to start, or to deliver an event.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The period over which CPU time is measured. The kernel counts in 10 ms ticks.
@@ -35,12 +35,12 @@ const SETTLE: Size<Duration> = Size { full: Duration::from_secs(5), smoke: Durat
 const BALANCE_POLL_INTERVAL: Size<Duration> = Size { full: Duration::from_secs(15), smoke: Duration::from_secs(1) };
 /// Time for leader balancing with a few hundred shards.
 const SPREAD_FEW: Duration = Duration::from_secs(20);
-/// Windows in which two clusters are compared, and how long each is.
+/// The number and the length of the windows in which two clusters are compared.
 const SAMPLES: usize = 4;
 const SAMPLE_DURATION: Duration = Duration::from_secs(5);
-/// The load of the memory part.
+/// The number of keys that the memory benchmark writes.
 const MEMORY_KEYS: Size<u64> = Size { full: 1_000_000, smoke: 2000 };
-/// As many as a bulk load would use.
+/// The keys in one batch, as in a typical bulk load.
 const LOAD_BATCH: u64 = 500;
 const KIBIBYTE: f64 = 1024.0;
 
@@ -51,7 +51,7 @@ pub(crate) async fn idle(lines: &[String]) -> Result<Idle> {
     let empty = usages(&cluster)?;
     create(&cluster, SHARDS.get()).await?;
     asleep(&cluster, SHARDS.get()).await?;
-    wait::until("the leaders to be balanced", CREATED_WITHIN, || async {
+    wait::until("the leaders to be balanced", CREATION_TIMEOUT, || async {
         let before = leaders(&cluster, "wide").await?;
         tokio::time::sleep(BALANCE_POLL_INTERVAL.get()).await;
         ensure!(leaders(&cluster, "wide").await? == before, "leaders are still moving");
@@ -138,7 +138,7 @@ pub(crate) async fn idle_together(clusters: [&Cluster; 2], shards: u32) -> Resul
 async fn create(cluster: &Cluster, shards: u32) -> Result<()> {
     let request = CreateKeyspaceRequest { name: "wide".to_owned(), shards, ..CreateKeyspaceRequest::default() };
     cluster.admin().await?.service().create_keyspace(request).await?;
-    wait::until("the keyspace to be ready", CREATED_WITHIN, || async {
+    wait::until("the keyspace to be ready", CREATION_TIMEOUT, || async {
         let keyspaces = cluster.admin().await?.catalog().await?.keyspaces;
         let keyspace = keyspaces.into_iter().find(|keyspace| keyspace.name == "wide").context("not there")?;
         ensure!(keyspace.state() == KeyspaceState::Ready, "it is {:?}", keyspace.state());
@@ -148,7 +148,7 @@ async fn create(cluster: &Cluster, shards: u32) -> Result<()> {
 }
 
 async fn asleep(cluster: &Cluster, count: u32) -> Result<()> {
-    wait::until("all of its replicas to hibernate", CREATED_WITHIN, || async {
+    wait::until("all of its replicas to hibernate", CREATION_TIMEOUT, || async {
         // Poll slowly, so that polling does not keep the nodes busy.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let shards = cluster.admin().await?.shards("wide").await?;
@@ -161,7 +161,7 @@ async fn asleep(cluster: &Cluster, count: u32) -> Result<()> {
     .await
 }
 
-/// Nodes without data, then with a million keys.
+/// Measures the memory of nodes without data, and then with a million keys.
 pub(crate) async fn memory(lines: &[String]) -> Result<Memory> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
     let cluster = Cluster::start(settings).await?;
@@ -182,7 +182,7 @@ pub(crate) async fn memory(lines: &[String]) -> Result<Memory> {
     Ok(Memory { empty_mib: empty, million_mib: million, million_peak_mib: peak })
 }
 
-/// Puts of a million keys by one client.
+/// Puts a million keys from one client.
 pub(crate) fn plan() -> Plan {
     Plan {
         mix: Mix::of(Workload::Put, 0),

@@ -41,7 +41,7 @@ const BUDGET_MIB: f64 = 512.0;
 const DISK_FACTOR: u64 = 4;
 /// Below the default size, shards split at the data's size divided by this, as they do at the default size.
 const SPLIT_DIVISOR: u64 = 5;
-/// Of the mixed load.
+/// The request rate of the mixed load.
 const REQUESTS_PER_SECOND: u32 = 200;
 const TRIAL_REQUESTS_PER_SECOND: u32 = 40;
 /// A phase counts as hanging after this time, plus that of its data at [`MIB_PER_SECOND_MIN`].

@@ -84,7 +84,7 @@ pub(crate) struct Baseline<'a> {
     pub(crate) directory: &'a Path,
 }
 
-/// What the command line asks for.
+/// The options from the command line.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options<'a> {
     /// Further lines of every node's configuration file.

@@ -23,9 +23,9 @@ use crate::ours::{Guard, KvCluster};
 use crate::record::{Redis, Sample, Served};
 use crate::shapes::{Keyspace, SHAPES, Shape};
 
-/// Database 0.
+/// The keyspace of Redis database 0.
 const KEYSPACE: &str = "redis0";
-/// So that there are as many copies as our cluster has.
+/// Gives Redis as many copies as the kv cluster has.
 const REPLICAS: usize = 2;
 
 /// The systems under test. The Redis servers are optional.

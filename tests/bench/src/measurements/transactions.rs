@@ -126,7 +126,7 @@ async fn pay(bank: Client) -> Result<u64, Error> {
     Ok(runs.load(Ordering::Relaxed))
 }
 
-/// Writers alone, then beside snapshots, and the snapshots.
+/// Measures writers alone, writers with concurrent snapshots, and the snapshots themselves.
 async fn snapshots(client: &Client, keys: &Keys) -> Result<Vec<Transactions>> {
     let put = || {
         let client = client.clone();

@@ -108,7 +108,7 @@ async fn measure_etcd(etcd: &Etcd, spread: Spread, shape: &Shape, plan: Plan) ->
     measure(name, shape, plan, &etcd.targets(spread, shape.stale).await?, &etcd.pids()).await
 }
 
-/// Writes all keys to a keyspace of a cluster of ours, which is created if it is not there.
+/// Writes all keys to a keyspace of a kv cluster, and creates the keyspace if it is missing.
 pub(crate) async fn load(ours: &KvCluster, keyspace: Keyspace, plan: &Plan) -> Result<()> {
     if keyspace == Keyspace::Spread {
         let name = keyspace.name().to_owned();
@@ -119,7 +119,7 @@ pub(crate) async fn load(ours: &KvCluster, keyspace: Keyspace, plan: &Plan) -> R
     Ok(kv_load::load_keys(plan, &target, LOAD_BATCH, |_| ()).await?)
 }
 
-/// Runs one round of a shape on a cluster of ours.
+/// Runs one round of a shape on a kv cluster.
 pub(crate) async fn measure_kv(name: &str, ours: &KvCluster, shape: &Shape, plan: Plan) -> Result<Sample> {
     let pids: Vec<u32> = ours.cluster.nodes().filter_map(NodeProcess::pid).collect();
     measure(name, shape, plan, &[ours.target(shape.keyspace, shape.stale)?], &pids).await

@@ -78,7 +78,7 @@ enum Protocol {
     Etcd,
 }
 
-/// One system under the load, and what was measured of it so far.
+/// One system under load, and its measurements so far.
 struct System<T> {
     protocol: Protocol,
     extent: Extent,
@@ -195,7 +195,7 @@ impl<T: Target> System<T> {
         }
     }
 
-    /// Milliseconds that each write took.
+    /// Returns each write's latency in milliseconds.
     async fn write(&self, began: Instant, time: Duration) -> Result<Vec<f64>> {
         let until = Instant::now() + time;
         let writers = (0..WRITERS).map(|writer| async move {

@@ -32,7 +32,7 @@ pub(crate) enum Phase {
     CompareReplicas,
 }
 
-/// What was measured during a phase, whether or not it succeeded.
+/// The measurements of a phase, whether or not it succeeded.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct PhaseResults {

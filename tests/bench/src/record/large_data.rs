@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// What one phase measured.
+/// The measurements of one phase.
 pub(crate) type Figures = BTreeMap<Figure, f64>;
 /// Each phase's figures, or the reason why it failed. A phase that did not run is absent.
 pub(crate) type Phases = BTreeMap<Phase, Result<Figures, String>>;
@@ -58,7 +58,7 @@ pub(crate) enum Figure {
     MibPerSecond,
     /// The CPU time of the mean server, including the compactions that follow.
     CpuMsPerMib,
-    /// What the mean server wrote to disk, including its log, divided by the values that it was sent.
+    /// The mean server's disk writes, including its log, divided by the size of the values that it was sent.
     WriteAmplification,
     /// The highest resident memory of any server.
     PeakMib,

@@ -62,7 +62,7 @@ fn load_file(name: &str, content: &[u8]) -> Option<Config> {
     load(|name| (name == "KV_CONFIG").then(|| path.display().to_string()))
 }
 
-/// What `kv-node config` prints is a file with the same settings.
+/// The output of `kv-node config` is a file with the same settings.
 fn assert_reloads(config: Config) {
     assert_eq!(load_file("printed.toml", config::print(&config).as_bytes()), Some(config));
 }

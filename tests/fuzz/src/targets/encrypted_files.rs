@@ -72,7 +72,7 @@ fn decrypt(file: &[u8]) -> Vec<u8> {
 }
 
 /// The first field selects a name and whether to encrypt, and lists the offsets and lengths of reads. Each further
-/// field is an append: a count of repetitions, and bytes. Reads return what was written, and the file has its format.
+/// field is an append: a count of repetitions, and bytes. Reads return the written bytes, and the file has its format.
 fn round_trip(input: &[u8]) -> Option<()> {
     let fields = split(input);
     let (&[name, encrypts], reads) = fields[0].split_first_chunk::<2>()?;
@@ -106,7 +106,7 @@ fn round_trip_seeds() -> Seeds {
     [[0, 0], [0, 1], [1, 1], [2, 1], [3, 1]].map(seed).into()
 }
 
-/// What a power loss or a faulty disk does to a file. Its encoding is a list of [`pairs`].
+/// The damage that a power loss or a faulty disk does to a file. Its encoding is a list of [`pairs`].
 struct Damage {
     /// The number of bytes at the end that are zeros instead of their content.
     zeroed_bytes: usize,

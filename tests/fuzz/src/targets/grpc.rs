@@ -1,4 +1,5 @@
-//! What gRPC carries beyond protobuf: compressed messages, the fields of requests, errors, cursors, positions and keys.
+//! The formats inside gRPC besides protobuf: compressed messages, the fields of requests, errors, cursors, positions
+//! and keys.
 
 use std::convert::Infallible;
 

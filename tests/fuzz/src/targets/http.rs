@@ -109,7 +109,7 @@ fn request_seeds() -> Seeds {
     seeds
 }
 
-/// Returns what follows the path in requests for an OpenAPI operation: its example, and that with each other field.
+/// Returns the part after the path of requests for an OpenAPI operation: its example, and that with each other field.
 fn variants(api: &Value, operation: &Value) -> Vec<String> {
     let content = &operation["requestBody"]["content"]["application/json"];
     let example = content.get("example").cloned().unwrap_or(json!({}));

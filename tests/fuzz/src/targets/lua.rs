@@ -37,7 +37,8 @@ const SAME: &str = "
         return true
     end";
 
-/// cjson accepts what serde_json accepts, and a value survives a round trip with the 14 digits that cjson writes.
+/// cjson accepts every input that serde_json accepts, and a value survives a round trip with the 14 digits that cjson
+/// writes.
 fn json(input: &[u8]) -> Option<()> {
     let script = "
         local ok, value = pcall(cjson.decode, ARGV[1])

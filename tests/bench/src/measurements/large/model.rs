@@ -1,4 +1,4 @@
-//! What the benchmark's two keyspaces must hold, and the checks of reads against it. No I/O.
+//! The expected contents of the benchmark's two keyspaces, and the checks of reads against them. No I/O.
 //!
 //! Both keyspaces have the same numbered keys. Every ninth key has 32 KiB of base64 and the others 1 KiB of text, so
 //! large values are four fifths of the data. A value is a slice of a pool, chosen by its keyspace, key and version, so
@@ -19,7 +19,7 @@ use kv_tests::load::data_set::DataSet;
 use crate::storage::MEBIBYTE;
 
 const LARGE_VALUE_BYTES: usize = 32 << 10;
-/// One key of so many has a large value.
+/// One in this many keys has a large value.
 const GROUP_KEYS: u64 = 9;
 const GROUP_BYTES: u64 = 40 << 10;
 /// About 280 KiB.
@@ -50,7 +50,7 @@ pub(super) struct Key {
     pub(super) number: u64,
 }
 
-/// What a read must see at least, as of its start.
+/// The oldest state that a read may return, as of its start.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadStart {
     acknowledged_puts: u64,
@@ -64,7 +64,8 @@ pub(super) struct Model {
     large: DataSet,
     /// The positions of the scattered order that have been loaded into both keyspaces.
     loaded: Cell<u64>,
-    /// For each put of a key, its place among all acknowledged puts. The last is `None` while its outcome is unknown.
+    /// For each put of a key, its position among all acknowledged puts. The last is `None` while its outcome is
+    /// unknown.
     puts: RefCell<BTreeMap<Key, Vec<Option<u64>>>>,
     acknowledged_puts: Cell<u64>,
     /// The keys that the final scans have returned, by [`Model::index`].

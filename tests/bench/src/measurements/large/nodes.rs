@@ -32,7 +32,7 @@ use crate::record::rounded;
 use crate::storage::{QUIET_INTERVAL, compactions_finished, remove_cluster};
 
 const NODES: usize = 3;
-/// Of each keyspace.
+/// The batches in flight to each keyspace.
 const BATCHES_IN_FLIGHT: usize = 8;
 /// The longest that kvctl accepts. Flow control may hold a batch back for a long time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! What the benchmark's keyspace must hold after each phase, the batches that write it, and the check by samples.
+//! The expected contents of the keyspace after each phase, the batches that write them, and the check by samples.
 //!
 //! Not here: generating keys and values (`kv_tests::load::data_set`).
 
@@ -73,7 +73,7 @@ impl Content {
         (0..self.data.keys).step_by(step as usize).chain([self.first.saturating_sub(1), self.first, self.data.keys - 1])
     }
 
-    /// Fails unless `found` is what a get of this key must return.
+    /// Fails unless `found` is the expected result of a get of this key.
     pub(super) fn check(&self, number: u64, found: Option<&[u8]>) -> Result<()> {
         let key = DataSet::key(number);
         match (found, number < self.first) {

@@ -1,4 +1,4 @@
-//! Measures what a bulk write costs its servers, including the flush and the compactions that follow it.
+//! Measures the cost of a bulk write to its servers, including the flush and the compactions that follow it.
 //!
 //! Not here: the writes themselves (nodes).
 
@@ -43,7 +43,8 @@ impl Timing {
     }
 }
 
-/// Runs `write`, which sends `mib` of values to each of the processes. Only the rate excludes what follows the write.
+/// Runs `write`, which sends `mib` of values to each of the processes. Only the rate excludes the later flush and
+/// compactions.
 pub(super) async fn write_cost(
     pids: &[u32],
     mib: f64,

@@ -78,7 +78,7 @@ impl Nodes {
         remove_cluster(self.cluster, keep_logs).await
     }
 
-    /// Returns what the keyspace must hold after the phases so far.
+    /// Returns the expected contents of the keyspace after the phases so far.
     pub(super) fn content(&self) -> &Content {
         &self.content
     }

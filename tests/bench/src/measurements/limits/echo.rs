@@ -34,11 +34,11 @@ mod pb {
     tonic::include_proto!("bench");
 }
 
-/// Connections, as many as the clients of the systems have.
+/// The number of connections, which equals that of the kv and etcd clients.
 const CONNECTIONS: usize = 3;
 /// Messages in flight on the stream.
 const IN_FLIGHT: usize = 256;
-const READY_WITHIN: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An echo server process, killed on drop.
 pub(super) struct Server {
@@ -53,11 +53,11 @@ impl Server {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["--echo-server", &address]).stdin(Stdio::null()).kill_on_drop(true);
         let child = command.spawn().context("starting the echo server")?;
-        wait::until("the echo server", READY_WITHIN, || connect(&address)).await?;
+        wait::until("the echo server", READY_TIMEOUT, || connect(&address)).await?;
         Ok(Self { _child: child, address })
     }
 
-    /// `clients` calls at once.
+    /// Measures unary calls, with `clients` of them in flight.
     pub(super) async fn unary(&self, clients: usize, each: Duration) -> Result<Limit> {
         let mut targets = Vec::new();
         for _ in 0..CONNECTIONS {

@@ -24,7 +24,8 @@ use super::loads::{Command, HASH, LIST, Load, SORTED_SET};
 use crate::measurements::versus::Rounds;
 use crate::shapes::{KEY_BYTES, KEYS, VALUE_BYTES};
 
-/// Random bytes that values are slices of; as many as kv-load has, so that they compress no better than those over gRPC.
+/// The size of the random pool that values are sliced from. It equals kv-load's, so that the values compress no better
+/// than those sent over gRPC.
 const POOL_BYTES: usize = 1 << 20;
 /// Keys written at once while loading.
 const FILL_KEYS: usize = 500;
@@ -77,14 +78,14 @@ pub(super) async fn fill(address: &str, replicas: usize, command: Command) -> Re
         }
         client.connection.push(&words);
         let answered = timeout(REPLY_TIMEOUT, client.exchange(command, 1)).await;
-        if let Some((_, failure)) = answered.with_context(|| format!("{address} does not answer"))?? {
-            return Err(anyhow!("{address} answers {failure}"));
+        if let Some((_, failure)) = answered.with_context(|| format!("{address} does not reply"))?? {
+            return Err(anyhow!("{address} replied with {failure}"));
         }
     }
     Ok(())
 }
 
-/// One round of a load; rounds draw different keys. Fails if a connection does.
+/// Runs one round of a load. Each round draws different keys. Fails if a connection fails.
 pub(super) async fn run(load: &Load, target: &RespTarget, rounds: Rounds, round: u64) -> Result<Report> {
     let seed = 1_000_000 * round;
     let pool = pool(seed);
@@ -97,9 +98,7 @@ pub(super) async fn run(load: &Load, target: &RespTarget, rounds: Rounds, round:
     let shared = Arc::new(Shared { load: *load, measured_from, end, stats: Mutex::default() });
     let mut tasks: JoinSet<_> = clients.into_iter().map(|client| client.run(Arc::clone(&shared))).collect();
     let cost = cost(&shared, &target.pids).await?;
-    while let Some(ended) =
-        timeout_at(end + REPLY_TIMEOUT, tasks.join_next()).await.context("a client has no answer")?
-    {
+    while let Some(ended) = timeout_at(end + REPLY_TIMEOUT, tasks.join_next()).await.context("a client got no reply")? {
         ended??;
     }
     let kind = if load.command == Command::Get { Kind::Get } else { Kind::Put };
@@ -128,7 +127,7 @@ fn pool(seed: u64) -> Arc<[u8]> {
     (0..POOL_BYTES + VALUE_BYTES).map(|_| random.random_range(b' '..=b'~')).collect()
 }
 
-/// As [`kv_load::key`], on the stack.
+/// Like [`kv_load::key`], but without an allocation.
 fn key(mut number: u64) -> [u8; KEY_BYTES] {
     let mut key = [b'k'; KEY_BYTES];
     for place in key.iter_mut().skip(1).rev() {

@@ -32,13 +32,13 @@ pub(crate) struct Load {
     /// The name in tables.
     pub(crate) title: &'static str,
     pub(super) command: Command,
-    /// Each has a connection of its own.
+    /// The number of clients, each with its own connection.
     pub(super) clients: usize,
     /// Commands that a client sends at once.
     pub(super) pipeline: u64,
-    /// Whether the clients go to all our nodes instead of the leader.
+    /// Whether the clients connect to all kv nodes instead of only the leader.
     pub(super) spread: bool,
-    /// The shape that does the same over gRPC.
+    /// The equivalent workload over gRPC.
     pub(super) grpc: Option<&'static str>,
 }
 
@@ -46,7 +46,7 @@ const fn load(name: &'static str, title: &'static str, command: Command, clients
     Load { name, title, command, clients, pipeline: 1, spread: false, grpc: None }
 }
 
-/// All of them, in the order they run and are shown.
+/// All loads, in the order in which they run and are shown.
 pub(crate) const LOADS: [Load; 9] = [
     Load { grpc: Some("put-256"), ..load("set-256", "SET, 256 clients", Command::Set, 256) },
     Load { grpc: Some("get-256"), ..load("get-256", "GET, 256 clients", Command::Get, 256) },

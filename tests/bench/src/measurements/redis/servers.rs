@@ -101,7 +101,7 @@ impl Program {
 }
 
 impl Servers {
-    /// Starts them and waits until a write reaches all.
+    /// Starts the servers, and waits until a write reaches all of them.
     pub(crate) async fn start(program: &Program, replicas: usize) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("kv-bench-redis-").tempdir()?;
         let port = free_port()?;
