@@ -78,8 +78,8 @@ impl Campaign {
         }
     }
 
-    /// Counts the acknowledged writes of a load without a history, and the values that the test read back and compared. No
-    /// checker judged them, so they do not count as operations.
+    /// Counts the acknowledged writes of a load without a history, and the values that the test read back and compared.
+    /// No checker judged them, so they do not count as operations.
     pub fn read_back(&mut self, acknowledged: u64, read_back: u64) {
         self.acknowledged += usize::try_from(acknowledged).unwrap_or(usize::MAX);
         self.read_back += read_back;

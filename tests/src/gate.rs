@@ -1,4 +1,5 @@
-//! Helpers for tests that run in both tiers: they allow for the gate's slow machine, and change nothing in the long tier.
+//! Helpers for tests that run in both tiers: they allow for the gate's slow machine, and change nothing in the long
+//! tier.
 //!
 //! Not here: which tier runs (kv-tier).
 
@@ -24,7 +25,8 @@ where
     wait::until(what, HANG_TIMEOUT, check).await
 }
 
-/// The pause between two requests of a background load. The long tier has none; in the gate it leaves the CPU to other tests.
+/// The pause between two requests of a background load. The long tier has none; in the gate it leaves the CPU to other
+/// tests.
 #[must_use]
 pub fn pace() -> Duration {
     choose(Duration::from_millis(30), Duration::ZERO)

@@ -60,8 +60,8 @@ pub fn free_ports(count: u16) -> Result<u16> {
     }
 }
 
-/// Binds without listening: a child process that is being spawned briefly holds a copy of the socket, and a listening copy would
-/// keep the node from its port.
+/// Binds without listening: a child process that is being spawned briefly holds a copy of the socket, and a listening
+/// copy would keep the node from its port.
 fn is_free(port: u16) -> bool {
     let Ok(socket) = TcpSocket::new_v4() else { return false };
     socket.set_reuseaddr(true).and_then(|()| socket.bind((Ipv4Addr::LOCALHOST, port).into())).is_ok()

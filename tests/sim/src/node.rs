@@ -36,7 +36,8 @@ pub(crate) const REDIS_PORT: u16 = 6379;
 /// The workload for which nodes serve Redis clients.
 pub(crate) const REDIS: &str = "redis";
 pub(crate) const REDIS_SHARE: f64 = 0.3;
-/// Pages and stored replies make the shards of that workload larger, and their snapshots must still arrive within a run.
+/// Pages and stored replies make the shards of that workload larger, and their snapshots must still arrive within a
+/// run.
 const REDIS_SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 
 /// How often a drifting clock is advanced.

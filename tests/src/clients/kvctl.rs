@@ -11,7 +11,8 @@ use crate::clients::secured;
 use crate::ran::Ran;
 use crate::servers::node::{binary, without_aws_settings};
 
-/// The command with its endpoints, the tier's timeout unless `arguments` has one, and no identity. The caller adds `arguments`.
+/// The command with its endpoints, the tier's timeout unless `arguments` has one, and no identity. The caller adds
+/// `arguments`.
 pub fn command(endpoints: &[String], arguments: &[&str]) -> Result<Command> {
     Ok(command_of(&binary("kvctl")?, endpoints, arguments))
 }

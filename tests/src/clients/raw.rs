@@ -50,7 +50,8 @@ pub async fn channel_by(address: &str, tls: &Connector) -> anyhow::Result<Channe
     dial(address, settings).await.with_context(|| format!("connecting to {address}"))
 }
 
-/// A header for the default keyspace, with a timeout of 10 s, or 60 s in the gate. A test that expects a timeout sets a shorter one.
+/// A header for the default keyspace, with a timeout of 10 s, or 60 s in the gate. A test that expects a timeout sets a
+/// shorter one.
 #[must_use]
 pub fn header() -> Option<RequestHeader> {
     let timeout_ms = u32::try_from(limit(REQUEST_TIMEOUT).as_millis()).unwrap_or(u32::MAX);

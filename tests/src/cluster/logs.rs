@@ -8,8 +8,8 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
-/// Warnings that a busy CPU causes in a healthy cluster. The long tier, which has the machine to itself, does not allow them.
-/// The second wording is that of released builds, which upgrade tests run.
+/// Warnings that a busy CPU causes in a healthy cluster. The long tier, which has the machine to itself, does not allow
+/// them. The second wording is that of released builds, which upgrade tests run.
 const SLOW_MACHINE_WARNINGS: [&str; 3] =
     ["WARN*the round-trip time to a peer", "WARN*the way to a node", "WARN*flushes and compactions cannot keep up"];
 

@@ -29,8 +29,8 @@ pub async fn check(admin: &mut Admin, listing: &ShardListing, recorder: &Recorde
     Ok(found)
 }
 
-/// Checks one shard, all of whose replicas must report. A node waits only seconds for them, so the gate repeats a check that
-/// lacks a report, and records only the complete one.
+/// Checks one shard, all of whose replicas must report. A node waits only seconds for them, so the gate repeats a check
+/// that lacks a report, and records only the complete one.
 pub async fn check_complete(admin: &Admin, listing: &ShardListing, recorder: &Recorder) -> Result<CheckShardResponse> {
     let shard = listing.shard.as_ref().context("the listing has no shard")?;
     let found = gate::eventually(&format!("all replicas of shard {} to report", shard.shard_id), || async {

@@ -1,7 +1,7 @@
 //! The goals of the long tier, and the figures that its runs reached.
 //!
-//! A goal reads the runs of its own part only, because the part `cluster` runs short versions of the same tests. It is not
-//! met if that part failed or is unfinished, or if any attempt of any part found a violation in a run of its kinds.
+//! A goal reads the runs of its own part only, because the part `cluster` runs short versions of the same tests. It is
+//! not met if that part failed or is unfinished, or if any attempt of any part found a violation in a run of its kinds.
 //!
 //! Not here: summing figures (sums), and the rest of the page (sections).
 

@@ -55,7 +55,8 @@ struct Store {
 pub enum Quirk {
     /// Every request gets a 503.
     Unavailable,
-    /// A write needs `Content-MD5` and may have no newer checksum header. A prefix is still listed after its objects are deleted.
+    /// A write needs `Content-MD5` and may have no newer checksum header. A prefix is still listed after its objects
+    /// are deleted.
     ObjectLock,
     /// `If-None-Match` gets this status.
     NoConditionalWrites(u16),
@@ -129,7 +130,8 @@ impl Bucket {
         *self.store.quirk.lock() = quirk;
     }
 
-    /// From now on requests signed with this key are refused, by a response that echoes their session token as Amazon's does.
+    /// From now on requests signed with this key are refused, by a response that echoes their session token as Amazon's
+    /// does.
     pub fn expire_key(&self, key_id: &str) {
         self.store.expired_key_ids.lock().insert(key_id.to_owned());
     }

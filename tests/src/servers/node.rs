@@ -423,8 +423,8 @@ pub(crate) fn without_aws_settings(command: &mut Command) {
     command.env("AWS_CONFIG_FILE", "/dev/null").env("AWS_SHARED_CREDENTIALS_FILE", "/dev/null");
 }
 
-/// A binary of the workspace. It is in the directory `TEST_BINARIES`, which the long tier sets, or else where cargo built this
-/// program.
+/// A binary of the workspace. It is in the directory `TEST_BINARIES`, which the long tier sets, or else where cargo
+/// built this program.
 pub fn binary(name: &str) -> Result<PathBuf> {
     let own = std::env::current_exe()?;
     let beside = own.parent().context("the test binary has no parent directory")?;

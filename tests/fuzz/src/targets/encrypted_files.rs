@@ -1,4 +1,5 @@
-//! The files of RocksDB, through kv-env's C++ file system: round trips, damaged and foreign headers, and torn manifests.
+//! The files of RocksDB, through kv-env's C++ file system: round trips, damaged and foreign headers, and torn
+//! manifests.
 
 use std::ffi::OsString;
 use std::fs;

@@ -83,7 +83,8 @@ pub(crate) struct Copy(BTreeMap<ShardId, Disk>);
 #[derive(Debug, Default)]
 pub(super) struct Disks {
     live: BTreeMap<(usize, ShardId), Disk>,
-    /// A merge destroys all logs of a shard while votes and acknowledgements that they made durable are still in flight.
+    /// A merge destroys all logs of a shard while votes and acknowledgements that they made durable are still in
+    /// flight.
     destroyed: Vec<(ShardId, Disk)>,
 }
 
