@@ -224,7 +224,7 @@ mod tests {
         # HELP c Is.\n# TYPE c gauge\nc -1\n# EOF\n";
 
     #[test]
-    fn what_is_written_by_the_rules_is_read() {
+    fn a_valid_exposition_is_parsed() {
         let read = Exposition::parse(GOOD).unwrap();
         assert_eq!(read.families().collect::<Vec<_>>(), ["a", "b_seconds", "c"]);
         assert!((read.value("a_total", &[("x", "q\"\n")]).unwrap() - 2.0).abs() < 1e-9);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_breaks_a_rule_is_refused() {
+    fn an_invalid_exposition_is_rejected() {
         let broken = [
             ("# EOF\n", ""),
             ("# EOF\n", "# EOF\nc 2\n"),

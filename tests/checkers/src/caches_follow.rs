@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cache_that_follows_passes() {
+    fn a_cache_that_converges_in_order_passes() {
         let looks: [&[(&str, u64)]; 4] =
             [&[("{t}a", 3)], &[("{t}a", 5), ("{t}b", 5)], &[("{t}a", 5), ("{t}b", 6)], &[("{t}b", 6)]];
         assert_eq!(violations_of(&looks, &[("{t}b", 6)]), [""; 0]);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_is_shown_in_parts_is_caught() {
+    fn a_partly_visible_batch_is_caught() {
         let found =
             violations_of(&[&[("{t}a", 5), ("{t}b", 4)], &[("{t}a", 5), ("{t}b", 5)]], &[("{t}a", 5), ("{t}b", 5)]);
         assert!(found[0].contains("beside an older {t}b"), "{found:?}");

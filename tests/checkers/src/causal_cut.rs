@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn an_effect_that_is_before_its_cause_is_caught() {
+    fn a_write_with_a_version_below_an_observed_one_is_caught() {
         let written = |version| Outcome::Written { version };
         let effect = |version| vec![operation(1, 1, found(7)), operation(1, 3, written(version))];
         assert_eq!(judged(effect(8)), (1, 0));
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_were_told_is_no_cause() {
+    fn versions_observed_by_other_processes_are_not_causes() {
         assert_eq!(judged(vec![operation(1, 1, found(7)), operation(2, 3, Outcome::Written { version: 6 })]), (0, 0));
     }
 }

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_that_finds_all_passes() {
+    fn a_complete_scan_passes() {
         let other = done(1, "other", "x");
         assert!(
             judged(
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_during_the_scan_may_be_there_or_not() {
+    fn a_write_concurrent_with_a_scan_may_be_returned_or_omitted() {
         let late = Operation { complete: Some(9), ..done(4, "k1", "a") };
         assert!(judged(check, vec![late.clone(), scan(5, &[])]).is_empty());
         assert!(judged(check, vec![late, scan(5, &[("k1", "a", 4)])]).is_empty());
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_from_nowhere_or_from_later_is_caught() {
+    fn an_unwritten_or_future_value_is_caught() {
         broken(check, vec![done(1, "k1", "a"), scan(5, &[("k1", "a", 1), ("k9", "z", 2)])], "never written");
         broken(check, vec![done(1, "k1", "a"), scan(5, &[("k1", "z", 1)])], "not written");
         broken(check, vec![scan(5, &[("k1", "a", 9)]), done(9, "k1", "a")], "before it was written");
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_was_not_asked_for_is_caught() {
+    fn a_key_outside_the_prefix_is_caught() {
         broken(check, vec![done(1, "other", "a"), scan(5, &[("other", "a", 1)])], "outside the prefix");
     }
 
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_key_that_comes_back_is_caught_and_one_that_may_be_deleted_is_excused() {
+    fn a_deleted_key_must_be_omitted_unless_the_outcome_is_unknown() {
         let deleted = delete(3, "k1", Outcome::Written { version: 3 });
         broken(check, vec![done(1, "k1", "a"), deleted.clone(), scan(5, &[("k1", "a", 1)])], "its deletion");
         assert!(judged(check, vec![done(1, "k1", "a"), deleted, scan(5, &[])]).is_empty());
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_scan_may_be_old_but_shows_only_what_was_written() {
+    fn a_stale_scan_may_be_old_but_returns_only_written_values() {
         let stale = |entries| scan_as(Mode::Stale { max_ms: 0 }, 5, entries);
         assert!(judged(check, vec![done(1, "k1", "a"), stale(&[])]).is_empty());
         assert!(judged(check, vec![done(1, "k1", "a"), done(3, "k1", "b"), stale(&[("k1", "a", 1)])]).is_empty());

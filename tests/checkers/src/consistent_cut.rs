@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn states_that_were_there_pass() {
+    fn states_that_existed_pass() {
         for shown in [
             many(9, Mode::Stale { max_ms: 0 }, &[("a", "a1", 10)]),
             many(9, Mode::Linearizable, &[("a", "a1", 10), ("b", "b1", 20)]),
@@ -160,13 +160,13 @@ mod tests {
     }
 
     #[test]
-    fn a_state_later_than_asked_for_is_caught() {
+    fn a_state_after_the_read_timestamp_is_caught() {
         assert_eq!(judged(get(9, 20, Some(("a2", 30)))).len(), 1);
         assert_eq!(judged(scan(9, 20, &[("a", "a1", 10), ("b", "b2", 40)])).len(), 1);
     }
 
     #[test]
-    fn a_state_earlier_than_asked_for_is_caught() {
+    fn a_state_before_the_read_timestamp_is_caught() {
         assert_eq!(judged(get(9, 30, Some(("a1", 10)))).len(), 1);
         assert_eq!(judged(get(9, 10, None)).len(), 1);
         assert_eq!(judged(scan(9, 40, &[("a", "a2", 30)])).len(), 1, "a key is missing");
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_of_unknown_outcome_that_nobody_saw_demand_nothing() {
+    fn unobserved_writes_of_unknown_outcome_constrain_no_read() {
         let write = unknown(8, Call::Write { key: "a".into(), value: "a9".into() });
         let delete = unknown(8, Call::Delete { key: "a".into() });
         for operation in [write, delete.clone()] {

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_that_counts_passes() {
+    fn a_correct_counter_passes() {
         assert!(judged(check, vec![done(1, 0), read(3, 1), done(5, 1), read(7, 2)]).is_empty());
     }
 
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_increments_are_bracketed_and_not_more() {
+    fn an_increment_of_unknown_outcome_counts_at_most_once() {
         for found in [1, 2] {
             assert!(judged(check, vec![done(1, 0), unknown(3, 1), not_applied(5, 1), read(7, found)]).is_empty());
         }
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_that_goes_back_is_caught_within_its_bracket() {
+    fn a_decreasing_counter_is_caught_even_within_its_bounds() {
         broken(check, vec![done(1, 0), unknown(3, 1), read(5, 2), read(7, 1), read(9, 2)], "after 2");
     }
 

@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_nobody_made_is_caught() {
+    fn a_change_without_a_matching_write_is_caught() {
         broken(vec![write(1, "a", "1")], vec![BEGAN, one("a", "2", 1)], "no request wrote");
         broken(vec![write(1, "a", "1")], vec![BEGAN, one("a", "1", 1), one("a", "", 2)], "no request wrote");
         let refused = Operation { outcome: Outcome::NotApplied { reason: String::new() }, ..write(1, "a", "1") };
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_of_unknown_outcome_may_be_told_or_not_but_not_twice() {
+    fn a_write_of_unknown_outcome_is_delivered_at_most_once() {
         let writes = || vec![unknown(write(1, "a", "1")), write(2, "a", "2"), unknown(delete(3, "a")), delete(4, "a")];
         assert_eq!(judged(writes(), vec![BEGAN, one("a", "2", 2)]), [""; 0]);
         assert_eq!(judged(writes(), vec![BEGAN, one("a", "2", 2), one("a", "1", 3), one("a", "", 4)]), [""; 0]);
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_are_told_by_their_numbers() {
+    fn increments_are_matched_by_their_values() {
         let count = |at, from, outcome| operation(at, Call::Increment { key: "n".into(), from }, outcome);
         let counts = || {
             let refused = count(2, 0, Outcome::Refused { current: None });
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_knew_any_more_may_be_missing_and_the_rest_still_holds() {
+    fn only_compacted_changes_may_be_missing() {
         let writes = || (1..=6).map(|at| write(at, "a", &at.to_string())).collect::<Vec<_>>();
         let news = |delivered: &[u64], then: &[u64]| {
             let all = |delivered: &[u64]| delivered.iter().map(|at| one("a", &at.to_string(), *at)).collect::<Vec<_>>();
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_comes_in_parts_is_caught_where_its_keys_share_a_shard() {
+    fn a_split_batch_is_caught_if_its_keys_share_a_shard() {
         let batch = |keys: [&str; 2]| {
             let entries = keys.map(|key| (key.to_owned(), "1".to_owned())).into();
             vec![operation(1, Call::WriteMany { entries }, Outcome::Written { version: 1 })]
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_is_only_of_its_own_keys_and_of_transactions_too() {
+    fn a_watch_covers_only_its_keys_and_includes_transactions() {
         let writes = vec![("a".to_owned(), "1".to_owned()), ("b".to_owned(), "1".to_owned())];
         let outcome = Outcome::Written { version: 3 };
         let transactions =

@@ -113,12 +113,12 @@ mod tests {
     }
 
     #[test]
-    fn holders_in_turn_pass() {
+    fn consecutive_holders_pass() {
         assert_eq!(check(&history(vec![turn(1, &[10, 11]), turn(5, &[12, 0]), turn(9, &[13])])), (4, Vec::new()));
     }
 
     #[test]
-    fn a_write_of_an_earlier_holder_after_one_of_a_later_is_caught() {
+    fn a_write_with_a_stale_token_is_caught() {
         broken(
             &history(vec![turn(1, &[10, 13]), turn(5, &[12])]),
             "guarded by token 1, was applied after a write of token 5",
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_write_of_unknown_outcome_is_caught_once_somebody_saw_it() {
+    fn a_stale_write_of_unknown_outcome_is_caught_once_it_is_observed() {
         let mut history = history(vec![turn(1, &[0]), turn(5, &[12])]);
         assert!(check(&history).1.is_empty());
         let changes = vec![Change { key: "k".into(), value: Some("1/0".into()), version: 13 }];
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_goes_back_is_caught() {
+    fn a_token_that_does_not_increase_is_caught() {
         let mut turns = vec![turn(1, &[10]), turn(5, &[])];
         turns[1].0.token = 1;
         broken(&history(turns), "got token 1 at 5, after 1 had held it");

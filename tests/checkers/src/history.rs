@@ -631,14 +631,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn a_history_survives_a_round_trip() {
         let mut bytes = vec![];
         history().write(&mut bytes).unwrap();
         assert_eq!(History::read(bytes.as_slice()).unwrap(), history());
     }
 
     #[test]
-    fn the_lines_look_as_documented() {
+    fn the_serialized_lines_match_the_documented_format() {
         let mut bytes = vec![];
         history().write(&mut bytes).unwrap();
         let text = String::from_utf8(bytes).unwrap();

@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_goes_early_or_stays_is_caught() {
+    fn a_key_that_expires_early_or_never_is_caught() {
         assert_eq!(judged(5 * SECOND, Some(15 * SECOND)), 0);
         assert_eq!(judged(5 * SECOND, Some(13 * SECOND)), 0, "by a fast clock");
         assert_eq!(judged(5 * SECOND, Some(12 * SECOND)), 1);

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timestamp_that_goes_back_is_caught() {
+    fn a_decreasing_timestamp_is_caught() {
         broken(check, vec![write(ONE, 1, "a", 10), write(ONE, 3, "b", 9)], "after 10 was returned");
         broken(check, vec![write(None, 1, "a", 10), write(None, 3, "a", 9)], "after 10 was returned");
         let unknown = Outcome::Unknown { reason: String::new() };
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timestamp_given_twice_is_caught() {
+    fn a_duplicate_timestamp_is_caught() {
         broken(check, vec![write(ONE, 1, "a", 10), write(ONE, 1, "b", 10)], "two writes");
     }
 

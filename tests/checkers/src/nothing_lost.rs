@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kept_promise_passes() {
+    fn a_durable_write_passes() {
         assert!(judged(check, vec![done(1, "a"), read(3, "a")]).is_empty());
         assert!(judged(check, vec![read(1, ""), done(1, "a"), read(3, "a")]).is_empty());
         let (found, _) = check(&History { operations: vec![done(1, "a"), read(3, "a")], ..History::default() });
@@ -142,12 +142,12 @@ mod tests {
     }
 
     #[test]
-    fn another_value_than_written_is_caught() {
+    fn a_value_that_differs_from_the_only_write_is_caught() {
         broken(check, vec![done(1, "a"), read(3, "b")], "holds \"b\"");
     }
 
     #[test]
-    fn a_write_of_unknown_outcome_may_be_there_or_not() {
+    fn a_write_of_unknown_outcome_may_be_present_or_absent() {
         for found in ["a", ""] {
             assert!(judged(check, vec![write(1, "a", unknown()), read(3, found)]).is_empty());
         }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_said_not_applied_and_is_there_is_caught() {
+    fn a_visible_write_that_failed_as_not_applied_is_caught() {
         broken(check, vec![write(1, "a", not_applied()), read(3, "a")], "failed as not applied");
         let call = Call::Read { key: "k".into(), mode: Mode::Stale { max_ms: 0 } };
         let stale = operation(3, call, Outcome::Found { entry: Some(Versioned { value: "a".into(), version: 1 }) });
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_write_that_nobody_reads_proves_nothing() {
+    fn an_acknowledged_write_that_is_never_read_is_reported() {
         broken(check, vec![done(1, "a")], "never read");
         broken(check, vec![read(0, ""), done(5, "a")], "never read");
     }

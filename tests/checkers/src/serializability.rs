@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_one_after_the_other_and_beside_each_other_pass() {
+    fn sequential_and_independent_concurrent_transactions_pass() {
         let first = transaction(0, &[("a", None)], &[("a", "1"), ("b", "1")], written(1));
         let second = transaction(20, &[("a", Some(("1", 1)))], &[("a", "2")], written(2));
         let beside = transaction(21, &[("b", Some(("1", 1)))], &[("b", "2")], written(3));
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn write_skew_is_found_also_of_keys_that_were_not_there() {
+    fn write_skew_is_found_on_present_and_absent_keys() {
         for found in [None, Some(("0", 1))] {
             let begin =
                 transaction(0, &[], &[("a", "0"), ("b", "0")], if found.is_some() { written(1) } else { unknown() });
@@ -341,14 +341,14 @@ mod tests {
     }
 
     #[test]
-    fn two_that_each_read_what_the_other_wrote_are_found() {
+    fn circular_information_flow_is_found() {
         let one = transaction(0, &[("b", Some(("1", 2)))], &[("a", "1")], written(1));
         let other = transaction(1, &[("a", Some(("1", 1)))], &[("b", "1")], written(2));
         broken(vec![one, other], "G1c");
     }
 
     #[test]
-    fn two_readers_that_saw_two_writes_in_different_order_are_found() {
+    fn a_long_fork_is_found() {
         let (one, other) =
             (transaction(0, &[], &[("a", "1")], written(1)), transaction(1, &[], &[("b", "1")], written(2)));
         let sees_one = transaction(2, &[("a", Some(("1", 1))), ("b", None)], &[], written(0));
@@ -357,14 +357,14 @@ mod tests {
     }
 
     #[test]
-    fn a_read_of_the_past_is_found() {
+    fn a_stale_transactional_read_is_found() {
         let write = transaction(0, &[], &[("a", "1")], written(1));
         let late = transaction(20, &[("a", None)], &[], written(0));
         broken(vec![write, late], "real time");
     }
 
     #[test]
-    fn what_was_read_must_have_been_written_and_by_one_that_was_applied() {
+    fn aborted_and_garbage_reads_are_found() {
         let refused = transaction(0, &[], &[("a", "1")], Outcome::NotApplied { reason: String::new() });
         let read = |version| transaction(20, &[("a", Some(("1", version)))], &[], written(0));
         broken(vec![refused, read(1)], "not applied");
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_unknown_outcome_counts_as_a_whole_once_it_was_seen() {
+    fn a_transaction_of_unknown_outcome_is_atomic_once_observed() {
         let both = transaction(0, &[], &[("a", "1"), ("b", "1")], unknown());
         let sees = transaction(20, &[("a", Some(("1", 2)))], &[], written(0));
         let misses = transaction(40, &[("b", None)], &[], written(0));
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_history_is_judged_soon() {
+    fn a_history_of_fifty_thousand_transactions_passes() {
         let one = |at: u64| {
             let value = at.to_string();
             let key = format!("k{}", at % 10);

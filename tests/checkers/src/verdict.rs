@@ -91,7 +91,7 @@ mod tests {
     use crate::history::{Call, Operation, Outcome};
 
     #[test]
-    fn violations_of_all_checkers_are_there() {
+    fn the_verdict_includes_the_violations_of_every_checker() {
         let operation = |at, call, outcome| Operation {
             process: 0,
             shard: None,

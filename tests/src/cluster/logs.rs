@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_test_expects_does_not_count() {
+    fn lines_that_match_an_expected_pattern_are_allowed() {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
         fs::write(

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_lies_within_a_stretch_is_taken_from_it() {
+    fn only_the_overlap_of_a_stall_is_subtracted_from_an_interval() {
         let stalls = Stalls(Arc::new(Mutex::new(vec![0..5, 8..12, 20..30, 38..50, 60..70])));
         assert_eq!(stalls.ran(10..40), Duration::from_nanos(16));
         assert_eq!(stalls.ran(22..28), Duration::ZERO);

@@ -132,7 +132,7 @@ fn the_summary_says_that_a_soak_shared_its_cpus() {
 }
 
 #[test]
-fn the_summary_names_what_has_not_run_and_leaves_goals_to_the_page() {
+fn the_summary_names_missing_parts_and_leaves_goals_to_the_page() {
     let parts = parts_of(&[("disks", "passed", &[CUTS]), ("soak", "passed", &[r#"{"kind":"soak","seconds":60}"#])]);
     let summary = summary(&parts);
     assert_shows(
@@ -324,7 +324,7 @@ fn files_that_do_not_fit_a_part_are_refused() {
 }
 
 #[test]
-fn the_readme_keeps_what_is_around_the_summary() {
+fn the_readme_keeps_the_text_around_the_summary() {
     let once = with_summary("a\n<!-- proof -->\nold\n<!-- /proof -->\nb", &[]).unwrap();
     assert!(once.starts_with("a\n<!-- proof -->\nThe long") && once.ends_with(".\n<!-- /proof -->\nb"), "{once}");
     assert!(!once.contains("old"), "{once}");

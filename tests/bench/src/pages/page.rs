@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_wrote_stays_and_the_figures_are_replaced() {
+    fn only_the_generated_block_of_a_page_is_replaced() {
         let page = format!(
             "# Title\n\n<!-- etcd: written by scripts/bench -->\nold\n{END}\n\n## Where the time goes\n\nwords\n"
         );

@@ -43,7 +43,7 @@ fn broken(steps: &[Step<'_>]) {
 }
 
 #[test]
-fn writes_and_reads_one_after_the_other_are_explained() {
+fn a_sequential_history_is_linearizable() {
     linearizable(&[]);
     linearizable(&[step(1, 2, ABSENT), step(3, 4, write("a")), step(5, 6, read("a")), step(7, 8, write("b"))]);
 }
@@ -62,17 +62,17 @@ fn a_stale_read_is_caught() {
 }
 
 #[test]
-fn a_read_that_goes_back_is_caught_even_while_the_write_runs() {
+fn a_non_monotonic_read_during_a_write_is_caught() {
     broken(&[step(1, 2, write("a")), step(3, 20, write("b")), step(5, 6, read("b")), step(7, 8, read("a"))]);
 }
 
 #[test]
-fn a_read_of_what_is_not_written_yet_is_caught() {
+fn a_read_of_a_future_write_is_caught() {
     broken(&[step(1, 2, read("a")), step(3, 4, write("a"))]);
 }
 
 #[test]
-fn a_value_from_nowhere_is_caught() {
+fn a_read_of_an_unwritten_value_is_caught() {
     broken(&[step(1, 2, write("a")), step(3, 4, read("b"))]);
 }
 
@@ -143,7 +143,7 @@ fn a_compare_and_set_of_unknown_outcome_counts_if_its_value_was_seen() {
 }
 
 #[test]
-fn compare_and_sets_in_a_circle_are_caught() {
+fn a_cycle_of_compare_and_sets_is_caught() {
     broken(&[step(1, 2, swap("a", "b")), step(1, 2, swap("b", "a"))]);
 }
 
@@ -162,7 +162,7 @@ fn deletes_and_repeated_values_are_left_to_the_search() {
 }
 
 #[test]
-fn a_search_that_takes_too_long_says_so() {
+fn a_search_that_exceeds_its_budget_is_undecided() {
     let names: Vec<String> = (0..40).map(|number| number.to_string()).collect();
     let mut steps: Vec<Step<'_>> = names.iter().map(|name| step(1, 100, write(name))).collect();
     steps.push(step(200, 201, read("nothing")));
@@ -291,7 +291,7 @@ fn lease_reads_and_refusals_are_judged_as_linearizable() {
 }
 
 #[test]
-fn keys_of_a_batch_and_of_a_read_of_many_are_judged_each() {
+fn each_key_of_a_batch_or_multi_key_read_is_checked() {
     let call = Call::WriteMany { entries: vec![("k".into(), "a".into()), ("l".into(), "a".into())] };
     let batch = operation(1, 2, call, Outcome::Written { version: 1 });
     let read = |entries: Vec<&str>| {

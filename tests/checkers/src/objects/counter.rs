@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lost_doubled_or_stale_is_found() {
+    fn lost_duplicated_and_stale_counts_are_caught() {
         for (second, expected) in
             [((3, 4, Read(0)), "came after"), ((3, 4, Read(2)), "more"), ((1, 4, Increment(Some(1))), "another")]
         {

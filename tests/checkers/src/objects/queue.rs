@@ -83,13 +83,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_answered_may_have_happened() {
+    fn an_operation_without_a_response_may_have_taken_effect() {
         assert_eq!(after_two_pushes(&[Some(1), Some(2), None], &[(0, UNKNOWN, Push(3))]), "");
         assert_eq!(after_two_pushes(&[Some(2), Some(3)], &[(0, UNKNOWN, Push(3)), (0, UNKNOWN, Pop(None))]), "");
     }
 
     #[test]
-    fn each_way_to_fail_is_found() {
+    fn each_kind_of_queue_violation_is_caught() {
         for (pops, expected) in [
             (&[Some(1), Some(2), Some(2)][..], "twice"),
             (&[Some(1), None], "missing"),

@@ -111,7 +111,7 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     #[tokio::test]
-    async fn a_connection_of_this_process_has_an_inode_and_is_a_client_s() {
+    async fn a_connection_of_the_test_process_belongs_to_the_clients() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (_served, from) = listener.accept().unwrap();
