@@ -20,7 +20,7 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 # The modules that all suites share.
-sys.path.insert(0, str(Path(__file__).resolve().with_name("deploy")))
+sys.path.insert(0, str(Path(__file__).resolve().with_name("python")))
 
 import tiers
 

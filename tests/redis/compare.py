@@ -1,6 +1,6 @@
 """Sends the same made-up sequences of commands to a real Redis and to us, and finds the first answer that differs.
 
-    PYTHONPATH=tests/deploy python tests/redis/compare.py HOST:PORT [SEQUENCES [TABLE...]]
+    PYTHONPATH=tests/python python tests/redis/compare.py HOST:PORT [SEQUENCES [TABLE...]]
 
 It empties database 0 there. SEED is the seed of the first sequence. SERVER is one of SERVERS; REDIS_8_SERVER and
 VALKEY_9_SERVER name the programs of the newer ones.
@@ -20,7 +20,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from wire import Address, Connection, Reply, Word, redis_server
+from support.wire import Address, Connection, Reply, Word, redis_server
 
 Command = list[bytes]
 LENGTH = 30

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing
 
 from compare import REDIS_7, Command, Table, contents, sequence
-from wire import Address, Connection, Reply
+from support.wire import Address, Connection, Reply
 
 
 def follows_redis_7(command: Command, newer: Reply) -> bool:

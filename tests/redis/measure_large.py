@@ -1,6 +1,6 @@
 """Prints the time and peak memory of each large workload, at its usual size and at ten times that.
 
-    export KV_BINARIES=target/release TEST_TIER=long PYTHONPATH=tests/deploy
+    export KV_BINARIES=target/release TEST_TIER=long PYTHONPATH=tests/python
     python tests/redis/measure_large.py SHARDS [NAME...]
 
 Each workload gets a new cluster, and is sent through a follower. VALKEY_SERVER names a server to compare with.
@@ -14,9 +14,9 @@ from contextlib import closing
 from pathlib import Path
 
 from containers import Node
-from doors import cluster, connect, control, create_database, empty, lead, shards
-from large_workloads import ALL, Operation
-from wire import Connection, redis_server
+from support.large_workloads import ALL, Operation
+from support.redis_cluster import cluster, connect, control, create_database, empty, lead, shards
+from support.wire import Connection, redis_server
 
 SCALES = (1, 10)
 

@@ -1,6 +1,6 @@
 """Records what a real primary sends to a replica under the workload of write_commands.py, and replays it.
 
-    PYTHONPATH=tests/deploy python tests/redis/recorded_primary.py PROGRAM
+    PYTHONPATH=tests/python python tests/redis/recorded_primary.py PROGRAM
 
 writes recordings/PRODUCT-VERSION.json.xz for the redis-server or valkey-server PROGRAM.
 """
@@ -17,9 +17,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from compare import contents, groups
+from support.wire import Address, Connection, Reply, redis_server
+from support.write_commands import Workload, info_field
 from tiers import HANG_SECONDS
-from wire import Address, Connection, Reply, redis_server
-from write_commands import Workload, info_field
 
 RECORDINGS = Path(__file__).with_name("recordings")
 # Maps every byte to one character.

@@ -5,9 +5,19 @@ import shutil
 import unittest
 
 from containers import Node
-from doors import balancer, cluster, connect, empty, in_turn, url
 from ports import REDIS_CLUSTER_PORT, REDIS_PORT
-from programs import BULLMQ, CELERY, DJANGO, IOREDIS, REDIS_PY, SIDEKIQ, SUPERVISED_CELERY, Application, lives_through
+from support.programs import (
+    BULLMQ,
+    CELERY,
+    DJANGO,
+    IOREDIS,
+    REDIS_PY,
+    SIDEKIQ,
+    SUPERVISED_CELERY,
+    Application,
+    lives_through,
+)
+from support.redis_cluster import balancer, cluster, connect, empty, in_turn, url
 from tiers import long_tier
 
 needs_npm = unittest.skipUnless(os.environ.get("NODE_PATH"), "the packages of npm are missing")

@@ -7,9 +7,9 @@ from contextlib import ExitStack
 from functools import partial
 
 from containers import Node, until
-from doors import OK, cluster, connect, create_database, lead
-from large_workloads import MIB, expect, number
-from wire import Connection, Reply
+from support.large_workloads import MIB, expect, number
+from support.redis_cluster import OK, cluster, connect, create_database, lead
+from support.wire import Connection, Reply
 
 
 class Concurrency(unittest.TestCase):

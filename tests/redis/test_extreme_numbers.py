@@ -9,10 +9,10 @@ from pathlib import Path
 
 from compare import SEEDS, Command, Table, made_up, tables
 from containers import NET, Node, plain, until
-from doors import connect, create_database
 from ports import REDIS_PORT
+from support.redis_cluster import connect, create_database
+from support.wire import Connection, Word
 from tiers import choose
-from wire import Connection, Word
 
 # The first ones are mostly accepted, and the last ones tend to delete the key.
 NUMBERS = [

@@ -7,10 +7,10 @@ import unittest
 from pathlib import Path
 
 from containers import BINARIES, NET, Node, plain, until
-from doors import cluster, connect, control, create_database, dead
 from ports import GRPC_PORT, REDIS_PORT
+from support.redis_cluster import cluster, connect, control, create_database, dead
+from support.wire import Connection, Word
 from tiers import long_tier
-from wire import Connection, Word
 
 FAR_MS = "9000000000000"
 # Enough for several pages.

@@ -11,10 +11,10 @@ from redis import Redis
 from redis.sentinel import Sentinel
 
 from containers import WITHIN_SECONDS, Node, until
-from doors import OK, cluster, connect, control, create_database, dead, empty, info
 from ports import REDIS_CLUSTER_PORT, REDIS_PORT
-from programs import FOLDER
-from wire import Connection, Reply
+from support.programs import FOLDER
+from support.redis_cluster import OK, cluster, connect, control, create_database, dead, empty, info
+from support.wire import Connection, Reply
 
 TIMEOUTS: dict[str, Any] = {"socket_timeout": WITHIN_SECONDS, "socket_connect_timeout": WITHIN_SECONDS}
 # One in each shard.

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from containers import cluster_of, until
 from recorded_primary import in_databases, settled_state
+from support.wire import Address, Connection, redis_server
+from support.write_commands import Workload, write_commands
 from test_import_versions import IDEMPOTENCY, Case, commands_of, missed_keys, nodes, url
 from tiers import long_tier, seed
-from wire import Address, Connection, redis_server
-from write_commands import Workload, write_commands
 
 # How often each line of the workload runs while the import follows.
 ROUNDS = 15

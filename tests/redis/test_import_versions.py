@@ -13,8 +13,8 @@ from typing import Any
 from containers import BINARIES, NET, ROOT, Node, cluster_of, plain, until
 from ports import GRPC_PORT, REDIS_PORT
 from recorded_primary import Recording, field_expiry_times, in_databases, load, replay, state
+from support.wire import Address, Connection, Word, needs_redis, redis_server
 from tiers import long_tier
-from wire import Address, Connection, Word, needs_redis, redis_server
 
 HOSTS = [f"{NET}.6{number}" for number in (5, 6, 7)]
 KVCTL = [str(BINARIES / "kvctl"), "--endpoints", f"{HOSTS[0]}:{GRPC_PORT}", "--timeout", "60s"]

@@ -16,8 +16,8 @@ from typing import Any
 from compare import contents, groups
 from containers import BINARIES, NET, Node, cluster_of, plain, until
 from ports import GRPC_PORT, REDIS_PORT, spare_port
+from support.wire import Address, Connection, Word, needs_redis, redis_server
 from tiers import long_tier, seed
-from wire import Address, Connection, Word, needs_redis, redis_server
 
 HOSTS = [f"{NET}.6{number}" for number in (1, 2, 3)]
 ENDPOINTS = ",".join(f"{host}:{GRPC_PORT}" for host in HOSTS)

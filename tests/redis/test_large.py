@@ -6,10 +6,10 @@ from threading import Event
 
 from compare import contents
 from containers import Node, await_catalog, until
-from doors import OK, cluster, connect, control, create_database, dead, empty, lead, shards
-from large_workloads import ALL, MIB, QUICK, expect, noise, number, transaction
+from support.large_workloads import ALL, MIB, QUICK, expect, noise, number, transaction
+from support.redis_cluster import OK, cluster, connect, control, create_database, dead, empty, lead, shards
+from support.wire import Connection, Reply, Word
 from tiers import choose
-from wire import Connection, Reply, Word
 
 # More keys than one log entry holds.
 KEYS = [f"key:{key}" for key in range(5000)]

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from containers import Node, get, run, until
-from doors import cluster, connect, control, create_database, dead, lead, url
 from ports import HTTP_PORT
-from programs import FOLDER, LARGE_BULLMQ, LARGE_PYTHON, Application, lives_through
+from support.programs import FOLDER, LARGE_BULLMQ, LARGE_PYTHON, Application, lives_through
+from support.redis_cluster import cluster, connect, control, create_database, dead, lead, url
 from tiers import long_tier
 
 # Raft log growth between two polls that indicates a large write.

@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any
 
 from containers import BINARIES, NET, WITHIN_SECONDS, Node, plain, run, until
-from doors import OK, cluster, connect, control, create_database, lead
-from large_workloads import MIB, expect, noise, number, transaction
 from ports import GRPC_PORT, REDIS_PORT, spare_port
+from support.large_workloads import MIB, expect, noise, number, transaction
+from support.redis_cluster import OK, cluster, connect, control, create_database, lead
+from support.wire import Connection, Word
 from tiers import choose, long_tier
-from wire import Connection, Word
 
 KEYS = [f"key:{key}" for key in range(choose(13_000, 100_000))]
 VALUE_BYTES = choose(9, 64) * MIB

@@ -8,11 +8,11 @@ import time
 import unittest
 from collections.abc import Sequence
 
-from doors import OK, cluster, connect, control, create_database, lead, shards
-from large_workloads import MIB, expect, fill, noise, number
 from measure_large import peak_mib, process_file
+from support.large_workloads import MIB, expect, fill, noise, number
+from support.redis_cluster import OK, cluster, connect, control, create_database, lead, shards
+from support.wire import Reply, Word
 from tiers import long_tier
-from wire import Reply, Word
 
 # The most heap and stack memory that a node may map. An allocation beyond it fails, which ends the node.
 MEMORY_BYTES_MAX = 2048 * MIB

@@ -8,10 +8,10 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from containers import Node
-from doors import OK, cluster, connect, create_database, lead
-from large_workloads import MIB, expect, number
+from support.large_workloads import MIB, expect, number
+from support.redis_cluster import OK, cluster, connect, create_database, lead
+from support.wire import Connection, Reply, Word
 from tiers import HANG_SECONDS, long_tier
-from wire import Connection, Reply, Word
 
 # 1.25 times the default budget of these clusters.
 PEAK_MIB_MAX = 640

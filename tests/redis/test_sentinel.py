@@ -18,9 +18,9 @@ from itertools import pairwise
 from pathlib import Path
 
 from containers import Node, run, until
-from doors import cluster, connect, control, create_database, lead, node_id
 from ports import REDIS_PORT
-from programs import FOLDER, PYTHON, Application, Running, started
+from support.programs import FOLDER, PYTHON, Application, Running, started
+from support.redis_cluster import cluster, connect, control, create_database, lead, node_id
 from tiers import long_tier
 
 JEDIS = {"jedis", "jedis-pool"}

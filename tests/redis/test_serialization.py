@@ -9,11 +9,11 @@ from redis import RedisCluster
 
 from compare import REDIS_7, REDIS_8, SEEDS, VALKEY_9, contents, groups, program
 from containers import WITHIN_SECONDS, Node, await_catalog, until
-from doors import OK, cluster, connect, control, create_database, dead
-from payloads import FOOTER_BYTES, with_footer
 from ports import REDIS_CLUSTER_PORT
+from support.payloads import FOOTER_BYTES, with_footer
+from support.redis_cluster import OK, cluster, connect, control, create_database, dead
+from support.wire import Connection, Reply, Word, redis_server
 from tiers import choose, long_tier, seed
-from wire import Connection, Reply, Word, redis_server
 
 nodes: list[Node] = []
 STREAM = [

@@ -9,11 +9,11 @@ from contextlib import closing
 from pathlib import Path
 
 from containers import Node, until
-from doors import cluster, connect, control, create_database, dead, lead
-from large_workloads import transaction
 from ports import REDIS_CLUSTER_PORT
+from support.large_workloads import transaction
+from support.redis_cluster import cluster, connect, control, create_database, dead, lead
+from support.wire import Connection
 from tiers import long_tier
-from wire import Connection
 
 # Enough for two pages.
 ELEMENTS = ["x" * 1000] * 3

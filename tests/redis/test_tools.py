@@ -13,10 +13,10 @@ from redis.client import PubSub
 from redis.exceptions import NoScriptError
 
 from containers import NET, WITHIN_SECONDS, Node, await_catalog, get, until
-from doors import cluster, connect, control, create_database, empty, info, lead, url
 from ports import REDIS_CLUSTER_PORT, REDIS_PORT, spare_port
+from support.redis_cluster import cluster, connect, control, create_database, empty, info, lead, url
+from support.wire import Connection, needs_redis, redis_server
 from tiers import long_tier
-from wire import Connection, needs_redis, redis_server
 
 # A node that is silent for an election's timeout, as on a busy machine, loses its leaders and PUBLISH's count.
 PATIENT = ("--election-timeout-min=4s", "--election-timeout-max=5s")

@@ -11,10 +11,10 @@ from threading import Event
 
 from compare import contents
 from containers import ROOT, Node, await_catalog, until
-from doors import OK, cluster, connect, control, create_database, info, lead
-from large_workloads import MIB, QUICK, expect, noise, number, transaction
+from support.large_workloads import MIB, QUICK, expect, noise, number, transaction
+from support.redis_cluster import OK, cluster, connect, control, create_database, info, lead
+from support.wire import Connection, Reply, Word
 from tiers import long_tier
-from wire import Connection, Reply, Word
 
 RELEASE = "10bc577"
 WRITES_MAX = 20_000

@@ -1,6 +1,6 @@
 """Counts three nodes' instructions per put by callgrind: an earlier build, and this one without and with traces.
 
-KV_BINARIES=target/release PYTHONPATH=tests/deploy target/compat/python/bin/python tests/web/instructions.py EARLIER
+KV_BINARIES=target/release PYTHONPATH=tests/python target/compat/python/bin/python tests/web/instructions.py EARLIER
 """
 
 import json
@@ -13,8 +13,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from containers import BINARIES, NET, kvctl, plain, run, until
+from http_client import collector
 from ports import GRPC_PORT
-from served import collector
 
 ROUNDS = 3
 # Nodes run fifty times slower than they would: nothing is to count as late or slow for that.

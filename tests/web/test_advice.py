@@ -12,8 +12,8 @@ from pathlib import Path
 import redis
 
 from containers import NET, Node, await_catalog, cluster_of, kvctl, plain, until
+from http_client import Json, ask, cluster, gathered, ok
 from ports import GRPC_PORT, REDIS_PORT
-from served import Json, ask, cluster, gathered, ok
 from tiers import HANG_SECONDS
 
 LARGE = b"x" * (256 << 10)

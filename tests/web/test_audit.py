@@ -4,7 +4,7 @@ import json
 import unittest
 
 from containers import Node, kvctl, until
-from served import KEYS, Json, ask, cluster, ok
+from http_client import KEYS, Json, ask, cluster, ok
 
 PASSWORD = "a long enough password"
 PAGES = [

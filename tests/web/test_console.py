@@ -11,8 +11,8 @@ from pathlib import Path
 from playwright.sync_api import Browser, Locator, expect, sync_playwright
 
 from containers import BINARIES, NET, WITHIN_SECONDS, Node, await_catalog, get, kvctl, until
+from http_client import KEYS, Json, ask, cluster, ok
 from ports import GRPC_PORT, HTTP_PORT
-from served import KEYS, Json, ask, cluster, ok
 from tiers import long_tier
 
 PAGES = [

@@ -3,7 +3,7 @@
 from playwright.sync_api import expect
 
 from containers import kvctl
-from served import ask
+from http_client import ask
 from test_console import WithUsers
 
 

@@ -8,8 +8,8 @@ from urllib.parse import quote
 from playwright.sync_api import expect
 
 from containers import BINARIES, await_catalog, kvctl, until
+from http_client import KEYS, ask
 from ports import GRPC_PORT
-from served import KEYS, ask
 from test_console import PASSWORD, WithUsers
 
 # More keys than the prefix tree scans.

@@ -6,8 +6,8 @@ from zoneinfo import ZoneInfo
 from playwright.sync_api import expect
 
 from containers import Node, until
+from http_client import KEYS, cluster, ok
 from ports import HTTP_PORT
-from served import KEYS, cluster, ok
 from test_console import TIME_ZONE, InBrowser
 
 READS_PER_NODE = 50

@@ -4,7 +4,7 @@ import json
 import unittest
 
 from containers import Node, kvctl
-from served import KEYS, Json, ask, cluster, ok, watch
+from http_client import KEYS, Json, ask, cluster, ok, watch
 
 SPACE = "/v1/keyspaces/default"
 

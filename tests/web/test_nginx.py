@@ -13,8 +13,8 @@ from playwright.sync_api import expect
 
 import test_console
 from containers import NET, ROOT, Node, get, until
+from http_client import KEYS, Answer, cluster, events, ok
 from ports import HTTP_PORT, spare_port
-from served import KEYS, Answer, cluster, events, ok
 from tiers import HANG_SECONDS, long_tier
 
 HOST = f"{NET}.91"

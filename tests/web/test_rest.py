@@ -10,8 +10,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from containers import Node, await_catalog, kvctl, until
+from http_client import KEYS, Json, ask, cluster, gathered, ok, watch
 from ports import HTTP_PORT
-from served import KEYS, Json, ask, cluster, gathered, ok, watch
 from tiers import choose, long_tier, seed
 
 SPACE = "/v1/keyspaces/default"

@@ -8,7 +8,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
 from containers import Node, await_catalog, kvctl, load, until
-from served import KEYS, ask, cluster, collector, gathered, ok
+from http_client import KEYS, ask, cluster, collector, gathered, ok
 
 
 class Settings(unittest.TestCase):

@@ -13,8 +13,8 @@ from urllib.parse import urljoin
 import grpc
 
 from containers import Node, await_catalog, kvctl, until
+from http_client import KEYS, ask, cluster, events, ok, watch
 from ports import GRPC_PORT, HTTP_PORT
-from served import KEYS, ask, cluster, events, ok, watch
 from tiers import HANG_SECONDS, long_tier, seed
 
 PREFIX = "https://proxy.test/apps/kv"

@@ -1,7 +1,7 @@
 """The conditional string writes of Valkey 9: SET IFEQ, DELIFEQ and MSETEX. Also its BITCOUNT without an end."""
 
 from compare import VALKEY_9, Command, Table
-from wire import Reply
+from support.wire import Reply
 
 
 def normal(_: Command, reply: Reply) -> Reply:

@@ -3,7 +3,7 @@
 import re
 
 from compare import Command, Table
-from wire import Reply
+from support.wire import Reply
 
 LIBRARY = """#!lua name=main
 local function call(keys, arguments) return redis.call(arguments[1], unpack(keys)) end

@@ -3,7 +3,7 @@
 import random
 
 from compare import Command, Table
-from wire import Reply
+from support.wire import Reply
 
 POINT = "{longitude} {latitude}"
 OUTPUT = " [ASC|DESC] [COUNT {count} [ANY]] "

@@ -3,8 +3,8 @@
 import random
 
 from compare import REDIS_8, Command, Table, sort
+from support.wire import Reply
 from tables import hashes
-from wire import Reply
 
 # The absolute times of the table lie after this Unix time, and the relative ones end before it.
 FIXED_FROM = 9_000_000_000

@@ -3,7 +3,7 @@
 import random
 
 from compare import Command, Table, sort
-from wire import Reply
+from support.wire import Reply
 
 LARGEST, SMALLEST = str(2**63 - 1), str(-(2**63))
 PATTERNS = ["*", "s*", "*t", "?ist", "[hl]*", "[^s]*", "[a-m]*", "[z-s]et", "*\\**", "\\[*", "*[", "[]", "[^]", "[s"]

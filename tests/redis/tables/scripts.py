@@ -5,7 +5,7 @@ import random
 import re
 
 from compare import Command, Table, numbers
-from wire import Reply
+from support.wire import Reply
 
 
 def each(line: str) -> list[str]:

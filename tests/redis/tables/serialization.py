@@ -1,8 +1,8 @@
 """The arguments of DUMP and RESTORE. test_serialization.py exchanges their payloads."""
 
 from compare import Command, Table
-from payloads import with_footer
-from wire import Reply
+from support.payloads import with_footer
+from support.wire import Reply
 
 CONTENTS = [b"\0\1v", b"\0\xc0\7", b"\1\2\1a\1b", b"\2\1\1a", b"\3\1\1a\0012", b"\4\1\1a\1b"]
 

@@ -3,7 +3,7 @@
 import random
 
 from compare import Command, Table, numbers, sort
-from wire import Reply
+from support.wire import Reply
 
 MEMBERS = ["a", "b", "c", "1", "", "m7", "m70", "m200", "a\0", "l" * 70]
 SCORES = ["0", "1", "2", "3", "-1", "1.5", "0.1", "-2.25", "70", "1e3", "inf", "-inf", "+inf", "1e308", "5e-300"]

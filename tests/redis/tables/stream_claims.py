@@ -3,8 +3,8 @@
 import random
 
 from compare import REDIS_8, Command, Table
+from support.wire import Reply
 from tables import streams
-from wire import Reply
 
 IDLE_MS = 5_000_000
 

@@ -1,8 +1,8 @@
 """What Redis 8 added to streams or corrected: deletion that heeds consumer groups, XREAD +, and a group's lag."""
 
 from compare import REDIS_8, Command, Table
+from support.wire import Reply
 from tables import streams
-from wire import Reply
 
 
 def normal(command: Command, reply: Reply) -> Reply:

@@ -4,7 +4,7 @@ import random
 import re
 
 from compare import Command, Table
-from wire import Reply
+from support.wire import Reply
 
 MOST = "18446744073709551615"
 # By the clock, or about how Redis keeps a stream.

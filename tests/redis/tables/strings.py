@@ -4,7 +4,7 @@ import random
 import re
 
 from compare import Command, Table
-from wire import Reply
+from support.wire import Reply
 
 LARGEST, SMALLEST = str(2**63 - 1), str(-(2**63))
 TIME = "(EX {seconds}|PX {ms}|EXAT {moment}|PXAT {moment})"

@@ -3,8 +3,8 @@
 import re
 
 from compare import VALKEY_9, Command, Table
+from support.wire import Reply
 from tables import hash_expiry
-from wire import Reply
 
 
 def normal(command: Command, reply: Reply) -> Reply:

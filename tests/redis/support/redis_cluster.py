@@ -13,7 +13,7 @@ from typing import Any
 
 from containers import BINARIES, NET, Node, cluster_of, kvctl, plain, run, until
 from ports import GRPC_PORT, REDIS_CLUSTER_PORT, REDIS_PORT
-from wire import Address, Connection, Reply
+from support.wire import Address, Connection, Reply
 
 OK = Reply("+", b"OK")
 # A node is dead while this is entered.

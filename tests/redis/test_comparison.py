@@ -12,10 +12,10 @@ from contextlib import closing
 from compare import REDIS_7, SERVERS, VALKEY_9, differences, program, sequence, tables
 from compare_newer import newer_differences
 from containers import Node
-from doors import cluster, connect, create_database
 from ports import REDIS_PORT
+from support.redis_cluster import cluster, connect, create_database
+from support.wire import Address, Connection, needs_redis, redis_server
 from tiers import choose, long_tier, seed
-from wire import Address, Connection, needs_redis, redis_server
 
 # A fresh sequence may reach a documented difference that its table does not exclude yet, which is no fault of the
 # change under test. So the gate draws from these seeds, and the long tier runs all of them before its fresh ones.

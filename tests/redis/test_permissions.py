@@ -9,9 +9,9 @@ from redis import AuthenticationError, Redis
 
 from compare import contents
 from containers import BINARIES, WITHIN_SECONDS, Node, await_catalog, run
-from doors import OK, cluster, connect, control, create_database, empty, shards
 from ports import GRPC_PORT, REDIS_CLUSTER_PORT, REDIS_PORT
-from wire import Connection, Reply, Word
+from support.redis_cluster import OK, cluster, connect, control, create_database, empty, shards
+from support.wire import Connection, Reply, Word
 
 PASSWORD = "a password of a test"
 PATIENT: dict[str, Any] = {"socket_timeout": WITHIN_SECONDS, "socket_connect_timeout": WITHIN_SECONDS}

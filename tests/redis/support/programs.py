@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Literal
 
 from containers import WITHIN_SECONDS, until
-from doors import Death
+from support.redis_cluster import Death
 
-FOLDER = Path(__file__).with_name("applications")
+FOLDER = Path(__file__).parents[1] / "applications"
 Connections = Literal["kept", "cut", "cluster"]
 
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from compare import Command, expand, tokens_of
-from wire import Connection
+from support.wire import Connection
 
 # A line may have no effect, for example when its condition is false. It then runs again in a new episode.
 ATTEMPTS_MAX = 200

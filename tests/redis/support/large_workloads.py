@@ -7,8 +7,8 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 
-from doors import OK
-from wire import Connection, Reply, Word
+from support.redis_cluster import OK
+from support.wire import Connection, Reply, Word
 
 Operation = Callable[[], None]
 MIB = 1 << 20
