@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from containers import ROOT, Node, get, run, until
-from drivers import cluster, endpoints
+from drivers import endpoints
+from nodes import ROOT, Node, cluster, get, run, until
 
 # The targets of each language's program; the last is the peer.
 TARGETS = {"python": ["kv", "kv-blocking", "etcd"]} | {name: ["kv", "etcd"] for name in ("typescript", "go", "java")}

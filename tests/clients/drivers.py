@@ -12,16 +12,16 @@ import os
 import subprocess
 import threading
 import unittest
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
-from containers import BINARIES, NET, WITHIN_SECONDS, Node, cluster_of, kvctl, plain, run
-from ports import GRPC_PORT
+from nodes import BINARIES, WITHIN_SECONDS, Node, cluster, kvctl
+from ports import grpc_port
 from tiers import HANG_SECONDS, choose
 
 Json = dict[str, Any]
@@ -152,22 +152,6 @@ def driver(language: str) -> Driver:
     return Driver(language)
 
 
-@contextmanager
-def cluster(*arguments: str, closed: bool = False, variables: Mapping[str, str] | None = None) -> Iterator[list[Node]]:
-    """Three nodes. A secure cluster can run beside one without authentication."""
-
-    def make(folder: Path) -> list[Node]:
-        hosts = [f"{NET}.{2 if closed else 1}{number}" for number in range(3)]
-        run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
-        env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")} if closed else {}
-        env |= variables or {}
-        common = ["--bootstrap", "--join=" + ",".join(f"{host}:{GRPC_PORT}" for host in hosts), "--default-shards=3"]
-        return [plain(host, folder, [*common, *arguments], env) for host in hosts]
-
-    with cluster_of(make) as made:
-        yield made
-
-
 @cache
 def nodes() -> list[Node]:
     """The open cluster that tests share."""
@@ -177,7 +161,7 @@ def nodes() -> list[Node]:
 
 
 def endpoints(of: list[Node]) -> list[str]:
-    return [f"{node.host}:{GRPC_PORT}" for node in of]
+    return [f"{node.host}:{grpc_port()}" for node in of]
 
 
 def connect(language: str, to: list[Node], **fields: object) -> Handle:

@@ -5,8 +5,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from containers import BINARIES, Node, kvctl, run
-from drivers import PATIENT, FailedError, Handle, cluster, connect, each, endpoints, fresh
+from drivers import PATIENT, FailedError, Handle, connect, each, endpoints, fresh
+from nodes import BINARIES, Node, cluster, kvctl, run
 from tiers import long_tier
 
 PASSWORD = "a pässword of a test"
@@ -36,7 +36,7 @@ def setUpModule() -> None:
     certify(users, "-addext", "basicConstraints=critical,CA:TRUE")
     certify(ann, "-addext", "extendedKeyUsage=clientAuth", "-CA", users, "-CAkey", f"{users}.key")
     given.update(certificate=ann.read_text(), private_key=ann.with_suffix(".key").read_text())
-    nodes[:] = unittest.enterModuleContext(cluster(f"--tls-client-ca={users}", closed=True))
+    nodes[:] = unittest.enterModuleContext(cluster(f"--tls-client-ca={users}", secure=True))
     file = nodes[0].folder / "password"
     file.write_text(PASSWORD)
     control("role", "create", "writer")

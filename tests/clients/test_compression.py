@@ -3,16 +3,16 @@
 import json
 import unittest
 
-from containers import get
 from drivers import CHOSEN, connect, fresh, nodes
-from ports import HTTP_PORT
+from nodes import get
+from ports import http_port
 
 # Several blocks of the node's compressor.
 VALUE = json.dumps([{"id": number, "status": "paid"} for number in range(10_000)])
 
 
 def counted(side: str) -> int:
-    lines = [line for node in nodes() for line in get(f"http://{node.host}:{HTTP_PORT}/metrics").splitlines()]
+    lines = [line for node in nodes() for line in get(f"http://{node.host}:{http_port()}/metrics").splitlines()]
     return sum(int(line.split()[1]) for line in lines if line.startswith(f"kv_response_compression_{side}_bytes"))
 
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from socketserver import BaseRequestHandler, ThreadingTCPServer
 
-from containers import WITHIN_SECONDS
 from drivers import Handle, each, fresh, nodes
-from ports import GRPC_PORT
+from nodes import WITHIN_SECONDS
+from ports import grpc_port
 from relay import Relay
 from tiers import long_tier
 
@@ -36,7 +36,7 @@ def slow_endpoint() -> Iterator[str]:
         def handle(self) -> None:
             arrivals.append(time.monotonic())
             time.sleep(max(arrivals[0] + SILENT_SECONDS - time.monotonic(), 0))
-            with socket.create_connection((nodes()[0].host, GRPC_PORT)) as node:
+            with socket.create_connection((nodes()[0].host, grpc_port())) as node:
                 back = threading.Thread(target=copy, args=(node, self.request), daemon=True)
                 back.start()
                 copy(self.request, node)
@@ -63,7 +63,7 @@ class SlowSetup(unittest.TestCase):
 
     @each
     def test_the_connect_timeout_grows_until_a_connection_opens(self, kv: Handle) -> None:
-        with closing(Relay(nodes()[0].host, GRPC_PORT, setup_seconds=0.4)) as relay:
+        with closing(Relay(nodes()[0].host, grpc_port(), setup_seconds=0.4)) as relay:
             limits = {"timeout_ms": TIMEOUT_SECONDS * 1000, "connect_timeout_ms": 200}
             client = Handle(kv.language).make("connect", endpoints=[relay.address], **limits)
             self.assertEqual(client.made, kv.made)

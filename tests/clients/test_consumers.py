@@ -4,8 +4,8 @@ import time
 import unittest
 from concurrent.futures import FIRST_COMPLETED, wait
 
-from containers import WITHIN_SECONDS
 from drivers import ORDERED, Handle, clients, each, fresh
+from nodes import WITHIN_SECONDS
 
 
 def join(kv: Handle, name: str, **fields: object) -> Handle:

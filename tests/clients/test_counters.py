@@ -2,8 +2,8 @@
 
 import unittest
 
-from containers import WITHIN_SECONDS
 from drivers import Handle, clients, each, fresh
+from nodes import WITHIN_SECONDS
 
 INT64_MAX = 2**63 - 1
 INT64_MIN = -(2**63)

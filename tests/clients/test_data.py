@@ -6,8 +6,8 @@ import tomllib
 import unittest
 from pathlib import Path
 
-from containers import WITHIN_SECONDS, kvctl, until
 from drivers import ORDERED, PATIENT, Handle, clients, connect, each, endpoints, fresh, nodes, puts
+from nodes import WITHIN_SECONDS, kvctl, until
 
 ALL_BYTES = "".join(map(chr, range(256)))
 MIB = 1 << 20

@@ -8,8 +8,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from containers import ROOT, WITHIN_SECONDS
 from drivers import CHOSEN
+from nodes import ROOT, WITHIN_SECONDS
 
 
 @unittest.skipUnless("typescript" in CHOSEN, "KV_CLIENTS leaves the TypeScript client out")

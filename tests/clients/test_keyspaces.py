@@ -6,9 +6,9 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-from containers import NET, WITHIN_SECONDS, Node, await_catalog, kvctl, until
 from drivers import CHOSEN, PATIENT, FailedError, Handle, Json, clients, connect, ending, fresh, nodes
-from ports import GRPC_PORT, HTTP_PORT
+from nodes import NET, WITHIN_SECONDS, Node, await_catalog, kvctl, until
+from ports import grpc_port, http_port
 from relay import Relay
 
 # The Rust client exposes the admin API itself.
@@ -17,8 +17,8 @@ LANGUAGES = [language for language in CHOSEN if language != "rust"]
 
 def start_dev_node(host: str) -> Node:
     folder = Path(ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-")))
-    arguments = ["--dev", f"--listen={host}:{GRPC_PORT}", f"--http-listen={host}:{HTTP_PORT}"]
-    node = Node(host, folder, [*arguments, f"--redis-listen={host}:0"], {}, [f"http://{host}:{HTTP_PORT}/readyz"], 30)
+    arguments = ["--dev", f"--listen={host}:{grpc_port()}", f"--http-listen={host}:{http_port()}"]
+    node = Node(host, folder, [*arguments, f"--redis-listen={host}:0"], {}, [f"http://{host}:{http_port()}/readyz"], 30)
     ending.callback(node.kill)
     node.start()
     node.await_probes()
@@ -82,7 +82,7 @@ class Keyspaces(unittest.TestCase):
 
     def send_without_reply(self, kv: Handle, op: str, name: str, **fields: object) -> tuple[Future[Json], Relay]:
         """Sends a change from a new client. The reply is lost, and so are all others until the relay is reset."""
-        relay = Relay(self.node.host, GRPC_PORT)
+        relay = Relay(self.node.host, grpc_port())
         self.addCleanup(relay.close)
         client = Handle(kv.language).make("connect", endpoints=[relay.address], **PATIENT)
         self.addCleanup(client.ask, "close")

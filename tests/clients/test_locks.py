@@ -3,8 +3,8 @@
 import unittest
 from concurrent.futures import Future, wait
 
-from containers import WITHIN_SECONDS, until
 from drivers import Handle, Json, clients, each, fresh, puts
+from nodes import WITHIN_SECONDS, until
 from tiers import long_tier
 
 

@@ -3,8 +3,8 @@
 import os
 import unittest
 
-from containers import BINARIES, ROOT, run
 from drivers import BUILT, CHOSEN, clients, endpoints, nodes
+from nodes import BINARIES, ROOT, run
 from recipes import recipes
 from tiers import long_tier
 

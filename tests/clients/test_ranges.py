@@ -3,8 +3,8 @@
 import json
 import unittest
 
-from containers import kvctl
 from drivers import ORDERED, Handle, clients, connect, each, fresh, nodes
+from nodes import kvctl
 
 
 def fill(kv: Handle, prefix: str, count: int) -> list[str]:

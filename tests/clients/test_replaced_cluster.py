@@ -13,9 +13,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from socketserver import BaseRequestHandler, ThreadingTCPServer
 
-from containers import BINARIES, NET, WITHIN_SECONDS, Node, kvctl, plain, run, until
 from drivers import CHOSEN, PATIENT, FailedError, Handle, connect, endpoints, fresh
-from ports import GRPC_PORT
+from nodes import BINARIES, NET, WITHIN_SECONDS, Node, kvctl, plain, run, until
+from ports import grpc_port
 
 # No node listens there.
 SILENT = Node(f"{NET}.32", Path(), [], {}, [], 0)
@@ -75,7 +75,7 @@ def failing_handshakes(host: str, context: ssl.SSLContext | None) -> Iterator[No
         allow_reuse_address = True
         daemon_threads = True
 
-    with Server((host, GRPC_PORT), Handler) as server:
+    with Server((host, grpc_port()), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
             yield Node(host, Path(), [], {}, [], 0)

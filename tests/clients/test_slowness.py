@@ -9,9 +9,9 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from containers import BINARIES, NET, WITHIN_SECONDS, Node, kvctl, plain, run, until
-from drivers import CHOSEN, Handle, Json, cluster, driver, endpoints, fresh, puts
-from ports import GRPC_PORT
+from drivers import CHOSEN, Handle, Json, driver, endpoints, fresh, puts
+from nodes import BINARIES, NET, WITHIN_SECONDS, Node, cluster, kvctl, plain, run, until
+from ports import grpc_port
 from relay import Relay
 from tiers import long_tier
 
@@ -78,7 +78,7 @@ class SlowLink(Case):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.relay = cls.enterClassContext(closing(Relay(HOST, GRPC_PORT, LINK_BYTES_PER_SECOND)))
+        cls.relay = cls.enterClassContext(closing(Relay(HOST, grpc_port(), LINK_BYTES_PER_SECOND)))
         cls.enterClassContext(one_node(f"--advertise={cls.relay.address}"))
 
     @contextmanager
@@ -121,7 +121,7 @@ class FrozenConnection(Case):
             # The attempt has nine seconds.
             self.assertTrue(kv.ask("batch", timeout_ms=6000, **large_batch(fresh()))["applied"])
 
-        with closing(Relay(HOST, GRPC_PORT)) as relay, one_node(f"--advertise={relay.address}"):
+        with closing(Relay(HOST, grpc_port())) as relay, one_node(f"--advertise={relay.address}"):
             clients = self.connect_all([relay.address])
             relay.freeze()
             self.with_each(clients, write)
@@ -166,7 +166,7 @@ class StarvedClient(Case):
     """The client's process is paused most of the time, as on a busy machine."""
 
     def test_thousands_of_increments_succeed_over_tls_with_one_node_down(self) -> None:
-        nodes = self.enterContext(cluster(closed=True))
+        nodes = self.enterContext(cluster(secure=True))
         kvctl(nodes, "role", "create", "writer")
         kvctl(nodes, "role", "grant", "writer", "read,write:default:app/")
         kvctl(nodes, "user", "create", "ann", "--role=writer", "--no-password")

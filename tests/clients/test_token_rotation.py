@@ -13,9 +13,9 @@ from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 
-from containers import BINARIES, NET, WITHIN_SECONDS, Node, kvctl, plain, run, until
 from drivers import CHOSEN, PATIENT, FailedError, Handle, Json, connect, endpoints, fresh
-from ports import GRPC_PORT
+from nodes import BINARIES, NET, WITHIN_SECONDS, Node, kvctl, plain, run, until
+from ports import grpc_port
 from relay import Relay
 from tiers import choose, long_tier
 
@@ -73,7 +73,7 @@ def setUpModule() -> None:
     run(BINARIES / "kvctl", "cluster-secret", "--out", secret)
     arguments = ["--bootstrap", "--default-shards=1", f"--tls-cert={certificate}", f"--tls-key={key}"]
     arguments += [f"--jwks-file={jwks}", f"--jwt-issuer={ISSUER}", "--jwt-audience=kv"]
-    relays[:] = [Relay(HOST, GRPC_PORT)]
+    relays[:] = [Relay(HOST, grpc_port())]
     unittest.addModuleCleanup(relays[0].close)
     arguments.append(f"--advertise={relays[0].address}")
     nodes[:] = [plain(HOST, directory, arguments, {"KV_CLUSTER_SECRET_FILE": str(secret)})]

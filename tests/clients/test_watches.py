@@ -2,8 +2,8 @@
 
 import unittest
 
-from containers import WITHIN_SECONDS, kvctl, until
 from drivers import ORDERED, FailedError, Handle, clients, connect, each, fresh, nodes
+from nodes import WITHIN_SECONDS, kvctl, until
 from tiers import long_tier
 
 

@@ -12,20 +12,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from containers import (
-    BINARIES,
-    NET,
-    ROOT,
-    ZONE_LABEL,
-    Json,
-    Node,
-    contained,
-    node_of,
-    run,
-    until,
-    variables,
-    with_own_addresses,
-)
+from containers import ZONE_LABEL, contained, node_of, variables, with_own_addresses
+from nodes import BINARIES, NET, ROOT, Json, Node, run, until
 
 sys.path.append(str(ROOT / "tests/identity"))
 

@@ -7,7 +7,7 @@ import unittest
 
 import yaml
 
-from containers import BINARIES, ROOT, run
+from nodes import BINARIES, ROOT, run
 from tiers import long_tier
 
 WORKFLOWS = ROOT / ".github/workflows"

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import yaml
 
-from containers import BINARIES, DEPLOY, ROOT, Json, kvctl, pod, run, until
+from containers import DEPLOY, pod
+from nodes import BINARIES, ROOT, Json, kvctl, run, until
 from tiers import long_tier
 
 CHART = DEPLOY / "helm/kv"

@@ -11,8 +11,9 @@ import unittest
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
-from containers import BINARIES, DEPLOY, ROOT, Node, get, image_variables, run, stateful_set, until
+from containers import DEPLOY, image_variables, stateful_set
 from control_plane import private_network
+from nodes import BINARIES, ROOT, Node, get, run, until
 from ports import spare_port
 from tiers import long_tier
 

@@ -17,24 +17,10 @@ from urllib.parse import parse_qs
 
 import yaml
 
-from containers import (
-    BINARIES,
-    DEPLOY,
-    NET,
-    ROOT,
-    Json,
-    Node,
-    cluster_of,
-    get,
-    kvctl,
-    node_of,
-    placements,
-    redis_ping,
-    run,
-    until,
-)
+from containers import DEPLOY, node_of
 from control_plane import CRDS, Container, ControlPlane, control_plane, prepare_node, private_network
-from ports import HTTP_PORT, REDIS_CLUSTER_PORT, REDIS_PORT, spare_port
+from nodes import BINARIES, NET, ROOT, Json, Node, cluster_of, get, kvctl, placements, redis_ping, run, until
+from ports import http_port, redis_cluster_port, redis_port, spare_port
 from test_chart import ALL_VALUES, CHART
 from test_monitoring import PROMETHEUS, query
 from tiers import long_tier
@@ -87,7 +73,7 @@ def prometheus_config(plane: ControlPlane) -> Path:
     rules = [keep(f"label_{name}", value) for name, value in monitor["selector"]["matchLabels"].items()]
     rules.append(keep("container_port_name", endpoint["port"]))
     rules += [{key.replace("Label", "_label"): value for key, value in one.items()} for one in endpoint["relabelings"]]
-    own_port = {"regex": "(.*):7101", "replacement": f"$1:{HTTP_PORT}"}
+    own_port = {"regex": "(.*):7101", "replacement": f"$1:{http_port()}"}
     rules.append(own_port | {"source_labels": ["__address__"], "target_label": "__address__"})
     tls = endpoint["tlsConfig"]
     scrape = {
@@ -231,8 +217,8 @@ class Kubernetes(unittest.TestCase):
 
         nodes = self.enterContext(cluster_of(lambda path: [prepare_node(plane, path, number) for number in range(3)]))
         self.assertEqual(placements(nodes), [("zone-0", 0.5), ("zone-1", 0.5), ("zone-2", 0.5)])
-        self.assertIn(b"NOAUTH", redis_ping(nodes[0], REDIS_PORT, certificate, "kv.test.svc"))
-        self.assertIn(b"NOAUTH", redis_ping(nodes[1], REDIS_CLUSTER_PORT, certificate, "kv-1.kv-nodes.test.svc"))
+        self.assertIn(b"NOAUTH", redis_ping(nodes[0], redis_port(), certificate, "kv.test.svc"))
+        self.assertIn(b"NOAUTH", redis_ping(nodes[1], redis_cluster_port(), certificate, "kv-1.kv-nodes.test.svc"))
 
         token = run_setup_job(plane, "installed")["token"]
         kvctl(nodes, "--keyspace=orders", "put", "order/1", "paid")
@@ -268,7 +254,7 @@ class Kubernetes(unittest.TestCase):
             return {one["metric"]["instance"] for one in query(expression)}
 
         with self.assertRaisesRegex(OSError, "401"):
-            get(f"http://{nodes[0].host}:{HTTP_PORT}/metrics")
+            get(f"http://{nodes[0].host}:{http_port()}/metrics")
         flags = [f"--config.file={prometheus_config(plane)}", f"--storage.tsdb.path={plane.directory / 'tsdb'}"]
         self.start(PROMETHEUS_PROGRAM, f"--web.listen-address={PROMETHEUS}", "--log.level=error", *flags)
         until(lambda: self.assertEqual(instances('kv_ready{cluster="test/kv"} == 1'), {"kv-0", "kv-1", "kv-2"}))

@@ -11,8 +11,9 @@ from urllib.parse import urlencode
 
 import yaml
 
-from containers import DEPLOY, NET, ROOT, Node, cluster_of, get, kvctl, load, pods, run, until
-from ports import HTTP_PORT, spare_port
+from containers import DEPLOY, pods
+from nodes import NET, ROOT, Node, cluster_of, get, kvctl, load, run, until
+from ports import http_port, spare_port
 from tiers import long_tier
 
 PROMETHEUS = f"{NET}.90:{spare_port()}"
@@ -34,7 +35,7 @@ def configure(nodes: list[Node]) -> Path:
     (folder / "kv-ca.pem").write_text(kvctl(nodes, "cluster-secret", "--show", folder / "secret", "--certificate"))
     text = re.sub(r"#(?=\w)", "", (DEPLOY / "prometheus/prometheus.yaml").read_text()).replace("15s", "1s")
     for number, node in enumerate(nodes, 1):
-        text = text.replace(f"127.0.0.1:710{number}", f"{node.host}:{HTTP_PORT}")
+        text = text.replace(f"127.0.0.1:710{number}", f"{node.host}:{http_port()}")
     shutil.copy(DEPLOY / "prometheus/rules.yaml", folder)
     (folder / "prometheus.yaml").write_text(text)
     return folder / "prometheus.yaml"

@@ -12,26 +12,9 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from containers import (
-    BINARIES,
-    DEPLOY,
-    NET,
-    ROOT,
-    Node,
-    cluster_of,
-    kvctl,
-    load,
-    placements,
-    plain,
-    pod,
-    pods,
-    redis_ping,
-    run,
-    services,
-    until,
-    with_own_ports,
-)
-from ports import GRPC_PORT, HTTP_PORT, REDIS_PORT
+from containers import DEPLOY, pod, pods, services, with_own_ports
+from nodes import BINARIES, NET, ROOT, Node, cluster_of, kvctl, load, placements, plain, redis_ping, run, until
+from ports import grpc_port, http_port, redis_port
 from tiers import long_tier
 
 TOOLS = Path(sys.executable).parent
@@ -64,7 +47,7 @@ def machines(folder: Path) -> list[Node]:
         file = folder / f"{host}.toml"
         file.write_text(text.replace("/var/lib/kv", str(folder / host)).replace("/etc/kv", str(folder)))
         env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")}
-        nodes.append(Node(host, folder, ["--config", str(file)], env, [f"http://{host}:{HTTP_PORT}/readyz"], 30))
+        nodes.append(Node(host, folder, ["--config", str(file)], env, [f"http://{host}:{http_port()}/readyz"], 30))
     return nodes
 
 
@@ -79,7 +62,7 @@ def named(folder: Path) -> list[Node]:
         "NSS_WRAPPER_DISABLE_DEEPBIND": "1",
         "KV_CLUSTER_SECRET_FILE": str(folder / "secret"),
     }
-    arguments = ["--bootstrap", "--bootstrap-nodes=3", f"--join=nodes.test:{GRPC_PORT}"]
+    arguments = ["--bootstrap", "--bootstrap-nodes=3", f"--join=nodes.test:{grpc_port()}"]
     return [plain(host, folder, arguments, env) for host in hosts]
 
 
@@ -104,9 +87,9 @@ class Starts(unittest.TestCase):
             self.assertEqual(placements(nodes), [("zone-0", 1), ("zone-1", 1), ("zone-2", 1)])
             ca = kvctl(nodes, "cluster-secret", "--show", nodes[0].folder / "secret", "--certificate")
             for node, name in zip(nodes, ("kv", "kv.test.svc", "kv.test.svc.cluster.local"), strict=True):
-                self.assertIn(b"NOAUTH", redis_ping(node, REDIS_PORT, ca, name))
+                self.assertIn(b"NOAUTH", redis_ping(node, redis_port(), ca, name))
             with self.assertRaises(ssl.SSLCertVerificationError):
-                redis_ping(nodes[0], REDIS_PORT, ca, "kv.other.svc")
+                redis_ping(nodes[0], redis_port(), ca, "kv.other.svc")
 
     @long_tier("restarts and replaces nodes")
     def test_zone_and_weight_settings_apply_at_each_start_and_to_a_replaced_pod(self) -> None:
@@ -154,7 +137,7 @@ class Starts(unittest.TestCase):
             with cluster_of(make) as nodes:
                 self.assertEqual([kvctl([node], "get", "greeting").strip() for node in nodes], 3 * ["hello"])
                 if make is services:
-                    self.assertEqual(run("redis-cli", "-h", nodes[0].host, "-p", str(REDIS_PORT), "ping"), "PONG\n")
+                    self.assertEqual(run("redis-cli", "-h", nodes[0].host, "-p", str(redis_port()), "ping"), "PONG\n")
 
     @long_tier("needs nss_wrapper")
     @unittest.skipUnless(os.environ.get("NSS_WRAPPER"), "needs nss_wrapper")

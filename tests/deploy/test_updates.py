@@ -6,8 +6,9 @@ import unittest
 from collections.abc import Callable
 from pathlib import Path
 
-from containers import DEPLOY, ROOT, Json, run, until
+from containers import DEPLOY
 from control_plane import CRDS, control_plane
+from nodes import ROOT, Json, run, until
 from test_chart import CHART
 from tiers import long_tier
 

@@ -10,6 +10,8 @@ import atexit
 import itertools
 import os
 import socket
+from collections.abc import Iterator
+from functools import cache
 
 BLOCK_PORTS = 50
 BLOCKS = range(30_000, 32_700, BLOCK_PORTS)
@@ -47,13 +49,35 @@ def reserve_block() -> socket.socket:
     raise OSError(f"all {len(BLOCKS)} blocks of ports from {BLOCKS.start} are in use")
 
 
-RESERVATION = reserve_block()
-atexit.register(RESERVATION.close)
-FIRST_PORT: int = RESERVATION.getsockname()[1]
-GRPC_PORT, HTTP_PORT, REDIS_PORT, REDIS_CLUSTER_PORT = range(FIRST_PORT + 1, FIRST_PORT + 5)
-SPARE_PORTS = itertools.cycle(range(REDIS_CLUSTER_PORT + 1, FIRST_PORT + BLOCK_PORTS))
+@cache
+def first_port() -> int:
+    """The first port of this process's block. The first call reserves the block until the process exits."""
+    reservation = reserve_block()
+    atexit.register(reservation.close)
+    return int(reservation.getsockname()[1])
+
+
+def grpc_port() -> int:
+    return first_port() + 1
+
+
+def http_port() -> int:
+    return first_port() + 2
+
+
+def redis_port() -> int:
+    return first_port() + 3
+
+
+def redis_cluster_port() -> int:
+    return first_port() + 4
+
+
+@cache
+def spare_ports() -> Iterator[int]:
+    return itertools.cycle(range(redis_cluster_port() + 1, first_port() + BLOCK_PORTS))
 
 
 def spare_port() -> int:
-    """A port for a server that lives as long as one test. It is given out again after all others of the block."""
-    return next(SPARE_PORTS)
+    """A port for a server that runs during one test. It is reused after all other spare ports of the block."""
+    return next(spare_ports())

@@ -13,9 +13,9 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from containers import Node
+from nodes import Node
 from support.large_workloads import ALL, Operation
-from support.redis_cluster import cluster, connect, control, create_database, empty, lead, shards
+from support.redis_cluster import connect, control, create_database, empty, lead, redis_cluster, shards
 from support.wire import Connection, redis_server
 
 SCALES = (1, 10)
@@ -48,7 +48,7 @@ def measure(nodes: list[Node], operation: Operation) -> str:
 def main(shard_count: str, *names: str) -> None:
     for workload in (one for one in ALL if not names or one.__name__ in names):
         cells = [str(workload.__doc__).rstrip(".")]
-        with cluster() as nodes, connect(nodes[0]) as server:
+        with redis_cluster() as nodes, connect(nodes[0]) as server:
             control(nodes, "keyspace", "create", "redis0", "--shards", shard_count)
             create_database(server)
             lead(nodes, nodes[1])

@@ -4,8 +4,8 @@ import os
 import shutil
 import unittest
 
-from containers import Node
-from ports import REDIS_CLUSTER_PORT, REDIS_PORT
+from nodes import Node
+from ports import redis_cluster_port, redis_port
 from support.programs import (
     BULLMQ,
     CELERY,
@@ -17,7 +17,7 @@ from support.programs import (
     Application,
     lives_through,
 )
-from support.redis_cluster import balancer, cluster, connect, empty, in_turn, url
+from support.redis_cluster import balancer, connect, empty, in_turn, redis_cluster, url
 from tiers import long_tier
 
 needs_npm = unittest.skipUnless(os.environ.get("NODE_PATH"), "the packages of npm are missing")
@@ -26,7 +26,7 @@ nodes: list[Node] = []
 
 
 def setUpModule() -> None:
-    nodes[:] = unittest.enterModuleContext(cluster())
+    nodes[:] = unittest.enterModuleContext(redis_cluster())
 
 
 @long_tier("third-party applications, with their own timeouts, while nodes die")
@@ -70,7 +70,7 @@ class WhileItsOwnNodeDies(Emptied):
     """Behind a balancer an application goes on, and loses only what it has in hand when its connections are cut."""
 
     def check(self, application: Application) -> None:
-        with balancer([(node.host, REDIS_PORT) for node in nodes]) as before:
+        with balancer([(node.host, redis_port()) for node in nodes]) as before:
             lives_through(application, before.url, "cut", in_turn(nodes, nodes))
             self.assertEqual(before.used, set(before.servers))
 
@@ -100,7 +100,7 @@ class ClusterClients(Emptied):
     """They know of one node, which dies too, and follow the leaders."""
 
     def check(self, application: Application) -> None:
-        lives_through(application, url(nodes[0], REDIS_CLUSTER_PORT), "cluster", in_turn(nodes, nodes[:2]))
+        lives_through(application, url(nodes[0], redis_cluster_port()), "cluster", in_turn(nodes, nodes[:2]))
 
     def test_that_of_redis_py_loses_no_job(self) -> None:
         self.check(REDIS_PY)

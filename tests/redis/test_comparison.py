@@ -11,9 +11,9 @@ from contextlib import closing
 
 from compare import REDIS_7, SERVERS, VALKEY_9, differences, program, sequence, tables
 from compare_newer import newer_differences
-from containers import Node
-from ports import REDIS_PORT
-from support.redis_cluster import cluster, connect, create_database
+from nodes import Node
+from ports import redis_port
+from support.redis_cluster import connect, create_database, redis_cluster
 from support.wire import Address, Connection, needs_redis, redis_server
 from tiers import choose, long_tier, seed
 
@@ -50,7 +50,7 @@ class Compared(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.nodes = cls.enterClassContext(cluster())
+        cls.nodes = cls.enterClassContext(redis_cluster())
         with connect(cls.nodes[0]) as server:
             create_database(server)
 
@@ -61,7 +61,7 @@ class Compared(unittest.TestCase):
         with redis_server() as redis:
             for name, table in served.items():
                 with self.subTest(name):
-                    if first := next(differences(table, [redis, (self.nodes[0].host, REDIS_PORT)], seeds()), None):
+                    if first := next(differences(table, [redis, (self.nodes[0].host, redis_port())], seeds()), None):
                         self.fail(first)
 
     @long_tier("it needs Redis 8 and Valkey 9, which the gate does not install")
@@ -73,7 +73,7 @@ class Compared(unittest.TestCase):
             addresses[server] = self.enterContext(redis_server(program=installed))
         for name, table in tables().items():
             with self.subTest(name):
-                found = newer_differences(table, addresses, (self.nodes[0].host, REDIS_PORT), seeds())
+                found = newer_differences(table, addresses, (self.nodes[0].host, redis_port()), seeds())
                 if first := next(found, None):
                     self.fail(first)
 
@@ -98,7 +98,7 @@ class Compared(unittest.TestCase):
         with redis_server(program=program(VALKEY_9) or self.skipTest("Valkey 9 is not installed")) as valkey:
             expected = self.filtered_clients(valkey)
         self.assertEqual(expected["NOT-CAPA r"], {b"caller", b"worker"})
-        self.assertEqual(self.filtered_clients((self.nodes[0].host, REDIS_PORT)), expected)
+        self.assertEqual(self.filtered_clients((self.nodes[0].host, redis_port())), expected)
 
     def test_each_command_that_takes_keys_is_compared_or_has_a_reason(self) -> None:
         with connect(self.nodes[0]) as server:

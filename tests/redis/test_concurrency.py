@@ -6,9 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 
-from containers import Node, until
+from nodes import Node, until
 from support.large_workloads import MIB, expect, number
-from support.redis_cluster import OK, cluster, connect, create_database, lead
+from support.redis_cluster import OK, connect, create_database, lead, redis_cluster
 from support.wire import Connection, Reply
 
 
@@ -16,7 +16,11 @@ class Concurrency(unittest.TestCase):
     """One node leads all shards."""
 
     def test_more_large_commands_than_a_node_admits_wait_for_their_turn(self) -> None:
-        with cluster("--memory-budget=256MiB") as nodes, connect(nodes[0]) as server, ThreadPoolExecutor(4) as pool:
+        with (
+            redis_cluster("--memory-budget=256MiB") as nodes,
+            connect(nodes[0]) as server,
+            ThreadPoolExecutor(4) as pool,
+        ):
             create_database(server)
             lead(nodes, nodes[1])
             script = """local length = #redis.call('GET', KEYS[1])
@@ -32,7 +36,12 @@ class Concurrency(unittest.TestCase):
             expect(server, ["SET", "small", "x"], OK)
 
     def test_a_slow_script_does_not_hold_up_reads(self) -> None:
-        with cluster() as nodes, connect(nodes[0]) as slow, connect(nodes[0]) as follower, connect(nodes[1]) as leader:
+        with (
+            redis_cluster() as nodes,
+            connect(nodes[0]) as slow,
+            connect(nodes[0]) as follower,
+            connect(nodes[1]) as leader,
+        ):
             create_database(slow)
             lead(nodes, nodes[1])
             expect(slow, ["MSET", "a", "old", "{a}:other", "x", "b", "y"], OK)
@@ -48,7 +57,12 @@ class Concurrency(unittest.TestCase):
             self.assertIn(b"time limit", slow.read().text)
 
     def test_a_read_that_conflicts_does_not_wait_for_a_slow_script(self) -> None:
-        with cluster() as nodes, connect(nodes[0]) as slow, connect(nodes[0]) as reader, ThreadPoolExecutor(3) as pool:
+        with (
+            redis_cluster() as nodes,
+            connect(nodes[0]) as slow,
+            connect(nodes[0]) as reader,
+            ThreadPoolExecutor(3) as pool,
+        ):
             create_database(slow)
             lead(nodes, nodes[1])
             expect(slow, ["SET", "b", 0], OK)
@@ -67,7 +81,7 @@ class Concurrency(unittest.TestCase):
             self.assertFalse(select.select([slow.socket], [], [], 0)[0], "the script ended before the reads")
 
     def test_deep_pipelines_wait_instead_of_exhausting_the_budget(self) -> None:
-        with cluster("--memory-budget=128MiB") as nodes, ExitStack() as stack:
+        with redis_cluster("--memory-budget=128MiB") as nodes, ExitStack() as stack:
             slow, *clients = (stack.enter_context(connect(nodes[0])) for _ in range(31))
             create_database(slow)
             slow.send(["PING"], ["EVAL", "while os.clock() < 1 do end", 1, "n"])
@@ -79,7 +93,12 @@ class Concurrency(unittest.TestCase):
             expect(clients[0], ["GET", "n"], Reply("$", b"30000"))
 
     def test_pipelined_reads_of_several_shards_see_writes_in_order(self) -> None:
-        with cluster() as nodes, connect(nodes[0]) as reader, connect(nodes[1]) as writer, ThreadPoolExecutor() as pool:
+        with (
+            redis_cluster() as nodes,
+            connect(nodes[0]) as reader,
+            connect(nodes[1]) as writer,
+            ThreadPoolExecutor() as pool,
+        ):
             create_database(reader)
             lead(nodes, nodes[1])
             keys = [f"key-{at}" for at in range(200)]
@@ -106,7 +125,7 @@ class OrderBetweenConnections(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.nodes = cls.enterClassContext(cluster())
+        cls.nodes = cls.enterClassContext(redis_cluster())
         with connect(cls.nodes[0]) as server:
             create_database(server)
 

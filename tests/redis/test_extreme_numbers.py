@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from compare import SEEDS, Command, Table, made_up, tables
-from containers import NET, Node, plain, until
-from ports import REDIS_PORT
+from nodes import NET, Node, plain, until
+from ports import redis_port
 from support.redis_cluster import connect, create_database
 from support.wire import Connection, Word
 from tiers import choose
@@ -86,7 +86,7 @@ class ExtremeNumbers(unittest.TestCase):
     def setUpClass(cls) -> None:
         directory = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
         host = f"{NET}.57"
-        arguments = ["--bootstrap", "--default-shards=1", f"--redis-listen={host}:{REDIS_PORT}"]
+        arguments = ["--bootstrap", "--default-shards=1", f"--redis-listen={host}:{redis_port()}"]
         cls.node = plain(host, directory, arguments, {})
         cls.addClassCleanup(cls.node.kill)
         cls.node.start()

@@ -6,9 +6,9 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from containers import BINARIES, NET, Node, plain, until
-from ports import GRPC_PORT, REDIS_PORT
-from support.redis_cluster import cluster, connect, control, create_database, dead
+from nodes import BINARIES, NET, Node, plain, until
+from ports import grpc_port, redis_port
+from support.redis_cluster import connect, control, create_database, dead, redis_cluster
 from support.wire import Connection, Word
 from tiers import long_tier
 
@@ -36,7 +36,7 @@ class FieldExpiry(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.nodes = cls.enterClassContext(cluster("--redis-notifications=Eh"))
+        cls.nodes = cls.enterClassContext(redis_cluster("--redis-notifications=Eh"))
 
     def setUp(self) -> None:
         self.server = self.enterContext(connect(self.nodes[0]))
@@ -121,13 +121,13 @@ class FieldExpiry(unittest.TestCase):
     @long_tier("it needs a second cluster")
     def test_a_standby_hides_expired_fields_and_deletes_them_once_it_is_promoted(self) -> None:
         host = f"{NET}.57"
-        options = ["--bootstrap", f"--redis-listen={host}:{REDIS_PORT}", "--redis-notifications=Eh"]
+        options = ["--bootstrap", f"--redis-listen={host}:{redis_port()}", "--redis-notifications=Eh"]
         standby = plain(host, self.directory, options, {})
         self.addCleanup(standby.kill)
         standby.start()
         standby.await_probes()
-        arguments = ["replicate", "run", f"--from={self.nodes[0].host}:{GRPC_PORT}", "--only=redis0"]
-        command = [str(BINARIES / "kvctl"), f"--endpoints={host}:{GRPC_PORT}", *arguments]
+        arguments = ["replicate", "run", f"--from={self.nodes[0].host}:{grpc_port()}", "--only=redis0"]
+        command = [str(BINARIES / "kvctl"), f"--endpoints={host}:{grpc_port()}", *arguments]
         replication = self.enterContext(subprocess.Popen(command, stdout=subprocess.DEVNULL))
         self.addCleanup(replication.kill)
         until(lambda: self.assertIn("redis0", control([standby], "keyspace", "list")))

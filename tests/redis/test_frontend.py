@@ -10,10 +10,10 @@ from typing import Any
 from redis import Redis
 from redis.sentinel import Sentinel
 
-from containers import WITHIN_SECONDS, Node, until
-from ports import REDIS_CLUSTER_PORT, REDIS_PORT
+from nodes import WITHIN_SECONDS, Node, until
+from ports import redis_cluster_port, redis_port
 from support.programs import FOLDER
-from support.redis_cluster import OK, cluster, connect, control, create_database, dead, empty, info
+from support.redis_cluster import OK, connect, control, create_database, dead, empty, info, redis_cluster
 from support.wire import Connection, Reply
 
 TIMEOUTS: dict[str, Any] = {"socket_timeout": WITHIN_SECONDS, "socket_connect_timeout": WITHIN_SECONDS}
@@ -23,7 +23,7 @@ nodes: list[Node] = []
 
 
 def setUpModule() -> None:
-    nodes[:] = unittest.enterModuleContext(cluster("--redis-sentinel-names=mymaster,shop"))
+    nodes[:] = unittest.enterModuleContext(redis_cluster("--redis-sentinel-names=mymaster,shop"))
     with connect(nodes[0]) as server:
         create_database(server)
 
@@ -130,7 +130,7 @@ class Discovery(Emptied):
     """Clients that are configured with the nodes as their sentinels."""
 
     def test_redis_py_finds_another_node_when_its_own_dies(self) -> None:
-        addresses = [(node.host, REDIS_PORT) for node in reversed(nodes)]
+        addresses = [(node.host, redis_port()) for node in reversed(nodes)]
         untyped: Any = Sentinel
         sentinel = untyped(addresses, sentinel_kwargs={**TIMEOUTS, "retry": None}, **TIMEOUTS)
         self.assertEqual(sentinel.discover_master("shop"), addresses[0])
@@ -146,7 +146,7 @@ class Discovery(Emptied):
         subscriber = self.enterContext(connect(nodes[0]))
         subscriber.ask("SUBSCRIBE", "+switch-master")
         # The old address is unknown if the node died before it was polled. A busy machine can cause other events.
-        switch = f"(.*) (?:{nodes[2].host} {REDIS_PORT}|0.0.0.0 0) {nodes[0].host} {REDIS_PORT}"
+        switch = f"(.*) (?:{nodes[2].host} {redis_port()}|0.0.0.0 0) {nodes[0].host} {redis_port()}"
         names: set[str] = set()
         with dead(nodes, nodes[2]):
             while names != {"mymaster", "shop"}:
@@ -154,7 +154,12 @@ class Discovery(Emptied):
 
     @unittest.skipUnless(os.environ.get("NODE_PATH"), "the packages of npm are missing")
     def test_ioredis_finds_another_node_when_its_own_dies(self) -> None:
-        command = ["node", str(FOLDER / "with_sentinel.js"), str(REDIS_PORT), *(node.host for node in reversed(nodes))]
+        command = [
+            "node",
+            str(FOLDER / "with_sentinel.js"),
+            str(redis_port()),
+            *(node.host for node in reversed(nodes)),
+        ]
         process = self.enterContext(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
         self.addCleanup(process.kill)
         until(lambda: self.assertEqual(self.writer.ask("GET", "a").text, b"stored"))
@@ -166,7 +171,7 @@ class Inspection(Emptied):
     """What a node reports about its commands and keys."""
 
     def test_redis_py_parses_monitor_lines(self) -> None:
-        client: Any = self.enterContext(Redis(nodes[0].host, REDIS_PORT, **TIMEOUTS))
+        client: Any = self.enterContext(Redis(nodes[0].host, redis_port(), **TIMEOUTS))
         with client.monitor() as monitor:
             self.assertEqual(self.writer.ask("SET", "a", 'say "hi"'), OK)
             line = monitor.next_command()
@@ -200,12 +205,12 @@ class Inspection(Emptied):
     def test_the_counts_of_the_cluster_ports_add_up(self) -> None:
         tagged = [f"{{a}}{number}" for number in range(1500)]
         self.assertEqual(self.writer.ask("MSET", *(word for key in KEYS + tagged for word in (key, "x"))), OK)
-        clients: list[Any] = [self.enterContext(Redis(node.host, REDIS_CLUSTER_PORT, **TIMEOUTS)) for node in nodes]
+        clients: list[Any] = [self.enterContext(Redis(node.host, redis_cluster_port(), **TIMEOUTS)) for node in nodes]
         self.assertEqual(sum(client.dbsize() for client in clients), 1503)
         self.assertEqual(sum(len(list(client.scan_iter(count=100))) for client in clients), 1503)
         until(lambda: self.assertEqual(sum(one.info().get("db0", {"keys": 0})["keys"] for one in clients), 1503))
         self.assertEqual(sum(client.memory_stats()["keys.count"] for client in clients), 1503)
-        with closing(Connection((nodes[1].host, REDIS_CLUSTER_PORT))) as server:
+        with closing(Connection((nodes[1].host, redis_cluster_port()))) as server:
             self.assertEqual(server.ask("CLUSTER", "COUNTKEYSINSLOT", 15495).text, b"1501")
             self.assertEqual(len(set(server.ask("CLUSTER", "GETKEYSINSLOT", 15495, 1200).items)), 1200)
             server.ask("SUBSCRIBE", "news")

@@ -5,7 +5,7 @@ import signal
 import unittest
 from pathlib import Path
 
-from containers import cluster_of, until
+from nodes import cluster_of, until
 from recorded_primary import in_databases, settled_state
 from support.wire import Address, Connection, redis_server
 from support.write_commands import Workload, write_commands

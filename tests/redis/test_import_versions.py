@@ -10,14 +10,14 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from containers import BINARIES, NET, ROOT, Node, cluster_of, plain, until
-from ports import GRPC_PORT, REDIS_PORT
+from nodes import BINARIES, NET, ROOT, Node, cluster_of, plain, until
+from ports import grpc_port, redis_port
 from recorded_primary import Recording, field_expiry_times, in_databases, load, replay, state
 from support.wire import Address, Connection, Word, needs_redis, redis_server
 from tiers import long_tier
 
 HOSTS = [f"{NET}.6{number}" for number in (5, 6, 7)]
-KVCTL = [str(BINARIES / "kvctl"), "--endpoints", f"{HOSTS[0]}:{GRPC_PORT}", "--timeout", "60s"]
+KVCTL = [str(BINARIES / "kvctl"), "--endpoints", f"{HOSTS[0]}:{grpc_port()}", "--timeout", "60s"]
 DUMPS = ROOT / "kv-client/dumps/tests/files"
 MIB = 1 << 20
 STRING_BYTES_MAX = 64 * MIB
@@ -27,8 +27,8 @@ NODES: list[Node] = []
 
 
 def nodes(directory: Path) -> list[Node]:
-    common = ["--bootstrap", "--join=" + ",".join(f"{host}:{GRPC_PORT}" for host in HOSTS), "--default-shards=1"]
-    return [plain(host, directory, [*common, f"--redis-listen={host}:{REDIS_PORT}"], {}) for host in HOSTS]
+    common = ["--bootstrap", "--join=" + ",".join(f"{host}:{grpc_port()}" for host in HOSTS), "--default-shards=1"]
+    return [plain(host, directory, [*common, f"--redis-listen={host}:{redis_port()}"], {}) for host in HOSTS]
 
 
 def setUpModule() -> None:
@@ -77,7 +77,7 @@ class Case(unittest.TestCase):
     """What the tests share."""
 
     def setUp(self) -> None:
-        self.ours = self.connect((HOSTS[0], REDIS_PORT))
+        self.ours = self.connect((HOSTS[0], redis_port()))
 
     def connect(self, address: Address) -> Connection:
         return self.enterContext(closing(Connection(address)))
@@ -289,7 +289,7 @@ class AcrossDatabases(Case):
                 node.kill()
                 node.start()
                 node.await_probes()
-                self.ours = self.connect((HOSTS[0], REDIS_PORT))
+                self.ours = self.connect((HOSTS[0], redis_port()))
         self.assert_equal_databases(15)
 
     @long_tier("it writes 600 MiB to three nodes")

@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from compare import contents, groups
-from containers import BINARIES, NET, Node, cluster_of, plain, until
-from ports import GRPC_PORT, REDIS_PORT, spare_port
+from nodes import BINARIES, NET, Node, cluster_of, plain, until
+from ports import grpc_port, redis_port, spare_port
 from support.wire import Address, Connection, Word, needs_redis, redis_server
 from tiers import long_tier, seed
 
 HOSTS = [f"{NET}.6{number}" for number in (1, 2, 3)]
-ENDPOINTS = ",".join(f"{host}:{GRPC_PORT}" for host in HOSTS)
+ENDPOINTS = ",".join(f"{host}:{grpc_port()}" for host in HOSTS)
 KVCTL = [str(BINARIES / "kvctl"), "--endpoints", ENDPOINTS, "--timeout", "60s"]
 AT_ONCE = ("--repl-diskless-sync-delay", "0")
 MIB = 1 << 20
@@ -30,9 +30,9 @@ NODES: list[Node] = []
 
 
 def nodes(folder: Path) -> list[Node]:
-    first, others = ["--bootstrap", "--bootstrap-nodes=3"], [f"--join={HOSTS[0]}:{GRPC_PORT}"]
+    first, others = ["--bootstrap", "--bootstrap-nodes=3"], [f"--join={HOSTS[0]}:{grpc_port()}"]
     return [
-        plain(host, folder, [*(first if host == HOSTS[0] else others), f"--redis-listen={host}:{REDIS_PORT}"], {})
+        plain(host, folder, [*(first if host == HOSTS[0] else others), f"--redis-listen={host}:{redis_port()}"], {})
         for host in HOSTS
     ]
 
@@ -153,7 +153,7 @@ class Case(unittest.TestCase):
         return dict(json.loads(self.kvctl(code, "-o", "json", *arguments)))
 
     def assert_same(self, source: Address, database: int) -> None:
-        theirs, ours = self.connect(source, database), self.connect((HOSTS[1], REDIS_PORT), database)
+        theirs, ours = self.connect(source, database), self.connect((HOSTS[1], redis_port()), database)
         expected, found = contents(theirs), contents(ours)
         self.assertEqual([key for key, *_ in found], [key for key, *_ in expected])
         self.assertEqual([one for one, other in zip(found, expected, strict=True) if one != other], [])
@@ -209,7 +209,7 @@ class Commands(Case):
 
     def test_a_scan_of_one_hash_tag_continues_on_other_nodes(self) -> None:
         self.kvctl(0, "redis", "-n", "14", "SET", "other", "1")
-        servers = [self.connect((host, REDIS_PORT), 14) for host in HOSTS]
+        servers = [self.connect((host, redis_port()), 14) for host in HOSTS]
         keys = [b"{queue}:%04d" % number for number in range(1500)]
         self.send(servers[0], [("MSET", *(word for key in keys for word in (key, b"v")))])
         for pattern in ("*:*", "{queue}:*"):
@@ -283,7 +283,7 @@ class Import(Case):
     @long_tier("the importer must catch up with a writer, and the test must end within the source's pause")
     def test_a_cut_over_under_writes_of_all_types_misses_nothing(self) -> None:
         source, stop = self.source(seeds()), threading.Event()
-        theirs, ours = self.connect(source), self.connect((HOSTS[2], REDIS_PORT))
+        theirs, ours = self.connect(source), self.connect((HOSTS[2], redis_port()))
         writer = threading.Thread(target=write, args=(source, stop))
         writer.start()
         self.addCleanup(writer.join)
@@ -350,7 +350,7 @@ class Import(Case):
 
     def test_a_change_that_cannot_be_applied_is_named_and_those_around_it_are(self) -> None:
         source = self.source(lines("SELECT 11\nSET flushed 1"), "--databases", "20")
-        theirs, ours = self.connect(source, 11), self.connect((HOSTS[2], REDIS_PORT), 11)
+        theirs, ours = self.connect(source, 11), self.connect((HOSTS[2], redis_port()), 11)
 
         def change(_: subprocess.Popen[str]) -> None:
             until(lambda: self.assertEqual(ours.ask("EXISTS", "flushed").text, b"1"))

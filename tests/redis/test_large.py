@@ -5,9 +5,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from threading import Event
 
 from compare import contents
-from containers import Node, await_catalog, until
+from nodes import Node, await_catalog, until
 from support.large_workloads import ALL, MIB, QUICK, expect, noise, number, transaction
-from support.redis_cluster import OK, cluster, connect, control, create_database, dead, empty, lead, shards
+from support.redis_cluster import OK, connect, control, create_database, dead, empty, lead, redis_cluster, shards
 from support.wire import Connection, Reply, Word
 from tiers import choose
 
@@ -46,7 +46,7 @@ class Sizes(unittest.TestCase):
 
     def test_the_commands_of_libraries_work_through_a_follower(self) -> None:
         for shard_count in choose(["6"], ["1", "6"]):
-            with cluster() as nodes, connect(nodes[0]) as server:
+            with redis_cluster() as nodes, connect(nodes[0]) as server:
                 create(nodes, server, "--shards", shard_count)
                 lead(nodes, nodes[1])
                 for workload in choose(QUICK, ALL):
@@ -54,7 +54,7 @@ class Sizes(unittest.TestCase):
                         workload(server, choose(1, 10))()
 
     def test_encrypted_large_values_survive_a_split_a_restore_and_an_import(self) -> None:
-        with cluster(closed=True) as nodes, connect(nodes[0]) as server:
+        with redis_cluster(secure=True) as nodes, connect(nodes[0]) as server:
             control(nodes, "user", "create", "ann", "--admin", "--no-password")
             key = control(nodes, "api-key", "create", "ann").strip()
             control(nodes, "tenant", "create", "vault", "--encrypted")
@@ -84,7 +84,7 @@ class Atomicity(unittest.TestCase):
     """With crashes of the node that coordinates."""
 
     def setUp(self) -> None:
-        self.nodes = self.enterContext(cluster())
+        self.nodes = self.enterContext(redis_cluster())
         self.server = self.enterContext(connect(self.nodes[0]))
         create(self.nodes, self.server, "--shards=1")
 

@@ -8,10 +8,10 @@ import unittest
 from collections.abc import Callable
 from pathlib import Path
 
-from containers import Node, get, run, until
-from ports import HTTP_PORT
+from nodes import Node, get, run, until
+from ports import http_port
 from support.programs import FOLDER, LARGE_BULLMQ, LARGE_PYTHON, Application, lives_through
-from support.redis_cluster import cluster, connect, control, create_database, dead, lead, url
+from support.redis_cluster import connect, control, create_database, dead, lead, redis_cluster, url
 from tiers import long_tier
 
 # Raft log growth between two polls that indicates a large write.
@@ -19,7 +19,7 @@ BURST_BYTES = 512 << 10
 
 
 def logged_bytes(node: Node) -> float:
-    return float(re.findall(r"(?m)^kv_log_batch_bytes_sum (.*)", get(f"http://{node.host}:{HTTP_PORT}/metrics"))[0])
+    return float(re.findall(r"(?m)^kv_log_batch_bytes_sum (.*)", get(f"http://{node.host}:{http_port()}/metrics"))[0])
 
 
 def await_large_write(node: Node) -> None:
@@ -46,7 +46,7 @@ class OneShard(unittest.TestCase):
     shards = 1
 
     def check(self, application: Application, await_trigger: Callable[[Node], None] = await_large_write) -> None:
-        with cluster() as nodes, connect(nodes[0]) as server:
+        with redis_cluster() as nodes, connect(nodes[0]) as server:
             control(nodes, "keyspace", "create", "redis0", f"--shards={self.shards}")
             create_database(server)
             lead(nodes, nodes[1])

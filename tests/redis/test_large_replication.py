@@ -17,10 +17,10 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from containers import BINARIES, NET, WITHIN_SECONDS, Node, plain, run, until
-from ports import GRPC_PORT, REDIS_PORT, spare_port
+from nodes import BINARIES, NET, WITHIN_SECONDS, Node, plain, run, until
+from ports import grpc_port, redis_port, spare_port
 from support.large_workloads import MIB, expect, noise, number, transaction
-from support.redis_cluster import OK, cluster, connect, control, create_database, lead
+from support.redis_cluster import OK, connect, control, create_database, lead, redis_cluster
 from support.wire import Connection, Word
 from tiers import choose, long_tier
 
@@ -76,7 +76,7 @@ def summary(server: Connection) -> dict[str, object]:
 
 
 def endpoints(nodes: Sequence[Node]) -> str:
-    return ",".join(f"{node.host}:{GRPC_PORT}" for node in nodes)
+    return ",".join(f"{node.host}:{grpc_port()}" for node in nodes)
 
 
 @dataclass
@@ -127,7 +127,7 @@ class Primary(unittest.TestCase):
     """Three nodes with a database of three shards, and the means to copy it."""
 
     def setUp(self) -> None:
-        self.nodes = self.enterContext(cluster(*SETTINGS, *TIMEOUTS))
+        self.nodes = self.enterContext(redis_cluster(*SETTINGS, *TIMEOUTS))
         self.jobs: list[Job] = []
         self.directory = self.nodes[0].folder
         self.server = self.enterContext(connect(self.nodes[0]))
@@ -148,7 +148,7 @@ class Primary(unittest.TestCase):
 
     def start_standby(self) -> None:
         host = f"{NET}.57"
-        arguments = ["--bootstrap", "--default-shards=2", f"--redis-listen={host}:{REDIS_PORT}"]
+        arguments = ["--bootstrap", "--default-shards=2", f"--redis-listen={host}:{redis_port()}"]
         self.standby = plain(host, self.directory, arguments, {})
         self.addCleanup(self.standby.kill)
         self.standby.start()

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from measure_large import peak_mib, process_file
 from support.large_workloads import MIB, expect, fill, noise, number
-from support.redis_cluster import OK, cluster, connect, control, create_database, lead, shards
+from support.redis_cluster import OK, connect, control, create_database, lead, redis_cluster, shards
 from support.wire import Reply, Word
 from tiers import long_tier
 
@@ -37,7 +37,7 @@ class Limits(unittest.TestCase):
 
     def setUp(self) -> None:
         # By default, jemalloc never unmaps the memory that it has released, so the limit would count that too.
-        self.nodes = self.enterContext(cluster(variables={"MALLOC_CONF": "retain:false"}))
+        self.nodes = self.enterContext(redis_cluster(variables={"MALLOC_CONF": "retain:false"}))
         for node in self.nodes:
             assert node.process
             resource.prlimit(node.process.pid, resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))

@@ -8,9 +8,9 @@ from typing import Any
 from redis import AuthenticationError, Redis
 
 from compare import contents
-from containers import BINARIES, WITHIN_SECONDS, Node, await_catalog, run
-from ports import GRPC_PORT, REDIS_CLUSTER_PORT, REDIS_PORT
-from support.redis_cluster import OK, cluster, connect, control, create_database, empty, shards
+from nodes import BINARIES, WITHIN_SECONDS, Node, await_catalog, run
+from ports import grpc_port, redis_cluster_port, redis_port
+from support.redis_cluster import OK, connect, control, create_database, empty, redis_cluster, shards
 from support.wire import Connection, Reply, Word
 
 PASSWORD = "a password of a test"
@@ -21,10 +21,10 @@ keys: dict[str, str] = {}
 
 
 def setUpModule() -> None:
-    nodes[:] = unittest.enterModuleContext(cluster(closed=True))
+    nodes[:] = unittest.enterModuleContext(redis_cluster(secure=True))
     file = nodes[0].folder / "password"
     file.write_text(PASSWORD)
-    arguments = [f"--endpoints={nodes[0].host}:{GRPC_PORT}", "--timeout=60s", "user", "create", "ann"]
+    arguments = [f"--endpoints={nodes[0].host}:{grpc_port()}", "--timeout=60s", "user", "create", "ann"]
     run(BINARIES / "kvctl", *arguments, "--admin", env={**nodes[0].env, "KV_PASSWORD_FILE": str(file)})
     keys["ann"] = change("key", "create", "ann").strip()
     with connect(nodes[0]) as server:
@@ -65,7 +65,7 @@ class LoggingIn(Closed):
     """By a password or a key."""
 
     def test_nobody_is_served_before_it_says_who_it_is(self) -> None:
-        for port in (REDIS_PORT, REDIS_CLUSTER_PORT):
+        for port in (redis_port(), redis_cluster_port()):
             with closing(Connection((nodes[1].host, port))) as server:
                 for line in ("GET a", "SET a 1", "EVAL return 0", "SUBSCRIBE a", "PUBLISH a b", "INFO", "HELLO 3"):
                     with self.subTest(line, port=port):
@@ -82,15 +82,15 @@ class LoggingIn(Closed):
     def test_a_key_is_the_password_of_clients_that_name_no_user(self) -> None:
         for protocol in (2, 3):
             options: dict[str, Any] = PATIENT | {"protocol": protocol, "decode_responses": True}
-            with Redis(nodes[2].host, REDIS_PORT, password=keys["ann"], **options) as client:
+            with Redis(nodes[2].host, redis_port(), password=keys["ann"], **options) as client:
                 self.assertEqual(client.acl_whoami(), "ann")
-        with Redis(nodes[2].host, REDIS_PORT, password="not a key", **PATIENT) as client:
+        with Redis(nodes[2].host, redis_port(), password="not a key", **PATIENT) as client:
             self.assertRaises(AuthenticationError, client.ping)
 
     def test_the_same_port_speaks_tls(self) -> None:
         authority = nodes[0].folder / "ca.pem"
         authority.write_text(control(nodes, "cluster-secret", "--show", nodes[0].folder / "secret", "--certificate"))
-        address = f"rediss://{nodes[1].host}:{REDIS_PORT}/0?ssl_ca_certs={authority}&ssl_check_hostname=true"
+        address = f"rediss://{nodes[1].host}:{redis_port()}/0?ssl_ca_certs={authority}&ssl_check_hostname=true"
         with Redis.from_url(address, username="ann", password=PASSWORD, **PATIENT) as client:
             self.assertTrue(client.set("a", "x" * 100_000))
         self.assertEqual(self.admin.ask("GET", "a"), bulk("x" * 100_000))

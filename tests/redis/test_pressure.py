@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from containers import Node
+from nodes import Node
 from support.large_workloads import MIB, expect, number
-from support.redis_cluster import OK, cluster, connect, create_database, lead
+from support.redis_cluster import OK, connect, create_database, lead, redis_cluster
 from support.wire import Connection, Reply, Word
 from tiers import HANG_SECONDS, long_tier
 
@@ -32,7 +32,7 @@ class Pressure(unittest.TestCase):
 
     @long_tier("outlasts the ten seconds for which a node holds a command")
     def test_jobs_wait_in_a_queue_that_makes_progress(self) -> None:
-        with cluster() as nodes, connect(nodes[0]) as bulk, connect(nodes[0]) as other:
+        with redis_cluster() as nodes, connect(nodes[0]) as bulk, connect(nodes[0]) as other:
             create_database(bulk)
             lead(nodes, nodes[1])
             script = "while os.clock() < 0.2 do end return redis.call('INCR', KEYS[1])"
@@ -44,7 +44,7 @@ class Pressure(unittest.TestCase):
             self.assertEqual([bulk.read() for _ in range(59)], [number(count) for count in range(2, 61)])
 
     def test_more_requests_than_the_budget_holds_wait_in_their_sockets(self) -> None:
-        with cluster("--memory-budget=128MiB") as nodes, ExitStack() as stack:
+        with redis_cluster("--memory-budget=128MiB") as nodes, ExitStack() as stack:
             slow, *clients = (stack.enter_context(connect(nodes[0])) for _ in range(41))
             create_database(slow)
             slow.send(["PING"], ["EVAL", "while os.clock() < 1 do end", 1, "k"])
@@ -53,7 +53,7 @@ class Pressure(unittest.TestCase):
 
     @long_tier("transfers most of a gigabyte")
     def test_unread_replies_stay_within_the_budget(self) -> None:
-        with cluster() as nodes, ExitStack() as stack:
+        with redis_cluster() as nodes, ExitStack() as stack:
             server, *clients = (stack.enter_context(connect(nodes[0])) for _ in range(61))
             create_database(server)
             value = bytes(12 * MIB)
@@ -70,7 +70,7 @@ class Pressure(unittest.TestCase):
 
     @long_tier("creates eight databases, and allocates a gigabyte")
     def test_concurrent_scripts_stay_within_the_budget(self) -> None:
-        with cluster() as nodes, ExitStack() as stack:
+        with redis_cluster() as nodes, ExitStack() as stack:
             clients = [stack.enter_context(connect(nodes[0])) for _ in range(8)]
             for database, client in enumerate(clients):
                 expect(client, ["SELECT", database], OK)
@@ -85,7 +85,7 @@ class Pressure(unittest.TestCase):
 
     @long_tier("one command adds three million elements")
     def test_a_command_with_millions_of_small_elements_stays_within_the_budget(self) -> None:
-        with cluster() as nodes, connect(nodes[0]) as server:
+        with redis_cluster() as nodes, connect(nodes[0]) as server:
             create_database(server)
             lead(nodes, nodes[0])
             server.socket.settimeout(5 * HANG_SECONDS)

@@ -17,10 +17,10 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-from containers import Node, run, until
-from ports import REDIS_PORT
+from nodes import Node, run, until
+from ports import redis_port
 from support.programs import FOLDER, PYTHON, Application, Running, started
-from support.redis_cluster import cluster, connect, control, create_database, lead, node_id
+from support.redis_cluster import connect, control, create_database, lead, node_id, redis_cluster
 from tiers import long_tier
 
 JEDIS = {"jedis", "jedis-pool"}
@@ -101,13 +101,13 @@ class Failover(unittest.TestCase):
         cls.commands = build(Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="kv-test-"))))
 
     def setUp(self) -> None:
-        self.nodes = self.enterContext(cluster())
+        self.nodes = self.enterContext(redis_cluster())
         with connect(self.nodes[0]) as server:
             create_database(server)
 
     def check(self, fault: Fault, names: Collection[str], timeout_ms: int = 0) -> None:
         """Applies the fault to one node after another, until it has hit the node of each client."""
-        sentinels = ",".join(f"{node.host}:{REDIS_PORT}" for node in self.nodes)
+        sentinels = ",".join(f"{node.host}:{redis_port()}" for node in self.nodes)
         with ExitStack() as ending:
             clients = {}
             for name in sorted(names):
@@ -156,7 +156,7 @@ class Failover(unittest.TestCase):
             with connect(node) as subscriber:
                 subscriber.ask("SUBSCRIBE", "+switch-master")
                 node.stop()
-                self.assertRegex(subscriber.read().items[2].text.decode(), f"^mymaster {node.host} {REDIS_PORT} ")
+                self.assertRegex(subscriber.read().items[2].text.decode(), f"^mymaster {node.host} {redis_port()} ")
             yield
             restart(node)
 
@@ -185,7 +185,7 @@ class Minority(unittest.TestCase):
     """A node that has lost both peers still passes /readyz."""
 
     def test_a_node_without_a_majority_attracts_no_clients(self) -> None:
-        with cluster() as nodes, connect(nodes[0]) as server, connect(nodes[0]) as subscriber:
+        with redis_cluster() as nodes, connect(nodes[0]) as server, connect(nodes[0]) as subscriber:
             primary = partial(server.ask, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster")
             subscriber.ask("SUBSCRIBE", "+switch-master")
             with frozen(nodes[1]), frozen(nodes[2]):

@@ -8,10 +8,10 @@ from contextlib import closing
 from redis import RedisCluster
 
 from compare import REDIS_7, REDIS_8, SEEDS, VALKEY_9, contents, groups, program
-from containers import WITHIN_SECONDS, Node, await_catalog, until
-from ports import REDIS_CLUSTER_PORT
+from nodes import WITHIN_SECONDS, Node, await_catalog, until
+from ports import redis_cluster_port
 from support.payloads import FOOTER_BYTES, with_footer
-from support.redis_cluster import OK, cluster, connect, control, create_database, dead
+from support.redis_cluster import OK, connect, control, create_database, dead, redis_cluster
 from support.wire import Connection, Reply, Word, redis_server
 from tiers import choose, long_tier, seed
 
@@ -37,7 +37,7 @@ LARGE: list[Sequence[Word]] = [
 
 
 def setUpModule() -> None:
-    nodes[:] = unittest.enterModuleContext(cluster())
+    nodes[:] = unittest.enterModuleContext(redis_cluster())
 
 
 def library(version: int) -> str:
@@ -175,7 +175,7 @@ class Libraries(Case):
         self.assert_version(nodes[1], 7)
 
     def test_a_cluster_client_sends_changes_to_every_node(self) -> None:
-        with RedisCluster(nodes[0].host, REDIS_CLUSTER_PORT, socket_timeout=WITHIN_SECONDS) as client:
+        with RedisCluster(nodes[0].host, redis_cluster_port(), socket_timeout=WITHIN_SECONDS) as client:
             client.function_load(library(8))
             self.assertEqual(client.fcall("version", 1, "a"), 8)
             client.function_delete("versions")

@@ -8,10 +8,10 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
-from containers import Node, until
-from ports import REDIS_CLUSTER_PORT
+from nodes import Node, until
+from ports import redis_cluster_port
 from support.large_workloads import transaction
-from support.redis_cluster import cluster, connect, control, create_database, dead, lead
+from support.redis_cluster import connect, control, create_database, dead, lead, redis_cluster
 from support.wire import Connection
 from tiers import long_tier
 
@@ -42,7 +42,7 @@ class Sweep(unittest.TestCase):
     nodes: list[Node]
 
     def setUp(self) -> None:
-        self.nodes = self.enterContext(cluster())
+        self.nodes = self.enterContext(redis_cluster())
         self.server = self.enterContext(connect(self.nodes[0]))
         create_database(self.server)
         lead(self.nodes, self.nodes[1])
@@ -91,11 +91,11 @@ class ShardWithoutLeader(unittest.TestCase):
     """Each node has the only replica of one shard. The hash tags b, c and a are in the first, second and third."""
 
     def test_its_expired_values_do_not_delay_those_of_other_shards(self) -> None:
-        nodes = self.enterContext(cluster())
+        nodes = self.enterContext(redis_cluster())
         control(nodes, "keyspace", "create", "redis0", "--shards=3", "--replicas=1")
         with connect(nodes[0]) as server:
             create_database(server)
-        with closing(Connection((nodes[0].host, REDIS_CLUSTER_PORT))) as server:
+        with closing(Connection((nodes[0].host, redis_cluster_port()))) as server:
             hosts = [shard.items[2].items[0].text.decode() for shard in server.ask("CLUSTER", "SLOTS").items]
         self.assertCountEqual(hosts, [node.host for node in nodes])
         _, writer, victim = sorted(nodes, key=lambda node: hosts.index(node.host))

@@ -12,9 +12,9 @@ from redis import Redis, WatchError
 from redis.client import PubSub
 from redis.exceptions import NoScriptError
 
-from containers import NET, WITHIN_SECONDS, Node, await_catalog, get, until
-from ports import REDIS_CLUSTER_PORT, REDIS_PORT, spare_port
-from support.redis_cluster import cluster, connect, control, create_database, empty, info, lead, url
+from nodes import NET, WITHIN_SECONDS, Node, await_catalog, get, until
+from ports import redis_cluster_port, redis_port, spare_port
+from support.redis_cluster import connect, control, create_database, empty, info, lead, redis_cluster, url
 from support.wire import Connection, needs_redis, redis_server
 from tiers import long_tier
 
@@ -42,7 +42,7 @@ needs_exporter = unittest.skipUnless(shutil.which("prometheus-redis-exporter"), 
 
 
 def setUpModule() -> None:
-    nodes[:] = unittest.enterModuleContext(cluster(*PATIENT))
+    nodes[:] = unittest.enterModuleContext(redis_cluster(*PATIENT))
     with connect(nodes[0]) as server:
         create_database(server)
 
@@ -75,7 +75,7 @@ class RedisPyInResp2(Emptied):
             "socket_timeout": WITHIN_SECONDS,
         }
         self.one, self.other, self.third = (
-            self.enterContext(Redis(node.host, REDIS_PORT, **options)) for node in nodes
+            self.enterContext(Redis(node.host, redis_port(), **options)) for node in nodes
         )
 
     @contextmanager
@@ -156,8 +156,8 @@ class RedisPyInResp3(RedisPyInResp2):
 class Tools(Emptied):
     """Those that come with Redis."""
 
-    def cli(self, *arguments: str, port: int = REDIS_PORT, given: str = "") -> str:
-        command = ["redis-cli", "-h", nodes[0].host, "-p", str(port), *arguments]
+    def cli(self, *arguments: str, port: int | None = None, given: str = "") -> str:
+        command = ["redis-cli", "-h", nodes[0].host, "-p", str(port or redis_port()), *arguments]
         ran = subprocess.run(command, input=given, capture_output=True, text=True, timeout=300, check=False)
         self.assertEqual((ran.returncode, ran.stderr), (0, ""), ran.stdout)
         return ran.stdout
@@ -181,13 +181,13 @@ class Tools(Emptied):
 
     def test_the_cli_follows_the_cluster_port_to_the_leader(self) -> None:
         lead(nodes, nodes[1])
-        moved = f"MOVED 15495 {nodes[1].host}:{REDIS_CLUSTER_PORT}"
-        until(lambda: self.assertEqual(self.cli("GET", "a", port=REDIS_CLUSTER_PORT).strip(), moved))
-        self.assertEqual(self.cli("-c", "SET", "a", "1", port=REDIS_CLUSTER_PORT), "OK\n")
+        moved = f"MOVED 15495 {nodes[1].host}:{redis_cluster_port()}"
+        until(lambda: self.assertEqual(self.cli("GET", "a", port=redis_cluster_port()).strip(), moved))
+        self.assertEqual(self.cli("-c", "SET", "a", "1", port=redis_cluster_port()), "OK\n")
         self.assertEqual(self.cli("GET", "a"), "1\n")
 
     def test_the_benchmark_runs_its_default_tests(self) -> None:
-        command = ["redis-benchmark", "-h", nodes[0].host, "-p", str(REDIS_PORT), "-n", "200", "-c", "10", "--csv"]
+        command = ["redis-benchmark", "-h", nodes[0].host, "-p", str(redis_port()), "-n", "200", "-c", "10", "--csv"]
         ran = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
         self.assertEqual((ran.returncode, ran.stderr), (0, ""), ran.stdout)
         tests = {row["test"].split()[0] for row in csv.DictReader(ran.stdout.splitlines())}

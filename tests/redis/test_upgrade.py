@@ -10,9 +10,9 @@ from pathlib import Path
 from threading import Event
 
 from compare import contents
-from containers import ROOT, Node, await_catalog, until
+from nodes import ROOT, Node, await_catalog, until
 from support.large_workloads import MIB, QUICK, expect, noise, number, transaction
-from support.redis_cluster import OK, cluster, connect, control, create_database, info, lead
+from support.redis_cluster import OK, connect, control, create_database, info, lead, redis_cluster
 from support.wire import Connection, Reply, Word
 from tiers import long_tier
 
@@ -81,7 +81,7 @@ class RollingUpgrade(unittest.TestCase):
     """Old nodes forward to a new leader, and new nodes to an old one."""
 
     def test_no_acknowledged_write_is_lost_and_large_values_work_afterwards(self) -> None:
-        nodes = self.enterContext(cluster(program=str(released_node())))
+        nodes = self.enterContext(redis_cluster(program=str(released_node())))
         with connect(nodes[0]) as server:
             create_database(server)
         # On each node, one writer across shards and one in a single slot.

@@ -9,7 +9,7 @@ import tomllib
 import unittest
 from pathlib import Path
 
-from containers import ROOT
+from nodes import ROOT
 
 PACKAGES = Path(os.environ["KV_PACKAGES"]).resolve()
 VERSION: str = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import yaml
 
-from containers import BINARIES, Node, cluster_of, contained, kvctl, node_of, run
+from containers import contained, node_of
 from new_user import PACKAGES, VERSION, NewUser, package
+from nodes import BINARIES, Node, cluster_of, kvctl, run
 
 VALIDATOR = "cyclonedx-python-lib[json-validation]==11.14.0"
 VALIDATE = """

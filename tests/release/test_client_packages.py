@@ -9,9 +9,10 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from containers import ROOT, Node, cluster_of, kvctl, run, services
+from containers import services
 from new_user import MANUAL, VERSION, NewUser, code_block, code_blocks, package
-from ports import GRPC_PORT
+from nodes import ROOT, Node, cluster_of, kvctl, run
+from ports import grpc_port
 from recipes import recipes
 
 
@@ -35,7 +36,7 @@ class ClientPackages(NewUser):
 
     def write_program(self, path: str, readme: str, language: str) -> None:
         program = self.from_readme(readme, language)
-        program, count = re.subn(r"127\.0\.0\.1:\d+", f"{self.nodes[0].host}:{GRPC_PORT}", program)
+        program, count = re.subn(r"127\.0\.0\.1:\d+", f"{self.nodes[0].host}:{grpc_port()}", program)
         self.assertGreater(count, 0, "the program names no node")
         self.write(path, program)
 
@@ -50,7 +51,7 @@ class ClientPackages(NewUser):
         *preparation, command = code_blocks(MANUAL, "sh", client)[1].splitlines()
         self.assertIn("queue", command)
         self.env["ARCHIVE"] = str(self.archive)
-        self.env["KV_ENDPOINTS"] = ",".join(f"{node.host}:{GRPC_PORT}" for node in self.nodes)
+        self.env["KV_ENDPOINTS"] = ",".join(f"{node.host}:{grpc_port()}" for node in self.nodes)
         self.shell("\n".join(preparation))
         for name, shown in recipes(self.archive):
             with self.subTest(recipe=name):

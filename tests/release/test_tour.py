@@ -9,18 +9,18 @@ import unittest
 from dataclasses import dataclass
 from pathlib import Path
 
-from containers import ROOT
 from new_user import VERSION, NewUser, code_block, package
-from ports import FIRST_PORT
+from nodes import ROOT
+from ports import first_port
 from sandbox import sandbox
 
 README = ROOT / "README.md"
 # The README's base ports, each with its variable and its replacement in this process's block of ports.
 BASE_PORTS = {
-    7000: ("KV_BASE_PORT", FIRST_PORT + 10),
-    7100: ("KV_BASE_HTTP_PORT", FIRST_PORT + 20),
-    7200: ("KV_BASE_REDIS_PORT", FIRST_PORT + 30),
-    7300: ("KV_BASE_REDIS_CLUSTER_PORT", FIRST_PORT + 40),
+    7000: ("KV_BASE_PORT", first_port() + 10),
+    7100: ("KV_BASE_HTTP_PORT", first_port() + 20),
+    7200: ("KV_BASE_REDIS_PORT", first_port() + 30),
+    7300: ("KV_BASE_REDIS_CLUSTER_PORT", first_port() + 40),
 }
 # Patterns for the commands whose output depends on the machine. All other output must be what the README shows.
 VARYING_OUTPUTS = {

@@ -3,35 +3,20 @@
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPMessage
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 import grpc
 
-from containers import BINARIES, NET, Node, cluster_of, kvctl, plain, run, until
-from ports import GRPC_PORT, HTTP_PORT
+from nodes import NET, Node, kvctl, until
+from ports import http_port
 from tiers import HANG_SECONDS, is_long, limit
 
 KEYS = "/v1/keyspaces/default/keys"
 Json = dict[str, Any]
-
-
-def cluster(count: int, *arguments: str, closed: bool = False) -> AbstractContextManager[list[Node]]:
-    def make(folder: Path) -> list[Node]:
-        hosts = [f"{NET}.2{number}" for number in range(count)]
-        run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
-        env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")} if closed else {}
-        join = ",".join(f"{host}:{GRPC_PORT}" for host in hosts)
-        return [
-            plain(host, folder, ["--bootstrap", f"--join={join}", "--default-shards=4", *arguments], env)
-            for host in hosts
-        ]
-
-    return cluster_of(make)
 
 
 @dataclass
@@ -53,7 +38,7 @@ def ask(node: Node, line: str, body: Json | bytes | None = None, headers: Mappin
     if not is_long() and path.startswith("/v1/") and "timeout=" not in path:
         path += f"{'&' if '?' in path else '?'}timeout={HANG_SECONDS}s"
     kind = "application/octet-stream" if isinstance(body, bytes) else "application/json"
-    with closing(HTTPConnection(node.host, HTTP_PORT, timeout=70)) as connection:
+    with closing(HTTPConnection(node.host, http_port(), timeout=70)) as connection:
         sent = json.dumps(body) if isinstance(body, dict) else body
         connection.request(method, path, sent, {**({} if body is None else {"Content-Type": kind}), **(headers or {})})
         response = connection.getresponse()
@@ -83,7 +68,7 @@ def watch(node: Node, query: str, headers: Mapping[str, str] | None = None) -> I
     """The events of a watch that has begun."""
     if not is_long():
         query += f"&timeout={HANG_SECONDS}s"
-    with closing(HTTPConnection(node.host, HTTP_PORT, timeout=limit(30))) as connection:
+    with closing(HTTPConnection(node.host, http_port(), timeout=limit(30))) as connection:
         connection.request("GET", f"/v1/keyspaces/default/watch?{query}", headers=headers or {})
         with connection.getresponse() as response:
             assert response.status == 200, response.read()

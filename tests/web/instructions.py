@@ -12,9 +12,9 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from containers import BINARIES, NET, kvctl, plain, run, until
 from http_client import collector
-from ports import GRPC_PORT
+from nodes import BINARIES, NET, kvctl, plain, run, until
+from ports import grpc_port
 
 ROUNDS = 3
 # Nodes run fifty times slower than they would: nothing is to count as late or slow for that.
@@ -27,7 +27,7 @@ def per_put(binaries: Path, env: dict[str, str]) -> list[float]:
     with ExitStack() as ending:
         folder = Path(ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-bench-")))
         hosts = [f"{NET}.4{number}" for number in range(3)]
-        join = "--join=" + ",".join(f"{host}:{GRPC_PORT}" for host in hosts)
+        join = "--join=" + ",".join(f"{host}:{grpc_port()}" for host in hosts)
         nodes, pids = [plain(host, folder, ["--bootstrap", join], PATIENT | env) for host in hosts], []
         for node in nodes:
             counts = ["valgrind", "-q", "--tool=callgrind", f"--callgrind-out-file={folder}/%p"]

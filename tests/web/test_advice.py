@@ -11,18 +11,12 @@ from pathlib import Path
 
 import redis
 
-from containers import NET, Node, await_catalog, cluster_of, kvctl, plain, until
-from http_client import Json, ask, cluster, gathered, ok
-from ports import GRPC_PORT, REDIS_PORT
+from http_client import Json, ask, gathered, ok
+from nodes import Node, await_catalog, cluster, kvctl, until
+from ports import redis_port
 from tiers import HANG_SECONDS
 
 LARGE = b"x" * (256 << 10)
-
-
-def with_redis(directory: Path) -> list[Node]:
-    hosts = [f"{NET}.2{number}" for number in range(3)]
-    shared = ["--bootstrap", "--join=" + ",".join(f"{host}:{GRPC_PORT}" for host in hosts), "--default-shards=4"]
-    return [plain(host, directory, [*shared, f"--redis-listen={host}:{REDIS_PORT}"], {}) for host in hosts]
 
 
 def repeat(times: int, request: Callable[[int], object]) -> None:
@@ -38,9 +32,8 @@ class Advice(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.nodes = cls.enterClassContext(cluster_of(with_redis))
         # A moving leader would make a node repeat requests.
-        until(lambda: kvctl(cls.nodes, "balance", "pause"))
+        cls.nodes = cls.enterClassContext(cluster(shards=4, redis=True, balancing=False))
 
     def create(self, keyspace: str, *options: str) -> None:
         self.keyspace = keyspace
@@ -49,7 +42,7 @@ class Advice(unittest.TestCase):
 
     def database(self, number: int) -> redis.Redis:
         self.create(f"redis{number}")
-        client = redis.Redis(self.nodes[0].host, REDIS_PORT, number, socket_timeout=HANG_SECONDS)
+        client = redis.Redis(self.nodes[0].host, redis_port(), number, socket_timeout=HANG_SECONDS)
         self.addCleanup(client.close)
         return client
 
@@ -232,7 +225,7 @@ class Coverage(unittest.TestCase):
     """What a report leaves out."""
 
     def test_keys_are_shown_only_to_their_readers(self) -> None:
-        nodes = self.enterContext(cluster(3, closed=True))
+        nodes = self.enterContext(cluster(secure=True, shards=4))
         node = nodes[0]
         headers = {}
         for user in ("ann", "bob"):
@@ -253,7 +246,7 @@ class Coverage(unittest.TestCase):
         until(lambda: check("bob", is_shown=False))
 
     def test_an_unreachable_node_is_named(self) -> None:
-        nodes = self.enterContext(cluster(3))
+        nodes = self.enterContext(cluster(shards=4))
         self.assertEqual(ask(nodes[0], "GET /v1/advice?window_seconds=601").status, 400)
         await_catalog(nodes)
         stopped = ok(nodes[2], "GET /v1/node")["node"]

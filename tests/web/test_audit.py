@@ -3,8 +3,8 @@
 import json
 import unittest
 
-from containers import Node, kvctl, until
-from http_client import KEYS, Json, ask, cluster, ok
+from http_client import KEYS, Json, ask, ok
+from nodes import Node, cluster, kvctl, until
 
 PASSWORD = "a long enough password"
 PAGES = [
@@ -25,7 +25,7 @@ class Audit(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.node = cls.enterClassContext(cluster(3, closed=True))[0]
+        cls.node = cls.enterClassContext(cluster(secure=True, shards=4))[0]
         password_file = cls.node.folder / "password"
         password_file.write_text(PASSWORD)
         cls.node.env = {**cls.node.env, "KV_PASSWORD_FILE": str(password_file)}

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from playwright.sync_api import Browser, Locator, expect, sync_playwright
 
-from containers import BINARIES, NET, WITHIN_SECONDS, Node, await_catalog, get, kvctl, until
-from http_client import KEYS, Json, ask, cluster, ok
-from ports import GRPC_PORT, HTTP_PORT
+from http_client import KEYS, Json, ask, ok
+from nodes import BINARIES, NET, WITHIN_SECONDS, Node, await_catalog, cluster, get, kvctl, until
+from ports import grpc_port, http_port
 from tiers import long_tier
 
 PAGES = [
@@ -101,8 +101,8 @@ class WithUsers(InBrowser):
     @classmethod
     def setUpClass(cls) -> None:
         super().setUpClass()
-        cls.nodes = cls.enterClassContext(cluster(4, "--slow-request=0s", closed=True))
-        cls.origin = f"https://{cls.nodes[0].host}:{HTTP_PORT}"
+        cls.nodes = cls.enterClassContext(cluster("--slow-request=0s", secure=True, size=4, shards=4))
+        cls.origin = f"https://{cls.nodes[0].host}:{http_port()}"
         kvctl(cls.nodes, "balance", "pause")
         kvctl(cls.nodes, "user", "create", "deploy", "--admin", "--no-password")
         cls.key = {"Authorization": "Bearer " + kvctl(cls.nodes, "key", "create", "deploy").strip()}
@@ -138,7 +138,7 @@ class Console(WithUsers):
         number = ok(self.nodes[2], "GET /v1/node", None, self.key)["node"]
         self.nodes[2].kill()
         began = time.monotonic()
-        self.shows("main", f"({self.nodes[2].host}:{GRPC_PORT})")
+        self.shows("main", f"({self.nodes[2].host}:{grpc_port()})")
         print(f"named after {time.monotonic() - began:.1f} s")
         self.shows("#events", f"Node {number} stopped responding")
         shards = self.rest("GET /v1/shards")["shards"]
@@ -376,7 +376,7 @@ class Small(InBrowser):
     """Of an open cluster of three."""
 
     def test_a_drain_that_is_refused_names_the_command_that_forces_it(self) -> None:
-        self.origin = f"http://{self.enterContext(cluster(3))[0].host}:{HTTP_PORT}"
+        self.origin = f"http://{self.enterContext(cluster(shards=4))[0].host}:{http_port()}"
         self.open("nodes?node=1")
         self.press("Drain")
         self.shows("dialog .notice", "kvctl node drain 1 --force quorum")
@@ -386,7 +386,7 @@ class Large(InBrowser):
     """Of a cluster that is made up."""
 
     def test_no_page_of_300_nodes_has_100_kilobytes(self) -> None:
-        address = f"{NET}.30:{HTTP_PORT}"
+        address = f"{NET}.30:{http_port()}"
         self.origin = f"http://{address}"
         server = self.enterContext(subprocess.Popen([BINARIES / "examples/generated_cluster", address, "300"]))
         self.addCleanup(server.kill)

@@ -2,8 +2,8 @@
 
 from playwright.sync_api import expect
 
-from containers import kvctl
 from http_client import ask
+from nodes import kvctl
 from test_console import WithUsers
 
 

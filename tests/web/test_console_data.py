@@ -7,9 +7,9 @@ from urllib.parse import quote
 
 from playwright.sync_api import expect
 
-from containers import BINARIES, await_catalog, kvctl, until
 from http_client import KEYS, ask
-from ports import GRPC_PORT
+from nodes import BINARIES, await_catalog, kvctl, until
+from ports import grpc_port
 from test_console import PASSWORD, WithUsers
 
 # More keys than the prefix tree scans.
@@ -30,7 +30,7 @@ class Data(WithUsers):
 
     def start_kvctl(self, *arguments: str) -> None:
         node = self.nodes[0]
-        command = [str(BINARIES / "kvctl"), f"--endpoints={node.host}:{GRPC_PORT}", *arguments]
+        command = [str(BINARIES / "kvctl"), f"--endpoints={node.host}:{grpc_port()}", *arguments]
         process = subprocess.Popen(command, env={**os.environ, **node.env}, stderr=subprocess.DEVNULL)
         self.addCleanup(self.enterContext(process).terminate)
 

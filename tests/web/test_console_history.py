@@ -5,9 +5,9 @@ from zoneinfo import ZoneInfo
 
 from playwright.sync_api import expect
 
-from containers import Node, until
-from http_client import KEYS, cluster, ok
-from ports import HTTP_PORT
+from http_client import KEYS, ok
+from nodes import Node, cluster, until
+from ports import http_port
 from test_console import TIME_ZONE, InBrowser
 
 READS_PER_NODE = 50
@@ -24,8 +24,8 @@ class History(InBrowser):
     """Of an insecure cluster of three."""
 
     def test_dead_and_restarted_nodes_do_not_rewrite_the_past(self) -> None:
-        nodes = self.enterContext(cluster(3))
-        self.origin = f"http://{nodes[0].host}:{HTTP_PORT}"
+        nodes = self.enterContext(cluster(shards=4))
+        self.origin = f"http://{nodes[0].host}:{http_port()}"
         ok(nodes[0], f"PUT {KEYS}/greeting", b"hello")
         for node in nodes * READS_PER_NODE:
             ok(node, f"GET {KEYS}/greeting")

@@ -3,8 +3,8 @@
 import json
 import unittest
 
-from containers import Node, kvctl
-from http_client import KEYS, Json, ask, cluster, ok, watch
+from http_client import KEYS, Json, ask, ok, watch
+from nodes import Node, cluster, kvctl
 
 SPACE = "/v1/keyspaces/default"
 
@@ -17,7 +17,7 @@ class Ranges(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.nodes = cls.enterClassContext(cluster(3))
+        cls.nodes = cls.enterClassContext(cluster(shards=4))
         cls.node = cls.nodes[0]
 
     def document(self, command: str) -> Json:

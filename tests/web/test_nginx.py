@@ -12,9 +12,9 @@ from http.client import HTTPConnection
 from playwright.sync_api import expect
 
 import test_console
-from containers import NET, ROOT, Node, get, until
-from http_client import KEYS, Answer, cluster, events, ok
-from ports import HTTP_PORT, spare_port
+from http_client import KEYS, Answer, events, ok
+from nodes import NET, ROOT, Node, cluster, get, until
+from ports import http_port, spare_port
 from tiers import HANG_SECONDS, long_tier
 
 HOST = f"{NET}.91"
@@ -56,8 +56,8 @@ class BehindNginx(test_console.InBrowser):
     @classmethod
     def setUpClass(cls) -> None:
         super().setUpClass()
-        cls.node = cls.enterClassContext(cluster(3, f"--http-hosts={NAME}"))[0]
-        address = f"{cls.node.host}:{HTTP_PORT}"
+        cls.node = cls.enterClassContext(cluster(f"--http-hosts={NAME}", shards=4))[0]
+        address = f"{cls.node.host}:{http_port()}"
         (manual,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/deployment.md").read_text(), re.DOTALL)
         manual = manual.replace("127.0.0.1:7101", address)
         file = cls.node.folder / "nginx.conf"

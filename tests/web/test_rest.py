@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from containers import Node, await_catalog, kvctl, until
-from http_client import KEYS, Json, ask, cluster, gathered, ok, watch
-from ports import HTTP_PORT
+from http_client import KEYS, Json, ask, gathered, ok, watch
+from nodes import Node, await_catalog, cluster, kvctl, until
+from ports import http_port
 from tiers import choose, long_tier, seed
 
 SPACE = "/v1/keyspaces/default"
@@ -25,7 +25,7 @@ class Rest(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.nodes = cls.enterClassContext(cluster(3, "--http-hosts=kv.test", "--connections-max=300"))
+        cls.nodes = cls.enterClassContext(cluster("--http-hosts=kv.test", "--connections-max=300", shards=4))
         cls.node = cls.nodes[0]
 
     def test_answers_are_what_kvctl_prints(self) -> None:
@@ -210,9 +210,9 @@ class Schema(unittest.TestCase):
     """On a cluster of its own, which is left in any state."""
 
     def test_schemathesis_finds_no_undocumented_answer(self) -> None:
-        with cluster(3) as nodes:
+        with cluster(shards=4) as nodes:
             config = Path(__file__).with_name("schemathesis.toml")
-            url = f"http://{nodes[0].host}:{HTTP_PORT}/openapi.json"
+            url = f"http://{nodes[0].host}:{http_port()}/openapi.json"
             examples = os.environ.get("SCHEMATHESIS_EXAMPLES", choose("2", "8"))
             command = [
                 str(Path(sys.executable).with_name("schemathesis")),

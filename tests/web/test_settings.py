@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
-from containers import Node, await_catalog, kvctl, load, until
-from http_client import KEYS, ask, cluster, collector, gathered, ok
+from http_client import KEYS, ask, collector, gathered, ok
+from nodes import Node, await_catalog, cluster, kvctl, load, until
 
 
 class Settings(unittest.TestCase):
@@ -18,7 +18,7 @@ class Settings(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.nodes = cls.enterClassContext(cluster(4, "--slow-request=1m"))
+        cls.nodes = cls.enterClassContext(cluster("--slow-request=1m", size=4, shards=4))
 
     def setUp(self) -> None:
         """No node goes by a setting that an earlier test has taken back."""

@@ -12,9 +12,9 @@ from urllib.parse import urljoin
 
 import grpc
 
-from containers import Node, await_catalog, kvctl, until
-from http_client import KEYS, ask, cluster, events, ok, watch
-from ports import GRPC_PORT, HTTP_PORT
+from http_client import KEYS, ask, events, ok, watch
+from nodes import Node, await_catalog, cluster, kvctl, until
+from ports import grpc_port, http_port
 from tiers import HANG_SECONDS, long_tier, seed
 
 PREFIX = "https://proxy.test/apps/kv"
@@ -31,7 +31,7 @@ class StandardClients(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.nodes = cls.enterClassContext(cluster(3))
+        cls.nodes = cls.enterClassContext(cluster(shards=4))
         cls.node = cls.nodes[0]
 
     def create_keyspace(self, name: str, *options: str) -> None:
@@ -101,7 +101,7 @@ class StandardClients(unittest.TestCase):
         # A PutRequest with the key `gzip` and 120 letters.
         request = b"\x12\x04gzip\x1a\x78" + b"v" * 120
         options = [("grpc.enable_http_proxy", 0)]
-        with grpc.insecure_channel(f"{self.node.host}:{GRPC_PORT}", options, grpc.Compression.Gzip) as channel:
+        with grpc.insecure_channel(f"{self.node.host}:{grpc_port()}", options, grpc.Compression.Gzip) as channel:
             channel.unary_unary("/kv.v1.KvService/Put", bytes, bytes)(request, timeout=HANG_SECONDS - 1)
         self.assertEqual(ok(self.node, f"GET {KEYS}/gzip")["value"], "v" * 120)
 
@@ -112,7 +112,7 @@ class StandardClients(unittest.TestCase):
         calls = [(60, ""), (86_400, ""), (HANG_SECONDS, "zstd"), (HANG_SECONDS, "gzip")]
         # Every node, so that some of the calls are forwarded.
         for node in self.nodes:
-            with grpc.insecure_channel(f"{node.host}:{GRPC_PORT}", [("grpc.enable_http_proxy", 0)]) as channel:
+            with grpc.insecure_channel(f"{node.host}:{grpc_port()}", [("grpc.enable_http_proxy", 0)]) as channel:
                 get = channel.unary_unary("/kv.v1.KvService/Get", bytes, bytes)
                 for timeout, encoding in calls:
                     with self.subTest(node=node.host, timeout=timeout, encoding=encoding):
@@ -140,7 +140,7 @@ class StandardClients(unittest.TestCase):
             self.assertEqual(next(event for event in changes if event["changes"])["changes"][0]["key"], "encoded/json")
 
     def watch_url(self, node: Node, keyspace: str) -> str:
-        return f"http://{node.host}:{HTTP_PORT}/v1/keyspaces/{keyspace}/watch?timeout={HANG_SECONDS}s"
+        return f"http://{node.host}:{http_port()}/v1/keyspaces/{keyspace}/watch?timeout={HANG_SECONDS}s"
 
     def write(self, keyspace: str, keys: list[str]) -> None:
         for key in keys:

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from containers import WITHIN_SECONDS, until
+from nodes import WITHIN_SECONDS, until
 from support.redis_cluster import Death
 
 FOLDER = Path(__file__).parents[1] / "applications"

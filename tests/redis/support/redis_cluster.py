@@ -5,43 +5,22 @@ import select
 import socket
 import socketserver
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
-from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from containers import BINARIES, NET, Node, cluster_of, kvctl, plain, run, until
-from ports import GRPC_PORT, REDIS_CLUSTER_PORT, REDIS_PORT
+from nodes import NET, Node, cluster, kvctl, until
+from ports import grpc_port, redis_port
 from support.wire import Address, Connection, Reply
 
 OK = Reply("+", b"OK")
 # A node is dead while this is entered.
 Death = AbstractContextManager[None]
 
-
-@contextmanager
-def cluster(
-    *arguments: str, closed: bool = False, program: str = "kv-node", variables: Mapping[str, str] | None = None
-) -> Iterator[list[Node]]:
-    """Three nodes, whose shards are led where a test has them led."""
-
-    def make(folder: Path) -> list[Node]:
-        hosts = [f"{NET}.5{number}" for number in range(3)]
-        run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
-        env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")} if closed else {}
-        env |= variables or {}
-        common = ["--bootstrap", "--join=" + ",".join(f"{host}:{GRPC_PORT}" for host in hosts), "--default-shards=3"]
-        ports = {
-            host: [f"--redis-listen={host}:{REDIS_PORT}", f"--redis-cluster-listen={host}:{REDIS_CLUSTER_PORT}"]
-            for host in hosts
-        }
-        nodes = [plain(host, folder, [*common, *ports[host], *arguments], env) for host in hosts]
-        return [replace(node, program=program) for node in nodes]
-
-    with cluster_of(make) as nodes:
-        control(nodes, "balance", "pause")
-        yield nodes
+# Three nodes that serve both Redis ports. Leaders stay where a test puts them.
+redis_cluster = partial(cluster, redis=True, balancing=False)
 
 
 def control(nodes: Sequence[Node], *arguments: str | Path) -> str:
@@ -49,12 +28,12 @@ def control(nodes: Sequence[Node], *arguments: str | Path) -> str:
     return kvctl(nodes, "--timeout=60s", *arguments)
 
 
-def url(node: Node, port: int = REDIS_PORT) -> str:
-    return f"redis://{node.host}:{port}/0"
+def url(node: Node, port: int | None = None) -> str:
+    return f"redis://{node.host}:{port or redis_port()}/0"
 
 
 def connect(node: Node) -> closing[Connection]:
-    return closing(Connection((node.host, REDIS_PORT)))
+    return closing(Connection((node.host, redis_port())))
 
 
 def info(server: Connection, *sections: str) -> dict[str, str]:
@@ -80,7 +59,7 @@ def shards(nodes: Sequence[Node], *keyspace: str) -> list[dict[str, Any]]:
 
 def node_id(nodes: Sequence[Node], node: Node) -> int:
     listed = json.loads(control(nodes, "-o", "json", "node", "list"))["nodes"]
-    (number,) = (one["node"] for one in listed if one["address"] == f"{node.host}:{GRPC_PORT}")
+    (number,) = (one["node"] for one in listed if one["address"] == f"{node.host}:{grpc_port()}")
     return int(number)
 
 
