@@ -1,4 +1,4 @@
-"""What scripts/clients/bench runs: the benchmark program of each language against both stores, in turns."""
+"""Runs the benchmark of each language against kv and etcd alternately. scripts/clients/bench calls it."""
 
 import json
 import statistics
@@ -22,7 +22,7 @@ Figures = dict[str, float]
 
 @contextmanager
 def etcd(beside: list[Node]) -> Iterator[list[str]]:
-    """A member at the address of each node, on the same disk, with its own defaults."""
+    """Runs an etcd member with default settings at the address of each node, on the same disk."""
     peers = ",".join(f"{node.host}=http://{node.host}:2380" for node in beside)
     with ExitStack() as ending:
         for node in beside:

@@ -2,7 +2,7 @@
 
 To run these tests for some of the clients, after scripts/clients has built them:
 
-    KV_CLIENTS=rust,go KV_BINARIES=FOLDER python -B tests/suite.py tests/clients
+    KV_CLIENTS=rust,go KV_BINARIES=DIRECTORY python -B tests/suite.py tests/clients
 """
 
 import atexit
@@ -37,11 +37,11 @@ PROGRAMS: dict[str, list[str | Path]] = {
     "java": [BUILT / "java/driver"],
 }
 CHOSEN = os.environ.get("KV_CLIENTS", ",".join(PROGRAMS)).split(",")
-# A keyspace in the order of its keys, cut at "m", that keeps old versions.
+# A range keyspace that is split at "m" and retains old versions.
 ORDERED = "ordered"
-# A busy machine is no reason for a request to fail, or for a connection with its TLS and login.
+# A busy machine must not fail a request, or a connection with its TLS handshake and login.
 PATIENT = {"timeout_ms": HANG_SECONDS * 1000, "connect_timeout_ms": HANG_SECONDS * 1000}
-# In the gate it is no reason to send a request again, either.
+# In the gate, it must not cause a retry either.
 PATIENT |= choose({"attempt_timeout_ms": HANG_SECONDS * 1000}, {})
 # The field that names the object which an op creates, where it differs from the op.
 NAME_FIELDS = {"connect": "client", "begin": "txn", "campaign": "lock", "observe": "watch", "consume": "consumer"}
@@ -52,19 +52,19 @@ numbers = itertools.count(1)
 
 
 class FailedError(Exception):
-    """An error of a client."""
+    """An error that a client returned."""
 
     def __init__(self, told: Json) -> None:
-        """Of what the driver said."""
+        """Takes the `error` object of the driver's response."""
         super().__init__(f"{told['reason']} ({told['outcome']}): {told['message']}")
         self.reason, self.outcome, self.message = str(told["reason"]), str(told["outcome"]), str(told["message"])
 
 
 class Driver:
-    """One process."""
+    """The driver process of one language."""
 
     def __init__(self, language: str) -> None:
-        """Starts it."""
+        """Starts the process."""
         self.process = subprocess.Popen(PROGRAMS[language], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self.waiting: dict[int, Future[Json]] = {}
         self.writing = threading.Lock()
@@ -82,7 +82,7 @@ class Driver:
             else:
                 waiting.set_result(answer["ok"])
         for waiting in list(self.waiting.values()):
-            waiting.set_exception(ChildProcessError("the driver has ended"))
+            waiting.set_exception(ChildProcessError("the driver has exited"))
 
     def send(self, request: Json) -> Future[Json]:
         assert self.process.stdin
@@ -96,12 +96,12 @@ class Driver:
 
 @dataclass(frozen=True)
 class Handle:
-    """Something that a driver has made: a client, a transaction, a watch, a lease, a lock or a consumer."""
+    """An object in a driver: a client, a transaction, a watch, a lease, a lock or a consumer."""
 
     language: str
-    # What names it in requests.
+    # The fields that identify the object in requests.
     fields: Json = field(default_factory=dict)
-    # What the driver said when it made it.
+    # The driver's response to the request that created the object.
     made: Json = field(default_factory=dict)
 
     def send(self, op: str, **fields: object) -> Future[Json]:
@@ -115,7 +115,7 @@ class Handle:
             answer = self.ask(op, **fields)
         except FailedError as error:
             return error
-        raise AssertionError(f"{op} was answered {answer}")
+        raise AssertionError(f"{op} succeeded with {answer}")
 
     def make(self, op: str, **fields: object) -> "Handle":
         named = {NAME_FIELDS.get(op, op): fresh(op)}
@@ -143,7 +143,7 @@ def puts(values: dict[str, str]) -> list[Json]:
 
 
 def fresh(begin: str = "") -> str:
-    """A name, or the beginning of keys, that nobody has used."""
+    """Returns an unused name or key prefix."""
     return f"{begin}{next(numbers):06}/"
 
 
@@ -154,7 +154,7 @@ def driver(language: str) -> Driver:
 
 @cache
 def nodes() -> list[Node]:
-    """The open cluster that tests share."""
+    """The insecure cluster that the tests share."""
     made = ending.enter_context(cluster())
     kvctl(made, "--timeout=60s", "keyspace", "create", ORDERED, "--range", "--split=m", "--retention=1h")
     return made
@@ -170,7 +170,7 @@ def connect(language: str, to: list[Node], **fields: object) -> Handle:
 
 @cache
 def clients() -> list[Handle]:
-    """One of each language."""
+    """One client of each language."""
     return [connect(language, nodes()) for language in CHOSEN]
 
 

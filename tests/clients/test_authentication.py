@@ -1,4 +1,4 @@
-"""Each client at a closed cluster: TLS, keys, passwords and certificates."""
+"""Each client with a secure cluster: TLS, API keys, passwords and client certificates."""
 
 import shutil
 import tempfile
@@ -23,7 +23,7 @@ def authority(secret: str) -> str:
 
 
 def certify(file: Path, *arguments: str | Path) -> None:
-    """Makes a certificate that is named as its file, and its key beside it."""
+    """Creates a certificate whose common name is the file's name, and its private key beside it."""
     make = ["req", "-x509", "-config", "/dev/null", "-nodes", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
     run("openssl", *make, "-subj", f"/CN={file.name}", "-out", file, "-keyout", f"{file}.key", *arguments)
 
@@ -44,7 +44,7 @@ def setUpModule() -> None:
     arguments = [f"--endpoints={endpoints(nodes)[0]}", "--timeout=60s", "user", "create", "ann", "--role=writer"]
     run(BINARIES / "kvctl", *arguments, env={**nodes[0].env, "KV_PASSWORD_FILE": str(file)})
     run(BINARIES / "kvctl", "cluster-secret", "--out", nodes[0].folder / "other")
-    # The key as its file holds it, with the end of its line.
+    # The API key keeps its trailing newline, as in a key file.
     given.update(key=control("key", "create", "ann"), ca=authority("secret"), other=authority("other"))
     control("role", "create", "manager")
     control("role", "grant", "manager", "observe,manage")
@@ -54,7 +54,7 @@ def setUpModule() -> None:
 
 @long_tier("clients give a login only a few seconds")
 class Closed(unittest.TestCase):
-    """Callers say who they are."""
+    """Clients authenticate, and get their user's permissions."""
 
     @each
     def test_a_key_a_password_or_a_certificate_allows_what_its_user_may(self, kv: Handle) -> None:

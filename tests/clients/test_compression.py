@@ -1,4 +1,4 @@
-"""Each client gets compressed responses if, and only if, it asks for them."""
+"""Each client gets compressed responses if, and only if, it requests them."""
 
 import json
 import unittest

@@ -14,7 +14,7 @@ from ports import grpc_port
 from relay import Relay
 from tiers import long_tier
 
-# More than two attempts to connect get by default.
+# Longer than two connection attempts with the default timeout.
 SILENT_SECONDS = 2.5
 TIMEOUT_SECONDS = 60
 
@@ -29,7 +29,7 @@ def copy(source: socket.socket, target: socket.socket) -> None:
 
 @contextmanager
 def slow_endpoint() -> Iterator[str]:
-    """Leads to a node, but is silent for a while from the first connection on."""
+    """Forwards to a node, but stays silent for SILENT_SECONDS after the first connection arrives."""
     arrivals: list[float] = []
 
     class Forward(BaseRequestHandler):
@@ -72,7 +72,7 @@ class SlowSetup(unittest.TestCase):
 
 @long_tier("clients keep their default timeouts, and a refusal must come in time")
 class Connecting(unittest.TestCase):
-    """With the default time for a connection, and a long one for a request."""
+    """With the default connect timeout and a long request timeout."""
 
     @each
     def test_an_endpoint_that_is_silent_at_first_is_waited_for_also_if_another_refuses(self, kv: Handle) -> None:

@@ -14,7 +14,7 @@ MIB = 1 << 20
 
 
 class Keys(unittest.TestCase):
-    """One at a time."""
+    """Operations on a single key."""
 
     @each
     def test_what_is_written_is_read_with_its_version_until_it_is_deleted(self, kv: Handle) -> None:
@@ -74,7 +74,7 @@ class Keys(unittest.TestCase):
 
 
 class Several(unittest.TestCase):
-    """Of any shards."""
+    """Operations on several keys, in any shards."""
 
     @each
     def test_a_batch_is_applied_whole_or_names_the_condition_that_did_not_hold(self, kv: Handle) -> None:
@@ -151,7 +151,7 @@ class Versions(unittest.TestCase):
 
 
 class BadInput(unittest.TestCase):
-    """Is refused by its cause, and changes nothing."""
+    """Invalid input is refused with its cause, and changes nothing."""
 
     @each
     def test_what_is_over_a_limit_is_named_and_the_client_goes_on(self, kv: Handle) -> None:

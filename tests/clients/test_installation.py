@@ -1,4 +1,4 @@
-"""An installation recipe must fail, and say why, if the client cannot be built."""
+"""An installation recipe must fail with the cause if the client cannot be built."""
 
 import os
 import re

@@ -26,14 +26,14 @@ def guarded(kv: Handle, lock: Handle, key: str) -> bool:
 
 @long_tier("leases of a few seconds must be renewed in time")
 class Leases(unittest.TestCase):
-    """Keys that live as long as whoever wrote them."""
+    """Keys that exist only while their writer renews its lease."""
 
     @each
     def test_it_is_renewed_beyond_its_time_until_it_is_revoked(self, kv: Handle) -> None:
-        # It is renewed when two thirds are left, which have to outlast a process that stands still for some seconds.
+        # The client renews when two thirds of the TTL remain, which must outlast a stall of several seconds.
         key, timer, lease = fresh(), fresh(), kv.make("lease", ttl_ms=6000)
         kv.ask("put", key=key, value="here", **lease.fields)
-        # One that was not renewed would have ended by then, and its keys a second later.
+        # Without renewals, the lease would expire before this key, and the lease's keys a second after the lease.
         kv.ask("put", key=timer, value="", ttl_ms=9000)
         until(lambda: self.assertIsNone(kv.value(timer)))
         self.assertEqual(kv.value(key), "here")
@@ -49,7 +49,7 @@ class Leases(unittest.TestCase):
 
 
 class Locks(unittest.TestCase):
-    """In the order in which they were claimed."""
+    """Locks are granted in the order of their claims."""
 
     def test_all_languages_take_turns_with_one_lock(self) -> None:
         name, first = fresh(), clients()[0]

@@ -1,4 +1,4 @@
-"""The programs of the cookbook print what it shows, and those of each client's README work for a new user."""
+"""The cookbook's programs print the documented output, and those of each client's README work for a new user."""
 
 import os
 import unittest
@@ -28,7 +28,7 @@ class Programs(unittest.TestCase):
 
     def test_each_readme_leads_from_nothing_to_a_transaction(self) -> None:
         for language in LANGUAGES:
-            # What one README leaves, and the next expects to be missing.
+            # Delete the keys that one README creates and the next expects to be missing.
             for key in ("ann", "bob", "seat:7"):
                 clients()[0].ask("delete", key=key)
             with self.subTest(language):

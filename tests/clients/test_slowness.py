@@ -112,7 +112,7 @@ class SlowLink(Case):
             self.with_each(clients, read)
 
 
-@long_tier("asserts how soon a connection is given up")
+@long_tier("asserts how soon the client abandons a connection")
 class FrozenConnection(Case):
     """A fast link that stops forwarding."""
 

@@ -23,7 +23,7 @@ HOST = f"{NET}.41"
 ISSUER = "https://id.example"
 # Nodes accept a JWT for this long after its `exp`.
 LEEWAY_SECONDS = 30
-# Shorter than the time for which clients cache a token, so that they meet a refusal.
+# Shorter than the time for which clients cache a token, so that they are refused once.
 JWT_SECONDS = 8
 LOCK_TTL_SECONDS = choose(180, 3)
 nodes: list[Node] = []

@@ -1,4 +1,4 @@
-"""Transactions of each client, with others writing in between."""
+"""Transactions of each client, with concurrent writes by other clients."""
 
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +16,7 @@ def add(kv: Handle, amounts: dict[str, int]) -> None:
 
 
 class Transactions(unittest.TestCase):
-    """Each is a function that may run several times."""
+    """A transaction is a function that the client may run several times."""
 
     @each
     def test_it_reads_its_own_writes_and_nobody_else_does_before_it_commits(self, kv: Handle) -> None:

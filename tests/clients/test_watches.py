@@ -12,7 +12,7 @@ def told(watch: Handle) -> dict[str, str | None]:
 
 
 class Watches(unittest.TestCase):
-    """Each change once, and in order."""
+    """A watch delivers each change exactly once, in order."""
 
     @each
     def test_what_one_request_changed_comes_whole_and_nothing_else_does(self, kv: Handle) -> None:
@@ -60,7 +60,7 @@ class Watches(unittest.TestCase):
         position, count = first.made["position"], 2 * len(all_kv)
         for number in range(count):
             all_kv[0].put(begin, str(number))
-        # Each is sent all that follows, and its position is that of what it has told.
+        # Each watch is sent all later changes, but its position covers only the events that it has returned.
         for number, kv in enumerate(all_kv * 2):
             watch = kv.make("watch", prefix=begin, after=position)
             answer = watch.ask("next")
@@ -104,7 +104,7 @@ class Watches(unittest.TestCase):
         self.assertEqual([told(watch) for watch in watches], [{key: "first"}] * len(watches))
         for node in nodes():
             node.kill()
-        # For so long that libraries give up what they keep for connections.
+        # The outage lasts long enough for the libraries to discard their connection state.
         self.assertEqual(writer.refusal("get", key=key, timeout_ms=2500).reason, "DEADLINE_EXCEEDED")
         for node in nodes():
             node.start()
@@ -117,7 +117,7 @@ class Watches(unittest.TestCase):
     @long_tier("restarts each node in turn")
     def test_it_goes_on_by_itself_whichever_node_dies(self) -> None:
         begin, writer = fresh("z"), clients()[0].within(ORDERED)
-        # They were told of the first node alone, and have read nothing of this keyspace.
+        # These clients are configured with only the first node, and have not read this keyspace.
         watchers = [connect(kv.language, nodes()[:1]) for kv in clients()]
         watches = [kv.within(ORDERED).make("watch", prefix=begin) for kv in watchers]
         for node in nodes():

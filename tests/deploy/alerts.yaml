@@ -1,4 +1,4 @@
-# For `promtool test rules`: all is well for ten minutes, and then each alert has its cause.
+# For `promtool test rules`: the series are healthy for ten minutes, and then show the cause of one alert each.
 rule_files: [../../deploy/prometheus/rules.yaml]
 tests:
   - name: KvNodeDown

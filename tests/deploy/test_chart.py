@@ -1,4 +1,4 @@
-"""What the Helm chart renders and refuses. Installing it is in test_kubernetes."""
+"""The objects that the Helm chart renders, and the values that it refuses. test_kubernetes.py installs it."""
 
 import copy
 import json
@@ -32,7 +32,7 @@ def pod_spec(values: str, *options: str) -> Json:
 @long_tier("needs Helm")
 @unittest.skipUnless(shutil.which("helm"), "needs helm")
 class Chart(unittest.TestCase):
-    """See the module."""
+    """Renders the chart without an API server."""
 
     def test_it_passes_lint_and_renders_the_plain_manifest(self) -> None:
         run("helm", "lint", "--strict", CHART)

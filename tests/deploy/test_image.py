@@ -27,7 +27,7 @@ class Ready(BaseHTTPRequestHandler):
 
 
 class Image(unittest.TestCase):
-    """See the module."""
+    """The Dockerfile's settings, applied to local processes."""
 
     @unittest.skipUnless(shutil.which("curl"), "needs curl")
     def test_the_health_check_ignores_proxies(self) -> None:

@@ -143,7 +143,7 @@ def run_setup_job(plane: ControlPlane, name: str) -> dict[str, str]:
 @unittest.skipUnless(all(map(shutil.which, PROGRAMS)), f"needs {', '.join(PROGRAMS)}")
 @unittest.skipUnless(any(CRDS.glob("*.yaml")), "needs the definitions of the custom resources in KUBERNETES_CRDS")
 class Kubernetes(unittest.TestCase):
-    """See the module."""
+    """Each test has its own API server."""
 
     def test_the_released_manifest_upgrades_to_the_plain_one_and_then_to_the_chart(self) -> None:
         plane = self.enterContext(control_plane())

@@ -27,7 +27,7 @@ def query(expression: str) -> list[dict[str, Any]]:
 
 
 def configure(nodes: list[Node]) -> Path:
-    """For a closed cluster, as the manual has it, and looking every second."""
+    """Writes the manual's Prometheus configuration for a secure cluster, with intervals of one second."""
     folder = nodes[0].folder
     kvctl(nodes, "role", "create", "monitor", "--grant", "observe")
     kvctl(nodes, "user", "create", "prometheus", "--role", "monitor", "--no-password")
@@ -42,11 +42,11 @@ def configure(nodes: list[Node]) -> Path:
 
 
 def expressions() -> set[str]:
-    """The queries of the dashboard, and the metrics that rules go by."""
+    """The queries of the dashboard, and the metrics that the alert rules use."""
     panels = json.loads((DEPLOY / "grafana/kv.json").read_text())["panels"]
     shown = [target["expr"] for panel in panels for target in panel.get("targets", [])]
     metrics = {name for rule in RULES for name in re.findall(r"\bkv_\w+", rule["expr"])}
-    # Only a node that was given a certificate tells the one, and the other takes a day of a disk that fills.
+    # The first metric needs a node with a configured certificate, and the second needs a disk that fills for a day.
     metrics -= {"kv_certificate_expiry_seconds", "kv_disk_full_in_seconds"}
     return metrics | {one.replace("$cluster", "local").replace("$__rate_interval", "1m") for one in shown}
 
@@ -54,7 +54,7 @@ def expressions() -> set[str]:
 @long_tier("needs Prometheus")
 @unittest.skipUnless(shutil.which("prometheus") and shutil.which("promtool"), "needs Prometheus")
 class Monitoring(unittest.TestCase):
-    """See the module."""
+    """The alert rules and the dashboard's queries."""
 
     def test_each_alert_fires_for_its_cause_and_has_a_section_in_the_manual(self) -> None:
         run("promtool", "check", "config", DEPLOY / "prometheus/prometheus.yaml")
@@ -70,7 +70,7 @@ class Monitoring(unittest.TestCase):
         server = self.enterContext(subprocess.Popen(["prometheus", f"--web.listen-address={PROMETHEUS}", *flags]))
         self.addCleanup(server.kill)
         kvctl(nodes, "backup", "schedule", "create", "daily", folder / "backups")
-        # Errors have a series from the first one on.
+        # The error counter has no series until the first error.
         with self.assertRaisesRegex(AssertionError, "snapshot"):
             kvctl(nodes, "--consistency", "snapshot:1", "get", "greeting")
 

@@ -1,4 +1,4 @@
-"""Each way to start nodes passes its checker, and real nodes run as it says."""
+"""Each deployment method passes its linter, and starts a working cluster of real nodes."""
 
 import gzip
 import json
@@ -21,7 +21,7 @@ TOOLS = Path(sys.executable).parent
 
 
 def replace_under_load(nodes: list[Node]) -> None:
-    """The last first, and the next as soon as its probes pass, as a StatefulSet does."""
+    """Restarts the nodes from last to first, each once the previous one passes its probes, as a StatefulSet does."""
 
     def replace_all() -> None:
         for node in 2 * nodes[::-1]:
@@ -38,7 +38,7 @@ def replace_under_load(nodes: list[Node]) -> None:
 
 
 def machines(folder: Path) -> list[Node]:
-    """With the package's configuration, filled in as its comments say."""
+    """Nodes with the package's configuration file, filled in as its comments describe."""
     run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
     nodes = []
     for host in (f"{NET}.{number}" for number in (1, 2, 3)):
@@ -52,7 +52,7 @@ def machines(folder: Path) -> list[Node]:
 
 
 def named(folder: Path) -> list[Node]:
-    """Three that know each other by one name alone."""
+    """Three nodes that discover each other through a single DNS name."""
     hosts = [f"{NET}.{number}" for number in (1, 2, 3)]
     (folder / "hosts").write_text("".join(f"{host} nodes.test\n" for host in hosts))
     run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
@@ -75,7 +75,7 @@ def server_packages(folder: Path) -> list[str]:
 
 
 class Starts(unittest.TestCase):
-    """See the module."""
+    """The Dockerfile, the manifests, the compose file and the packages."""
 
     def test_the_dockerfile_and_the_manifests_are_valid(self) -> None:
         run(TOOLS / "hadolint", DEPLOY / "docker/Dockerfile")

@@ -23,7 +23,7 @@ REFUSAL = "is not ready, and an update would"
 @unittest.skipUnless(all(map(shutil.which, PROGRAMS)), f"needs {', '.join(PROGRAMS)}")
 @unittest.skipUnless(any(CRDS.glob("*.yaml")), "needs the definitions of the custom resources in KUBERNETES_CRDS")
 class Updates(unittest.TestCase):
-    """See the module."""
+    """Rolling updates through Helm and through the plain manifest."""
 
     def setUp(self) -> None:
         self.plane = self.enterContext(control_plane())

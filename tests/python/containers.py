@@ -1,4 +1,4 @@
-"""Runs what the files of deploy/ would run in containers, as processes: each has a loopback address and a folder."""
+"""Runs the nodes that the files of deploy/ describe as local processes, instead of in containers."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -30,7 +30,7 @@ def image_variables() -> dict[str, str]:
 
 
 def contained(node: Node, with_own_paths: Callable[[str], str] | None = None) -> Node:
-    """Gives a node the variables of the image, and this machine's addresses and folders for those of its container."""
+    """Adds the image's variables, and replaces the container's addresses and paths with local ones."""
 
     def here(text: str) -> str:
         text = with_own_addresses(text, node.host)
@@ -91,7 +91,7 @@ def pods(folder: Path) -> list[Node]:
 
 
 def services(folder: Path) -> list[Node]:
-    """Those of the compose file."""
+    """The nodes of the compose file."""
     probes = re.findall(r'^HEALTHCHECK .*"(http:.*)"', (DEPLOY / "docker/Dockerfile").read_text(), re.MULTILINE)
     nodes = []
     for name, one in yaml.safe_load((DEPLOY / "docker/compose.yaml").read_text())["services"].items():

@@ -31,14 +31,14 @@ GATE_SETTINGS = {
     "KV_KEEPALIVE_TIMEOUT": f"{HANG_SECONDS}s",
     "KV_SHUTDOWN_TIMEOUT": f"{HANG_SECONDS}s",
 }
-# Where instrumented programs count the lines that they run (scripts/coverage).
+# The file to which instrumented programs write their coverage data (scripts/coverage).
 COVERAGE = {name: value for name, value in os.environ.items() if name == "LLVM_PROFILE_FILE"}
 
 Json = dict[str, Any]
 
 
 def run(*command: str | Path, env: Mapping[str, str] | None = None, stdin: str | None = None) -> str:
-    """What a command prints, which has to succeed."""
+    """Runs a command, which must succeed, and returns its standard output."""
     if env is not None:
         env = {**COVERAGE, **env}
     ran = subprocess.run(command, env=env, input=stdin, capture_output=True, text=True, timeout=300, check=False)
@@ -52,7 +52,7 @@ def get(url: str) -> str:
 
 
 def until(attempt: Callable[[], object]) -> None:
-    """Tries until it does not fail."""
+    """Retries until the attempt succeeds. Raises its last error after WITHIN_SECONDS."""
     last = time.monotonic() + WITHIN_SECONDS
     while True:
         try:
@@ -106,13 +106,13 @@ class Node:
 
 
 def plain(host: str, folder: Path, arguments: Sequence[str], env: Mapping[str, str]) -> Node:
-    """One that no file describes."""
+    """A node that is configured only by flags and variables, without a deployment file."""
     own = [f"--data-dir={folder / host}", f"--listen={host}:{grpc_port()}", f"--http-listen={host}:{http_port()}"]
     return Node(host, folder, [*own, *arguments], dict(env), [f"http://{host}:{http_port()}/readyz"], 30)
 
 
 def kvctl(nodes: Sequence[Node], *arguments: str | Path) -> str:
-    """With the variables that it would have in the first one's container, and in the gate with a long timeout."""
+    """Runs kvctl with the first node's environment. In the gate, the default timeout is long."""
     has_timeout = any(str(argument).startswith("--timeout") for argument in arguments)
     timeout = [] if has_timeout else choose([f"--timeout={HANG_SECONDS}s"], [])
     endpoints = ",".join(f"{node.host}:{grpc_port()}" for node in nodes)
@@ -120,7 +120,7 @@ def kvctl(nodes: Sequence[Node], *arguments: str | Path) -> str:
 
 
 def await_catalog(nodes: Sequence[Node]) -> None:
-    """Until all nodes know the changes that one of them knows now: a change waits only briefly for a slow node."""
+    """Waits until all nodes have the newest catalog version. A change waits only briefly for a slow node."""
     newest = 0
 
     def all_know_it() -> None:
@@ -135,7 +135,7 @@ def await_catalog(nodes: Sequence[Node]) -> None:
 
 
 def load(nodes: Sequence[Node]) -> None:
-    """Reads and writes for three seconds, and none of it may fail."""
+    """Reads and writes for three seconds. No request may fail."""
     options = "-k default -o json bench mixed --reads 50 --rate 300 --clients 8 --keys 100 --warm-up 0s --duration 3s"
     total = json.loads(kvctl(nodes, *shlex.split(options), "--overwrite", "--keep"))["total"]
     assert total["count"] > 0 and total["failed"] == 0, total

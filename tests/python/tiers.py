@@ -1,4 +1,4 @@
-"""What differs between the gate and the long tier, for the Python suites. The Rust counterpart is tests/tier.
+"""Differences between the gate and the long tier, for the Python suites. The Rust counterpart is tests/tier.
 
 The gate runs unoptimised nodes on a machine that may be busy, so it asserts no upper bound on real time.
 """
@@ -27,7 +27,7 @@ def choose(gate: Value, long: Value) -> Value:
 
 
 def limit(promised_seconds: float) -> float:
-    """The time limit for a promise of the product: the promise in the long tier, at least HANG_SECONDS in the gate."""
+    """The limit for a guaranteed time: that time in the long tier, and at least HANG_SECONDS in the gate."""
     return choose(max(promised_seconds, HANG_SECONDS), promised_seconds)
 
 

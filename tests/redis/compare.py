@@ -1,12 +1,12 @@
-"""Sends the same made-up sequences of commands to a real Redis and to us, and finds the first answer that differs.
+"""Sends the same generated command sequences to a real Redis and to kv, and finds the first reply that differs.
 
     PYTHONPATH=tests/python python tests/redis/compare.py HOST:PORT [SEQUENCES [TABLE...]]
 
-It empties database 0 there. SEED is the seed of the first sequence. SERVER is one of SERVERS; REDIS_8_SERVER and
-VALKEY_9_SERVER name the programs of the newer ones.
+It flushes database 0 at HOST:PORT. SEED is the seed of the first sequence. SERVER is one of SERVERS; REDIS_8_SERVER and
+VALKEY_9_SERVER name the programs of the newer servers.
 
-A line of a table is a command: `{name}` is one of the table's words of that name, `[a b]` may be left out, `(a|b c)` is
-one of several, and `...` after any of these repeats it. Now and then a word is dropped, doubled or replaced.
+Each line of a table is a command template: `{name}` is one of the table's words of that name, `[a b]` is optional,
+`(a|b c)` is a choice, and `...` after any of these repeats it. Sometimes an argument is dropped, doubled or replaced.
 """
 
 import importlib
@@ -25,7 +25,7 @@ from support.wire import Address, Connection, Reply, Word, redis_server
 Command = list[bytes]
 LENGTH = 30
 REDIS_7, REDIS_8, VALKEY_9 = SERVERS = ("redis-7", "redis-8", "valkey-9")
-# Keys of all types, and one of none: every sequence begins with some of these.
+# Create a key of each type. Every sequence starts with a random subset of these commands.
 SEEDS = [
     "SET string 10",
     "RPUSH list a b c",
@@ -48,19 +48,19 @@ class Table:
 
     lines: Sequence[str]
     words: Mapping[str, Sequence[str | bytes]] = field(default_factory=dict)
-    # What is compared of an answer, given its command: not its order, say, where Redis promises none.
+    # Reduces a command's reply to the part that is compared, for example by sorting where Redis guarantees no order.
     normal: Callable[[Command, Reply], Reply] = lambda _, reply: reply
-    # Commands that are not sent: they block, go by chance, or docs/redis.md says how they differ.
+    # Commands that are not sent: they block, have random results, or differ as docs/redis.md describes.
     skips: Callable[[Command], bool] = lambda _: False
-    # Whether our answer shows a documented difference that depends on earlier commands. The sequence then ends.
+    # Whether kv's reply shows a documented difference that depends on earlier commands. The sequence then ends.
     diverges: Callable[[Command, Reply], bool] = lambda _command, _reply: False
-    # Commands that a sequence may begin with, such as those that make a value of many pages.
+    # Commands that a sequence starts with, for example to create a value of many pages.
     begin: Callable[[random.Random], list[Command]] = lambda _: []
     # The servers that have these commands. The gate has only Redis 7.0; the long tier has all.
     servers: Sequence[str] = SERVERS
 
     def comparable(self, command: Command, reply: Reply) -> Reply:
-        """The normal form of a reply. Our errors are UTF-8, whatever they quote."""
+        """The normal form of a reply. kv's errors are UTF-8, even if they quote other bytes."""
         if reply.kind == "-":
             reply = Reply("-", reply.text.decode(errors="replace").encode())
         return self.normal(command, reply)
@@ -73,13 +73,13 @@ def program(server: str) -> str | None:
 
 
 def sort(reply: Reply, together: int = 1) -> Reply:
-    """Its items in order, so many of them kept together."""
+    """Sorts a reply's items in groups of `group_size`, such as field-value pairs."""
     groups = sorted(reply.items[at : at + together] for at in range(0, len(reply.items), together))
     return Reply(reply.kind, reply.text, tuple(item for group in groups for item in group))
 
 
 def numbers(reply: Reply) -> Reply:
-    """Redis 7.0 writes a double with 17 digits; later ones, and we, with as few as mean the same."""
+    """Normalizes doubles. Redis 7.0 prints 17 digits; later versions and kv print the shortest exact form."""
     if reply.kind in "$," and re.fullmatch(rb"-?\d+(\.\d+(e[+-]\d+)?|e[+-]\d+)", reply.text):
         return Reply(reply.kind, repr(float(reply.text)).encode())
     return Reply(reply.kind, reply.text, tuple(map(numbers, reply.items)))
@@ -141,7 +141,7 @@ def contents(server: Connection) -> list[tuple[bytes, Reply, Reply, bool]]:
 
 
 def groups(server: Connection, key: bytes) -> list[object]:
-    """What a stream has beside its entries, but for times."""
+    """A stream's metadata, consumer groups and pending entries, without timestamps."""
 
     def fields(reply: Reply, *names: str) -> list[Reply]:
         known = {name.text.decode(): value for name, value in zip(reply.items[::2], reply.items[1::2], strict=True)}
@@ -157,7 +157,7 @@ def groups(server: Connection, key: bytes) -> list[object]:
 
 
 def differences(table: Table, addresses: Sequence[Address], seeds: Iterable[int]) -> Iterator[str]:
-    """One for each sequence that has any; Redis is the first of the two servers."""
+    """Describes the first difference of each sequence. The first address is Redis, and the second is kv."""
     with closing(Connection(addresses[0])) as redis, closing(Connection(addresses[1])) as ours:
         for seed in seeds:
             commands = sequence(table, random.Random(seed))
@@ -169,13 +169,13 @@ def differences(table: Table, addresses: Sequence[Address], seeds: Iterable[int]
                     break
                 if theirs != own:
                     earlier = "\n".join(f"    {b' '.join(one)[:150]!r}" for one in commands[:at])
-                    said = f"  Redis: {theirs!r:.600}\n  we:    {own!r:.600}"
+                    said = f"  Redis: {theirs!r:.600}\n  kv:    {own!r:.600}"
                     yield f"seed {seed}: {command!r:.400}\n{said}\n  after\n{earlier}"
                     break
             else:
                 for left, right in zip([*contents(redis), None], [*contents(ours), None], strict=False):
                     if left != right:
-                        yield f"seed {seed}: in the end\n  Redis: {left!r:.600}\n  we:    {right!r:.600}"
+                        yield f"seed {seed}: the final keys differ\n  Redis: {left!r:.600}\n  kv:    {right!r:.600}"
                         break
 
 

@@ -1,7 +1,7 @@
-"""Compares our replies with those of Redis 8 and Valkey 9, which often disagree with each other.
+"""Compares kv's replies with those of Redis 8 and Valkey 9, which often disagree with each other.
 
-Where they agree, our reply must be theirs, except in the cases of `follows_redis_7`. Where they disagree, it must be
-that of either one, or that of Redis 7.0. compare.py generates the sequences.
+Where they agree, kv's reply must be theirs, except in the cases of `follows_redis_7`. Where they disagree, it must
+match one of them, or Redis 7.0. compare.py generates the sequences.
 """
 
 import random
@@ -51,7 +51,7 @@ def may_write(server: Connection, command: Command) -> bool:
 def newer_differences(
     table: Table, addresses: Mapping[str, Address], node: Address, seeds: Iterable[int]
 ) -> Iterator[str]:
-    """One for each sequence that has any."""
+    """Describes the first difference of each sequence."""
     with ExitStack() as stack:
         servers = {name: stack.enter_context(closing(Connection(addresses[name]))) for name in table.servers}
         ours = stack.enter_context(closing(Connection(node)))

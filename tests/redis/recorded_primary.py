@@ -1,4 +1,4 @@
-"""Records what a real primary sends to a replica under the workload of write_commands.py, and replays it.
+"""Records a real primary's replication stream under the workload of support/write_commands.py, and replays it.
 
     PYTHONPATH=tests/python python tests/redis/recorded_primary.py PROGRAM
 

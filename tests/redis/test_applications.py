@@ -1,4 +1,4 @@
-"""Applications as their registries have them, with nodes that die under them."""
+"""Unmodified third-party libraries run jobs while nodes are killed."""
 
 import os
 import shutil
@@ -31,7 +31,7 @@ def setUpModule() -> None:
 
 @long_tier("third-party applications, with their own timeouts, while nodes die")
 class Emptied(unittest.TestCase):
-    """Begins without keys."""
+    """Each test starts with an empty database."""
 
     def setUp(self) -> None:
         self.server = self.enterContext(connect(nodes[0]))
@@ -39,7 +39,7 @@ class Emptied(unittest.TestCase):
 
 
 class WhileOtherNodesDie(Emptied):
-    """An application notices nothing of the deaths of the leaders: each job is done, and once."""
+    """Leader failures are invisible to an application: each job runs exactly once."""
 
     def check(self, application: Application) -> None:
         lives_through(application, url(nodes[0]), "kept", in_turn(nodes, nodes[1:]))
@@ -67,7 +67,7 @@ class WhileOtherNodesDie(Emptied):
 
 
 class WhileItsOwnNodeDies(Emptied):
-    """Behind a balancer an application goes on, and loses only what it has in hand when its connections are cut."""
+    """Behind a load balancer, an application continues, and loses only jobs in flight on broken connections."""
 
     def check(self, application: Application) -> None:
         with balancer([(node.host, redis_port()) for node in nodes]) as before:
@@ -97,7 +97,7 @@ class WhileItsOwnNodeDies(Emptied):
 
 
 class ClusterClients(Emptied):
-    """They know of one node, which dies too, and follow the leaders."""
+    """Cluster clients start from one node, which is killed too, and follow the leaders."""
 
     def check(self, application: Application) -> None:
         lives_through(application, url(nodes[0], redis_cluster_port()), "cluster", in_turn(nodes, nodes[:2]))

@@ -1,4 +1,4 @@
-"""A node answers made-up sequences of commands as a real Redis does.
+"""A node replies to generated command sequences as a real Redis does.
 
 REDIS_SEQUENCES is the number of fresh sequences of each table: none in the gate, 15 in the long tier.
 """
@@ -26,8 +26,8 @@ NOT_COMPARED = {
     "object|fieldttl": "Redis has no such command",
     "move": "it is refused, since no transaction spans databases",
     "watch": "only a second connection gives it an effect: test_tools.py",
-    "spublish": "its key is a channel, which nobody hears on one connection: the tests of kv-redis",
-    "ssubscribe": "it is answered by more than one reply: the tests of kv-redis",
+    "spublish": "its key is a channel, which has no subscriber on a single connection: the tests of kv-redis",
+    "ssubscribe": "it has more than one reply: the tests of kv-redis",
     "sunsubscribe": "the same",
 }
 
@@ -44,7 +44,7 @@ def seeds() -> list[int]:
 
 
 class Compared(unittest.TestCase):
-    """The shards have several leaders, so that the node evaluates some commands and passes others on."""
+    """The shards have several leaders, so the node executes some commands and forwards others."""
 
     nodes: list[Node]
 

@@ -24,7 +24,7 @@ NUMBERS = [
 ] + choose([b"1e308"], [b"1e308", b"inf", b"1e-320", b"nan", b"-inf", b"-1e308"])
 # A number, also as a bound, a stream id, or a type or offset of BITFIELD.
 NUMERIC = re.compile(rb"([(#iu]?)-?[\d.]+(-\d+)?")
-# What ends the connection or changes how it is answered.
+# Commands that close the connection or change its replies.
 NOT_SENT = re.compile(r"quit|multi|client\|(reply|kill)|.*subscribe|monitor|hello")
 LUA_NUMBERS = ["2^31", "2^53", "2^63", "1/0", "0/0", "-2^31", "-2^63", "-1/0"]
 LUA_CALLS = [
@@ -73,7 +73,7 @@ def fails(server: Connection, setup: Sequence[Command], command: Command) -> boo
 
 
 def atomically(*commands: Sequence[Word]) -> list[Sequence[Word]]:
-    """In a transaction, where no command blocks."""
+    """Wraps commands in a transaction, in which no command blocks."""
     return [("MULTI",), *commands, ("EXEC",)]
 
 

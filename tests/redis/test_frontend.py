@@ -29,7 +29,7 @@ def setUpModule() -> None:
 
 
 class Cache:
-    """A client-side cache that drops a value only when the node says so."""
+    """A client-side cache that drops a value only on an invalidation from the node."""
 
     def __init__(self, server: Connection, *options: str) -> None:
         """Turns tracking on."""
@@ -62,7 +62,7 @@ class Cache:
 
 
 class Emptied(unittest.TestCase):
-    """Begins without keys."""
+    """Each test starts with an empty database."""
 
     def setUp(self) -> None:
         self.writer = self.enterContext(connect(nodes[0]))
@@ -168,7 +168,7 @@ class Discovery(Emptied):
 
 
 class Inspection(Emptied):
-    """What a node reports about its commands and keys."""
+    """A node's reports about its commands and keys."""
 
     def test_redis_py_parses_monitor_lines(self) -> None:
         client: Any = self.enterContext(Redis(nodes[0].host, redis_port(), **TIMEOUTS))

@@ -113,7 +113,7 @@ class RealServers(Case):
         self.assertEqual(self.differences(settled_state(server)), {})
 
     def assert_lag_behind_deadlines_is_harmless(self, product: str, variable: str) -> None:
-        """The import stands still until deadlines have passed, most of which the source has replaced in time."""
+        """The import is paused until deadlines have passed, most of which the source has replaced in time."""
         source, workload = self.start(product, variable)
         server = workload.server
         fields = "PX 5000 FIELDS 5 a 1 b 2 c 3 d 4 e 5"

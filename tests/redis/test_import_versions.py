@@ -74,7 +74,7 @@ def keys_of_every_type(prefix: str, elements: int, element_bytes: int) -> list[S
 
 
 class Case(unittest.TestCase):
-    """What the tests share."""
+    """Helpers for running an import and comparing its result."""
 
     def setUp(self) -> None:
         self.ours = self.connect((HOSTS[0], redis_port()))

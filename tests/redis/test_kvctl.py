@@ -1,4 +1,4 @@
-"""kvctl with the types of Redis: its commands, the check of another server, and the import from one."""
+"""kvctl with Redis data: running commands, checking another server's compatibility, and importing from it."""
 
 import json
 import os
@@ -87,7 +87,7 @@ def seeds() -> list[Command]:
 
 
 def changes(turn: int) -> list[Command]:
-    """Most of them would show if they were lost, doubled or out of order."""
+    """Writes whose loss, duplication or reordering would mostly change the final data."""
     return lines(f"""
         INCR counter
         INCRBYFLOAT float 0.25
@@ -117,7 +117,7 @@ def changes(turn: int) -> list[Command]:
 
 
 def write(source: Address, stop: threading.Event) -> None:
-    """Until it is told to stop, or the server hangs up."""
+    """Writes until `stop` is set or the server closes the connection."""
     with closing(Connection(source)) as server:
         for turn in range(10_000):
             if stop.wait(0.01):
@@ -129,7 +129,7 @@ def write(source: Address, stop: threading.Event) -> None:
 
 
 class Case(unittest.TestCase):
-    """What the tests share."""
+    """Helpers for running kvctl and comparing databases."""
 
     def connect(self, address: Address, database: int = 0) -> Connection:
         server = self.enterContext(closing(Connection(address)))
@@ -296,7 +296,7 @@ class Import(Case):
             until(lambda: self.assertGreater(counter(server), count))
 
         def fall_behind(importer: subprocess.Popen[str]) -> None:
-            """For longer than a key lives that the source keeps prolonging; then the node that it asks dies."""
+            """Pauses the importer for longer than the TTL that the source keeps extending, then kills its node."""
             count_to(ours, 0)
             # The snapshot is taken by now, so a higher count can only come as a change, after all of the snapshot.
             born = theirs.ask("GET", "prolonged").text
@@ -305,7 +305,7 @@ class Import(Case):
             os.waitid(os.P_PID, importer.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             count_to(theirs, counter(theirs) + 100)
             held = ours.ask("GET", "prolonged").text
-            # A writer that stands still lets the key expire at the source too, where it then gets another value.
+            # A stalled writer lets the key expire at the source too, where it then gets another value.
             if theirs.ask("GET", "prolonged").text == born:
                 self.assertEqual(held, born)
             behind = counter(theirs)

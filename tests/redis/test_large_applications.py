@@ -1,4 +1,4 @@
-"""Real libraries with large values, pipelines and scripts, through a follower and through the death of the leader."""
+"""Real libraries send large values, pipelines and scripts through a follower, while the leader is killed."""
 
 import os
 import re

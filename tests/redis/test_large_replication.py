@@ -124,7 +124,7 @@ def sql(url: str, query: str) -> list[str]:
 
 
 class Primary(unittest.TestCase):
-    """Three nodes with a database of three shards, and the means to copy it."""
+    """Three nodes with a database of three shards, and helpers that start its standby, archive and mirror."""
 
     def setUp(self) -> None:
         self.nodes = self.enterContext(redis_cluster(*SETTINGS, *TIMEOUTS))

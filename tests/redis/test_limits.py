@@ -17,7 +17,7 @@ from tiers import long_tier
 # The most heap and stack memory that a node may map. An allocation beyond it fails, which ends the node.
 MEMORY_BYTES_MAX = 2048 * MIB
 STRING_BYTES_MAX = 64 * MIB
-# Redis's own words, which name the setting.
+# Redis's own message, which names the setting.
 TOO_LONG = "string exceeds maximum allowed size (proto-max-bulk-len)"
 Commands = Sequence[Sequence[Word]]
 

@@ -1,4 +1,4 @@
-"""The ports of Redis in a closed cluster: who may do what, and what kvctl makes of their keys."""
+"""The Redis ports of a secure cluster: authentication, permissions, and Redis databases as keyspaces in kvctl."""
 
 import unittest
 from contextlib import closing
@@ -30,12 +30,12 @@ def setUpModule() -> None:
     with connect(nodes[0]) as server:
         assert server.ask("AUTH", keys["ann"]) == OK
         create_database(server)
-    # Any node may be asked for a role that names the database.
+    # Any node may receive the request for a role that names the database.
     await_catalog(nodes)
 
 
 def change(*arguments: str | Path) -> str:
-    """Runs kvctl, and waits until every node knows what it has changed."""
+    """Runs kvctl, and waits until every node has the changed catalog."""
     printed = control(nodes, *arguments)
     await_catalog(nodes)
     return printed
@@ -46,7 +46,7 @@ def bulk(text: str) -> Reply:
 
 
 class Closed(unittest.TestCase):
-    """Begins without keys, and with a connection of somebody who may do everything."""
+    """Each test starts with an empty database and an administrator's connection."""
 
     def setUp(self) -> None:
         self.admin = self.logged_in("ann", nodes[0])
@@ -62,7 +62,7 @@ class Closed(unittest.TestCase):
 
 
 class LoggingIn(Closed):
-    """By a password or a key."""
+    """Authentication with a password or an API key."""
 
     def test_nobody_is_served_before_it_says_who_it_is(self) -> None:
         for port in (redis_port(), redis_cluster_port()):
@@ -97,7 +97,7 @@ class LoggingIn(Closed):
 
 
 class Rights(Closed):
-    """Of a user who may read and write the keys that begin with `app/`."""
+    """The permissions of a user who may read and write the keys with the prefix `app/`."""
 
     GRANT = "read,write:redis0:app/"
 
@@ -180,7 +180,7 @@ class Keyspaces(Closed):
     """A database is a keyspace like any other."""
 
     def fill(self) -> None:
-        """With a value of many pages of each type, and with small ones in all shards."""
+        """Writes a multi-page value of each type, and small values in all shards."""
         commands: list[list[Word]] = [["SET", "string", "x" * 500_000], ["SET", "expiring", "x", "EX", 3600]]
         for first in range(0, 3000, 500):
             members = [f"member-{number:020}" for number in range(first, first + 500)]
@@ -194,7 +194,7 @@ class Keyspaces(Closed):
         self.assertEqual(len(self.filled), 37)
 
     def assert_whole(self, server: Connection) -> None:
-        """Reads all that was filled in, and changes it."""
+        """Asserts that the values of `fill` are complete and can be changed."""
         self.assertTrue(contents(server) == self.filled, "the contents differ")
         changes = [("RPUSH", "list", "last"), ("ZREMRANGEBYRANK", "zset", 0, 1999), ("ZCARD", "zset")]
         self.assertEqual([reply.text for reply in server.ask_all(changes)], [b"3001", b"2000", b"1000"])

@@ -24,7 +24,7 @@ from support.redis_cluster import connect, control, create_database, lead, node_
 from tiers import long_tier
 
 JEDIS = {"jedis", "jedis-pool"}
-# The clients that subscribe to the events. The others ask again when a connection fails.
+# The clients that subscribe to the events. The others query a sentinel again when a connection fails.
 SUBSCRIBERS = {*JEDIS, "lettuce-master-replica", "go-redis", "ioredis-detector"}
 CLIENTS = {*SUBSCRIBERS, "lettuce", "ioredis", "redis-py"}
 HANG_TIMEOUT_MS = 2000

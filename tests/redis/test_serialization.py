@@ -55,7 +55,7 @@ def state(server: Connection) -> list[object]:
 
 
 class Case(unittest.TestCase):
-    """Begins without keys and libraries."""
+    """Each test starts without keys and function libraries."""
 
     def setUp(self) -> None:
         self.ours = self.enterContext(connect(nodes[0]))

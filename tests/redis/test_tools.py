@@ -1,4 +1,4 @@
-"""redis-py and the tools of Redis as their registries have them, on nodes that stay."""
+"""Unmodified redis-py and Redis tools, on a cluster without faults."""
 
 import csv
 import shutil
@@ -18,7 +18,7 @@ from support.redis_cluster import connect, control, create_database, empty, info
 from support.wire import Connection, needs_redis, redis_server
 from tiers import long_tier
 
-# A node that is silent for an election's timeout, as on a busy machine, loses its leaders and PUBLISH's count.
+# On a busy machine, a node that stalls for an election timeout loses its leaders, and PUBLISH's count omits it.
 PATIENT = ("--election-timeout-min=4s", "--election-timeout-max=5s")
 LOOKUP_SETUP = """
     FLUSHDB; MSET s 1 s2 2; RPUSH l 1 2 3; SADD t 1 2; ZADD z 1 a 2 b; HSET h f 1; PFADD p a; GEOADD g 1 1 a;
@@ -49,7 +49,7 @@ def setUpModule() -> None:
 
 @long_tier("third-party libraries and tools")
 class Emptied(unittest.TestCase):
-    """Begins without keys."""
+    """Each test starts with an empty database."""
 
     def setUp(self) -> None:
         self.server = self.enterContext(connect(nodes[0]))
@@ -58,12 +58,12 @@ class Emptied(unittest.TestCase):
 
 def heard(subscriber: PubSub) -> tuple[str, Any]:
     message = subscriber.get_message(timeout=WITHIN_SECONDS)
-    assert message, "nothing was heard"
+    assert message, "no message was received"
     return message["channel"], message["data"]
 
 
 class RedisPyInResp2(Emptied):
-    """What the library offers beside single commands."""
+    """The library's pipelines, transactions, scripts, locks and subscriptions."""
 
     protocol = 2
 
@@ -141,7 +141,7 @@ class RedisPyInResp2(Emptied):
             self.one.set("session", "x", ex=3600)
             self.assertEqual([heard(of_key)[1] for _ in range(2)], ["set", "expire"])
             self.one.pexpire("session", 200)
-            # The writer's node tells of the one and the leader of the other, so either may come first.
+            # The writer's node publishes `expire` and the leader publishes `expired`, so either may come first.
             self.assertCountEqual([heard(of_key)[1] for _ in range(2)], ["expire", "expired"])
             self.assertEqual(heard(of_event)[1], "session")
 
@@ -154,7 +154,7 @@ class RedisPyInResp3(RedisPyInResp2):
 
 @unittest.skipUnless(shutil.which("redis-cli"), "the tools of Redis are missing")
 class Tools(Emptied):
-    """Those that come with Redis."""
+    """redis-cli, redis-benchmark and redis_exporter."""
 
     def cli(self, *arguments: str, port: int | None = None, given: str = "") -> str:
         command = ["redis-cli", "-h", nodes[0].host, "-p", str(port or redis_port()), *arguments]

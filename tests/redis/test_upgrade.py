@@ -133,7 +133,7 @@ class RollingUpgrade(unittest.TestCase):
                     future.result()
 
     def check_writes(self, server: Connection, writers: list[Writer]) -> None:
-        """A writer's list says which writes were applied. Replaying them in database 1 must give the same data."""
+        """A writer's list records which writes were applied. Replaying them in database 1 must give the same data."""
         with connect(writers[0].node) as replay:
             expect(replay, ["SELECT", 1], OK)
             create_database(replay)

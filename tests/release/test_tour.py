@@ -22,7 +22,7 @@ BASE_PORTS = {
     7200: ("KV_BASE_REDIS_PORT", first_port() + 30),
     7300: ("KV_BASE_REDIS_CLUSTER_PORT", first_port() + 40),
 }
-# Patterns for the commands whose output depends on the machine. All other output must be what the README shows.
+# Patterns for the commands whose output depends on the machine. All other output must equal the README's.
 VARYING_OUTPUTS = {
     "scripts/cluster up": "The cluster is up",
     "kvctl shard list": r"default +slots 0-16383 +[123] ",
@@ -61,7 +61,7 @@ def steps() -> list[Step]:
 
 
 def traces_on_this_machine() -> str:
-    """What an installation of the Debian package outside the sandbox would change."""
+    """The state that installing the Debian package outside the sandbox would change."""
     commands = "dpkg-query --status kv; getent passwd kv; ls -ld /usr/bin/kv-node /etc/kv /var/lib/kv"
     return subprocess.run(["sh", "-c", commands], capture_output=True, text=True, check=False).stdout
 
@@ -108,7 +108,7 @@ class Tour(NewUser):
     def test_cargo_install(self) -> None:
         programs = self.home / "cargo/bin"
         self.env |= {"CARGO_INSTALL_ROOT": str(programs.parent), "PATH": f"{programs}:{self.env['PATH']}"}
-        # Later runs compile only what has changed.
+        # Later runs compile only the crates that have changed.
         self.env["CARGO_TARGET_DIR"] = str(ROOT / "target/cargo-install")
         install, rest = code_block(README, "sh", "With cargo").split("\n", 1)
         # scripts/release names an earlier commit with the same crates, if cargo has compiled that one.

@@ -1,4 +1,4 @@
-"""Clusters, and requests to their HTTP ports."""
+"""Requests to the HTTP port of a node, and a collector of its traces."""
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -21,7 +21,7 @@ Json = dict[str, Any]
 
 @dataclass
 class Answer:
-    """What a node answered."""
+    """A node's HTTP response."""
 
     status: int
     headers: HTTPMessage
@@ -52,7 +52,7 @@ def ok(node: Node, line: str, body: Json | bytes | None = None, headers: Mapping
 
 
 def gathered(nodes: Sequence[Node], *arguments: str) -> Json:
-    """What `kvctl slow` or `explain` tells once no node is missing from it: each has only a second to answer."""
+    """The report of `kvctl slow` or `explain`. Retries until all nodes respond within their one second."""
     told: Json = {}
 
     def gather() -> None:
@@ -65,7 +65,7 @@ def gathered(nodes: Sequence[Node], *arguments: str) -> Json:
 
 @contextmanager
 def watch(node: Node, query: str, headers: Mapping[str, str] | None = None) -> Iterator[Iterator[Json]]:
-    """The events of a watch that has begun."""
+    """Starts a watch, and yields its events."""
     if not is_long():
         query += f"&timeout={HANG_SECONDS}s"
     with closing(HTTPConnection(node.host, http_port(), timeout=limit(30))) as connection:
@@ -102,7 +102,7 @@ def events(url: str, headers: Mapping[str, str] | None = None) -> Iterator[Itera
 
 @contextmanager
 def collector(take: Callable[[bytes], None]) -> Iterator[str]:
-    """The address of one that is sent spans by OTLP."""
+    """Runs an OTLP collector that passes each export request to `take`. Yields its address."""
 
     def export(request: bytes, _: grpc.ServicerContext) -> bytes:
         take(request)

@@ -17,7 +17,7 @@ from nodes import BINARIES, NET, kvctl, plain, run, until
 from ports import grpc_port
 
 ROUNDS = 3
-# Nodes run fifty times slower than they would: nothing is to count as late or slow for that.
+# Nodes run fifty times slower under callgrind, which must cause no election and no slow-request record.
 PATIENT = {"KV_ELECTION_TIMEOUT_MIN": "8s", "KV_ELECTION_TIMEOUT_MAX": "9s", "KV_SLOW_REQUEST": "1m", "KV_LOG": "error"}
 LOAD = "--timeout 60s -k default -o json bench put --clients 256 --keys 1000 --warm-up 0s --overwrite --keep --duration"
 

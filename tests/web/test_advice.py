@@ -222,7 +222,7 @@ class Advice(unittest.TestCase):
 
 
 class Coverage(unittest.TestCase):
-    """What a report leaves out."""
+    """Keys and nodes that a report omits."""
 
     def test_keys_are_shown_only_to_their_readers(self) -> None:
         nodes = self.enterContext(cluster(secure=True, shards=4))

@@ -1,4 +1,4 @@
-"""What the audit log records when users open the console, and how its events are shown and searched."""
+"""The audit events that opening the console causes, and how events are shown and searched."""
 
 import json
 import unittest

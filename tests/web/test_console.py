@@ -1,4 +1,4 @@
-"""The console in a headless Chromium. With PICTURES=FOLDER each page is kept there, light, dark and narrow."""
+"""The console in a headless Chromium. PICTURES=DIRECTORY saves light, dark and narrow screenshots of each page."""
 
 import json
 import os
@@ -39,7 +39,7 @@ PAGES = [
 ]
 TIME_ZONE = "Asia/Kolkata"
 PASSWORD = "correct horse"
-# A heat map takes ten samples, and each of four nodes takes one in 127 requests at the least.
+# A heat map needs ten samples, and each of four nodes samples at least one in 127 requests.
 HEAT_REQUESTS = 2000
 expect.set_options(timeout=WITHIN_SECONDS * 1000)
 
@@ -47,7 +47,7 @@ expect.set_options(timeout=WITHIN_SECONDS * 1000)
 @long_tier("needs Chromium")
 @unittest.skipUnless(shutil.which("chromium"), "needs Chromium")
 class InBrowser(unittest.TestCase):
-    """No test may cause an error of the script, or a request to anybody else."""
+    """No test may cause a JavaScript error, or a request to another origin."""
 
     browser: Browser
     browser_arguments: tuple[str, ...] = ()
@@ -83,7 +83,7 @@ class InBrowser(unittest.TestCase):
         expect(self.page.locator(place)).to_contain_text(text, use_inner_text=True)
 
     def look(self, name: str) -> None:
-        """Nothing may be wider than a narrow screen."""
+        """Asserts that the page needs no horizontal scrolling, even on a narrow screen. Saves the screenshots."""
         for kind, width in {"narrow": 380, "dark": 1360, "light": 1360}.items():
             self.page.set_viewport_size({"width": width, "height": 820})
             if folder := os.environ.get("PICTURES"):
@@ -373,7 +373,7 @@ class Console(WithUsers):
 
 
 class Small(InBrowser):
-    """Of an open cluster of three."""
+    """The console of an insecure cluster of three nodes."""
 
     def test_a_drain_that_is_refused_names_the_command_that_forces_it(self) -> None:
         self.origin = f"http://{self.enterContext(cluster(shards=4))[0].host}:{http_port()}"
@@ -383,7 +383,7 @@ class Small(InBrowser):
 
 
 class Large(InBrowser):
-    """Of a cluster that is made up."""
+    """The console of a generated cluster."""
 
     def test_no_page_of_300_nodes_has_100_kilobytes(self) -> None:
         address = f"{NET}.30:{http_port()}"

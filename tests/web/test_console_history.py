@@ -21,7 +21,7 @@ def reads(node: Node) -> dict[int, int]:
 
 
 class History(InBrowser):
-    """Of an insecure cluster of three."""
+    """The history of an insecure cluster of three nodes."""
 
     def test_dead_and_restarted_nodes_do_not_rewrite_the_past(self) -> None:
         nodes = self.enterContext(cluster(shards=4))

@@ -18,7 +18,7 @@ SPACE = "/v1/keyspaces/default"
 
 
 class Rest(unittest.TestCase):
-    """On an open cluster of three."""
+    """On an insecure cluster of three nodes."""
 
     nodes: list[Node]
     node: Node
@@ -191,7 +191,7 @@ class Rest(unittest.TestCase):
                 node.await_probes()
 
         def count(number: int) -> None:
-            # Applied twice, a write would be refused by its own first result.
+            # A write that was applied twice would fail its own condition.
             keys, value = [f"count{number}-{n}" for n in range(1 + number % 2 * 3)], 0
             while not killing.done():
                 conditions = [{"key": key, "value": str(value)} for key in keys if value]
@@ -207,7 +207,7 @@ class Rest(unittest.TestCase):
 
 
 class Schema(unittest.TestCase):
-    """On a cluster of its own, which is left in any state."""
+    """On a separate cluster, because the generated requests can leave it in any state."""
 
     def test_schemathesis_finds_no_undocumented_answer(self) -> None:
         with cluster(shards=4) as nodes:

@@ -21,7 +21,7 @@ class Settings(unittest.TestCase):
         cls.nodes = cls.enterClassContext(cluster("--slow-request=1m", size=4, shards=4))
 
     def setUp(self) -> None:
-        """No node goes by a setting that an earlier test has taken back."""
+        """Waits until no node uses a setting that an earlier test has reset."""
         await_catalog(self.nodes)
 
     def change(self, name: str, value: str) -> None:

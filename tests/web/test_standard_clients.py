@@ -1,4 +1,4 @@
-"""What proxies, scrapers and gRPC libraries need of a node, without those programs. test_nginx.py has the real ones."""
+"""The needs of proxies, scrapers and gRPC libraries, tested without those programs. test_nginx.py has a real proxy."""
 
 import gzip
 import html
@@ -24,7 +24,7 @@ ID_BYTES_MAX = 4096
 
 
 class StandardClients(unittest.TestCase):
-    """On an open cluster of three."""
+    """On an insecure cluster of three nodes."""
 
     nodes: list[Node]
     node: Node

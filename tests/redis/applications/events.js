@@ -1,4 +1,4 @@
-// What the programs in JavaScript share; programs.py says how they are run.
+// Helpers of the JavaScript applications. support/programs.py describes how they are run.
 
 const assert = require("node:assert/strict");
 const { writeSync } = require("node:fs");
@@ -18,7 +18,7 @@ const report = (error) => tell("error", error);
 
 const pause = () => sleep(PAUSE_MS);
 
-/** One after each pause, until the input ends. */
+/** Yields a job number after each pause, until the input is closed. */
 async function* numbers() {
   process.stdin.resume();
   for (let number = 0; number < JOBS_MAX && !process.stdin.readableEnded; number++) {

@@ -1,4 +1,4 @@
-"""What the programs in Python share; programs.py says how they are run."""
+"""Helpers of the Python applications. support/programs.py describes how they are run."""
 
 import os
 import re
@@ -12,7 +12,7 @@ from pathlib import Path
 URL = os.environ["REDIS_URL"]
 CONNECTIONS = os.environ["CONNECTIONS"]
 IS_KEPT = CONNECTIONS == "kept"
-# A client that gives up waiting cuts its own connection, and a busy machine is no reason for that.
+# A client that times out closes its own connection, which a busy machine must not cause.
 PATIENCE_SECONDS = 60
 PAUSE_SECONDS = 0.05
 JOBS_MAX = 10_000
@@ -21,18 +21,18 @@ AHEAD_MAX = 15
 
 
 def tell(kind: str, text: object) -> None:
-    """In one write, since several processes share the file."""
+    """Prints an event with a single write, because several processes share the file."""
     os.write(1, f"{kind} {text}\n".encode())
 
 
 def ahead() -> int:
-    """How many jobs are sent and not done, the backlog apart."""
+    """The number of jobs that are sent but not done, without the backlog."""
     told = Path("/dev/stdout").read_text()
     return len(re.findall("(?m)^sent (?!backlog)", told)) - len(re.findall("(?m)^done ", told))
 
 
 def numbers() -> Iterator[int]:
-    """One after each pause unless the workers are behind, until the input ends."""
+    """Yields a job number after each pause, unless the workers are behind, until the input is closed."""
     for number in range(JOBS_MAX):
         if select.select([sys.stdin], [], [], PAUSE_SECONDS)[0]:
             return
@@ -52,5 +52,5 @@ def surviving(*errors: type[Exception]) -> Iterator[None]:
 def wait_for(condition: Callable[[], object]) -> None:
     last = time.monotonic() + PATIENCE_SECONDS
     while not condition():
-        assert time.monotonic() < last, "waited in vain"
+        assert time.monotonic() < last, "timed out waiting for a condition"
         time.sleep(PAUSE_SECONDS)

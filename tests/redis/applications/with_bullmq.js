@@ -13,7 +13,7 @@ const KINDS = {
   urgent: { priority: 1 },
   failing: { attempts: 3, backoff: { type: "fixed", delay: 50 } },
 };
-// A job that was handed out on a connection that is cut comes back when its lock has ended: by default after 30 s.
+// A job that was delivered on a broken connection is redelivered when its lock expires: by default after 30 s.
 const RECOVERY = isKept ? {} : { lockDuration: 3000, stalledInterval: 1000, maxStalledCount: 100 };
 
 const connection = new Redis(url, { maxRetriesPerRequest: null }).on("error", report);

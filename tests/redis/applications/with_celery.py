@@ -6,7 +6,7 @@ from redis import RedisError
 
 from events import IS_KEPT, PATIENCE_SECONDS, URL, numbers, surviving, tell, wait_for
 
-# A task whose worker was cut off comes back when it has not been acknowledged for some time: by default an hour.
+# The task of a disconnected worker is redelivered after it has been unacknowledged for a while: by default an hour.
 RECOVERY = {
     "visibility_timeout": 3,
     "unacked_mutex_expire": 3,
@@ -50,7 +50,7 @@ def with_results() -> None:
 
 
 def without_results() -> None:
-    """A chord counts a part twice if that is sent again, so Celery promises nothing of it where connections are cut."""
+    """A chord counts a redelivered part twice, so Celery guarantees nothing for chords when connections break."""
     for number in numbers():
         queue = "celery" if number % 4 else "backlog"
         with surviving(OperationalError, RedisError):

@@ -16,7 +16,7 @@ def pages(number: int) -> dict[str, list[int]]:
 
 
 def visit(number: int) -> str:
-    """The key of a new session."""
+    """Creates a session, and returns its key."""
     session = SessionStore()
     session["visitor"] = number
     session.save()

@@ -24,7 +24,7 @@ async function work(stream) {
   };
   for (;;) {
     try {
-      // First what was handed out on a connection that has been cut.
+      // First read the entries that were delivered on a connection that has since broken.
       const pending = await read("0");
       for (const [id, [, job]] of pending.length > 0 ? pending : await read(">")) {
         tell("done", job);

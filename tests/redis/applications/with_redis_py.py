@@ -10,7 +10,7 @@ from events import CONNECTIONS, IS_KEPT, PATIENCE_SECONDS, URL, numbers, survivi
 
 # One in each third of the slots.
 QUEUES = ["{b}", "{c}", "{a}"]
-# A lock whose grant was not heard of is in everybody's way until it ends.
+# If the reply that grants the lock is lost, the lock blocks all workers until it expires.
 LOCK_SECONDS = PATIENCE_SECONDS if IS_KEPT else 1
 ERRORS = (RedisError, RedisClusterException)
 Client = Redis | RedisCluster
@@ -59,7 +59,7 @@ def main() -> None:
         worker.result()
     assert sent <= set(clients[1].sscan_iter("sent"))
     if IS_KEPT:
-        assert clients[0].get("count") == str(len(sent)), "two have held the lock at once"
+        assert clients[0].get("count") == str(len(sent)), "two workers held the lock at once"
 
 
 if __name__ == "__main__":

@@ -1,14 +1,14 @@
 # frozen_string_literal: true
 
-# Sidekiq: plain and scheduled jobs, jobs that fail at first, and its API. Run, this is the producer; the worker requires
-# it. programs.py says how both are run.
+# Sidekiq: plain and scheduled jobs, jobs that fail at first, and its API. As a script, this file is the producer; the
+# worker requires it. support/programs.py describes how both are run.
 
 require "io/wait"
 require "sidekiq"
 require "sidekiq/api"
 
 IS_KEPT = ENV.fetch("CONNECTIONS") == "kept"
-# A client that gives up waiting cuts its own connection, and a busy machine is no reason for that.
+# A client that times out closes its own connection, which a busy machine must not cause.
 PATIENCE_SECONDS = 60
 PAUSE_SECONDS = 0.05
 JOBS_MAX = 10_000
@@ -54,7 +54,7 @@ def produce
   end
 end
 
-# Until the statistics are as expected. Retries would wait for up to ten seconds.
+# Waits until the statistics are as expected. It forces retries, which would otherwise wait for up to ten seconds.
 def await(expected)
   found = nil
   (PATIENCE_SECONDS / 0.2).to_i.times do

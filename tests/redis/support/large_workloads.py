@@ -35,7 +35,7 @@ def transaction(server: Connection, commands: Sequence[Sequence[Word]]) -> tuple
 
 
 def fill(server: Connection, command: Sequence[Word], words: Iterable[Word]) -> None:
-    """Repeats a command until it has had all these arguments."""
+    """Sends a command repeatedly, with up to 100,000 of the arguments each time."""
     rest = iter(words)
     while part := list(islice(rest, 100_000)):
         reply = server.ask(*command, *part)

@@ -1,12 +1,12 @@
-"""Runs a program of applications/ while nodes die, and reads what it tells.
+"""Runs a program of applications/ while nodes are killed, and checks the events that it reports.
 
-A program has a server's address in REDIS_URL. CONNECTIONS is `kept` if none of its connections will be cut, `cut` if
-they will, and `cluster` if it is to be a cluster client, whose connections are cut too. It makes jobs until its input
-ends, then checks what its own library can tell, and ends with 0. It and its worker print a line for each event:
+A program gets a server's address in REDIS_URL. CONNECTIONS is `kept` if none of its connections will break, `cut` if
+they will, and `cluster` if it must use a cluster client, whose connections break too. It submits jobs until its input
+is closed, runs its library's own checks, and exits with 0. The producer and its worker print a line for each event:
 
-    sent JOB      the server has acknowledged it to the producer
-    done JOB      it was run
-    error TEXT    the library has reported one
+    sent JOB      the server acknowledged the job to the producer
+    done JOB      a worker ran the job
+    error TEXT    the library reported an error
 """
 
 import os
@@ -30,12 +30,12 @@ Connections = Literal["kept", "cut", "cluster"]
 
 @dataclass
 class Application:
-    """Its commands, run in applications/."""
+    """The commands of an application, which run in applications/."""
 
     producer: Sequence[str]
     worker: Sequence[str] = ()
-    # How many jobs it loses, by its own design and with any server, if its connections are cut: those that it has
-    # taken from a list and holds nowhere else. Never one of the `backlog`, which nobody takes meanwhile.
+    # How many jobs the library may lose by design, with any server, when its connections break: those that it has
+    # popped from a list and stored nowhere else. `backlog` jobs are never lost, because no worker takes them meanwhile.
     in_hand: int = 0
     # How many finished jobs show that it is making progress.
     some: int = 10
@@ -43,8 +43,8 @@ class Application:
 
 PYTHON = [sys.executable, "-B"]
 CELERY = Application([*PYTHON, "with_celery.py"], [*PYTHON, "-m", "celery", "--quiet", "--app=with_celery", "worker"])
-# The worker of Celery 5.7 ends with an AttributeError, with a real Redis too, if it cannot give its tasks back when its
-# connections are cut. This one is started again then, as a supervisor would do.
+# The worker of Celery 5.7 exits with an AttributeError, with a real Redis too, if it cannot requeue its tasks after
+# its connections break. This command restarts the worker, as a supervisor would.
 SUPERVISED_CELERY = Application(
     CELERY.producer, ["sh", "-c", 'for _ in 1 2 3 4; do "$@"; done', "sh", *CELERY.worker], in_hand=2
 )
@@ -56,7 +56,7 @@ LARGE_BULLMQ = Application(["node", "large_bullmq.js"], some=1)
 LARGE_PYTHON = Application(
     [*PYTHON, "large_python.py"], [*PYTHON, "-m", "celery", "--quiet", "--app=large_python", "worker"], some=4
 )
-# One for each thread, and one for the scheduler.
+# It may lose one job for each thread, and one for the scheduler.
 SIDEKIQ = Application(["ruby", "with_sidekiq.rb"], ["sidekiq", "-c", "2", "-r", "./with_sidekiq.rb"], in_hand=3)
 
 
@@ -73,21 +73,21 @@ class Running:
         return [line.removeprefix(f"{kind} ") for line in whole_lines if line.startswith(f"{kind} ")]
 
     def await_work(self) -> None:
-        """Until jobs that were sent from now on are done."""
+        """Waits until enough of the jobs that are sent after this call are done."""
         earlier = set(self.reported("sent"))
 
         def has_worked() -> None:
             if ended := [process for process in self.processes if process.poll() is not None]:
-                raise RuntimeError(f"ended too early: {ended}")
+                raise RuntimeError(f"a process exited too early: {ended}")
             sent = set(self.reported("sent")) - earlier
             done = sent.intersection(self.reported("done"))
-            assert len(done) >= self.some, f"it is stuck: {len(sent)} more jobs were sent, and {len(done)} done"
+            assert len(done) >= self.some, f"no progress: {len(sent)} more jobs were sent, and {len(done)} done"
 
         until(has_worked)
 
     def finish(self) -> None:
         self.processes[0].communicate(timeout=WITHIN_SECONDS)
-        assert self.processes[0].returncode == 0, "its own checks have failed"
+        assert self.processes[0].returncode == 0, "the application's own checks failed"
 
     def assert_done(self, but_for: int) -> None:
         lost = sorted(set(self.reported("sent")).difference(self.reported("done")))
@@ -95,7 +95,7 @@ class Running:
 
 
 def end(process: subprocess.Popen[bytes]) -> None:
-    """With its children."""
+    """Kills the process and its children."""
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
 
@@ -116,13 +116,13 @@ def started(application: Application, url: str, connections: Connections) -> Ite
         try:
             yield running
         except Exception as error:
-            error.add_note(f"its errors: {Counter(running.reported('error')).most_common(5)}")
+            error.add_note(f"the application's errors: {Counter(running.reported('error')).most_common(5)}")
             error.add_note((folder / "log").read_text()[-4000:])
             raise
 
 
 def lives_through(application: Application, url: str, connections: Connections, deaths: Sequence[Death]) -> None:
-    """Fails unless it works during each death and after it, and its jobs are done as often as it promises."""
+    """Asserts that the application works during and after each outage, and keeps its library's delivery guarantee."""
     with started(application, url, connections) as running:
         running.await_work()
         for death in deaths:
@@ -132,6 +132,6 @@ def lives_through(application: Application, url: str, connections: Connections, 
         running.finish()
         until(lambda: running.assert_done(0 if connections == "kept" else application.in_hand * len(deaths)))
         if connections == "kept":
-            assert not running.reported("error"), "it has noticed a death"
+            assert not running.reported("error"), "the application reported an error during an outage"
             twice = Counter(running.reported("done")) - Counter(running.reported("sent"))
             assert not twice, f"done more often than sent: {twice}"

@@ -1,4 +1,4 @@
-"""A cluster that serves the ports of Redis, a balancer before them, and the deaths of its nodes."""
+"""A cluster that serves the Redis ports, a TCP load balancer in front of it, and node outages."""
 
 import json
 import select
@@ -16,7 +16,7 @@ from ports import grpc_port, redis_port
 from support.wire import Address, Connection, Reply
 
 OK = Reply("+", b"OK")
-# A node is dead while this is entered.
+# A node is down while this context is active.
 Death = AbstractContextManager[None]
 
 # Three nodes that serve both Redis ports. Leaders stay where a test puts them.
@@ -24,7 +24,7 @@ redis_cluster = partial(cluster, redis=True, balancing=False)
 
 
 def control(nodes: Sequence[Node], *arguments: str | Path) -> str:
-    """Runs kvctl, with the patience that a busy machine needs."""
+    """Runs kvctl with a timeout that is long enough for a busy machine."""
     return kvctl(nodes, "--timeout=60s", *arguments)
 
 
@@ -43,13 +43,13 @@ def info(server: Connection, *sections: str) -> dict[str, str]:
 
 
 def empty(server: Connection) -> None:
-    """Has the selected database exist, without keys."""
+    """Creates the selected database if it is missing, and deletes its keys."""
     answers = [server.ask("SET", "first", "use"), server.ask("FLUSHDB")]
     assert answers == [OK, OK], answers
 
 
 def create_database(server: Connection) -> None:
-    """Creates the selected database. Its first elections may take longer than a node holds a command."""
+    """Creates the selected database. Retries, because its first elections may outlast a command's timeout."""
     until(lambda: empty(server))
 
 
@@ -64,7 +64,7 @@ def node_id(nodes: Sequence[Node], node: Node) -> int:
 
 
 def lead(nodes: Sequence[Node], leader: Node) -> None:
-    """Has one node lead all shards that the ports of Redis need."""
+    """Transfers the leadership of all shards that the Redis ports need to one node."""
     number = node_id(nodes, leader)
 
     def hand_over() -> None:
@@ -78,10 +78,10 @@ def lead(nodes: Sequence[Node], leader: Node) -> None:
 
 @contextmanager
 def dead(nodes: Sequence[Node], victim: Node, await_trigger: Callable[[Node], None] = lambda _: None) -> Iterator[None]:
-    """It leads when it is killed, and is ready again afterwards."""
+    """Makes the victim the leader and kills it. After the block, restarts it and waits until it is ready."""
     lead(nodes, victim)
     await_trigger(victim)
-    assert victim.process and victim.process.poll() is None, f"{victim.host} has ended by itself"
+    assert victim.process and victim.process.poll() is None, f"{victim.host} exited before it was killed"
     victim.kill()
     try:
         yield
@@ -95,13 +95,13 @@ def in_turn(nodes: Sequence[Node], victims: Sequence[Node]) -> list[Death]:
 
 
 class Balancer(socketserver.ThreadingTCPServer):
-    """Sends new connections to one server for as long as that takes them, then to the next."""
+    """Sends new connections to one server until that server refuses them, and then to the next."""
 
     daemon_threads = True
     request_queue_size = 128
 
     def __init__(self, servers: Sequence[Address]) -> None:
-        """Listens."""
+        """Listens on a free port."""
         super().__init__((f"{NET}.59", 0), socketserver.BaseRequestHandler)
         self.servers = servers
         self.current = 0
@@ -117,10 +117,10 @@ class Balancer(socketserver.ThreadingTCPServer):
                 self.current = at
                 self.used.add(self.servers[at])
                 return server
-        raise ConnectionError("no server lives")
+        raise ConnectionError("all servers refuse connections")
 
     def finish_request(self, request: socket.socket | tuple[bytes, socket.socket], _: object) -> None:
-        """Passes bytes on both ways until either side hangs up."""
+        """Forwards bytes in both directions until either side closes its connection."""
         assert isinstance(request, socket.socket)
         with suppress(OSError), self.to_one_that_lives() as server:
             other = {request: server, server: request}

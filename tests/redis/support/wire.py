@@ -1,4 +1,4 @@
-"""RESP as it is sent, so that two servers' answers differ wherever their bytes do; and a Redis to compare with."""
+"""A RESP client that keeps replies undecoded, so that they compare byte by byte, and a real Redis to compare with."""
 
 import os
 import shutil
@@ -22,19 +22,19 @@ needs_redis = unittest.skipUnless(shutil.which("redis-server"), "redis-server is
 
 @dataclass(frozen=True, order=True)
 class Reply:
-    """`kind` is its first byte; one that holds others has `items`, a map its keys and values in turn."""
+    """`kind` is the RESP type byte. An aggregate has `items`; in a map, keys and values alternate."""
 
     kind: str
     text: bytes = b""
     items: tuple["Reply", ...] = ()
 
     def __repr__(self) -> str:
-        """Briefly, for a test that fails."""
+        """A truncated form for failure messages."""
         return f"{self.kind}{list(self.items)}" if self.items else f"{self.kind}{repr(self.text[:200])[1:]}"
 
 
 class Connection:
-    """To one server."""
+    """A connection to one server."""
 
     def __init__(self, address: Address, timeout: float = HANG_SECONDS) -> None:
         """Connects."""
@@ -56,7 +56,7 @@ class Connection:
     def read(self) -> Reply:
         line = self.input.readline()
         if not line.endswith(b"\r\n"):
-            raise ConnectionError("the server hung up")
+            raise ConnectionError("the server closed the connection")
         kind, text = chr(line[0]), line[1:-2]
         if text == b"-1" and kind in "$*":
             return Reply(f"{kind}null")
@@ -70,14 +70,14 @@ class Connection:
         return self.ask_all([words])[0]
 
     def ask_all(self, commands: Sequence[Sequence[Word]]) -> list[Reply]:
-        """As one pipeline."""
+        """Sends the commands as one pipeline, and returns their replies."""
         self.send(*commands)
         return [self.read() for _ in commands]
 
 
 @contextmanager
 def redis_server(*arguments: str, host: str = "127.0.0.1", program: str = "redis-server") -> Iterator[Address]:
-    """A real one, which keeps nothing unless the arguments say so."""
+    """Runs a real server, without persistence unless the arguments enable it."""
     address = (host, spare_port())
     with ExitStack() as ending:
         folder = ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))

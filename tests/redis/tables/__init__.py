@@ -1,1 +1,1 @@
-"""What compare.py makes its commands of, a file for each type."""
+"""The templates from which compare.py generates commands, with one file for each data type."""

@@ -14,7 +14,7 @@ def begin(chance: random.Random) -> list[Command]:
 
 
 def skips(command: Command) -> bool:
-    """A value that has slipped to where an offset stands may lie beyond our longest string."""
+    """A value that a mutation has moved to an offset's position may exceed kv's longest string."""
     # Only Valkey accepts a start without an end, which `conditional_strings` compares.
     if command[0] == b"BITCOUNT" and len(command) == 3:
         return True

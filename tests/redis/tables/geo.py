@@ -1,4 +1,4 @@
-"""Places, some in a town, some all over the map and at its edges."""
+"""Geospatial indexes, with points within one town, across the map and at its edges."""
 
 import random
 
@@ -21,14 +21,14 @@ def begin(chance: random.Random) -> list[Command]:
 
 
 def normal(command: Command, reply: Reply) -> Reply:
-    """Redis 7 writes coordinates with 17 decimals, we with as few digits as mean the same."""
+    """Redis 7 prints coordinates with 17 decimals, and kv prints the shortest exact form."""
     if reply.kind in "$," and b"." in reply.text[:-5]:
         return Reply(reply.kind, f"{float(reply.text):.14f}".encode())
     return Reply(reply.kind, reply.text, tuple(normal(command, item) for item in reply.items))
 
 
 def skips(command: Command) -> bool:
-    """Which of several places at one distance come within a count is left to Redis's way to sort."""
+    """Which of several equidistant members COUNT selects depends on Redis's sort algorithm."""
     return command[0] != b"GEOADD" and b"COUNT" in command and b"places" not in command[1:3]
 
 

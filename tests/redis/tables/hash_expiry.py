@@ -15,7 +15,7 @@ def normal(command: Command, reply: Reply) -> Reply:
     never = 2**63
     fixed_from = {b"HTTL": never, b"HPTTL": never, b"HEXPIRETIME": FIXED_FROM, b"HPEXPIRETIME": FIXED_FROM * 1000}
     if reply.kind == "-":
-        # Our errors quote only the start of a long argument.
+        # kv's errors quote only the start of a long argument.
         return Reply("-", reply.text[:128])
     if command[0] in fixed_from:
         items = (Reply(":") if 0 < int(item.text) < fixed_from[command[0]] else item for item in reply.items)

@@ -22,7 +22,7 @@ def normal(command: Command, reply: Reply) -> Reply:
 
 
 def skips(command: Command) -> bool:
-    """A large hash is scanned at once only: cursors are each server's own."""
+    """A large hash is only scanned in a single call, because cursors differ between servers."""
     return command[0] == b"HSCAN" and b"wide" in command and b"10000" not in command
 
 

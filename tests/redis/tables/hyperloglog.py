@@ -1,6 +1,6 @@
 """HyperLogLog, whose strings are compared byte by byte.
 
-Redis writes the count of a single key into it and we do not, so only a copy is counted by itself.
+Redis caches the count of a single key in its value and kv does not, so a single-key count runs only on a copy.
 """
 
 import random

@@ -1,4 +1,4 @@
-"""Keys of any type, and when they end."""
+"""Keys of any type, and their expiry."""
 
 import random
 
@@ -13,7 +13,7 @@ PATTERNS += ["", "set", "s?t*", "*e*e*", "{tag}*", "*\\", "[\\]]", "[\\[]*", "SE
 def normal(command: Command, reply: Reply) -> Reply:
     name = command[0]
     if reply.kind == "-":
-        # Redis goes on to explain how it changes its policy.
+        # Redis appends an explanation of how it switches its policy.
         return Reply("-", reply.text.split(b" Please note")[0])
     if name == b"KEYS":
         return sort(reply)
@@ -21,18 +21,18 @@ def normal(command: Command, reply: Reply) -> Reply:
         return Reply(reply.kind, reply.text, (reply.items[0], sort(reply.items[1])))
     if name in (b"RANDOMKEY", b"OBJECT", b"MEMORY"):
         return Reply(reply.kind, b"some" if reply.text not in (b"", b"-1") or reply.kind == "$" else b"")
-    # Only the fixed moments, which begin with 4 or 5, do not go by the clock.
+    # Only the fixed timestamps, which start with 4 or 5, are independent of the clock.
     if name.endswith(b"TTL") or (name.endswith(b"TIME") and reply.text[:1] not in b"45"):
         return Reply(":", b"%.1e" % int(reply.text))
     return reply
 
 
 def skips(command: Command) -> bool:
-    """Cursors are each server's own, and which of two equal times from now is later goes by the clock."""
+    """Cursors differ between servers, and the order of two equal relative times depends on the clock."""
     if command[0] == b"SCAN":
         return b"1000" not in command
     if command[0] == b"PEXPIREAT" and LARGEST.encode() in command:
-        return True  # No key lives beyond the year 9999.
+        return True  # kv allows no expiry after the year 9999.
     return command[0] in (b"EXPIRE", b"PEXPIRE") and b"7840000" in command and bool({b"GT", b"LT"} & set(command))
 
 

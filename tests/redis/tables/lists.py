@@ -9,7 +9,7 @@ SIDE = "(LEFT|right)"
 
 
 def skips(command: Command) -> bool:
-    """What blocks is sent only where it finds the list `full`, from which nothing else takes."""
+    """A blocking command is sent only if it names the list `full`, from which no other command pops."""
     blocks = command[0].startswith(b"B")
     source = command[1:2] if command[0] in (b"BLMOVE", b"BRPOPLPUSH") else command
     return blocks and b"full" not in source

@@ -110,14 +110,14 @@ STRUCTS = [
 
 
 def alike(reply: Reply) -> Reply:
-    """Also of errors that a script has caught."""
-    # Our errors are UTF-8, whatever they quote.
+    """Normalizes error messages, including those that a script has caught."""
+    # kv's errors are UTF-8, even if they quote other bytes.
     text = reply.text.decode(errors="replace").encode() if reply.kind == "-" else reply.text
-    # Redis marks an error for its statistics, and 7.2 names XREAD otherwise.
+    # Redis marks an error for its statistics, and 7.2 spells XREAD differently.
     text = text.replace(b'"ignore_error_stats_update":true,', b"").replace(b"Unbalanced XREAD", b"Unbalanced 'xread'")
     # Redis 7.0 has no XREAD of the last entry.
     text = text.replace(b"an ID, '+', or '$'", b"an ID or '$'")
-    # Lua names a function as its caller does, and does not count the object of a method; we use its own name.
+    # Lua names a function as its caller does, and does not count a method's receiver; kv uses the function's own name.
     text = re.sub(rb"bad argument #\d+ to '\w+'", b"bad argument", text)
     return Reply(reply.kind, text, tuple(map(alike, reply.items)))
 
@@ -127,7 +127,7 @@ def normal(command: Command, reply: Reply) -> Reply:
 
 
 def skips(command: Command) -> bool:
-    # We refuse a capture that is left open even where gsub does not use it, and MULTI before its words are counted.
+    # kv refuses an unclosed capture even if gsub does not use it, and refuses MULTI before it checks the arity.
     is_open = any(word.count(b"(") > word.count(b")") or word.endswith(b"(") for word in command[2:])
     return (is_open and b"{a = 'A'" in command[1]) or b"MULTI" in command[3:-1]
 

@@ -21,7 +21,7 @@ def normal(command: Command, reply: Reply) -> Reply:
 
 
 def skips(command: Command) -> bool:
-    """What would leave each server with other members, or goes by cursors of its own."""
+    """Skips commands that would leave the servers with different members, or that depend on a server's own cursors."""
     name, *rest = command
     if name == b"SPOP":
         return rest[:1] != [b"one"] and rest[1:] in ([], [b"1"], [b"2"], [b"3"], [b"10"])

@@ -1,4 +1,4 @@
-"""SORT. Each element of `numbers`, `members` and `ranked` has a text of its own, since equal texts come in no order."""
+"""SORT. The elements of `numbers`, `members` and `ranked` have distinct texts, because equal texts have no order."""
 
 import random
 
@@ -22,7 +22,7 @@ def begin(chance: random.Random) -> list[Command]:
 
 
 def skips(command: Command) -> bool:
-    """Those whose order Redis does not promise: of a set that is not sorted, and of equal texts."""
+    """Skips results whose order Redis does not guarantee: those of an unsorted set, and those with equal texts."""
     by = [command[at + 1] for at, word in enumerate(command[:-1]) if word == b"BY"]
     is_unsorted = any(b"*" not in one for one in by)
     if is_unsorted:

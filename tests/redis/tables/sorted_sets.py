@@ -1,4 +1,4 @@
-"""Sorted sets. Ranges of names are asked only of `lex`, whose members stay sorted as bytes."""
+"""Sorted sets. Lexicographic ranges are queried only on `lex`, whose members stay in byte order."""
 
 import random
 
@@ -32,7 +32,7 @@ def normal(command: Command, reply: Reply) -> Reply:
 
 
 def unsigned(reply: Reply) -> Reply:
-    """Redis keeps a score of -0 in large sets only; we never do."""
+    """Redis keeps a score of -0 only in large sets, and kv never keeps it."""
     return Reply(reply.kind, b"0" if reply.text == b"-0" else reply.text, tuple(map(unsigned, reply.items)))
 
 
@@ -79,7 +79,7 @@ TABLE = Table(
         "in": ["z", "y", "zset", "set", "lex"] * 3 + ["none", "to", "list"],
         "lex": ["lex"] * 8 + ["missing", "list"],
         "member": MEMBERS,
-        # Other weights make -0, which only an answer can be cleared of.
+        # Other weights can produce -0, which is normalized only in replies and not in stored values.
         "positive": ["1", "2", "0.1", "1e308", "inf"],
         "score": SCORES * 3 + ["nan", "x", "", "1e999", " 1"],
         "bound": [*SCORES, "-inf", "+inf", "-0"] * 2 + [f"({one}" for one in SCORES] + ["(", "", "x", "nan", "1e999"],

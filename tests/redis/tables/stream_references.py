@@ -1,4 +1,4 @@
-"""What Redis 8 added to streams or corrected: deletion that heeds consumer groups, XREAD +, and a group's lag."""
+"""Stream changes of Redis 8: deletion that respects consumer groups, XREAD +, and a group's lag."""
 
 from compare import REDIS_8, Command, Table
 from support.wire import Reply

@@ -7,13 +7,13 @@ from compare import Command, Table
 from support.wire import Reply
 
 MOST = "18446744073709551615"
-# By the clock, or about how Redis keeps a stream.
+# Fields that depend on the clock, or on how Redis stores a stream.
 UNTOLD = {b"radix-tree-keys", b"radix-tree-nodes", b"idle", b"seen-time"}
 SINCE_7_2 = {b"inactive", b"active-time"}
 # Each server counts differently once entries are removed. `stream_references` compares these with Redis 8.
 COUNTERS = {b"entries-read", b"lag"}
-# Redis 7.0 makes a consumer only once it is served, 7.2 when it asks. So those that ask are made with their groups, and
-# groups and consumers that come and go are only asked in ways that both versions treat alike.
+# Redis 7.0 creates a consumer at its first delivery, and 7.2 at its first read. So reading consumers are created with
+# their groups, and temporary groups and consumers get only commands that both versions treat alike.
 GROUPS, CONSUMERS = [b"g", b"g\xff"], [b"c", b"cc", b""]
 
 
@@ -34,7 +34,7 @@ def begin(chance: random.Random) -> list[Command]:
 
 
 def timeless(pending: Reply) -> Reply:
-    """Of a list of pending entries, in each of which the time is last but one."""
+    """Removes the time, which is the second-to-last item, from each pending entry."""
     return Reply(
         pending.kind, pending.text, tuple(Reply("*", items=one.items[:-2] + one.items[-1:]) for one in pending.items)
     )
@@ -54,7 +54,7 @@ def described(reply: Reply) -> Reply:
 
 def normal(command: Command, reply: Reply) -> Reply:
     # When the sequence number of `ms-*` is used up, Redis 7.0 does not set errno and may report this error. Later
-    # versions answer as we do. No field or value of this table is too large.
+    # versions reply as kv does. No field or value of this table is too large.
     if command[0] == b"XADD" and reply == Reply("-", b"ERR Elements are too large to be stored"):
         return Reply("-", b"ERR The ID specified in XADD is equal or smaller than the target stream top item")
     if reply.kind == "-":
@@ -69,7 +69,7 @@ def normal(command: Command, reply: Reply) -> Reply:
 
 def skips(command: Command) -> bool:
     asks = command[0] in (b"XREADGROUP", b"XCLAIM", b"XAUTOCLAIM")
-    # Redis trims roughly by whole nodes, we exactly: alike only where all or nothing goes.
+    # Approximate trimming removes whole nodes in Redis and is exact in kv. They agree only if all or no entries go.
     is_rough = b"~" in command and command[command.index(b"~") + 1 :][:1] not in ([b"5000"], [b"-1"])
     if command[0] == b"XDEL" and f"{MOST}-{MOST}".encode() in command:
         return True

@@ -1,4 +1,4 @@
-"""Strings, and the numbers that they spell."""
+"""Strings, and strings that hold numbers."""
 
 import random
 import re
@@ -17,7 +17,7 @@ def normal(command: Command, reply: Reply) -> Reply:
 
 
 def skips(command: Command) -> bool:
-    """Redis' long doubles round what has more than 19 digits; our sums are exact."""
+    """Redis's long doubles round numbers of more than 19 digits, but kv's sums are exact."""
     return command[0] == b"INCRBYFLOAT" and b"number" in command
 
 
@@ -55,7 +55,7 @@ TABLE = Table(
     words={
         "key": ["a", "b", "string"] * 3 + ["list", "hash", "none", "", b"\xffk"],
         "value": ["", "x", "abc", "0", "7", "-3", "007", " 1", "1.5", "inf", b"\xffkv\x01\x02", b"\0\r\n", "y" * 3000],
-        # What is left of these is compared in two digits, which stay the same for 450 s.
+        # The remaining TTL is compared to two significant digits, which stay the same for 450 s.
         "seconds": ["10400", "50000"] * 4 + ["0", "-1", "x", LARGEST, "9223372036854775"],
         "ms": ["10400000", "50000000"] * 4 + ["0", "-1", "1.5", LARGEST],
         "moment": ["1", "0", "-1", "x", "99999999999", "99999999999"],

@@ -8,12 +8,12 @@ from tables import hash_expiry
 
 
 def normal(command: Command, reply: Reply) -> Reply:
-    """We word and order errors as Redis does."""
+    """kv words and orders its errors as Redis does."""
     return Reply("-") if reply.kind == "-" else hash_expiry.normal(command, reply)
 
 
 def skips(command: Command) -> bool:
-    """Valkey accepts a repeated option, and does not always check the word FIELDS. We refuse both, as Redis does."""
+    """Valkey accepts a repeated option, and does not always check the word FIELDS. kv refuses both, as Redis does."""
     repeats = re.search(rb" ([A-Z]+) \1 ", b" ".join(command))
     if command[0].endswith(b"SCAN"):
         # Only Valkey refuses an empty cursor.
