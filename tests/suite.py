@@ -136,7 +136,7 @@ def parse_arguments() -> argparse.Namespace:
 
 def main() -> None:
     arguments = parse_arguments()
-    began, counts = time.monotonic(), Counter[str]()
+    started_at, counts = time.monotonic(), Counter[str]()
     os.environ["TEST_SEED"] = str(tiers.seed())
     print(f"replay with TEST_SEED={tiers.seed()}", file=sys.stderr)
     for directory in arguments.directories:
@@ -148,7 +148,7 @@ def main() -> None:
     has_failed = counts["failed"] > 0 or (is_ci() and counts["skipped"] > 0)
     if not arguments.list:
         print(
-            f"{'FAILED' if has_failed else 'passed'} in {time.monotonic() - began:.0f} s: {counts['run']} run, "
+            f"{'FAILED' if has_failed else 'passed'} in {time.monotonic() - started_at:.0f} s: {counts['run']} run, "
             f"{counts['failed']} failed, {counts['left']} left to the long tier, {counts['skipped']} skipped"
         )
     sys.exit(1 if has_failed else 0)

@@ -24,14 +24,19 @@ Figures = dict[str, float]
 def etcd(beside: list[Node]) -> Iterator[list[str]]:
     """Runs an etcd member with default settings at the address of each node, on the same disk."""
     peers = ",".join(f"{node.host}=http://{node.host}:2380" for node in beside)
-    with ExitStack() as ending:
+    with ExitStack() as cleanup:
         for node in beside:
             clients, peer = f"http://{node.host}:2379", f"http://{node.host}:2380"
-            command: list[str | Path] = ["etcd", f"--name={node.host}", "--data-dir", node.folder / f"etcd-{node.host}"]
+            command: list[str | Path] = [
+                "etcd",
+                f"--name={node.host}",
+                "--data-dir",
+                node.directory / f"etcd-{node.host}",
+            ]
             command += [f"--listen-client-urls={clients}", f"--advertise-client-urls={clients}"]
             command += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
             command += [f"--initial-cluster={peers}", "--logger=zap", "--log-level=error"]
-            ending.callback(ending.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL)).kill)
+            cleanup.callback(cleanup.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL)).kill)
         members = [f"{node.host}:2379" for node in beside]
         until(lambda: [get(f"http://{member}/health") for member in members])
         yield members

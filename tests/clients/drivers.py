@@ -20,7 +20,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
-from nodes import BINARIES, WITHIN_SECONDS, Node, cluster, kvctl
+from nodes import BINARIES, WAIT_SECONDS, Node, cluster, kvctl
 from ports import grpc_port
 from tiers import HANG_SECONDS, choose
 
@@ -40,24 +40,24 @@ CHOSEN = os.environ.get("KV_CLIENTS", ",".join(PROGRAMS)).split(",")
 # A range keyspace that is split at "m" and retains old versions.
 ORDERED = "ordered"
 # A busy machine must not fail a request, or a connection with its TLS handshake and login.
-PATIENT = {"timeout_ms": HANG_SECONDS * 1000, "connect_timeout_ms": HANG_SECONDS * 1000}
+LONG_TIMEOUTS = {"timeout_ms": HANG_SECONDS * 1000, "connect_timeout_ms": HANG_SECONDS * 1000}
 # In the gate, it must not cause a retry either.
-PATIENT |= choose({"attempt_timeout_ms": HANG_SECONDS * 1000}, {})
+LONG_TIMEOUTS |= choose({"attempt_timeout_ms": HANG_SECONDS * 1000}, {})
 # The field that names the object which an op creates, where it differs from the op.
 NAME_FIELDS = {"connect": "client", "begin": "txn", "campaign": "lock", "observe": "watch", "consume": "consumer"}
 
-ending = ExitStack()
-atexit.register(ending.close)
+cleanup = ExitStack()
+atexit.register(cleanup.close)
 numbers = itertools.count(1)
 
 
 class FailedError(Exception):
     """An error that a client returned."""
 
-    def __init__(self, told: Json) -> None:
+    def __init__(self, error: Json) -> None:
         """Takes the `error` object of the driver's response."""
-        super().__init__(f"{told['reason']} ({told['outcome']}): {told['message']}")
-        self.reason, self.outcome, self.message = str(told["reason"]), str(told["outcome"]), str(told["message"])
+        super().__init__(f"{error['reason']} ({error['outcome']}): {error['message']}")
+        self.reason, self.outcome, self.message = str(error["reason"]), str(error["outcome"]), str(error["message"])
 
 
 class Driver:
@@ -68,19 +68,19 @@ class Driver:
         self.process = subprocess.Popen(PROGRAMS[language], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self.waiting: dict[int, Future[Json]] = {}
         self.writing = threading.Lock()
-        ending.enter_context(self.process)
-        ending.callback(self.process.kill)
+        cleanup.enter_context(self.process)
+        cleanup.callback(self.process.kill)
         threading.Thread(target=self.read, daemon=True).start()
 
     def read(self) -> None:
         assert self.process.stdout
         for line in self.process.stdout:
-            answer = json.loads(line)
-            waiting = self.waiting.pop(answer["id"])
-            if "error" in answer:
-                waiting.set_exception(FailedError(answer["error"]))
+            response = json.loads(line)
+            waiting = self.waiting.pop(response["id"])
+            if "error" in response:
+                waiting.set_exception(FailedError(response["error"]))
             else:
-                waiting.set_result(answer["ok"])
+                waiting.set_result(response["ok"])
         for waiting in list(self.waiting.values()):
             waiting.set_exception(ChildProcessError("the driver has exited"))
 
@@ -102,49 +102,49 @@ class Handle:
     # The fields that identify the object in requests.
     fields: Json = field(default_factory=dict)
     # The driver's response to the request that created the object.
-    made: Json = field(default_factory=dict)
+    created: Json = field(default_factory=dict)
 
     def send(self, op: str, **fields: object) -> Future[Json]:
         return driver(self.language).send(self.fields | fields | {"op": op})
 
-    def ask(self, op: str, **fields: object) -> Json:
-        return self.send(op, **fields).result(WITHIN_SECONDS)
+    def call(self, op: str, **fields: object) -> Json:
+        return self.send(op, **fields).result(WAIT_SECONDS)
 
     def refusal(self, op: str, **fields: object) -> FailedError:
         try:
-            answer = self.ask(op, **fields)
+            response = self.call(op, **fields)
         except FailedError as error:
             return error
-        raise AssertionError(f"{op} succeeded with {answer}")
+        raise AssertionError(f"{op} succeeded with {response}")
 
     def make(self, op: str, **fields: object) -> "Handle":
         named = {NAME_FIELDS.get(op, op): fresh(op)}
-        return Handle(self.language, dict(named), self.ask(op, **named, **fields))
+        return Handle(self.language, dict(named), self.call(op, **named, **fields))
 
     def within(self, keyspace: str) -> "Handle":
         return replace(self, fields=self.fields | {"keyspace": keyspace})
 
     def put(self, key: str, value: str) -> str:
-        return str(self.ask("put", key=key, value=value)["version"])
+        return str(self.call("put", key=key, value=value)["version"])
 
     def value(self, key: str, **fields: object) -> str | None:
-        entry = self.ask("get", key=key, **fields)["entry"]
+        entry = self.call("get", key=key, **fields)["entry"]
         return None if entry is None else str(entry["value"])
 
     def keys(self, **fields: object) -> list[str]:
-        return [entry["key"] for entry in self.ask("scan", **fields)["entries"]]
+        return [entry["key"] for entry in self.call("scan", **fields)["entries"]]
 
     def put_all(self, values: dict[str, str]) -> None:
-        assert self.ask("batch", conditions=[], operations=puts(values))["applied"]
+        assert self.call("batch", conditions=[], operations=puts(values))["applied"]
 
 
 def puts(values: dict[str, str]) -> list[Json]:
     return [{"key": key, "value": value} for key, value in values.items()]
 
 
-def fresh(begin: str = "") -> str:
+def fresh(prefix: str = "") -> str:
     """Returns an unused name or key prefix."""
-    return f"{begin}{next(numbers):06}/"
+    return f"{prefix}{next(numbers):06}/"
 
 
 @cache
@@ -155,9 +155,9 @@ def driver(language: str) -> Driver:
 @cache
 def nodes() -> list[Node]:
     """The insecure cluster that the tests share."""
-    made = ending.enter_context(cluster())
-    kvctl(made, "--timeout=60s", "keyspace", "create", ORDERED, "--range", "--split=m", "--retention=1h")
-    return made
+    created = cleanup.enter_context(cluster())
+    kvctl(created, "--timeout=60s", "keyspace", "create", ORDERED, "--range", "--split=m", "--retention=1h")
+    return created
 
 
 def endpoints(of: list[Node]) -> list[str]:
@@ -165,7 +165,7 @@ def endpoints(of: list[Node]) -> list[str]:
 
 
 def connect(language: str, to: list[Node], **fields: object) -> Handle:
-    return Handle(language).make("connect", endpoints=endpoints(to), **PATIENT, **fields)
+    return Handle(language).make("connect", endpoints=endpoints(to), **LONG_TIMEOUTS, **fields)
 
 
 @cache
@@ -174,13 +174,13 @@ def clients() -> list[Handle]:
     return [connect(language, nodes()) for language in CHOSEN]
 
 
-def each(test: Callable[[Case, Handle], None]) -> Callable[[Case], None]:
+def for_each_client(test: Callable[[Case, Handle], None]) -> Callable[[Case], None]:
     """Runs a test for the client of each language, all at once."""
 
     def for_all(case: Case) -> None:
         with ThreadPoolExecutor(len(CHOSEN)) as pool:
-            for client, ran in [(client, pool.submit(test, case, client)) for client in clients()]:
+            for client, future in [(client, pool.submit(test, case, client)) for client in clients()]:
                 with case.subTest(client.language):
-                    ran.result()
+                    future.result()
 
     return for_all

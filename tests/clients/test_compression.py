@@ -27,9 +27,9 @@ class Compression(unittest.TestCase):
         for value in ("small", VALUE, "small again"):
             kv.put(key, value)
             self.assertEqual(kv.value(key), value)
-            self.assertEqual(watch.ask("next")["events"][0]["value"], value)
-        watch.ask("stop")
-        kv.ask("close")
+            self.assertEqual(watch.call("next")["events"][0]["value"], value)
+        watch.call("stop")
+        kv.call("close")
         return (counted("input") - counted("output") - before) / len(VALUE)
 
     def test_reads_and_watches_are_compressed_on_request(self) -> None:

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from socketserver import BaseRequestHandler, ThreadingTCPServer
 
-from drivers import Handle, each, fresh, nodes
-from nodes import WITHIN_SECONDS
+from drivers import Handle, for_each_client, fresh, nodes
+from nodes import WAIT_SECONDS
 from ports import grpc_port
 from relay import Relay
 from tiers import long_tier
@@ -53,28 +53,28 @@ def slow_endpoint() -> Iterator[str]:
 
 @contextmanager
 def refusing_endpoint() -> Iterator[str]:
-    with socket.socket() as deaf:
-        deaf.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{deaf.getsockname()[1]}"
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{not_listening.getsockname()[1]}"
 
 
 class SlowSetup(unittest.TestCase):
     """Every connection takes longer to open than the first attempt allows."""
 
-    @each
+    @for_each_client
     def test_the_connect_timeout_grows_until_a_connection_opens(self, kv: Handle) -> None:
         with closing(Relay(nodes()[0].host, grpc_port(), setup_seconds=0.4)) as relay:
             limits = {"timeout_ms": TIMEOUT_SECONDS * 1000, "connect_timeout_ms": 200}
             client = Handle(kv.language).make("connect", endpoints=[relay.address], **limits)
-            self.assertEqual(client.made, kv.made)
-            client.ask("close")
+            self.assertEqual(client.created, kv.created)
+            client.call("close")
 
 
 @long_tier("clients keep their default timeouts, and a refusal must come in time")
 class Connecting(unittest.TestCase):
     """With the default connect timeout and a long request timeout."""
 
-    @each
+    @for_each_client
     def test_an_endpoint_that_is_silent_at_first_is_waited_for_also_if_another_refuses(self, kv: Handle) -> None:
         key = fresh()
         kv.put(key, "v")
@@ -86,11 +86,11 @@ class Connecting(unittest.TestCase):
                 for client, endpoints in zip(clients, given, strict=True)
             ]
             for client, connected in zip(clients, connecting, strict=True):
-                self.assertEqual(connected.result(WITHIN_SECONDS), kv.made)
+                self.assertEqual(connected.result(WAIT_SECONDS), kv.created)
                 self.assertEqual(client.value(key), "v")
-                client.ask("close")
+                client.call("close")
 
-    @each
+    @for_each_client
     def test_where_all_endpoints_refuse_the_timeout_is_not_waited_for(self, kv: Handle) -> None:
         with refusing_endpoint() as one, refusing_endpoint() as other:
             for endpoints in ([one], [one, other]):

@@ -6,8 +6,8 @@ import tomllib
 import unittest
 from pathlib import Path
 
-from drivers import ORDERED, PATIENT, Handle, clients, connect, each, endpoints, fresh, nodes, puts
-from nodes import WITHIN_SECONDS, kvctl, until
+from drivers import LONG_TIMEOUTS, ORDERED, Handle, clients, connect, endpoints, for_each_client, fresh, nodes, puts
+from nodes import WAIT_SECONDS, kvctl, until
 
 ALL_BYTES = "".join(map(chr, range(256)))
 MIB = 1 << 20
@@ -16,112 +16,112 @@ MIB = 1 << 20
 class Keys(unittest.TestCase):
     """Operations on a single key."""
 
-    @each
+    @for_each_client
     def test_what_is_written_is_read_with_its_version_until_it_is_deleted(self, kv: Handle) -> None:
         key = fresh() + ALL_BYTES
         self.assertIsNone(kv.value(key))
         for value in (ALL_BYTES, ""):
             version = kv.put(key, value)
             for read in ({"mode": "linearizable"}, {"mode": "lease"}):
-                found = kv.ask("get", key=key, read=read)["entry"]
+                found = kv.call("get", key=key, read=read)["entry"]
                 self.assertEqual(found, {"key": key, "value": value, "version": version})
         until(lambda: self.assertEqual(kv.value(key, read={"mode": "stale", "max_ms": 100}), ""))
-        self.assertEqual([kv.ask("delete", key=key)["deleted"] for _ in range(2)], [True, False])
+        self.assertEqual([kv.call("delete", key=key)["deleted"] for _ in range(2)], [True, False])
         self.assertIsNone(kv.value(key))
 
     def test_all_clients_see_the_same_entry(self) -> None:
         for writer in clients():
             key = fresh("\xe9\xff")
             written = {"key": key, "value": writer.language, "version": writer.put(key, writer.language)}
-            self.assertEqual([kv.ask("get", key=key)["entry"] for kv in clients()], [written] * len(clients()))
+            self.assertEqual([kv.call("get", key=key)["entry"] for kv in clients()], [written] * len(clients()))
 
-    @each
+    @for_each_client
     def test_compare_and_set_says_what_is_there_if_it_is_refused(self, kv: Handle) -> None:
         key = fresh()
 
         def swap(value: str | None, **expected: object) -> tuple[bool, str | None]:
-            answer = kv.ask("compare_and_set", condition={"key": key, **expected}, value=value)
-            return answer["applied"], (answer.get("current") or {}).get("value")
+            response = kv.call("compare_and_set", condition={"key": key, **expected}, value=value)
+            return response["applied"], (response.get("current") or {}).get("value")
 
         self.assertEqual([swap("a", exists=True), swap("", exists=False)], [(False, None), (True, None)])
         self.assertEqual(swap("b", exists=False), (False, ""))
-        self.assertTrue(kv.ask("compare_and_set", condition={"key": key, "value": ""}, value="b")["applied"])
-        version = kv.ask("get", key=key)["entry"]["version"]
+        self.assertTrue(kv.call("compare_and_set", condition={"key": key, "value": ""}, value="b")["applied"])
+        version = kv.call("get", key=key)["entry"]["version"]
         self.assertEqual(swap("c", version=str(int(version) + 1)), (False, "b"))
         self.assertEqual([swap(None, version=version), kv.value(key)], [(True, None), None])
 
-    @each
+    @for_each_client
     def test_a_key_expires_unless_it_is_told_otherwise(self, kv: Handle) -> None:
         key = fresh()
-        self.assertEqual(kv.ask("time_to_live", key=key), {"exists": False, "ttl_ms": None})
-        self.assertEqual(kv.ask("expire", key=key, ttl_ms=1000), {"exists": False})
-        kv.ask("put", key=key, value="v", ttl_ms=3_600_000)
-        self.assertTrue(3_000_000 < kv.ask("time_to_live", key=key)["ttl_ms"] <= 3_600_000)
-        self.assertEqual(kv.ask("expire", key=key, ttl_ms=None), {"exists": True})
-        self.assertEqual(kv.ask("time_to_live", key=key), {"exists": True, "ttl_ms": None})
-        kv.ask("expire", key=key, ttl_ms=50)
-        kv.ask("compare_and_set", condition={"key": key + "swapped", "exists": False}, value="v", ttl_ms=50)
-        kv.ask("batch", conditions=[], operations=[{"key": key + "batched", "value": "v", "ttl_ms": 50}])
+        self.assertEqual(kv.call("time_to_live", key=key), {"exists": False, "ttl_ms": None})
+        self.assertEqual(kv.call("expire", key=key, ttl_ms=1000), {"exists": False})
+        kv.call("put", key=key, value="v", ttl_ms=3_600_000)
+        self.assertTrue(3_000_000 < kv.call("time_to_live", key=key)["ttl_ms"] <= 3_600_000)
+        self.assertEqual(kv.call("expire", key=key, ttl_ms=None), {"exists": True})
+        self.assertEqual(kv.call("time_to_live", key=key), {"exists": True, "ttl_ms": None})
+        kv.call("expire", key=key, ttl_ms=50)
+        kv.call("compare_and_set", condition={"key": key + "swapped", "exists": False}, value="v", ttl_ms=50)
+        kv.call("batch", conditions=[], operations=[{"key": key + "batched", "value": "v", "ttl_ms": 50}])
         until(lambda: self.assertEqual(kv.keys(prefix=key), []))
 
-    @each
+    @for_each_client
     def test_many_writes_at_once_are_each_applied_once(self, kv: Handle) -> None:
-        begin = fresh()
-        claims = [{"key": f"{begin}{number}", "exists": False} for number in range(300)]
+        prefix = fresh()
+        claims = [{"key": f"{prefix}{number}", "exists": False} for number in range(300)]
         sent = [kv.send("compare_and_set", condition=claim, value="v") for claim in claims]
-        self.assertTrue(all(one.result(WITHIN_SECONDS)["applied"] for one in sent))
-        self.assertEqual(len(kv.keys(prefix=begin)), len(claims))
+        self.assertTrue(all(one.result(WAIT_SECONDS)["applied"] for one in sent))
+        self.assertEqual(len(kv.keys(prefix=prefix)), len(claims))
 
 
 class Several(unittest.TestCase):
     """Operations on several keys, in any shards."""
 
-    @each
+    @for_each_client
     def test_a_batch_is_applied_whole_or_names_the_condition_that_did_not_hold(self, kv: Handle) -> None:
-        begin = fresh()
-        values = {f"{begin}{number}": str(number) for number in range(20)}
-        version = kv.put(begin, "v")
-        holding = [{"key": begin, "version": version}, {"key": f"{begin}0", "exists": False}]
-        refused = kv.ask("batch", conditions=[*holding, {"key": begin, "value": "w"}], operations=puts(values))
+        prefix = fresh()
+        values = {f"{prefix}{number}": str(number) for number in range(20)}
+        version = kv.put(prefix, "v")
+        holding = [{"key": prefix, "version": version}, {"key": f"{prefix}0", "exists": False}]
+        refused = kv.call("batch", conditions=[*holding, {"key": prefix, "value": "w"}], operations=puts(values))
         self.assertEqual((refused["applied"], refused["failed_condition"]), (False, 2))
-        self.assertEqual((refused["current"]["value"], kv.keys(prefix=begin)), ("v", [begin]))
-        applied = kv.ask("batch", conditions=holding, operations=[*puts(values), {"key": begin, "value": None}])
-        asked = [*reversed(values), begin, f"{begin}3"]
-        expected = [{"key": key, "value": values.get(key), "version": applied["version"]} for key in asked]
-        self.assertEqual(kv.ask("get_many", keys=asked)["entries"], [*expected[:-2], None, expected[-1]])
-        self.assertEqual(kv.ask("get_many", keys=[])["entries"], [])
+        self.assertEqual((refused["current"]["value"], kv.keys(prefix=prefix)), ("v", [prefix]))
+        applied = kv.call("batch", conditions=holding, operations=[*puts(values), {"key": prefix, "value": None}])
+        requested = [*reversed(values), prefix, f"{prefix}3"]
+        expected = [{"key": key, "value": values.get(key), "version": applied["version"]} for key in requested]
+        self.assertEqual(kv.call("get_many", keys=requested)["entries"], [*expected[:-2], None, expected[-1]])
+        self.assertEqual(kv.call("get_many", keys=[])["entries"], [])
 
-    @each
+    @for_each_client
     def test_more_is_read_than_one_answer_holds(self, kv: Handle) -> None:
-        begin = fresh("{large}")
-        keys = [f"{begin}{number}" for number in range(5)]
+        prefix = fresh("{large}")
+        keys = [f"{prefix}{number}" for number in range(5)]
         for sent in [kv.send("put", key=key, value="v" * MIB) for key in keys]:
-            sent.result(WITHIN_SECONDS)
-        for found in (kv.ask("get_many", keys=keys), kv.ask("scan", prefix=begin)):
+            sent.result(WAIT_SECONDS)
+        for found in (kv.call("get_many", keys=keys), kv.call("scan", prefix=prefix)):
             self.assertEqual(
                 [(one["key"], len(one["value"])) for one in found["entries"]], [(key, MIB) for key in keys]
             )
 
-    @each
+    @for_each_client
     def test_a_scan_goes_in_order_over_shards_and_pages(self, kv: Handle) -> None:
         kv, low, high = kv.within(ORDERED), fresh("a"), fresh("z")
-        keys = [begin + end for begin in (low, high) for end in ("1", "2", "3", "\xff", "\xff\xff")]
+        keys = [prefix + end for prefix in (low, high) for end in ("1", "2", "3", "\xff", "\xff\xff")]
         kv.put_all(dict.fromkeys(keys, "v"))
         self.assertEqual([key for key in kv.keys(start=low, end=high + "3", page_size=7) if key in keys], keys[:7])
         self.assertEqual(kv.keys(prefix=high, page_size=2), keys[5:])
         self.assertEqual(kv.keys(prefix=low + "\xff"), keys[3:5])
         self.assertEqual(kv.keys(start=low + "2", limit=3, page_size=2), keys[1:4])
-        self.assertEqual({one["value"] for one in kv.ask("scan", prefix=low, keys_only=True)["entries"]}, {""})
+        self.assertEqual({one["value"] for one in kv.call("scan", prefix=low, keys_only=True)["entries"]}, {""})
 
-    @each
+    @for_each_client
     def test_a_snapshot_shows_what_was_there(self, kv: Handle) -> None:
-        begin = fresh()
-        keys = [f"{begin}{number}" for number in range(10)]
+        prefix = fresh()
+        keys = [f"{prefix}{number}" for number in range(10)]
         kv.put_all(dict.fromkeys(keys, "then"))
-        read = {"mode": "snapshot", "at": kv.ask("snapshot", keep_ms=120_000)["at"]}
-        kv.put_all(dict.fromkeys([*keys, begin], "now"))
-        self.assertEqual([kv.value(keys[0], read=read), kv.value(begin, read=read)], ["then", None])
-        for found in (kv.ask("get_many", keys=keys, read=read), kv.ask("scan", prefix=begin, read=read)):
+        read = {"mode": "snapshot", "at": kv.call("snapshot", keep_ms=120_000)["at"]}
+        kv.put_all(dict.fromkeys([*keys, prefix], "now"))
+        self.assertEqual([kv.value(keys[0], read=read), kv.value(prefix, read=read)], ["then", None])
+        for found in (kv.call("get_many", keys=keys, read=read), kv.call("scan", prefix=prefix, read=read)):
             self.assertEqual([one["value"] for one in found["entries"]], ["then"] * len(keys))
 
     def test_routes_that_a_split_has_outdated_lose_no_key(self) -> None:
@@ -136,24 +136,24 @@ class Several(unittest.TestCase):
         for scans, gets in readers:
             with self.subTest(scans.language):
                 self.assertEqual(scans.keys(page_size=7), keys)
-                self.assertEqual([one["key"] for one in gets.ask("get_many", keys=keys)["entries"]], keys)
-            scans.ask("close")
-            gets.ask("close")
+                self.assertEqual([one["key"] for one in gets.call("get_many", keys=keys)["entries"]], keys)
+            scans.call("close")
+            gets.call("close")
 
 
 class Versions(unittest.TestCase):
     """All clients are released together."""
 
-    @each
+    @for_each_client
     def test_the_version_constant_is_that_of_the_workspace(self, kv: Handle) -> None:
         manifest = tomllib.loads((Path(__file__).parents[2] / "Cargo.toml").read_text())
-        self.assertEqual(Handle(kv.language).ask("version")["version"], manifest["workspace"]["package"]["version"])
+        self.assertEqual(Handle(kv.language).call("version")["version"], manifest["workspace"]["package"]["version"])
 
 
 class BadInput(unittest.TestCase):
     """Invalid input is refused with its cause, and changes nothing."""
 
-    @each
+    @for_each_client
     def test_what_is_over_a_limit_is_named_and_the_client_goes_on(self, kv: Handle) -> None:
         key = fresh()
         faults = [("key", "", "v"), ("key", "k" * 4097, "v"), ("value", key, "v" * (MIB + 1))]
@@ -165,28 +165,28 @@ class BadInput(unittest.TestCase):
         self.assertEqual((error.reason, error.outcome), ("INVALID_REQUEST", "NOT_APPLIED"))
         self.assertEqual(kv.keys(prefix=key), [])
 
-    @each
+    @for_each_client
     def test_a_keyspace_that_does_not_exist_is_named(self, kv: Handle) -> None:
         error = kv.within("nowhere").refusal("put", key="a", value="v")
         self.assertEqual((error.reason, error.outcome), ("KEYSPACE_NOT_FOUND", "NOT_APPLIED"))
         self.assertIn("nowhere", error.message)
 
-    @each
+    @for_each_client
     def test_one_endpoint_that_answers_is_enough_and_none_is_said(self, kv: Handle) -> None:
-        with socket.socket() as deaf:
-            deaf.bind(("127.0.0.1", 0))
-            dead, driver = f"127.0.0.1:{deaf.getsockname()[1]}", Handle(kv.language)
-            error = driver.refusal("connect", client=fresh(), endpoints=[dead], **PATIENT)
+        with socket.socket() as not_listening:
+            not_listening.bind(("127.0.0.1", 0))
+            dead, driver = f"127.0.0.1:{not_listening.getsockname()[1]}", Handle(kv.language)
+            error = driver.refusal("connect", client=fresh(), endpoints=[dead], **LONG_TIMEOUTS)
             self.assertEqual((error.reason, error.outcome), ("UNREACHABLE", "NOT_APPLIED"))
             self.assertIn(dead, error.message)
-            client = driver.make("connect", endpoints=[dead, endpoints(nodes())[0]], **PATIENT)
-            self.assertEqual(client.made, kv.made)
-            client.ask("close")
+            client = driver.make("connect", endpoints=[dead, endpoints(nodes())[0]], **LONG_TIMEOUTS)
+            self.assertEqual(client.created, kv.created)
+            client.call("close")
         error = client.refusal("put", key=fresh(), value="v")
         self.assertEqual((error.reason, error.outcome), ("CLOSED", "NOT_APPLIED"))
 
-    @each
+    @for_each_client
     def test_another_cluster_than_was_meant_is_refused(self, kv: Handle) -> None:
         fields = {"client": fresh(), "endpoints": endpoints(nodes()), "cluster_id": "mine"}
-        error = Handle(kv.language).refusal("connect", **PATIENT, **fields)
+        error = Handle(kv.language).refusal("connect", **LONG_TIMEOUTS, **fields)
         self.assertEqual(error.reason, "CLUSTER_MISMATCH")

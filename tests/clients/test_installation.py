@@ -9,7 +9,7 @@ import unittest
 from pathlib import Path
 
 from drivers import CHOSEN
-from nodes import ROOT, WITHIN_SECONDS
+from nodes import ROOT, WAIT_SECONDS
 
 
 @unittest.skipUnless("typescript" in CHOSEN, "KV_CLIENTS leaves the TypeScript client out")
@@ -35,8 +35,8 @@ class TypeScript(unittest.TestCase):
             env |= {"npm_config_offline": "true", "npm_config_audit": "false", "npm_config_update_notifier": "false"}
             # Without -e, as in an interactive shell.
             command = ["bash", "-c", recipe]
-            ran = subprocess.run(
-                command, cwd=project, env=env, capture_output=True, text=True, timeout=WITHIN_SECONDS, check=False
+            result = subprocess.run(
+                command, cwd=project, env=env, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False
             )
-        self.assertNotEqual(ran.returncode, 0, ran.stdout)
-        self.assertIn("ENOTCACHED", ran.stderr)
+        self.assertNotEqual(result.returncode, 0, result.stdout)
+        self.assertIn("ENOTCACHED", result.stderr)

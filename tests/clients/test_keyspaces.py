@@ -6,8 +6,8 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-from drivers import CHOSEN, PATIENT, FailedError, Handle, Json, clients, connect, ending, fresh, nodes
-from nodes import NET, WITHIN_SECONDS, Node, await_catalog, kvctl, until
+from drivers import CHOSEN, LONG_TIMEOUTS, FailedError, Handle, Json, cleanup, clients, connect, fresh, nodes
+from nodes import NET, WAIT_SECONDS, Node, await_catalog, kvctl, until
 from ports import grpc_port, http_port
 from relay import Relay
 
@@ -16,10 +16,12 @@ LANGUAGES = [language for language in CHOSEN if language != "rust"]
 
 
 def start_dev_node(host: str) -> Node:
-    folder = Path(ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-")))
+    directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-")))
     arguments = ["--dev", f"--listen={host}:{grpc_port()}", f"--http-listen={host}:{http_port()}"]
-    node = Node(host, folder, [*arguments, f"--redis-listen={host}:0"], {}, [f"http://{host}:{http_port()}/readyz"], 30)
-    ending.callback(node.kill)
+    node = Node(
+        host, directory, [*arguments, f"--redis-listen={host}:0"], {}, [f"http://{host}:{http_port()}/readyz"], 30
+    )
+    cleanup.callback(node.kill)
     node.start()
     node.await_probes()
     return node
@@ -30,7 +32,7 @@ def fresh_name() -> str:
 
 
 def listed(kv: Handle, name: str) -> Json | None:
-    return next((info for info in kv.ask("keyspaces")["keyspaces"] if info["name"] == name), None)
+    return next((info for info in kv.call("keyspaces")["keyspaces"] if info["name"] == name), None)
 
 
 class DeletedKeyspace(unittest.TestCase):
@@ -48,7 +50,7 @@ class DeletedKeyspace(unittest.TestCase):
         for kv, sent in [(kv, kv.within(name).send("put", key="key", value="late")) for kv in clients()]:
             with self.subTest(kv.language):
                 with self.assertRaises(FailedError) as raised:
-                    sent.result(WITHIN_SECONDS)
+                    sent.result(WAIT_SECONDS)
                 self.assertEqual(raised.exception.reason, "KEYSPACE_NOT_FOUND")
 
 
@@ -66,16 +68,16 @@ class Keyspaces(unittest.TestCase):
     def connect_all(self, of: list[Node]) -> list[Handle]:
         connected = [connect(language, of) for language in LANGUAGES]
         for kv in connected:
-            self.addCleanup(kv.ask, "close")
+            self.addCleanup(kv.call, "close")
         return connected
 
     def for_each(self, test: Callable[[Handle, str], None], given: list[Handle] | None = None) -> None:
         """Calls `test` with each client and an unused keyspace name."""
         connected = given or self.connect_all([self.node])
         with ThreadPoolExecutor(len(connected)) as pool:
-            for kv, ran in [(kv, pool.submit(test, kv, fresh_name())) for kv in connected]:
+            for kv, future in [(kv, pool.submit(test, kv, fresh_name())) for kv in connected]:
                 with self.subTest(kv.language):
-                    ran.result()
+                    future.result()
 
     def assert_refused(self, error: FailedError, reason: str) -> None:
         self.assertEqual((error.reason, error.outcome), (reason, "NOT_APPLIED"), error)
@@ -84,51 +86,51 @@ class Keyspaces(unittest.TestCase):
         """Sends a change from a new client. The reply is lost, and so are all others until the relay is reset."""
         relay = Relay(self.node.host, grpc_port())
         self.addCleanup(relay.close)
-        client = Handle(kv.language).make("connect", endpoints=[relay.address], **PATIENT)
-        self.addCleanup(client.ask, "close")
+        client = Handle(kv.language).make("connect", endpoints=[relay.address], **LONG_TIMEOUTS)
+        self.addCleanup(client.call, "close")
         relay.drop_replies_from(name.encode())
         return client.send(op, name=name, **fields), relay
 
     def assert_outcome_unknown(self, sent: Future[Json]) -> None:
         with self.assertRaises(FailedError) as raised:
-            sent.result(WITHIN_SECONDS)
+            sent.result(WAIT_SECONDS)
         self.assertEqual((raised.exception.reason, raised.exception.outcome), ("OUTCOME_UNKNOWN", "UNKNOWN"))
 
     def test_a_keyspace_is_usable_and_listed_with_its_options_until_it_is_deleted(self) -> None:
         def test(kv: Handle, name: str) -> None:
-            kv.ask("create_keyspace", name=name, kind="range", split_keys=["g", "\xff"], replicas=1, retention_ms=1500)
+            kv.call("create_keyspace", name=name, kind="range", split_keys=["g", "\xff"], replicas=1, retention_ms=1500)
             expected = {"name": name, "kind": "range", "shards": 3, "replicas": 1, "retention_ms": 2000}
             self.assertEqual(listed(kv, name), expected)
             kv.within(name).put_all({"z": "1", "a": "2"})
             self.assertEqual(kv.within(name).keys(), ["a", "z"])
-            names = [info["name"] for info in kv.ask("keyspaces")["keyspaces"]]
+            names = [info["name"] for info in kv.call("keyspaces")["keyspaces"]]
             self.assertEqual(names, sorted(set(names) - {"system"}))
-            self.assertEqual(kv.ask("delete_keyspace", name=name), {"existed": True})
+            self.assertEqual(kv.call("delete_keyspace", name=name), {"existed": True})
             self.assertIsNone(listed(kv, name))
-            self.assertEqual(kv.ask("delete_keyspace", name=name), {"existed": False})
+            self.assertEqual(kv.call("delete_keyspace", name=name), {"existed": False})
 
         self.for_each(test)
 
     def test_a_name_can_be_reused_at_once_in_a_cluster(self) -> None:
         def test(kv: Handle, name: str) -> None:
             for kind in ("hash", "range"):
-                kv.ask("create_keyspace", name=name, kind=kind, shards=1)
+                kv.call("create_keyspace", name=name, kind=kind, shards=1)
                 self.assertEqual(kv.within(name).keys(), [])
                 kv.within(name).put("key", kind)
                 self.assertEqual(kv.within(name).keys(), ["key"])
-                kv.ask("delete_keyspace", name=name)
+                kv.call("delete_keyspace", name=name)
 
         self.for_each(test, self.connect_all(nodes()))
 
     def test_an_existing_keyspace_is_accepted_only_on_request_and_stays_unchanged(self) -> None:
         def test(kv: Handle, name: str) -> None:
             racing = [kv.send("create_keyspace", name=name, shards=2, if_not_exists=True) for _ in range(3)]
-            self.assertEqual([sent.result(WITHIN_SECONDS) for sent in racing], [{}] * 3)
+            self.assertEqual([sent.result(WAIT_SECONDS) for sent in racing], [{}] * 3)
             kv.within(name).put("key", "kept")
             self.assert_refused(kv.refusal("create_keyspace", name=name, shards=2), "ALREADY_EXISTS")
             other_kind = kv.refusal("create_keyspace", name=name, kind="range", if_not_exists=True)
             self.assert_refused(other_kind, "ALREADY_EXISTS")
-            kv.ask("create_keyspace", name=name, shards=1, if_not_exists=True)
+            kv.call("create_keyspace", name=name, shards=1, if_not_exists=True)
             expected = {"name": name, "kind": "hash", "shards": 2, "replicas": 1, "retention_ms": 0}
             self.assertEqual((listed(kv, name), kv.within(name).value("key")), (expected, "kept"))
 
@@ -154,16 +156,16 @@ class Keyspaces(unittest.TestCase):
             sent, relay = self.send_without_reply(kv, "create_keyspace", other, shards=1, if_not_exists=True)
             until(lambda: self.assertIsNotNone(listed(kv, other)))
             relay.reset()
-            self.assertEqual(sent.result(WITHIN_SECONDS), {})
+            self.assertEqual(sent.result(WAIT_SECONDS), {})
 
         self.for_each(test)
 
     def test_a_deletion_with_a_lost_reply_spares_the_next_keyspace_of_that_name(self) -> None:
         def test(kv: Handle, name: str) -> None:
-            kv.ask("create_keyspace", name=name, shards=1)
+            kv.call("create_keyspace", name=name, shards=1)
             sent, relay = self.send_without_reply(kv, "delete_keyspace", name)
             until(lambda: self.assertIsNone(listed(kv, name)))
-            kv.ask("create_keyspace", name=name, shards=1)
+            kv.call("create_keyspace", name=name, shards=1)
             kv.within(name).put("key", "kept")
             relay.reset()
             self.assert_outcome_unknown(sent)

@@ -3,13 +3,13 @@
 import unittest
 from concurrent.futures import Future, wait
 
-from drivers import Handle, Json, clients, each, fresh, puts
-from nodes import WITHIN_SECONDS, until
+from drivers import Handle, Json, clients, for_each_client, fresh, puts
+from nodes import WAIT_SECONDS, until
 from tiers import long_tier
 
 
 def claims(kv: Handle, name: str) -> list[tuple[str, str, bool]]:
-    return [(one["owner"], one["mode"], one["holds"]) for one in kv.ask("claims", name=name)["claims"]]
+    return [(one["owner"], one["mode"], one["holds"]) for one in kv.call("claims", name=name)["claims"]]
 
 
 def await_claims(kv: Handle, name: str, expected: list[tuple[str, str, bool]]) -> None:
@@ -21,31 +21,31 @@ def candidates(kv: Handle, name: str) -> list[str]:
 
 
 def guarded(kv: Handle, lock: Handle, key: str) -> bool:
-    return bool(kv.ask("batch", guard=lock.fields["lock"], conditions=[], operations=puts({key: "v"}))["applied"])
+    return bool(kv.call("batch", guard=lock.fields["lock"], conditions=[], operations=puts({key: "v"}))["applied"])
 
 
 @long_tier("leases of a few seconds must be renewed in time")
 class Leases(unittest.TestCase):
     """Keys that exist only while their writer renews its lease."""
 
-    @each
+    @for_each_client
     def test_it_is_renewed_beyond_its_time_until_it_is_revoked(self, kv: Handle) -> None:
         # The client renews when two thirds of the TTL remain, which must outlast a stall of several seconds.
         key, timer, lease = fresh(), fresh(), kv.make("lease", ttl_ms=6000)
-        kv.ask("put", key=key, value="here", **lease.fields)
+        kv.call("put", key=key, value="here", **lease.fields)
         # Without renewals, the lease would expire before this key, and the lease's keys a second after the lease.
-        kv.ask("put", key=timer, value="", ttl_ms=9000)
+        kv.call("put", key=timer, value="", ttl_ms=9000)
         until(lambda: self.assertIsNone(kv.value(timer)))
         self.assertEqual(kv.value(key), "here")
-        lease.ask("revoke")
+        lease.call("revoke")
         until(lambda: self.assertIsNone(kv.value(key)))
 
-    @each
+    @for_each_client
     def test_its_owner_is_told_when_it_is_lost(self, kv: Handle) -> None:
         lease = kv.make("lease", ttl_ms=4500)
         lost = lease.send("lost")
-        self.assertTrue(kv.ask("delete", key=f"lease:{lease.made['lease_id']}")["deleted"])
-        lost.result(WITHIN_SECONDS)
+        self.assertTrue(kv.call("delete", key=f"lease:{lease.created['lease_id']}")["deleted"])
+        lost.result(WAIT_SECONDS)
 
 
 class Locks(unittest.TestCase):
@@ -61,62 +61,62 @@ class Locks(unittest.TestCase):
             expected.append((kv.language, "exclusive", False))
             await_claims(first, name, expected)
         self.assertEqual([claims(kv, name) for kv in clients()], [expected] * len(clients()))
-        token = int(held.made["token"])
-        for place, (lock, turn) in enumerate(waiting):
-            self.assertFalse(wait([later for _, later in waiting[place:]], timeout=0.1).done)
-            held.ask("release")
-            held, before, token = lock, token, int(turn.result(WITHIN_SECONDS)["token"])
+        token = int(held.created["token"])
+        for index, (lock, turn) in enumerate(waiting):
+            self.assertFalse(wait([later for _, later in waiting[index:]], timeout=0.1).done)
+            held.call("release")
+            held, before, token = lock, token, int(turn.result(WAIT_SECONDS)["token"])
             self.assertGreater(token, before)
-        held.ask("release")
+        held.call("release")
         self.assertEqual(claims(first, name), [])
 
-    @each
+    @for_each_client
     def test_a_free_one_takes_no_wait_and_whoever_gives_up_leaves_no_claim(self, kv: Handle) -> None:
         for mode, holders in (("exclusive", 1), ("shared", 3), ("among:2", 2)):
             name = fresh()
             held = [kv.make("lock", name=name, mode=mode, owner="o", ttl_ms=600_000, wait_ms=0) for _ in range(holders)]
             # A client may give up before its claim is withdrawn. No claim would expire while the test waits.
             late = kv.make("lock", name=name, mode=mode.replace("shared", "exclusive"), ttl_ms=600_000, wait_ms=200)
-            self.assertIsNone(late.made["token"])
+            self.assertIsNone(late.created["token"])
             await_claims(kv, name, [("o", mode, True)] * holders)
             for lock in held:
-                lock.ask("release")
+                lock.call("release")
 
     @long_tier("a lock of six seconds must be renewed in time")
-    @each
+    @for_each_client
     def test_a_holder_that_has_lost_it_is_told_and_writes_nothing(self, kv: Handle) -> None:
         name, key = fresh(), fresh()
         lock = kv.make("lock", name=name, ttl_ms=6000)
         self.assertTrue(guarded(kv, lock, key + "held"))
         (claim,) = kv.keys(prefix=f"lock:{{{name}}}:")
-        kv.ask("delete", key=claim)
+        kv.call("delete", key=claim)
         self.assertFalse(guarded(kv, lock, key + "lost"))
-        lock.ask("lost")
+        lock.call("lost")
         self.assertEqual(kv.keys(prefix=key), [key + "held"])
 
 
 class Elections(unittest.TestCase):
     """Candidates lead in the order in which they campaigned."""
 
-    @each
+    @for_each_client
     def test_an_observer_sees_a_leader_come_and_go(self, kv: Handle) -> None:
         name = fresh()
         observer = kv.make("observe", name=name)
-        self.assertEqual([observer.ask("next_leader"), kv.ask("leader", name=name)], [{"leader": None}] * 2)
+        self.assertEqual([observer.call("next_leader"), kv.call("leader", name=name)], [{"leader": None}] * 2)
         term = kv.make("campaign", name=name, value="host a:1", ttl_ms=600_000)
-        elected = {"leader": {"value": "host a:1", "token": term.made["token"]}}
-        self.assertEqual([observer.ask("next_leader"), kv.ask("leader", name=name)], [elected] * 2)
+        elected = {"leader": {"value": "host a:1", "token": term.created["token"]}}
+        self.assertEqual([observer.call("next_leader"), kv.call("leader", name=name)], [elected] * 2)
         self.assertTrue(guarded(kv, term, fresh()))
-        term.ask("release")
-        self.assertEqual([observer.ask("next_leader"), kv.ask("leader", name=name)], [{"leader": None}] * 2)
-        observer.ask("stop")
+        term.call("release")
+        self.assertEqual([observer.call("next_leader"), kv.call("leader", name=name)], [{"leader": None}] * 2)
+        observer.call("stop")
 
-    @each
+    @for_each_client
     def test_a_deposed_leader_writes_nothing(self, kv: Handle) -> None:
         name, key = fresh(), fresh()
         term = kv.make("campaign", name=name, value="v", ttl_ms=600_000)
         (claim,) = candidates(kv, name)
-        kv.ask("delete", key=claim)
+        kv.call("delete", key=claim)
         self.assertEqual([guarded(kv, term, key), kv.value(key)], [False, None])
 
     def test_all_languages_lead_in_turn_and_agree_on_the_leader(self) -> None:
@@ -128,17 +128,17 @@ class Elections(unittest.TestCase):
             until(lambda: self.assertEqual(len(candidates(first, name)), len(terms)))
         observers = [kv.make("observe", name=name) for kv in clients()]
         tokens = []
-        for place, (term, elected) in enumerate(terms):
-            token = elected.result(WITHIN_SECONDS)["token"]
+        for index, (term, elected) in enumerate(terms):
+            token = elected.result(WAIT_SECONDS)["token"]
             expected = {"leader": {"value": term.language, "token": token}}
             for kv, observer in zip(clients(), observers, strict=True):
                 self.assertEqual(
-                    [observer.ask("next_leader"), kv.ask("leader", name=name)], [expected] * 2, kv.language
+                    [observer.call("next_leader"), kv.call("leader", name=name)], [expected] * 2, kv.language
                 )
-            self.assertFalse(any(later.done() for _, later in terms[place + 1 :]))
+            self.assertFalse(any(later.done() for _, later in terms[index + 1 :]))
             tokens.append(int(token))
-            term.ask("release")
+            term.call("release")
         self.assertEqual(tokens, sorted(set(tokens)))
         for observer in observers:
-            self.assertIsNone(observer.ask("next_leader")["leader"], observer.language)
-            observer.ask("stop")
+            self.assertIsNone(observer.call("next_leader")["leader"], observer.language)
+            observer.call("stop")

@@ -30,7 +30,7 @@ class Programs(unittest.TestCase):
         for language in LANGUAGES:
             # Delete the keys that one README creates and the next expects to be missing.
             for key in ("ann", "bob", "seat:7"):
-                clients()[0].ask("delete", key=key)
+                clients()[0].call("delete", key=key)
             with self.subTest(language):
                 if language == "rust":
                     self.assertEqual(run(BINARIES / "examples/transfer", env=variables()), "ann has 90\n")

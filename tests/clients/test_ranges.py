@@ -3,7 +3,7 @@
 import json
 import unittest
 
-from drivers import ORDERED, Handle, clients, connect, each, fresh, nodes
+from drivers import ORDERED, Handle, clients, connect, for_each_client, fresh, nodes
 from nodes import kvctl
 
 
@@ -14,43 +14,43 @@ def fill(kv: Handle, prefix: str, count: int) -> list[str]:
 
 
 def count(kv: Handle, **fields: object) -> int:
-    return int(kv.ask("count", **fields)["count"])
+    return int(kv.call("count", **fields)["count"])
 
 
 class RangeDeletions(unittest.TestCase):
     """One call, however many steps it takes."""
 
-    @each
+    @for_each_client
     def test_a_prefix_is_deleted_in_one_commit_and_a_watch_sees_each_key(self, kv: Handle) -> None:
-        begin = fresh()
-        prefix = begin + "a\xff"
-        keys, kept = fill(kv, prefix, 20), fill(kv, begin + "b", 2)
-        watch = kv.make("watch", prefix=begin)
-        planned = kv.ask("delete_range", prefix=prefix, dry_run=True)
+        parent = fresh()
+        prefix = parent + "a\xff"
+        keys, kept = fill(kv, prefix, 20), fill(kv, parent + "b", 2)
+        watch = kv.make("watch", prefix=parent)
+        planned = kv.call("delete_range", prefix=prefix, dry_run=True)
         self.assertEqual((planned["deleted"], planned["version"]), (20, "0"))
-        result = kv.ask("delete_range", prefix=prefix)
+        result = kv.call("delete_range", prefix=prefix)
         self.assertEqual((result["deleted"], result["atomic"]), (20, True))
-        self.assertCountEqual(kv.keys(prefix=begin), kept)
+        self.assertCountEqual(kv.keys(prefix=parent), kept)
         seen: list[tuple[str, str | None, str]] = []
         while len(seen) < len(keys):
-            seen += [(event["key"], event["value"], event["version"]) for event in watch.ask("next")["events"]]
+            seen += [(event["key"], event["value"], event["version"]) for event in watch.call("next")["events"]]
         self.assertCountEqual(seen, [(key, None, result["version"]) for key in keys])
-        watch.ask("stop")
-        self.assertEqual(kv.ask("delete_range", prefix=prefix), {"deleted": 0, "atomic": True, "version": "0"})
+        watch.call("stop")
+        self.assertEqual(kv.call("delete_range", prefix=prefix), {"deleted": 0, "atomic": True, "version": "0"})
 
-    @each
+    @for_each_client
     def test_a_range_includes_its_start_and_excludes_its_end(self, kv: Handle) -> None:
         kv, prefix = kv.within(ORDERED), fresh("a")
         keys = fill(kv, prefix, 6)
-        self.assertEqual(kv.ask("delete_range", start=keys[1], end=keys[4])["deleted"], 3)
+        self.assertEqual(kv.call("delete_range", start=keys[1], end=keys[4])["deleted"], 3)
         self.assertEqual(kv.keys(prefix=prefix), [keys[0], *keys[4:]])
 
-    @each
+    @for_each_client
     def test_more_than_a_mebibyte_of_keys_is_deleted_in_several_commits(self, kv: Handle) -> None:
         prefix = fresh()
         keys = fill(kv, prefix + "k" * 4000, 300)
-        self.assertEqual(kv.ask("delete_range", prefix=prefix, dry_run=True)["deleted"], len(keys))
-        result = kv.ask("delete_range", prefix=prefix)
+        self.assertEqual(kv.call("delete_range", prefix=prefix, dry_run=True)["deleted"], len(keys))
+        result = kv.call("delete_range", prefix=prefix)
         self.assertEqual((result["deleted"], result["atomic"]), (len(keys), False))
         self.assertNotEqual(result["version"], "0")
         self.assertEqual(kv.keys(prefix=prefix), [])
@@ -63,25 +63,25 @@ class RangeDeletions(unittest.TestCase):
                 for bounds in ({"prefix": ""}, {"start": "", "end": ""}):
                     error = kv.refusal("delete_range", **bounds)
                     self.assertEqual((error.reason, error.outcome), ("INVALID_REQUEST", "NOT_APPLIED"))
-                self.assertEqual([count(kv), kv.ask("delete_range", all=True)["deleted"], count(kv)], [5, 5, 0])
+                self.assertEqual([count(kv), kv.call("delete_range", all=True)["deleted"], count(kv)], [5, 5, 0])
 
 
 class CountsAndReverseScans(unittest.TestCase):
     """Across shards and pages."""
 
-    @each
+    @for_each_client
     def test_a_count_covers_all_shards_now_or_at_a_snapshot(self, kv: Handle) -> None:
         prefix = fresh()
         self.assertEqual(count(kv, prefix=prefix), 0)
         keys = fill(kv, prefix, 30)
-        read = {"mode": "snapshot", "at": kv.ask("snapshot", keep_ms=120_000)["at"]}
-        kv.ask("delete", key=keys[0])
+        read = {"mode": "snapshot", "at": kv.call("snapshot", keep_ms=120_000)["at"]}
+        kv.call("delete", key=keys[0])
         self.assertEqual([count(kv, prefix=prefix), count(kv, prefix=prefix, read=read)], [29, 30])
 
-    @each
+    @for_each_client
     def test_a_reverse_scan_has_the_bounds_of_a_forward_scan(self, kv: Handle) -> None:
         kv, low, high = kv.within(ORDERED), fresh("a"), fresh("z")
-        keys = [begin + end for begin in (high, low) for end in ("\xff\xff", "\xff", "3", "2", "1")]
+        keys = [parent + end for parent in (high, low) for end in ("\xff\xff", "\xff", "3", "2", "1")]
         kv.put_all(dict.fromkeys(keys, "v"))
         found = kv.keys(start=low + "2", end=high + "3", reverse=True, page_size=7)
         self.assertEqual([key for key in found if key in keys], keys[3:9])
@@ -90,7 +90,7 @@ class CountsAndReverseScans(unittest.TestCase):
         self.assertEqual(kv.keys(end=low + "\xff\xff", reverse=True, limit=3, page_size=2), keys[6:9])
         self.assertEqual(count(kv, start=low + "2", end=low + "\xff"), 2)
 
-    @each
+    @for_each_client
     def test_a_hash_keyspace_refuses_a_reverse_scan(self, kv: Handle) -> None:
         error = kv.refusal("scan", prefix=fresh(), reverse=True)
         self.assertEqual((error.reason, error.outcome), ("INVALID_REQUEST", "NOT_APPLIED"))
@@ -108,14 +108,14 @@ class CountsAndReverseScans(unittest.TestCase):
                     self.assertEqual(scans.keys(reverse=True, page_size=7), keys[::-1])
                     self.assertEqual(count(counts), len(keys))
         for scans, counts in readers:
-            scans.ask("close")
-            counts.ask("close")
+            scans.call("close")
+            counts.call("close")
 
 
 class Patterns(unittest.TestCase):
     """The scenario `patterns` covers nodes that ignore them, and the vectors cover the syntax."""
 
-    @each
+    @for_each_client
     def test_a_pattern_filters_a_scan_and_a_count_across_shards_and_pages(self, kv: Handle) -> None:
         prefix = fresh()
         keys = fill(kv, prefix, 40)
@@ -125,19 +125,19 @@ class Patterns(unittest.TestCase):
         self.assertEqual([count(kv, pattern=pattern), count(kv, prefix=prefix, pattern="*x")], [30, 0])
         self.assertEqual(count(kv, prefix=prefix, pattern=""), 40)
 
-    @each
+    @for_each_client
     def test_a_pattern_combines_with_bounds_a_limit_reverse_order_and_a_snapshot(self, kv: Handle) -> None:
         kv, prefix = kv.within(ORDERED), fresh("a")
         keys = fill(kv, prefix, 40)
         self.assertEqual(kv.keys(start=keys[8], end=keys[37], pattern="*7"), [keys[17], keys[27]])
         self.assertEqual(kv.keys(prefix=prefix, pattern="*7", limit=2), [keys[7], keys[17]])
         self.assertEqual(kv.keys(prefix=prefix, pattern="*7", limit=3, page_size=2, reverse=True), keys[37:7:-10])
-        read = {"mode": "snapshot", "at": kv.ask("snapshot", keep_ms=120_000)["at"]}
-        kv.ask("delete", key=keys[7])
+        read = {"mode": "snapshot", "at": kv.call("snapshot", keep_ms=120_000)["at"]}
+        kv.call("delete", key=keys[7])
         self.assertEqual(kv.keys(prefix=prefix, pattern="*07", read=read), [keys[7]])
         self.assertEqual(count(kv, prefix=prefix, pattern="*7"), 3)
 
-    @each
+    @for_each_client
     def test_a_pattern_matches_bytes_and_has_at_most_256(self, kv: Handle) -> None:
         prefix = fresh()
         kv.put_all({prefix + end: "v" for end in ("\xff", "\xc3\xa9", "*", "a")})

@@ -13,8 +13,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from socketserver import BaseRequestHandler, ThreadingTCPServer
 
-from drivers import CHOSEN, PATIENT, FailedError, Handle, connect, endpoints, fresh
-from nodes import BINARIES, NET, WITHIN_SECONDS, Node, kvctl, plain, run, until
+from drivers import CHOSEN, LONG_TIMEOUTS, FailedError, Handle, connect, endpoints, fresh
+from nodes import BINARIES, NET, WAIT_SECONDS, Node, kvctl, plain_node, run, until
 from ports import grpc_port
 
 # No node listens there.
@@ -25,7 +25,7 @@ GIVE_UP_AFTER_SECONDS = 10
 
 def start(node: Node) -> None:
     """Starts an empty cluster of one node."""
-    shutil.rmtree(node.folder / node.host, ignore_errors=True)
+    shutil.rmtree(node.directory / node.host, ignore_errors=True)
     node.start()
     node.await_probes()
     until(lambda: kvctl([node], "put", "greeting", "hello"))
@@ -33,7 +33,7 @@ def start(node: Node) -> None:
 
 def start_secure(node: Node) -> dict[str, str]:
     """Starts an empty cluster of one node with a new CA. Returns the CA and an API key, as `connect` takes them."""
-    secret = node.folder / f"{node.host}.secret"
+    secret = node.directory / f"{node.host}.secret"
     secret.unlink(missing_ok=True)
     run(BINARIES / "kvctl", "cluster-secret", "--out", secret)
     node.env["KV_CLUSTER_SECRET_FILE"] = str(secret)
@@ -87,11 +87,11 @@ class ReplacedCluster(unittest.TestCase):
     """Nothing waits without end, and no position of the old cluster is accepted."""
 
     def await_waiter(self, kv: Handle, name: str) -> None:
-        until(lambda: self.assertEqual(len(kv.ask("claims", name=name)["claims"]), 2))
+        until(lambda: self.assertEqual(len(kv.call("claims", name=name)["claims"]), 2))
 
     def test_watches_and_lock_waiters_fail_and_stored_positions_are_refused(self) -> None:
         directory = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
-        node = plain(f"{NET}.31", directory, ["--bootstrap", "--default-shards=1"], {})
+        node = plain_node(f"{NET}.31", directory, ["--bootstrap", "--default-shards=1"], {})
         self.addCleanup(node.kill)
         start(node)
         old, waiting, positions = [], {}, {}
@@ -104,16 +104,16 @@ class ReplacedCluster(unittest.TestCase):
             self.await_waiter(kv, language)
             watch = kv.make("watch", key=language)
             kv.put(language, "lost")
-            positions[language] = watch.ask("next")["position"]
+            positions[language] = watch.call("next")["position"]
             waiting[language, "watch"] = watch.send("next")
             waiting[language, "silent endpoint"] = with_silent.make("watch", key="quiet").send("next")
 
         node.kill()
         start(node)
 
-        for case, answer in waiting.items():
+        for case, response in waiting.items():
             with self.subTest(case):
-                error = answer.exception(3 * WITHIN_SECONDS)
+                error = response.exception(3 * WAIT_SECONDS)
                 self.assertEqual(error.reason if isinstance(error, FailedError) else error, "CLUSTER_MISMATCH")
         for language, position in positions.items():
             with self.subTest(language):
@@ -121,7 +121,7 @@ class ReplacedCluster(unittest.TestCase):
                 refusal = kv.refusal("watch", watch=f"resumed by {language}", key=language, after=position)
                 self.assertEqual(refusal.reason, "POSITION_COLLECTED")
                 self.assertIn("another cluster", refusal.message)
-                kv.ask("close")
+                kv.call("close")
         for kv in old:
             kv.send("close")
 
@@ -134,14 +134,14 @@ class ReplacedCluster(unittest.TestCase):
         resetting = self.enterContext(failing_handshakes(f"{NET}.36", None))
         # The first cluster is replaced. The second only has an outage of at least the same length.
         replaced, stopped = (
-            plain(f"{NET}.{n}", directory, ["--bootstrap", "--default-shards=1"], {}) for n in (33, 34)
+            plain_node(f"{NET}.{n}", directory, ["--bootstrap", "--default-shards=1"], {}) for n in (33, 34)
         )
         self.addCleanup(replaced.kill)
         self.addCleanup(stopped.kill)
         of_replaced, of_stopped = start_secure(replaced), start_secure(stopped)
         of_stopped["ca"] += expired_ca
         kvctl([stopped], "keyspace", "create", "kept", "--shards=1", "--retention=1h")
-        ending, surviving = {}, {}
+        failing, surviving = {}, {}
 
         def client(language: str, nodes: list[Node], identity: dict[str, str]) -> Handle:
             kv = connect(language, nodes, **identity)
@@ -151,11 +151,11 @@ class ReplacedCluster(unittest.TestCase):
         for language in CHOSEN:
             kv = client(language, [replaced], of_replaced)
             kv.make("lock", name=language, ttl_ms=60_000)
-            ending[language, "lock"] = kv.send("lock", lock=fresh(), name=language, ttl_ms=60_000)
+            failing[language, "lock"] = kv.send("lock", lock=fresh(), name=language, ttl_ms=60_000)
             self.await_waiter(kv, language)
-            ending[language, "watch"] = kv.make("watch", key="quiet").send("next")
+            failing[language, "watch"] = kv.make("watch", key="quiet").send("next")
             kv = client(language, [replaced, SILENT], of_replaced)
-            ending[language, "silent endpoint"] = kv.make("watch", key="quiet").send("next")
+            failing[language, "silent endpoint"] = kv.make("watch", key="quiet").send("next")
             kv = client(language, [stopped, expired, resetting], of_stopped).within("kept")
             surviving[language, "outage"] = kv.make("watch", key="back").send("next")
 
@@ -163,20 +163,22 @@ class ReplacedCluster(unittest.TestCase):
         replaced.kill()
         killed_at = time.monotonic()
         ended_at: list[float] = []
-        for answer in ending.values():
-            answer.add_done_callback(lambda _: ended_at.append(time.monotonic()))
+        for response in failing.values():
+            response.add_done_callback(lambda _: ended_at.append(time.monotonic()))
         start_secure(replaced)
 
-        for case, answer in ending.items():
+        for case, response in failing.items():
             with self.subTest(case):
-                error = answer.exception(WITHIN_SECONDS)
+                error = response.exception(WAIT_SECONDS)
                 self.assertEqual(error.reason if isinstance(error, FailedError) else error, "UNREACHABLE")
                 self.assertRegex(str(error), "server's certificate is not trusted.*cluster may have been replaced")
         self.assertGreaterEqual(min(ended_at) - killed_at, GIVE_UP_AFTER_SECONDS)
         for language in CHOSEN:
             with self.subTest((language, "the client sees the expiry")):
                 fields = {"client": fresh(), "endpoints": endpoints([expired]), **of_stopped}
-                self.assertRegex(Handle(language).refusal("connect", **PATIENT, **fields).message, "expired|NotAfter")
+                self.assertRegex(
+                    Handle(language).refusal("connect", **LONG_TIMEOUTS, **fields).message, "expired|NotAfter"
+                )
 
         stopped.start()
         stopped.await_probes()
@@ -184,6 +186,6 @@ class ReplacedCluster(unittest.TestCase):
             kv = client(language, [replaced, stopped], of_stopped).within("kept")
             surviving[language, "foreign endpoint"] = kv.make("watch", key="back").send("next")
         until(lambda: kvctl([stopped], "-k", "kept", "put", "back", "again"))
-        for case, answer in surviving.items():
+        for case, response in surviving.items():
             with self.subTest(case):
-                self.assertEqual(answer.result(WITHIN_SECONDS)["events"][0]["value"], "again")
+                self.assertEqual(response.result(WAIT_SECONDS)["events"][0]["value"], "again")

@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from drivers import CHOSEN, Handle, Json, driver, endpoints, fresh, puts
-from nodes import BINARIES, NET, WITHIN_SECONDS, Node, cluster, kvctl, plain, run, until
+from nodes import BINARIES, NET, WAIT_SECONDS, Node, cluster, kvctl, plain_node, run, until
 from ports import grpc_port
 from relay import Relay
 from tiers import long_tier
@@ -33,8 +33,8 @@ int fdatasync(int file) { return slowly(SYS_fdatasync, file); }
 
 @contextmanager
 def one_node(*arguments: str, **variables: str) -> Iterator[list[Node]]:
-    with tempfile.TemporaryDirectory(prefix="kv-test-") as folder:
-        node = plain(HOST, Path(folder), ["--bootstrap", *arguments], variables)
+    with tempfile.TemporaryDirectory(prefix="kv-test-") as directory:
+        node = plain_node(HOST, Path(directory), ["--bootstrap", *arguments], variables)
         node.start()
         try:
             node.await_probes()
@@ -59,15 +59,15 @@ class Case(unittest.TestCase):
     def connect_all(self, addresses: list[str], **fields: object) -> list[Handle]:
         clients = [connect(language, addresses, **fields) for language in CHOSEN]
         for client in clients:
-            self.addCleanup(client.ask, "close")
+            self.addCleanup(client.call, "close")
             client.put(fresh("app/"), "v")
         return clients
 
     def with_each(self, clients: list[Handle], test: Callable[[Handle], None]) -> None:
         with ThreadPoolExecutor(len(clients)) as pool:
-            for client, ran in [(client, pool.submit(test, client)) for client in clients]:
+            for client, future in [(client, pool.submit(test, client)) for client in clients]:
                 with self.subTest(client.language):
-                    ran.result()
+                    future.result()
 
 
 @long_tier("megabytes cross a link of 4 Mbit/s, and pings must be answered in time")
@@ -93,7 +93,7 @@ class SlowLink(Case):
     def test_concurrent_large_batches_are_sent_once(self) -> None:
         def write(kv: Handle) -> None:
             for batch in [kv.send("batch", **large_batch(fresh())) for _ in range(4)]:
-                self.assertTrue(batch.result(WITHIN_SECONDS)["applied"])
+                self.assertTrue(batch.result(WAIT_SECONDS)["applied"])
 
         clients = self.connect_all([self.relay.address])
         with self.sending_once(4 * BATCH_BYTES):
@@ -102,11 +102,11 @@ class SlowLink(Case):
     def test_large_pages_are_sent_once_for_longer_than_the_keepalive_of_the_node(self) -> None:
         def read(kv: Handle) -> None:
             for scan in [kv.send("scan", prefix="{page}") for _ in range(5)]:
-                self.assertEqual(len(scan.result(WITHIN_SECONDS)["entries"]), 2)
+                self.assertEqual(len(scan.result(WAIT_SECONDS)["entries"]), 2)
 
         clients = self.connect_all([self.relay.address])
         self.relay.bytes_per_second = 0
-        clients[0].ask("batch", **large_batch("page"))
+        clients[0].call("batch", **large_batch("page"))
         self.relay.bytes_per_second = LINK_BYTES_PER_SECOND
         with self.sending_once(5 * BATCH_BYTES):
             self.with_each(clients, read)
@@ -119,7 +119,7 @@ class FrozenConnection(Case):
     def test_a_large_request_leaves_a_silent_connection_long_before_its_attempt_times_out(self) -> None:
         def write(kv: Handle) -> None:
             # The attempt has nine seconds.
-            self.assertTrue(kv.ask("batch", timeout_ms=6000, **large_batch(fresh()))["applied"])
+            self.assertTrue(kv.call("batch", timeout_ms=6000, **large_batch(fresh()))["applied"])
 
         with closing(Relay(HOST, grpc_port())) as relay, one_node(f"--advertise={relay.address}"):
             clients = self.connect_all([relay.address])
@@ -132,8 +132,8 @@ class SlowDisk(Case):
     """Every sync takes two seconds, and other writes keep the disks busy."""
 
     def setUp(self) -> None:
-        folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
-        self.switch, self.library = folder / "slow", str(folder / "slow.so")
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
+        self.switch, self.library = directory / "slow", str(directory / "slow.so")
         run("cc", "-shared", "-fPIC", f'-DSWITCH="{self.switch}"', "-o", self.library, "-xc", "-", stdin=SLOW_SYNCS)
 
     def test_a_lock_with_the_default_ttl_outlasts_writes_of_two_syncs(self) -> None:
@@ -171,7 +171,7 @@ class StarvedClient(Case):
         kvctl(nodes, "role", "grant", "writer", "read,write:default:app/")
         kvctl(nodes, "user", "create", "ann", "--role=writer", "--no-password")
         key = kvctl(nodes, "key", "create", "ann")
-        ca = run(BINARIES / "kvctl", "cluster-secret", "--show", nodes[0].folder / "secret", "--certificate")
+        ca = run(BINARIES / "kvctl", "cluster-secret", "--show", nodes[0].directory / "secret", "--certificate")
         nodes[0].kill()
         self.with_each(self.connect_all(endpoints(nodes), ca=ca, bearer=key), self.increment_while_starved)
 
@@ -180,7 +180,7 @@ class StarvedClient(Case):
 
         def increment() -> None:
             for sent in [kv.send("increment", key=counter, delta="1") for _ in range(count)]:
-                sent.result(WITHIN_SECONDS)
+                sent.result(WAIT_SECONDS)
 
         process = driver(kv.language).process
         with ThreadPoolExecutor(1) as pool:

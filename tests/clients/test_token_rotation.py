@@ -13,8 +13,8 @@ from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 
-from drivers import CHOSEN, PATIENT, FailedError, Handle, Json, connect, endpoints, fresh
-from nodes import BINARIES, NET, WITHIN_SECONDS, Node, kvctl, plain, run, until
+from drivers import CHOSEN, LONG_TIMEOUTS, FailedError, Handle, Json, connect, endpoints, fresh
+from nodes import BINARIES, NET, WAIT_SECONDS, Node, kvctl, plain_node, run, until
 from ports import grpc_port
 from relay import Relay
 from tiers import choose, long_tier
@@ -32,7 +32,7 @@ relays: list[Relay] = []
 
 
 def path(name: str) -> Path:
-    return nodes[0].folder / name
+    return nodes[0].directory / name
 
 
 def base64url(data: bytes) -> str:
@@ -76,7 +76,7 @@ def setUpModule() -> None:
     relays[:] = [Relay(HOST, grpc_port())]
     unittest.addModuleCleanup(relays[0].close)
     arguments.append(f"--advertise={relays[0].address}")
-    nodes[:] = [plain(HOST, directory, arguments, {"KV_CLUSTER_SECRET_FILE": str(secret)})]
+    nodes[:] = [plain_node(HOST, directory, arguments, {"KV_CLUSTER_SECRET_FILE": str(secret)})]
     unittest.addModuleCleanup(nodes[0].kill)
     nodes[0].start()
     until(lambda: kvctl(nodes, "put", "greeting", "hello"))
@@ -88,17 +88,17 @@ class TokenRotation(unittest.TestCase):
     """Clients continue with the next token, and name the cause if there is none."""
 
     def connect_all(self, file: Path) -> list[Handle]:
-        made = [connect(name, nodes, ca=path("tls.crt").read_text(), token_file=str(file)) for name in CHOSEN]
-        for kv in made:
-            self.addCleanup(kv.ask, "close")
-        return made
+        created = [connect(name, nodes, ca=path("tls.crt").read_text(), token_file=str(file)) for name in CHOSEN]
+        for kv in created:
+            self.addCleanup(kv.call, "close")
+        return created
 
     def connect_errors(self, **fields: object) -> Iterator[tuple[str, FailedError]]:
-        fields |= {"endpoints": endpoints(nodes), "ca": path("tls.crt").read_text(), **PATIENT}
+        fields |= {"endpoints": endpoints(nodes), "ca": path("tls.crt").read_text(), **LONG_TIMEOUTS}
         return ((name, Handle(name).refusal("connect", client=fresh(), **fields)) for name in CHOSEN)
 
     def await_waiter(self, kv: Handle, name: str) -> None:
-        until(lambda: self.assertEqual(len(kv.ask("claims", name=name)["claims"]), 2))
+        until(lambda: self.assertEqual(len(kv.call("claims", name=name)["claims"]), 2))
 
     def check_rotation(self, first: str, second: str, end_first: Callable[[], None]) -> None:
         file = path(self.id())
@@ -109,7 +109,7 @@ class TokenRotation(unittest.TestCase):
             watch = kv.make("watch", prefix=name)
             lock = kv.make("lock", name=name, ttl_ms=LOCK_TTL_SECONDS * 1000)
             lease = kv.make("lease", ttl_ms=LOCK_TTL_SECONDS * 1000)
-            kv.ask("put", key=f"{name}a", value="before", lease=lease.fields["lease"])
+            kv.call("put", key=f"{name}a", value="before", lease=lease.fields["lease"])
             waiter = kv.send("lock", lock=f"{name}waiter", name=name, ttl_ms=LOCK_TTL_SECONDS * 1000)
             self.await_waiter(kv, name)
             held.append((kv, name, watch, lock, waiter))
@@ -118,11 +118,11 @@ class TokenRotation(unittest.TestCase):
         for kv, name, watch, lock, waiter in held:
             with self.subTest(kv.language):
                 guarded = {"conditions": [], "operations": [{"key": f"{name}b", "value": "after"}]}
-                self.assertTrue(kv.ask("batch", guard=lock.fields["lock"], **guarded)["applied"])
-                self.assertEqual([watch.ask("next")["events"][0]["value"] for _ in range(2)], ["before", "after"])
+                self.assertTrue(kv.call("batch", guard=lock.fields["lock"], **guarded)["applied"])
+                self.assertEqual([watch.call("next")["events"][0]["value"] for _ in range(2)], ["before", "after"])
                 self.assertCountEqual(kv.keys(prefix=name, page_size=1), [f"{name}a", f"{name}b"])
-                lock.ask("release")
-                self.assertGreater(int(waiter.result(WITHIN_SECONDS)["token"]), int(lock.made["token"]))
+                lock.call("release")
+                self.assertGreater(int(waiter.result(WAIT_SECONDS)["token"]), int(lock.created["token"]))
 
     def test_watches_locks_and_leases_outlive_a_deleted_key(self) -> None:
         first = new_key()
@@ -149,10 +149,15 @@ class TokenRotation(unittest.TestCase):
         """Each client creates a key, gets no reply, and then finds its token replaced."""
         file, first, relay = path(self.id()), new_key(), relays[0]
         write(file, first)
-        fields = {"endpoints": [relay.address], "ca": path("tls.crt").read_text(), "token_file": str(file), **PATIENT}
+        fields = {
+            "endpoints": [relay.address],
+            "ca": path("tls.crt").read_text(),
+            "token_file": str(file),
+            **LONG_TIMEOUTS,
+        }
         clients = [(Handle(name).make("connect", **fields), fresh()) for name in CHOSEN]
         for kv, _ in clients:
-            self.addCleanup(kv.ask, "close")
+            self.addCleanup(kv.call, "close")
             kv.put("key", "value")
         second = new_key(next_user)
         relay.drop_replies()
@@ -170,15 +175,15 @@ class TokenRotation(unittest.TestCase):
         return sent
 
     def test_a_write_with_a_lost_reply_is_applied_once_with_the_next_token_of_its_user(self) -> None:
-        for language, answer in self.create_with_lost_reply("app"):
+        for language, response in self.create_with_lost_reply("app"):
             with self.subTest(language):
-                self.assertTrue(answer.result(WITHIN_SECONDS)["applied"])
+                self.assertTrue(response.result(WAIT_SECONDS)["applied"])
 
     def test_a_write_with_a_lost_reply_is_not_repeated_as_another_user(self) -> None:
-        for language, answer in self.create_with_lost_reply("other"):
+        for language, response in self.create_with_lost_reply("other"):
             with self.subTest(language):
                 with self.assertRaises(FailedError) as failed:
-                    answer.result(WITHIN_SECONDS)
+                    response.result(WAIT_SECONDS)
                 self.assertEqual((failed.exception.reason, failed.exception.outcome), ("OUTCOME_UNKNOWN", "UNKNOWN"))
                 self.assertIn("another user", failed.exception.message)
 

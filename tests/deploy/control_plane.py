@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from containers import ZONE_LABEL, contained, node_of, variables, with_own_addresses
+from containers import ZONE_LABEL, containerized, node_of, variables, with_own_addresses
 from nodes import BINARIES, NET, ROOT, Json, Node, run, until
 
 sys.path.append(str(ROOT / "tests/identity"))
@@ -174,7 +174,7 @@ def prepare_node(plane: ControlPlane, directory: Path, ordinal: int) -> Node:
     pod = plane.schedule(plane.get("statefulset", "kv"), f"kv-{ordinal}", ordinal)
     for spec in pod["spec"].get("initContainers", []):
         Container(plane, pod, spec).run()
-    node = contained(node_of(directory, pod), Container(plane, pod, pod["spec"]["containers"][0]).with_own_paths)
+    node = containerized(node_of(directory, pod), Container(plane, pod, pod["spec"]["containers"][0]).with_own_paths)
     status = json.dumps({"status": {"phase": "Running", "podIP": node.host}})
     plane.call("kubectl", "patch", "pod", f"kv-{ordinal}", "--subresource=status", "--patch", status)
     return node

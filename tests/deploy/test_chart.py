@@ -146,9 +146,9 @@ class Chart(unittest.TestCase):
         self.assertEqual(pod_spec("affinity: {podAntiAffinity: {}}")["affinity"], {"podAntiAffinity": {}})
 
     def test_a_single_replica_becomes_ready_and_serves(self) -> None:
-        folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
-        run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
-        node = pod(folder, 0, render("--set=replicas=1")["StatefulSet/kv"]["spec"])
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
+        run(BINARIES / "kvctl", "cluster-secret", "--out", directory / "secret")
+        node = pod(directory, 0, render("--set=replicas=1")["StatefulSet/kv"]["spec"])
         self.addCleanup(node.kill)
         node.start()
         node.await_probes()

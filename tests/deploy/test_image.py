@@ -58,11 +58,11 @@ class Image(unittest.TestCase):
                 Path("/proc/sys/net/ipv6", option).write_text("1")
                 self.check_serves(Path(name), hosts)
 
-    def check_serves(self, folder: Path, hosts: list[str]) -> None:
-        run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
-        env = image_variables() | {"KV_DATA_DIR": f"{folder}/data", "KV_CLUSTER_SECRET_FILE": f"{folder}/secret"}
+    def check_serves(self, directory: Path, hosts: list[str]) -> None:
+        run(BINARIES / "kvctl", "cluster-secret", "--out", directory / "secret")
+        env = image_variables() | {"KV_DATA_DIR": f"{directory}/data", "KV_CLUSTER_SECRET_FILE": f"{directory}/secret"}
         flags = ["--bootstrap", "--advertise=localhost:7001", "--http-advertise=localhost:7101"]
-        node = Node("node", folder, flags, env, ["http://127.0.0.1:7101/readyz"], 30)
+        node = Node("node", directory, flags, env, ["http://127.0.0.1:7101/readyz"], 30)
         node.start()
         try:
             node.await_probes()

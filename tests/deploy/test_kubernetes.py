@@ -119,7 +119,7 @@ def refresh_one_secret(plane: ControlPlane, nodes: list[Node]) -> None:
     file.with_suffix(".new").replace(file)
 
     def reloads() -> int:
-        return (node.folder / f"{node.host}.log").read_text().count("key files were reloaded")
+        return (node.directory / f"{node.host}.log").read_text().count("key files were reloaded")
 
     def check_reloaded() -> None:
         assert reloads() > before

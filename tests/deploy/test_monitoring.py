@@ -22,23 +22,25 @@ RULES = yaml.safe_load((DEPLOY / "prometheus/rules.yaml").read_text())["groups"]
 
 
 def query(expression: str) -> list[dict[str, Any]]:
-    answer = get(f"http://{PROMETHEUS}/api/v1/query?{urlencode({'query': expression})}")
-    return list(json.loads(answer)["data"]["result"])
+    response = get(f"http://{PROMETHEUS}/api/v1/query?{urlencode({'query': expression})}")
+    return list(json.loads(response)["data"]["result"])
 
 
 def configure(nodes: list[Node]) -> Path:
     """Writes the manual's Prometheus configuration for a secure cluster, with intervals of one second."""
-    folder = nodes[0].folder
+    directory = nodes[0].directory
     kvctl(nodes, "role", "create", "monitor", "--grant", "observe")
     kvctl(nodes, "user", "create", "prometheus", "--role", "monitor", "--no-password")
-    kvctl(nodes, "key", "create", "prometheus", "--out", folder / "kv.key")
-    (folder / "kv-ca.pem").write_text(kvctl(nodes, "cluster-secret", "--show", folder / "secret", "--certificate"))
+    kvctl(nodes, "key", "create", "prometheus", "--out", directory / "kv.key")
+    (directory / "kv-ca.pem").write_text(
+        kvctl(nodes, "cluster-secret", "--show", directory / "secret", "--certificate")
+    )
     text = re.sub(r"#(?=\w)", "", (DEPLOY / "prometheus/prometheus.yaml").read_text()).replace("15s", "1s")
     for number, node in enumerate(nodes, 1):
         text = text.replace(f"127.0.0.1:710{number}", f"{node.host}:{http_port()}")
-    shutil.copy(DEPLOY / "prometheus/rules.yaml", folder)
-    (folder / "prometheus.yaml").write_text(text)
-    return folder / "prometheus.yaml"
+    shutil.copy(DEPLOY / "prometheus/rules.yaml", directory)
+    (directory / "prometheus.yaml").write_text(text)
+    return directory / "prometheus.yaml"
 
 
 def expressions() -> set[str]:
@@ -65,11 +67,11 @@ class Monitoring(unittest.TestCase):
 
     def test_every_query_has_data_and_nodes_that_die_raise_alerts(self) -> None:
         nodes = self.enterContext(cluster_of(pods))
-        folder = nodes[0].folder
-        flags = [f"--config.file={configure(nodes)}", f"--storage.tsdb.path={folder / 'tsdb'}", "--log.level=error"]
+        directory = nodes[0].directory
+        flags = [f"--config.file={configure(nodes)}", f"--storage.tsdb.path={directory / 'tsdb'}", "--log.level=error"]
         server = self.enterContext(subprocess.Popen(["prometheus", f"--web.listen-address={PROMETHEUS}", *flags]))
         self.addCleanup(server.kill)
-        kvctl(nodes, "backup", "schedule", "create", "daily", folder / "backups")
+        kvctl(nodes, "backup", "schedule", "create", "daily", directory / "backups")
         # The error counter has no series until the first error.
         with self.assertRaisesRegex(AssertionError, "snapshot"):
             kvctl(nodes, "--consistency", "snapshot:1", "get", "greeting")

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from containers import DEPLOY, pod, pods, services, with_own_ports
-from nodes import BINARIES, NET, ROOT, Node, cluster_of, kvctl, load, placements, plain, redis_ping, run, until
+from nodes import BINARIES, NET, ROOT, Node, cluster_of, kvctl, load, placements, plain_node, redis_ping, run, until
 from ports import grpc_port, http_port, redis_port
 from tiers import long_tier
 
@@ -37,44 +37,44 @@ def replace_under_load(nodes: list[Node]) -> None:
     assert kvctl(nodes, "get", "greeting").strip() == "hello"
 
 
-def machines(folder: Path) -> list[Node]:
+def machines(directory: Path) -> list[Node]:
     """Nodes with the package's configuration file, filled in as its comments describe."""
-    run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
+    run(BINARIES / "kvctl", "cluster-secret", "--out", directory / "secret")
     nodes = []
     for host in (f"{NET}.{number}" for number in (1, 2, 3)):
         text = re.sub(r"^#(?=\w)", "", (DEPLOY / "systemd/kv.toml").read_text(), flags=re.MULTILINE)
         text = with_own_ports(text).replace('listen = "10.0.0.1', f'listen = "{host}').replace("10.0.0", NET)
-        file = folder / f"{host}.toml"
-        file.write_text(text.replace("/var/lib/kv", str(folder / host)).replace("/etc/kv", str(folder)))
-        env = {"KV_CLUSTER_SECRET_FILE": str(folder / "secret")}
-        nodes.append(Node(host, folder, ["--config", str(file)], env, [f"http://{host}:{http_port()}/readyz"], 30))
+        file = directory / f"{host}.toml"
+        file.write_text(text.replace("/var/lib/kv", str(directory / host)).replace("/etc/kv", str(directory)))
+        env = {"KV_CLUSTER_SECRET_FILE": str(directory / "secret")}
+        nodes.append(Node(host, directory, ["--config", str(file)], env, [f"http://{host}:{http_port()}/readyz"], 30))
     return nodes
 
 
-def named(folder: Path) -> list[Node]:
+def discovered_by_name(directory: Path) -> list[Node]:
     """Three nodes that discover each other through a single DNS name."""
     hosts = [f"{NET}.{number}" for number in (1, 2, 3)]
-    (folder / "hosts").write_text("".join(f"{host} nodes.test\n" for host in hosts))
-    run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
+    (directory / "hosts").write_text("".join(f"{host} nodes.test\n" for host in hosts))
+    run(BINARIES / "kvctl", "cluster-secret", "--out", directory / "secret")
     env = {
         "LD_PRELOAD": os.environ["NSS_WRAPPER"],
-        "NSS_WRAPPER_HOSTS": str(folder / "hosts"),
+        "NSS_WRAPPER_HOSTS": str(directory / "hosts"),
         "NSS_WRAPPER_DISABLE_DEEPBIND": "1",
-        "KV_CLUSTER_SECRET_FILE": str(folder / "secret"),
+        "KV_CLUSTER_SECRET_FILE": str(directory / "secret"),
     }
     arguments = ["--bootstrap", "--bootstrap-nodes=3", f"--join=nodes.test:{grpc_port()}"]
-    return [plain(host, folder, arguments, env) for host in hosts]
+    return [plain_node(host, directory, arguments, env) for host in hosts]
 
 
-def server_packages(folder: Path) -> list[str]:
+def server_packages(directory: Path) -> list[str]:
     """The archive and the Debian package of the release in KV_PACKAGES, or else new ones."""
     if release := os.environ.get("KV_PACKAGES"):
         return [str(file) for pattern in ("kv-*-linux-*.tar.gz", "*.deb") for file in Path(release).glob(pattern)]
-    archive, package, _ = run(ROOT / "scripts/release", "--server-only", folder).splitlines()
+    archive, package, _ = run(ROOT / "scripts/release", "--server-only", directory).splitlines()
     return [archive, package]
 
 
-class Starts(unittest.TestCase):
+class Startup(unittest.TestCase):
     """The Dockerfile, the manifests, the compose file and the packages."""
 
     def test_the_dockerfile_and_the_manifests_are_valid(self) -> None:
@@ -85,7 +85,7 @@ class Starts(unittest.TestCase):
     def test_pods_have_their_zones_and_serve_redis_under_the_name_of_the_service(self) -> None:
         with cluster_of(pods) as nodes:
             self.assertEqual(placements(nodes), [("zone-0", 1), ("zone-1", 1), ("zone-2", 1)])
-            ca = kvctl(nodes, "cluster-secret", "--show", nodes[0].folder / "secret", "--certificate")
+            ca = kvctl(nodes, "cluster-secret", "--show", nodes[0].directory / "secret", "--certificate")
             for node, name in zip(nodes, ("kv", "kv.test.svc", "kv.test.svc.cluster.local"), strict=True):
                 self.assertIn(b"NOAUTH", redis_ping(node, redis_port(), ca, name))
             with self.assertRaises(ssl.SSLCertVerificationError):
@@ -123,7 +123,7 @@ class Starts(unittest.TestCase):
     def test_pods_are_replaced_under_load_and_one_more_joins(self) -> None:
         with cluster_of(pods) as nodes:
             replace_under_load(nodes)
-            fourth = pod(nodes[0].folder, 3)
+            fourth = pod(nodes[0].directory, 3)
             try:
                 fourth.start()
                 fourth.await_probes()
@@ -142,13 +142,13 @@ class Starts(unittest.TestCase):
     @long_tier("needs nss_wrapper")
     @unittest.skipUnless(os.environ.get("NSS_WRAPPER"), "needs nss_wrapper")
     def test_one_name_makes_one_cluster_and_finds_it_again_at_other_addresses(self) -> None:
-        with cluster_of(named) as nodes:
+        with cluster_of(discovered_by_name) as nodes:
             self.assertEqual(len(json.loads(kvctl(nodes, "-o", "json", "node", "list"))["nodes"]), 3)
             for node in nodes:
                 node.kill()
                 before, node.host = node.host, f"{node.host}0"
                 node.arguments = [argument.replace(f"={before}:", f"={node.host}:") for argument in node.arguments]
-            (nodes[0].folder / "hosts").write_text("".join(f"{node.host} nodes.test\n" for node in nodes))
+            (nodes[0].directory / "hosts").write_text("".join(f"{node.host} nodes.test\n" for node in nodes))
             for node in nodes:
                 node.start()
             until(lambda: kvctl(nodes, "doctor"))
@@ -157,20 +157,20 @@ class Starts(unittest.TestCase):
     @long_tier("packs the optimised programs")
     @unittest.skipUnless(all(map(shutil.which, ("dpkg-shlibdeps", "systemd-analyze", "groff"))), "needs Debian's tools")
     def test_archive_and_package_hold_what_the_unit_runs(self) -> None:
-        folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
-        archive, package = server_packages(folder)
-        run("tar", "--extract", "--strip-components=1", "--file", archive, "--directory", folder)
-        self.assertEqual(run(folder / "bin/kvctl", "--version"), run(BINARIES / "kvctl", "--version"))
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
+        archive, package = server_packages(directory)
+        run("tar", "--extract", "--strip-components=1", "--file", archive, "--directory", directory)
+        self.assertEqual(run(directory / "bin/kvctl", "--version"), run(BINARIES / "kvctl", "--version"))
         self.assertIn("libc6", run("dpkg-deb", "--field", package, "Depends"))
-        run("dpkg-deb", "--extract", package, folder)
-        unit = folder / "lib/systemd/system/kv-node.service"
-        unit.write_text(re.sub(r"(?=/usr/|/etc/)", str(folder), unit.read_text()))
+        run("dpkg-deb", "--extract", package, directory)
+        unit = directory / "lib/systemd/system/kv-node.service"
+        unit.write_text(re.sub(r"(?=/usr/|/etc/)", str(directory), unit.read_text()))
         run("systemd-analyze", "verify", "--recursive-errors=no", unit)
         (command,) = re.findall(r"ExecStart=(.*)", unit.read_text())
         self.assertIn('data_dir = "/var/lib/kv/node"', run(*command.split(), "config"))
-        self.check_help(folder / "usr/share")
-        self.check_links(folder / "usr/share/doc/kv")
-        protoc = [sys.executable, "-m", "grpc_tools.protoc", f"-I{folder}/usr/include", f"-o{folder}/schema"]
+        self.check_help(directory / "usr/share")
+        self.check_links(directory / "usr/share/doc/kv")
+        protoc = [sys.executable, "-m", "grpc_tools.protoc", f"-I{directory}/usr/include", f"-o{directory}/schema"]
         run(
             *protoc, "kv/v1/kv.proto", "kv/admin/v1/admin.proto", "kv/access/v1/access.proto", "kv/redis/v1/redis.proto"
         )

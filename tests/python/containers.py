@@ -29,18 +29,18 @@ def image_variables() -> dict[str, str]:
     return dict(re.findall(r"^ENV (\w+)=(.*)$", (DEPLOY / "docker/Dockerfile").read_text(), re.MULTILINE))
 
 
-def contained(node: Node, with_own_paths: Callable[[str], str] | None = None) -> Node:
+def containerized(node: Node, with_own_paths: Callable[[str], str] | None = None) -> Node:
     """Adds the image's variables, and replaces the container's addresses and paths with local ones."""
 
-    def here(text: str) -> str:
+    def localize(text: str) -> str:
         text = with_own_addresses(text, node.host)
         if with_own_paths:
             return with_own_paths(text)
-        return text.replace("/var/lib/kv", str(node.folder / node.host)).replace("/etc/kv", str(node.folder))
+        return text.replace("/var/lib/kv", str(node.directory / node.host)).replace("/etc/kv", str(node.directory))
 
-    node.env = {name: here(value) for name, value in (image_variables() | node.env).items()}
-    node.arguments, node.probes = list(map(here, node.arguments)), list(map(here, node.probes))
-    (node.folder / node.host).mkdir()
+    node.env = {name: localize(value) for name, value in (image_variables() | node.env).items()}
+    node.arguments, node.probes = list(map(localize, node.arguments)), list(map(localize, node.probes))
+    (node.directory / node.host).mkdir()
     return node
 
 
@@ -67,7 +67,7 @@ def variables(manifest: Json, container: Json) -> dict[str, str]:
     return env
 
 
-def node_of(folder: Path, manifest: Json) -> Node:
+def node_of(directory: Path, manifest: Json) -> Node:
     """The node that a pod runs, still with the addresses and paths of its container."""
     (container,) = manifest["spec"]["containers"]
     env = variables(manifest, container)
@@ -76,25 +76,27 @@ def node_of(folder: Path, manifest: Json) -> Node:
     probes = [f"http://127.0.0.1:{ports[one['port']]}{one['path']}" for one in gets]
     arguments = [expanded(argument, env) for argument in container["args"]]
     host = f"{NET}.1{manifest['metadata']['name'][-1]}"
-    return Node(host, folder, arguments, env, probes, manifest["spec"]["terminationGracePeriodSeconds"])
+    return Node(host, directory, arguments, env, probes, manifest["spec"]["terminationGracePeriodSeconds"])
 
 
-def pod(folder: Path, ordinal: int, spec: Json | None = None) -> Node:
+def pod(directory: Path, ordinal: int, spec: Json | None = None) -> Node:
     """A pod of the StatefulSet with this spec, by default the plain manifest's."""
     metadata = {"name": f"kv-{ordinal}", "namespace": "test", "labels": {ZONE_LABEL: f"zone-{ordinal}"}}
-    return contained(node_of(folder, (spec or stateful_set())["template"] | {"metadata": metadata}))
+    return containerized(node_of(directory, (spec or stateful_set())["template"] | {"metadata": metadata}))
 
 
-def pods(folder: Path) -> list[Node]:
-    run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
-    return [pod(folder, ordinal) for ordinal in range(stateful_set()["replicas"])]
+def pods(directory: Path) -> list[Node]:
+    run(BINARIES / "kvctl", "cluster-secret", "--out", directory / "secret")
+    return [pod(directory, ordinal) for ordinal in range(stateful_set()["replicas"])]
 
 
-def services(folder: Path) -> list[Node]:
+def services(directory: Path) -> list[Node]:
     """The nodes of the compose file."""
     probes = re.findall(r'^HEALTHCHECK .*"(http:.*)"', (DEPLOY / "docker/Dockerfile").read_text(), re.MULTILINE)
     nodes = []
     for name, one in yaml.safe_load((DEPLOY / "docker/compose.yaml").read_text())["services"].items():
         grace = int(one["stop_grace_period"].removesuffix("s"))
-        nodes.append(contained(Node(f"{NET}.1{name[-1]}", folder, one["command"], one["environment"], probes, grace)))
+        nodes.append(
+            containerized(Node(f"{NET}.1{name[-1]}", directory, one["command"], one["environment"], probes, grace))
+        )
     return nodes

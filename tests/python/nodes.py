@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[2]
 BINARIES = Path(os.environ["KV_BINARIES"]).resolve()
 # Each node has its own address in this network.
 NET = "127.0.71"
-WITHIN_SECONDS = 90
+WAIT_SECONDS = 90
 # In the gate, a node that waits for a busy CPU keeps its leadership and its connections. A test's flags override these.
 GATE_SETTINGS = {
     "KV_ELECTION_TIMEOUT_MIN": "1500ms",
@@ -41,25 +41,25 @@ def run(*command: str | Path, env: Mapping[str, str] | None = None, stdin: str |
     """Runs a command, which must succeed, and returns its standard output."""
     if env is not None:
         env = {**COVERAGE, **env}
-    ran = subprocess.run(command, env=env, input=stdin, capture_output=True, text=True, timeout=300, check=False)
-    assert ran.returncode == 0, f"{command} ended with {ran.returncode}:\n{ran.stdout}{ran.stderr}"
-    return ran.stdout
+    result = subprocess.run(command, env=env, input=stdin, capture_output=True, text=True, timeout=300, check=False)
+    assert result.returncode == 0, f"{command} ended with {result.returncode}:\n{result.stdout}{result.stderr}"
+    return result.stdout
 
 
 def get(url: str) -> str:
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=limit(30)) as answer:
-        return str(answer.read().decode())
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=limit(30)) as response:
+        return str(response.read().decode())
 
 
 def until(attempt: Callable[[], object]) -> None:
-    """Retries until the attempt succeeds. Raises its last error after WITHIN_SECONDS."""
-    last = time.monotonic() + WITHIN_SECONDS
+    """Retries until the attempt succeeds. Raises its last error after WAIT_SECONDS."""
+    deadline = time.monotonic() + WAIT_SECONDS
     while True:
         try:
             attempt()
             return
         except (AssertionError, OSError):
-            if time.monotonic() > last:
+            if time.monotonic() > deadline:
                 raise
             time.sleep(0.1)
 
@@ -69,7 +69,7 @@ class Node:
     """One kv-node."""
 
     host: str
-    folder: Path
+    directory: Path
     arguments: list[str]
     env: dict[str, str]
     probes: list[str]
@@ -83,7 +83,7 @@ class Node:
         self.env |= COVERAGE
 
     def start(self) -> None:
-        with (self.folder / f"{self.host}.log").open("ab") as log:
+        with (self.directory / f"{self.host}.log").open("ab") as log:
             env = choose(GATE_SETTINGS | self.env, self.env)
             self.process = subprocess.Popen([BINARIES / self.program, *self.arguments], env=env, stdout=log, stderr=log)
 
@@ -91,7 +91,7 @@ class Node:
         try:
             until(lambda: [get(probe) for probe in self.probes])
         except OSError as error:
-            error.add_note((self.folder / f"{self.host}.log").read_text()[-4000:])
+            error.add_note((self.directory / f"{self.host}.log").read_text()[-4000:])
             raise
 
     def stop(self) -> None:
@@ -105,10 +105,10 @@ class Node:
             self.process.wait()
 
 
-def plain(host: str, folder: Path, arguments: Sequence[str], env: Mapping[str, str]) -> Node:
+def plain_node(host: str, directory: Path, arguments: Sequence[str], env: Mapping[str, str]) -> Node:
     """A node that is configured only by flags and variables, without a deployment file."""
-    own = [f"--data-dir={folder / host}", f"--listen={host}:{grpc_port()}", f"--http-listen={host}:{http_port()}"]
-    return Node(host, folder, [*own, *arguments], dict(env), [f"http://{host}:{http_port()}/readyz"], 30)
+    own = [f"--data-dir={directory / host}", f"--listen={host}:{grpc_port()}", f"--http-listen={host}:{http_port()}"]
+    return Node(host, directory, [*own, *arguments], dict(env), [f"http://{host}:{http_port()}/readyz"], 30)
 
 
 def kvctl(nodes: Sequence[Node], *arguments: str | Path) -> str:
@@ -123,7 +123,7 @@ def await_catalog(nodes: Sequence[Node]) -> None:
     """Waits until all nodes have the newest catalog version. A change waits only briefly for a slow node."""
     newest = 0
 
-    def all_know_it() -> None:
+    def all_have_newest() -> None:
         nonlocal newest
         listed = json.loads(kvctl(nodes, "-o", "json", "node", "list"))["nodes"]
         assert all(one["answers"] for one in listed), listed
@@ -131,7 +131,7 @@ def await_catalog(nodes: Sequence[Node]) -> None:
         newest = newest or max(known)
         assert min(known) >= newest, known
 
-    until(all_know_it)
+    until(all_have_newest)
 
 
 def load(nodes: Sequence[Node]) -> None:
@@ -161,11 +161,11 @@ def redis_ping(node: Node, port: int, ca_pem: str, name: str) -> bytes:
 @contextmanager
 def cluster_of(make: Callable[[Path], list[Node]]) -> Iterator[list[Node]]:
     """Starts all nodes at once, and waits until doctor finds nothing wrong."""
-    with ExitStack() as ending:
-        nodes = make(Path(ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))))
+    with ExitStack() as cleanup:
+        nodes = make(Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))))
         for node in nodes:
-            node.env["KV_BACKUP_FOLDER"] = str(node.folder)
-            ending.callback(node.kill)
+            node.env["KV_BACKUP_FOLDER"] = str(node.directory)
+            cleanup.callback(node.kill)
             node.start()
         for node in nodes:
             node.await_probes()
@@ -192,12 +192,12 @@ def cluster(
     serve both Redis ports. Without `balancing`, leaders and replicas stay where the test puts them.
     """
 
-    def make(folder: Path) -> list[Node]:
+    def make(directory: Path) -> list[Node]:
         hosts = [f"{NET}.{2 if secure else 1}{number}" for number in range(size)]
         env = {}
         if secure:
-            run(BINARIES / "kvctl", "cluster-secret", "--out", folder / "secret")
-            env["KV_CLUSTER_SECRET_FILE"] = str(folder / "secret")
+            run(BINARIES / "kvctl", "cluster-secret", "--out", directory / "secret")
+            env["KV_CLUSTER_SECRET_FILE"] = str(directory / "secret")
         env |= variables or {}
         join = ",".join(f"{host}:{grpc_port()}" for host in hosts)
         nodes = []
@@ -208,7 +208,7 @@ def cluster(
                     f"--redis-listen={host}:{redis_port()}",
                     f"--redis-cluster-listen={host}:{redis_cluster_port()}",
                 ]
-            nodes.append(replace(plain(host, folder, [*flags, *arguments], env), program=program))
+            nodes.append(replace(plain_node(host, directory, [*flags, *arguments], env), program=program))
         return nodes
 
     with cluster_of(make) as nodes:

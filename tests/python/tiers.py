@@ -26,9 +26,9 @@ def choose(gate: Value, long: Value) -> Value:
     return long if is_long() else gate
 
 
-def limit(promised_seconds: float) -> float:
+def limit(guaranteed_seconds: float) -> float:
     """The limit for a guaranteed time: that time in the long tier, and at least HANG_SECONDS in the gate."""
-    return choose(max(promised_seconds, HANG_SECONDS), promised_seconds)
+    return choose(max(guaranteed_seconds, HANG_SECONDS), guaranteed_seconds)
 
 
 @cache

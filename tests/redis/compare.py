@@ -49,13 +49,13 @@ class Table:
     lines: Sequence[str]
     words: Mapping[str, Sequence[str | bytes]] = field(default_factory=dict)
     # Reduces a command's reply to the part that is compared, for example by sorting where Redis guarantees no order.
-    normal: Callable[[Command, Reply], Reply] = lambda _, reply: reply
+    normalize: Callable[[Command, Reply], Reply] = lambda _, reply: reply
     # Commands that are not sent: they block, have random results, or differ as docs/redis.md describes.
     skips: Callable[[Command], bool] = lambda _: False
     # Whether kv's reply shows a documented difference that depends on earlier commands. The sequence then ends.
     diverges: Callable[[Command, Reply], bool] = lambda _command, _reply: False
     # Commands that a sequence starts with, for example to create a value of many pages.
-    begin: Callable[[random.Random], list[Command]] = lambda _: []
+    prelude: Callable[[random.Random], list[Command]] = lambda _: []
     # The servers that have these commands. The gate has only Redis 7.0; the long tier has all.
     servers: Sequence[str] = SERVERS
 
@@ -63,7 +63,7 @@ class Table:
         """The normal form of a reply. kv's errors are UTF-8, even if they quote other bytes."""
         if reply.kind == "-":
             reply = Reply("-", reply.text.decode(errors="replace").encode())
-        return self.normal(command, reply)
+        return self.normalize(command, reply)
 
 
 def program(server: str) -> str | None:
@@ -72,9 +72,9 @@ def program(server: str) -> str | None:
     return shutil.which(os.environ.get(variable, "") if variable else "redis-server")
 
 
-def sort(reply: Reply, together: int = 1) -> Reply:
+def sort(reply: Reply, group_size: int = 1) -> Reply:
     """Sorts a reply's items in groups of `group_size`, such as field-value pairs."""
-    groups = sorted(reply.items[at : at + together] for at in range(0, len(reply.items), together))
+    groups = sorted(reply.items[at : at + group_size] for at in range(0, len(reply.items), group_size))
     return Reply(reply.kind, reply.text, tuple(item for group in groups for item in group))
 
 
@@ -89,7 +89,7 @@ def tokens_of(line: str) -> list[str]:
     return re.findall(r"[\[\]()|]|\.\.\.|\{\w+\}|[^\s\[\]()|]+", line)
 
 
-def expand(tokens: list[str], words: Mapping[str, Sequence[str | bytes]], chance: random.Random) -> Command:
+def expand(tokens: list[str], words: Mapping[str, Sequence[str | bytes]], rng: random.Random) -> Command:
     command: Command = []
     while tokens:
         first, depth, choices = tokens.pop(0), 1, list[list[str]]([[]])
@@ -99,44 +99,44 @@ def expand(tokens: list[str], words: Mapping[str, Sequence[str | bytes]], chance
         del tokens[: first in "[("]
         repeats = tokens[:1] == ["..."]
         del tokens[:repeats]
-        for _ in range(chance.randint(first != "[", 3 if repeats else 1)):
+        for _ in range(rng.randint(first != "[", 3 if repeats else 1)):
             if first in "[(":
-                command += expand(list(chance.choice(choices)), words, chance)
+                command += expand(list(rng.choice(choices)), words, rng)
             else:
-                word = chance.choice(words[first[1:-1]]) if first.startswith("{") else first
+                word = rng.choice(words[first[1:-1]]) if first.startswith("{") else first
                 command.append(word if isinstance(word, bytes) else word.encode())
     return command
 
 
-def made_up(table: Table, chance: random.Random) -> Command:
+def random_command(table: Table, rng: random.Random) -> Command:
     words = {**WORDS, **table.words}
-    command = expand(tokens_of(chance.choice(table.lines)), words, chance)
-    if len(command) > 1 and chance.random() < 0.08:
-        at = chance.randrange(1, len(command))
-        command[at : at + 1] = chance.choice([[], [command[at]] * 2, expand(["{any}"], words, chance)])
+    command = expand(tokens_of(rng.choice(table.lines)), words, rng)
+    if len(command) > 1 and rng.random() < 0.08:
+        at = rng.randrange(1, len(command))
+        command[at : at + 1] = rng.choice([[], [command[at]] * 2, expand(["{any}"], words, rng)])
     return command
 
 
-def sequence(table: Table, chance: random.Random) -> list[Command]:
-    commands = [line.encode().split() for line in SEEDS if chance.random() < 0.8] + table.begin(chance)
-    return commands + [command for _ in range(LENGTH) if not table.skips(command := made_up(table, chance))]
+def sequence(table: Table, rng: random.Random) -> list[Command]:
+    commands = [line.encode().split() for line in SEEDS if rng.random() < 0.8] + table.prelude(rng)
+    return commands + [command for _ in range(LENGTH) if not table.skips(command := random_command(table, rng))]
 
 
 def contents(server: Connection) -> list[tuple[bytes, Reply, Reply, bool]]:
     """Each key with its type, its value, and whether it expires."""
-    keys = sorted(one.text for one in server.ask("KEYS", "*").items)
-    kinds = server.ask_all([("TYPE", key) for key in keys])
+    keys = sorted(one.text for one in server.call("KEYS", "*").items)
+    kinds = server.call_all([("TYPE", key) for key in keys])
     reads = {b"string": "GET", b"list": "LRANGE 0 -1", b"hash": "HGETALL", b"set": "SMEMBERS"}
     reads |= {b"zset": "ZRANGE 0 -1 WITHSCORES", b"stream": "XRANGE - +"}
-    asked: list[Sequence[Word]] = []
+    requests: list[Sequence[Word]] = []
     for key, kind in zip(keys, kinds, strict=True):
         name, *rest = reads[kind.text].split()
-        asked += [(name, key, *rest), ("TTL", key)]
-    answers = server.ask_all(asked)
+        requests += [(name, key, *rest), ("TTL", key)]
+    replies = server.call_all(requests)
     found = []
-    for key, kind, value, ttl in zip(keys, kinds, answers[::2], answers[1::2], strict=True):
-        together = {b"hash": 2, b"set": 1}.get(kind.text)
-        found.append((key, kind, sort(value, together) if together else numbers(value), ttl.text != b"-1"))
+    for key, kind, value, ttl in zip(keys, kinds, replies[::2], replies[1::2], strict=True):
+        group_size = {b"hash": 2, b"set": 1}.get(kind.text)
+        found.append((key, kind, sort(value, group_size) if group_size else numbers(value), ttl.text != b"-1"))
     return found
 
 
@@ -147,11 +147,11 @@ def groups(server: Connection, key: bytes) -> list[object]:
         known = {name.text.decode(): value for name, value in zip(reply.items[::2], reply.items[1::2], strict=True)}
         return [known[name] for name in names]
 
-    about = server.ask("XINFO", "STREAM", key)
+    about = server.call("XINFO", "STREAM", key)
     found: list[object] = [fields(about, "last-generated-id", "entries-added", "max-deleted-entry-id")]
-    for group in server.ask("XINFO", "GROUPS", key).items:
+    for group in server.call("XINFO", "GROUPS", key).items:
         name, *rest = fields(group, "name", "consumers", "last-delivered-id")
-        pending = server.ask("XPENDING", key, name.text, "-", "+", 100_000).items
+        pending = server.call("XPENDING", key, name.text, "-", "+", 100_000).items
         found += [name, rest, [(one.items[0], one.items[1], one.items[3]) for one in pending]]
     return found
 
@@ -162,15 +162,15 @@ def differences(table: Table, addresses: Sequence[Address], seeds: Iterable[int]
         for seed in seeds:
             commands = sequence(table, random.Random(seed))
             before = [("HELLO", 2 + seed % 2), ("FLUSHDB",)]
-            answers = [server.ask_all([*before, *commands])[2:] for server in (redis, ours)]
-            for at, (command, *both) in enumerate(zip(commands, *answers, strict=True)):
+            replies = [server.call_all([*before, *commands])[2:] for server in (redis, ours)]
+            for at, (command, *both) in enumerate(zip(commands, *replies, strict=True)):
                 theirs, own = (table.comparable(command, reply) for reply in both)
                 if theirs != own and table.diverges(command, own):
                     break
                 if theirs != own:
                     earlier = "\n".join(f"    {b' '.join(one)[:150]!r}" for one in commands[:at])
-                    said = f"  Redis: {theirs!r:.600}\n  kv:    {own!r:.600}"
-                    yield f"seed {seed}: {command!r:.400}\n{said}\n  after\n{earlier}"
+                    message = f"  Redis: {theirs!r:.600}\n  kv:    {own!r:.600}"
+                    yield f"seed {seed}: {command!r:.400}\n{message}\n  after\n{earlier}"
                     break
             else:
                 for left, right in zip([*contents(redis), None], [*contents(ours), None], strict=False):

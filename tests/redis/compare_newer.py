@@ -28,15 +28,15 @@ def follows_redis_7(command: Command, newer: Reply) -> bool:
 def first_difference(table: Table, servers: dict[str, Connection], ours: Connection, seed: int) -> str | None:
     commands = sequence(table, random.Random(seed))
     before = [("HELLO", 2 + seed % 2), ("FLUSHDB",)]
-    answers = {name: server.ask_all([*before, *commands])[2:] for name, server in servers.items()}
-    for at, (command, reply) in enumerate(zip(commands, ours.ask_all([*before, *commands])[2:], strict=True)):
+    all_replies = {name: server.call_all([*before, *commands])[2:] for name, server in servers.items()}
+    for at, (command, reply) in enumerate(zip(commands, ours.call_all([*before, *commands])[2:], strict=True)):
         own = table.comparable(command, reply)
-        theirs = {name: table.comparable(command, replies[at]) for name, replies in answers.items()}
+        theirs = {name: table.comparable(command, replies[at]) for name, replies in all_replies.items()}
         newer = {one for name, one in theirs.items() if name != REDIS_7}
         may_follow_old = len(newer) > 1 or all(follows_redis_7(command, one) for one in newer)
         if own not in newer and not (may_follow_old and own == theirs.get(REDIS_7)):
-            said = "".join(f"\n  {name}: {one!r:.600}" for name, one in (theirs | {"kv": own}).items())
-            return None if table.diverges(command, own) else f"seed {seed}: {command!r:.400}{said}"
+            message = "".join(f"\n  {name}: {one!r:.600}" for name, one in (theirs | {"kv": own}).items())
+            return None if table.diverges(command, own) else f"seed {seed}: {command!r:.400}{message}"
         if any((one.kind == "-") != (own.kind == "-") for one in theirs.values()) and may_write(ours, command):
             return None  # Only some servers applied this write, so later replies are not comparable.
     expected = [contents(server) for server in servers.values()]
@@ -44,7 +44,7 @@ def first_difference(table: Table, servers: dict[str, Connection], ours: Connect
 
 
 def may_write(server: Connection, command: Command) -> bool:
-    description = server.ask("COMMAND", "INFO", command[0]).items[0].items
+    description = server.call("COMMAND", "INFO", command[0]).items[0].items
     return not description or all(flag.text != b"readonly" for flag in description[2].items)
 
 

@@ -15,16 +15,24 @@ from pathlib import Path
 
 from nodes import Node
 from support.large_workloads import ALL, Operation
-from support.redis_cluster import connect, control, create_database, empty, lead, redis_cluster, shards
+from support.redis_cluster import (
+    connect,
+    control,
+    create_database,
+    redis_cluster,
+    reset_database,
+    shards,
+    transfer_leaders,
+)
 from support.wire import Connection, redis_server
 
 SCALES = (1, 10)
 
 
 def seconds(operation: Operation) -> str:
-    began = time.monotonic()
+    started_at = time.monotonic()
     operation()
-    return f"{time.monotonic() - began:.2f} s"
+    return f"{time.monotonic() - started_at:.2f} s"
 
 
 def process_file(node: Node, name: str) -> Path:
@@ -51,9 +59,9 @@ def main(shard_count: str, *names: str) -> None:
         with redis_cluster() as nodes, connect(nodes[0]) as server:
             control(nodes, "keyspace", "create", "redis0", "--shards", shard_count)
             create_database(server)
-            lead(nodes, nodes[1])
+            transfer_leaders(nodes, nodes[1])
             for scale in SCALES:
-                empty(server)
+                reset_database(server)
                 cells.append(measure(nodes, workload(server, scale)))
         if program := os.environ.get("VALKEY_SERVER"):
             durable = ["--appendonly", "yes", "--appendfsync", "always"]

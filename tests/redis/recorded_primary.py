@@ -51,10 +51,10 @@ def state(server: Connection) -> dict[str, object]:
     """The type, value and expiry time of each key of the selected database, with a stream's groups or fields' times."""
     found: dict[str, object] = {}
     keys = contents(server)
-    expiry_times = server.ask_all([("PEXPIRETIME", key) for key, *_ in keys])
+    expiry_times = server.call_all([("PEXPIRETIME", key) for key, *_ in keys])
     for (key, kind, value, _), expiry_time in zip(keys, expiry_times, strict=True):
         # The bytes of a HyperLogLog include a cached count and depend on its encoding.
-        content = server.ask("PFCOUNT", key) if value.text.startswith(b"HYLL") else value
+        content = server.call("PFCOUNT", key) if value.text.startswith(b"HYLL") else value
         stream = groups(server, key) if kind.text == b"stream" else []
         fields = field_expiry_times(server, key, value) if kind.text == b"hash" else []
         found[key.decode(ENCODING)] = as_json([kind, content, expiry_time, stream or fields])
@@ -65,42 +65,42 @@ def in_databases(server: Connection, read: Callable[[Connection], dict[str, obje
     """The states of database 0, which stays selected, and of more databases, whose keys are named as in a report."""
     found: dict[str, object] = {}
     for database in more:
-        server.ask("SELECT", database)
+        server.call("SELECT", database)
         found |= {f"{key} (database {database})": value for key, value in read(server).items()}
-    server.ask("SELECT", 0)
+    server.call("SELECT", 0)
     return found | read(server)
 
 
 def field_expiry_times(server: Connection, key: bytes, pairs: Reply) -> list[tuple[Reply, Reply]]:
     """The fields that expire, with their times. Redis 7.0 refuses the command, and has no such fields."""
     names = pairs.items[::2]
-    times = server.ask("HPEXPIRETIME", key, "FIELDS", len(names), *(name.text for name in names)).items
+    times = server.call("HPEXPIRETIME", key, "FIELDS", len(names), *(name.text for name in names)).items
     return [(name, at) for name, at in zip(names, times, strict=False) if at.text != b"-1"]
 
 
 def has_ending_fields(server: Connection, key: bytes) -> bool:
     """Valkey hides an expired field at once, but counts it until a background job replicates its deletion."""
-    pairs = server.ask("HGETALL", key)
+    pairs = server.call("HGETALL", key)
     is_ending = any(int(at.text) < time.time() * 1000 + 2 for _, at in field_expiry_times(server, key, pairs))
-    return is_ending or len(pairs.items) != 2 * int(server.ask("HLEN", key).text)
+    return is_ending or len(pairs.items) != 2 * int(server.call("HLEN", key).text)
 
 
 def settled_state(server: Connection) -> dict[str, object]:
     """The state once the workload's keys with a TTL of a millisecond have expired, and reading has deleted them."""
     deadline = time.monotonic() + HANG_SECONDS
-    while any(0 <= int(ttl.text) <= 1 for ttl in server.ask_all([("PTTL", key) for key in key_names(server)])):
+    while any(0 <= int(ttl.text) <= 1 for ttl in server.call_all([("PTTL", key) for key in key_names(server)])):
         assert time.monotonic() < deadline, "a key does not expire"
-    for hash_key in server.ask("SCAN", 0, "COUNT", 1 << 30, "TYPE", "hash").items[1].items:
+    for hash_key in server.call("SCAN", 0, "COUNT", 1 << 30, "TYPE", "hash").items[1].items:
         while has_ending_fields(server, hash_key.text):
             assert time.monotonic() < deadline, "the server does not delete its expired fields"
-    while len(key_names(server)) != int(server.ask("DBSIZE").text):
+    while len(key_names(server)) != int(server.call("DBSIZE").text):
         assert time.monotonic() < deadline, "the server does not delete its expired keys"
     return state(server)
 
 
 def key_names(server: Connection) -> list[bytes]:
     """SCAN, unlike KEYS, deletes the expired keys that it meets."""
-    return [key.text for key in server.ask("SCAN", 0, "COUNT", 1 << 30).items[1].items]
+    return [key.text for key in server.call("SCAN", 0, "COUNT", 1 << 30).items[1].items]
 
 
 def record(program: str) -> None:
@@ -113,14 +113,14 @@ def record(program: str) -> None:
     ):
         workload = Workload(server, product, 1, other[1])
         workload.run()
-        replica.ask("REPLCONF", "version", "9.0.0")
+        replica.call("REPLCONF", "version", "9.0.0")
         replica.send(("PSYNC", "?", "-1"))
         lines = (line for line in replica.input if line.strip())
         offset = int(next(lines).split()[2])
         snapshot = replica.input.read(int(next(lines)[1:]))
         workload.run()
         keys = in_databases(server, settled_state, 1)
-        info = server.ask("INFO", "server", "replication", "keyspace").text.decode()
+        info = server.call("INFO", "server", "replication", "keyspace").text.decode()
         kept = (f"{product}_version:", "redis_version:", "role:", "master_repl_offset:", "db")
         info = "".join(line for line in info.splitlines(keepends=True) if line.startswith(kept))
         stream = replica.input.read(int(info.split("master_repl_offset:")[1].split()[0]) - offset)

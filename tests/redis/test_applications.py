@@ -15,9 +15,9 @@ from support.programs import (
     SIDEKIQ,
     SUPERVISED_CELERY,
     Application,
-    lives_through,
+    assert_survives,
 )
-from support.redis_cluster import balancer, connect, empty, in_turn, redis_cluster, url
+from support.redis_cluster import balancer, connect, outages_of, redis_cluster, reset_database, url
 from tiers import long_tier
 
 needs_npm = unittest.skipUnless(os.environ.get("NODE_PATH"), "the packages of npm are missing")
@@ -30,19 +30,19 @@ def setUpModule() -> None:
 
 
 @long_tier("third-party applications, with their own timeouts, while nodes die")
-class Emptied(unittest.TestCase):
+class EmptyDatabase(unittest.TestCase):
     """Each test starts with an empty database."""
 
     def setUp(self) -> None:
         self.server = self.enterContext(connect(nodes[0]))
-        empty(self.server)
+        reset_database(self.server)
 
 
-class WhileOtherNodesDie(Emptied):
+class WhileOtherNodesDie(EmptyDatabase):
     """Leader failures are invisible to an application: each job runs exactly once."""
 
     def check(self, application: Application) -> None:
-        lives_through(application, url(nodes[0]), "kept", in_turn(nodes, nodes[1:]))
+        assert_survives(application, url(nodes[0]), "kept", outages_of(nodes, nodes[1:]))
 
     def test_celery_runs_tasks_and_chords_once(self) -> None:
         self.check(CELERY)
@@ -66,13 +66,13 @@ class WhileOtherNodesDie(Emptied):
         self.check(IOREDIS)
 
 
-class WhileItsOwnNodeDies(Emptied):
+class WhileItsOwnNodeDies(EmptyDatabase):
     """Behind a load balancer, an application continues, and loses only jobs in flight on broken connections."""
 
     def check(self, application: Application) -> None:
-        with balancer([(node.host, redis_port()) for node in nodes]) as before:
-            lives_through(application, before.url, "cut", in_turn(nodes, nodes))
-            self.assertEqual(before.used, set(before.servers))
+        with balancer([(node.host, redis_port()) for node in nodes]) as load_balancer:
+            assert_survives(application, load_balancer.url, "cut", outages_of(nodes, nodes))
+            self.assertEqual(load_balancer.used, set(load_balancer.servers))
 
     def test_celery_loses_no_task_that_waits_in_a_queue(self) -> None:
         self.check(SUPERVISED_CELERY)
@@ -96,11 +96,11 @@ class WhileItsOwnNodeDies(Emptied):
         self.check(IOREDIS)
 
 
-class ClusterClients(Emptied):
+class ClusterClients(EmptyDatabase):
     """Cluster clients start from one node, which is killed too, and follow the leaders."""
 
     def check(self, application: Application) -> None:
-        lives_through(application, url(nodes[0], redis_cluster_port()), "cluster", in_turn(nodes, nodes[:2]))
+        assert_survives(application, url(nodes[0], redis_cluster_port()), "cluster", outages_of(nodes, nodes[:2]))
 
     def test_that_of_redis_py_loses_no_job(self) -> None:
         self.check(REDIS_PY)

@@ -43,7 +43,7 @@ def seeds() -> list[int]:
     return [*kept, *range(seed(), seed() + FRESH_SEQUENCES)]
 
 
-class Compared(unittest.TestCase):
+class Comparison(unittest.TestCase):
     """The shards have several leaders, so the node executes some commands and forwards others."""
 
     nodes: list[Node]
@@ -85,9 +85,9 @@ class Compared(unittest.TestCase):
             (worker, "CLIENT SETNAME worker; CLIENT SETINFO LIB-NAME l; CLIENT SETINFO LIB-VER 7; SELECT 2"),
             (subscriber, "CLIENT SETNAME subscriber; CLIENT CAPA x redirect; SUBSCRIBE news"),
         ]:
-            client.ask_all([line.split() for line in lines.split(";")])
+            client.call_all([line.split() for line in lines.split(";")])
         filters = [prefix + line.strip() for line in CLIENT_FILTERS.split(";") for prefix in ("", "NOT-")]
-        replies = caller.ask_all([["CLIENT", "LIST", *line.split()] for line in filters])
+        replies = caller.call_all([["CLIENT", "LIST", *line.split()] for line in filters])
         return {
             line: reply if reply.kind == "-" else set(re.findall(rb" name=(\w+)", reply.text))
             for line, reply in zip(filters, replies, strict=True)
@@ -102,8 +102,8 @@ class Compared(unittest.TestCase):
 
     def test_each_command_that_takes_keys_is_compared_or_has_a_reason(self) -> None:
         with connect(self.nodes[0]) as server:
-            names = [name.text.decode() for name in server.ask("COMMAND", "LIST").items]
-            described = server.ask("COMMAND", "INFO", *names).items
+            names = [name.text.decode() for name in server.call("COMMAND", "LIST").items]
+            described = server.call("COMMAND", "INFO", *names).items
         with_keys = {
             name
             for name, (_, _, flags, first_key, *_) in zip(names, (one.items for one in described), strict=True)

@@ -8,7 +8,7 @@ from functools import partial
 
 from nodes import Node, until
 from support.large_workloads import MIB, expect, number
-from support.redis_cluster import OK, connect, create_database, lead, redis_cluster
+from support.redis_cluster import OK, connect, create_database, redis_cluster, transfer_leaders
 from support.wire import Connection, Reply
 
 
@@ -22,7 +22,7 @@ class Concurrency(unittest.TestCase):
             ThreadPoolExecutor(4) as pool,
         ):
             create_database(server)
-            lead(nodes, nodes[1])
+            transfer_leaders(nodes, nodes[1])
             script = """local length = #redis.call('GET', KEYS[1])
                 while os.clock() < 0.3 do end
                 return length + redis.call('INCR', '{' .. KEYS[1] .. '}:runs')"""
@@ -30,7 +30,7 @@ class Concurrency(unittest.TestCase):
             def run(key: str) -> Reply:
                 with connect(nodes[0]) as client:
                     expect(client, ["SETRANGE", key, 17 * MIB - 1, "x"], number(17 * MIB))
-                    return client.ask("EVAL", script, 1, key)
+                    return client.call("EVAL", script, 1, key)
 
             self.assertEqual(list(pool.map(run, "abcd")), [number(17 * MIB + 1)] * 4)
             expect(server, ["SET", "small", "x"], OK)
@@ -43,7 +43,7 @@ class Concurrency(unittest.TestCase):
             connect(nodes[1]) as leader,
         ):
             create_database(slow)
-            lead(nodes, nodes[1])
+            transfer_leaders(nodes, nodes[1])
             expect(slow, ["MSET", "a", "old", "{a}:other", "x", "b", "y"], OK)
             expect(slow, ["HSET", "{a}:hash", "field", "z"], number(1))
             # The script runs until its time limit. It is queued by the time that PING is answered.
@@ -64,7 +64,7 @@ class Concurrency(unittest.TestCase):
             ThreadPoolExecutor(3) as pool,
         ):
             create_database(slow)
-            lead(nodes, nodes[1])
+            transfer_leaders(nodes, nodes[1])
             expect(slow, ["SET", "b", 0], OK)
             slow.send(["PING"], ["EVAL", "while true do end", 1, "a"])
             slow.read()
@@ -72,7 +72,7 @@ class Concurrency(unittest.TestCase):
             def write() -> None:
                 with connect(nodes[1]) as writer:
                     for _ in range(20):
-                        writer.ask("INCR", "b")
+                        writer.call("INCR", "b")
 
             writers = [pool.submit(write) for _ in range(3)]
             while not all(writer.done() for writer in writers):
@@ -100,7 +100,7 @@ class Concurrency(unittest.TestCase):
             ThreadPoolExecutor() as pool,
         ):
             create_database(reader)
-            lead(nodes, nodes[1])
+            transfer_leaders(nodes, nodes[1])
             keys = [f"key-{at}" for at in range(200)]
             acknowledged = [0]
 
@@ -132,7 +132,7 @@ class OrderBetweenConnections(unittest.TestCase):
     def test_a_message_reaches_a_subscription_that_was_sent_before_it(self) -> None:
         with connect(self.nodes[0]) as subscriber, connect(self.nodes[0]) as publisher:
             for client in (subscriber, publisher):
-                client.ask("PING")
+                client.call("PING")
             for channel in range(1000):
                 subscriber.send(["SUBSCRIBE", channel])
                 expect(publisher, ["PUBLISH", channel, "x"], number(1))
@@ -140,7 +140,7 @@ class OrderBetweenConnections(unittest.TestCase):
 
     def test_a_worker_of_any_node_takes_a_job_before_its_producer_sees_it(self) -> None:
         def assert_blocked(observer: Connection) -> None:
-            self.assertIn(b"blocked_clients:1\r", observer.ask("INFO", "clients").text)
+            self.assertIn(b"blocked_clients:1\r", observer.call("INFO", "clients").text)
 
         for node in self.nodes:
             queue = f"queue of {node.host}"
@@ -148,5 +148,7 @@ class OrderBetweenConnections(unittest.TestCase):
                 for job in range(5):
                     worker.send(["BLMOVE", queue, "running", "LEFT", "RIGHT", 0])
                     until(partial(assert_blocked, observer))
-                    self.assertEqual(producer.ask_all([["RPUSH", queue, job], ["LLEN", queue]]), [number(1), number(0)])
+                    self.assertEqual(
+                        producer.call_all([["RPUSH", queue, job], ["LLEN", queue]]), [number(1), number(0)]
+                    )
                     self.assertEqual(worker.read(), Reply("$", b"%d" % job))

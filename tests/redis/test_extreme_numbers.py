@@ -7,8 +7,8 @@ import unittest
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from compare import SEEDS, Command, Table, made_up, tables
-from nodes import NET, Node, plain, until
+from compare import SEEDS, Command, Table, random_command, tables
+from nodes import NET, Node, plain_node, until
 from ports import redis_port
 from support.redis_cluster import connect, create_database
 from support.wire import Connection, Word
@@ -53,9 +53,9 @@ def variants(command: Command) -> Iterator[Command]:
 
 def examples(table: Table, server: Connection, setup: Sequence[Command]) -> Iterator[Command]:
     """Commands of a table that succeed, until each numeric argument has one. A keyword before it names an argument."""
-    chance = random.Random(0)
+    rng = random.Random(0)
     covered: set[tuple[bytes, bytes, int]] = set()
-    for command in (made_up(table, chance) for _ in range(3000)):
+    for command in (random_command(table, rng) for _ in range(3000)):
         arguments = set()
         keyword, distance = b"", 0
         for word in command:
@@ -68,7 +68,7 @@ def examples(table: Table, server: Connection, setup: Sequence[Command]) -> Iter
 
 
 def fails(server: Connection, setup: Sequence[Command], command: Command) -> bool:
-    reply = server.ask_all([("FLUSHDB",), *atomically(*setup), *atomically(command)])[-1]
+    reply = server.call_all([("FLUSHDB",), *atomically(*setup), *atomically(command)])[-1]
     return reply.kind == "-" or reply.items[0].kind == "-"
 
 
@@ -87,7 +87,7 @@ class ExtremeNumbers(unittest.TestCase):
         directory = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
         host = f"{NET}.57"
         arguments = ["--bootstrap", "--default-shards=1", f"--redis-listen={host}:{redis_port()}"]
-        cls.node = plain(host, directory, arguments, {})
+        cls.node = plain_node(host, directory, arguments, {})
         cls.addClassCleanup(cls.node.kill)
         cls.node.start()
         cls.node.await_probes()
@@ -95,18 +95,18 @@ class ExtremeNumbers(unittest.TestCase):
     def setUp(self) -> None:
         self.server = self.enterContext(connect(self.node))
         create_database(self.server)
-        self.log = self.enterContext((self.node.folder / f"{self.node.host}.log").open(errors="replace"))
+        self.log = self.enterContext((self.node.directory / f"{self.node.host}.log").open(errors="replace"))
 
-    def send(self, commands: Sequence[Sequence[Word]], what: object) -> None:
+    def send(self, commands: Sequence[Sequence[Word]], context: object) -> None:
         try:
-            self.server.ask_all(commands)
+            self.server.call_all(commands)
         finally:
-            self.assertEqual(re.findall(r"panicked at.*\n.{0,200}", self.log.read()), [], what)
+            self.assertEqual(re.findall(r"panicked at.*\n.{0,200}", self.log.read()), [], context)
 
     def test_commands_about_keys(self) -> None:
         count = 0
         for table in tables().values():
-            smallest = min((table.begin(random.Random(seed)) for seed in range(20)), key=lambda one: len(repr(one)))
+            smallest = min((table.prelude(random.Random(seed)) for seed in range(20)), key=lambda one: len(repr(one)))
             setup = [line.encode().split() for line in SEEDS] + smallest
             for example in examples(table, self.server, setup):
                 with self.subTest(example=repr(example)[:200]):
@@ -115,7 +115,7 @@ class ExtremeNumbers(unittest.TestCase):
         self.assertGreater(count, 150)
 
     def test_any_command_with_only_numbers(self) -> None:
-        for name in (name.text.decode() for name in self.server.ask("COMMAND", "LIST").items):
+        for name in (name.text.decode() for name in self.server.call("COMMAND", "LIST").items):
             if not NOT_SENT.fullmatch(name) and not name.startswith("b"):
                 self.send([[*name.split("|"), *[number] * count] for number in NUMBERS for count in (1, 2, 3)], name)
 
@@ -127,7 +127,7 @@ class ExtremeNumbers(unittest.TestCase):
         ]:
             with connect(self.node) as blocked:
                 blocked.send(blocks)
-                until(lambda: self.assertIn(b"blocked_clients:1", self.server.ask("INFO", "clients").text))
+                until(lambda: self.assertIn(b"blocked_clients:1", self.server.call("INFO", "clients").text))
                 self.send([wakes], blocks)
                 self.assertEqual(blocked.read().kind, "*")
 

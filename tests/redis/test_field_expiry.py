@@ -6,9 +6,9 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from nodes import BINARIES, NET, Node, plain, until
+from nodes import BINARIES, NET, Node, plain_node, until
 from ports import grpc_port, redis_port
-from support.redis_cluster import connect, control, create_database, dead, redis_cluster
+from support.redis_cluster import connect, control, create_database, killed, redis_cluster
 from support.wire import Connection, Word
 from tiers import long_tier
 
@@ -17,8 +17,8 @@ FAR_MS = "9000000000000"
 PAIRS = [word for number in range(300) for word in (f"f{number}", "value")]
 
 
-def ask(server: Connection, line: str) -> str:
-    reply = server.ask(*line.split())
+def call(server: Connection, line: str) -> str:
+    reply = server.call(*line.split())
     return b" ".join(item.text for item in reply.items or [reply]).decode()
 
 
@@ -42,23 +42,23 @@ class FieldExpiry(unittest.TestCase):
         self.server = self.enterContext(connect(self.nodes[0]))
         self.directory = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
         create_database(self.server)
-        ask(self.server, f"HSETEX mixed PXAT {FAR_MS} FIELDS 1 lasting 1")
+        call(self.server, f"HSETEX mixed PXAT {FAR_MS} FIELDS 1 lasting 1")
         for key in ("mixed", "brief", "short"):
-            self.assertEqual(self.server.ask("HSETEX", key, "PX", 300, "FIELDS", 300, *PAIRS).text, b"1")
-        until(lambda: self.assertEqual(ask(self.server, "KEYS *"), "mixed"))
+            self.assertEqual(self.server.call("HSETEX", key, "PX", 300, "FIELDS", 300, *PAIRS).text, b"1")
+        until(lambda: self.assertEqual(call(self.server, "KEYS *"), "mixed"))
 
     def assert_only_the_lasting_field(self, server: Connection) -> None:
-        keys = ask(server, "KEYS *").split()
-        self.assertEqual(ask(server, "DBSIZE"), str(len(keys)))
+        keys = call(server, "KEYS *").split()
+        self.assertEqual(call(server, "DBSIZE"), str(len(keys)))
         self.assertEqual(keys, ["mixed"])
-        self.assertEqual(ask(server, "EXISTS brief short"), "0")
-        self.assertEqual(ask(server, "HGETALL mixed"), "lasting 1")
-        self.assertEqual(ask(server, "HPEXPIRETIME mixed FIELDS 2 lasting f1"), f"{FAR_MS} -2")
-        self.assertEqual(ask(server, "TTL mixed"), "-1")
+        self.assertEqual(call(server, "EXISTS brief short"), "0")
+        self.assertEqual(call(server, "HGETALL mixed"), "lasting 1")
+        self.assertEqual(call(server, "HPEXPIRETIME mixed FIELDS 2 lasting f1"), f"{FAR_MS} -2")
+        self.assertEqual(call(server, "TTL mixed"), "-1")
 
     def listen(self, node: Node, database: int = 0) -> Connection:
         listener = self.enterContext(connect(node))
-        listener.ask("SUBSCRIBE", f"__keyevent@{database}__:hexpired", "end")
+        listener.call("SUBSCRIBE", f"__keyevent@{database}__:hexpired", "end")
         listener.read()
         return listener
 
@@ -67,17 +67,17 @@ class FieldExpiry(unittest.TestCase):
         events = (listener.read().items[2].text.decode() for _ in itertools.count())
         events = (key for key in events if key not in ("mixed", "brief", "short"))
         self.assertCountEqual(itertools.islice(events, len(keys)), keys)
-        self.assertEqual({ask(server, f"HKEYS {key}") for key in keys}, {"stays"})
-        server.ask("PUBLISH", "end", "no further event")
+        self.assertEqual({call(server, f"HKEYS {key}") for key in keys}, {"stays"})
+        server.call("PUBLISH", "end", "no further event")
         self.assertEqual(next(events), "no further event")
 
     def test_idle_hashes_publish_one_event_whichever_node_wrote_them(self) -> None:
         listener = self.listen(self.nodes[0])
         keys = [f"idle{number}" for number in range(12)]
         # This pipeline continues in cross-shard transactions on the client's node.
-        self.server.ask_all(expiring_hashes(keys, 300))
+        self.server.call_all(expiring_hashes(keys, 300))
         moves: list[list[Word]] = [["COPY", "source", "copy"], ["RENAME", "source", "renamed"]]
-        self.server.ask_all([["MULTI"], *expiring_hashes(["source"], 300), *moves, ["EXEC"]])
+        self.server.call_all([["MULTI"], *expiring_hashes(["source"], 300), *moves, ["EXEC"]])
         self.assert_one_event_each(listener, self.server, [*keys, "copy", "renamed"])
 
     @long_tier("it waits for an election and a restart")
@@ -88,20 +88,20 @@ class FieldExpiry(unittest.TestCase):
         def write(leader: Node) -> None:
             with connect(leader) as server:
                 # The search must pass large values and pages.
-                server.ask_all([["SET", f"{{{key}}}", "x" * 20_000] for key in keys])
-                server.ask_all([["RPUSH", f"{{{key}}}list", "x" * 20_000] for key in keys])
-                server.ask_all([["MULTI"], *expiring_hashes(keys, 4000), ["EXEC"]])
+                server.call_all([["SET", f"{{{key}}}", "x" * 20_000] for key in keys])
+                server.call_all([["RPUSH", f"{{{key}}}list", "x" * 20_000] for key in keys])
+                server.call_all([["MULTI"], *expiring_hashes(keys, 4000), ["EXEC"]])
 
-        with dead(self.nodes, self.nodes[1], write):
+        with killed(self.nodes, self.nodes[1], write):
             self.assert_one_event_each(listener, self.server, keys)
 
     @long_tier("it waits for a search")
     def test_restored_hashes_are_found(self) -> None:
         listener = self.listen(self.nodes[0], 2)
-        self.server.ask_all(expiring_hashes(["restored"], 5000))
+        self.server.call_all(expiring_hashes(["restored"], 5000))
         control(self.nodes, "backup", "create", self.directory, "--only=redis0")
         control(self.nodes, "backup", "restore", self.directory, "--only=redis0", "--rename=redis0=redis2")
-        self.server.ask("SELECT", 2)
+        self.server.call("SELECT", 2)
         self.assert_one_event_each(listener, self.server, ["restored"])
 
     def test_every_node_hides_expired_fields_also_after_a_restore(self) -> None:
@@ -110,19 +110,19 @@ class FieldExpiry(unittest.TestCase):
         for database in (0, 1):
             for node in self.nodes:
                 with connect(node) as server:
-                    server.ask("SELECT", database)
+                    server.call("SELECT", database)
                     self.assert_only_the_lasting_field(server)
 
     @long_tier("it waits for an election and a restart")
     def test_deadlines_survive_the_leader(self) -> None:
-        with dead(self.nodes, self.nodes[1]):
+        with killed(self.nodes, self.nodes[1]):
             until(lambda: self.assert_only_the_lasting_field(self.server))
 
     @long_tier("it needs a second cluster")
     def test_a_standby_hides_expired_fields_and_deletes_them_once_it_is_promoted(self) -> None:
         host = f"{NET}.57"
         options = ["--bootstrap", f"--redis-listen={host}:{redis_port()}", "--redis-notifications=Eh"]
-        standby = plain(host, self.directory, options, {})
+        standby = plain_node(host, self.directory, options, {})
         self.addCleanup(standby.kill)
         standby.start()
         standby.await_probes()
@@ -133,11 +133,11 @@ class FieldExpiry(unittest.TestCase):
         until(lambda: self.assertIn("redis0", control([standby], "keyspace", "list")))
         with connect(standby) as server:
             until(lambda: self.assert_only_the_lasting_field(server))
-            self.assertIn("READONLY", ask(server, "HPERSIST mixed FIELDS 1 lasting"))
+            self.assertIn("READONLY", call(server, "HPERSIST mixed FIELDS 1 lasting"))
             listener = self.listen(standby)
-            self.server.ask_all([["MULTI"], *expiring_hashes(["copied"], 5000), ["EXEC"]])
-            until(lambda: self.assertEqual(ask(server, "HGET copied stays"), "1"))
+            self.server.call_all([["MULTI"], *expiring_hashes(["copied"], 5000), ["EXEC"]])
+            until(lambda: self.assertEqual(call(server, "HGET copied stays"), "1"))
             replication.kill()
-            until(lambda: self.assertEqual(ask(server, "HKEYS copied"), "stays"))
+            until(lambda: self.assertEqual(call(server, "HKEYS copied"), "stays"))
             control([standby], "replicate", "promote", "--yes")
             self.assert_one_event_each(listener, server, ["copied"])

@@ -10,13 +10,13 @@ from typing import Any
 from redis import Redis
 from redis.sentinel import Sentinel
 
-from nodes import WITHIN_SECONDS, Node, until
+from nodes import WAIT_SECONDS, Node, until
 from ports import redis_cluster_port, redis_port
-from support.programs import FOLDER
-from support.redis_cluster import OK, connect, control, create_database, dead, empty, info, redis_cluster
+from support.programs import APPLICATIONS
+from support.redis_cluster import OK, connect, control, create_database, info, killed, redis_cluster, reset_database
 from support.wire import Connection, Reply
 
-TIMEOUTS: dict[str, Any] = {"socket_timeout": WITHIN_SECONDS, "socket_connect_timeout": WITHIN_SECONDS}
+TIMEOUTS: dict[str, Any] = {"socket_timeout": WAIT_SECONDS, "socket_connect_timeout": WAIT_SECONDS}
 # One in each shard.
 KEYS = ["b", "c", "a"]
 nodes: list[Node] = []
@@ -35,10 +35,10 @@ class Cache:
         """Turns tracking on."""
         self.server = server
         self.values: dict[bytes, bytes] = {}
-        assert server.ask_all([("HELLO", 3), ("CLIENT", "TRACKING", "ON", *options)])[1] == OK
+        assert server.call_all([("HELLO", 3), ("CLIENT", "TRACKING", "ON", *options)])[1] == OK
 
-    def ask(self, *words: str) -> Reply:
-        reply = self.server.ask(*words)
+    def call(self, *words: str) -> Reply:
+        reply = self.server.call(*words)
         while reply.kind == ">":
             if reply.items[1].kind == "_":
                 self.values.clear()
@@ -52,24 +52,24 @@ class Cache:
         """Reads through the cache until it has a hit with the expected value."""
 
         def hit() -> None:
-            self.ask("PING")
+            self.call("PING")
             cached = self.values.get(key.encode())
             if cached is None:
-                self.values[key.encode()] = self.ask(command, key, *arguments).text
+                self.values[key.encode()] = self.call(command, key, *arguments).text
             assert cached == expected.encode(), (key, cached)
 
         until(hit)
 
 
-class Emptied(unittest.TestCase):
+class EmptyDatabase(unittest.TestCase):
     """Each test starts with an empty database."""
 
     def setUp(self) -> None:
         self.writer = self.enterContext(connect(nodes[0]))
-        empty(self.writer)
+        reset_database(self.writer)
 
 
-class Tracking(Emptied):
+class Tracking(EmptyDatabase):
     """The caches are on another node than the writer."""
 
     def setUp(self) -> None:
@@ -82,7 +82,7 @@ class Tracking(Emptied):
 
     def write_all(self, value: str) -> None:
         words = [word for key in KEYS for word in (key, value)]
-        until(lambda: self.assertEqual(self.writer.ask("MSET", *words), OK))
+        until(lambda: self.assertEqual(self.writer.call("MSET", *words), OK))
         for key in KEYS:
             self.await_cached(value, "GET", key)
 
@@ -90,43 +90,43 @@ class Tracking(Emptied):
         self.write_all("first")
         control(nodes, "--keyspace=redis0", "put", "a", "second")
         self.await_cached("second", "GET", "a")
-        self.assertEqual(self.writer.ask("FLUSHDB"), OK)
+        self.assertEqual(self.writer.call("FLUSHDB"), OK)
         self.await_cached("", "GET", "b")
 
     def test_a_change_of_one_page_invalidates_its_key(self) -> None:
         for key in ("list", ""):
-            self.writer.ask("RPUSH", key, *range(3000))
+            self.writer.call("RPUSH", key, *range(3000))
             self.await_cached("1500", "LINDEX", key, "1500")
-            self.assertEqual(self.writer.ask("LSET", key, 1500, "0051"), OK)
+            self.assertEqual(self.writer.call("LSET", key, 1500, "0051"), OK)
             self.await_cached("0051", "LINDEX", key, "1500")
 
     def test_expiry_invalidates(self) -> None:
-        self.assertEqual(self.writer.ask("SET", "a", "brief", "PX", 1000), OK)
+        self.assertEqual(self.writer.call("SET", "a", "brief", "PX", 1000), OK)
         self.await_cached("", "GET", "a")
 
     def test_the_expiry_of_one_hash_field_invalidates(self) -> None:
         for cache in self.caches:
-            replies = self.writer.ask_all([("HSET", "h", "f", 1, "g", 2), ("HPEXPIRE", "h", 1500, "FIELDS", 1, "f")])
+            replies = self.writer.call_all([("HSET", "h", "f", 1, "g", 2), ("HPEXPIRE", "h", 1500, "FIELDS", 1, "f")])
             self.assertEqual(replies[1].items, (Reply(":", b"1"),))
             cache.await_cached("", "HGET", "h", "f")
 
     def test_no_invalidation_is_lost_with_the_leader(self) -> None:
         self.write_all("before")
-        with dead(nodes, nodes[2]):
+        with killed(nodes, nodes[2]):
             self.write_all("during")
         self.write_all("after")
 
     def test_deleting_the_keyspace_flushes_the_cache(self) -> None:
-        self.assertEqual(self.writer.ask("SELECT", 1), OK)
+        self.assertEqual(self.writer.call("SELECT", 1), OK)
         create_database(self.writer)
         for cache in self.caches:
-            cache.ask("SELECT", "1")
+            cache.call("SELECT", "1")
         self.write_all("doomed")
         control(nodes, "keyspace", "delete", "redis1", "--yes")
         self.await_cached("", "GET", "a")
 
 
-class Discovery(Emptied):
+class Discovery(EmptyDatabase):
     """Clients that are configured with the nodes as their sentinels."""
 
     def test_redis_py_finds_another_node_when_its_own_dies(self) -> None:
@@ -137,18 +137,18 @@ class Discovery(Emptied):
         with sentinel.master_for("shop") as primary, sentinel.slave_for("shop") as replica:
             self.assertTrue(primary.set("a", "1"))
             self.assertEqual(replica.get("a"), b"1")
-            with dead(nodes, nodes[2]):
-                until(lambda: self.assertEqual(self.writer.ask("SET", "a", 2), OK))
-                until(lambda: self.assertEqual(self.writer.ask("SENTINEL", "CKQUORUM", "shop"), OK))
+            with killed(nodes, nodes[2]):
+                until(lambda: self.assertEqual(self.writer.call("SET", "a", 2), OK))
+                until(lambda: self.assertEqual(self.writer.call("SENTINEL", "CKQUORUM", "shop"), OK))
                 self.assertEqual(primary.get("a"), b"2")
 
     def test_a_surviving_node_announces_itself_for_each_name(self) -> None:
         subscriber = self.enterContext(connect(nodes[0]))
-        subscriber.ask("SUBSCRIBE", "+switch-master")
+        subscriber.call("SUBSCRIBE", "+switch-master")
         # The old address is unknown if the node died before it was polled. A busy machine can cause other events.
         switch = f"(.*) (?:{nodes[2].host} {redis_port()}|0.0.0.0 0) {nodes[0].host} {redis_port()}"
         names: set[str] = set()
-        with dead(nodes, nodes[2]):
+        with killed(nodes, nodes[2]):
             while names != {"mymaster", "shop"}:
                 names.update(re.findall(switch, subscriber.read().items[2].text.decode()))
 
@@ -156,31 +156,31 @@ class Discovery(Emptied):
     def test_ioredis_finds_another_node_when_its_own_dies(self) -> None:
         command = [
             "node",
-            str(FOLDER / "with_sentinel.js"),
+            str(APPLICATIONS / "with_sentinel.js"),
             str(redis_port()),
             *(node.host for node in reversed(nodes)),
         ]
         process = self.enterContext(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
         self.addCleanup(process.kill)
-        until(lambda: self.assertEqual(self.writer.ask("GET", "a").text, b"stored"))
-        with dead(nodes, nodes[2]):
-            self.assertEqual(process.communicate(timeout=WITHIN_SECONDS)[0], "stored\n")
+        until(lambda: self.assertEqual(self.writer.call("GET", "a").text, b"stored"))
+        with killed(nodes, nodes[2]):
+            self.assertEqual(process.communicate(timeout=WAIT_SECONDS)[0], "stored\n")
 
 
-class Inspection(Emptied):
+class Inspection(EmptyDatabase):
     """A node's reports about its commands and keys."""
 
     def test_redis_py_parses_monitor_lines(self) -> None:
         client: Any = self.enterContext(Redis(nodes[0].host, redis_port(), **TIMEOUTS))
         with client.monitor() as monitor:
-            self.assertEqual(self.writer.ask("SET", "a", 'say "hi"'), OK)
+            self.assertEqual(self.writer.call("SET", "a", 'say "hi"'), OK)
             line = monitor.next_command()
         self.assertEqual((line["db"], line["command"]), (0, 'SET a say "hi"'))
 
     def test_the_announced_version_follows_its_setting(self) -> None:
         def assert_announced(version: str, number: int) -> None:
             script = "return {redis.REDIS_VERSION, redis.call('INFO'):match('version:(%S+)'), redis.REDIS_VERSION_NUM}"
-            replies = [self.writer.ask("HELLO").items[3], *self.writer.ask("EVAL", script, 0).items]
+            replies = [self.writer.call("HELLO").items[3], *self.writer.call("EVAL", script, 0).items]
             self.assertEqual([reply.text.decode() for reply in replies], [version] * 3 + [str(number)])
             self.assertEqual(info(self.writer, "server")["redis_version"], version)
 
@@ -196,22 +196,22 @@ class Inspection(Emptied):
         def counts(field: str) -> list[int]:
             return [int(info(server, "stats")[field]) for server in servers]
 
-        self.assertEqual([server.ask("CONFIG", "RESETSTAT") for server in servers], [OK] * 3)
+        self.assertEqual([server.call("CONFIG", "RESETSTAT") for server in servers], [OK] * 3)
         for key in KEYS:
-            self.writer.ask_all([("GET", key), ("SET", key, 1), ("EXISTS", key, key), ("PEXPIRE", key, 50)])
+            self.writer.call_all([("GET", key), ("SET", key, 1), ("EXISTS", key, key), ("PEXPIRE", key, 50)])
         self.assertEqual((counts("keyspace_hits"), counts("keyspace_misses")), ([6, 0, 0], [3, 0, 0]))
         until(lambda: self.assertEqual(sum(counts("expired_keys")), 3))
 
     def test_the_counts_of_the_cluster_ports_add_up(self) -> None:
         tagged = [f"{{a}}{number}" for number in range(1500)]
-        self.assertEqual(self.writer.ask("MSET", *(word for key in KEYS + tagged for word in (key, "x"))), OK)
+        self.assertEqual(self.writer.call("MSET", *(word for key in KEYS + tagged for word in (key, "x"))), OK)
         clients: list[Any] = [self.enterContext(Redis(node.host, redis_cluster_port(), **TIMEOUTS)) for node in nodes]
         self.assertEqual(sum(client.dbsize() for client in clients), 1503)
         self.assertEqual(sum(len(list(client.scan_iter(count=100))) for client in clients), 1503)
         until(lambda: self.assertEqual(sum(one.info().get("db0", {"keys": 0})["keys"] for one in clients), 1503))
         self.assertEqual(sum(client.memory_stats()["keys.count"] for client in clients), 1503)
         with closing(Connection((nodes[1].host, redis_cluster_port()))) as server:
-            self.assertEqual(server.ask("CLUSTER", "COUNTKEYSINSLOT", 15495).text, b"1501")
-            self.assertEqual(len(set(server.ask("CLUSTER", "GETKEYSINSLOT", 15495, 1200).items)), 1200)
-            server.ask("SUBSCRIBE", "news")
+            self.assertEqual(server.call("CLUSTER", "COUNTKEYSINSLOT", 15495).text, b"1501")
+            self.assertEqual(len(set(server.call("CLUSTER", "GETKEYSINSLOT", 15495, 1200).items)), 1200)
+            server.call("SUBSCRIBE", "news")
             self.assertEqual([client.pubsub_numsub("news")[0][1] for client in clients], [0, 1, 0])

@@ -57,39 +57,41 @@ class RealServers(Case):
         workload.changes([b"HSETEX", b"in-snapshot", b"EX", b"9000", b"FIELDS", b"1", b"f", b"v"])
         is_redis = workload.product == "redis"
         if is_redis:
-            workload.server.ask_all([("XADD", "set-up", "*", "f", "v"), ("XCFGSET", "set-up", "IDMP-MAXSIZE", 7)])
+            workload.server.call_all([("XADD", "set-up", "*", "f", "v"), ("XCFGSET", "set-up", "IDMP-MAXSIZE", 7)])
         with self.following(source, 5) as report:
             workload.changes([b"FLUSHALL"])
             if is_redis:
-                workload.server.ask_all([("XADD", "retried", "IDMP", "p", message, "*", "f", "v") for message in "aab"])
+                workload.server.call_all(
+                    [("XADD", "retried", "IDMP", "p", message, "*", "f", "v") for message in "aab"]
+                )
             workload.run(lossy=True)
             workload.changes([b"FUNCTION", b"LOAD", library])
-            functions = workload.server.ask("FUNCTION", "DUMP").text
+            functions = workload.server.call("FUNCTION", "DUMP").text
             for arguments in ([b"DELETE", b"library"], [b"RESTORE", functions], [b"FLUSH"]):
                 workload.changes([b"FUNCTION", *arguments])
             workload.changes([b"FUNCTION", b"RESTORE", functions])
         missed = missed_keys(report)
         self.assertIsNone(report["paused_until_ms"])
-        self.assertEqual(self.ours.ask("FCALL", "f", 0).text, b"1")
+        self.assertEqual(self.ours.call("FCALL", "f", 0).text, b"1")
         self.assertEqual([why for why in missed if why.startswith("FUNCTION")], [])
         if is_redis:
             self.assertIn("set-up", missed[IDEMPOTENCY])
             entries = ("XRANGE", "retried", "-", "+")
-            self.assertEqual(self.ours.ask(*entries), workload.server.ask(*entries))
+            self.assertEqual(self.ours.call(*entries), workload.server.call(*entries))
         named = {key.split(":")[0] for keys in missed.values() for key in keys}
         self.assertEqual([workload.episodes[one] for one in workload.effective if str(one) not in named], [])
-        self.assertEqual(self.ours.ask("EXISTS", "in-snapshot").text, b"0")
+        self.assertEqual(self.ours.call("EXISTS", "in-snapshot").text, b"0")
 
     def assert_check_names_missing_commands(self, source: Address, server: Connection) -> None:
         """Each write command that this cluster lacks is a finding of `redis check` by itself."""
-        served = {name.text.decode() for name in self.ours.ask("COMMAND", "LIST").items}
-        server.ask("FLUSHALL")
+        served = {name.text.decode() for name in self.ours.call("COMMAND", "LIST").items}
+        server.call("FLUSHALL")
         for name in sorted(write_commands(server) - served - EXCLUDED.keys() - {"pfdebug"}):
-            server.ask("CONFIG", "RESETSTAT")
+            server.call("CONFIG", "RESETSTAT")
             # The server counts a call that fails, unless its number of arguments is wrong.
             words = name.split("|")
-            arity = abs(int(server.ask("COMMAND", "INFO", name).items[0].items[1].text))
-            server.ask(*words, *["x"] * (arity - len(words)))
+            arity = abs(int(server.call("COMMAND", "INFO", name).items[0].items[1].text))
+            server.call(*words, *["x"] * (arity - len(words)))
             self.assertIn(" ".join(words).upper(), self.kvctl(5, "redis", "check", url(source)))
 
     def assert_every_write_command(self, product: str, variable: str) -> None:
@@ -105,11 +107,11 @@ class RealServers(Case):
     def test_a_field_expires_only_after_the_cut_over_and_at_its_own_time(self) -> None:
         source, workload = self.start("redis", "REDIS_8_SERVER")
         server = workload.server
-        server.ask_all([("HSETEX", "wide", "EX", 9000 + n, "FIELDS", 1, n, "v") for n in range(1500)])
+        server.call_all([("HSETEX", "wide", "EX", 9000 + n, "FIELDS", 1, n, "v") for n in range(1500)])
         with self.following(source, 0):
-            server.ask_all([("RENAME", "wide", "renamed"), ("SET", "wide", "string")])
-            until(lambda: self.assertEqual(self.ours.ask("GET", "wide").text, b"string"))
-            self.assertGreater(int(self.ours.ask("HTTL", "renamed", "FIELDS", 1, 0).items[0].text), 10**10)
+            server.call_all([("RENAME", "wide", "renamed"), ("SET", "wide", "string")])
+            until(lambda: self.assertEqual(self.ours.call("GET", "wide").text, b"string"))
+            self.assertGreater(int(self.ours.call("HTTL", "renamed", "FIELDS", 1, 0).items[0].text), 10**10)
         self.assertEqual(self.differences(settled_state(server)), {})
 
     def assert_lag_behind_deadlines_is_harmless(self, product: str, variable: str) -> None:
@@ -120,7 +122,7 @@ class RealServers(Case):
         self.send(server, commands_of(f"HSETEX snapshot {fields}"))
         with self.following(source, 0):
             self.send(server, commands_of(f"HSETEX stream {fields}; HSETEX moved {fields}; HSETEX emptied {fields}"))
-            until(lambda: self.assertEqual(self.ours.ask("EXISTS", "emptied").text, b"1"))
+            until(lambda: self.assertEqual(self.ours.call("EXISTS", "emptied").text, b"1"))
             self.importer.send_signal(signal.SIGSTOP)
             for key, before in (("snapshot", ""), ("stream", ""), ("moved", "MOVE moved 1; SELECT 1")):
                 changes = f"""
@@ -128,7 +130,7 @@ class RealServers(Case):
                     HGETEX {key} EX 9000 FIELDS 1 c; HGETEX {key} PERSIST FIELDS 1 d; SELECT 0
                 """
                 self.send(server, commands_of(changes))
-            until(lambda: self.assertEqual(server.ask("EXISTS", "emptied").text, b"0"))
+            until(lambda: self.assertEqual(server.call("EXISTS", "emptied").text, b"0"))
             expected = in_databases(server, settled_state, 1)
             self.importer.send_signal(signal.SIGCONT)
         self.assertLessEqual({"stream", "moved (database 1)"}, expected.keys())

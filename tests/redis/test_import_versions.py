@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from nodes import BINARIES, NET, ROOT, Node, cluster_of, plain, until
+from nodes import BINARIES, NET, ROOT, Node, cluster_of, plain_node, until
 from ports import grpc_port, redis_port
 from recorded_primary import Recording, field_expiry_times, in_databases, load, replay, state
 from support.wire import Address, Connection, Word, needs_redis, redis_server
@@ -28,7 +28,7 @@ NODES: list[Node] = []
 
 def nodes(directory: Path) -> list[Node]:
     common = ["--bootstrap", "--join=" + ",".join(f"{host}:{grpc_port()}" for host in HOSTS), "--default-shards=1"]
-    return [plain(host, directory, [*common, f"--redis-listen={host}:{redis_port()}"], {}) for host in HOSTS]
+    return [plain_node(host, directory, [*common, f"--redis-listen={host}:{redis_port()}"], {}) for host in HOSTS]
 
 
 def setUpModule() -> None:
@@ -83,7 +83,7 @@ class Case(unittest.TestCase):
         return self.enterContext(closing(Connection(address)))
 
     def send(self, server: Connection, commands: Sequence[Sequence[Word]]) -> None:
-        self.assertEqual([reply for reply in server.ask_all(commands) if reply.kind == "-"], [])
+        self.assertEqual([reply for reply in server.call_all(commands) if reply.kind == "-"], [])
 
     def kvctl(self, code: int, *arguments: str) -> str:
         done = subprocess.run([*KVCTL, *arguments], env={}, capture_output=True, text=True, timeout=300, check=False)
@@ -97,12 +97,14 @@ class Case(unittest.TestCase):
     def following(self, source: Address, code: int, *options: str) -> Iterator[dict[str, Any]]:
         """The block runs after the snapshot was taken. The dictionary has the import's report after the block."""
         marker, report = os.urandom(8).hex(), dict[str, Any]()
-        self.connect(source).ask("SET", "marker", marker)
+        self.connect(source).call("SET", "marker", marker)
         command = [*KVCTL, "-o", "json", "import", url(source), "--follow", "--overwrite", *options]
         with subprocess.Popen(command, env={}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
             self.importer = process
             try:
-                until(lambda: self.assertTrue(process.poll() or self.ours.ask("GET", "marker").text == marker.encode()))
+                until(
+                    lambda: self.assertTrue(process.poll() or self.ours.call("GET", "marker").text == marker.encode())
+                )
                 yield report
                 printed, _ = process.communicate("\n", timeout=600)
             finally:
@@ -169,8 +171,8 @@ class Recorded(Case):
         }
         self.assertEqual(missed_keys(report), expected)
         for key in (b"ending-fields", b"many-ending-fields"):
-            self.assertTrue(field_expiry_times(self.ours, key, self.ours.ask("HGETALL", key)), key)
-        self.assertEqual(len(self.ours.ask("FUNCTION", "LIST").items), 1)
+            self.assertTrue(field_expiry_times(self.ours, key, self.ours.call("HGETALL", key)), key)
+        self.assertEqual(len(self.ours.call("FUNCTION", "LIST").items), 1)
 
     def test_fields_that_have_expired_in_a_dump_are_not_imported(self) -> None:
         past, never = (1000).to_bytes(8, "little"), b"\xff" * 8
@@ -280,7 +282,7 @@ class AcrossDatabases(Case):
         turn = "RPUSH l a; COPY l copy DB 15 REPLACE; MOVE l 15; SELECT 15; RPUSH l b; MOVE l 0; SELECT 0; INCR turns"
 
         def await_turns(count: int) -> None:
-            until(lambda: self.assertGreater(int(self.ours.ask("GET", "turns").text or 0), count))
+            until(lambda: self.assertGreater(int(self.ours.call("GET", "turns").text or 0), count))
 
         with self.following(self.source, 0):
             for number, node in enumerate(NODES):
@@ -295,14 +297,14 @@ class AcrossDatabases(Case):
     @long_tier("it writes 600 MiB to three nodes")
     def test_a_list_above_the_limit_of_one_command_is_moved(self) -> None:
         for number in range(300):
-            self.server.ask("RPUSH", "list", f"{number:0{MIB}}")
+            self.server.call("RPUSH", "list", f"{number:0{MIB}}")
         with self.following(self.source, 0):
-            self.server.ask("MOVE", "list", 1)
-        self.assertEqual(self.ours.ask("EXISTS", "list").text, b"0")
-        self.ours.ask("SELECT", 1)
-        self.addCleanup(self.ours.ask, "DEL", "list")
-        length = int(self.ours.ask("LLEN", "list").text)
-        found = (self.ours.ask("LINDEX", "list", at).text for at in range(length))
+            self.server.call("MOVE", "list", 1)
+        self.assertEqual(self.ours.call("EXISTS", "list").text, b"0")
+        self.ours.call("SELECT", 1)
+        self.addCleanup(self.ours.call, "DEL", "list")
+        length = int(self.ours.call("LLEN", "list").text)
+        found = (self.ours.call("LINDEX", "list", at).text for at in range(length))
         self.assertEqual([(len(one), int(one.lstrip(b"0") or 0)) for one in found], [(MIB, n) for n in range(300)])
 
 
@@ -314,12 +316,12 @@ class Limits(Case):
         source = self.enterContext(redis_server("--repl-diskless-sync-delay", "0"))
         names = [f"a-name-that-is-longer-than-forty-characters-{number}" for number in range(7)]
         server = self.connect(source)
-        server.ask_all([("SETRANGE", "long string", 9 * MIB, "x"), ("RPUSH", "long element", "x" * 5 * MIB)])
+        server.call_all([("SETRANGE", "long string", 9 * MIB, "x"), ("RPUSH", "long element", "x" * 5 * MIB)])
         # Redis 7.0 stores an element of this length in a way of its own.
-        server.ask_all([("SET", "", "empty"), ("XADD", "stream", "1-1", "f", "x" * 16_378)])
+        server.call_all([("SET", "", "empty"), ("XADD", "stream", "1-1", "f", "x" * 16_378)])
         expected = state(server)
-        server.ask("SETRANGE", names[0], STRING_BYTES_MAX, "x")
-        server.ask_all([("SET", name.ljust(4097, "k"), "x") for name in names[1:]])
+        server.call("SETRANGE", names[0], STRING_BYTES_MAX, "x")
+        server.call_all([("SET", name.ljust(4097, "k"), "x") for name in names[1:]])
         printed = self.kvctl(5, "import", url(source), "--overwrite")
         self.assertEqual([name for name in names if name not in printed], [])
         self.assertEqual(self.differences(expected), {})
@@ -327,11 +329,11 @@ class Limits(Case):
     def test_an_oversized_change_is_named_and_the_rest_of_its_command_is_applied(self) -> None:
         source = self.enterContext(redis_server("--repl-diskless-sync-delay", "0"))
         server, long, large = self.connect(source), "k" * 4097, "x" * (STRING_BYTES_MAX + 1)
-        server.ask("MSET", "grown", "old", "deleted", "old")
+        server.call("MSET", "grown", "old", "deleted", "old")
         with self.following(source, 5) as report:
-            server.ask("MSET", "before", 1, long, 2, "", 3, "grown", large, "after", 4)
-            server.ask_all([("EXPIRE", long, 3600), ("DEL", long, "deleted"), ("SADD", "set", large)])
-            server.ask_all([("HSET", "hash", "f", large), ("SET", "last", 5)])
+            server.call("MSET", "before", 1, long, 2, "", 3, "grown", large, "after", 4)
+            server.call_all([("EXPIRE", long, 3600), ("DEL", long, "deleted"), ("SADD", "set", large)])
+            server.call_all([("HSET", "hash", "f", large), ("SET", "last", 5)])
         named = {key[:5] for keys in missed_keys(report).values() for key in keys}
         self.assertEqual(named, {"kkkkk", "grown", "set", "hash"})
         self.assertEqual(sorted(state(self.ours)), ["", "after", "before", "last", "marker"])
@@ -340,12 +342,12 @@ class Limits(Case):
     def test_the_largest_strings_and_elements_are_imported(self) -> None:
         source = self.enterContext(redis_server("--repl-diskless-sync-delay", "0"))
         server, largest = self.connect(source), os.urandom(STRING_BYTES_MAX)
-        server.ask_all([("SET", "string", largest), ("HSET", "hash", "field", largest)])
+        server.call_all([("SET", "string", largest), ("HSET", "hash", "field", largest)])
         with self.following(source, 0):
-            server.ask_all([("SET", "later", largest), ("RPUSH", "list", largest)])
+            server.call_all([("SET", "later", largest), ("RPUSH", "list", largest)])
         self.kvctl(0, "redis", "check", url(source))
         for read in ("GET string", "HGET hash field", "GET later", "LINDEX list 0"):
-            self.assertTrue(self.ours.ask(*read.split()).text == largest, read)
+            self.assertTrue(self.ours.call(*read.split()).text == largest, read)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from compare import contents, groups
-from nodes import BINARIES, NET, Node, cluster_of, plain, until
+from nodes import BINARIES, NET, Node, cluster_of, plain_node, until
 from ports import grpc_port, redis_port, spare_port
 from support.wire import Address, Connection, Word, needs_redis, redis_server
 from tiers import long_tier, seed
@@ -22,17 +22,19 @@ from tiers import long_tier, seed
 HOSTS = [f"{NET}.6{number}" for number in (1, 2, 3)]
 ENDPOINTS = ",".join(f"{host}:{grpc_port()}" for host in HOSTS)
 KVCTL = [str(BINARIES / "kvctl"), "--endpoints", ENDPOINTS, "--timeout", "60s"]
-AT_ONCE = ("--repl-diskless-sync-delay", "0")
+NO_SYNC_DELAY = ("--repl-diskless-sync-delay", "0")
 MIB = 1 << 20
 HOUR_MS = 3_600_000
 Command = Sequence[Word]
 NODES: list[Node] = []
 
 
-def nodes(folder: Path) -> list[Node]:
+def nodes(directory: Path) -> list[Node]:
     first, others = ["--bootstrap", "--bootstrap-nodes=3"], [f"--join={HOSTS[0]}:{grpc_port()}"]
     return [
-        plain(host, folder, [*(first if host == HOSTS[0] else others), f"--redis-listen={host}:{redis_port()}"], {})
+        plain_node(
+            host, directory, [*(first if host == HOSTS[0] else others), f"--redis-listen={host}:{redis_port()}"], {}
+        )
         for host in HOSTS
     ]
 
@@ -41,13 +43,13 @@ def setUpModule() -> None:
     NODES.extend(unittest.enterModuleContext(cluster_of(nodes)))
 
 
-def ran(*arguments: str, password: str = "") -> subprocess.CompletedProcess[str]:
+def run_kvctl(*arguments: str, password: str = "") -> subprocess.CompletedProcess[str]:
     env = {"KV_REDIS_PASSWORD": password}
     return subprocess.run([*KVCTL, *arguments], env=env, capture_output=True, text=True, timeout=300, check=False)
 
 
-def url(address: Address, who: str = "") -> str:
-    return f"redis://{who}{address[0]}:{address[1]}"
+def url(address: Address, credentials: str = "") -> str:
+    return f"redis://{credentials}{address[0]}:{address[1]}"
 
 
 def lines(text: str) -> list[Command]:
@@ -56,13 +58,13 @@ def lines(text: str) -> list[Command]:
 
 def seeds() -> list[Command]:
     """Every type, small and large; streams whose pending entries were trimmed and deleted."""
-    chance = random.Random(seed())
+    rng = random.Random(seed())
     many = [f"element {number}" for number in range(3000)]
     scored = [word for number, member in enumerate(many) for word in (str(number / 4), member)]
     commands: list[Command] = [("RPUSH", "long list", *many), ("SADD", "long set", *many)]
     commands += [("ZADD", "long zset", *scored, "-inf", "low"), ("HSET", "long hash", *scored)]
-    commands += [("RPUSH", "wide list", *[chance.randbytes(400_000) for _ in range(4)])]
-    commands += [("SET", b"\xff binary", b"\xffkv\x01\x02"), ("SET", "full", chance.randbytes(MIB))]
+    commands += [("RPUSH", "wide list", *[rng.randbytes(400_000) for _ in range(4)])]
+    commands += [("SET", b"\xff binary", b"\xffkv\x01\x02"), ("SET", "full", rng.randbytes(MIB))]
     commands += [("SET", f"key {number}", number, "PX", HOUR_MS + number) for number in range(600)]
     commands += [("XADD", "log", f"{n}-1", "a", n, *(["b", "x"] if n % 7 == 0 else [])) for n in range(1, 250)]
     return commands + lines("""
@@ -123,7 +125,7 @@ def write(source: Address, stop: threading.Event) -> None:
             if stop.wait(0.01):
                 return
             try:
-                server.ask_all(changes(turn))
+                server.call_all(changes(turn))
             except ConnectionError:
                 return
 
@@ -137,15 +139,15 @@ class Case(unittest.TestCase):
         return server
 
     def send(self, server: Connection, commands: Sequence[Command]) -> None:
-        self.assertEqual([reply for reply in server.ask_all(commands) if reply.kind == "-"], [])
+        self.assertEqual([reply for reply in server.call_all(commands) if reply.kind == "-"], [])
 
     def source(self, commands: Sequence[Command], *arguments: str) -> Address:
-        address = self.enterContext(redis_server(*AT_ONCE, *arguments))
+        address = self.enterContext(redis_server(*NO_SYNC_DELAY, *arguments))
         self.send(self.connect(address), commands)
         return address
 
     def kvctl(self, code: int, *arguments: str, password: str = "") -> str:
-        done = ran(*arguments, password=password)
+        done = run_kvctl(*arguments, password=password)
         self.assertEqual(done.returncode, code, done.stdout + done.stderr)
         return done.stdout + done.stderr
 
@@ -157,8 +159,8 @@ class Case(unittest.TestCase):
         expected, found = contents(theirs), contents(ours)
         self.assertEqual([key for key, *_ in found], [key for key, *_ in expected])
         self.assertEqual([one for one, other in zip(found, expected, strict=True) if one != other], [])
-        moments = [("PEXPIRETIME", key) for key, *_ in expected]
-        self.assertEqual(ours.ask_all(moments), theirs.ask_all(moments))
+        expiry_queries = [("PEXPIRETIME", key) for key, *_ in expected]
+        self.assertEqual(ours.call_all(expiry_queries), theirs.call_all(expiry_queries))
         for key in (key for key, kind, *_ in expected if kind.text == b"stream"):
             self.assertEqual(groups(ours, key), groups(theirs, key), key)
 
@@ -201,7 +203,7 @@ class Commands(Case):
         for output in ("value", "table", "json"):
             self.assertIn("kvctl redis -n 13 GET KEY", self.kvctl(1, *keyspace, "-o", output, "get", "long"))
         self.assertIn("(string: kvctl redis -n 13 show KEY)", self.kvctl(0, *keyspace, "scan"))
-        file = str(NODES[0].folder / "long.jsonl")
+        file = str(NODES[0].directory / "long.jsonl")
         self.kvctl(0, *keyspace, "export", file)
         self.kvctl(0, *redis, "DEL", "long")
         self.kvctl(0, *keyspace, "import", file)
@@ -215,7 +217,7 @@ class Commands(Case):
         for pattern in ("*:*", "{queue}:*"):
             cursor, pages = 0, list[list[bytes]]()
             while cursor or not pages:
-                reply = servers[len(pages) % 3].ask("SCAN", cursor, "MATCH", pattern, "COUNT", 100)
+                reply = servers[len(pages) % 3].call("SCAN", cursor, "MATCH", pattern, "COUNT", 100)
                 # As JavaScript clients parse it.
                 cursor = int(float(reply.items[0].text))
                 pages.append([key.text for key in reply.items[1].items])
@@ -254,12 +256,12 @@ class Check(Case):
 
     def test_a_password_comes_from_the_url_or_a_variable_and_is_never_printed(self) -> None:
         source = self.enterContext(redis_server("--requirepass", "open/sesame"))
-        said = self.kvctl(1, "redis", "check", url(source))
-        said += self.kvctl(1, "redis", "check", url(source, ":sesame@"))
-        said += self.kvctl(2, "redis", "check", url(source, ":sesame@") + "/first")
-        said += self.kvctl(0, "redis", "check", url(source, "default:open%2Fsesame@"))
-        said += self.kvctl(0, "redis", "check", url(source), password="open/sesame")
-        self.assertNotIn("sesame", said)
+        output = self.kvctl(1, "redis", "check", url(source))
+        output += self.kvctl(1, "redis", "check", url(source, ":sesame@"))
+        output += self.kvctl(2, "redis", "check", url(source, ":sesame@") + "/first")
+        output += self.kvctl(0, "redis", "check", url(source, "default:open%2Fsesame@"))
+        output += self.kvctl(0, "redis", "check", url(source), password="open/sesame")
+        self.assertNotIn("sesame", output)
 
 
 @needs_redis
@@ -290,7 +292,7 @@ class Import(Case):
         self.addCleanup(stop.set)
 
         def counter(server: Connection) -> int:
-            return int(server.ask("GET", "counter").text or 0)
+            return int(server.call("GET", "counter").text or 0)
 
         def count_to(server: Connection, count: int) -> None:
             until(lambda: self.assertGreater(counter(server), count))
@@ -299,15 +301,15 @@ class Import(Case):
             """Pauses the importer for longer than the TTL that the source keeps extending, then kills its node."""
             count_to(ours, 0)
             # The snapshot is taken by now, so a higher count can only come as a change, after all of the snapshot.
-            born = theirs.ask("GET", "prolonged").text
+            initial_value = theirs.call("GET", "prolonged").text
             count_to(ours, counter(theirs) + 100)
             importer.send_signal(signal.SIGSTOP)
             os.waitid(os.P_PID, importer.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             count_to(theirs, counter(theirs) + 100)
-            held = ours.ask("GET", "prolonged").text
+            held = ours.call("GET", "prolonged").text
             # A stalled writer lets the key expire at the source too, where it then gets another value.
-            if theirs.ask("GET", "prolonged").text == born:
-                self.assertEqual(held, born)
+            if theirs.call("GET", "prolonged").text == initial_value:
+                self.assertEqual(held, initial_value)
             behind = counter(theirs)
             importer.send_signal(signal.SIGCONT)
             count_to(ours, behind - 90)
@@ -319,22 +321,22 @@ class Import(Case):
         self.assertGreater(report["changes"], 0)
         self.assertGreater(report["paused_until_ms"], time.time() * 1000)
         self.assertEqual([one["database"] for one in report["counts"]], [0, 3, 5])
-        until(lambda: self.assertEqual(ours.ask("EXISTS", "prolonged").text, b"0"))
+        until(lambda: self.assertEqual(ours.call("EXISTS", "prolonged").text, b"0"))
         self.send(theirs, lines("CLIENT KILL TYPE normal\nCLIENT UNPAUSE"))
         writer.join()
         for database in (0, 3, 5):
             self.assert_same(source, database)
-        self.assertEqual(ours.ask("PFCOUNT", "visitors").text, b"3")
+        self.assertEqual(ours.call("PFCOUNT", "visitors").text, b"3")
 
     def test_a_snapshot_or_a_file_goes_only_into_empty_databases_unless_told(self) -> None:
         source = self.source(lines("SELECT 7\nRPUSH l a b\nSET s v EX 3600"), "--repl-diskless-sync", "no")
         self.assertEqual(self.kvctl(0, "import", url(source)), "2 keys imported into database 7\n")
         self.assertIn("database 7 of this cluster is not empty", self.kvctl(1, "import", url(source)))
-        folder = self.connect(source).ask("CONFIG", "GET", "dir").items[1].text.decode()
-        self.kvctl(0, "import", f"{folder}/dump.rdb", "--typed", "--add")
+        directory = self.connect(source).call("CONFIG", "GET", "dir").items[1].text.decode()
+        self.kvctl(0, "import", f"{directory}/dump.rdb", "--typed", "--add")
         self.assert_same(source, 7)
         self.kvctl(0, "redis", "-n", "7", "SET", "surplus", "1")
-        self.kvctl(0, "import", f"{folder}/dump.rdb", "--typed", "--overwrite")
+        self.kvctl(0, "import", f"{directory}/dump.rdb", "--typed", "--overwrite")
         self.assert_same(source, 7)
 
     def test_what_cannot_be_brought_is_named_and_the_source_is_not_paused(self) -> None:
@@ -353,8 +355,8 @@ class Import(Case):
         theirs, ours = self.connect(source, 11), self.connect((HOSTS[2], redis_port()), 11)
 
         def change(_: subprocess.Popen[str]) -> None:
-            until(lambda: self.assertEqual(ours.ask("EXISTS", "flushed").text, b"1"))
-            restore: Command = ("RESTORE", "restored", 0, theirs.ask("DUMP", "flushed").text)
+            until(lambda: self.assertEqual(ours.call("EXISTS", "flushed").text, b"1"))
+            restore: Command = ("RESTORE", "restored", 0, theirs.call("DUMP", "flushed").text)
             many: Command = ("MSET", *range(10_000))
             far: Command = ("COPY", "restored", "far", "DB", 16)
             self.send(theirs, [("FLUSHDB",), ("INCR", "n"), restore, ("INCR", "n"), many, far])
@@ -362,8 +364,8 @@ class Import(Case):
         report = self.follow(source, change, code=5)
         self.assertEqual([one["why"] for one in report["missed"]], ["COPY: a database above 15"])
         self.assertIsNone(report["paused_until_ms"])
-        self.assertEqual([ours.ask("GET", "n").text, ours.ask("DBSIZE").text], [b"2", b"5002"])
-        self.assertEqual(ours.ask("GET", "restored").text, b"1")
+        self.assertEqual([ours.call("GET", "n").text, ours.call("DBSIZE").text], [b"2", b"5002"])
+        self.assertEqual(ours.call("GET", "restored").text, b"1")
 
     def test_a_server_in_cluster_mode_is_refused_with_advice(self) -> None:
         arguments = ("--cluster-enabled", "yes", "--cluster-port", str(spare_port()))

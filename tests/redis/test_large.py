@@ -7,7 +7,17 @@ from threading import Event
 from compare import contents
 from nodes import Node, await_catalog, until
 from support.large_workloads import ALL, MIB, QUICK, expect, noise, number, transaction
-from support.redis_cluster import OK, connect, control, create_database, dead, empty, lead, redis_cluster, shards
+from support.redis_cluster import (
+    OK,
+    connect,
+    control,
+    create_database,
+    killed,
+    redis_cluster,
+    reset_database,
+    shards,
+    transfer_leaders,
+)
 from support.wire import Connection, Reply, Word
 from tiers import choose
 
@@ -29,7 +39,7 @@ def split_first_shard(nodes: list[Node]) -> None:
 def increment_all(server: Connection) -> Reply:
     """Adds 1 to all keys, and 1 MiB to a string."""
     commands: list[list[Word]] = [["INCR", key] for key in KEYS]
-    return server.ask_all([["MULTI"], *commands, ["APPEND", "log", noise(MIB)], ["EXEC"]])[-1]
+    return server.call_all([["MULTI"], *commands, ["APPEND", "log", noise(MIB)], ["EXEC"]])[-1]
 
 
 def increments(server: Connection) -> int:
@@ -48,7 +58,7 @@ class Sizes(unittest.TestCase):
         for shard_count in choose(["6"], ["1", "6"]):
             with redis_cluster() as nodes, connect(nodes[0]) as server:
                 create(nodes, server, "--shards", shard_count)
-                lead(nodes, nodes[1])
+                transfer_leaders(nodes, nodes[1])
                 for workload in choose(QUICK, ALL):
                     with self.subTest(workload.__name__, shards=shard_count):
                         workload(server, choose(1, 10))()
@@ -61,21 +71,21 @@ class Sizes(unittest.TestCase):
             await_catalog(nodes)
             expect(server, ["AUTH", key], OK)
             create(nodes, server, "--shards=2", "--tenant=vault")
-            lead(nodes, nodes[1])
+            transfer_leaders(nodes, nodes[1])
             value = noise(choose(2, 20) * MIB)
             writes: list[list[Word]] = [["SET", "long", value], ["SET", "edge", value[:MIB]], ["GET", "long"]]
             writes += [["HSET", "hash", "a", value, "b", "c"], ["XADD", "stream", "1-1", "a", value]]
             self.assertTrue(transaction(server, writes)[2].text == value)
             before = contents(server)
-            stored = [path for path in nodes[0].folder.glob("*/log/*") if path.is_file()]
+            stored = [path for path in nodes[0].directory.glob("*/log/*") if path.is_file()]
             self.assertTrue(stored and not any(value[:32] in path.read_bytes() for path in stored))
 
-            backups, file = nodes[0].folder / "backups", nodes[0].folder / "export.jsonl"
+            backups, file = nodes[0].directory / "backups", nodes[0].directory / "export.jsonl"
             split_first_shard(nodes)
             control(nodes, "backup", "create", backups, "--only=redis0")
             control(nodes, "-k", "redis0", "export", file)
             for command in (["backup", "restore", str(backups), "--overwrite"], ["-k", "redis0", "import", str(file)]):
-                empty(server)
+                reset_database(server)
                 control(nodes, *command)
                 self.assertTrue(contents(server) == before, command)
 
@@ -95,11 +105,11 @@ class Atomicity(unittest.TestCase):
         node.env["FAILPOINTS"] = failpoints
         node.start()
         node.await_probes()
-        lead(self.nodes, node)
+        transfer_leaders(self.nodes, node)
         return node
 
     def test_a_transaction_applies_once_if_the_last_request_or_its_response_is_lost(self) -> None:
-        seen = self.nodes[1].folder / "failpoints-seen"
+        seen = self.nodes[1].directory / "failpoints-seen"
         self.nodes[1].env["FAILPOINTS_SEEN"] = str(seen)
         # The first attempt is aborted by the coordinator's inquiry. The inquiry finds the second one committed.
         with connect(self.leader_with("staged.request=1*return;staged.response=1*return")) as server:
@@ -142,7 +152,7 @@ class Atomicity(unittest.TestCase):
             writer = pool.submit(write)
             try:
                 for victim in self.nodes[1:] * choose(1, 2):
-                    with dead(self.nodes, victim):
+                    with killed(self.nodes, victim):
                         await_progress()
                     split_first_shard(self.nodes)
                     await_progress()

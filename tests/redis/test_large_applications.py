@@ -10,8 +10,8 @@ from pathlib import Path
 
 from nodes import Node, get, run, until
 from ports import http_port
-from support.programs import FOLDER, LARGE_BULLMQ, LARGE_PYTHON, Application, lives_through
-from support.redis_cluster import connect, control, create_database, dead, lead, redis_cluster, url
+from support.programs import APPLICATIONS, LARGE_BULLMQ, LARGE_PYTHON, Application, assert_survives
+from support.redis_cluster import connect, control, create_database, killed, redis_cluster, transfer_leaders, url
 from tiers import long_tier
 
 # Raft log growth between two polls that indicates a large write.
@@ -35,7 +35,7 @@ def await_large_write(node: Node) -> None:
 def await_removal(node: Node) -> None:
     """BullMQ's removals add too little to the log for `await_large_write`, so the application announces them."""
     with connect(node) as subscriber:
-        subscriber.ask("SUBSCRIBE", "removals")
+        subscriber.call("SUBSCRIBE", "removals")
         subscriber.read()
 
 
@@ -49,8 +49,8 @@ class OneShard(unittest.TestCase):
         with redis_cluster() as nodes, connect(nodes[0]) as server:
             control(nodes, "keyspace", "create", "redis0", f"--shards={self.shards}")
             create_database(server)
-            lead(nodes, nodes[1])
-            lives_through(application, url(nodes[0]), "kept", [dead(nodes, nodes[1], await_trigger)])
+            transfer_leaders(nodes, nodes[1])
+            assert_survives(application, url(nodes[0]), "kept", [killed(nodes, nodes[1], await_trigger)])
 
     @unittest.skipUnless(os.environ.get("NODE_PATH"), "the packages of npm are missing")
     def test_bullmq_removes_thousands_of_finished_jobs(self) -> None:
@@ -63,8 +63,8 @@ class OneShard(unittest.TestCase):
     def test_rueidis_caches_the_results_of_large_writes_and_transactions(self) -> None:
         program = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-"))) / "large_rueidis"
         env = {**os.environ, "GOWORK": "off"}
-        run("go", "-C", FOLDER / "large_rueidis", "build", "-trimpath", "-buildvcs=false", "-o", program, env=env)
-        self.check(Application([str(program)], some=4))
+        run("go", "-C", APPLICATIONS / "large_rueidis", "build", "-trimpath", "-buildvcs=false", "-o", program, env=env)
+        self.check(Application([str(program)], progress_jobs=4))
 
 
 class SixShards(OneShard):

@@ -17,10 +17,10 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from nodes import BINARIES, NET, WITHIN_SECONDS, Node, plain, run, until
+from nodes import BINARIES, NET, WAIT_SECONDS, Node, plain_node, run, until
 from ports import grpc_port, redis_port, spare_port
 from support.large_workloads import MIB, expect, noise, number, transaction
-from support.redis_cluster import OK, connect, control, create_database, lead, redis_cluster
+from support.redis_cluster import OK, connect, control, create_database, redis_cluster, transfer_leaders
 from support.wire import Connection, Word
 from tiers import choose, long_tier
 
@@ -63,7 +63,7 @@ WRITES = [write_keys, write_string, write_element]
 def summary(server: Connection) -> dict[str, object]:
     """The data of all WRITES, short enough to print."""
     commands: list[list[Word]] = [["MGET", *KEYS], ["GET", "string"], ["HGET", "hash", "field"], ["DBSIZE"]]
-    keys, string, element, size = replies = [server.ask(*command) for command in commands]
+    keys, string, element, size = replies = [server.call(*command) for command in commands]
     errors = [reply for reply in replies if reply.kind == "-"]
     assert not errors, errors
     return {
@@ -101,8 +101,8 @@ class Job:
 def postgres() -> Iterator[str]:
     """Starts a server, and yields its URL."""
     programs = Path(str(INITDB)).resolve().parent
-    with ExitStack() as ending:
-        directory = ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))
+    with ExitStack() as cleanup:
+        directory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))
         options: dict[str, Any] = {"cwd": directory, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
         # PostgreSQL refuses to run as root.
         if os.geteuid() == 0:
@@ -112,8 +112,8 @@ def postgres() -> Iterator[str]:
         subprocess.run([programs / "initdb", *create], check=True, **options)
         port = str(spare_port())
         serve = ["-F", "-D", "data", "-k", directory, "-h", "127.0.0.1", "-p", port]
-        server = ending.enter_context(subprocess.Popen([programs / "postgres", *serve], **options))
-        ending.callback(server.send_signal, signal.SIGQUIT)
+        server = cleanup.enter_context(subprocess.Popen([programs / "postgres", *serve], **options))
+        cleanup.callback(server.send_signal, signal.SIGQUIT)
         url = f"postgres://kv@127.0.0.1:{port}/postgres"
         until(lambda: sql(url, "SELECT 1"))
         yield url
@@ -129,7 +129,7 @@ class Primary(unittest.TestCase):
     def setUp(self) -> None:
         self.nodes = self.enterContext(redis_cluster(*SETTINGS, *TIMEOUTS))
         self.jobs: list[Job] = []
-        self.directory = self.nodes[0].folder
+        self.directory = self.nodes[0].directory
         self.server = self.enterContext(connect(self.nodes[0]))
         create_database(self.server)
 
@@ -149,7 +149,7 @@ class Primary(unittest.TestCase):
     def start_standby(self) -> None:
         host = f"{NET}.57"
         arguments = ["--bootstrap", "--default-shards=2", f"--redis-listen={host}:{redis_port()}"]
-        self.standby = plain(host, self.directory, arguments, {})
+        self.standby = plain_node(host, self.directory, arguments, {})
         self.addCleanup(self.standby.kill)
         self.standby.start()
         self.standby.await_probes()
@@ -171,7 +171,7 @@ class Primary(unittest.TestCase):
 
         def has_marker() -> None:
             self.assertEqual(self.replicate("status")["state"], "following", self.replicator.log.read_text())
-            self.assertEqual(self.copy.ask("GET", "marker").text, b"%d" % now)
+            self.assertEqual(self.copy.call("GET", "marker").text, b"%d" % now)
 
         until(has_marker)
 
@@ -229,7 +229,7 @@ class Standby(Primary):
 
     def kill_replicator_after(self, watch: Job) -> str:
         """Returns the state in which the standby is left."""
-        self.assertEqual(watch.process.wait(WITHIN_SECONDS), 0)
+        self.assertEqual(watch.process.wait(WAIT_SECONDS), 0)
         self.replicator.kill()
         return str(self.replicate("status")["state"])
 
@@ -263,8 +263,8 @@ class Standby(Primary):
 
     def test_large_writes_need_no_resynchronisation_and_survive_a_switchover(self) -> None:
         self.start_standby()
-        self.assertEqual([key.text for key in self.copy.ask("KEYS", "*").items], [b"marker"])
-        self.assertEqual([key.text for key in self.copy.ask("SCAN", 0).items[1].items], [b"marker"])
+        self.assertEqual([key.text for key in self.copy.call("KEYS", "*").items], [b"marker"])
+        self.assertEqual([key.text for key in self.copy.call("SCAN", 0).items[1].items], [b"marker"])
         expect(self.copy, ["DBSIZE"], number(1))
         for write in WRITES:
             self.await_standby()
@@ -274,7 +274,7 @@ class Standby(Primary):
         self.assertNotIn("comparing", self.replicator.log.read_text())
         self.assert_promoted()
         expect(self.copy, ["SET", "replicate:state", "a user's"], OK)
-        self.assertEqual(len(self.copy.ask("KEYS", "replicate:*").items), 1)
+        self.assertEqual(len(self.copy.call("KEYS", "replicate:*").items), 1)
 
     def test_a_failover_during_a_large_transaction_keeps_all_of_it_or_none(self) -> None:
         self.fail_over(self.interrupt(write_keys))
@@ -290,7 +290,7 @@ class Standby(Primary):
     def test_a_failover_without_rollback_keeps_the_pieces(self) -> None:
         self.interrupt(write_keys)
         self.assertEqual(self.replicate("promote", "--yes", "--force")["state"], "catching up")
-        self.assertEqual(len(set(self.copy.ask("MGET", *KEYS).items)), 2)
+        self.assertEqual(len(set(self.copy.call("MGET", *KEYS).items)), 2)
         self.assert_promoted()
 
     @long_tier("it waits for a dead process to time out")
@@ -352,7 +352,7 @@ class Copies(Primary):
         victim.env["FAILPOINTS"] = "transact.part=1*off->panic"
         victim.start()
         victim.await_probes()
-        lead(self.nodes, victim)
+        transfer_leaders(self.nodes, victim)
         with connect(victim) as doomed, self.assertRaises(ConnectionError):
             write_keys(doomed, 0)
         for job in self.jobs:
@@ -379,7 +379,7 @@ class Watches(Primary):
             data = str(generation) * (WATCHED_BYTES // len(KEYS))
             expect(self.server, ["MSET", *(word for key in KEYS for word in (key, data))], OK)
         watch.process.send_signal(signal.SIGCONT)
-        self.assertIn(watch.process.wait(WITHIN_SECONDS), range(128), "a signal ended the watcher")
+        self.assertIn(watch.process.wait(WAIT_SECONDS), range(128), "a signal ended the watcher")
         return watch
 
     def received(self, watch: Job) -> set[str]:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from measure_large import peak_mib, process_file
 from support.large_workloads import MIB, expect, fill, noise, number
-from support.redis_cluster import OK, connect, control, create_database, lead, redis_cluster, shards
+from support.redis_cluster import OK, connect, control, create_database, redis_cluster, shards, transfer_leaders
 from support.wire import Reply, Word
 from tiers import long_tier
 
@@ -48,17 +48,17 @@ class Limits(unittest.TestCase):
 
     def refuses(self, name: str, commands: Commands, message: str) -> None:
         with self.subTest(name), connect(self.nodes[2]) as observer:
-            lead(self.nodes, self.nodes[1])
+            transfer_leaders(self.nodes, self.nodes[1])
             term = shards(self.nodes, "redis0")[0]["term"]
-            keys = observer.ask("KEYS", "*")
+            keys = observer.call("KEYS", "*")
             expect(observer, ["WATCH", *(key.text for key in keys.items)], OK)
 
             replies = self.measure(name, commands)
             self.assertEqual(replies[-1].kind, "-", repr(replies[-1])[:300])
             self.assertIn(message, next(reply.text.decode() for reply in replies if reply.kind == "-"))
 
-            self.assertTrue(observer.ask("KEYS", "*") == keys, "keys were created or deleted")
-            self.assertEqual(observer.ask_all(after_a_write([]))[-1].kind, "*", "a watched key was changed")
+            self.assertTrue(observer.call("KEYS", "*") == keys, "keys were created or deleted")
+            self.assertEqual(observer.call_all(after_a_write([]))[-1].kind, "*", "a watched key was changed")
             expect(self.server, ["SET", "witness", 0], OK)
             self.assertTrue(all(node.process and node.process.poll() is None for node in self.nodes))
             self.assertEqual(shards(self.nodes, "redis0")[0]["term"], term, "the refusal caused an election")
@@ -67,9 +67,9 @@ class Limits(unittest.TestCase):
         for node in self.nodes:
             # Resets the peak to the current size.
             process_file(node, "clear_refs").write_text("5")
-        began = time.monotonic()
-        replies = self.server.ask_all(commands)
-        seconds = time.monotonic() - began
+        started_at = time.monotonic()
+        replies = self.server.call_all(commands)
+        seconds = time.monotonic() - started_at
         print(f"| {name} | {seconds:.2f} s | {peak_mib(self.nodes[0])} MiB | {peak_mib(self.nodes[1])} MiB |")
         return replies
 

@@ -8,13 +8,13 @@ from typing import Any
 from redis import AuthenticationError, Redis
 
 from compare import contents
-from nodes import BINARIES, WITHIN_SECONDS, Node, await_catalog, run
+from nodes import BINARIES, WAIT_SECONDS, Node, await_catalog, run
 from ports import grpc_port, redis_cluster_port, redis_port
-from support.redis_cluster import OK, connect, control, create_database, empty, redis_cluster, shards
+from support.redis_cluster import OK, connect, control, create_database, redis_cluster, reset_database, shards
 from support.wire import Connection, Reply, Word
 
 PASSWORD = "a password of a test"
-PATIENT: dict[str, Any] = {"socket_timeout": WITHIN_SECONDS, "socket_connect_timeout": WITHIN_SECONDS}
+LONG_TIMEOUTS: dict[str, Any] = {"socket_timeout": WAIT_SECONDS, "socket_connect_timeout": WAIT_SECONDS}
 NULL = Reply("$null")
 nodes: list[Node] = []
 keys: dict[str, str] = {}
@@ -22,13 +22,13 @@ keys: dict[str, str] = {}
 
 def setUpModule() -> None:
     nodes[:] = unittest.enterModuleContext(redis_cluster(secure=True))
-    file = nodes[0].folder / "password"
+    file = nodes[0].directory / "password"
     file.write_text(PASSWORD)
     arguments = [f"--endpoints={nodes[0].host}:{grpc_port()}", "--timeout=60s", "user", "create", "ann"]
     run(BINARIES / "kvctl", *arguments, "--admin", env={**nodes[0].env, "KV_PASSWORD_FILE": str(file)})
     keys["ann"] = change("key", "create", "ann").strip()
     with connect(nodes[0]) as server:
-        assert server.ask("AUTH", keys["ann"]) == OK
+        assert server.call("AUTH", keys["ann"]) == OK
         create_database(server)
     # Any node may receive the request for a role that names the database.
     await_catalog(nodes)
@@ -45,23 +45,23 @@ def bulk(text: str) -> Reply:
     return Reply("$", text.encode())
 
 
-class Closed(unittest.TestCase):
+class SecureCluster(unittest.TestCase):
     """Each test starts with an empty database and an administrator's connection."""
 
     def setUp(self) -> None:
         self.admin = self.logged_in("ann", nodes[0])
-        empty(self.admin)
+        reset_database(self.admin)
 
     def logged_in(self, user: str, node: Node) -> Connection:
         server = self.enterContext(connect(node))
-        self.assertEqual(server.ask("AUTH", keys[user]), OK)
+        self.assertEqual(server.call("AUTH", keys[user]), OK)
         return server
 
     def assert_error(self, reply: Reply, pattern: str) -> None:
         self.assertRegex(reply.kind + reply.text.decode(), f"^-{pattern}", reply)
 
 
-class LoggingIn(Closed):
+class Authentication(SecureCluster):
     """Authentication with a password or an API key."""
 
     def test_nobody_is_served_before_it_says_who_it_is(self) -> None:
@@ -69,34 +69,34 @@ class LoggingIn(Closed):
             with closing(Connection((nodes[1].host, port))) as server:
                 for line in ("GET a", "SET a 1", "EVAL return 0", "SUBSCRIBE a", "PUBLISH a b", "INFO", "HELLO 3"):
                     with self.subTest(line, port=port):
-                        self.assert_error(server.ask(*line.split()), "NOAUTH ")
-        self.assertEqual(self.admin.ask("GET", "a"), NULL)
+                        self.assert_error(server.call(*line.split()), "NOAUTH ")
+        self.assertEqual(self.admin.call("GET", "a"), NULL)
 
     def test_a_user_is_known_by_its_password(self) -> None:
         with connect(nodes[1]) as server:
-            self.assert_error(server.ask("AUTH", "ann", "not the password"), "WRONGPASS ")
-            self.assert_error(server.ask("GET", "a"), "NOAUTH ")
-            self.assertEqual(server.ask("AUTH", "ann", PASSWORD), OK)
-            self.assertEqual(server.ask_all([("ACL", "WHOAMI"), ("SET", "a", 1)]), [bulk("ann"), OK])
+            self.assert_error(server.call("AUTH", "ann", "not the password"), "WRONGPASS ")
+            self.assert_error(server.call("GET", "a"), "NOAUTH ")
+            self.assertEqual(server.call("AUTH", "ann", PASSWORD), OK)
+            self.assertEqual(server.call_all([("ACL", "WHOAMI"), ("SET", "a", 1)]), [bulk("ann"), OK])
 
     def test_a_key_is_the_password_of_clients_that_name_no_user(self) -> None:
         for protocol in (2, 3):
-            options: dict[str, Any] = PATIENT | {"protocol": protocol, "decode_responses": True}
+            options: dict[str, Any] = LONG_TIMEOUTS | {"protocol": protocol, "decode_responses": True}
             with Redis(nodes[2].host, redis_port(), password=keys["ann"], **options) as client:
                 self.assertEqual(client.acl_whoami(), "ann")
-        with Redis(nodes[2].host, redis_port(), password="not a key", **PATIENT) as client:
+        with Redis(nodes[2].host, redis_port(), password="not a key", **LONG_TIMEOUTS) as client:
             self.assertRaises(AuthenticationError, client.ping)
 
     def test_the_same_port_speaks_tls(self) -> None:
-        authority = nodes[0].folder / "ca.pem"
-        authority.write_text(control(nodes, "cluster-secret", "--show", nodes[0].folder / "secret", "--certificate"))
-        address = f"rediss://{nodes[1].host}:{redis_port()}/0?ssl_ca_certs={authority}&ssl_check_hostname=true"
-        with Redis.from_url(address, username="ann", password=PASSWORD, **PATIENT) as client:
+        ca_file = nodes[0].directory / "ca.pem"
+        ca_file.write_text(control(nodes, "cluster-secret", "--show", nodes[0].directory / "secret", "--certificate"))
+        address = f"rediss://{nodes[1].host}:{redis_port()}/0?ssl_ca_certs={ca_file}&ssl_check_hostname=true"
+        with Redis.from_url(address, username="ann", password=PASSWORD, **LONG_TIMEOUTS) as client:
             self.assertTrue(client.set("a", "x" * 100_000))
-        self.assertEqual(self.admin.ask("GET", "a"), bulk("x" * 100_000))
+        self.assertEqual(self.admin.call("GET", "a"), bulk("x" * 100_000))
 
 
-class Rights(Closed):
+class Permissions(SecureCluster):
     """The permissions of a user who may read and write the keys with the prefix `app/`."""
 
     GRANT = "read,write:redis0:app/"
@@ -109,74 +109,74 @@ class Rights(Closed):
         self.addCleanup(control, nodes, "user", "delete", "app")
         keys["app"] = change("key", "create", "app").strip()
         self.app = self.logged_in("app", nodes[1])
-        self.assertEqual(self.admin.ask("MSET", "app/own", "mine", "other", "secret"), OK)
+        self.assertEqual(self.admin.call("MSET", "app/own", "mine", "other", "secret"), OK)
         self.before = contents(self.admin)
 
     def test_it_has_the_keys_of_its_prefix(self) -> None:
-        self.assertEqual(self.app.ask("ACL", "WHOAMI"), bulk("app"))
-        self.assertEqual(self.app.ask("RENAME", "app/own", "app/moved"), OK)
-        self.assertEqual(self.app.ask("EVAL", "return redis.call('GET', 'app/moved')", 0), bulk("mine"))
+        self.assertEqual(self.app.call("ACL", "WHOAMI"), bulk("app"))
+        self.assertEqual(self.app.call("RENAME", "app/own", "app/moved"), OK)
+        self.assertEqual(self.app.call("EVAL", "return redis.call('GET', 'app/moved')", 0), bulk("mine"))
 
     def test_it_has_no_others(self) -> None:
         lines = ["GET other", "SET other x", "MGET app/own other", "MSET app/own x other x", "RENAME app/own other"]
         for line in [*lines, "COPY other app/copy", "BLPOP app/list other 1", "FLUSHDB", "FLUSHALL"]:
             with self.subTest(line):
-                self.assert_error(self.app.ask(*line.split()), "NOPERM ")
+                self.assert_error(self.app.call(*line.split()), "NOPERM ")
         self.assertEqual(contents(self.admin), self.before)
 
     def test_it_is_told_no_names_of_others(self) -> None:
         for line in ("KEYS *", "SCAN 0 COUNT 1000", *["RANDOMKEY"] * 10):
-            self.assertNotIn("'other'", repr(self.app.ask(*line.split())), line)
+            self.assertNotIn("'other'", repr(self.app.call(*line.split())), line)
 
     def test_broadcast_invalidations_name_only_its_own_keys(self) -> None:
-        self.assertEqual(self.app.ask_all([("HELLO", 3), ("CLIENT", "TRACKING", "ON", "BCAST")])[1], OK)
-        self.assertEqual(self.admin.ask("MSET", "{tag}other", "x", "app/{tag}", "x"), OK)
+        self.assertEqual(self.app.call_all([("HELLO", 3), ("CLIENT", "TRACKING", "ON", "BCAST")])[1], OK)
+        self.assertEqual(self.admin.call("MSET", "{tag}other", "x", "app/{tag}", "x"), OK)
         self.assertEqual(self.app.read().items, (bulk("invalidate"), Reply("*", items=(bulk("app/{tag}"),))))
 
     def test_it_monitors_only_databases_that_it_may_observe_and_read_completely(self) -> None:
         for grant in ("observe", "read:redis0"):
-            self.assert_error(self.app.ask("MONITOR"), "NOPERM ")
+            self.assert_error(self.app.call("MONITOR"), "NOPERM ")
             change("role", "grant", "app", grant)
-        self.assertEqual(self.app.ask("MONITOR"), OK)
+        self.assertEqual(self.app.call("MONITOR"), OK)
         other = self.logged_in("ann", nodes[1])
-        other.ask_all([("SELECT", 1), ("ECHO", "hidden"), ("SELECT", 0), ("ECHO", "shown")])
+        other.call_all([("SELECT", 1), ("ECHO", "hidden"), ("SELECT", 0), ("ECHO", "shown")])
         lines = [self.app.read().text.partition(b"] ")[2] for _ in range(3)]
         self.assertEqual(lines, [b'"AUTH" "(redacted)"', b'"SELECT" "1"', b'"ECHO" "shown"'])
 
     def test_only_a_manager_lists_users(self) -> None:
         for subcommand in ("LIST", "USERS"):
-            self.assert_error(self.app.ask("ACL", subcommand), "NOPERM ")
-        self.assertCountEqual(self.admin.ask("ACL", "USERS").items, [bulk("ann"), bulk("app")])
+            self.assert_error(self.app.call("ACL", subcommand), "NOPERM ")
+        self.assertCountEqual(self.admin.call("ACL", "USERS").items, [bulk("ann"), bulk("app")])
         rules = ["user ann on ~* &* +@all", "user app on ~app/* &* +@all -@admin"]
-        self.assertCountEqual(self.admin.ask("ACL", "LIST").items, map(bulk, rules))
+        self.assertCountEqual(self.admin.call("ACL", "LIST").items, map(bulk, rules))
 
     def test_it_has_no_other_database(self) -> None:
-        selected, written = self.app.ask_all([("SELECT", 1), ("SET", "app/own", "mine")])
+        selected, written = self.app.call_all([("SELECT", 1), ("SET", "app/own", "mine")])
         self.assert_error(written if selected == OK else selected, "NOPERM ")
 
     def test_a_script_has_no_others_though_it_does_not_declare_them(self) -> None:
         for call in ("'GET', 'other'", "'SET', 'other', 'x'", "'DEL', 'oth' .. 'er'"):
             with self.subTest(call):
-                self.assert_error(self.app.ask("EVAL", f"return redis.call({call})", 0), "(NOPERM|ERR ACL failure)")
+                self.assert_error(self.app.call("EVAL", f"return redis.call({call})", 0), "(NOPERM|ERR ACL failure)")
         self.assertEqual(contents(self.admin), self.before)
 
     def test_nothing_is_applied_of_a_transaction_that_names_others(self) -> None:
         for refused in (("GET", "other"), ("SET", "other", "x"), ("EVAL", "return redis.call('GET', 'other')", 0)):
             with self.subTest(refused):
-                replies = self.app.ask_all([("MULTI",), ("SET", "app/own", "x"), refused, ("EXEC",)])
+                replies = self.app.call_all([("MULTI",), ("SET", "app/own", "x"), refused, ("EXEC",)])
                 self.assert_error(replies[-1], "NOPERM ")
         self.assertEqual(contents(self.admin), self.before)
 
     def test_a_right_that_is_taken_away_ends_on_an_open_connection(self) -> None:
-        self.assertEqual(self.app.ask("SET", "app/own", "mine"), OK)
+        self.assertEqual(self.app.call("SET", "app/own", "mine"), OK)
         change("role", "revoke", "app", "write:redis0:app/")
-        self.assert_error(self.app.ask("SET", "app/own", "x"), "NOPERM ")
-        self.assertEqual(self.app.ask("GET", "app/own"), bulk("mine"))
+        self.assert_error(self.app.call("SET", "app/own", "x"), "NOPERM ")
+        self.assertEqual(self.app.call("GET", "app/own"), bulk("mine"))
         change("role", "revoke", "app", "read:redis0:app/")
-        self.assert_error(self.app.ask("GET", "app/own"), "NOPERM ")
+        self.assert_error(self.app.call("GET", "app/own"), "NOPERM ")
 
 
-class Keyspaces(Closed):
+class Keyspaces(SecureCluster):
     """A database is a keyspace like any other."""
 
     def fill(self) -> None:
@@ -189,38 +189,38 @@ class Keyspaces(Closed):
             commands += [["HSET", "hash", *numbered], ["ZADD", "zset", *numbered]]
         commands += [["XADD", "stream", f"{number}-1", "field", "x" * 200] for number in range(300)]
         commands += [["HSET", f"small-{number}", "field", number] for number in range(30)]
-        self.assertEqual([reply for reply in self.admin.ask_all(commands) if reply.kind == "-"], [])
+        self.assertEqual([reply for reply in self.admin.call_all(commands) if reply.kind == "-"], [])
         self.filled = contents(self.admin)
         self.assertEqual(len(self.filled), 37)
 
-    def assert_whole(self, server: Connection) -> None:
+    def assert_complete(self, server: Connection) -> None:
         """Asserts that the values of `fill` are complete and can be changed."""
         self.assertTrue(contents(server) == self.filled, "the contents differ")
         changes = [("RPUSH", "list", "last"), ("ZREMRANGEBYRANK", "zset", 0, 1999), ("ZCARD", "zset")]
-        self.assertEqual([reply.text for reply in server.ask_all(changes)], [b"3001", b"2000", b"1000"])
+        self.assertEqual([reply.text for reply in server.call_all(changes)], [b"3001", b"2000", b"1000"])
 
     def test_select_keeps_databases_apart(self) -> None:
         other = self.logged_in("ann", nodes[1])
-        self.assertEqual(self.admin.ask("SET", "key", "of 0"), OK)
-        self.assertEqual(other.ask_all([("SELECT", 1), ("GET", "key"), ("SET", "key", "of 1")]), [OK, NULL, OK])
+        self.assertEqual(self.admin.call("SET", "key", "of 0"), OK)
+        self.assertEqual(other.call_all([("SELECT", 1), ("GET", "key"), ("SET", "key", "of 1")]), [OK, NULL, OK])
         await_catalog(nodes)
         self.assertEqual(control(nodes, "-k", "redis1", "get", "key").strip(), "of 1")
-        self.assertEqual(other.ask_all([("FLUSHDB",), ("GET", "key")]), [OK, NULL])
-        self.assertEqual(self.admin.ask("GET", "key"), bulk("of 0"))
+        self.assertEqual(other.call_all([("FLUSHDB",), ("GET", "key")]), [OK, NULL])
+        self.assertEqual(self.admin.call("GET", "key"), bulk("of 0"))
 
     def test_a_string_is_a_key_of_kvctl(self) -> None:
-        self.assertEqual(self.admin.ask("SET", "greeting", "hello"), OK)
+        self.assertEqual(self.admin.call("SET", "greeting", "hello"), OK)
         self.assertEqual(control(nodes, "-k", "redis0", "get", "greeting").strip(), "hello")
         control(nodes, "-k", "redis0", "put", "greeting", "41")
-        self.assertEqual(self.admin.ask("INCR", "greeting"), Reply(":", b"42"))
+        self.assertEqual(self.admin.call("INCR", "greeting"), Reply(":", b"42"))
 
     def test_a_backup_brings_large_values_back(self) -> None:
         self.fill()
-        target = nodes[0].folder / "backups"
+        target = nodes[0].directory / "backups"
         control(nodes, "backup", "create", target, "--only=redis0")
         change("keyspace", "delete", "redis0", "--yes")
         change("backup", "restore", target)
-        self.assert_whole(self.logged_in("ann", nodes[2]))
+        self.assert_complete(self.logged_in("ann", nodes[2]))
 
     def test_large_values_survive_splits(self) -> None:
         self.fill()
@@ -228,4 +228,4 @@ class Keyspaces(Closed):
         for shard in before:
             change("shard", "split", str(shard["shard"]))
         self.assertEqual(len(shards(nodes, "redis0")), 2 * len(before))
-        self.assert_whole(self.admin)
+        self.assert_complete(self.admin)

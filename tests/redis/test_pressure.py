@@ -9,7 +9,7 @@ from pathlib import Path
 
 from nodes import Node
 from support.large_workloads import MIB, expect, number
-from support.redis_cluster import OK, connect, create_database, lead, redis_cluster
+from support.redis_cluster import OK, connect, create_database, redis_cluster, transfer_leaders
 from support.wire import Connection, Reply, Word
 from tiers import HANG_SECONDS, long_tier
 
@@ -22,9 +22,9 @@ def peak_mib(node: Node) -> int:
     return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{node.process.pid}/status").read_text())[0]) >> 10
 
 
-def ask_together(clients: Sequence[Connection], *command: Word) -> list[Reply]:
+def call_concurrently(clients: Sequence[Connection], *command: Word) -> list[Reply]:
     with ThreadPoolExecutor(len(clients)) as pool:
-        return list(pool.map(lambda client: client.ask(*command), clients))
+        return list(pool.map(lambda client: client.call(*command), clients))
 
 
 class Pressure(unittest.TestCase):
@@ -34,13 +34,13 @@ class Pressure(unittest.TestCase):
     def test_jobs_wait_in_a_queue_that_makes_progress(self) -> None:
         with redis_cluster() as nodes, connect(nodes[0]) as bulk, connect(nodes[0]) as other:
             create_database(bulk)
-            lead(nodes, nodes[1])
+            transfer_leaders(nodes, nodes[1])
             script = "while os.clock() < 0.2 do end return redis.call('INCR', KEYS[1])"
             command: list[Word] = ["EVAL", script, 1, "n"]
             bulk.send(["PING"], *[command] * 60)
             bulk.read()
             self.assertEqual(bulk.read(), number(1))
-            self.assertEqual(other.ask_all([["MULTI"], ["INCR", "n"], ["EXEC"]])[-1].items, (number(61),))
+            self.assertEqual(other.call_all([["MULTI"], ["INCR", "n"], ["EXEC"]])[-1].items, (number(61),))
             self.assertEqual([bulk.read() for _ in range(59)], [number(count) for count in range(2, 61)])
 
     def test_more_requests_than_the_budget_holds_wait_in_their_sockets(self) -> None:
@@ -49,7 +49,7 @@ class Pressure(unittest.TestCase):
             create_database(slow)
             slow.send(["PING"], ["EVAL", "while os.clock() < 1 do end", 1, "k"])
             slow.read()
-            self.assertEqual(ask_together(clients, "SET", "k", bytes(800_000)), [OK] * len(clients))
+            self.assertEqual(call_concurrently(clients, "SET", "k", bytes(800_000)), [OK] * len(clients))
 
     @long_tier("transfers most of a gigabyte")
     def test_unread_replies_stay_within_the_budget(self) -> None:
@@ -75,19 +75,19 @@ class Pressure(unittest.TestCase):
             for database, client in enumerate(clients):
                 expect(client, ["SELECT", database], OK)
                 create_database(client)
-            lead(nodes, nodes[0])
+            transfer_leaders(nodes, nodes[0])
             script = """local held, piece = {}, string.rep('x', 1e6)
                 for index = 1, 100 do held[index] = index .. piece end
                 while os.clock() < 0.4 do end
                 return #held"""
-            self.assertEqual(ask_together(clients, "EVAL", script, 0), [number(100)] * len(clients))
+            self.assertEqual(call_concurrently(clients, "EVAL", script, 0), [number(100)] * len(clients))
             self.assertLess(max(map(peak_mib, nodes)), PEAK_MIB_MAX)
 
     @long_tier("one command adds three million elements")
     def test_a_command_with_millions_of_small_elements_stays_within_the_budget(self) -> None:
         with redis_cluster() as nodes, connect(nodes[0]) as server:
             create_database(server)
-            lead(nodes, nodes[0])
+            transfer_leaders(nodes, nodes[0])
             server.socket.settimeout(5 * HANG_SECONDS)
             elements = [f"{index:020}" for index in range(3_000_000)]
             expect(server, ["RPUSH", "k", *elements], number(len(elements)))

@@ -19,8 +19,8 @@ from pathlib import Path
 
 from nodes import Node, run, until
 from ports import redis_port
-from support.programs import FOLDER, PYTHON, Application, Running, started
-from support.redis_cluster import connect, control, create_database, lead, node_id, redis_cluster
+from support.programs import APPLICATIONS, PYTHON, Application, Running, started
+from support.redis_cluster import connect, control, create_database, node_id, redis_cluster, transfer_leaders
 from tiers import long_tier
 
 JEDIS = {"jedis", "jedis-pool"}
@@ -32,16 +32,33 @@ HANG_TIMEOUT_MS = 2000
 Fault = Callable[[Node], AbstractContextManager[None]]
 
 
-def build(folder: Path) -> dict[str, list[str]]:
+def build(directory: Path) -> dict[str, list[str]]:
     """Returns the command of each client."""
-    run(FOLDER / "sentinel_java/build", folder)
+    run(APPLICATIONS / "sentinel_java/build", directory)
     env = {**os.environ, "GOWORK": "off"}
-    run("go", "-C", FOLDER / "sentinel_go", "build", "-trimpath", "-buildvcs=false", "-o", folder / "go-redis", env=env)
-    java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{folder}:{folder}/jars/*", "SentinelClient"]
+    run(
+        "go",
+        "-C",
+        APPLICATIONS / "sentinel_go",
+        "build",
+        "-trimpath",
+        "-buildvcs=false",
+        "-o",
+        directory / "go-redis",
+        env=env,
+    )
+    java = [
+        "java",
+        "-XX:TieredStopAtLevel=1",
+        "-XX:+UseSerialGC",
+        "-cp",
+        f"{directory}:{directory}/jars/*",
+        "SentinelClient",
+    ]
     return {
         **dict.fromkeys([*JEDIS, "lettuce", "lettuce-master-replica"], java),
         **{name: ["node", "sentinel_ioredis.js"] for name in ("ioredis", "ioredis-detector")},
-        "go-redis": [str(folder / "go-redis")],
+        "go-redis": [str(directory / "go-redis")],
         "redis-py": [*PYTHON, "sentinel_redis_py.py"],
     }
 
@@ -60,9 +77,9 @@ def await_writes(clients: dict[str, Running]) -> None:
 def users(node: Node, clients: dict[str, Running]) -> set[str]:
     """Returns the clients that write through the node."""
     with connect(node) as monitor, connect(node) as server:
-        monitor.ask("MONITOR")
+        monitor.call("MONITOR")
         await_writes(clients)
-        server.ask("ECHO", "end")
+        server.call("ECHO", "end")
         lines = b"\n".join(iter(lambda: re.sub(rb'.*"end"$', b"", monitor.read().text), b""))
     return set(re.findall(r'(?i)"INCR(?:BY)?" "([^"]*)"', lines.decode())) & set(clients)
 
@@ -82,7 +99,7 @@ def restart(node: Node) -> None:
 
     def has_jedis_subscribed() -> None:
         with connect(node) as server:
-            listed = server.ask("CLIENT", "LIST", "TYPE", "pubsub").text
+            listed = server.call("CLIENT", "LIST", "TYPE", "pubsub").text
         assert listed.count(b"lib-name=jedis") == len(JEDIS), listed
 
     until(has_jedis_subscribed)
@@ -108,11 +125,11 @@ class Failover(unittest.TestCase):
     def check(self, fault: Fault, names: Collection[str], timeout_ms: int = 0) -> None:
         """Applies the fault to one node after another, until it has hit the node of each client."""
         sentinels = ",".join(f"{node.host}:{redis_port()}" for node in self.nodes)
-        with ExitStack() as ending:
+        with ExitStack() as cleanup:
             clients = {}
             for name in sorted(names):
                 application = Application([*self.commands[name], name, str(timeout_ms)])
-                clients[name] = ending.enter_context(started(application, sentinels, "cut"))
+                clients[name] = cleanup.enter_context(started(application, sentinels, "cut"))
             await_writes(clients)
             remaining = set(names)
             while remaining:
@@ -121,7 +138,7 @@ class Failover(unittest.TestCase):
 
     def fail_node(self, fault: Fault, victim: Node, clients: dict[str, Running]) -> set[str]:
         """Checks that all clients continue on other nodes, and returns those that had to move."""
-        lead(self.nodes, victim)
+        transfer_leaders(self.nodes, victim)
         affected = users(victim, clients)
         before = {
             name: (len(client.reported("done")), len(client.reported("error"))) for name, client in clients.items()
@@ -154,7 +171,7 @@ class Failover(unittest.TestCase):
         @contextmanager
         def stopped(node: Node) -> Iterator[None]:
             with connect(node) as subscriber:
-                subscriber.ask("SUBSCRIBE", "+switch-master")
+                subscriber.call("SUBSCRIBE", "+switch-master")
                 node.stop()
                 self.assertRegex(subscriber.read().items[2].text.decode(), f"^mymaster {node.host} {redis_port()} ")
             yield
@@ -186,9 +203,9 @@ class Minority(unittest.TestCase):
 
     def test_a_node_without_a_majority_attracts_no_clients(self) -> None:
         with redis_cluster() as nodes, connect(nodes[0]) as server, connect(nodes[0]) as subscriber:
-            primary = partial(server.ask, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster")
-            subscriber.ask("SUBSCRIBE", "+switch-master")
+            primary = partial(server.call, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster")
+            subscriber.call("SUBSCRIBE", "+switch-master")
             with frozen(nodes[1]), frozen(nodes[2]):
                 until(lambda: self.assertEqual(primary().kind, "*null"))
-                self.assertEqual(subscriber.ask("PING").items[0].text, b"pong")
+                self.assertEqual(subscriber.call("PING").items[0].text, b"pong")
             until(lambda: self.assertEqual([item.text.decode() for item in primary().items[:1]], [nodes[0].host]))

@@ -8,10 +8,10 @@ from contextlib import closing
 from redis import RedisCluster
 
 from compare import REDIS_7, REDIS_8, SEEDS, VALKEY_9, contents, groups, program
-from nodes import WITHIN_SECONDS, Node, await_catalog, until
+from nodes import WAIT_SECONDS, Node, await_catalog, until
 from ports import redis_cluster_port
 from support.payloads import FOOTER_BYTES, with_footer
-from support.redis_cluster import OK, connect, control, create_database, dead, redis_cluster
+from support.redis_cluster import OK, connect, control, create_database, killed, redis_cluster
 from support.wire import Connection, Reply, Word, redis_server
 from tiers import choose, long_tier, seed
 
@@ -50,7 +50,7 @@ def state(server: Connection) -> list[object]:
     return [
         *contents(server),
         *streams,
-        *server.ask_all([("XREVRANGE", "long", "+", "-"), ("FUNCTION", "LIST", "WITHCODE")]),
+        *server.call_all([("XREVRANGE", "long", "+", "-"), ("FUNCTION", "LIST", "WITHCODE")]),
     ]
 
 
@@ -63,16 +63,16 @@ class Case(unittest.TestCase):
         self.succeed(self.ours, ("FUNCTION", "FLUSH"))
 
     def succeed(self, server: Connection, *commands: Sequence[Word]) -> None:
-        self.assertEqual([reply for reply in server.ask_all(commands) if reply.kind == "-"], [])
+        self.assertEqual([reply for reply in server.call_all(commands) if reply.kind == "-"], [])
 
 
 class Exchange(Case):
     """With servers that check every byte of a payload."""
 
     def copy(self, source: Connection, target: Connection) -> None:
-        keys = [key.text for key in source.ask("KEYS", "*").items]
-        self.succeed(target, ("FLUSHDB",), *(("RESTORE", key, 0, source.ask("DUMP", key).text) for key in keys))
-        self.succeed(target, ("FUNCTION", "FLUSH"), ("FUNCTION", "RESTORE", source.ask("FUNCTION", "DUMP").text))
+        keys = [key.text for key in source.call("KEYS", "*").items]
+        self.succeed(target, ("FLUSHDB",), *(("RESTORE", key, 0, source.call("DUMP", key).text) for key in keys))
+        self.succeed(target, ("FUNCTION", "FLUSH"), ("FUNCTION", "RESTORE", source.call("FUNCTION", "DUMP").text))
 
     def round_trip(self, server: str) -> Connection:
         if not (installed := program(server)):
@@ -96,7 +96,7 @@ class Exchange(Case):
 
     def assert_field_expiry(self, server: Connection) -> None:
         for key, *fields in (("hash", "a", "b"), ("HSET", "0", "2")):
-            times = server.ask("HPEXPIRETIME", key, "FIELDS", 2, *fields).items
+            times = server.call("HPEXPIRETIME", key, "FIELDS", 2, *fields).items
             self.assertEqual([int(time.text) for time in times], [2**42, -1])
 
     def test_redis_7(self) -> None:
@@ -109,14 +109,14 @@ class Exchange(Case):
         self.copy(self.ours, theirs)
         self.assert_field_expiry(theirs)
         self.succeed(theirs, ("XADD", "stream", "IDMP", "producer", "1", "*", "a", "b"))
-        self.assertIn(b"not supported", self.ours.ask("RESTORE", "new", 0, theirs.ask("DUMP", "stream").text).text)
+        self.assertIn(b"not supported", self.ours.call("RESTORE", "new", 0, theirs.call("DUMP", "stream").text).text)
 
     @long_tier("it needs Valkey 9, which the gate does not install")
     def test_valkey_9(self) -> None:
         theirs = self.round_trip(VALKEY_9)
         self.copy_field_expiry(theirs)
         # Valkey refuses Redis's format for field expiry, rather than losing the times.
-        self.assertEqual(theirs.ask("RESTORE", "new", 0, self.ours.ask("DUMP", "hash").text).kind, "-")
+        self.assertEqual(theirs.call("RESTORE", "new", 0, self.ours.call("DUMP", "hash").text).kind, "-")
 
 
 class Damage(Case):
@@ -124,15 +124,15 @@ class Damage(Case):
 
     def test_a_changed_payload_is_refused_or_yields_a_valid_value(self) -> None:
         self.succeed(self.ours, *SMALL)
-        chance = random.Random(seed())
-        originals = [self.ours.ask("DUMP", key).text for key in ("list", "hash", "set", "zset", *["events"] * 4)]
+        rng = random.Random(seed())
+        originals = [self.ours.call("DUMP", key).text for key in ("list", "hash", "set", "zset", *["events"] * 4)]
         for _ in range(choose(100, 2000)):
-            content = bytearray(chance.choice(originals)[:-FOOTER_BYTES])
-            content[chance.randrange(len(content))] = chance.choice([0, 0x80, 0x81, 0xFF, chance.randrange(256)])
+            content = bytearray(rng.choice(originals)[:-FOOTER_BYTES])
+            content[rng.randrange(len(content))] = rng.choice([0, 0x80, 0x81, 0xFF, rng.randrange(256)])
             restore = ("RESTORE", "k", 0, with_footer(bytes(content)), "REPLACE")
-            before, reply, after = self.ours.ask_all([("DUMP", "k"), restore, ("DUMP", "k")])
+            before, reply, after = self.ours.call_all([("DUMP", "k"), restore, ("DUMP", "k")])
             if reply == OK:
-                self.assertEqual(self.ours.ask("RESTORE", "k", 0, after.text, "REPLACE"), OK, content)
+                self.assertEqual(self.ours.call("RESTORE", "k", 0, after.text, "REPLACE"), OK, content)
             else:
                 self.assertRegex(reply.text, b"^ERR (Bad data format|the payload)", content)
                 self.assertEqual(after, before, content)
@@ -141,9 +141,9 @@ class Damage(Case):
         huge = b"\x81" + b"\x7f" * 8
         for kind in (0, 1, 2, 4, 5, 18, 19):
             self.assertEqual(
-                self.ours.ask("RESTORE", "k", 0, with_footer(bytes([kind]) + huge)).text, b"ERR Bad data format"
+                self.ours.call("RESTORE", "k", 0, with_footer(bytes([kind]) + huge)).text, b"ERR Bad data format"
             )
-        self.assertIn(b"256 MiB", self.ours.ask("RESTORE", "k", 0, with_footer(b"\0\xc3\2" + huge + b"\0a")).text)
+        self.assertIn(b"256 MiB", self.ours.call("RESTORE", "k", 0, with_footer(b"\0\xc3\2" + huge + b"\0a")).text)
 
 
 class Libraries(Case):
@@ -151,32 +151,32 @@ class Libraries(Case):
 
     def assert_version(self, node: Node, version: int) -> None:
         with connect(node) as server:
-            replies = server.ask_all([("FCALL", "version", 1, key) for key in "abc"])
+            replies = server.call_all([("FCALL", "version", 1, key) for key in "abc"])
         self.assertEqual(set(replies), {Reply(":", b"%d" % version)})
 
     def test_a_replaced_library_runs_everywhere_immediately_and_after_a_failover(self) -> None:
         for version in range(6):
             self.succeed(self.ours, ("FUNCTION", "LOAD", "REPLACE", library(version)))
             self.assert_version(nodes[version % 3], version)
-        self.assertEqual(self.ours.ask("FUNCTION", "LOAD", library(6)).text, b"ERR Library 'versions' already exists")
-        with dead(nodes, nodes[1]):
+        self.assertEqual(self.ours.call("FUNCTION", "LOAD", library(6)).text, b"ERR Library 'versions' already exists")
+        with killed(nodes, nodes[1]):
             until(lambda: self.assert_version(nodes[2], 5))
 
     def test_a_backup_holds_the_libraries(self) -> None:
         self.succeed(self.ours, ("FUNCTION", "LOAD", library(7)))
-        dumped = self.ours.ask("FUNCTION", "DUMP")
-        target = nodes[0].folder / "backups"
+        dumped = self.ours.call("FUNCTION", "DUMP")
+        target = nodes[0].directory / "backups"
         control(nodes, "backup", "create", target, "--only=redis0")
         control(nodes, "keyspace", "delete", "redis0", "--yes")
         await_catalog(nodes)
         control(nodes, "backup", "restore", target)
         await_catalog(nodes)
-        self.assertEqual(self.ours.ask("FUNCTION", "DUMP"), dumped)
+        self.assertEqual(self.ours.call("FUNCTION", "DUMP"), dumped)
         self.assert_version(nodes[1], 7)
 
     def test_a_cluster_client_sends_changes_to_every_node(self) -> None:
-        with RedisCluster(nodes[0].host, redis_cluster_port(), socket_timeout=WITHIN_SECONDS) as client:
+        with RedisCluster(nodes[0].host, redis_cluster_port(), socket_timeout=WAIT_SECONDS) as client:
             client.function_load(library(8))
             self.assertEqual(client.fcall("version", 1, "a"), 8)
             client.function_delete("versions")
-        self.assertEqual(self.ours.ask("FUNCTION", "LIST"), Reply("*"))
+        self.assertEqual(self.ours.call("FUNCTION", "LIST"), Reply("*"))

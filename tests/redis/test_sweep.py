@@ -11,7 +11,7 @@ from pathlib import Path
 from nodes import Node, until
 from ports import redis_cluster_port
 from support.large_workloads import transaction
-from support.redis_cluster import connect, control, create_database, dead, lead, redis_cluster
+from support.redis_cluster import connect, control, create_database, killed, redis_cluster, transfer_leaders
 from support.wire import Connection
 from tiers import long_tier
 
@@ -25,7 +25,7 @@ def fill(server: Connection, keys: Iterable[str], ttl_ms: int | None = None) -> 
     commands: list[list[str | int]] = []
     for key in keys:
         commands += [["RPUSH", key, *ELEMENTS], ["PEXPIRE", key, ttl_ms] if ttl_ms else ["PERSIST", key]]
-    assert {reply.kind for reply in server.ask_all(commands)} == {":"}
+    assert {reply.kind for reply in server.call_all(commands)} == {":"}
 
 
 def row_keys(nodes: list[Node], prefix: str) -> list[str]:
@@ -45,7 +45,7 @@ class Sweep(unittest.TestCase):
         self.nodes = self.enterContext(redis_cluster())
         self.server = self.enterContext(connect(self.nodes[0]))
         create_database(self.server)
-        lead(self.nodes, self.nodes[1])
+        transfer_leaders(self.nodes, self.nodes[1])
 
     def await_no_pages(self) -> None:
         until(lambda: self.assertEqual([row_keys(self.nodes, f"ff{sort.encode().hex()}") for sort in "gop"], [[]] * 3))
@@ -58,14 +58,14 @@ class Sweep(unittest.TestCase):
         file = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-"))) / "rows.jsonl"
         fill(self.server, KEYS, 5000)
         control(self.nodes, "-k", "redis0", "export", file)
-        self.server.ask("FLUSHDB")
+        self.server.call("FLUSHDB")
         control(self.nodes, "-k", "redis0", "import", file)
         self.await_no_pages()
 
     def test_values_that_expire_soon_after_a_leader_transfer(self) -> None:
         with connect(self.nodes[1]) as leader:
             fill(leader, KEYS, 3000)
-        lead(self.nodes, self.nodes[2])
+        transfer_leaders(self.nodes, self.nodes[2])
         self.await_no_pages()
 
     def test_values_that_expire_soon_after_their_leader_was_killed(self) -> None:
@@ -73,16 +73,16 @@ class Sweep(unittest.TestCase):
             fill(leader, KEYS, 30_000)
 
         def await_last_second(_: Node) -> None:
-            until(lambda: self.assertLess(int(self.server.ask("PTTL", KEYS[0]).text), 500))
+            until(lambda: self.assertLess(int(self.server.call("PTTL", KEYS[0]).text), 500))
 
-        with dead(self.nodes, self.nodes[1], await_last_second):
+        with killed(self.nodes, self.nodes[1], await_last_second):
             self.await_no_pages()
 
     def test_values_that_were_flushed_before_their_leader_was_killed(self) -> None:
         fill(self.server, KEYS)
         self.assertGreater(len(row_keys(self.nodes, "ff70")), len(KEYS))
-        self.server.ask("FLUSHALL")
-        with dead(self.nodes, self.nodes[1]):
+        self.server.call("FLUSHALL")
+        with killed(self.nodes, self.nodes[1]):
             self.await_no_pages()
 
 
@@ -96,11 +96,11 @@ class ShardWithoutLeader(unittest.TestCase):
         with connect(nodes[0]) as server:
             create_database(server)
         with closing(Connection((nodes[0].host, redis_cluster_port()))) as server:
-            hosts = [shard.items[2].items[0].text.decode() for shard in server.ask("CLUSTER", "SLOTS").items]
+            hosts = [shard.items[2].items[0].text.decode() for shard in server.call("CLUSTER", "SLOTS").items]
         self.assertCountEqual(hosts, [node.host for node in nodes])
         _, writer, victim = sorted(nodes, key=lambda node: hosts.index(node.host))
         server = self.enterContext(connect(writer))
-        server.ask("RPUSH", "{b}kept", *ELEMENTS)
+        server.call("RPUSH", "{b}kept", *ELEMENTS)
         (kept_owner,) = row_keys(nodes, "ff6f")
 
         # The first key makes the writer's node run each transaction, so that node schedules all values. Trying each of
@@ -111,7 +111,7 @@ class ShardWithoutLeader(unittest.TestCase):
         transaction(server, [["PEXPIRE", key, 5000] for key in ["{c}", *keys]])
         victim.kill()
         try:
-            until(lambda: self.assertEqual(server.ask("EXISTS", "{c}").text, b"0"))
+            until(lambda: self.assertEqual(server.call("EXISTS", "{c}").text, b"0"))
             transaction(server, [["INCR", "{c}"], ["RPUSH", "{b}", *ELEMENTS], ["PEXPIRE", "{b}", 200]])
             slot_prefix = kept_owner[:12]
             until(lambda: self.assertEqual(row_keys([writer], slot_prefix), [kept_owner]))

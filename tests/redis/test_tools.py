@@ -12,14 +12,23 @@ from redis import Redis, WatchError
 from redis.client import PubSub
 from redis.exceptions import NoScriptError
 
-from nodes import NET, WITHIN_SECONDS, Node, await_catalog, get, until
+from nodes import NET, WAIT_SECONDS, Node, await_catalog, get, until
 from ports import redis_cluster_port, redis_port, spare_port
-from support.redis_cluster import connect, control, create_database, empty, info, lead, redis_cluster, url
+from support.redis_cluster import (
+    connect,
+    control,
+    create_database,
+    info,
+    redis_cluster,
+    reset_database,
+    transfer_leaders,
+    url,
+)
 from support.wire import Connection, needs_redis, redis_server
 from tiers import long_tier
 
 # On a busy machine, a node that stalls for an election timeout loses its leaders, and PUBLISH's count omits it.
-PATIENT = ("--election-timeout-min=4s", "--election-timeout-max=5s")
+LONG_TIMEOUTS = ("--election-timeout-min=4s", "--election-timeout-max=5s")
 LOOKUP_SETUP = """
     FLUSHDB; MSET s 1 s2 2; RPUSH l 1 2 3; SADD t 1 2; ZADD z 1 a 2 b; HSET h f 1; PFADD p a; GEOADD g 1 1 a;
     XADD x 1-1 f v; XGROUP CREATE x g 0; CONFIG RESETSTAT"""
@@ -42,27 +51,27 @@ needs_exporter = unittest.skipUnless(shutil.which("prometheus-redis-exporter"), 
 
 
 def setUpModule() -> None:
-    nodes[:] = unittest.enterModuleContext(redis_cluster(*PATIENT))
+    nodes[:] = unittest.enterModuleContext(redis_cluster(*LONG_TIMEOUTS))
     with connect(nodes[0]) as server:
         create_database(server)
 
 
 @long_tier("third-party libraries and tools")
-class Emptied(unittest.TestCase):
+class EmptyDatabase(unittest.TestCase):
     """Each test starts with an empty database."""
 
     def setUp(self) -> None:
         self.server = self.enterContext(connect(nodes[0]))
-        empty(self.server)
+        reset_database(self.server)
 
 
-def heard(subscriber: PubSub) -> tuple[str, Any]:
-    message = subscriber.get_message(timeout=WITHIN_SECONDS)
+def next_message(subscriber: PubSub) -> tuple[str, Any]:
+    message = subscriber.get_message(timeout=WAIT_SECONDS)
     assert message, "no message was received"
     return message["channel"], message["data"]
 
 
-class RedisPyInResp2(Emptied):
+class RedisPyInResp2(EmptyDatabase):
     """The library's pipelines, transactions, scripts, locks and subscriptions."""
 
     protocol = 2
@@ -72,7 +81,7 @@ class RedisPyInResp2(Emptied):
         options: dict[str, Any] = {
             "protocol": self.protocol,
             "decode_responses": True,
-            "socket_timeout": WITHIN_SECONDS,
+            "socket_timeout": WAIT_SECONDS,
         }
         self.one, self.other, self.third = (
             self.enterContext(Redis(node.host, redis_port(), **options)) for node in nodes
@@ -82,7 +91,7 @@ class RedisPyInResp2(Emptied):
     def subscriber(self, client: Redis, command: str, name: str) -> Iterator[PubSub]:
         with PubSub(client.connection_pool) as subscriber:
             getattr(subscriber, command)(name)
-            self.assertEqual(heard(subscriber), (name, 1))
+            self.assertEqual(next_message(subscriber), (name, 1))
             yield subscriber
 
     def test_a_pipeline_over_all_shards_keeps_its_order(self) -> None:
@@ -127,23 +136,25 @@ class RedisPyInResp2(Emptied):
         ):
             self.assertEqual([self.one.publish(channel, str(number)) for number in range(20)], [2] * 20)
             for subscriber in (by_name, by_pattern):
-                self.assertEqual([heard(subscriber) for _ in range(20)], [(channel, str(at)) for at in range(20)])
+                self.assertEqual(
+                    [next_message(subscriber) for _ in range(20)], [(channel, str(at)) for at in range(20)]
+                )
 
     def test_a_key_that_nobody_reads_is_told_of_when_it_expires(self) -> None:
         self.one.config_set("notify-keyspace-events", "KEA")
         self.addCleanup(self.one.config_set, "notify-keyspace-events", "")
-        lead(nodes, nodes[1])
+        transfer_leaders(nodes, nodes[1])
         await_catalog(nodes)
         with (
             self.subscriber(self.third, "subscribe", "__keyspace@0__:session") as of_key,
             self.subscriber(self.one, "subscribe", "__keyevent@0__:expired") as of_event,
         ):
             self.one.set("session", "x", ex=3600)
-            self.assertEqual([heard(of_key)[1] for _ in range(2)], ["set", "expire"])
+            self.assertEqual([next_message(of_key)[1] for _ in range(2)], ["set", "expire"])
             self.one.pexpire("session", 200)
             # The writer's node publishes `expire` and the leader publishes `expired`, so either may come first.
-            self.assertCountEqual([heard(of_key)[1] for _ in range(2)], ["expire", "expired"])
-            self.assertEqual(heard(of_event)[1], "session")
+            self.assertCountEqual([next_message(of_key)[1] for _ in range(2)], ["expire", "expired"])
+            self.assertEqual(next_message(of_event)[1], "session")
 
 
 class RedisPyInResp3(RedisPyInResp2):
@@ -153,34 +164,34 @@ class RedisPyInResp3(RedisPyInResp2):
 
 
 @unittest.skipUnless(shutil.which("redis-cli"), "the tools of Redis are missing")
-class Tools(Emptied):
+class Tools(EmptyDatabase):
     """redis-cli, redis-benchmark and redis_exporter."""
 
-    def cli(self, *arguments: str, port: int | None = None, given: str = "") -> str:
+    def cli(self, *arguments: str, port: int | None = None, stdin: str = "") -> str:
         command = ["redis-cli", "-h", nodes[0].host, "-p", str(port or redis_port()), *arguments]
-        ran = subprocess.run(command, input=given, capture_output=True, text=True, timeout=300, check=False)
-        self.assertEqual((ran.returncode, ran.stderr), (0, ""), ran.stdout)
-        return ran.stdout
+        result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=300, check=False)
+        self.assertEqual((result.returncode, result.stderr), (0, ""), result.stdout)
+        return result.stdout
 
     def test_the_cli_prints_both_protocols(self) -> None:
-        self.assertEqual(self.cli(given="HSET user name ann\nHGETALL user\n"), "1\nname\nann\n")
+        self.assertEqual(self.cli(stdin="HSET user name ann\nHGETALL user\n"), "1\nname\nann\n")
         self.assertEqual(self.cli("-3", "--no-raw", "HGETALL", "user"), '1# "name" => "ann"\n')
 
     def test_the_cli_scans_what_it_has_piped_in(self) -> None:
         keys = [f"key:{number}" for number in range(500)]
-        self.assertIn("errors: 0, replies: 500", self.cli("--pipe", given="".join(f"SET {key} x\r\n" for key in keys)))
+        self.assertIn("errors: 0, replies: 500", self.cli("--pipe", stdin="".join(f"SET {key} x\r\n" for key in keys)))
         self.assertCountEqual(self.cli("--scan").split(), keys)
         self.assertCountEqual(self.cli("--scan", "--pattern", "key:1?").split(), keys[10:20])
 
     def test_the_cli_finds_the_biggest_keys(self) -> None:
-        self.server.ask_all([("MSET", "short", "x", "long", "x" * 5000), ("RPUSH", "queue", *range(700))])
+        self.server.call_all([("MSET", "short", "x", "long", "x" * 5000), ("RPUSH", "queue", *range(700))])
         found = self.cli("--bigkeys")
         self.assertRegex(found, r"Sampled 3 keys")
         self.assertRegex(found, r"Biggest string found \W+long\W+ has 5000 bytes")
         self.assertRegex(found, r"Biggest +list found \W+queue\W+ has 700 items")
 
     def test_the_cli_follows_the_cluster_port_to_the_leader(self) -> None:
-        lead(nodes, nodes[1])
+        transfer_leaders(nodes, nodes[1])
         moved = f"MOVED 15495 {nodes[1].host}:{redis_cluster_port()}"
         until(lambda: self.assertEqual(self.cli("GET", "a", port=redis_cluster_port()).strip(), moved))
         self.assertEqual(self.cli("-c", "SET", "a", "1", port=redis_cluster_port()), "OK\n")
@@ -188,9 +199,9 @@ class Tools(Emptied):
 
     def test_the_benchmark_runs_its_default_tests(self) -> None:
         command = ["redis-benchmark", "-h", nodes[0].host, "-p", str(redis_port()), "-n", "200", "-c", "10", "--csv"]
-        ran = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
-        self.assertEqual((ran.returncode, ran.stderr), (0, ""), ran.stdout)
-        tests = {row["test"].split()[0] for row in csv.DictReader(ran.stdout.splitlines())}
+        result = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+        self.assertEqual((result.returncode, result.stderr), (0, ""), result.stdout)
+        tests = {row["test"].split()[0] for row in csv.DictReader(result.stdout.splitlines())}
         self.assertLessEqual({"PING_INLINE", "SET", "INCR", "SPOP", "ZPOPMIN", "LRANGE_600", "MSET"}, tests)
         self.assertEqual(self.cli("GET", "counter:__rand_int__"), "200\n")
 
@@ -209,7 +220,7 @@ class Tools(Emptied):
 
     @needs_exporter
     def test_the_exporter_scrapes_without_an_error(self) -> None:
-        self.server.ask("RPUSH", "queue", "a", "b", "c")
+        self.server.call("RPUSH", "queue", "a", "b", "c")
         metrics = self.scrape("--check-keys=db0=que*")
         self.assertIn("redis_up 1", metrics)
         self.assertIn('redis_exporter_last_scrape_error{err=""} 0', metrics)
@@ -217,9 +228,9 @@ class Tools(Emptied):
 
     @needs_exporter
     def test_the_exporter_has_the_series_of_the_usual_dashboards(self) -> None:
-        lead(nodes, nodes[0])
-        self.server.ask_all([("CONFIG", "RESETSTAT"), ("SET", "a", 1, "PX", 50), ("SET", "b", 1)])
-        self.server.ask_all([("GET", "b"), ("MGET", "b", "c"), ("LPOP", "b")])
+        transfer_leaders(nodes, nodes[0])
+        self.server.call_all([("CONFIG", "RESETSTAT"), ("SET", "a", 1, "PX", 50), ("SET", "b", 1)])
+        self.server.call_all([("GET", "b"), ("MGET", "b", "c"), ("LPOP", "b")])
         until(lambda: self.assertEqual(info(self.server, "stats")["expired_keys"], "1"))
         lines = [line.rsplit(" ", 1) for line in self.scrape("--include-system-metrics") if line.startswith("redis_")]
         values = {name.removeprefix("redis_"): float(value) for name, value in lines}
@@ -238,13 +249,13 @@ class Tools(Emptied):
         self.assertTrue(any(name.startswith('latency_percentiles_usec{cmd="get"') for name in values))
 
 
-class Statistics(Emptied):
+class Statistics(EmptyDatabase):
     """The counters of INFO that monitoring tools read."""
 
     @needs_redis
     def test_commands_count_the_same_hits_and_misses_as_in_redis(self) -> None:
         def lookups(server: Connection, command: str) -> tuple[str, str]:
-            server.ask_all([line.split() for line in [*LOOKUP_SETUP.split(";"), *command.split(", ")]])
+            server.call_all([line.split() for line in [*LOOKUP_SETUP.split(";"), *command.split(", ")]])
             fields = info(server, "stats")
             return fields["keyspace_hits"], fields["keyspace_misses"]
 
@@ -255,10 +266,10 @@ class Statistics(Emptied):
 
     def test_a_connection_above_the_limit_counts_as_rejected(self) -> None:
         def connect_once_more() -> None:
-            reply = self.enterContext(connect(nodes[0])).ask("PING")
+            reply = self.enterContext(connect(nodes[0])).call("PING")
             self.assertEqual(reply.text, b"ERR max number of clients reached")
 
-        self.server.ask("CONFIG", "RESETSTAT")
+        self.server.call("CONFIG", "RESETSTAT")
         control(nodes, "settings", "set", "connections_max=8")
         self.addCleanup(control, nodes[1:], "settings", "reset", "connections_max")
         until(connect_once_more)

@@ -12,7 +12,7 @@ from threading import Event
 from compare import contents
 from nodes import ROOT, Node, await_catalog, until
 from support.large_workloads import MIB, QUICK, expect, noise, number, transaction
-from support.redis_cluster import OK, connect, control, create_database, info, lead, redis_cluster
+from support.redis_cluster import OK, connect, control, create_database, info, redis_cluster, transfer_leaders
 from support.wire import Connection, Reply, Word
 from tiers import long_tier
 
@@ -67,7 +67,7 @@ class Writer:
 
     def write(self, server: Connection, write_id: int) -> None:
         try:
-            reply = server.ask_all([["MULTI"], *additions(self.prefix, write_id), ["EXEC"]])[-1]
+            reply = server.call_all([["MULTI"], *additions(self.prefix, write_id), ["EXEC"]])[-1]
         except OSError:
             self.unknown.append(write_id)
             return
@@ -91,7 +91,7 @@ class RollingUpgrade(unittest.TestCase):
         server = self.enterContext(connect(nodes[0]))
         self.check_writes(server, writers)
         self.assertEqual(info(server, "server")["redis_version"], "7.4.0")
-        lead(nodes, nodes[1])
+        transfer_leaders(nodes, nodes[1])
         self.grow_old_values(server, writers[0].prefix)
         for workload in QUICK:
             workload(server, 1)()
@@ -105,10 +105,10 @@ class RollingUpgrade(unittest.TestCase):
             node.await_probes()
             yield f"the restart of {node.host}"
             for leader in (nodes[-1], nodes[0]):
-                lead(nodes, leader)
+                transfer_leaders(nodes, leader)
                 yield f"a leader transfer to {leader.host}"
             with connect(node) as server:
-                self.assertIn(b"feature level", server.ask("SET", "early", noise(2 * MIB)).text)
+                self.assertIn(b"feature level", server.call("SET", "early", noise(2 * MIB)).text)
                 self.assertEqual(info(server, "server")["redis_version"], "7.2.4")
         until(lambda: control(nodes, "upgrade", "finish"))
         await_catalog(nodes)
@@ -138,7 +138,7 @@ class RollingUpgrade(unittest.TestCase):
             expect(replay, ["SELECT", 1], OK)
             create_database(replay)
             for writer in writers:
-                applied = [int(item.text) for item in server.ask("LRANGE", f"{writer.prefix}list", 0, -1).items]
+                applied = [int(item.text) for item in server.call("LRANGE", f"{writer.prefix}list", 0, -1).items]
                 self.assertEqual(len(applied), len(set(applied)))
                 self.assertEqual([one for one in applied if one not in writer.unknown], writer.acknowledged)
                 transaction(replay, [command for one in applied for command in additions(writer.prefix, one)])
@@ -149,7 +149,7 @@ class RollingUpgrade(unittest.TestCase):
 
     def grow_old_values(self, server: Connection, prefix: str) -> None:
         value = noise(5 * MIB)
-        grown = server.ask("GET", f"{prefix}string").text + value
+        grown = server.call("GET", f"{prefix}string").text + value
         expect(server, ["APPEND", f"{prefix}string", value], number(len(grown)))
         expect(server, ["GET", f"{prefix}string"], Reply("$", grown))
         expect(server, ["LSET", f"{prefix}list", 0, value], OK)

@@ -44,7 +44,7 @@ class NewUser(unittest.TestCase):
         self.sandbox: list[str] = []
 
     def shell(self, commands: str, exit_code: int = 0) -> str:
-        ran = subprocess.run(
+        result = subprocess.run(
             [*self.sandbox, "env", f"--chdir={self.directory}", "bash", "-euo", "pipefail", "-c", commands],
             stdin=subprocess.DEVNULL,
             env=self.env,
@@ -53,8 +53,8 @@ class NewUser(unittest.TestCase):
             timeout=COMMAND_TIMEOUT_SECONDS,
             check=False,
         )
-        self.assertEqual(ran.returncode, exit_code, f"{commands}\n{ran.stdout}{ran.stderr}")
-        return ran.stdout
+        self.assertEqual(result.returncode, exit_code, f"{commands}\n{result.stdout}{result.stderr}")
+        return result.stdout
 
     def follow(self, commands: str) -> None:
         """Runs commands of the manual, and keeps their working directory and the variables that they export."""

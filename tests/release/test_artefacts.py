@@ -9,7 +9,7 @@ from pathlib import Path
 
 import yaml
 
-from containers import contained, node_of
+from containers import containerized, node_of
 from new_user import PACKAGES, VERSION, NewUser, package
 from nodes import BINARIES, Node, cluster_of, kvctl, run
 
@@ -85,7 +85,7 @@ class Artefacts(NewUser):
             run(BINARIES / "kvctl", "cluster-secret", "--out", directory / "secret")
             names = [f"kv-{ordinal}" for ordinal in range(stateful_set["replicas"])]
             manifests = [template | {"metadata": {"name": name, "namespace": "test", "labels": {}}} for name in names]
-            return [contained(node_of(directory, manifest)) for manifest in manifests]
+            return [containerized(node_of(directory, manifest)) for manifest in manifests]
 
         with cluster_of(pods) as nodes:
             self.assertEqual([kvctl([node], "get", "greeting").strip() for node in nodes], 3 * ["hello"])

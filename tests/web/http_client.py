@@ -20,7 +20,7 @@ Json = dict[str, Any]
 
 
 @dataclass
-class Answer:
+class Response:
     """A node's HTTP response."""
 
     status: int
@@ -32,7 +32,9 @@ class Answer:
         return dict(json.loads(self.body))
 
 
-def ask(node: Node, line: str, body: Json | bytes | None = None, headers: Mapping[str, str] | None = None) -> Answer:
+def fetch(
+    node: Node, line: str, body: Json | bytes | None = None, headers: Mapping[str, str] | None = None
+) -> Response:
     """`line` is the method and the path. In the gate, a REST request without a timeout gets a long one."""
     method, path = line.split()
     if not is_long() and path.startswith("/v1/") and "timeout=" not in path:
@@ -42,25 +44,25 @@ def ask(node: Node, line: str, body: Json | bytes | None = None, headers: Mappin
         sent = json.dumps(body) if isinstance(body, dict) else body
         connection.request(method, path, sent, {**({} if body is None else {"Content-Type": kind}), **(headers or {})})
         response = connection.getresponse()
-        return Answer(response.status, response.headers, response.read())
+        return Response(response.status, response.headers, response.read())
 
 
 def ok(node: Node, line: str, body: Json | bytes | None = None, headers: Mapping[str, str] | None = None) -> Json:
-    answer = ask(node, line, body, headers)
-    assert answer.status == 200, f"{line}: {answer.body!r}"
-    return answer.json
+    response = fetch(node, line, body, headers)
+    assert response.status == 200, f"{line}: {response.body!r}"
+    return response.json
 
 
-def gathered(nodes: Sequence[Node], *arguments: str) -> Json:
+def complete_report(nodes: Sequence[Node], *arguments: str) -> Json:
     """The report of `kvctl slow` or `explain`. Retries until all nodes respond within their one second."""
-    told: Json = {}
+    report: Json = {}
 
     def gather() -> None:
-        told.update(json.loads(kvctl(nodes, "-o", "json", *arguments)))
-        assert not told["unreached_nodes"], told
+        report.update(json.loads(kvctl(nodes, "-o", "json", *arguments)))
+        assert not report["unreached_nodes"], report
 
     until(gather)
-    return told
+    return report
 
 
 @contextmanager

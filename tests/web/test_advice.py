@@ -11,7 +11,7 @@ from pathlib import Path
 
 import redis
 
-from http_client import Json, ask, gathered, ok
+from http_client import Json, complete_report, fetch, ok
 from nodes import Node, await_catalog, cluster, kvctl, until
 from ports import redis_port
 from tiers import HANG_SECONDS
@@ -50,8 +50,8 @@ class Advice(unittest.TestCase):
         return kvctl(self.nodes, "-k", self.keyspace, *arguments)
 
     def rest(self, turn: int, line: str, body: Json | bytes | None = None, status: int = 200) -> None:
-        answer = ask(self.nodes[turn % 3], line.replace(" ", f" /v1/keyspaces/{self.keyspace}/"), body)
-        self.assertEqual(answer.status, status, answer.body[:300])
+        response = fetch(self.nodes[turn % 3], line.replace(" ", f" /v1/keyspaces/{self.keyspace}/"), body)
+        self.assertEqual(response.status, status, response.body[:300])
 
     def file(self, entries: Mapping[str, str]) -> Path:
         path = Path(self.enterContext(tempfile.TemporaryDirectory())) / "entries.jsonl"
@@ -62,7 +62,7 @@ class Advice(unittest.TestCase):
         self.kvctl("bench", workload, f"--keys={keys}", "--warm-up=1ms", "-d500ms", "--keep", "--overwrite", *options)
 
     def advice(self) -> list[Json]:
-        return [one for one in gathered(self.nodes, "advise")["advice"] if one["keyspace"] == self.keyspace]
+        return [one for one in complete_report(self.nodes, "advise")["advice"] if one["keyspace"] == self.keyspace]
 
     def expect(self, rule: str, **evidence: object) -> Json:
         advice = self.advice()
@@ -247,7 +247,7 @@ class Coverage(unittest.TestCase):
 
     def test_an_unreachable_node_is_named(self) -> None:
         nodes = self.enterContext(cluster(shards=4))
-        self.assertEqual(ask(nodes[0], "GET /v1/advice?window_seconds=601").status, 400)
+        self.assertEqual(fetch(nodes[0], "GET /v1/advice?window_seconds=601").status, 400)
         await_catalog(nodes)
         stopped = ok(nodes[2], "GET /v1/node")["node"]
         nodes[2].stop()

@@ -3,7 +3,7 @@
 import json
 import unittest
 
-from http_client import KEYS, Json, ask, ok
+from http_client import KEYS, Json, fetch, ok
 from nodes import Node, cluster, kvctl, until
 
 PASSWORD = "a long enough password"
@@ -26,7 +26,7 @@ class Audit(unittest.TestCase):
     @classmethod
     def setUpClass(cls) -> None:
         cls.node = cls.enterClassContext(cluster(secure=True, shards=4))[0]
-        password_file = cls.node.folder / "password"
+        password_file = cls.node.directory / "password"
         password_file.write_text(PASSWORD)
         cls.node.env = {**cls.node.env, "KV_PASSWORD_FILE": str(password_file)}
 
@@ -50,28 +50,28 @@ class Audit(unittest.TestCase):
     def test_opening_pages_is_no_refusal_but_attempts_and_wrong_credentials_are(self) -> None:
         users = {"nobody": [], "observer": ["observe"], "reader": ["read:default:app/"]}
         for path in [*PAGES, *OTHER_PATHS]:
-            ask(self.node, f"GET {path}")
+            fetch(self.node, f"GET {path}")
         for name, grants in users.items():
             headers = self.create_user(name, *grants)
-            statuses = {ask(self.node, f"GET {path}", headers=headers).status for path in PAGES}
+            statuses = {fetch(self.node, f"GET {path}", headers=headers).status for path in PAGES}
             self.assertEqual(statuses, {200, 403})
         self.assertEqual(self.refusals(), set())
 
         # The node authenticates the sender of a large body before it reads the rest.
         for value in (b"small", b"v" * 100_000):
-            self.assertEqual(ask(self.node, f"PUT {KEYS}/key", value).status, 401)
+            self.assertEqual(fetch(self.node, f"PUT {KEYS}/key", value).status, 401)
         self.assertEqual(self.refusals(), {("anyone", "Put"), ("anyone", "GetCaller")})
         # Another caller, because repeats are only counted.
         stale = self.create_user("leaver")
         kvctl([self.node], "user", "delete", "leaver")
-        until(lambda: self.assertEqual(ask(self.node, "GET /console/overview", headers=stale).status, 401))
+        until(lambda: self.assertEqual(fetch(self.node, "GET /console/overview", headers=stale).status, 401))
         self.assertIn(("a user that is gone", "GetCaller"), self.refusals())
 
     def test_a_limited_role_still_sees_its_locks_leases_and_consumers(self) -> None:
         for name, grant in (("app", "read,write:default:app/"), ("browser", "read")):
             headers = self.create_user(name, grant)
             for page, text in (("locks", b"No locks"), ("leases", b"No leases"), ("consumers", b"No consumer groups")):
-                self.assertIn(text, ask(self.node, f"GET /console/{page}", headers=headers).body)
+                self.assertIn(text, fetch(self.node, f"GET /console/{page}", headers=headers).body)
 
     def test_targets_are_readable_and_a_name_is_found_as_a_whole_word(self) -> None:
         self.create_user("u1", "read,write:default:app/")

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from playwright.sync_api import Browser, Locator, expect, sync_playwright
 
-from http_client import KEYS, Json, ask, ok
-from nodes import BINARIES, NET, WITHIN_SECONDS, Node, await_catalog, cluster, get, kvctl, until
+from http_client import KEYS, Json, fetch, ok
+from nodes import BINARIES, NET, WAIT_SECONDS, Node, await_catalog, cluster, get, kvctl, until
 from ports import grpc_port, http_port
 from tiers import long_tier
 
@@ -41,7 +41,7 @@ TIME_ZONE = "Asia/Kolkata"
 PASSWORD = "correct horse"
 # A heat map needs ten samples, and each of four nodes samples at least one in 127 requests.
 HEAT_REQUESTS = 2000
-expect.set_options(timeout=WITHIN_SECONDS * 1000)
+expect.set_options(timeout=WAIT_SECONDS * 1000)
 
 
 @long_tier("needs Chromium")
@@ -79,16 +79,16 @@ class InBrowser(unittest.TestCase):
     def press(self, name: str, within: Locator | None = None) -> None:
         (within or self.page).get_by_role("button", name=name, exact=True).click()
 
-    def shows(self, place: str, text: str) -> None:
-        expect(self.page.locator(place)).to_contain_text(text, use_inner_text=True)
+    def assert_shows(self, selector: str, text: str) -> None:
+        expect(self.page.locator(selector)).to_contain_text(text, use_inner_text=True)
 
-    def look(self, name: str) -> None:
+    def check_layout(self, name: str) -> None:
         """Asserts that the page needs no horizontal scrolling, even on a narrow screen. Saves the screenshots."""
         for kind, width in {"narrow": 380, "dark": 1360, "light": 1360}.items():
             self.page.set_viewport_size({"width": width, "height": 820})
-            if folder := os.environ.get("PICTURES"):
+            if directory := os.environ.get("PICTURES"):
                 self.page.emulate_media(color_scheme="dark" if kind == "dark" else "light")
-                self.page.screenshot(path=Path(folder, f"{name.replace('?', '-')}-{kind}.png"), full_page=True)
+                self.page.screenshot(path=Path(directory, f"{name.replace('?', '-')}-{kind}.png"), full_page=True)
             self.assertLessEqual(self.page.evaluate("document.documentElement.scrollWidth"), width, name)
 
 
@@ -122,7 +122,7 @@ class WithUsers(InBrowser):
         self.page.get_by_label("User").fill(user)
         self.page.get_by_label("Password").fill(PASSWORD)
         self.page.keyboard.press("Enter")
-        self.shows("aside", f"Log out {user}")
+        self.assert_shows("aside", f"Log out {user}")
 
     def apply(self) -> None:
         self.press("Apply")
@@ -134,23 +134,23 @@ class Console(WithUsers):
 
     def test_a_killed_node_is_named(self) -> None:
         self.log_in("ann", "overview")
-        self.shows(".totals", "4 of 4")
+        self.assert_shows(".totals", "4 of 4")
         number = ok(self.nodes[2], "GET /v1/node", None, self.key)["node"]
         self.nodes[2].kill()
-        began = time.monotonic()
-        self.shows("main", f"({self.nodes[2].host}:{grpc_port()})")
-        print(f"named after {time.monotonic() - began:.1f} s")
-        self.shows("#events", f"Node {number} stopped responding")
+        started_at = time.monotonic()
+        self.assert_shows("main", f"({self.nodes[2].host}:{grpc_port()})")
+        print(f"named after {time.monotonic() - started_at:.1f} s")
+        self.assert_shows("#events", f"Node {number} stopped responding")
         shards = self.rest("GET /v1/shards")["shards"]
         affected = sum(replica["node"] == number for shard in shards for replica in shard["replicas"])
-        self.shows(".totals", f"Unavailable shards 0 of {len(shards)} Under-replicated shards {affected} of")
+        self.assert_shows(".totals", f"Unavailable shards 0 of {len(shards)} Under-replicated shards {affected} of")
         self.page.locator(".totals a").click()
         expect(self.page.locator("#shards tbody tr")).to_have_count(affected)
         for name in ("overview", "alerts", "map", "shards"):
             self.open(name)
-            self.look(f"killed-{name}")
+            self.check_layout(f"killed-{name}")
         self.open(f"nodes?node={number}")
-        self.shows("#replicas", "replica down")
+        self.assert_shows("#replicas", "replica down")
         self.nodes[2].start()
         until(lambda: kvctl(self.nodes, "doctor"))
 
@@ -163,66 +163,66 @@ class Console(WithUsers):
         self.press("Move")
         self.page.get_by_label("From").select_option(str(max(before)))
         self.press("Preview")
-        self.shows(".preview", f"node {max(before)} drops its replica")
-        self.look("move")
+        self.assert_shows(".preview", f"node {max(before)} drops its replica")
+        self.check_layout("move")
         self.assertEqual(self.rest("GET /v1/actions"), actions)
         self.apply()
         until(lambda: self.assertEqual(holders(), {1, 2, 3, 4} - {max(before)}))
-        self.shows("#actions", f"move replica from node {max(before)}")
-        self.shows("#actions", "Reason")
+        self.assert_shows("#actions", f"move replica from node {max(before)}")
+        self.assert_shows("#actions", "Reason")
 
     def test_a_key_is_found_changed_and_deleted_while_a_watch_follows(self) -> None:
         path = f"{KEYS}/app/%3Cb%3E%22%26"
         self.rest(f"PUT {path}?ttl=1h", b"\n<img src=x>")
         self.log_in("app", "keys")
         self.page.keyboard.type("/app/\n")
-        self.shows("#keys", 'app/<b>"&')
+        self.assert_shows("#keys", 'app/<b>"&')
         self.press("Watch")
-        self.shows("#watching", "Watching")
+        self.assert_shows("#watching", "Watching")
         self.press("Edit")
         self.page.get_by_label("Expires in").fill("")
         self.press("Preview")
-        self.shows("ins", "Expires in = never")
+        self.assert_shows("ins", "Expires in = never")
         self.page.keyboard.press("Escape")
         self.press("Edit")
         expect(self.page.locator("textarea")).to_have_value("\n<img src=x>")
         self.page.locator("textarea").fill("<i>new</i>")
         self.press("Preview")
-        self.shows("ins", "<i>new</i>")
-        self.look("edit")
+        self.assert_shows("ins", "<i>new</i>")
+        self.check_layout("edit")
         with self.page.expect_request("**/batch") as sent:
             self.apply()
         self.assertIn('"expires_ms":', sent.value.post_data or "")
-        self.shows("#changes", "<i>new</i>")
+        self.assert_shows("#changes", "<i>new</i>")
         self.assertIn("ttl_ms", self.rest(f"GET {path}"))
         self.press("Delete")
-        self.shows(".preview", "cannot be undone")
+        self.assert_shows(".preview", "cannot be undone")
         self.rest(f"PUT {path}", b"by somebody else")
         self.press("Apply")
-        self.shows("dialog .notice", "Another client has changed")
+        self.assert_shows("dialog .notice", "Another client has changed")
         self.page.keyboard.press("Escape")
         self.press("Delete")
         self.apply()
-        self.shows("#changes", "delete")
-        self.shows("main", "No keys have this prefix")
-        self.look("watch")
+        self.assert_shows("#changes", "delete")
+        self.assert_shows("main", "No keys have this prefix")
+        self.check_layout("watch")
 
     def test_a_form_previews_and_refuses_in_its_own_words(self) -> None:
         self.rest(f"PUT {KEYS}/taken", b"")
         self.log_in("ann", "keys?keyspace=default")
         self.press("New key")
         self.page.locator("dialog fieldset").get_by_label("Key").fill("taken")
-        for expires, said in [("soon", "Expires in: is not a duration"), ("1h", "already exists")]:
+        for expires, message in [("soon", "Expires in: is not a duration"), ("1h", "already exists")]:
             self.page.get_by_label("Expires in").fill(expires)
             self.press("Preview")
             self.press("Apply")
-            self.shows("dialog .notice", said)
+            self.assert_shows("dialog .notice", message)
         self.open("users")
         self.press("New user")
         for label, value in {"Name": "cy", "Password": PASSWORD, "Roles": "app\nviewer"}.items():
             self.page.locator("dialog fieldset").get_by_label(label).fill(value)
         self.press("Preview")
-        self.shows(".diff", "+ Password = (hidden) + Roles = app, viewer")
+        self.assert_shows(".diff", "+ Password = (hidden) + Roles = app, viewer")
 
     def test_an_api_key_is_limited_and_a_webhook_is_tested(self) -> None:
         key_id = self.rest("POST /v1/api-keys", {"user": "app", "note": "nightly report"})["id"]
@@ -238,14 +238,14 @@ class Console(WithUsers):
         self.press("Preview")
         self.apply()
         expect(row).to_contain_text("1,500")
-        self.look("api-keys")
+        self.check_layout("api-keys")
         self.open("alerts")
-        self.shows("main", "Sending node")
+        self.assert_shows("main", "Sending node")
         self.assertNotIn("hidden-path", self.page.content())
-        self.look("webhook")
+        self.check_layout("webhook")
         self.press("Send a test")
         self.press("Apply")
-        self.shows("dialog .notice", "cannot connect to the receiver")
+        self.assert_shows("dialog .notice", "cannot connect to the receiver")
 
     def test_a_collection_of_redis_is_shown_with_its_size_and_elements(self) -> None:
         kvctl(self.nodes, "keyspace", "create", "redis7")
@@ -253,18 +253,18 @@ class Console(WithUsers):
         await_catalog(self.nodes)
         self.log_in("ann", "keys?keyspace=redis7&prefix=")
         self.press("Watch")
-        self.shows("#watching", "Watching")
+        self.assert_shows("#watching", "Watching")
         self.rest("PUT /v1/keyspaces/redis7/keys/%FFpage", b"elements")
         redis = ("redis", "-n", "7")
         kvctl(self.nodes, *redis, "ZADD", "scores", "1.5", "<b>ann")
-        self.shows("#changes", "scores (zset)")
+        self.assert_shows("#changes", "scores (zset)")
         expect(self.page.locator("#changes li")).to_have_count(1)
         self.open("keys?keyspace=redis7&prefix=")
         expect(self.page.locator("#keys tbody td")).to_have_text(
             ["scores", "zset", "<b>ann: 1.5", "1 member", "never", "Delete"]
         )
         self.open("slow?keyspace=redis7")
-        self.shows("main", "too few requests")
+        self.assert_shows("main", "too few requests")
         names = [f"job-{number}-{'x' * 60}" for number in range(6000)]
         kvctl(self.nodes, *redis, "RPUSH", "queue", *names)
         kvctl(self.nodes, *redis, "SADD", "set", *names[:200])
@@ -276,7 +276,7 @@ class Console(WithUsers):
         expect(self.page.locator("#keys tbody td:nth-child(4)")).to_have_text(sizes)
         next_page = self.page.get_by_role("link", name="Next page")
         expect(next_page).to_have_count(0)
-        self.look("redis")
+        self.check_layout("redis")
         for key, *pages in [
             ("queue", "job-49-", "job-50-"),
             ("log", "n=50", "n=51"),
@@ -284,11 +284,11 @@ class Console(WithUsers):
             ("page", "text text"),
         ]:
             self.open(f"keys?keyspace=redis7&key={key}")
-            self.look(f"redis-{key}")
+            self.check_layout(f"redis-{key}")
             for number, text in enumerate(pages):
                 if number:
                     next_page.click()
-                self.shows("main", text)
+                self.assert_shows("main", text)
         query: str | None = "?keyspace=redis7&key=set"
         members = []
         while query:
@@ -296,20 +296,20 @@ class Console(WithUsers):
             members += self.page.locator("#elements td").all_inner_texts()
             query = next_page.get_attribute("href") if next_page.count() else None
         self.assertCountEqual(members, names[:200])
-        refused = ask(self.nodes[0], "GET /v1/keyspaces/redis7/keys/page", headers=self.key)
+        refused = fetch(self.nodes[0], "GET /v1/keyspaces/redis7/keys/page", headers=self.key)
         self.assertIn("too long for one row", refused.json["detail"])
 
     def test_a_setting_is_changed_after_its_diff(self) -> None:
         self.log_in("ann", "settings")
         self.press("Change", self.page.get_by_role("row", name="merge_after"))
-        for value, place, said in [
+        for value, selector, message in [
             ("soon", "dialog .notice", "not a duration"),
             ("90m", ".diff", "= 2h + merge_after = 1h 30m"),
         ]:
             self.page.get_by_label("Value").fill(value)
             self.press("Preview")
-            self.shows(place, said)
-        self.look("diff")
+            self.assert_shows(selector, message)
+        self.check_layout("diff")
         self.assertEqual(kvctl(self.nodes, "settings", "get", "merge_after"), "2h\n")
         self.apply()
         await_catalog(self.nodes)
@@ -317,14 +317,14 @@ class Console(WithUsers):
 
     def test_a_user_without_rights_sees_no_button_and_is_refused(self) -> None:
         self.open("overview")
-        self.look("login")
+        self.check_layout("login")
         self.log_in("vic", "overview")
         for name in PAGES:
             self.open(name)
             self.assertEqual(self.page.locator("[data-form]").count(), 0, name)
         self.open("users")
-        self.shows("main", 'user "vic" may not')
-        self.look("refused")
+        self.assert_shows("main", 'user "vic" may not')
+        self.check_layout("refused")
         node = self.nodes[0]
         for user, line in [
             ("vic", "POST /v1/nodes/1/drain"),
@@ -332,8 +332,8 @@ class Console(WithUsers):
             ("app", "GET /console/map"),
         ]:
             token = ok(node, "POST /v1/login", {"user": user, "password": PASSWORD})["token"]
-            self.assertEqual(ask(node, line, headers={"Authorization": f"Bearer {token}"}).status, 403)
-            self.assertEqual(ask(node, line).status, 401)
+            self.assertEqual(fetch(node, line, headers={"Authorization": f"Bearer {token}"}).status, 403)
+            self.assertEqual(fetch(node, line).status, 401)
 
     def test_every_page_shows_what_its_forms_made(self) -> None:
         self.log_in("ann", "overview")
@@ -343,7 +343,7 @@ class Console(WithUsers):
             ("users", "role", {"Name": "billing", "Grants": "observe\nread,write:orders"}),
             ("users", "user", {"Name": "bea", "Roles": "billing"}),
             ("users", "tenant", {"Name": "acme", "Operations": "5000"}),
-            ("backups", "schedule", {"Name": "nightly", "Target": str(self.nodes[0].folder / "backups")}),
+            ("backups", "schedule", {"Name": "nightly", "Target": str(self.nodes[0].directory / "backups")}),
         ]:
             self.open(page)
             self.press(f"New {noun}")
@@ -351,7 +351,7 @@ class Console(WithUsers):
                 self.page.locator("dialog fieldset").get_by_label(label).fill(value)
             self.press("Preview")
             self.apply()
-            self.shows("main", next(iter(fields.values())))
+            self.assert_shows("main", next(iter(fields.values())))
         seconds, requests = 40 if "PICTURES" in os.environ else 1, 0
         bench = f"-k default -o json bench mixed --keys 12 --warm-up 0s --duration {seconds}s --overwrite --keep"
 
@@ -362,14 +362,14 @@ class Console(WithUsers):
 
         until(heat)
         self.open("slow")
-        self.shows(".heat", "slots")
+        self.assert_shows(".heat", "slots")
         self.page.locator("#requests a").first.click()
-        self.shows("main", "Explanation")
-        self.look("explain")
+        self.assert_shows("main", "Explanation")
+        self.check_layout("explain")
         for name in [*PAGES, "keys?key=user:7", "api"]:
             self.open(name)
             self.assertEqual(self.page.locator("main .notice").all_inner_texts(), [])
-            self.look(name)
+            self.check_layout(name)
 
 
 class Small(InBrowser):
@@ -379,7 +379,7 @@ class Small(InBrowser):
         self.origin = f"http://{self.enterContext(cluster(shards=4))[0].host}:{http_port()}"
         self.open("nodes?node=1")
         self.press("Drain")
-        self.shows("dialog .notice", "kvctl node drain 1 --force quorum")
+        self.assert_shows("dialog .notice", "kvctl node drain 1 --force quorum")
 
 
 class Large(InBrowser):
@@ -392,13 +392,13 @@ class Large(InBrowser):
         self.addCleanup(server.kill)
         until(lambda: get(f"{self.origin}/console/icon.svg"))
         for name in PAGES:
-            began = time.monotonic()
+            started_at = time.monotonic()
             self.open(name)
-            took, size = time.monotonic() - began, len(get(f"{self.origin}/console/{name}").encode())
+            took, size = time.monotonic() - started_at, len(get(f"{self.origin}/console/{name}").encode())
             print(f"{name}: {took:.2f} s, {size} bytes")
             self.assertLess(size, 100_000)
-            self.look(f"large-{name}")
+            self.check_layout(f"large-{name}")
         self.open("map")
         expect(self.page.locator(".tiles a")).to_have_count(300)
         self.open("nodes")
-        self.shows("#nodes tbody tr:first-child", "kv-131.")
+        self.assert_shows("#nodes tbody tr:first-child", "kv-131.")

@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 from playwright.sync_api import expect
 
-from http_client import KEYS, ask
+from http_client import KEYS, fetch
 from nodes import BINARIES, await_catalog, kvctl, until
 from ports import grpc_port
 from test_console import PASSWORD, WithUsers
@@ -42,7 +42,7 @@ class Data(WithUsers):
 
         until(refresh)
 
-    def tree_is(self, *rows: str) -> None:
+    def assert_tree(self, *rows: str) -> None:
         expect(self.page.locator("#tree a")).to_have_text(list(rows), use_inner_text=True)
 
     def follow(self, name: str) -> None:
@@ -54,18 +54,18 @@ class Data(WithUsers):
         self.rest("PUT /v1/keyspaces/shop/keys/%FF%00/x", b"binary key")
         self.log_in("ann", "keys?keyspace=shop")
         self.follow("browse all keys")
-        self.tree_is("All keys 6", "<b>&/ 1", "user: 3", "hex:ff002f 1")
-        self.look("tree")
+        self.assert_tree("All keys 6", "<b>&/ 1", "user: 3", "hex:ff002f 1")
+        self.check_layout("tree")
         for branch, row in {"<b>&/": "<b>&/+ #", "hex:ff002f": "binary key"}.items():
             self.follow(branch)
-            self.tree_is("All keys", f"{branch} 1")
-            self.shows("#keys", row)
+            self.assert_tree("All keys", f"{branch} 1")
+            self.assert_shows("#keys", row)
             self.follow("All keys")
         self.follow("user:")
-        self.tree_is("All keys", "user: 3", "1: 2", "2: 1")
+        self.assert_tree("All keys", "user: 3", "1: 2", "2: 1")
         self.page.get_by_label("Pattern").fill("*:cart")
         self.press("Find")
-        self.tree_is("All keys", "user: 2", "1: 1", "2: 1")
+        self.assert_tree("All keys", "user: 2", "1: 1", "2: 1")
         expect(self.page.locator("#keys a")).to_have_text(["user:1:cart", "user:2:cart"])
 
     def test_large_counts_are_marked_until_they_are_completed(self) -> None:
@@ -74,16 +74,16 @@ class Data(WithUsers):
             self.create(kind, f"--{kind}")
             self.put(kind, [f"a/{number}" for number in range(MANY_KEYS)] + [f"b/{number}" for number in range(100)])
             self.open(f"keys?keyspace={kind}&prefix=")
-            self.shows(".browser", before)
-            self.look(f"tree-{kind}")
+            self.assert_shows(".browser", before)
+            self.check_layout(f"tree-{kind}")
             self.press("Count all")
-            self.tree_is(f"All keys {MANY_KEYS + 100:,}", f"a/ {MANY_KEYS:,}", "b/ 100")
+            self.assert_tree(f"All keys {MANY_KEYS + 100:,}", f"a/ {MANY_KEYS:,}", "b/ 100")
 
     def test_a_redis_collection_counts_as_one_key(self) -> None:
         self.create("redis3")
         kvctl(self.nodes, "redis", "-n", "3", "RPUSH", "jobs:mail", *["x" * 100] * 2000)
         self.log_in("ann", "keys?keyspace=redis3&prefix=")
-        self.tree_is("All keys 1", "jobs: 1")
+        self.assert_tree("All keys 1", "jobs: 1")
         self.assertEqual(self.rest("GET /console/count.json?keyspace=redis3")["count"], 1)
 
     def test_json_is_indented_and_its_numbers_are_not_rounded(self) -> None:
@@ -92,9 +92,9 @@ class Data(WithUsers):
         self.log_in("ann", "keys?key=json")
         indented = '{\n  "id": 12345678901234567890123,\n  "tags": [\n    "<img src=x>"\n  ],\n  "price": 1.10\n}'
         self.assertEqual(self.page.locator(".value").text_content(), indented)
-        self.look("json")
+        self.check_layout("json")
         self.follow("Raw")
-        self.shows(".value", value)
+        self.assert_shows(".value", value)
         self.press("Edit")
         expect(self.page.locator("textarea")).to_have_value(value)
 
@@ -107,18 +107,18 @@ class Data(WithUsers):
         ]:
             self.start_kvctl("lock", name, f"--owner={owner}", "--lease=60s", "--", "sleep", "300")
             self.refresh_until(f"{name} {state} {owner} exclusive")
-        self.look("locks-held")
+        self.check_layout("locks-held")
         kvctl(self.nodes, "lease", "grant", "1h", "--owner=<i>worker")
         self.open("leases")
-        self.shows("#leases", "<i>worker 1h 0m in")
-        self.look("leases-held")
+        self.assert_shows("#leases", "<i>worker 1h 0m in")
+        self.check_layout("leases-held")
         self.start_kvctl("consumer", "read", "mails", "--prefix=order/", "--parts=2", "--owner=mailer")
         self.open("consumers")
         self.refresh_until("mails reading order/ 1 2")
-        self.look("consumers-reading")
+        self.check_layout("consumers-reading")
         self.follow("mails")
         expect(self.page.locator("#parts td.prose")).to_have_text(["mailer", "mailer"])
-        self.look("consumer")
+        self.check_layout("consumer")
         self.press("Log out ann")
         self.log_in("app", "locks")
         expect(self.page.locator("#locks td:first-child")).to_have_text(["app/<b>*"] * 2)
@@ -132,31 +132,31 @@ class Data(WithUsers):
             "keys?prefix=": "keys that begin with app/",
         }.items():
             self.open(page)
-            self.shows("main", text)
+            self.assert_shows("main", text)
         expect(self.page.locator("[data-download]")).to_have_count(0)
         self.follow("app/")
-        self.tree_is("app/ 0")
+        self.assert_tree("app/ 0")
         token = self.rest("POST /v1/login", {"user": "app", "password": PASSWORD})["token"]
         self.assertEqual(
-            ask(self.nodes[0], "GET /console/count.json", None, {"Authorization": f"Bearer {token}"}).status, 403
+            fetch(self.nodes[0], "GET /console/count.json", None, {"Authorization": f"Bearer {token}"}).status, 403
         )
 
     def test_the_audit_log_is_searched_and_verified(self) -> None:
         self.create("audited", "--audit=writes")
         self.put("audited", ["order/7"])
         self.put("audited", ["order/8"])
-        ask(self.nodes[0], "POST /v1/login", {"user": "vic", "password": "wrong"})
+        fetch(self.nodes[0], "POST /v1/login", {"user": "vic", "password": "wrong"})
         self.log_in("ann", "audit")
-        self.shows("#audit", "CreateKeyspace")
+        self.assert_shows("#audit", "CreateKeyspace")
         expect(self.page.locator("#audit .bad").first).to_be_visible()
-        self.look("audit-lines")
+        self.check_layout("audit-lines")
         self.page.get_by_label("Key", exact=True).fill("order/7")
         self.press("Find")
         expect(self.page.locator("#audit td:nth-child(4)")).to_have_text(["audited"])
         expect(self.page.locator("#audit .state")).to_have_text(["allowed"])
         self.follow("Verify integrity")
         expect(self.page.locator("#logs .state")).to_have_text(["intact"] * 4)
-        self.look("audit-verified")
+        self.check_layout("audit-verified")
         self.open("events?q=audited")
         expect(self.page.locator("#events td.prose")).to_have_text(["Keyspace audited was created"])
 

@@ -36,7 +36,7 @@ class History(InBrowser):
             self.assertEqual(reads(nodes[0]), past)
 
         self.open("overview")
-        self.shows(".totals", "Unavailable shards 5 of 5 Under-replicated shards 0")
+        self.assert_shows(".totals", "Unavailable shards 5 of 5 Under-replicated shards 0")
         expect(self.page.locator("#events .bad")).to_have_count(2)
         chart = self.page.locator(".chart").first
         end, count = max(past.items())
@@ -56,11 +56,11 @@ class History(InBrowser):
         expect(chart.locator("figcaption i")).to_have_text(["node 1", "node 2", "node 3"])
         chart.press("ArrowLeft")
         expect(self.page.locator(".cursor b", has_text="\N{EN DASH}")).to_have_count(2)
-        self.look("outage")
+        self.check_layout("outage")
 
         # The restarted node recovers all three histories from the survivor, and then outlives it.
         nodes[1].start()
-        self.shows("#events", "responds again")
+        self.assert_shows("#events", "responds again")
         shown = chart.get_attribute("data-until")
         until(lambda: self.assertGreater(ok(nodes[1], "GET /v1/activity")["until_ms"], int(shown or 0) + 10_000))
         nodes[0].kill()

@@ -3,7 +3,7 @@
 import json
 import unittest
 
-from http_client import KEYS, Json, ask, ok, watch
+from http_client import KEYS, Json, fetch, ok, watch
 from nodes import Node, cluster, kvctl
 
 SPACE = "/v1/keyspaces/default"
@@ -36,7 +36,7 @@ class Ranges(unittest.TestCase):
             self.assertEqual(ok(self.node, f"POST {space}/increment/n/1")["value"], "-9")
             self.assertLess(ok(self.node, f"GET {space}/keys/n/1")["ttl_ms"], 3_700_000)
             ok(self.node, f"PUT {space}/keys/n/1", b"text")
-            self.assertEqual(ask(self.node, f"POST {space}/increment/n/1").status, 409)
+            self.assertEqual(fetch(self.node, f"POST {space}/increment/n/1").status, 409)
 
     def test_a_deletion_reports_its_count_and_whether_it_was_atomic(self) -> None:
         for part in "ab":
@@ -55,7 +55,7 @@ class Ranges(unittest.TestCase):
     def test_an_empty_or_missing_bound_deletes_nothing(self) -> None:
         self.fill(["kept"])
         for query in ("all=false", "prefix=", "start=a&end=", "prefix=k&all", "prefix=k&start=a"):
-            self.assertEqual(ask(self.node, f"DELETE {KEYS}?{query}").status, 400, query)
+            self.assertEqual(fetch(self.node, f"DELETE {KEYS}?{query}").status, 400, query)
         for bounds in ("--prefix=", "--start=a --end="):
             with self.assertRaisesRegex(AssertionError, "is empty"):
                 self.document(f"del {bounds} --yes")
@@ -71,7 +71,7 @@ class Ranges(unittest.TestCase):
         first = self.document("-k sorted scan --reverse --limit 2")
         rest = self.document(f"-k sorted scan --reverse --cursor {first['cursor']}")
         self.assertEqual(first["entries"] + rest["entries"], entries)
-        self.assertEqual(ask(self.node, f"GET {KEYS}?reverse").status, 400)
+        self.assertEqual(fetch(self.node, f"GET {KEYS}?reverse").status, 400)
 
     def test_the_internal_rows_of_redis_are_neither_counted_nor_deleted(self) -> None:
         space = "/v1/keyspaces/redis2"

@@ -12,7 +12,7 @@ from http.client import HTTPConnection
 from playwright.sync_api import expect
 
 import test_console
-from http_client import KEYS, Answer, events, ok
+from http_client import KEYS, Response, events, ok
 from nodes import NET, ROOT, Node, cluster, get, until
 from ports import http_port, spare_port
 from tiers import HANG_SECONDS, long_tier
@@ -36,13 +36,13 @@ http {{
 """
 
 
-def request(method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> Answer:
+def request(method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> Response:
     with closing(HTTPConnection(HOST, PORT, timeout=HANG_SECONDS)) as connection:
         connection.request(method, path, body, {"Accept-Encoding": "gzip", **(headers or {})})
         response = connection.getresponse()
         content = response.read()
         is_compressed = response.headers["Content-Encoding"] == "gzip"
-        return Answer(response.status, response.headers, gzip.decompress(content) if is_compressed else content)
+        return Response(response.status, response.headers, gzip.decompress(content) if is_compressed else content)
 
 
 @long_tier("needs nginx and Chromium")
@@ -60,9 +60,9 @@ class BehindNginx(test_console.InBrowser):
         address = f"{cls.node.host}:{http_port()}"
         (manual,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/deployment.md").read_text(), re.DOTALL)
         manual = manual.replace("127.0.0.1:7101", address)
-        file = cls.node.folder / "nginx.conf"
+        file = cls.node.directory / "nginx.conf"
         file.write_text(CONFIGURATION.format(listen=f"{HOST}:{PORT}", node=address, manual=manual))
-        nginx = cls.enterClassContext(subprocess.Popen(["nginx", "-e", "stderr", "-p", cls.node.folder, "-c", file]))
+        nginx = cls.enterClassContext(subprocess.Popen(["nginx", "-e", "stderr", "-p", cls.node.directory, "-c", file]))
         cls.addClassCleanup(nginx.kill)
         until(lambda: get(f"http://{HOST}:{PORT}/kv/livez"))
         cls.origin = f"http://{NAME}:{PORT}/plain"
@@ -70,23 +70,23 @@ class BehindNginx(test_console.InBrowser):
     def test_the_console_navigates_writes_and_watches_below_the_prefix(self) -> None:
         self.page.goto(f"{self.origin}/")
         expect(self.page).to_have_url(f"{self.origin}/console/overview")
-        self.shows(".totals", "3 of 3")
-        self.look("nginx-overview")
+        self.assert_shows(".totals", "3 of 3")
+        self.check_layout("nginx-overview")
         self.page.evaluate("window.isSameDocument = true")
         for title in ("REST API", "Nodes", "Keys"):
             self.page.locator("nav").get_by_role("link", name=title, exact=True).click()
-            self.shows("h1", title)
+            self.assert_shows("h1", title)
         self.assertTrue(self.page.evaluate("window.isSameDocument"), "the script handles links")
         self.open("keys?prefix=proxied")
         self.press("Watch")
-        self.shows("#watching", "Watching")
+        self.assert_shows("#watching", "Watching")
         self.press("New key")
         self.page.locator("dialog fieldset").get_by_label("Key").fill("proxied//a")
         self.page.locator("dialog fieldset").get_by_label("Value").fill("through nginx")
         self.press("Preview")
         self.press("Apply")
-        self.shows("#changes", "through nginx")
-        self.look("nginx-keys")
+        self.assert_shows("#changes", "through nginx")
+        self.check_layout("nginx-keys")
         self.assertEqual(ok(self.node, f"GET {KEYS}/proxied//a")["value"], "through nginx")
 
     def test_the_weak_etag_of_a_compressed_response_guards_a_write(self) -> None:

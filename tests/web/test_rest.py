@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from http_client import KEYS, Json, ask, gathered, ok, watch
+from http_client import KEYS, Json, complete_report, fetch, ok, watch
 from nodes import Node, await_catalog, cluster, kvctl, until
 from ports import http_port
 from tiers import choose, long_tier, seed
@@ -46,22 +46,22 @@ class Rest(unittest.TestCase):
     def test_any_bytes_are_keys_and_values(self) -> None:
         for key, value in {"a/b+c%20d/": b"", "%FF%00": bytes(range(256)) * 4096, "%C3%A4": b"\r\n"}.items():
             ok(self.node, f"PUT {KEYS}/{key}?ttl=1h", value)
-            self.assertEqual(ask(self.nodes[1], f"GET {KEYS}/{key}?raw").body, value)
+            self.assertEqual(fetch(self.nodes[1], f"GET {KEYS}/{key}?raw").body, value)
             self.assertIn(ok(self.node, f"GET {KEYS}/{key}")["ttl_ms"] // 600_000, (5, 6))
         self.assertEqual(ok(self.node, f"GET {KEYS}?prefix=%FF&keys_only")["entries"][0]["key_base64"], "/wA=")
         self.assertEqual(ok(self.node, f"DELETE {KEYS}/a%2Fb%2Bc%20d%2F")["deleted"][0]["existed"], True)
 
     def test_a_write_goes_by_its_etag(self) -> None:
         put, new = f"PUT {KEYS}/tagged", {"If-None-Match": "*"}
-        tag = ask(self.node, put, b"1", new).headers["ETag"]
-        self.assertEqual(ask(self.node, f"GET {KEYS}/tagged", headers={"If-None-Match": tag}).status, 304)
+        tag = fetch(self.node, put, b"1", new).headers["ETag"]
+        self.assertEqual(fetch(self.node, f"GET {KEYS}/tagged", headers={"If-None-Match": tag}).status, 304)
         ok(self.node, put, {"value": "2"}, {"If-Match": tag})
         for line, body, headers in [
             (put, b"3", new),
             (put, b"3", {"If-Match": tag}),
             (f"DELETE {KEYS}/tagged", None, {"If-Match": tag}),
         ]:
-            refused = ask(self.node, line, body, headers)
+            refused = fetch(self.node, line, body, headers)
             self.assertEqual((refused.status, refused.json["current"]["value"]), (412, "2"))
 
     def test_a_repeat_is_applied_once_by_any_node_and_another_write_is_not_taken_for_one(self) -> None:
@@ -97,19 +97,21 @@ class Rest(unittest.TestCase):
         with watch(self.node, "prefix=seen&limit=1") as events:
             for key in keys:
                 ok(self.node, f"PUT {KEYS}/{key}", b"")
-            told = list(events)
+            received = list(events)
         for turn in range(19):
-            with watch(self.nodes[turn % 3], "prefix=seen&limit=1", {"Last-Event-ID": told[-1]["position"]}) as events:
-                told += events
-        self.assertEqual(sorted(change["key"] for event in told for change in event["changes"]), keys)
+            with watch(
+                self.nodes[turn % 3], "prefix=seen&limit=1", {"Last-Event-ID": received[-1]["position"]}
+            ) as events:
+                received += events
+        self.assertEqual(sorted(change["key"] for event in received for change in event["changes"]), keys)
 
     def test_callers_that_take_all_places_keep_no_probe_out(self) -> None:
         with ExitStack() as watches:
             with self.assertRaisesRegex(AssertionError, "connections_max"):
                 for _ in range(301):
                     watches.enter_context(watch(self.node, "key=idle"))
-            self.assertEqual(ask(self.node, "GET /livez").status, 200)
-        until(lambda: self.assertIn(b"\nkv_watches 0\n", ask(self.node, "GET /metrics").body))
+            self.assertEqual(fetch(self.node, "GET /livez").status, 200)
+        until(lambda: self.assertIn(b"\nkv_watches 0\n", fetch(self.node, "GET /metrics").body))
 
     def test_bad_requests_and_other_pages_are_told_why_and_change_nothing(self) -> None:
         put, as_json = f"PUT {KEYS}/greeting", {"Content-Type": "application/json"}
@@ -141,34 +143,34 @@ class Rest(unittest.TestCase):
             (f"DELETE {SPACE}?confirm=default&dryrun", None, {}, 400, "dryrun"),
             (f"POST {KEYS}/greeting", None, {}, 405, "GET, PUT, DELETE"),
         ]
-        for line, body, headers, status, said in cases:
-            answer = ask(self.node, line, body, headers)
-            self.assertEqual((answer.status, answer.json["outcome"]), (status, "NOT_APPLIED"), answer.body)
-            self.assertIn(said, answer.json["detail"])
+        for line, body, headers, status, message in cases:
+            response = fetch(self.node, line, body, headers)
+            self.assertEqual((response.status, response.json["outcome"]), (status, "NOT_APPLIED"), response.body)
+            self.assertIn(message, response.json["detail"])
         self.assertTrue(ok(self.node, f"DELETE {SPACE}?confirm=default&dry_run")["dry_run"])
         self.assertEqual(ok(self.node, f"GET {KEYS}/greeting", headers={"Host": "kv.test"})["value"], "hello")
 
     def test_a_forwarded_request_is_one_request(self) -> None:
         for node in self.nodes:
-            name = ask(node, f"PUT {KEYS}/forwarded", b"").headers["X-Request-Id"]
-            self.assertRegex(gathered(self.nodes, "explain", name)["summary"], "^This put took")
-            listed = gathered(self.nodes, "slow", "--recent")["requests"]
+            name = fetch(node, f"PUT {KEYS}/forwarded", b"").headers["X-Request-Id"]
+            self.assertRegex(complete_report(self.nodes, "explain", name)["summary"], "^This put took")
+            listed = complete_report(self.nodes, "slow", "--recent")["requests"]
             self.assertEqual([one["outcome"] for one in listed if one["id"] == name].count("ok"), 1)
 
     def test_a_wait_for_an_election_is_one_slow_request(self) -> None:
         def wait_for_one() -> None:
-            name = ask(self.node, f"PUT {KEYS}/elected", b"").headers["X-Request-Id"]
+            name = fetch(self.node, f"PUT {KEYS}/elected", b"").headers["X-Request-Id"]
             served = json.loads(kvctl(self.nodes, "-o", "json", "explain", name))["requests"][-1]
             (leader,) = [node for node in self.nodes if ok(node, "GET /v1/node")["node"] == served["node"]]
             leader.kill()
             try:
                 other = next(node for node in self.nodes if node is not leader)
-                name = ask(other, f"PUT {KEYS}/elected?timeout=60s", b"").headers["X-Request-Id"]
-                said, listed = kvctl([other], "explain", name), ok(other, "GET /v1/requests?limit=1000")["requests"]
+                name = fetch(other, f"PUT {KEYS}/elected?timeout=60s", b"").headers["X-Request-Id"]
+                message, listed = kvctl([other], "explain", name), ok(other, "GET /v1/requests?limit=1000")["requests"]
             finally:
                 leader.start()
                 leader.await_probes()
-            self.assertRegex(said, r"^This put took \S+ in \d+ attempts, \S+ of it waiting for a leader")
+            self.assertRegex(message, r"^This put took \S+ in \d+ attempts, \S+ of it waiting for a leader")
             own = [(one["outcome"], one["stages"][0]["name"]) for one in listed if one["id"] == name]
             self.assertEqual(own, [("ok", "attempts")])
 
@@ -225,10 +227,10 @@ class Schema(unittest.TestCase):
             ]
             # The order of sets would otherwise differ between two runs with the same seed.
             env = {"PYTHONHASHSEED": "0"}
-            ran = subprocess.run(
-                command, cwd=nodes[0].folder, env=env, capture_output=True, text=True, timeout=1800, check=False
+            result = subprocess.run(
+                command, cwd=nodes[0].directory, env=env, capture_output=True, text=True, timeout=1800, check=False
             )
-            self.assertEqual(ran.returncode, 0, ran.stdout[-12000:] + ran.stderr)
-            print(ran.stdout[ran.stdout.find("SUMMARY") :])
+            self.assertEqual(result.returncode, 0, result.stdout[-12000:] + result.stderr)
+            print(result.stdout[result.stdout.find("SUMMARY") :])
             for node in nodes:
-                self.assertEqual(ask(node, "GET /livez").status, 200)
+                self.assertEqual(fetch(node, "GET /livez").status, 200)

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
-from http_client import KEYS, ask, collector, gathered, ok
+from http_client import KEYS, collector, complete_report, fetch, ok
 from nodes import Node, await_catalog, cluster, kvctl, load, until
 
 
@@ -43,14 +43,14 @@ class Settings(unittest.TestCase):
         self.nodes[3].await_probes()
         until(lambda: self.assertEqual(values(), {"0s"}))
         self.assertEqual(kvctl(self.nodes, "settings", "set", "slow_request=0s"), "slow_request is 0s already\n")
-        name = ask(self.nodes[3], f"GET {KEYS}/greeting").headers["X-Request-Id"]
+        name = fetch(self.nodes[3], f"GET {KEYS}/greeting").headers["X-Request-Id"]
         until(lambda: self.assertIn(name, kvctl(self.nodes, "slow")))
         self.doCleanups()
         until(lambda: self.assertEqual(values(), {"1m"}))
 
     def test_log_lines_and_admission_follow(self) -> None:
         node = self.nodes[0]
-        log = node.folder / f"{node.host}.log"
+        log = node.directory / f"{node.host}.log"
         self.assertNotIn("DEBUG", log.read_text())
         self.change("log", "debug")
         until(lambda: self.assertIn("DEBUG", log.read_text()))
@@ -59,7 +59,7 @@ class Settings(unittest.TestCase):
         with ThreadPoolExecutor(16) as threads:
             until(
                 lambda: self.assertIn(
-                    429, list(threads.map(lambda _: ask(node, f"PUT {KEYS}/k", b"").status, range(64)))
+                    429, list(threads.map(lambda _: fetch(node, f"PUT {KEYS}/k", b"").status, range(64)))
                 )
             )
 
@@ -85,7 +85,7 @@ class Settings(unittest.TestCase):
                 spans.extend([span for scope in one.scope_spans for span in scope.spans])
 
         self.change("otlp_endpoint", self.enterContext(collector(take)))
-        began, trace, parent = time.time_ns(), "4b" * 15 + "01", "0102030405060708"
+        started_at, trace, parent = time.time_ns(), "4b" * 15 + "01", "0102030405060708"
 
         def write() -> None:
             ok(self.nodes[0], f"PUT {KEYS}/k", b"", {"traceparent": f"00-{'77' * 16}-{parent}-00"})
@@ -99,7 +99,7 @@ class Settings(unittest.TestCase):
         stages = [span for span in spans if span.parent_span_id == put.span_id]
         self.assertEqual((put.name, put.parent_span_id.hex(), put.kind), ("put", parent, Span.SPAN_KIND_SERVER))
         self.assertEqual([span.name for span in stages], ["queue", "commit", "apply", "answer"])
-        self.assertTrue(began < put.start_time_unix_nano < stages[-1].end_time_unix_nano == put.end_time_unix_nano)
+        self.assertTrue(started_at < put.start_time_unix_nano < stages[-1].end_time_unix_nano == put.end_time_unix_nano)
         self.change("trace_one_in", "10")
         await_catalog(self.nodes)
 
@@ -108,5 +108,5 @@ class Settings(unittest.TestCase):
             self.assertGreater(len({span.trace_id for span in spans}), 10)
 
         until(sample)
-        latest = gathered(self.nodes, "slow", "--recent")["requests"][0]
-        self.assertIn(f"This {latest['call']} took", gathered(self.nodes, "explain", latest["id"])["summary"])
+        latest = complete_report(self.nodes, "slow", "--recent")["requests"][0]
+        self.assertIn(f"This {latest['call']} took", complete_report(self.nodes, "explain", latest["id"])["summary"])

@@ -12,7 +12,7 @@ from urllib.parse import urljoin
 
 import grpc
 
-from http_client import KEYS, ask, events, ok, watch
+from http_client import KEYS, events, fetch, ok, watch
 from nodes import Node, await_catalog, cluster, kvctl, until
 from ports import grpc_port, http_port
 from tiers import HANG_SECONDS, long_tier, seed
@@ -47,12 +47,12 @@ class StandardClients(unittest.TestCase):
             path = left.pop()
             if (page := path.partition("?")[0]) in statuses:
                 continue
-            answer = ask(self.node, f"GET {path}", headers=FORGED)
-            statuses[page] = answer.status
-            self.assertNotIn("other.test", f"{answer.headers}{answer.body.decode()}")
-            is_html = answer.headers.get_content_type() == "text/html"
-            links = re.findall(r'(?:href|src|action)="([^"#]+)', answer.body.decode()) if is_html else []
-            for link in links + answer.headers.get_all("Location", []):
+            response = fetch(self.node, f"GET {path}", headers=FORGED)
+            statuses[page] = response.status
+            self.assertNotIn("other.test", f"{response.headers}{response.body.decode()}")
+            is_html = response.headers.get_content_type() == "text/html"
+            links = re.findall(r'(?:href|src|action)="([^"#]+)', response.body.decode()) if is_html else []
+            for link in links + response.headers.get_all("Location", []):
                 target = urljoin(PREFIX + path, html.unescape(link))
                 self.assertTrue(target.startswith(f"{PREFIX}/"), f"{path} leads to {target}")
                 left.append(target.removeprefix(PREFIX))
@@ -63,20 +63,20 @@ class StandardClients(unittest.TestCase):
 
     def test_a_weak_etag_is_the_same_version(self) -> None:
         put = f"PUT {KEYS}/weak"
-        old = "W/" + ask(self.node, put, b"1").headers["ETag"]
-        self.assertEqual(ask(self.node, f"GET {KEYS}/weak", headers={"If-None-Match": f'W/"1", {old}'}).status, 304)
+        old = "W/" + fetch(self.node, put, b"1").headers["ETag"]
+        self.assertEqual(fetch(self.node, f"GET {KEYS}/weak", headers={"If-None-Match": f'W/"1", {old}'}).status, 304)
         new = f'W/"{ok(self.node, put, b"2", {"If-Match": old})["version"]}"'
-        self.assertEqual(ask(self.node, put, b"3", {"If-Match": old}).status, 412)
-        self.assertEqual(ask(self.node, put, b"3", {"If-Match": "W/"}).status, 400)
+        self.assertEqual(fetch(self.node, put, b"3", {"If-Match": old}).status, 412)
+        self.assertEqual(fetch(self.node, put, b"3", {"If-Match": "W/"}).status, 400)
         ok(self.node, f"DELETE {KEYS}/weak", None, {"If-Match": new})
 
     def test_both_metric_formats_have_the_same_series(self) -> None:
         def compare() -> None:
-            default, text = ask(self.node, "GET /metrics"), ask(self.node, "GET /metrics", headers=TEXT)
-            series = [re.findall(rb"(?m)^(kv_\S+) ", answer.body) for answer in (default, text)]
+            default, text = fetch(self.node, "GET /metrics"), fetch(self.node, "GET /metrics", headers=TEXT)
+            series = [re.findall(rb"(?m)^(kv_\S+) ", response.body) for response in (default, text)]
             self.assertEqual(set(series[0]), set(series[1]))
 
-        text = ask(self.node, "GET /metrics", headers=TEXT)
+        text = fetch(self.node, "GET /metrics", headers=TEXT)
         self.assertEqual(text.headers["Content-Type"], "text/plain; version=0.0.4; charset=utf-8")
         types = dict(re.findall(r"(?m)^# TYPE (\S+) (\S+)$", text.body.decode()))
         self.assertEqual(set(types.values()), {"counter", "gauge", "histogram"})
@@ -88,14 +88,14 @@ class StandardClients(unittest.TestCase):
     @long_tier("needs promtool")
     @unittest.skipUnless(shutil.which("promtool"), "needs promtool")
     def test_promtool_accepts_the_text_format(self) -> None:
-        kvctl(self.nodes, "backup", "schedule", "create", "linted", self.node.folder / "backups")
+        kvctl(self.nodes, "backup", "schedule", "create", "linted", self.node.directory / "backups")
         self.addCleanup(ok, self.node, "DELETE /v1/backup-schedules/linted")
         await_catalog(self.nodes)
-        ask(self.node, f"GET {KEYS}/failing?consistency=snapshot:1")
+        fetch(self.node, f"GET {KEYS}/failing?consistency=snapshot:1")
         for node in self.nodes:
-            text = ask(node, "GET /metrics", headers=TEXT).body
-            ran = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, check=False)
-            self.assertEqual((ran.returncode, ran.stdout + ran.stderr), (0, b""))
+            text = fetch(node, "GET /metrics", headers=TEXT).body
+            result = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, check=False)
+            self.assertEqual((result.returncode, result.stdout + result.stderr), (0, b""))
 
     def test_the_grpc_library_writes_with_gzip(self) -> None:
         # A PutRequest with the key `gzip` and 120 letters.
@@ -126,15 +126,15 @@ class StandardClients(unittest.TestCase):
         for name, value in (("json", document), ("small", b"v" * 500), ("random", random.randbytes(50_000))):
             ok(self.node, f"PUT {KEYS}/encoded/{name}", value)
         for path in (f"{KEYS}/encoded/json", f"{KEYS}/encoded/json?raw=true"):
-            plain, packed = (ask(self.node, f"GET {path}", None, headers) for headers in ({}, accepts))
+            plain, packed = (fetch(self.node, f"GET {path}", None, headers) for headers in ({}, accepts))
             self.assertEqual((packed.headers["Content-Encoding"], packed.headers["Vary"]), ("gzip", "Accept-Encoding"))
             self.assertEqual(
                 (gzip.decompress(packed.body), packed.headers["ETag"]), (plain.body, plain.headers["ETag"])
             )
             self.assertLess(len(packed.body), len(plain.body) / 2)
         for path in (f"{KEYS}/encoded/small", f"{KEYS}/encoded/random?raw=true", "/v1/shards", "/v1/settings"):
-            answer = ask(self.node, f"GET {path}", None, accepts)
-            self.assertEqual((answer.status, answer.headers["Content-Encoding"]), (200, None), path)
+            response = fetch(self.node, f"GET {path}", None, accepts)
+            self.assertEqual((response.status, response.headers["Content-Encoding"]), (200, None), path)
         with watch(self.node, "prefix=encoded/", accepts) as changes:
             ok(self.node, f"PUT {KEYS}/encoded/json", document)
             self.assertEqual(next(event for event in changes if event["changes"])["changes"][0]["key"], "encoded/json")

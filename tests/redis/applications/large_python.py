@@ -8,7 +8,7 @@ from django.core.cache import cache
 from redis import Redis
 from rq import Queue, SimpleWorker
 
-from events import PATIENCE_SECONDS, URL, numbers, tell
+from events import TIMEOUT_SECONDS, URL, numbers, report_event
 
 app = Celery("large_python", broker=URL, backend=URL)
 
@@ -21,7 +21,7 @@ def repeat(text: str) -> str:
 def celery_task() -> None:
     argument = os.urandom(4_000_000).hex()
     result = repeat.delay(argument)
-    assert result.get(PATIENCE_SECONDS) == argument * 3
+    assert result.get(TIMEOUT_SECONDS) == argument * 3
     result.forget()
 
 
@@ -55,8 +55,8 @@ def main() -> None:
     for number in numbers():
         for step in (celery_task, rq_jobs, django_pages, default_pipeline):
             step()
-            tell("sent", f"{step.__name__}-{number}")
-            tell("done", f"{step.__name__}-{number}")
+            report_event("sent", f"{step.__name__}-{number}")
+            report_event("done", f"{step.__name__}-{number}")
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ from celery import Celery, chord
 from kombu.exceptions import OperationalError
 from redis import RedisError
 
-from events import IS_KEPT, PATIENCE_SECONDS, URL, numbers, surviving, tell, wait_for
+from events import IS_KEPT, TIMEOUT_SECONDS, URL, numbers, report_event, surviving, wait_for
 
 # The task of a disconnected worker is redelivered after it has been unacknowledged for a while: by default an hour.
 RECOVERY = {
@@ -16,8 +16,8 @@ RECOVERY = {
 
 app = Celery("with_celery", broker=URL, backend=URL)
 app.conf.update(
-    broker_transport_options={"socket_timeout": PATIENCE_SECONDS, **({} if IS_KEPT else RECOVERY)},
-    redis_socket_timeout=PATIENCE_SECONDS,
+    broker_transport_options={"socket_timeout": TIMEOUT_SECONDS, **({} if IS_KEPT else RECOVERY)},
+    redis_socket_timeout=TIMEOUT_SECONDS,
     task_acks_late=True,
     worker_concurrency=2,
     worker_prefetch_multiplier=1,
@@ -26,13 +26,13 @@ app.conf.update(
 
 @app.task(name="double")
 def double(job: str, number: int) -> int:
-    tell("done", job)
+    report_event("done", job)
     return 2 * number
 
 
 @app.task(name="add")
 def add(parts: list[int], job: str) -> int:
-    tell("done", job)
+    report_event("done", job)
     return sum(parts)
 
 
@@ -40,12 +40,12 @@ def with_results() -> None:
     for number in numbers():
         job, parts = f"task-{number}", [f"part-{number}-{part}" for part in range(3)]
         results = [double.apply_async((job, number), countdown=0.1 if number % 4 == 1 else 0)]
-        tell("sent", job)
+        report_event("sent", job)
         if number % 4 == 0:
             results.append(chord([double.s(part, number) for part in parts], add.s(f"chord-{number}")).apply_async())
             for job in [*parts, f"chord-{number}"]:
-                tell("sent", job)
-        found = [result.get(PATIENCE_SECONDS) for result in results]
+                report_event("sent", job)
+        found = [result.get(TIMEOUT_SECONDS) for result in results]
         assert found == [2 * number, 6 * number][: len(results)], (number, found)
 
 
@@ -55,7 +55,7 @@ def without_results() -> None:
         queue = "celery" if number % 4 else "backlog"
         with surviving(OperationalError, RedisError):
             double.apply_async((f"{queue}-{number}", number), queue=queue, ignore_result=True)
-            tell("sent", f"{queue}-{number}")
+            report_event("sent", f"{queue}-{number}")
     wait_for(lambda: app.control.add_consumer("backlog", reply=True, limit=1))
 
 

@@ -6,7 +6,7 @@ from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import cache
 from redis import RedisError
 
-from events import IS_KEPT, PATIENCE_SECONDS, URL, numbers, surviving, tell
+from events import IS_KEPT, TIMEOUT_SECONDS, URL, numbers, report_event, surviving
 
 BACKEND = "django.core.cache.backends.redis.RedisCache"
 
@@ -35,7 +35,7 @@ def log_out(key: str, number: int) -> None:
 
 
 def main() -> None:
-    caches = {"default": {"BACKEND": BACKEND, "LOCATION": URL, "OPTIONS": {"socket_timeout": PATIENCE_SECONDS}}}
+    caches = {"default": {"BACKEND": BACKEND, "LOCATION": URL, "OPTIONS": {"socket_timeout": TIMEOUT_SECONDS}}}
     settings.configure(CACHES=caches, SECRET_KEY="of a test")
     django.setup()
     assert cache.add("visits", 0, None) and not cache.add("visits", 7)
@@ -43,11 +43,11 @@ def main() -> None:
     for number in numbers():
         with surviving(RedisError):
             sessions[number] = visit(number)
-            tell("sent", number)
+            report_event("sent", number)
             unread.append(number)
             while unread:
                 assert cache.get_many(pages(unread[-1])) == pages(unread[-1])
-                tell("done", unread.pop())
+                report_event("done", unread.pop())
     visits = cache.get("visits")
     assert visits == len(sessions) if IS_KEPT else visits >= len(sessions), (visits, len(sessions))
     for number, key in sessions.items():

@@ -6,19 +6,19 @@ from concurrent.futures import ThreadPoolExecutor
 from redis import Redis, RedisCluster, RedisError
 from redis.exceptions import RedisClusterException
 
-from events import CONNECTIONS, IS_KEPT, PATIENCE_SECONDS, URL, numbers, surviving, tell, wait_for
+from events import CONNECTIONS, IS_KEPT, TIMEOUT_SECONDS, URL, numbers, report_event, surviving, wait_for
 
 # One in each third of the slots.
 QUEUES = ["{b}", "{c}", "{a}"]
 # If the reply that grants the lock is lost, the lock blocks all workers until it expires.
-LOCK_SECONDS = PATIENCE_SECONDS if IS_KEPT else 1
+LOCK_SECONDS = TIMEOUT_SECONDS if IS_KEPT else 1
 ERRORS = (RedisError, RedisClusterException)
 Client = Redis | RedisCluster
 
 
 def connect(protocol: int) -> Client:
     kind = RedisCluster if CONNECTIONS == "cluster" else Redis
-    client: Client = kind.from_url(URL, protocol=protocol, decode_responses=True, socket_timeout=PATIENCE_SECONDS)
+    client: Client = kind.from_url(URL, protocol=protocol, decode_responses=True, socket_timeout=TIMEOUT_SECONDS)
     return client
 
 
@@ -30,7 +30,7 @@ def work(client: Client, queue: str, ended: threading.Event) -> None:
             if job := client.lindex(taken, 0) or client.blmove(queue, taken, 1):
                 with client.lock("lock", timeout=LOCK_SECONDS, sleep=0.02):
                     client.set("count", int(client.get("count") or 0) + 1)
-                tell("done", job)
+                report_event("done", job)
                 client.lrem(taken, 1, str(job))
 
 
@@ -41,7 +41,7 @@ def produce(clients: list[Client]) -> set[str]:
             pipeline.rpush(QUEUES[number % 3], number)
             pipeline.sadd("sent", number)
             pipeline.execute()
-            tell("sent", number)
+            report_event("sent", number)
             sent.add(str(number))
     return sent
 

@@ -24,12 +24,12 @@ def number(value: int) -> Reply:
 
 
 def expect(server: Connection, command: Sequence[Word], expected: Reply) -> None:
-    reply = server.ask(*command)
+    reply = server.call(*command)
     assert reply == expected, f"{command[0]!r}: {repr(reply)[:300]}"
 
 
 def transaction(server: Connection, commands: Sequence[Sequence[Word]]) -> tuple[Reply, ...]:
-    reply = server.ask_all([("MULTI",), *commands, ("EXEC",)])[-1]
+    reply = server.call_all([("MULTI",), *commands, ("EXEC",)])[-1]
     assert reply.kind == "*" and all(item.kind != "-" for item in reply.items), repr(reply)[:300]
     return reply.items
 
@@ -38,7 +38,7 @@ def fill(server: Connection, command: Sequence[Word], words: Iterable[Word]) -> 
     """Sends a command repeatedly, with up to 100,000 of the arguments each time."""
     rest = iter(words)
     while part := list(islice(rest, 100_000)):
-        reply = server.ask(*command, *part)
+        reply = server.call(*command, *part)
         assert reply.kind != "-", reply
 
 

@@ -21,10 +21,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from nodes import WITHIN_SECONDS, until
-from support.redis_cluster import Death
+from nodes import WAIT_SECONDS, until
+from support.redis_cluster import Outage
 
-FOLDER = Path(__file__).parents[1] / "applications"
+APPLICATIONS = Path(__file__).parents[1] / "applications"
 Connections = Literal["kept", "cut", "cluster"]
 
 
@@ -36,9 +36,9 @@ class Application:
     worker: Sequence[str] = ()
     # How many jobs the library may lose by design, with any server, when its connections break: those that it has
     # popped from a list and stored nowhere else. `backlog` jobs are never lost, because no worker takes them meanwhile.
-    in_hand: int = 0
+    lost_jobs_max: int = 0
     # How many finished jobs show that it is making progress.
-    some: int = 10
+    progress_jobs: int = 10
 
 
 PYTHON = [sys.executable, "-B"]
@@ -46,18 +46,18 @@ CELERY = Application([*PYTHON, "with_celery.py"], [*PYTHON, "-m", "celery", "--q
 # The worker of Celery 5.7 exits with an AttributeError, with a real Redis too, if it cannot requeue its tasks after
 # its connections break. This command restarts the worker, as a supervisor would.
 SUPERVISED_CELERY = Application(
-    CELERY.producer, ["sh", "-c", 'for _ in 1 2 3 4; do "$@"; done', "sh", *CELERY.worker], in_hand=2
+    CELERY.producer, ["sh", "-c", 'for _ in 1 2 3 4; do "$@"; done', "sh", *CELERY.worker], lost_jobs_max=2
 )
 DJANGO = Application([*PYTHON, "with_django.py"])
 REDIS_PY = Application([*PYTHON, "with_redis_py.py"])
 BULLMQ = Application(["node", "with_bullmq.js"])
 IOREDIS = Application(["node", "with_ioredis.js"])
-LARGE_BULLMQ = Application(["node", "large_bullmq.js"], some=1)
+LARGE_BULLMQ = Application(["node", "large_bullmq.js"], progress_jobs=1)
 LARGE_PYTHON = Application(
-    [*PYTHON, "large_python.py"], [*PYTHON, "-m", "celery", "--quiet", "--app=large_python", "worker"], some=4
+    [*PYTHON, "large_python.py"], [*PYTHON, "-m", "celery", "--quiet", "--app=large_python", "worker"], progress_jobs=4
 )
 # It may lose one job for each thread, and one for the scheduler.
-SIDEKIQ = Application(["ruby", "with_sidekiq.rb"], ["sidekiq", "-c", "2", "-r", "./with_sidekiq.rb"], in_hand=3)
+SIDEKIQ = Application(["ruby", "with_sidekiq.rb"], ["sidekiq", "-c", "2", "-r", "./with_sidekiq.rb"], lost_jobs_max=3)
 
 
 @dataclass
@@ -66,7 +66,7 @@ class Running:
 
     processes: list[subprocess.Popen[bytes]]
     events: Path
-    some: int
+    progress_jobs: int
 
     def reported(self, kind: str) -> list[str]:
         whole_lines = self.events.read_text().split("\n")[:-1]
@@ -76,25 +76,27 @@ class Running:
         """Waits until enough of the jobs that are sent after this call are done."""
         earlier = set(self.reported("sent"))
 
-        def has_worked() -> None:
+        def has_progressed() -> None:
             if ended := [process for process in self.processes if process.poll() is not None]:
                 raise RuntimeError(f"a process exited too early: {ended}")
             sent = set(self.reported("sent")) - earlier
             done = sent.intersection(self.reported("done"))
-            assert len(done) >= self.some, f"no progress: {len(sent)} more jobs were sent, and {len(done)} done"
+            assert len(done) >= self.progress_jobs, (
+                f"no progress: {len(sent)} more jobs were sent, and {len(done)} done"
+            )
 
-        until(has_worked)
+        until(has_progressed)
 
     def finish(self) -> None:
-        self.processes[0].communicate(timeout=WITHIN_SECONDS)
+        self.processes[0].communicate(timeout=WAIT_SECONDS)
         assert self.processes[0].returncode == 0, "the application's own checks failed"
 
-    def assert_done(self, but_for: int) -> None:
+    def assert_done(self, lost_max: int) -> None:
         lost = sorted(set(self.reported("sent")).difference(self.reported("done")))
-        assert len(lost) <= but_for and not any(job.startswith("backlog") for job in lost), f"lost: {lost}"
+        assert len(lost) <= lost_max and not any(job.startswith("backlog") for job in lost), f"lost: {lost}"
 
 
-def end(process: subprocess.Popen[bytes]) -> None:
+def kill_group(process: subprocess.Popen[bytes]) -> None:
     """Kills the process and its children."""
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
@@ -102,36 +104,36 @@ def end(process: subprocess.Popen[bytes]) -> None:
 
 @contextmanager
 def started(application: Application, url: str, connections: Connections) -> Iterator[Running]:
-    with ExitStack() as ending:
-        folder = Path(ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-")))
-        events, log = (ending.enter_context((folder / name).open("ab")) for name in ("events", "log"))
-        running = Running([], folder / "events", application.some)
+    with ExitStack() as cleanup:
+        directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-")))
+        events, log = (cleanup.enter_context((directory / name).open("ab")) for name in ("events", "log"))
+        running = Running([], directory / "events", application.progress_jobs)
         env = {**os.environ, "REDIS_URL": url, "CONNECTIONS": connections}
         for command in filter(None, [application.producer, application.worker]):
             process = subprocess.Popen(
-                command, cwd=FOLDER, env=env, stdin=subprocess.PIPE, stdout=events, stderr=log, process_group=0
+                command, cwd=APPLICATIONS, env=env, stdin=subprocess.PIPE, stdout=events, stderr=log, process_group=0
             )
-            running.processes.append(ending.enter_context(process))
-            ending.callback(end, process)
+            running.processes.append(cleanup.enter_context(process))
+            cleanup.callback(kill_group, process)
         try:
             yield running
         except Exception as error:
             error.add_note(f"the application's errors: {Counter(running.reported('error')).most_common(5)}")
-            error.add_note((folder / "log").read_text()[-4000:])
+            error.add_note((directory / "log").read_text()[-4000:])
             raise
 
 
-def lives_through(application: Application, url: str, connections: Connections, deaths: Sequence[Death]) -> None:
+def assert_survives(application: Application, url: str, connections: Connections, outages: Sequence[Outage]) -> None:
     """Asserts that the application works during and after each outage, and keeps its library's delivery guarantee."""
     with started(application, url, connections) as running:
         running.await_work()
-        for death in deaths:
-            with death:
+        for outage in outages:
+            with outage:
                 running.await_work()
         running.await_work()
         running.finish()
-        until(lambda: running.assert_done(0 if connections == "kept" else application.in_hand * len(deaths)))
+        until(lambda: running.assert_done(0 if connections == "kept" else application.lost_jobs_max * len(outages)))
         if connections == "kept":
             assert not running.reported("error"), "the application reported an error during an outage"
-            twice = Counter(running.reported("done")) - Counter(running.reported("sent"))
-            assert not twice, f"done more often than sent: {twice}"
+            duplicates = Counter(running.reported("done")) - Counter(running.reported("sent"))
+            assert not duplicates, f"done more often than sent: {duplicates}"

@@ -17,7 +17,7 @@ from support.wire import Address, Connection, Reply
 
 OK = Reply("+", b"OK")
 # A node is down while this context is active.
-Death = AbstractContextManager[None]
+Outage = AbstractContextManager[None]
 
 # Three nodes that serve both Redis ports. Leaders stay where a test puts them.
 redis_cluster = partial(cluster, redis=True, balancing=False)
@@ -38,19 +38,19 @@ def connect(node: Node) -> closing[Connection]:
 
 def info(server: Connection, *sections: str) -> dict[str, str]:
     """Returns the fields of INFO."""
-    lines = server.ask("INFO", *sections).text.decode().splitlines()
+    lines = server.call("INFO", *sections).text.decode().splitlines()
     return dict(line.split(":", 1) for line in lines if ":" in line)
 
 
-def empty(server: Connection) -> None:
+def reset_database(server: Connection) -> None:
     """Creates the selected database if it is missing, and deletes its keys."""
-    answers = [server.ask("SET", "first", "use"), server.ask("FLUSHDB")]
-    assert answers == [OK, OK], answers
+    replies = [server.call("SET", "first", "use"), server.call("FLUSHDB")]
+    assert replies == [OK, OK], replies
 
 
 def create_database(server: Connection) -> None:
     """Creates the selected database. Retries, because its first elections may outlast a command's timeout."""
-    until(lambda: empty(server))
+    until(lambda: reset_database(server))
 
 
 def shards(nodes: Sequence[Node], *keyspace: str) -> list[dict[str, Any]]:
@@ -63,23 +63,25 @@ def node_id(nodes: Sequence[Node], node: Node) -> int:
     return int(number)
 
 
-def lead(nodes: Sequence[Node], leader: Node) -> None:
+def transfer_leaders(nodes: Sequence[Node], leader: Node) -> None:
     """Transfers the leadership of all shards that the Redis ports need to one node."""
     number = node_id(nodes, leader)
 
-    def hand_over() -> None:
+    def transfer() -> None:
         for shard in shards(nodes):
             if shard["keyspace"] != "default" and shard["leader_node"] != number:
                 control(nodes, "shard", "transfer-leader", str(shard["shard"]), f"--to={number}")
         assert {shard["leader_node"] for shard in shards(nodes, "redis0")} == {number}
 
-    until(hand_over)
+    until(transfer)
 
 
 @contextmanager
-def dead(nodes: Sequence[Node], victim: Node, await_trigger: Callable[[Node], None] = lambda _: None) -> Iterator[None]:
+def killed(
+    nodes: Sequence[Node], victim: Node, await_trigger: Callable[[Node], None] = lambda _: None
+) -> Iterator[None]:
     """Makes the victim the leader and kills it. After the block, restarts it and waits until it is ready."""
-    lead(nodes, victim)
+    transfer_leaders(nodes, victim)
     await_trigger(victim)
     assert victim.process and victim.process.poll() is None, f"{victim.host} exited before it was killed"
     victim.kill()
@@ -90,8 +92,8 @@ def dead(nodes: Sequence[Node], victim: Node, await_trigger: Callable[[Node], No
         victim.await_probes()
 
 
-def in_turn(nodes: Sequence[Node], victims: Sequence[Node]) -> list[Death]:
-    return [dead(nodes, victim) for victim in victims]
+def outages_of(nodes: Sequence[Node], victims: Sequence[Node]) -> list[Outage]:
+    return [killed(nodes, victim) for victim in victims]
 
 
 class Balancer(socketserver.ThreadingTCPServer):
@@ -108,7 +110,7 @@ class Balancer(socketserver.ThreadingTCPServer):
         self.used: set[Address] = set()
         self.url = f"redis://{NET}.59:{self.server_address[1]}/0"
 
-    def to_one_that_lives(self) -> socket.socket:
+    def connect_to_live_server(self) -> socket.socket:
         first = self.current
         for step in range(len(self.servers)):
             at = (first + step) % len(self.servers)
@@ -122,7 +124,7 @@ class Balancer(socketserver.ThreadingTCPServer):
     def finish_request(self, request: socket.socket | tuple[bytes, socket.socket], _: object) -> None:
         """Forwards bytes in both directions until either side closes its connection."""
         assert isinstance(request, socket.socket)
-        with suppress(OSError), self.to_one_that_lives() as server:
+        with suppress(OSError), self.connect_to_live_server() as server:
             other = {request: server, server: request}
             for side in other:
                 side.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -66,10 +66,10 @@ class Connection:
             return Reply(kind, items=tuple(self.read() for _ in range(int(text) * (2 if kind == "%" else 1))))
         return Reply(kind, text)
 
-    def ask(self, *words: Word) -> Reply:
-        return self.ask_all([words])[0]
+    def call(self, *words: Word) -> Reply:
+        return self.call_all([words])[0]
 
-    def ask_all(self, commands: Sequence[Sequence[Word]]) -> list[Reply]:
+    def call_all(self, commands: Sequence[Sequence[Word]]) -> list[Reply]:
         """Sends the commands as one pipeline, and returns their replies."""
         self.send(*commands)
         return [self.read() for _ in commands]
@@ -79,13 +79,13 @@ class Connection:
 def redis_server(*arguments: str, host: str = "127.0.0.1", program: str = "redis-server") -> Iterator[Address]:
     """Runs a real server, without persistence unless the arguments enable it."""
     address = (host, spare_port())
-    with ExitStack() as ending:
-        folder = ending.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))
-        command = [program, "--bind", host, "--port", str(address[1]), "--save", "", "--dir", folder, *arguments]
+    with ExitStack() as cleanup:
+        directory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))
+        command = [program, "--bind", host, "--port", str(address[1]), "--save", "", "--dir", directory, *arguments]
         # Redis sorts texts as its locale says.
         env = {**os.environ, "LC_ALL": "C"}
-        server = ending.enter_context(subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL))
-        ending.callback(server.kill)
+        server = cleanup.enter_context(subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL))
+        cleanup.callback(server.kill)
         deadline = time.monotonic() + HANG_SECONDS
         while True:
             with socket.socket() as probe:

@@ -198,12 +198,12 @@ def lines_for(product: str, text: str) -> list[str]:
 
 def write_commands(server: Connection) -> set[str]:
     """The commands and subcommands that the server flags as writes."""
-    specs = (spec.items for command in server.ask("COMMAND").items for spec in (command, *command.items[9].items))
+    specs = (spec.items for command in server.call("COMMAND").items for spec in (command, *command.items[9].items))
     return {spec[0].text.decode().lower() for spec in specs if b"write" in (flag.text for flag in spec[2].items)}
 
 
 def info_field(server: Connection, section: str, name: str) -> str:
-    return server.ask("INFO", section).text.decode().split(f"\n{name}:")[1].split()[0]
+    return server.call("INFO", section).text.decode().split(f"\n{name}:")[1].split()[0]
 
 
 class Workload:
@@ -216,8 +216,8 @@ class Workload:
         self.random = random.Random(seed)
         dumps = []
         for commands in DUMPED:
-            server.ask_all([("DEL", "dumped"), *(command.split() for command in commands.split(";"))])
-            dumps.append(server.ask("DUMP", "dumped").text)
+            server.call_all([("DEL", "dumped"), *(command.split() for command in commands.split(";"))])
+            dumps.append(server.call("DUMP", "dumped").text)
         self.words: dict[str, Sequence[str | bytes]] = dict(WORDS, dump=dumps, port=[str(migration_port)])
         # The line of each episode. Episode 7 has the keys `7:a`, `7:b` and `7:c`.
         self.episodes: list[str] = []
@@ -230,7 +230,7 @@ class Workload:
         """Runs a command, which must succeed, and returns whether it changed data."""
         counter = ("persistence", "rdb_changes_since_last_save")
         before = info_field(self.server, *counter)
-        reply = self.server.ask(*command)
+        reply = self.server.call(*command)
         assert reply.kind != "-", (command, reply)
         # Module commands do not count as changes.
         if info_field(self.server, *counter) == before and command[0] not in (b"VADD", b"VREM", b"VSETATTR"):
@@ -247,13 +247,13 @@ class Workload:
             self.episodes.append(line)
             keys = {name: [f"{episode}:{name}"] for name in "abc"}
             setup = [self.command(one, keys) for one in lines_for(self.product, family.setup)]
-            assert all(reply.kind != "-" for reply in self.server.ask_all(setup)), setup
+            assert all(reply.kind != "-" for reply in self.server.call_all(setup)), setup
             if self.changes(self.command(line, keys)):
                 self.effective.add(episode)
                 return
             # If it deletes no entry, Redis 8.8.0 does not replicate XDELEX, although DELREF may remove pending ones.
             if line.startswith("XDELEX {a} DELREF"):
-                self.server.ask("DEL", *keys["a"])
+                self.server.call("DEL", *keys["a"])
         raise AssertionError(f"{line} never changed anything")
 
     def run(self, lossy: bool = False) -> None:

@@ -10,6 +10,6 @@ TABLE = Table(
         "(GET|TYPE) c",
     ],
     words=bits.TABLE.words,
-    begin=bits.begin,
+    prelude=bits.prelude,
     servers=[REDIS_8],
 )

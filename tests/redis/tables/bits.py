@@ -5,10 +5,10 @@ import random
 from compare import Command, Table
 
 
-def begin(chance: random.Random) -> list[Command]:
+def prelude(rng: random.Random) -> list[Command]:
     def string() -> bytes:
-        length = chance.choice([0, 1, 3, 9, 700])
-        return chance.choice([chance.randbytes(length), b"\xff" * length, b"\0" * length + b"\x10"])
+        length = rng.choice([0, 1, 3, 9, 700])
+        return rng.choice([rng.randbytes(length), b"\xff" * length, b"\0" * length + b"\x10"])
 
     return [[b"SET", b"a", string()], [b"SET", b"b", string(), b"EX", b"1000"]]
 
@@ -45,5 +45,5 @@ TABLE = Table(
         "overflow": ["WRAP", "SAT", "fail"] * 5 + ["x"],
     },
     skips=skips,
-    begin=begin,
+    prelude=prelude,
 )

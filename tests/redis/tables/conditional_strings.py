@@ -4,7 +4,7 @@ from compare import VALKEY_9, Command, Table
 from support.wire import Reply
 
 
-def normal(_: Command, reply: Reply) -> Reply:
+def normalize(_: Command, reply: Reply) -> Reply:
     """Redis and Valkey word the errors of these commands differently, so only the error code is compared."""
     return Reply("-", reply.text.split()[0]) if reply.kind == "-" else reply
 
@@ -19,7 +19,7 @@ TABLE = Table(
         "RPUSH {key} x",
     ],
     words={"key": ["a", "b", "c"]},
-    normal=normal,
+    normalize=normalize,
     # Valkey checks the range before it reads the key.
     skips=lambda command: command[0] == b"BITCOUNT" and not (len(command) == 3 and command[2].lstrip(b"-").isdigit()),
     servers=[VALKEY_9],

@@ -9,10 +9,10 @@ DIGESTS = ["eaf06c6480b2cd11", "EAF06C6480B2CD11", "272b57e6d7c0a9e5", "2d068005
 COMPARISON = "(IFEQ|ifne) {value}|(IFDEQ|IFDNE) {digest}"
 
 
-def begin(chance: random.Random) -> list[Command]:
+def prelude(rng: random.Random) -> list[Command]:
     """XXH3 has a separate method for each of these lengths. The longest string is stored in pages."""
-    length = chance.choice([2, 7, 13, 100, 200, 3000, 1_100_000])
-    return [[b"SET", b"a", b"x", b"EXAT", b"9000000000"], [b"SET", b"random", chance.randbytes(length)]]
+    length = rng.choice([2, 7, 13, 100, 200, 3000, 1_100_000])
+    return [[b"SET", b"a", b"x", b"EXAT", b"9000000000"], [b"SET", b"random", rng.randbytes(length)]]
 
 
 def skips(command: Command) -> bool:
@@ -37,6 +37,6 @@ TABLE = Table(
         "digest": DIGESTS * 3 + ["z" * 16, "eaf06c6480b2cd1", ""],
     },
     skips=skips,
-    begin=begin,
+    prelude=prelude,
     servers=[REDIS_8],
 )

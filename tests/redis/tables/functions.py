@@ -39,7 +39,7 @@ def unordered(reply: Reply) -> Reply:
     return Reply(reply.kind, reply.text, tuple(sorted(items)) if all(item.items for item in items) else items)
 
 
-def normal(command: Command, reply: Reply) -> Reply:
+def normalize(command: Command, reply: Reply) -> Reply:
     """Servers differ in how they name the position of an error."""
     if reply.kind == "-":
         return Reply("-", re.sub(rb" script: .*|(code|user_function):\d+: ", b"", reply.text))
@@ -59,7 +59,7 @@ TABLE = Table(
         *["FCALL run 0 {code}"] * 2,
     ],
     words={"library": [LIBRARY, *OTHERS], "code": CODE},
-    normal=normal,
+    normalize=normalize,
     skips=skips,
-    begin=lambda _: [[b"FUNCTION", b"FLUSH"], [b"FUNCTION", b"LOAD", LIBRARY.encode()]],
+    prelude=lambda _: [[b"FUNCTION", b"FLUSH"], [b"FUNCTION", b"LOAD", LIBRARY.encode()]],
 )

@@ -11,20 +11,20 @@ DETAILS = "[WITHDIST|WITHHASH|WITHCOORD]..."
 AREA = "(FROMMEMBER {member}|FROMLONLAT " + POINT + ") (BYRADIUS {size} {unit}|BYBOX {size} {size} {unit})"
 
 
-def begin(chance: random.Random) -> list[Command]:
-    def place(at: int) -> str:
-        if chance.random() < 0.5:
-            return f"{chance.gauss(13.4, 0.2)} {chance.gauss(52.5, 0.2)} m{at}"
-        return f"{chance.uniform(-180, 180)} {chance.uniform(-85, 85)} m{at}"
+def prelude(rng: random.Random) -> list[Command]:
+    def point(at: int) -> str:
+        if rng.random() < 0.5:
+            return f"{rng.gauss(13.4, 0.2)} {rng.gauss(52.5, 0.2)} m{at}"
+        return f"{rng.uniform(-180, 180)} {rng.uniform(-85, 85)} m{at}"
 
-    return [f"GEOADD places {' '.join(map(place, range(chance.choice([4, 40, 500]))))}".encode().split()]
+    return [f"GEOADD places {' '.join(map(point, range(rng.choice([4, 40, 500]))))}".encode().split()]
 
 
-def normal(command: Command, reply: Reply) -> Reply:
+def normalize(command: Command, reply: Reply) -> Reply:
     """Redis 7 prints coordinates with 17 decimals, and kv prints the shortest exact form."""
     if reply.kind in "$," and b"." in reply.text[:-5]:
         return Reply(reply.kind, f"{float(reply.text):.14f}".encode())
-    return Reply(reply.kind, reply.text, tuple(normal(command, item) for item in reply.items))
+    return Reply(reply.kind, reply.text, tuple(normalize(command, item) for item in reply.items))
 
 
 def skips(command: Command) -> bool:
@@ -55,7 +55,7 @@ TABLE = Table(
         "size": ["0", "1", "10", "25.5", "300", "2000", "9000", "50000"] * 4 + ["-1", "x", "inf"],
         "unit": ["km", "KM", "m", "mi", "ft"] * 5 + ["yd"],
     },
-    normal=normal,
+    normalize=normalize,
     skips=skips,
-    begin=begin,
+    prelude=prelude,
 )

@@ -10,7 +10,7 @@ from tables import hashes
 FIXED_FROM = 9_000_000_000
 
 
-def normal(command: Command, reply: Reply) -> Reply:
+def normalize(command: Command, reply: Reply) -> Reply:
     """Leaves out the times that depend on the server's clock."""
     never = 2**63
     fixed_from = {b"HTTL": never, b"HPTTL": never, b"HEXPIRETIME": FIXED_FROM, b"HPEXPIRETIME": FIXED_FROM * 1000}
@@ -26,9 +26,9 @@ def normal(command: Command, reply: Reply) -> Reply:
     return sort(reply, 2) if command[0] == b"HGETALL" else reply
 
 
-def begin(chance: random.Random) -> list[Command]:
-    fields = [b"f%d" % number for number in range(chance.choice([2, 600]))]
-    return [*hashes.begin(chance), [b"HEXPIREAT", b"wide", b"9000000002", b"FIELDS", b"%d" % len(fields), *fields]]
+def prelude(rng: random.Random) -> list[Command]:
+    fields = [b"f%d" % number for number in range(rng.choice([2, 600]))]
+    return [*hashes.prelude(rng), [b"HEXPIREAT", b"wide", b"9000000002", b"FIELDS", b"%d" % len(fields), *fields]]
 
 
 FIELDS = "FIELDS (1 {field}|2 {field} {field}|3 a b c|3 a b f1|{count} {field})"
@@ -58,7 +58,7 @@ TABLE = Table(
         "at": ["9000000001", "9000000002", "9000000003"] * 3 + ["0", "5", "-1", hashes.LARGEST],
         "at_ms": ["9000000001000", "9000000002000", "9000000002001"] * 3 + ["5", str(2**46 - 1), str(2**46)],
     },
-    normal=normal,
-    begin=begin,
+    normalize=normalize,
+    prelude=prelude,
     servers=[REDIS_8],
 )

@@ -8,7 +8,7 @@ from support.wire import Reply
 LARGEST, SMALLEST = str(2**63 - 1), str(-(2**63))
 
 
-def normal(command: Command, reply: Reply) -> Reply:
+def normalize(command: Command, reply: Reply) -> Reply:
     name = command[0]
     if name == b"HRANDFIELD" and reply.kind != "-" and b"1000" not in command:
         return Reply(reply.kind, items=tuple(Reply(item.kind) for item in reply.items))
@@ -26,8 +26,8 @@ def skips(command: Command) -> bool:
     return command[0] == b"HSCAN" and b"wide" in command and b"10000" not in command
 
 
-def begin(chance: random.Random) -> list[Command]:
-    pairs = [word for number in range(chance.choice([3, 127, 600])) for word in (b"f%d" % number, b"%d" % number)]
+def prelude(rng: random.Random) -> list[Command]:
+    pairs = [word for number in range(rng.choice([3, 127, 600])) for word in (b"f%d" % number, b"%d" % number)]
     return [[b"HSET", b"wide", *pairs], [b"HSET", b"numbers", b"a", LARGEST.encode(), b"b", SMALLEST.encode()]]
 
 
@@ -55,7 +55,7 @@ TABLE = Table(
         "float": ["1", "0.5", "-2.25", "5.0e3", "25E-2", "-0", "inf", "-inf", "nan", "", "x"],
         "pattern": ["*", "f1*", "?", "[ab]", "f?[^1-8]", ""],
     },
-    normal=normal,
+    normalize=normalize,
     skips=skips,
-    begin=begin,
+    prelude=prelude,
 )

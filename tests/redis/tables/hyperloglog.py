@@ -19,11 +19,11 @@ STRINGS = [
 ]
 
 
-def begin(chance: random.Random) -> list[Command]:
-    commands = [[b"SET", b"odd", chance.choice(STRINGS)]]
+def prelude(rng: random.Random) -> list[Command]:
+    commands = [[b"SET", b"odd", rng.choice(STRINGS)]]
     for key in (b"a", b"b"):
-        size = chance.choice([0, 5, 100, 100, 900, 1650, 4000])
-        commands.append([b"PFADD", key, *(chance.randbytes(chance.randrange(20)) for _ in range(size))])
+        size = rng.choice([0, 5, 100, 100, 900, 1650, 4000])
+        commands.append([b"PFADD", key, *(rng.randbytes(rng.randrange(20)) for _ in range(size))])
     for key in (b"a", b"odd", b"string", b"hash"):
         commands += [[b"COPY", key, b"copy"], [b"PFCOUNT", b"copy"], [b"DEL", b"copy"]]
     return commands
@@ -44,5 +44,5 @@ TABLE = Table(
         "element": ["", b"\xff" * 8, *(f"e{at}" * (at % 7 + 1) for at in range(60))],
     },
     skips=lambda command: command[0] == b"PFCOUNT" and len(command) == 2 and command[1] != b"missing",
-    begin=begin,
+    prelude=prelude,
 )

@@ -10,7 +10,7 @@ PATTERNS = ["*", "s*", "*t", "?ist", "[hl]*", "[^s]*", "[a-m]*", "[z-s]et", "*\\
 PATTERNS += ["", "set", "s?t*", "*e*e*", "{tag}*", "*\\", "[\\]]", "[\\[]*", "SET", "?", "[^a-z]*", "[-a]*"]
 
 
-def normal(command: Command, reply: Reply) -> Reply:
+def normalize(command: Command, reply: Reply) -> Reply:
     name = command[0]
     if reply.kind == "-":
         # Redis appends an explanation of how it switches its policy.
@@ -36,8 +36,8 @@ def skips(command: Command) -> bool:
     return command[0] in (b"EXPIRE", b"PEXPIRE") and b"7840000" in command and bool({b"GT", b"LT"} & set(command))
 
 
-def begin(chance: random.Random) -> list[Command]:
-    many = [b"element %d" % number for number in range(chance.choice([2, 600]))]
+def prelude(rng: random.Random) -> list[Command]:
+    many = [b"element %d" % number for number in range(rng.choice([2, 600]))]
     return [[b"RPUSH", b"long", *many], [b"HSET", b"wide", *many], [b"MSET", b"a*b", b"1", b"[x]", b"2", b"]", b"3"]]
 
 
@@ -69,7 +69,7 @@ TABLE = Table(
         "seconds": ["40000000000", "50000000000"] * 4 + ["1", "0", "-1", "x", LARGEST, SMALLEST],
         "ms": ["40000000000000", "40000000000500", "50000000000000"] * 3 + ["1", "-1", "", LARGEST, SMALLEST],
     },
-    normal=normal,
+    normalize=normalize,
     skips=skips,
-    begin=begin,
+    prelude=prelude,
 )

@@ -15,8 +15,8 @@ def skips(command: Command) -> bool:
     return blocks and b"full" not in source
 
 
-def begin(chance: random.Random) -> list[Command]:
-    long = chance.choices(ELEMENTS, [9, 9, 1, 3, 3, 9, 0.2], k=chance.choice([5, 70, 700]))
+def prelude(rng: random.Random) -> list[Command]:
+    long = rng.choices(ELEMENTS, [9, 9, 1, 3, 3, 9, 0.2], k=rng.choice([5, 70, 700]))
     return [[b"RPUSH", b"long", *long], [b"RPUSH", b"full", *(b"%d" % number for number in range(100))]]
 
 
@@ -47,5 +47,5 @@ TABLE = Table(
         "timeout": ["0", "1", "0.5"] * 2 + ["-1", "x", ""],
     },
     skips=skips,
-    begin=begin,
+    prelude=prelude,
 )

@@ -109,7 +109,7 @@ STRUCTS = [
 ]
 
 
-def alike(reply: Reply) -> Reply:
+def normalize_errors(reply: Reply) -> Reply:
     """Normalizes error messages, including those that a script has caught."""
     # kv's errors are UTF-8, even if they quote other bytes.
     text = reply.text.decode(errors="replace").encode() if reply.kind == "-" else reply.text
@@ -119,11 +119,11 @@ def alike(reply: Reply) -> Reply:
     text = text.replace(b"an ID, '+', or '$'", b"an ID or '$'")
     # Lua names a function as its caller does, and does not count a method's receiver; kv uses the function's own name.
     text = re.sub(rb"bad argument #\d+ to '\w+'", b"bad argument", text)
-    return Reply(reply.kind, text, tuple(map(alike, reply.items)))
+    return Reply(reply.kind, text, tuple(map(normalize_errors, reply.items)))
 
 
-def normal(command: Command, reply: Reply) -> Reply:
-    return Reply(reply.kind) if command[1:] == [b"HELP"] else numbers(alike(reply))
+def normalize(command: Command, reply: Reply) -> Reply:
+    return Reply(reply.kind) if command[1:] == [b"HELP"] else numbers(normalize_errors(reply))
 
 
 def skips(command: Command) -> bool:
@@ -181,7 +181,7 @@ TABLE = Table(
         "struct": STRUCTS,
         "format": ["bB", ">hH", "<i3I2", "lL", ">fd", "!4bi", "!bxd", "sc1", "Bc0", "c2 s", "i40", "!3b", "z", ""],
     },
-    normal=normal,
+    normalize=normalize,
     skips=skips,
-    begin=lambda _: [[b"SCRIPT", b"FLUSH"]],
+    prelude=lambda _: [[b"SCRIPT", b"FLUSH"]],
 )

@@ -9,7 +9,7 @@ LARGEST, SMALLEST = str(2**63 - 1), str(-(2**63))
 NUMBERS = ["1", "2", "-5", "10", "0", "70000", LARGEST, SMALLEST]
 
 
-def normal(command: Command, reply: Reply) -> Reply:
+def normalize(command: Command, reply: Reply) -> Reply:
     name = command[0]
     if reply.kind == "-" or name == b"SMISMEMBER" or (name in (b"SMEMBERS", b"SSCAN") and command[1] == b"numbers"):
         return reply
@@ -30,9 +30,9 @@ def skips(command: Command) -> bool:
     return name == b"SADD" and rest[0] == b"numbers" and any(word.decode("latin-1") not in NUMBERS for word in rest[1:])
 
 
-def begin(chance: random.Random) -> list[Command]:
+def prelude(rng: random.Random) -> list[Command]:
     def some(prefix: bytes, *counts: int) -> list[bytes]:
-        return [b"%s%d" % (prefix, number) for number in chance.sample(range(-50, 750), chance.choice(counts))]
+        return [b"%s%d" % (prefix, number) for number in rng.sample(range(-50, 750), rng.choice(counts))]
 
     return [
         [b"SADD", b"numbers", *some(b"", 3, 127, 400)],
@@ -63,7 +63,7 @@ TABLE = Table(
         "number": NUMBERS,
         "pattern": ["*", "m1*", "?", "-*", "[1-3]?", ""],
     },
-    normal=normal,
+    normalize=normalize,
     skips=skips,
-    begin=begin,
+    prelude=prelude,
 )

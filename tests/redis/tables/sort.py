@@ -7,16 +7,16 @@ from compare import Command, Table
 OPTIONS = " [LIMIT {index} {index}] [GET {get}]... [ASC|DESC] "
 
 
-def begin(chance: random.Random) -> list[Command]:
-    elements = [str(one) for one in chance.sample(range(-50, 500), chance.choice([1, 6, 6, 300]))]
+def prelude(rng: random.Random) -> list[Command]:
+    elements = [str(one) for one in rng.sample(range(-50, 500), rng.choice([1, 6, 6, 300]))]
     lines = [
         "RPUSH numbers " + " ".join(elements),
         "SADD members " + " ".join(elements),
-        "ZADD ranked " + " ".join(f"{chance.randrange(9)} {one}" for one in elements),
+        "ZADD ranked " + " ".join(f"{rng.randrange(9)} {one}" for one in elements),
         "RPUSH mixed 1.5 -0 0 1e2 inf 1.50 -3 1.5",
-        "MSET " + " ".join(f"text_{one} {chance.random()}x" for one in elements),
-        "MSET " + " ".join(f"weight_{one} {chance.randrange(5)}" for one in elements[:5]),
-        *(f"HSET hash_{one} field {chance.randrange(99) / 4}" for one in elements[:4]),
+        "MSET " + " ".join(f"text_{one} {rng.random()}x" for one in elements),
+        "MSET " + " ".join(f"weight_{one} {rng.randrange(5)}" for one in elements[:5]),
+        *(f"HSET hash_{one} field {rng.randrange(99) / 4}" for one in elements[:4]),
     ]
     return [line.encode().split() for line in lines]
 
@@ -47,5 +47,5 @@ TABLE = Table(
         "get": ["#", "weight_*", "text_*", "hash_*->field", "hash_*->", "hash_*->none", "string", "*"],
     },
     skips=skips,
-    begin=begin,
+    prelude=prelude,
 )

@@ -7,7 +7,7 @@ OPTIONS = sorted_sets.WEIGHED.replace("score", "positive") + " [AGGREGATE MAX] A
 TABLE = Table(
     lines=[f"(ZUNION|ZINTER) {OPTIONS} WITHSCORES", f"(ZUNIONSTORE|ZINTERSTORE) {{to}} {OPTIONS}"],
     words=sorted_sets.TABLE.words,
-    normal=sorted_sets.normal,
-    begin=sorted_sets.begin,
+    normalize=sorted_sets.normalize,
+    prelude=sorted_sets.prelude,
     servers=[REDIS_8],
 )

@@ -12,17 +12,17 @@ INPUTS = "(1 {in}|2 {in} {in}|3 {in} {in} {in}|{count} {in})"
 WEIGHED = "(1 {in} [WEIGHTS {score}]|2 {in} {in} [WEIGHTS {score} {score}]|3 {in} {in} {in}|{count} {in} [WEIGHTS 1])"
 
 
-def begin(chance: random.Random) -> list[Command]:
-    size = chance.choice([3, 10, 10, 127, 600])
+def prelude(rng: random.Random) -> list[Command]:
+    size = rng.choice([3, 10, 10, 127, 600])
     lines = [
-        "ZADD z " + " ".join(f"{chance.randint(-3, size) / 2} m{at}" for at in range(size)),
-        "ZADD y 1 a 2 c inf 1 " + " ".join(f"{at} m{at * 7}" for at in range(chance.choice([2, 2, 300]))),
-        "ZADD lex " + chance.choice(["0 a 0 b 0 c", "-3 a -2 b -1 c"]) + "".join(f" 0 m{at}" for at in range(size)),
+        "ZADD z " + " ".join(f"{rng.randint(-3, size) / 2} m{at}" for at in range(size)),
+        "ZADD y 1 a 2 c inf 1 " + " ".join(f"{at} m{at * 7}" for at in range(rng.choice([2, 2, 300]))),
+        "ZADD lex " + rng.choice(["0 a 0 b 0 c", "-3 a -2 b -1 c"]) + "".join(f" 0 m{at}" for at in range(size)),
     ]
-    return [line.encode().split() for line in lines if chance.random() < 0.9]
+    return [line.encode().split() for line in lines if rng.random() < 0.9]
 
 
-def normal(command: Command, reply: Reply) -> Reply:
+def normalize(command: Command, reply: Reply) -> Reply:
     reply = unsigned(numbers(reply))
     if command[0] == b"ZRANDMEMBER" and reply.kind != "-":
         return Reply(reply.kind, b"", (Reply("", b""),) * len(reply.items))
@@ -85,7 +85,7 @@ TABLE = Table(
         "bound": [*SCORES, "-inf", "+inf", "-0"] * 2 + [f"({one}" for one in SCORES] + ["(", "", "x", "nan", "1e999"],
         "name": ["-", "+"] * 6 + [bracket + member for bracket in "[(" for member in MEMBERS] + ["a", "", "+a"],
     },
-    normal=normal,
+    normalize=normalize,
     skips=skips,
-    begin=begin,
+    prelude=prelude,
 )

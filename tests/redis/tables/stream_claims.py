@@ -9,11 +9,11 @@ from tables import streams
 IDLE_MS = 5_000_000
 
 
-def begin(chance: random.Random) -> list[Command]:
+def prelude(rng: random.Random) -> list[Command]:
     ids = [b"1-0", b"1-1", b"2-0", b"2-1", b"3-0", b"3-1", b"4-0", b"50-0", b"90-1"]
-    times = chance.sample(range(1, 1000), len(ids))
+    times = rng.sample(range(1, 1000), len(ids))
     aged = [[b"XCLAIM", b"s", b"g", b"c", b"0", one, b"TIME", b"%d" % at] for one, at in zip(ids, times, strict=True)]
-    return streams.begin(chance) + aged
+    return streams.prelude(rng) + aged
 
 
 def without_idle_times(reply: Reply, *, sorts: bool) -> Reply:
@@ -30,9 +30,9 @@ def claims_all(command: Command) -> bool:
     return any(word == b"CLAIM" and command[at + 1] == b"0" for at, word in enumerate(command[:-1]))
 
 
-def normal(command: Command, reply: Reply) -> Reply:
+def normalize(command: Command, reply: Reply) -> Reply:
     if command[0] == b"XPENDING":
-        return streams.timeless(reply)
+        return streams.without_times(reply)
     return without_idle_times(reply, sorts=claims_all(command))
 
 
@@ -55,7 +55,7 @@ TABLE = Table(
         "idle": [str(IDLE_MS)] * 12 + ["9223372036854775807", "-1", "x"],
         "time": [str(time) for time in range(1000, 100_000)],
     },
-    normal=normal,
-    begin=begin,
+    normalize=normalize,
+    prelude=prelude,
     servers=[REDIS_8],
 )

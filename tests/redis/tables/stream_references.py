@@ -5,8 +5,8 @@ from support.wire import Reply
 from tables import streams
 
 
-def normal(command: Command, reply: Reply) -> Reply:
-    return streams.timeless(reply) if command[0] == b"XPENDING" else reply
+def normalize(command: Command, reply: Reply) -> Reply:
+    return streams.without_times(reply) if command[0] == b"XPENDING" else reply
 
 
 POLICY = "[KEEPREF|DELREF|DELREF|ACKED|ACKED]"
@@ -28,9 +28,9 @@ TABLE = Table(
         *["XINFO GROUPS {key}"] * 3,
     ],
     words=streams.TABLE.words,
-    normal=normal,
+    normalize=normalize,
     # The table `streams` compares XINFO STREAM, without the fields about how Redis stores a stream.
     skips=lambda command: command[:2] == [b"XINFO", b"stream"],
-    begin=streams.begin,
+    prelude=streams.prelude,
     servers=[REDIS_8],
 )

@@ -6,9 +6,9 @@ import re
 from compare import Command, Table
 from support.wire import Reply
 
-MOST = "18446744073709551615"
+ID_PART_MAX = "18446744073709551615"
 # Fields that depend on the clock, or on how Redis stores a stream.
-UNTOLD = {b"radix-tree-keys", b"radix-tree-nodes", b"idle", b"seen-time"}
+UNCOMPARED_FIELDS = {b"radix-tree-keys", b"radix-tree-nodes", b"idle", b"seen-time"}
 SINCE_7_2 = {b"inactive", b"active-time"}
 # Each server counts differently once entries are removed. `stream_references` compares these with Redis 8.
 COUNTERS = {b"entries-read", b"lag"}
@@ -17,15 +17,15 @@ COUNTERS = {b"entries-read", b"lag"}
 GROUPS, CONSUMERS = [b"g", b"g\xff"], [b"c", b"cc", b""]
 
 
-def begin(chance: random.Random) -> list[Command]:
+def prelude(rng: random.Random) -> list[Command]:
     commands = []
     for key in (b"s", b"t"):
-        length = chance.choice([0, 3, 8, 8, 8, 600])
+        length = rng.choice([0, 3, 8, 8, 8, 600])
         commands += [[b"XADD", key, b"%d-%d" % (1 + n // 2, n % 2), b"f", b"v" * (n % 90)] for n in range(length)]
         for group in GROUPS:
-            commands.append([b"XGROUP", b"CREATE", key, group, chance.choice([b"0", b"0", b"2", b"$"]), b"MKSTREAM"])
+            commands.append([b"XGROUP", b"CREATE", key, group, rng.choice([b"0", b"0", b"2", b"$"]), b"MKSTREAM"])
             for consumer in CONSUMERS:
-                count = b"%d" % chance.randint(1, 1 + length // 3)
+                count = b"%d" % rng.randint(1, 1 + length // 3)
                 commands.append([b"XGROUP", b"CREATECONSUMER", key, group, consumer])
                 commands.append([b"XREADGROUP", b"GROUP", group, consumer, b"COUNT", count, b"STREAMS", key, b">"])
     commands.append([b"XGROUP", b"CREATE", b"s", b"brief", b"0"])
@@ -33,26 +33,26 @@ def begin(chance: random.Random) -> list[Command]:
     return [*commands, [b"XREADGROUP", b"GROUP", b"brief", b"guest", b"COUNT", b"2", b"STREAMS", b"s", b">"]]
 
 
-def timeless(pending: Reply) -> Reply:
+def without_times(pending: Reply) -> Reply:
     """Removes the time, which is the second-to-last item, from each pending entry."""
     return Reply(
         pending.kind, pending.text, tuple(Reply("*", items=one.items[:-2] + one.items[-1:]) for one in pending.items)
     )
 
 
-def described(reply: Reply) -> Reply:
+def normalize_info(reply: Reply) -> Reply:
     if not reply.items or reply.items[0].text not in (b"length", b"name"):
-        return Reply(reply.kind, reply.text, tuple(map(described, reply.items)))
+        return Reply(reply.kind, reply.text, tuple(map(normalize_info, reply.items)))
     items: list[Reply] = []
     for name, value in zip(reply.items[::2], reply.items[1::2], strict=True):
-        if name.text in UNTOLD:
+        if name.text in UNCOMPARED_FIELDS:
             items += [name, Reply(value.kind)]
         elif name.text not in SINCE_7_2 | COUNTERS:
-            items += [name, timeless(value) if name.text == b"pending" else described(value)]
+            items += [name, without_times(value) if name.text == b"pending" else normalize_info(value)]
     return Reply(reply.kind, items=tuple(items))
 
 
-def normal(command: Command, reply: Reply) -> Reply:
+def normalize(command: Command, reply: Reply) -> Reply:
     # When the sequence number of `ms-*` is used up, Redis 7.0 does not set errno and may report this error. Later
     # versions reply as kv does. No field or value of this table is too large.
     if command[0] == b"XADD" and reply == Reply("-", b"ERR Elements are too large to be stored"):
@@ -63,20 +63,22 @@ def normal(command: Command, reply: Reply) -> Reply:
     if command[1:] == [b"HELP"]:
         return Reply(reply.kind)
     if command[0] == b"XPENDING" and len(command) > 3:
-        return timeless(reply)
-    return described(reply) if command[0] == b"XINFO" else reply
+        return without_times(reply)
+    return normalize_info(reply) if command[0] == b"XINFO" else reply
 
 
 def skips(command: Command) -> bool:
-    asks = command[0] in (b"XREADGROUP", b"XCLAIM", b"XAUTOCLAIM")
+    uses_consumer = command[0] in (b"XREADGROUP", b"XCLAIM", b"XAUTOCLAIM")
     # Approximate trimming removes whole nodes in Redis and is exact in kv. They agree only if all or no entries go.
-    is_rough = b"~" in command and command[command.index(b"~") + 1 :][:1] not in ([b"5000"], [b"-1"])
-    if command[0] == b"XDEL" and f"{MOST}-{MOST}".encode() in command:
+    is_approximate = b"~" in command and command[command.index(b"~") + 1 :][:1] not in ([b"5000"], [b"-1"])
+    if command[0] == b"XDEL" and f"{ID_PART_MAX}-{ID_PART_MAX}".encode() in command:
         return True
     # Redis 7.0 lacks this ID, which `stream_references` compares.
     if command[0] in (b"XREAD", b"XREADGROUP") and b"+" in command:
         return True
-    return (asks and command[3] not in CONSUMERS) or is_rough or (b"~" in command and b"MINID" in command)
+    return (
+        (uses_consumer and command[3] not in CONSUMERS) or is_approximate or (b"~" in command and b"MINID" in command)
+    )
 
 
 TABLE = Table(
@@ -121,15 +123,26 @@ TABLE = Table(
         "consumer": CONSUMERS,
         "field": ["a", "b", "", b"\xff\x00", "x" * 300],
         "id": ["1", "1-1", "2-0", "2-1", "3", "3-1", "4-0", "4-1", "100", "300-1"] * 4
-        + ["0", "0-0", "01-+1", f"{MOST}-{MOST}", "-", "+", "1-", "1-*", "", "18446744073709551616"],
+        + ["0", "0-0", "01-+1", f"{ID_PART_MAX}-{ID_PART_MAX}", "-", "+", "1-", "1-*", "", "18446744073709551616"],
         "new": ["5-*", "5-1", "6", "9-9", "301-*", "400-*", "500"] * 3
-        + ["0-0", "0-*", "1-1", f"400-{MOST}", f"{MOST}-{MOST}", f"{MOST}-*", "*-1", "1-1-*", "-", "x"],
+        + [
+            "0-0",
+            "0-*",
+            "1-1",
+            f"400-{ID_PART_MAX}",
+            f"{ID_PART_MAX}-{ID_PART_MAX}",
+            f"{ID_PART_MAX}-*",
+            "*-1",
+            "1-1-*",
+            "-",
+            "x",
+        ],
         "bound": ["-", "+", "0", "1", "2-1", "3", "(1", "(2-0", "(3-1", "100", "(250"] * 2
-        + ["(0-0", f"({MOST}-{MOST}", "(-", "(+", "(", "x"],
-        "from": ["0", "0-0", "1-1", "2", "3-1", "290", "$"] * 3 + [">", f"{MOST}-{MOST}", "+", "x"],
+        + ["(0-0", f"({ID_PART_MAX}-{ID_PART_MAX}", "(-", "(+", "(", "x"],
+        "from": ["0", "0-0", "1-1", "2", "3-1", "290", "$"] * 3 + [">", f"{ID_PART_MAX}-{ID_PART_MAX}", "+", "x"],
         "idle": ["0", "0", "0", "-1", "5000000", "5000000", "x"],
     },
-    normal=normal,
+    normalize=normalize,
     skips=skips,
-    begin=begin,
+    prelude=prelude,
 )

@@ -7,10 +7,10 @@ from compare import Command, Table
 from support.wire import Reply
 
 LARGEST, SMALLEST = str(2**63 - 1), str(-(2**63))
-TIME = "(EX {seconds}|PX {ms}|EXAT {moment}|PXAT {moment})"
+TIME = "(EX {seconds}|PX {ms}|EXAT {timestamp}|PXAT {timestamp})"
 
 
-def normal(command: Command, reply: Reply) -> Reply:
+def normalize(command: Command, reply: Reply) -> Reply:
     if command[0] == b"TTL" and reply.kind == ":" and int(reply.text) > 0:
         return Reply(":", b"%.1e" % int(reply.text))
     return reply
@@ -26,9 +26,9 @@ def diverges(command: Command, reply: Reply) -> bool:
     return command[0] == b"INCRBYFLOAT" and reply.kind == "$" and re.match(rb"-?\d{19}", reply.text) is not None
 
 
-def begin(chance: random.Random) -> list[Command]:
-    texts = [bytes(chance.choices(b"abc", k=chance.choice([3, 20, 64, 65, 300]))) for _ in range(2)]
-    return [[b"MSET", b"a", texts[0], b"b", texts[1]], [b"SET", b"number", chance.choice([LARGEST, SMALLEST]).encode()]]
+def prelude(rng: random.Random) -> list[Command]:
+    texts = [bytes(rng.choices(b"abc", k=rng.choice([3, 20, 64, 65, 300]))) for _ in range(2)]
+    return [[b"MSET", b"a", texts[0], b"b", texts[1]], [b"SET", b"number", rng.choice([LARGEST, SMALLEST]).encode()]]
 
 
 TABLE = Table(
@@ -58,12 +58,12 @@ TABLE = Table(
         # The remaining TTL is compared to two significant digits, which stay the same for 450 s.
         "seconds": ["10400", "50000"] * 4 + ["0", "-1", "x", LARGEST, "9223372036854775"],
         "ms": ["10400000", "50000000"] * 4 + ["0", "-1", "1.5", LARGEST],
-        "moment": ["1", "0", "-1", "x", "99999999999", "99999999999"],
+        "timestamp": ["1", "0", "-1", "x", "99999999999", "99999999999"],
         "offset": ["0", "1", "2", "5", "100", "5000", "-1", "x", "536870912", LARGEST],
         "float": ["1", "0.5", "-2.25", "+3", "5.0e3", "25E-2", ".5", "2.", "-0", "inf", "-inf", "nan", "", "x", " 1"],
     },
-    normal=normal,
+    normalize=normalize,
     skips=skips,
     diverges=diverges,
-    begin=begin,
+    prelude=prelude,
 )

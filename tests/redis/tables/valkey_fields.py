@@ -7,9 +7,9 @@ from support.wire import Reply
 from tables import hash_expiry
 
 
-def normal(command: Command, reply: Reply) -> Reply:
+def normalize(command: Command, reply: Reply) -> Reply:
     """kv words and orders its errors as Redis does."""
-    return Reply("-") if reply.kind == "-" else hash_expiry.normal(command, reply)
+    return Reply("-") if reply.kind == "-" else hash_expiry.normalize(command, reply)
 
 
 def skips(command: Command) -> bool:
@@ -34,8 +34,8 @@ TABLE = Table(
         "(HSCAN hash|ZSCAN zset|ZSCAN none) 0 [NOVALUES|NOSCORES] [MATCH a]",
     ],
     words={**hash_expiry.TABLE.words, "at": ["9000000001", "9000000002", "9000000003"]},
-    normal=normal,
+    normalize=normalize,
     skips=skips,
-    begin=hash_expiry.begin,
+    prelude=hash_expiry.prelude,
     servers=[VALKEY_9],
 )
