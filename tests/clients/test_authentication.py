@@ -57,7 +57,7 @@ class Authentication(unittest.TestCase):
     """Clients authenticate, and get their user's permissions."""
 
     @for_each_client
-    def test_a_key_a_password_or_a_certificate_allows_what_its_user_may(self, kv: Handle) -> None:
+    def test_an_api_key_a_password_or_a_certificate_grants_the_users_permissions(self, kv: Handle) -> None:
         certified = {"certificate": secrets["certificate"], "private_key": secrets["private_key"]}
         for credentials in ({"bearer": secrets["key"]}, {"user": "ann", "password": PASSWORD}, certified):
             ann, prefix = connect(kv.language, nodes, ca=secrets["ca"], **credentials), fresh("app/")
@@ -72,7 +72,7 @@ class Authentication(unittest.TestCase):
             ann.call("close")
 
     @for_each_client
-    def test_whoever_cannot_prove_it_is_refused_and_its_secret_is_not_repeated(self, kv: Handle) -> None:
+    def test_invalid_credentials_are_refused_and_do_not_appear_in_the_error(self, kv: Handle) -> None:
         for credentials in ({}, {"bearer": "mistaken"}, {"user": "ann", "password": "mistaken"}):
             try:
                 error = connect(kv.language, nodes, ca=secrets["ca"], **credentials).refusal(
@@ -97,7 +97,7 @@ class Authentication(unittest.TestCase):
         bo.call("close")
 
     @for_each_client
-    def test_nodes_of_another_authority_are_not_trusted(self, kv: Handle) -> None:
+    def test_nodes_with_another_ca_are_not_trusted(self, kv: Handle) -> None:
         fields = {"client": fresh(), "endpoints": endpoints(nodes), "ca": secrets["other"], "bearer": secrets["key"]}
         error = Handle(kv.language).refusal("connect", **LONG_TIMEOUTS, **fields)
         self.assertEqual(error.reason, "UNREACHABLE")

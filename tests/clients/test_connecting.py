@@ -75,7 +75,7 @@ class Connecting(unittest.TestCase):
     """With the default connect timeout and a long request timeout."""
 
     @for_each_client
-    def test_an_endpoint_that_is_silent_at_first_is_waited_for_also_if_another_refuses(self, kv: Handle) -> None:
+    def test_the_client_waits_for_a_slow_endpoint_even_if_another_refuses(self, kv: Handle) -> None:
         key = fresh()
         kv.put(key, "v")
         with slow_endpoint() as alone, slow_endpoint() as slow, refusing_endpoint() as dead:
@@ -91,7 +91,7 @@ class Connecting(unittest.TestCase):
                 client.call("close")
 
     @for_each_client
-    def test_where_all_endpoints_refuse_the_timeout_is_not_waited_for(self, kv: Handle) -> None:
+    def test_connecting_fails_before_the_timeout_if_all_endpoints_refuse(self, kv: Handle) -> None:
         with refusing_endpoint() as one, refusing_endpoint() as other:
             for endpoints in ([one], [one, other]):
                 client = Handle(kv.language, {"client": fresh()})

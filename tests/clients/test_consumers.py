@@ -47,7 +47,7 @@ class Consumers(unittest.TestCase):
         self.assertEqual(member.refusal("acknowledge").reason, "REFUSED")
         member.call("leave")
 
-    def test_each_language_receives_what_the_previous_one_did_not_acknowledge(self) -> None:
+    def test_each_language_receives_the_changes_that_the_previous_one_did_not_acknowledge(self) -> None:
         name, key, writer = fresh(), fresh("z"), clients()[-1].within(ORDERED)
         join(writer, name, prefix=key, partitions=3).call("leave")
         writer.put(key, "0")

@@ -17,7 +17,7 @@ class Keys(unittest.TestCase):
     """Operations on a single key."""
 
     @for_each_client
-    def test_what_is_written_is_read_with_its_version_until_it_is_deleted(self, kv: Handle) -> None:
+    def test_a_value_is_read_with_its_version_until_it_is_deleted(self, kv: Handle) -> None:
         key = fresh() + ALL_BYTES
         self.assertIsNone(kv.value(key))
         for value in (ALL_BYTES, ""):
@@ -36,7 +36,7 @@ class Keys(unittest.TestCase):
             self.assertEqual([kv.call("get", key=key)["entry"] for kv in clients()], [written] * len(clients()))
 
     @for_each_client
-    def test_compare_and_set_says_what_is_there_if_it_is_refused(self, kv: Handle) -> None:
+    def test_a_failed_compare_and_set_returns_the_current_entry(self, kv: Handle) -> None:
         key = fresh()
 
         def swap(value: str | None, **expected: object) -> tuple[bool, str | None]:
@@ -51,7 +51,7 @@ class Keys(unittest.TestCase):
         self.assertEqual([swap(None, version=version), kv.value(key)], [(True, None), None])
 
     @for_each_client
-    def test_a_key_expires_unless_it_is_told_otherwise(self, kv: Handle) -> None:
+    def test_a_key_expires_unless_its_ttl_is_removed(self, kv: Handle) -> None:
         key = fresh()
         self.assertEqual(kv.call("time_to_live", key=key), {"exists": False, "ttl_ms": None})
         self.assertEqual(kv.call("expire", key=key, ttl_ms=1000), {"exists": False})
@@ -92,7 +92,7 @@ class Several(unittest.TestCase):
         self.assertEqual(kv.call("get_many", keys=[])["entries"], [])
 
     @for_each_client
-    def test_more_is_read_than_one_answer_holds(self, kv: Handle) -> None:
+    def test_a_read_may_exceed_the_size_of_one_response(self, kv: Handle) -> None:
         prefix = fresh("{large}")
         keys = [f"{prefix}{number}" for number in range(5)]
         for sent in [kv.send("put", key=key, value="v" * MIB) for key in keys]:
@@ -103,7 +103,7 @@ class Several(unittest.TestCase):
             )
 
     @for_each_client
-    def test_a_scan_goes_in_order_over_shards_and_pages(self, kv: Handle) -> None:
+    def test_a_scan_is_ordered_across_shards_and_pages(self, kv: Handle) -> None:
         kv, low, high = kv.within(ORDERED), fresh("a"), fresh("z")
         keys = [prefix + end for prefix in (low, high) for end in ("1", "2", "3", "\xff", "\xff\xff")]
         kv.put_all(dict.fromkeys(keys, "v"))
@@ -114,7 +114,7 @@ class Several(unittest.TestCase):
         self.assertEqual({one["value"] for one in kv.call("scan", prefix=low, keys_only=True)["entries"]}, {""})
 
     @for_each_client
-    def test_a_snapshot_shows_what_was_there(self, kv: Handle) -> None:
+    def test_a_snapshot_read_returns_the_old_values(self, kv: Handle) -> None:
         prefix = fresh()
         keys = [f"{prefix}{number}" for number in range(10)]
         kv.put_all(dict.fromkeys(keys, "then"))
@@ -154,7 +154,7 @@ class BadInput(unittest.TestCase):
     """Invalid input is refused with its cause, and changes nothing."""
 
     @for_each_client
-    def test_what_is_over_a_limit_is_named_and_the_client_goes_on(self, kv: Handle) -> None:
+    def test_an_exceeded_limit_is_named_and_the_client_stays_usable(self, kv: Handle) -> None:
         key = fresh()
         faults = [("key", "", "v"), ("key", "k" * 4097, "v"), ("value", key, "v" * (MIB + 1))]
         for named, bad_key, value in faults:
@@ -172,7 +172,7 @@ class BadInput(unittest.TestCase):
         self.assertIn("nowhere", error.message)
 
     @for_each_client
-    def test_one_endpoint_that_answers_is_enough_and_none_is_said(self, kv: Handle) -> None:
+    def test_one_reachable_endpoint_is_enough_and_an_unreachable_one_is_named(self, kv: Handle) -> None:
         with socket.socket() as not_listening:
             not_listening.bind(("127.0.0.1", 0))
             dead, driver = f"127.0.0.1:{not_listening.getsockname()[1]}", Handle(kv.language)
@@ -186,7 +186,7 @@ class BadInput(unittest.TestCase):
         self.assertEqual((error.reason, error.outcome), ("CLOSED", "NOT_APPLIED"))
 
     @for_each_client
-    def test_another_cluster_than_was_meant_is_refused(self, kv: Handle) -> None:
+    def test_a_cluster_with_an_unexpected_id_is_refused(self, kv: Handle) -> None:
         fields = {"client": fresh(), "endpoints": endpoints(nodes()), "cluster_id": "mine"}
         error = Handle(kv.language).refusal("connect", **LONG_TIMEOUTS, **fields)
         self.assertEqual(error.reason, "CLUSTER_MISMATCH")

@@ -29,7 +29,7 @@ class Leases(unittest.TestCase):
     """Keys that exist only while their writer renews its lease."""
 
     @for_each_client
-    def test_it_is_renewed_beyond_its_time_until_it_is_revoked(self, kv: Handle) -> None:
+    def test_a_lease_is_renewed_past_its_ttl_until_it_is_revoked(self, kv: Handle) -> None:
         # The client renews when two thirds of the TTL remain, which must outlast a stall of several seconds.
         key, timer, lease = fresh(), fresh(), kv.make("lease", ttl_ms=6000)
         kv.call("put", key=key, value="here", **lease.fields)
@@ -41,7 +41,7 @@ class Leases(unittest.TestCase):
         until(lambda: self.assertIsNone(kv.value(key)))
 
     @for_each_client
-    def test_its_owner_is_told_when_it_is_lost(self, kv: Handle) -> None:
+    def test_the_owner_is_notified_when_its_lease_is_lost(self, kv: Handle) -> None:
         lease = kv.make("lease", ttl_ms=4500)
         lost = lease.send("lost")
         self.assertTrue(kv.call("delete", key=f"lease:{lease.created['lease_id']}")["deleted"])
@@ -71,7 +71,7 @@ class Locks(unittest.TestCase):
         self.assertEqual(claims(first, name), [])
 
     @for_each_client
-    def test_a_free_one_takes_no_wait_and_whoever_gives_up_leaves_no_claim(self, kv: Handle) -> None:
+    def test_a_free_lock_is_granted_immediately_and_a_timed_out_waiter_leaves_no_claim(self, kv: Handle) -> None:
         for mode, holders in (("exclusive", 1), ("shared", 3), ("among:2", 2)):
             name = fresh()
             held = [kv.make("lock", name=name, mode=mode, owner="o", ttl_ms=600_000, wait_ms=0) for _ in range(holders)]
@@ -84,7 +84,7 @@ class Locks(unittest.TestCase):
 
     @long_tier("a lock of six seconds must be renewed in time")
     @for_each_client
-    def test_a_holder_that_has_lost_it_is_told_and_writes_nothing(self, kv: Handle) -> None:
+    def test_a_holder_that_lost_its_lock_is_notified_and_its_guarded_writes_fail(self, kv: Handle) -> None:
         name, key = fresh(), fresh()
         lock = kv.make("lock", name=name, ttl_ms=6000)
         self.assertTrue(guarded(kv, lock, key + "held"))
@@ -99,7 +99,7 @@ class Elections(unittest.TestCase):
     """Candidates lead in the order in which they campaigned."""
 
     @for_each_client
-    def test_an_observer_sees_a_leader_come_and_go(self, kv: Handle) -> None:
+    def test_an_observer_sees_a_leader_elected_and_resigning(self, kv: Handle) -> None:
         name = fresh()
         observer = kv.make("observe", name=name)
         self.assertEqual([observer.call("next_leader"), kv.call("leader", name=name)], [{"leader": None}] * 2)

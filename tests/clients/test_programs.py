@@ -19,7 +19,7 @@ def variables() -> dict[str, str]:
 class Programs(unittest.TestCase):
     """One after the other, since all languages use the same keys."""
 
-    def test_each_recipe_prints_what_the_cookbook_shows_and_leaves_nothing_for_the_next(self) -> None:
+    def test_each_recipe_prints_the_cookbooks_output_and_leaves_no_state_behind(self) -> None:
         for language in LANGUAGES:
             program = BINARIES / "examples/cookbook" if language == "rust" else BUILT / language / "cookbook"
             for name, shown in recipes(ROOT):

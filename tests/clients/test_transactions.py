@@ -19,7 +19,7 @@ class Transactions(unittest.TestCase):
     """A transaction is a function that the client may run several times."""
 
     @for_each_client
-    def test_it_reads_its_own_writes_and_nobody_else_does_before_it_commits(self, kv: Handle) -> None:
+    def test_a_transaction_reads_its_own_writes_which_are_invisible_until_it_commits(self, kv: Handle) -> None:
         kv, low, high = kv.within(ORDERED), fresh("a"), fresh("z")
         kv.put_all({f"{low}1": "old", f"{low}2": "old", f"{low}4": "old"})
         txn = kv.make("begin")
@@ -36,7 +36,7 @@ class Transactions(unittest.TestCase):
         self.assertIsNotNone(kv.call("time_to_live", key=high)["ttl_ms"])
 
     @for_each_client
-    def test_it_runs_again_if_what_it_read_has_changed_or_come(self, kv: Handle) -> None:
+    def test_a_transaction_is_retried_if_a_key_that_it_read_is_changed_or_created(self, kv: Handle) -> None:
         for before in (None, "old"):
             read, written = fresh(), fresh()
             if before:
@@ -51,7 +51,7 @@ class Transactions(unittest.TestCase):
             self.assertEqual([txn.call("end")["state"], kv.keys(prefix=written)], ["committed", [written + "second"]])
 
     @for_each_client
-    def test_it_runs_again_if_a_key_has_come_into_a_range_that_it_scanned(self, kv: Handle) -> None:
+    def test_a_transaction_is_retried_if_a_key_is_inserted_into_a_scanned_range(self, kv: Handle) -> None:
         for keyspace, prefix in ((ORDERED, fresh("a")), ("default", fresh("{seats}"))):
             keys = kv.within(keyspace)
             keys.put(prefix + "1", "v")
@@ -65,7 +65,7 @@ class Transactions(unittest.TestCase):
             self.assertEqual(keys.value("count" + prefix), "2")
 
     @for_each_client
-    def test_it_runs_again_if_a_second_scan_finds_what_the_first_did_not(self, kv: Handle) -> None:
+    def test_a_transaction_is_retried_if_its_second_scan_finds_a_new_key(self, kv: Handle) -> None:
         for writes in (True, False):
             prefix = fresh("{seats}")
             txn = kv.make("begin")
@@ -77,7 +77,7 @@ class Transactions(unittest.TestCase):
             self.assertEqual([txn.call("end")["state"], txn.call("end")["state"]], ["running", "committed"])
 
     @for_each_client
-    def test_a_key_that_came_and_went_hides_no_other_from_a_scan_with_a_limit(self, kv: Handle) -> None:
+    def test_a_key_that_is_inserted_and_deleted_hides_no_other_from_a_limited_scan(self, kv: Handle) -> None:
         for first_read in ("get", "scan"):
             prefix = fresh("{seats}")
             kv.put(prefix + "2", "v")
@@ -95,7 +95,7 @@ class Transactions(unittest.TestCase):
             self.assertEqual(kv.value("first" + prefix), prefix + "2")
 
     @for_each_client
-    def test_one_that_only_reads_is_not_told_two_moments_as_one(self, kv: Handle) -> None:
+    def test_a_read_only_transaction_is_retried_after_read_skew(self, kv: Handle) -> None:
         kv, low, high = kv.within(ORDERED), fresh("a"), fresh("z")
         kv.put_all({low: "1", high: "1"})
         txn = kv.make("begin")
@@ -106,9 +106,7 @@ class Transactions(unittest.TestCase):
         self.assertEqual(txn.call("end"), {"state": "committed", "version": "0"})
 
     @for_each_client
-    def test_a_failure_of_the_caller_writes_nothing_and_is_told_only_if_what_it_went_by_was_so(
-        self, kv: Handle
-    ) -> None:
+    def test_a_callers_error_writes_nothing_and_is_returned_only_after_consistent_reads(self, kv: Handle) -> None:
         one, other = fresh(), fresh()
         txn = kv.make("begin")
         txn.value(one)
@@ -120,7 +118,7 @@ class Transactions(unittest.TestCase):
         self.assertEqual(kv.value(other), "1")
 
     @for_each_client
-    def test_one_that_only_reads_may_read_more_than_one_answer_holds(self, kv: Handle) -> None:
+    def test_a_read_only_transaction_may_read_more_than_one_response_holds(self, kv: Handle) -> None:
         keys = [fresh("{large}") for _ in range(5)]
         for key in keys:
             kv.put(key, "v" * 1_000_000)

@@ -15,7 +15,7 @@ class Watches(unittest.TestCase):
     """A watch delivers each change exactly once, in order."""
 
     @for_each_client
-    def test_what_one_request_changed_comes_whole_and_nothing_else_does(self, kv: Handle) -> None:
+    def test_a_watch_delivers_each_commit_whole_and_only_for_its_keys(self, kv: Handle) -> None:
         kv, prefix = kv.within(ORDERED), fresh("a")
         a, b, c = (prefix + end for end in "abc")
         kv.put(a, "before")
@@ -37,7 +37,7 @@ class Watches(unittest.TestCase):
             self.assertIsNone(waiting.result(WAIT_SECONDS)["events"])
 
     @for_each_client
-    def test_a_commit_of_several_messages_is_told_as_one(self, kv: Handle) -> None:
+    def test_a_commit_that_spans_several_messages_is_delivered_as_one(self, kv: Handle) -> None:
         prefix = fresh("{large}")
         watch = kv.make("watch", prefix=prefix)
         values = {f"{prefix}{number}": "v" * 1_000_000 for number in range(4)}
@@ -46,14 +46,14 @@ class Watches(unittest.TestCase):
         watch.call("stop")
 
     @for_each_client
-    def test_it_ends_with_its_client(self, kv: Handle) -> None:
+    def test_a_watch_ends_when_its_client_is_closed(self, kv: Handle) -> None:
         client = connect(kv.language, nodes())
         waiting = client.make("watch", prefix=fresh()).send("next")
         client.call("close")
         error = waiting.exception(WAIT_SECONDS)
         self.assertTrue(error.reason == "CLOSED" if isinstance(error, FailedError) else not waiting.result()["events"])
 
-    def test_each_client_goes_on_from_the_position_of_another(self) -> None:
+    def test_each_client_resumes_from_the_position_of_another(self) -> None:
         prefix, all_kv = fresh("z"), [kv.within(ORDERED) for kv in clients()]
         first = all_kv[-1].make("watch", prefix=prefix)
         first.call("stop")
@@ -69,7 +69,7 @@ class Watches(unittest.TestCase):
             watch.call("stop")
 
     @for_each_client
-    def test_it_continues_a_listing_at_a_snapshot_without_gap_or_duplicate(self, kv: Handle) -> None:
+    def test_a_watch_continues_a_listing_at_a_snapshot_without_gap_or_duplicate(self, kv: Handle) -> None:
         prefix = fresh()
         keys = [f"{prefix}{number}" for number in range(10)]
         kv.put_all(dict.fromkeys(keys, "listed"))
@@ -86,7 +86,7 @@ class Watches(unittest.TestCase):
         watch.call("stop")
 
     @for_each_client
-    def test_it_starts_after_a_version_and_so_does_its_first_position(self, kv: Handle) -> None:
+    def test_a_watch_and_its_first_position_start_after_the_given_version(self, kv: Handle) -> None:
         kv, key = kv.within(ORDERED), fresh("z")
         versions = [kv.put(key, value) for value in "abcd"]
         first = kv.make("watch", key=key, after_version=versions[1])
@@ -95,7 +95,7 @@ class Watches(unittest.TestCase):
             watch.call("stop")
 
     @long_tier("restarts all nodes")
-    def test_what_was_not_read_before_all_nodes_died_comes_afterwards(self) -> None:
+    def test_unread_changes_are_delivered_after_all_nodes_restart(self) -> None:
         key, writer = fresh("z"), clients()[0].within(ORDERED)
         starts: list[dict[str, str]] = [{}, {"after_version": writer.put(key, "before")}]
         watches = [kv.within(ORDERED).make("watch", key=key, **start) for kv in clients() for start in starts]
@@ -117,7 +117,7 @@ class Watches(unittest.TestCase):
             watch.call("stop")
 
     @long_tier("restarts each node in turn")
-    def test_it_goes_on_by_itself_whichever_node_dies(self) -> None:
+    def test_a_watch_resumes_automatically_after_any_node_is_killed(self) -> None:
         prefix, writer = fresh("z"), clients()[0].within(ORDERED)
         # These clients are configured with only the first node, and have not read this keyspace.
         watchers = [connect(kv.language, nodes()[:1]) for kv in clients()]

@@ -34,7 +34,7 @@ def pod_spec(values: str, *options: str) -> Json:
 class Chart(unittest.TestCase):
     """Renders the chart without an API server."""
 
-    def test_it_passes_lint_and_renders_the_plain_manifest(self) -> None:
+    def test_the_chart_passes_lint_and_renders_the_plain_manifest(self) -> None:
         run("helm", "lint", "--strict", CHART)
         run("helm", "lint", "--strict", CHART, ALL_VALUES)
         manifest = yaml.safe_load_all((DEPLOY / "kubernetes/kv.yaml").read_text())

@@ -52,7 +52,7 @@ class Image(unittest.TestCase):
 
     @long_tier("needs a network namespace")
     @unittest.skipUnless(os.geteuid() == 0 and shutil.which("ip"), "needs root and ip for a network namespace")
-    def test_it_serves_each_address_family_that_the_host_has(self) -> None:
+    def test_the_image_serves_each_address_family_that_the_host_has(self) -> None:
         for option, hosts in {"bindv6only": ["127.0.0.1", "[::1]"], "conf/all/disable_ipv6": ["127.0.0.1"]}.items():
             with self.subTest(option), private_network(), tempfile.TemporaryDirectory(prefix="kv-test-") as name:
                 Path("/proc/sys/net/ipv6", option).write_text("1")

@@ -73,7 +73,7 @@ class Resumption(unittest.TestCase):
         self.assertEqual(self.attempt(SKIP="a"), ["a", "b", "c"])
         self.assertEqual(self.attempt(), ["a", "b"])
 
-    def test_a_stage_that_is_cut_off_ends_and_is_repeated_and_its_time_counts(self) -> None:
+    def test_an_interrupted_stage_is_stopped_and_repeated_and_its_time_counts(self) -> None:
         for name, exit_code in (("TERM", 130), ("KILL", -signal.SIGKILL)):
             with self.subTest(name):
                 self.assertEqual(self.attempt(exit_code, STOP="b", SIGNAL=name, INPUTS=name), ["a", "b"])

@@ -156,7 +156,7 @@ class Startup(unittest.TestCase):
 
     @long_tier("packs the optimised programs")
     @unittest.skipUnless(all(map(shutil.which, ("dpkg-shlibdeps", "systemd-analyze", "groff"))), "needs Debian's tools")
-    def test_archive_and_package_hold_what_the_unit_runs(self) -> None:
+    def test_archive_and_package_hold_the_files_that_the_systemd_unit_needs(self) -> None:
         directory = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
         archive, package = server_packages(directory)
         run("tar", "--extract", "--strip-components=1", "--file", archive, "--directory", directory)

@@ -94,7 +94,7 @@ class Updates(unittest.TestCase):
         update("last")
         until(lambda: self.assertIn(":last", self.plane.get("pod", "kv-2")["spec"]["containers"][0]["image"]))
 
-    def test_helm_refuses_it_for_the_released_chart_without_cluster_wide_permissions(self) -> None:
+    def test_helm_refuses_an_unsafe_update_of_the_released_chart_without_cluster_wide_permissions(self) -> None:
         def helm(*arguments: str | Path) -> None:
             self.plane.call("helm", "--kube-as-user=deployer", *arguments)
 
@@ -106,7 +106,7 @@ class Updates(unittest.TestCase):
         helm("install", "kv", archive)
         self.check_guard(lambda tag: helm("upgrade", "kv", CHART, "--reuse-values", f"--set=image.tag={tag}"))
 
-    def test_the_api_server_refuses_it_for_the_plain_manifest(self) -> None:
+    def test_the_api_server_refuses_an_unsafe_update_of_the_plain_manifest(self) -> None:
         def apply(tag: str) -> None:
             copy = self.plane.directory / "kv.yaml"
             copy.write_text(MANIFEST.read_text().replace("kv:0.1.0", f"kv:{tag}"))

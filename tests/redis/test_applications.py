@@ -85,7 +85,7 @@ class WhileItsOwnNodeDies(EmptyDatabase):
         self.check(BULLMQ)
 
     @needs_sidekiq
-    def test_sidekiq_loses_no_job_that_waits_for_its_time(self) -> None:
+    def test_sidekiq_loses_no_scheduled_job(self) -> None:
         self.check(SIDEKIQ)
 
     def test_redis_py_loses_no_job(self) -> None:
@@ -102,9 +102,9 @@ class ClusterClients(EmptyDatabase):
     def check(self, application: Application) -> None:
         assert_survives(application, url(nodes[0], redis_cluster_port()), "cluster", outages_of(nodes, nodes[:2]))
 
-    def test_that_of_redis_py_loses_no_job(self) -> None:
+    def test_the_redis_py_cluster_client_loses_no_job(self) -> None:
         self.check(REDIS_PY)
 
     @needs_npm
-    def test_that_of_ioredis_loses_no_entry(self) -> None:
+    def test_the_ioredis_cluster_client_loses_no_entry(self) -> None:
         self.check(IOREDIS)

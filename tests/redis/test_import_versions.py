@@ -161,7 +161,7 @@ class Recorded(Case):
         }
         self.assertEqual(self.differences(expected, 1, 2), {})
 
-    def test_a_dump_of_redis_8_names_what_is_not_imported(self) -> None:
+    def test_a_dump_of_redis_8_reports_the_keys_that_are_not_imported(self) -> None:
         report = self.report(5, "import", str(DUMPS / "redis-8.8.rdb"), "--typed", "--overwrite", "--database", "0")
         expected = {
             "a value of a module": ["vectors"],

@@ -192,7 +192,7 @@ class Commands(Case):
         for words in (["scan"], ["get", "board", "-o", "table"]):
             self.assertIn("(zset: kvctl redis -n 10 show KEY)", self.kvctl(0, "-k", "redis10", *words))
 
-    def test_looking_at_a_database_does_not_create_it(self) -> None:
+    def test_reading_a_database_does_not_create_it(self) -> None:
         self.assertEqual(self.document(0, "redis", "-n", "15", "keys")["keys"], [])
         self.assertIn("not found", self.kvctl(1, "redis", "-n", "15", "show", "none"))
         self.assertNotIn("redis15", self.kvctl(0, "keyspace", "list"))
@@ -238,7 +238,7 @@ class Check(Case):
         source = self.source([("EVAL", "return 1", 0), ("SETRANGE", "page", 2 * MIB, "x")])
         self.assertRegex(self.kvctl(0, "redis", "check", url(source)), "not checked: .* 1 script .* 131,072 keys")
 
-    def test_each_thing_that_would_not_work_is_named(self) -> None:
+    def test_each_incompatibility_is_reported(self) -> None:
         large = "x" * (64 * MIB + 1)
         commands: list[Command] = [("SET", "k" * 4097, 1), ("SET", "page", large), ("HSET", "h", "f", large)]
         commands += [
@@ -328,7 +328,7 @@ class Import(Case):
             self.assert_same(source, database)
         self.assertEqual(ours.call("PFCOUNT", "visitors").text, b"3")
 
-    def test_a_snapshot_or_a_file_goes_only_into_empty_databases_unless_told(self) -> None:
+    def test_an_import_into_a_non_empty_database_requires_a_flag(self) -> None:
         source = self.source(lines("SELECT 7\nRPUSH l a b\nSET s v EX 3600"), "--repl-diskless-sync", "no")
         self.assertEqual(self.kvctl(0, "import", url(source)), "2 keys imported into database 7\n")
         self.assertIn("database 7 of this cluster is not empty", self.kvctl(1, "import", url(source)))
@@ -339,7 +339,7 @@ class Import(Case):
         self.kvctl(0, "import", f"{directory}/dump.rdb", "--typed", "--overwrite")
         self.assert_same(source, 7)
 
-    def test_what_cannot_be_brought_is_named_and_the_source_is_not_paused(self) -> None:
+    def test_keys_that_cannot_be_imported_are_reported_and_the_source_is_not_paused(self) -> None:
         source = self.source([("SELECT", 8), ("SET", "page", "x" * (64 * MIB + 1)), ("SET", "small", 1)])
         report = self.document(5, "import", url(source), "--cut-over")
         self.assertEqual(
@@ -350,7 +350,7 @@ class Import(Case):
         self.assertEqual(report["counts"], [{"database": 8, "source": 3, "here": 2}])
         self.assertIsNotNone(report["paused_until_ms"])
 
-    def test_a_change_that_cannot_be_applied_is_named_and_those_around_it_are(self) -> None:
+    def test_a_change_that_cannot_be_applied_is_reported_and_the_others_are_applied(self) -> None:
         source = self.source(lines("SELECT 11\nSET flushed 1"), "--databases", "20")
         theirs, ours = self.connect(source, 11), self.connect((HOSTS[2], redis_port()), 11)
 

@@ -64,7 +64,7 @@ class SecureCluster(unittest.TestCase):
 class Authentication(SecureCluster):
     """Authentication with a password or an API key."""
 
-    def test_nobody_is_served_before_it_says_who_it_is(self) -> None:
+    def test_an_unauthenticated_connection_is_refused(self) -> None:
         for port in (redis_port(), redis_cluster_port()):
             with closing(Connection((nodes[1].host, port))) as server:
                 for line in ("GET a", "SET a 1", "EVAL return 0", "SUBSCRIBE a", "PUBLISH a b", "INFO", "HELLO 3"):
@@ -72,14 +72,14 @@ class Authentication(SecureCluster):
                         self.assert_error(server.call(*line.split()), "NOAUTH ")
         self.assertEqual(self.admin.call("GET", "a"), NULL)
 
-    def test_a_user_is_known_by_its_password(self) -> None:
+    def test_a_user_authenticates_with_a_password(self) -> None:
         with connect(nodes[1]) as server:
             self.assert_error(server.call("AUTH", "ann", "not the password"), "WRONGPASS ")
             self.assert_error(server.call("GET", "a"), "NOAUTH ")
             self.assertEqual(server.call("AUTH", "ann", PASSWORD), OK)
             self.assertEqual(server.call_all([("ACL", "WHOAMI"), ("SET", "a", 1)]), [bulk("ann"), OK])
 
-    def test_a_key_is_the_password_of_clients_that_name_no_user(self) -> None:
+    def test_an_api_key_is_the_password_of_clients_that_send_no_user_name(self) -> None:
         for protocol in (2, 3):
             options: dict[str, Any] = LONG_TIMEOUTS | {"protocol": protocol, "decode_responses": True}
             with Redis(nodes[2].host, redis_port(), password=keys["ann"], **options) as client:
@@ -112,19 +112,19 @@ class Permissions(SecureCluster):
         self.assertEqual(self.admin.call("MSET", "app/own", "mine", "other", "secret"), OK)
         self.before = contents(self.admin)
 
-    def test_it_has_the_keys_of_its_prefix(self) -> None:
+    def test_a_user_may_access_the_keys_of_its_prefix(self) -> None:
         self.assertEqual(self.app.call("ACL", "WHOAMI"), bulk("app"))
         self.assertEqual(self.app.call("RENAME", "app/own", "app/moved"), OK)
         self.assertEqual(self.app.call("EVAL", "return redis.call('GET', 'app/moved')", 0), bulk("mine"))
 
-    def test_it_has_no_others(self) -> None:
+    def test_a_user_may_not_access_other_keys(self) -> None:
         lines = ["GET other", "SET other x", "MGET app/own other", "MSET app/own x other x", "RENAME app/own other"]
         for line in [*lines, "COPY other app/copy", "BLPOP app/list other 1", "FLUSHDB", "FLUSHALL"]:
             with self.subTest(line):
                 self.assert_error(self.app.call(*line.split()), "NOPERM ")
         self.assertEqual(contents(self.admin), self.before)
 
-    def test_it_is_told_no_names_of_others(self) -> None:
+    def test_key_listings_do_not_reveal_other_keys(self) -> None:
         for line in ("KEYS *", "SCAN 0 COUNT 1000", *["RANDOMKEY"] * 10):
             self.assertNotIn("'other'", repr(self.app.call(*line.split())), line)
 
@@ -150,24 +150,24 @@ class Permissions(SecureCluster):
         rules = ["user ann on ~* &* +@all", "user app on ~app/* &* +@all -@admin"]
         self.assertCountEqual(self.admin.call("ACL", "LIST").items, map(bulk, rules))
 
-    def test_it_has_no_other_database(self) -> None:
+    def test_a_user_may_not_access_another_database(self) -> None:
         selected, written = self.app.call_all([("SELECT", 1), ("SET", "app/own", "mine")])
         self.assert_error(written if selected == OK else selected, "NOPERM ")
 
-    def test_a_script_has_no_others_though_it_does_not_declare_them(self) -> None:
+    def test_a_script_may_not_access_other_keys_even_if_they_are_undeclared(self) -> None:
         for call in ("'GET', 'other'", "'SET', 'other', 'x'", "'DEL', 'oth' .. 'er'"):
             with self.subTest(call):
                 self.assert_error(self.app.call("EVAL", f"return redis.call({call})", 0), "(NOPERM|ERR ACL failure)")
         self.assertEqual(contents(self.admin), self.before)
 
-    def test_nothing_is_applied_of_a_transaction_that_names_others(self) -> None:
+    def test_a_transaction_that_names_a_forbidden_key_applies_nothing(self) -> None:
         for refused in (("GET", "other"), ("SET", "other", "x"), ("EVAL", "return redis.call('GET', 'other')", 0)):
             with self.subTest(refused):
                 replies = self.app.call_all([("MULTI",), ("SET", "app/own", "x"), refused, ("EXEC",)])
                 self.assert_error(replies[-1], "NOPERM ")
         self.assertEqual(contents(self.admin), self.before)
 
-    def test_a_right_that_is_taken_away_ends_on_an_open_connection(self) -> None:
+    def test_a_revoked_permission_takes_effect_on_an_open_connection(self) -> None:
         self.assertEqual(self.app.call("SET", "app/own", "mine"), OK)
         change("role", "revoke", "app", "write:redis0:app/")
         self.assert_error(self.app.call("SET", "app/own", "x"), "NOPERM ")
@@ -208,13 +208,13 @@ class Keyspaces(SecureCluster):
         self.assertEqual(other.call_all([("FLUSHDB",), ("GET", "key")]), [OK, NULL])
         self.assertEqual(self.admin.call("GET", "key"), bulk("of 0"))
 
-    def test_a_string_is_a_key_of_kvctl(self) -> None:
+    def test_kvctl_reads_and_writes_redis_strings(self) -> None:
         self.assertEqual(self.admin.call("SET", "greeting", "hello"), OK)
         self.assertEqual(control(nodes, "-k", "redis0", "get", "greeting").strip(), "hello")
         control(nodes, "-k", "redis0", "put", "greeting", "41")
         self.assertEqual(self.admin.call("INCR", "greeting"), Reply(":", b"42"))
 
-    def test_a_backup_brings_large_values_back(self) -> None:
+    def test_a_backup_restores_large_values(self) -> None:
         self.fill()
         target = nodes[0].directory / "backups"
         control(nodes, "backup", "create", target, "--only=redis0")

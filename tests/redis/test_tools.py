@@ -105,7 +105,7 @@ class RedisPyInResp2(EmptyDatabase):
         self.assertEqual(pipeline.execute(), expected)
         self.assertEqual(list(self.other.scan_iter()), ["last"])
 
-    def test_a_transaction_is_not_run_after_a_change_by_way_of_another_node(self) -> None:
+    def test_a_watched_transaction_aborts_after_a_write_through_another_node(self) -> None:
         with self.one.pipeline() as pipeline:
             pipeline.watch("balance")
             self.other.set("balance", 1)
@@ -128,7 +128,7 @@ class RedisPyInResp2(EmptyDatabase):
             self.assertTrue(held.extend(600))
         self.assertTrue(self.other.lock("lock").acquire(blocking=False))
 
-    def test_subscribers_of_other_nodes_hear_all_messages_in_order(self) -> None:
+    def test_subscribers_on_other_nodes_receive_all_messages_in_order(self) -> None:
         channel = f"news.{self.protocol}"
         with (
             self.subscriber(self.other, "subscribe", channel) as by_name,
@@ -140,7 +140,7 @@ class RedisPyInResp2(EmptyDatabase):
                     [next_message(subscriber) for _ in range(20)], [(channel, str(at)) for at in range(20)]
                 )
 
-    def test_a_key_that_nobody_reads_is_told_of_when_it_expires(self) -> None:
+    def test_an_unread_key_publishes_a_notification_when_it_expires(self) -> None:
         self.one.config_set("notify-keyspace-events", "KEA")
         self.addCleanup(self.one.config_set, "notify-keyspace-events", "")
         transfer_leaders(nodes, nodes[1])
@@ -177,7 +177,7 @@ class Tools(EmptyDatabase):
         self.assertEqual(self.cli(stdin="HSET user name ann\nHGETALL user\n"), "1\nname\nann\n")
         self.assertEqual(self.cli("-3", "--no-raw", "HGETALL", "user"), '1# "name" => "ann"\n')
 
-    def test_the_cli_scans_what_it_has_piped_in(self) -> None:
+    def test_the_cli_scans_the_keys_that_it_piped_in(self) -> None:
         keys = [f"key:{number}" for number in range(500)]
         self.assertIn("errors: 0, replies: 500", self.cli("--pipe", stdin="".join(f"SET {key} x\r\n" for key in keys)))
         self.assertCountEqual(self.cli("--scan").split(), keys)

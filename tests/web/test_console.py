@@ -207,7 +207,7 @@ class Console(WithUsers):
         self.assert_shows("main", "No keys have this prefix")
         self.check_layout("watch")
 
-    def test_a_form_previews_and_refuses_in_its_own_words(self) -> None:
+    def test_a_form_shows_its_preview_and_its_own_error_messages(self) -> None:
         self.rest(f"PUT {KEYS}/taken", b"")
         self.log_in("ann", "keys?keyspace=default")
         self.press("New key")
@@ -315,7 +315,7 @@ class Console(WithUsers):
         await_catalog(self.nodes)
         self.assertEqual(kvctl(self.nodes, "settings", "get", "merge_after"), "1h 30m\n")
 
-    def test_a_user_without_rights_sees_no_button_and_is_refused(self) -> None:
+    def test_a_user_without_permissions_sees_no_button_and_is_refused(self) -> None:
         self.open("overview")
         self.check_layout("login")
         self.log_in("vic", "overview")
@@ -335,7 +335,7 @@ class Console(WithUsers):
             self.assertEqual(fetch(node, line, headers={"Authorization": f"Bearer {token}"}).status, 403)
             self.assertEqual(fetch(node, line).status, 401)
 
-    def test_every_page_shows_what_its_forms_made(self) -> None:
+    def test_every_page_shows_the_objects_that_its_forms_created(self) -> None:
         self.log_in("ann", "overview")
         for page, noun, fields in [
             ("keyspaces", "keyspace", {"Name": "orders"}),

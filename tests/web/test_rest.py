@@ -28,7 +28,7 @@ class Rest(unittest.TestCase):
         cls.nodes = cls.enterClassContext(cluster("--http-hosts=kv.test", "--connections-max=300", shards=4))
         cls.node = cls.nodes[0]
 
-    def test_answers_are_what_kvctl_prints(self) -> None:
+    def test_responses_equal_the_json_output_of_kvctl(self) -> None:
         ok(self.node, f"PUT {KEYS}/same", b"\xff")
         ok(self.node, "POST /v1/roles", {"name": "app", "grants": ["read,write:default:app/"]})
         await_catalog(self.nodes)
@@ -51,7 +51,7 @@ class Rest(unittest.TestCase):
         self.assertEqual(ok(self.node, f"GET {KEYS}?prefix=%FF&keys_only")["entries"][0]["key_base64"], "/wA=")
         self.assertEqual(ok(self.node, f"DELETE {KEYS}/a%2Fb%2Bc%20d%2F")["deleted"][0]["existed"], True)
 
-    def test_a_write_goes_by_its_etag(self) -> None:
+    def test_a_write_can_be_conditional_on_an_etag(self) -> None:
         put, new = f"PUT {KEYS}/tagged", {"If-None-Match": "*"}
         tag = fetch(self.node, put, b"1", new).headers["ETag"]
         self.assertEqual(fetch(self.node, f"GET {KEYS}/tagged", headers={"If-None-Match": tag}).status, 304)
@@ -64,7 +64,7 @@ class Rest(unittest.TestCase):
             refused = fetch(self.node, line, body, headers)
             self.assertEqual((refused.status, refused.json["current"]["value"]), (412, "2"))
 
-    def test_a_repeat_is_applied_once_by_any_node_and_another_write_is_not_taken_for_one(self) -> None:
+    def test_an_idempotency_key_deduplicates_a_retry_on_any_node_but_not_a_different_write(self) -> None:
         writes: dict[str, Json] = {
             f"PUT {KEYS}/once0": {"value": "first"},
             f"POST {SPACE}/batch": {"operations": [{"key": f"once{n}", "value": "first"} for n in range(9)]},
@@ -92,7 +92,7 @@ class Rest(unittest.TestCase):
             cursor = page["cursor"]
         self.assertEqual(sorted(found), keys[:1] + keys[2:])
 
-    def test_a_watch_goes_on_at_another_node_after_any_event(self) -> None:
+    def test_a_watch_resumes_on_another_node_after_any_event(self) -> None:
         keys = [f"seen{n:02}" for n in range(20)]
         with watch(self.node, "prefix=seen&limit=1") as events:
             for key in keys:
@@ -105,7 +105,7 @@ class Rest(unittest.TestCase):
                 received += events
         self.assertEqual(sorted(change["key"] for event in received for change in event["changes"]), keys)
 
-    def test_callers_that_take_all_places_keep_no_probe_out(self) -> None:
+    def test_probes_succeed_when_clients_reach_the_connection_limit(self) -> None:
         with ExitStack() as watches:
             with self.assertRaisesRegex(AssertionError, "connections_max"):
                 for _ in range(301):
@@ -113,7 +113,7 @@ class Rest(unittest.TestCase):
             self.assertEqual(fetch(self.node, "GET /livez").status, 200)
         until(lambda: self.assertIn(b"\nkv_watches 0\n", fetch(self.node, "GET /metrics").body))
 
-    def test_bad_requests_and_other_pages_are_told_why_and_change_nothing(self) -> None:
+    def test_invalid_and_cross_origin_requests_get_a_reason_and_change_nothing(self) -> None:
         put, as_json = f"PUT {KEYS}/greeting", {"Content-Type": "application/json"}
         cases: list[tuple[str, Json | bytes | None, dict[str, str], int, str]] = [
             (put, b"x", {"Origin": "http://other.test"}, 403, "cross-origin"),
@@ -177,7 +177,7 @@ class Rest(unittest.TestCase):
         until(wait_for_one)
 
     @long_tier("on slow nodes, a snapshot beside eight writers can take longer than the longest timeout")
-    def test_counters_lose_and_double_nothing_while_leaders_die(self) -> None:
+    def test_no_increment_is_lost_or_duplicated_while_leaders_are_killed(self) -> None:
         counted = [0] * 8
 
         def await_counting() -> None:
@@ -211,7 +211,7 @@ class Rest(unittest.TestCase):
 class Schema(unittest.TestCase):
     """On a separate cluster, because the generated requests can leave it in any state."""
 
-    def test_schemathesis_finds_no_undocumented_answer(self) -> None:
+    def test_schemathesis_finds_no_undocumented_response(self) -> None:
         with cluster(shards=4) as nodes:
             config = Path(__file__).with_name("schemathesis.toml")
             url = f"http://{nodes[0].host}:{http_port()}/openapi.json"

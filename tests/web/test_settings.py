@@ -28,7 +28,7 @@ class Settings(unittest.TestCase):
         kvctl(self.nodes, "settings", "set", f"{name}={value}")
         self.addCleanup(until, lambda: kvctl(self.nodes, "settings", "reset", name))
 
-    def test_a_setting_reaches_every_node_also_one_that_was_away_and_is_taken_back(self) -> None:
+    def test_a_change_and_its_reset_reach_every_node_including_one_that_was_down(self) -> None:
         def values() -> set[str]:
             return {kvctl([node], "settings", "get", "slow_request").strip() for node in self.nodes}
 
@@ -48,7 +48,7 @@ class Settings(unittest.TestCase):
         self.doCleanups()
         until(lambda: self.assertEqual(values(), {"1m"}))
 
-    def test_log_lines_and_admission_follow(self) -> None:
+    def test_the_log_level_and_the_request_limit_change_at_runtime(self) -> None:
         node = self.nodes[0]
         log = node.directory / f"{node.host}.log"
         self.assertNotIn("DEBUG", log.read_text())
@@ -63,7 +63,7 @@ class Settings(unittest.TestCase):
                 )
             )
 
-    def test_the_controller_follows(self) -> None:
+    def test_the_controller_uses_a_changed_setting(self) -> None:
         gone = ok(self.nodes[1], "GET /v1/node")["node"]
 
         def holders() -> set[int]:
@@ -76,7 +76,7 @@ class Settings(unittest.TestCase):
         self.nodes[1].start()
         self.nodes[1].await_probes()
 
-    def test_spans_lead_from_the_callers_to_apply(self) -> None:
+    def test_spans_link_the_callers_trace_to_the_apply_stage(self) -> None:
         spans: list[Span] = []
 
         def take(request: bytes) -> None:

@@ -39,7 +39,7 @@ class StandardClients(unittest.TestCase):
         self.addCleanup(ok, self.node, f"DELETE /v1/keyspaces/{name}?confirm={name}")
         await_catalog(self.nodes)
 
-    def test_links_and_redirects_stay_below_a_prefix_whatever_the_forwarded_headers_say(self) -> None:
+    def test_links_and_redirects_stay_below_a_prefix_and_ignore_forwarded_headers(self) -> None:
         ok(self.node, f"PUT {KEYS}/linked", b"1")
         left = ["/", "/console", "/console/", "/docs", "/docs/", "/console/keys?prefix=", "/console/no/such/page"]
         statuses: dict[str, int] = {}
