@@ -26,6 +26,7 @@ use kv_values::rows::{Among, Position, Row, Rows, head_key};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::rows::{LocalReplica, RowReader};
+use super::serial_reads::leading_round;
 use super::threads::guard;
 use super::{Executor, JobResponses};
 use crate::errors::deadline;
@@ -117,7 +118,7 @@ impl Executor {
             sleep(HEDGE_DELAY + 2 * attempt_time).await;
             match self.read_serially(queue_id, &job_batch, until).await {
                 Some(answers) => Ok(answers),
-                None => self.evaluate_unqueued(queue_id, Arc::clone(&job_batch), until).await,
+                None => self.evaluate_unqueued(queue_id, Arc::new(leading_round(&job_batch)), until).await,
             }
         };
         let for_writes = ShardQueueId { only_reads: false, ..queue_id };

@@ -109,9 +109,11 @@ impl Executor {
             let Some(until) = taken.iter().map(|waiting| waiting.until).max() else { continue };
             let until = until_min.map_or(until, |until_min| until.max(until_min));
             let job_batches = taken.iter().map(|waiting| Arc::clone(&waiting.job_batch)).collect();
-            let is_withdrawn = || taken.iter().all(|waiting| waiting.answers.is_closed());
-            let answered = self.round(queue_id, job_batches, until, is_withdrawn).await;
-            until_min = answered.is_ok().then(|| Instant::now() + COMMAND_TIMEOUT);
+            let has_withdrawal = || taken.iter().any(|waiting| waiting.answers.is_closed());
+            let answered = self.round(queue_id, job_batches, until, has_withdrawal).await;
+            if !answered.as_ref().is_ok_and(Vec::is_empty) {
+                until_min = answered.is_ok().then(|| Instant::now() + COMMAND_TIMEOUT);
+            }
             let mut taken = taken.into_iter();
             match answered {
                 Ok(all) => all.into_iter().zip(&mut taken).for_each(|(own, one)| drop(one.answers.send(Ok(own)))),
@@ -122,13 +124,13 @@ impl Executor {
     }
 
     /// Repeats a round until it is valid, and returns the responses to a prefix of the job batches. The prefix is empty
-    /// if all batches were withdrawn between two attempts.
+    /// if a batch was withdrawn between two attempts.
     async fn round(
         &self,
         queue_id: ShardQueueId,
         job_batches: Arc<[Arc<JobBatch>]>,
         until: Instant,
-        is_withdrawn: impl Fn() -> bool,
+        has_withdrawal: impl Fn() -> bool,
     ) -> Result<Vec<Vec<Option<JobResponse>>>, ServiceError> {
         let mut began = Instant::now();
         let mut until = until.clamp(began + ROUND_TIMEOUT_MIN, began + COMMAND_TIMEOUT);
@@ -173,10 +175,6 @@ impl Executor {
                 }
                 Err(RoundFailure::Closed(error) | RoundFailure::Failed(error)) => return Err(error),
             }
-            if is_withdrawn() {
-                // Further attempts would only hold up the queue, and reserve keys against other writers.
-                return Ok(Vec::new());
-            }
             self.server.metrics().redis.repeated.inc();
             if misses == 0 && database.conflicts > 0 && began.elapsed() > UNREADABLE_TIMEOUT {
                 // The round was large, or waited for the locks of a large one. Its time for retries starts now.
@@ -185,6 +183,10 @@ impl Executor {
             }
             if Instant::now() >= until {
                 return Err(retries_exhausted(queue_id.shard));
+            }
+            if has_withdrawal() {
+                // The withdrawn batch may be the one that conflicts, so the others start again without it.
+                return Ok(Vec::new());
             }
             (context.is_last_try, misses) = (began.elapsed() >= UNREADABLE_TIMEOUT, misses + 1);
             if misses > 1 {

@@ -14,14 +14,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kv_proto::pb::redis::v1::Job;
 use kv_proto::timestamp::Timestamp;
+use kv_raft::replica::ReadMode;
 use kv_redis::node::ShardQueueId;
 use kv_values::errors::{CommandError, Result};
-use kv_values::round::{Context, CurrentRows, JobBatch, JobResponse, evaluate_reads, first_key};
+use kv_values::round::{Context, CurrentRows, JobBatch, JobResponse, evaluate_reads, first_key, read_keys};
 use kv_values::rows::{Among, Position, Row, Rows, head_key, user_key};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::Executor;
-use super::rows::RowReader;
+use super::rows::{LocalReplica, RowReader};
 use super::threads::guard;
 
 /// No further job starts after this time, or after replies of this size. The remaining jobs are sent again.
@@ -66,18 +68,27 @@ impl CurrentRows for OneKeyRows {
     }
 }
 
-/// Evaluates jobs in order, up to the first that needs a round. `rows` must read linearizably, and `clock` returns the
-/// Unix time in milliseconds.
+/// Returns the jobs for the round that follows when the first job cannot be read serially: that job, and the jobs with
+/// several keys directly after it. Later jobs are left out, because their keys could make the round conflict.
+pub(super) fn leading_round(job_batch: &JobBatch) -> JobBatch {
+    let following = job_batch.jobs.iter().skip(1).take_while(|job| read_keys(job).nth(1).is_some());
+    JobBatch { jobs: job_batch.jobs.first().into_iter().chain(following).cloned().collect(), ..JobBatch::default() }
+}
+
+/// Evaluates jobs in order, up to the first that needs a round. `rows` must read linearizably. `clock` returns the Unix
+/// time in milliseconds, or `None` to stop. The time of the jobs starts at `context.now`, and never decreases.
 fn evaluate_serially(
     jobs: &[Job],
     rows: &Rc<dyn Rows>,
     context: &Context,
     clock: &dyn Fn() -> Option<u64>,
 ) -> Vec<Option<JobResponse>> {
-    let evaluate = |job: &Job, now: u64| {
+    let mut job_time = context.now;
+    let mut evaluate = |job: &Job, now: u64| {
         let head = first_key(job).map(head_key).map(|key| rows.get(&key).map(|row| (key, row))).transpose().ok()?;
         let written = head.as_ref().and_then(|(_, row)| row.as_ref()).map_or(0, |row| Timestamp(row.version).millis());
-        let rows = Rc::new(OneKeyRows { rows: Rc::clone(rows), head, now: now.max(written) });
+        job_time = job_time.max(now).max(written);
+        let rows = Rc::new(OneKeyRows { rows: Rc::clone(rows), head, now: job_time });
         evaluate_reads(std::slice::from_ref(job), rows, context.clone(), &guard).pop().flatten()
     };
     let mut answers = Vec::new();
@@ -104,14 +115,23 @@ impl Executor {
         until: Instant,
     ) -> Option<Vec<Option<JobResponse>>> {
         let database = self.databases.open(queue_id.database, until).await.ok()?;
-        let context = self.context(queue_id, &database);
+        let mut local = None;
+        if let Some(replica) = self.local(queue_id).ok()? {
+            let view = replica.read(ReadMode::Stale { max_staleness: None }).await.ok()?;
+            local = Some(LocalReplica { replica, view });
+        }
+        let context = Context { now: self.round_time(local.as_ref()).ok()?, ..self.context(queue_id, &database) };
         let large_round = Arc::clone(&database.large_round);
         // Without a replica, the reader makes a linearizable request for each row.
         let reader = RowReader::new(database, None);
         let (job_batch, shared) = (Arc::clone(job_batch), Arc::clone(self.shared()));
+        // Dropping this future does not stop its thread, which rounds that write may be waiting for.
+        let dropped = CancellationToken::new();
+        let _on_drop = dropped.clone().drop_guard();
         let evaluation = move || {
             let rows: Rc<dyn Rows> = Rc::new(reader);
-            evaluate_serially(&job_batch.jobs, &rows, &context, &|| shared.clock.stamp().map(Timestamp::millis))
+            let clock = || shared.clock.stamp().filter(|_| !dropped.is_cancelled()).map(Timestamp::millis);
+            evaluate_serially(&job_batch.jobs, &rows, &context, &clock)
         };
         let answers = self.queue_threads.run(false, evaluation).await.ok()?;
         if answers.is_empty() || large_round.take_refusal() {
@@ -181,6 +201,23 @@ mod tests {
     #[test]
     fn a_job_with_several_keys_and_all_later_jobs_are_left_to_a_round() {
         assert_eq!(replies(Contended::default(), &["GET a", "MGET a b", "GET c"], 0), [Reply::from("1")]);
+    }
+
+    #[test]
+    fn the_round_for_a_job_with_several_keys_ends_before_the_next_job_with_one_key() {
+        let jobs = ["MGET a b", "MGET c d", "GET hot", "MGET e f"].map(|line| job(&[line]));
+        let job_batch = JobBatch { jobs: jobs.to_vec(), ..JobBatch::default() };
+        assert_eq!(leading_round(&job_batch).jobs, jobs[..2]);
+    }
+
+    #[test]
+    fn jobs_use_the_time_of_a_shard_that_is_ahead_of_the_clock() {
+        let memory = Memory::default();
+        memory.run("SET a 1 PXAT 100000");
+        let rows: Rc<dyn Rows> = Rc::new(memory);
+        let context = Context { now: 61_000, ..Context::default() };
+        let mut answers = evaluate_serially(&[job(&["PTTL a"])], &rows, &context, &|| Some(1000));
+        assert_eq!(answers.pop().flatten().unwrap().reply, Reply::Integer(39_000));
     }
 
     #[test]
