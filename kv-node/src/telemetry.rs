@@ -7,6 +7,8 @@
 use std::fmt::Debug;
 use std::sync::OnceLock;
 
+use kv_raft::data_engine::DATA_ENGINE_FAILED;
+use kv_raft::log_store::LOG_ENGINE_FAILED;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
@@ -40,7 +42,7 @@ const CONSENSUS: &str = "openraft";
 const QUIET_CONSENSUS: &str = "openraft=error,openraft::raft::raft_inner=off,openraft::core::heartbeat::worker=off";
 
 /// Fragments of kv-raft's storage failure messages. After a failure, every shard and request in flight reports one.
-const STORAGE_FAILED: [&str; 2] = ["the log engine failed", "data engine failed"];
+const STORAGE_FAILED: [&str; 2] = [LOG_ENGINE_FAILED, DATA_ENGINE_FAILED];
 /// The log targets that may report a storage failure.
 const STORAGE_FAILURE_TARGETS: [&str; 2] = ["kv_node", "kv_node::run::full_disk"];
 

@@ -64,12 +64,14 @@ pub enum OpenError {
     },
 }
 
+/// The start of the text of every [`DataError::Failed`]. kv-node's log filter matches it.
+pub const DATA_ENGINE_FAILED: &str = "data engine failed";
+
 /// Why a read, write or snapshot failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DataError {
     /// The disk failed or a file is damaged. The engine is unusable from then on.
-    /// kv-node's log filter matches the text "data engine failed".
-    #[error("data engine failed: {0}")]
+    #[error("{DATA_ENGINE_FAILED}: {0}")]
     Failed(String),
     /// No replica of this shard is held here, or it was destroyed meanwhile.
     #[error("shard {0} has no replica here")]

@@ -77,7 +77,7 @@ pub(crate) use self::changes::idle_periods::IdlePeriods;
 pub(crate) use self::changes::inherited::InheritedChanges;
 pub use self::compaction::{CompactionStats, LevelStats};
 pub(crate) use self::copies::Copies;
-pub use self::error::{CreateError, DataError, OpenError};
+pub use self::error::{CreateError, DATA_ENGINE_FAILED, DataError, OpenError};
 pub(crate) use self::expired::NextExpiry;
 pub(crate) use self::headers::RowHeader;
 pub(crate) use self::interface::Batch;

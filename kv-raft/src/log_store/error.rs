@@ -71,12 +71,14 @@ impl OpenError {
     }
 }
 
+/// The start of the text of every [`LogError::Poisoned`]. kv-node's log filter matches it.
+pub const LOG_ENGINE_FAILED: &str = "the log engine failed";
+
 /// Why an operation on an open log engine failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
     /// A write or an fsync failed once; the process must end and recover from disk.
-    /// kv-node's log filter matches the text "the log engine failed".
-    #[error("the log engine failed and rejects all writes: {0}")]
+    #[error("{LOG_ENGINE_FAILED} and rejects all writes: {0}")]
     Poisoned(String),
     /// The engine is closed or closing.
     #[error("the log engine is closed")]

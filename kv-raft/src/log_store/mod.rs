@@ -55,7 +55,7 @@ pub mod metrics;
 pub(crate) mod tests;
 
 pub use engine::{LogEngine, LogOptions, LogWait};
-pub use error::{LogError, OpenError};
+pub use error::{LOG_ENGINE_FAILED, LogError, OpenError};
 pub use metrics::LogMetrics;
 pub use store::{LogReader, LogStore, READ_BYTES_MAX};
 pub(crate) use sync_time::SyncTime;
