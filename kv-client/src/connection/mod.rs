@@ -31,4 +31,6 @@ pub use error::{CallError, CallFailure, ConnectionError};
 pub(crate) use pending::CallDeadline;
 pub use pool::{ConnectionOptions, NodeConnection, NodePool, is_here};
 pub(crate) use pool::{FAST_CONNECT_TIMEOUT, Reachability};
+#[doc(hidden)] // Public for the conformance test driver.
+pub use token::USER_CHANGED;
 pub(crate) use token::{Token, user_changed};

@@ -69,10 +69,13 @@ impl Token {
     }
 }
 
+/// The cause in the error of a write that is not repeated because the token changed.
+pub const USER_CHANGED: &str =
+    "the write may have been applied, and is not repeated because the new token may name another user";
+
 /// The error of a write that is not repeated because [`Token::has_same_user`] is false.
 pub(crate) fn user_changed(shard: ShardId) -> Explained {
-    ServiceError::OutcomeUnknown { shard, retry_after: Duration::ZERO }
-        .because("the write may have been applied, and is not repeated because the new token may name another user")
+    ServiceError::OutcomeUnknown { shard, retry_after: Duration::ZERO }.because(USER_CHANGED)
 }
 
 #[cfg(test)]

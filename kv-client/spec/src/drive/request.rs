@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kv_client::connection::ConnectionError;
+use kv_client::connection::{ConnectionError, USER_CHANGED};
 use kv_client::{Consistency, Data, Entry, Error, Event, Timestamp};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -161,7 +161,7 @@ impl From<Error> for Failure {
         let reason = match &error {
             Error::Service { error, .. } if !error.latest().error.retry().helps() => error.reason(),
             // The one case in which the client gives up an unknown outcome before its deadline.
-            Error::Service { error, .. } if error.latest().cause.contains("another user") => "OUTCOME_UNKNOWN",
+            Error::Service { error, .. } if error.latest().cause.contains(USER_CHANGED) => "OUTCOME_UNKNOWN",
             Error::Connection { error: ConnectionError::Closed, .. } => "CLOSED",
             Error::Service { .. } | Error::Connection { .. } | Error::DeadlineExceeded { .. } => "DEADLINE_EXCEEDED",
             Error::Usage { .. } => "INVALID_REQUEST",
