@@ -45,7 +45,7 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
     let ticket = waits.ticket();
     let JobResponse { reply: nothing, wait, .. } = session.ask(database, words.clone()).await?;
     let Some(Wait { keys, timeout_ms, retry, consumes }) = wait else { return Ok(nothing) };
-    let mut waiter = waits.join(ticket, (database, &keys), consumes.then(|| wait_queue_name(group, &words)))?;
+    let mut waiter = waits.join(ticket, database, &keys, consumes.then(|| wait_queue_name(group, &words)))?;
     let mut words = retry.map_or(words, |retry| retry.words);
     let claim = BlockingClaim::of(&words);
     let mut retry_at = after(Instant::now(), timeout_ms);
@@ -93,7 +93,7 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
         if !is_wrong_type(&reply) || (group == "stream" && consumes) {
             return Ok(reply);
         }
-        match retry_with_types(session, database, (group, &keys), &words).await? {
+        match retry_with_types(session, database, group, &keys, &words).await? {
             Some(reply) => return Ok(reply),
             None => waiter.rest(true),
         }
@@ -113,7 +113,8 @@ fn is_wrong_type(reply: &Reply) -> bool {
 async fn retry_with_types(
     session: &Session,
     database: u32,
-    (group, keys): (&str, &[Bytes]),
+    group: &str,
+    keys: &[Bytes],
     words: &[Bytes],
 ) -> Result<Option<Reply>> {
     let commands = keys.iter().map(|key| vec!["TYPE".into(), key.clone()]).chain([words.to_vec()]);

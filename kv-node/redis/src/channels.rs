@@ -74,7 +74,8 @@ impl Channels {
     pub(crate) fn subscribe(
         &self,
         client: &Arc<Client>,
-        (kind, word): (SubscriptionKind, &'static str),
+        kind: SubscriptionKind,
+        word: &'static str,
         names: &[Bytes],
     ) -> Result<()> {
         let longest = if kind == SubscriptionKind::Pattern { PATTERN_BYTES_MAX } else { CHANNEL_BYTES_MAX };
@@ -96,7 +97,7 @@ impl Channels {
                     all.of(kind).entry(name.clone()).or_insert(Subscribers { glob, clients: BTreeMap::new() });
                 subscribers.clients.insert(client.id, Arc::clone(client));
             }
-            confirm(client, &mut state, (kind, word), Some(name));
+            confirm(client, &mut state, kind, word, Some(name));
         }
         Ok(())
     }
@@ -106,7 +107,8 @@ impl Channels {
     pub(crate) fn unsubscribe(
         &self,
         client: &Client,
-        (kind, word): (SubscriptionKind, Option<&'static str>),
+        kind: SubscriptionKind,
+        word: Option<&'static str>,
         names: &[Bytes],
     ) {
         let mut all = self.0.write();
@@ -114,7 +116,7 @@ impl Channels {
         let names =
             if names.is_empty() { state.subscriptions.of(kind).iter().cloned().collect() } else { names.to_vec() };
         if let Some(word) = word.filter(|_| names.is_empty()) {
-            confirm(client, &mut state, (kind, word), None);
+            confirm(client, &mut state, kind, word, None);
         }
         for name in names {
             if state.subscriptions.of(kind).remove(&name) {
@@ -127,7 +129,7 @@ impl Channels {
                 }
             }
             if let Some(word) = word {
-                confirm(client, &mut state, (kind, word), Some(name));
+                confirm(client, &mut state, kind, word, Some(name));
             }
         }
     }
@@ -136,7 +138,7 @@ impl Channels {
     pub(crate) fn forget(&self, client: &Client) {
         if client.settings().is_subscribed {
             for kind in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
-                self.unsubscribe(client, (kind, None), &[]);
+                self.unsubscribe(client, kind, None, &[]);
             }
             client.state.lock().settings.is_subscribed = false;
         }
@@ -255,7 +257,7 @@ fn weight(name: &Bytes) -> usize {
     name.len() + SUBSCRIPTION_OVERHEAD_BYTES
 }
 
-fn confirm(client: &Client, state: &mut State, (kind, word): (SubscriptionKind, &'static str), name: Option<Bytes>) {
+fn confirm(client: &Client, state: &mut State, kind: SubscriptionKind, word: &'static str, name: Option<Bytes>) {
     let ByKind { channels, patterns, shards } = &state.subscriptions;
     let ordinary = channels.len() + patterns.len();
     let sharded = shards.len();

@@ -59,6 +59,13 @@ impl<T> ByKind<T> {
     }
 }
 
+/// The two ends of a client's connection.
+#[derive(Clone, Copy)]
+pub(crate) struct Addresses {
+    pub(crate) remote: SocketAddr,
+    pub(crate) local: SocketAddr,
+}
+
 pub(crate) struct Client {
     pub(crate) id: u64,
     pub(crate) port: Port,
@@ -187,11 +194,13 @@ impl State {
 
 impl Client {
     pub(crate) fn new(
-        (id, port): (u64, Port),
-        (address, local): (SocketAddr, SocketAddr),
+        id: u64,
+        port: Port,
+        addresses: Addresses,
         caller: Arc<dyn Caller>,
         gone: CancellationToken,
     ) -> Self {
+        let Addresses { remote: address, local } = addresses;
         let since = Instant::now();
         let state = Mutex::new(State {
             caller: Arc::clone(&caller),

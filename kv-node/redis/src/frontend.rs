@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::awaited::Location;
-use crate::client::Port;
+use crate::client::{Addresses, Port};
 use crate::connection::{self, Stream};
 use crate::node::{Caller, Node};
 use crate::session::FrontendState;
@@ -28,14 +28,14 @@ impl Frontend {
         Arc::new(Self(Arc::new(FrontendState::new(node, tasks, stop, crate::commands::all().len()))))
     }
 
-    /// Serves a connection until it closes. `addresses` are the remote and the local address.
+    /// Serves a connection until it closes. The first address is the remote one, and the second the local one.
     pub fn serve(
         self: Arc<Self>,
         stream: Box<dyn Stream>,
-        (port, addresses): (Port, (SocketAddr, SocketAddr)),
+        (port, (remote, local)): (Port, (SocketAddr, SocketAddr)),
         caller: Arc<dyn Caller>,
     ) -> BoxFuture<'static, ()> {
-        let connection = connection::serve(stream, self.0.enter(port, addresses, caller));
+        let connection = connection::serve(stream, self.0.enter(port, Addresses { remote, local }, caller));
         // A panic closes the connection, which is how RESP reports an unknown outcome.
         self.0.node.contain(self.0.arrivals.track(connection.boxed())).map(drop).boxed()
     }

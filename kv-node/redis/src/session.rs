@@ -1,7 +1,6 @@
 //! The state shared by all Redis connections of a node, and the per-connection handle that admits and submits jobs.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -20,7 +19,7 @@ use tokio_util::task::TaskTracker;
 use crate::arrivals::Arrivals;
 use crate::awaited::AwaitedKeys;
 use crate::channels::{Channels, is_reserved};
-use crate::client::{Client, Port};
+use crate::client::{Addresses, Client, Port};
 use crate::failover::Failover;
 use crate::failure::{Failure, Result, error, refusal};
 use crate::monitors::Monitors;
@@ -114,15 +113,10 @@ impl FrontendState {
         }
     }
 
-    pub(crate) fn enter(
-        self: &Arc<Self>,
-        port: Port,
-        addresses: (SocketAddr, SocketAddr),
-        caller: Arc<dyn Caller>,
-    ) -> Session {
+    pub(crate) fn enter(self: &Arc<Self>, port: Port, addresses: Addresses, caller: Arc<dyn Caller>) -> Session {
         let range_start = || self.node.node_info().node.saturating_sub(1) % CLIENT_ID_RANGES * CLIENT_IDS_PER_NODE;
         let id = self.last_id.get_or_init(|| range_start().into()).fetch_add(1, Ordering::Relaxed) + 1;
-        let client = Arc::new(Client::new((id, port), addresses, caller, self.stop.child_token()));
+        let client = Arc::new(Client::new(id, port, addresses, caller, self.stop.child_token()));
         self.clients.lock().insert(id, Arc::clone(&client));
         self.stats.connections.add(id, 1);
         if port == Port::Cluster {

@@ -147,7 +147,8 @@ impl BlockedClients {
     pub(crate) fn join(
         self: &Arc<Self>,
         ticket: u64,
-        (database, keys): (u32, &[Bytes]),
+        database: u32,
+        keys: &[Bytes],
         queue: Option<Bytes>,
     ) -> Result<Waiter> {
         let mut all = self.keys.lock();

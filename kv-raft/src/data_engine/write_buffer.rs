@@ -58,7 +58,7 @@ enum Kind {
 
 impl LatestRow {
     /// Creates the row for a put.
-    pub(crate) fn new(extent: ExtentId, key: &[u8], (stamp, value): (VersionHeader, &[u8])) -> Self {
+    pub(crate) fn new(extent: ExtentId, key: &[u8], stamp: VersionHeader, value: &[u8]) -> Self {
         let row_bytes = rows::version_bytes(stamp, value);
         Self::made(extent, key, Kind::Written, row_bytes, |bytes| rows::write_version(bytes, stamp, value))
     }
@@ -70,8 +70,8 @@ impl LatestRow {
     }
 
     /// Creates the row for a lease renewal, which watchers do not see.
-    pub(crate) fn renewed(extent: ExtentId, key: &[u8], version: (VersionHeader, &[u8])) -> Self {
-        Self { kind: Kind::Renewed, ..Self::new(extent, key, version) }
+    pub(crate) fn renewed(extent: ExtentId, key: &[u8], stamp: VersionHeader, value: &[u8]) -> Self {
+        Self { kind: Kind::Renewed, ..Self::new(extent, key, stamp, value) }
     }
 
     fn made(extent: ExtentId, key: &[u8], kind: Kind, rest: usize, write: impl FnOnce(&mut Vec<u8>)) -> Self {

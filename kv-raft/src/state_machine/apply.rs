@@ -206,8 +206,8 @@ impl Core {
         let reads = chunk.reads || self.keeps_history();
         // Holds the prepared commands and the deleted keys that edits borrow from.
         let arena = Arena::new();
-        let state = (&mut self.sessions, &mut self.transactions);
-        let mut overlay = Overlay::new(&store, &replica_state, &areas, state, reads);
+        let mut overlay =
+            Overlay::new(&store, &replica_state, &areas, &mut self.sessions, &mut self.transactions, reads);
         *overlay.pins_mut() = std::mem::take(&mut progress.pins);
         let mut history = HistoryWriter::new(&store, &replica_state, &areas);
         let (mut written_bytes, mut copies) = (0, Copies::default());
@@ -382,7 +382,7 @@ fn put<'a>(
             Edit::Put { key, value, ends } => {
                 written_bytes += value.len();
                 let stamp = VersionHeader { commit, ends };
-                changed.latest.push(LatestRow::new(at.areas.of(key), key, (stamp, &value)));
+                changed.latest.push(LatestRow::new(at.areas.of(key), key, stamp, &value));
                 changed.first_expiry = changed.first_expiry.into_iter().chain(ends.at()).min();
                 changed.note_leased(key, ends);
                 overlay.record(key, || Some((stamp, value)));
@@ -390,7 +390,7 @@ fn put<'a>(
             }
             Edit::Renew { key, value, stamp } => {
                 written_bytes += value.len();
-                changed.latest.push(LatestRow::renewed(at.areas.of(key), key, (stamp, &value)));
+                changed.latest.push(LatestRow::renewed(at.areas.of(key), key, stamp, &value));
                 changed.note_leased(key, stamp.ends);
                 overlay.record(key, || Some((stamp, value)));
             }

@@ -56,7 +56,8 @@ impl<'a, 's> Overlay<'a, 's> {
         store: &'s Store,
         replica_state: &'s LocalReplicaState,
         areas: &'s Areas,
-        (sessions, transactions): (&'s mut Sessions, &'s mut Transactions),
+        sessions: &'s mut Sessions,
+        transactions: &'s mut Transactions,
         reads: bool,
     ) -> Self {
         let pins = PinnedSnapshots::default();

@@ -138,9 +138,9 @@ impl Core {
         ingest(&store, &received)?;
         failpoint!("snapshot.ingested");
         let before = replica_state.progress();
-        let claims = received.claims();
-        let extent = claims.0.id();
-        let (progress, retention) = announced(&store, claims, &before, meta)?;
+        let (claimed_extent, claimed_journal) = received.claims();
+        let extent = claimed_extent.id();
+        let (progress, retention) = announced(&store, claimed_extent, claimed_journal, &before, meta)?;
         let writer = replica_state.writer();
         if writer.destroyed {
             return Err(DataError::NotHeld(replica_state.shard));
@@ -188,7 +188,8 @@ pub(super) fn ingest(store: &Store, received: &ReceivedSnapshot) -> Result<(), D
 /// Returns the progress and retention from a snapshot's summary, after checking them against `meta` and the replica.
 fn announced(
     store: &Store,
-    (extent, journal): (Extent, Journal),
+    extent: Extent,
+    journal: Journal,
     before: &Progress,
     meta: &SnapshotMeta,
 ) -> Result<(Progress, Option<(u64, u64)>), DataError> {

@@ -54,13 +54,13 @@ fn subscribe(Session { shared, client }: &Session, args: Args<'_>) -> Result<Rep
     if kind != SubscriptionKind::Channel || !args.rest().iter().all(|name| is_sentinel_channel(name)) {
         may_listen(&client.state.lock())?;
     }
-    shared.channels.subscribe(client, (kind, args.name()), args.rest())?;
+    shared.channels.subscribe(client, kind, args.name(), args.rest())?;
     sentinel::monitor_if_needed(shared, kind, args.rest());
     Err(Failure::Silent)
 }
 
 fn unsubscribe(Session { shared, client }: &Session, args: Args<'_>) -> Result<Reply> {
-    shared.channels.unsubscribe(client, (kind(&args), Some(args.name())), args.rest());
+    shared.channels.unsubscribe(client, kind(&args), Some(args.name()), args.rest());
     Err(Failure::Silent)
 }
 

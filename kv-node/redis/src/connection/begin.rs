@@ -9,9 +9,7 @@ use kv_resp::Reply;
 use kv_values::round::Lookups;
 use kv_values::spec::Effect;
 
-use super::caching::CachedKeys;
 use super::{Connection, InFlightRequest, RequestState};
-use crate::awaited::Push;
 use crate::blocking;
 use crate::client::ReplyMode;
 use crate::commands::{self, Command, Handler};
@@ -50,13 +48,19 @@ impl Connection {
 
     fn refuse(&mut self, failure: Failure) {
         self.transaction.abort();
-        self.track(
-            RequestState::Refused(failure),
-            None,
-            (Dependency::Free, 0),
-            (Bytes::new(), Instant::now()),
-            (None, None),
-        );
+        let is_muted = self.mute_next_reply(None);
+        self.track(InFlightRequest {
+            work: RequestState::Refused(failure),
+            command: None,
+            dependency: Dependency::Free,
+            bytes: 0,
+            frame: Bytes::new(),
+            began: Instant::now(),
+            is_muted,
+            cached: None,
+            push: None,
+            lookups: Lookups::default(),
+        });
     }
 
     /// Starts a request, or returns it if it must wait for earlier ones.
@@ -98,28 +102,10 @@ impl Connection {
         let mut state = self.session.client.state.lock();
         (state.last, state.queued) = ((command.spec.name, began), self.transaction.queued());
         drop(state);
-        self.track(work, Some(command), (dependency, bytes), (frame, began), (cached, push));
-        None
-    }
-
-    fn track(
-        &mut self,
-        work: RequestState,
-        command: Option<&'static Command>,
-        (dependency, bytes): (Dependency, usize),
-        (frame, began): (Bytes, Instant),
-        (cached, push): (Option<Box<CachedKeys>>, Option<Box<Push>>),
-    ) {
-        let is_about_replies = command.is_some_and(|command| matches!(command.spec.name, "client|reply" | "reset"));
-        let is_muted = self.settings.replies != ReplyMode::On && !is_about_replies;
-        if is_muted && self.settings.replies == ReplyMode::Skip {
-            self.settings.replies = ReplyMode::On;
-            self.session.client.state.lock().settings.replies = ReplyMode::On;
-        }
-        self.pipeline.begin(dependency, bytes);
-        self.in_flight.push_back(InFlightRequest {
+        let is_muted = self.mute_next_reply(Some(command));
+        self.track(InFlightRequest {
             work,
-            command,
+            command: Some(command),
             dependency,
             bytes,
             frame,
@@ -129,6 +115,23 @@ impl Connection {
             push,
             lookups: Lookups::default(),
         });
+        None
+    }
+
+    /// Returns whether CLIENT REPLY suppresses the reply to this request. A suppressed reply ends CLIENT REPLY SKIP.
+    fn mute_next_reply(&mut self, command: Option<&Command>) -> bool {
+        let is_about_replies = command.is_some_and(|command| matches!(command.spec.name, "client|reply" | "reset"));
+        let is_muted = self.settings.replies != ReplyMode::On && !is_about_replies;
+        if is_muted && self.settings.replies == ReplyMode::Skip {
+            self.settings.replies = ReplyMode::On;
+            self.session.client.state.lock().settings.replies = ReplyMode::On;
+        }
+        is_muted
+    }
+
+    fn track(&mut self, request: InFlightRequest) {
+        self.pipeline.begin(request.dependency, request.bytes);
+        self.in_flight.push_back(request);
     }
 
     fn dependency(&self, command: &Command, words: &[Bytes]) -> Dependency {

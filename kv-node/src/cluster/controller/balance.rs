@@ -211,7 +211,7 @@ impl<'a> ClusterState<'a> {
                     continue;
                 }
                 (left, taken) = (next_left, next_taken);
-                let why = describe_imbalance((busy, from), (idle, to));
+                let why = describe_imbalance(busy, from, idle, to);
                 shifts.push(PlannedMove { shard, from: busy, to: idle, cost: Some(cost), why });
                 if relief((from, to), (&left, &taken)) >= RELIEF_MIN {
                     // The remaining moves follow in later rounds.
@@ -248,7 +248,7 @@ impl<'a> ClusterState<'a> {
                 (relief((from, to), (&from.minus(&half), &to.plus(&half))), shard)
             });
             let (brought, shard) = halves.max_by(|(one, _), (other, _)| one.total_cmp(other))?;
-            (brought >= RELIEF_MIN).then(|| (shard, busy, describe_imbalance((busy, from), (idle, to))))
+            (brought >= RELIEF_MIN).then(|| (shard, busy, describe_imbalance(busy, from, idle, to)))
         };
         let (shard, leader_node, why) = self.uneven(usages).into_iter().find_map(split)?;
         let Shard { shard_id, epoch, .. } = *shard;
@@ -353,7 +353,7 @@ impl<'a> ClusterState<'a> {
             });
             let is_new = |shard: &&Shard| before.iter().all(|shift| shift.shard.shard_id != shard.shard_id);
             let shard = movable.filter(is_new).filter(stays_quiet).min_by_key(rank)?;
-            let why = counts(kind, (full, &most), (empty, &least));
+            let why = counts(kind, full, &most, empty, &least);
             Some(PlannedMove { shard, from: full, to: empty, cost: None, why })
         })
     }
@@ -477,7 +477,7 @@ fn preferred(shard: &Shard) -> Option<&Replica> {
 }
 
 /// Describes the imbalance in counts between two nodes.
-fn counts(kind: MoveKind, (full, most): (u64, &Load), (empty, least): (u64, &Load)) -> String {
+fn counts(kind: MoveKind, full: u64, most: &Load, empty: u64, least: &Load) -> String {
     let (things, many, few) = match kind {
         MoveKind::Replica => ("replicas", most.replicas, least.replicas),
         MoveKind::Leader => ("leaders", most.leaders, least.leaders),

@@ -91,7 +91,7 @@ fn add(cores: Cores, more: Cores, sign: f64) -> Cores {
 }
 
 /// Describes the imbalance in load between two nodes.
-pub(super) fn describe_imbalance((busy, from): (u64, &ResourceUsage), (idle, to): (u64, &ResourceUsage)) -> String {
+pub(super) fn describe_imbalance(busy: u64, from: &ResourceUsage, idle: u64, to: &ResourceUsage) -> String {
     let [from_cores, _] = from.cpu();
     let [to_cores, _] = to.cpu();
     let (of, from, to) =

@@ -184,7 +184,7 @@ async fn begin(
     let its_meta = meta.clone();
     let begun = spawn_blocking(move || beginning.begin_snapshot(its_meta)).await;
     let received = match begun.map_err(|e| e.to_string()).and_then(|begun| begun) {
-        Ok(sink) => SnapshotReceiver { inner, replica, arrival, sink }.run(stream, permit, (vote, meta)).await,
+        Ok(sink) => SnapshotReceiver { inner, replica, arrival, sink }.run(stream, permit, vote, meta).await,
         Err(reason) => Err(send_error(&stream.responses, Status::unavailable(reason)).await),
     };
     if let Err(status) = received {
@@ -206,7 +206,8 @@ impl SnapshotReceiver<'_> {
         mut self,
         mut stream: Incoming,
         mut permit: OwnedSemaphorePermit,
-        announced: (Vote, SnapshotMeta),
+        vote: Vote,
+        meta: SnapshotMeta,
     ) -> Result<(), Status> {
         let files = loop {
             match self.take(&mut stream).await {
@@ -219,7 +220,7 @@ impl SnapshotReceiver<'_> {
                 }
             }
         };
-        match self.install(files, announced, &mut stream).await {
+        match self.install(files, vote, meta, &mut stream).await {
             Ok(vote) => {
                 failpoint!("snapshot.answer");
                 let response = ResponsePart::Installed(messages::encode_vote_alone(&vote));
@@ -307,12 +308,7 @@ impl SnapshotReceiver<'_> {
     }
 
     /// Installs the snapshot through Raft. Meanwhile a new stream may replace one that the sender lost.
-    async fn install(
-        self,
-        files: u32,
-        (vote, meta): (Vote, SnapshotMeta),
-        stream: &mut Incoming,
-    ) -> Result<Vote, Status> {
+    async fn install(self, files: u32, vote: Vote, meta: SnapshotMeta, stream: &mut Incoming) -> Result<Vote, Status> {
         let extent = self.sink.extent();
         let have = self.have();
         let Self { inner, replica, mut arrival, sink } = self;

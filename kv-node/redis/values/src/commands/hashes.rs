@@ -92,7 +92,7 @@ pub(super) fn get(db: &mut Db, key: &Bytes, field: &[u8]) -> Result<Option<Bytes
 }
 
 /// Sets a field without changing its TTL.
-fn put(db: &mut Db, key: &Bytes, (field, value): (&Bytes, Bytes), event: &str) -> Result<()> {
+fn put(db: &mut Db, key: &Bytes, field: &Bytes, value: Bytes, event: &str) -> Result<()> {
     db.edit_hash(key, |hash| hash.put(field, value))?;
     db.notify('h', event, key);
     Ok(())
@@ -118,7 +118,7 @@ fn set_new(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let field = args.take()?;
     let is_new = get(db, key, field)?.is_none();
     if is_new {
-        put(db, key, (field, args.take()?.clone()), "hset")?;
+        put(db, key, field, args.take()?.clone(), "hset")?;
     }
     Ok(is_new.into())
 }
@@ -167,7 +167,7 @@ fn add(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let more = args.integer()?;
     let before = get(db, key, field)?.map_or(Some(0), |value| integer(&value));
     let sum = before.ok_or(error("ERR hash value is not an integer"))?.checked_add(more).ok_or(OVERFLOW)?;
-    put(db, key, (field, sum.to_string().into()), "hincrby")?;
+    put(db, key, field, sum.to_string().into(), "hincrby")?;
     Ok(sum.into())
 }
 
@@ -181,7 +181,7 @@ fn add_float(db: &mut Db, mut args: Args<'_>) -> Result<Reply> {
     let before = get(db, key, field)?.unwrap_or("0".into());
     float(&before).ok_or(error("ERR hash value is not a float"))?;
     let sum = decimal::sum(&before, more)?;
-    put(db, key, (field, sum.clone()), "hincrbyfloat")?;
+    put(db, key, field, sum.clone(), "hincrbyfloat")?;
     Ok(sum.into())
 }
 

@@ -66,7 +66,7 @@ impl<'a> Matcher<'a> {
                 [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.again(at, *digit)?, rest),
                 _ => match split_class(pattern)? {
                     (class, [sign @ (b'?' | b'*' | b'+' | b'-'), rest @ ..]) => {
-                        return self.repeat(at, (class, *sign), rest, depth);
+                        return self.repeat(at, class, *sign, rest, depth);
                     }
                     (class, rest) => (self.is_at(at, class)?.then_some(at + 1), rest),
                 },
@@ -81,7 +81,7 @@ impl<'a> Matcher<'a> {
         Ok(self.text.get(at).is_some_and(|byte| is_in(*byte, class)))
     }
 
-    fn repeat(&mut self, at: usize, (class, sign): (&[u8], u8), rest: &[u8], depth: usize) -> Result<Option<usize>> {
+    fn repeat(&mut self, at: usize, class: &[u8], sign: u8, rest: &[u8], depth: usize) -> Result<Option<usize>> {
         let mut end = at;
         while sign != b'-' && (sign != b'?' || end == at) && self.is_at(end, class)? {
             end += 1;

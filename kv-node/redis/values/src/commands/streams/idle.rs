@@ -56,7 +56,8 @@ impl IdleClaim {
         &mut self,
         db: &mut Db,
         key: &Bytes,
-        (name, consumer): (&Bytes, &Bytes),
+        name: &Bytes,
+        consumer: &Bytes,
         count: u64,
     ) -> Result<Vec<Delivery>> {
         let now = now(db);

@@ -117,7 +117,7 @@ impl<'a> Request<'a> {
         };
         // CLAIM has no effect on a read of the consumer's own pending entries.
         let claim = claim.filter(|_| after == Id::MAX);
-        let claimed = claim.map(|claim| claim.take(db, key, (name, consumer), self.count)).transpose()?;
+        let claimed = claim.map(|claim| claim.take(db, key, name, consumer, self.count)).transpose()?;
         let claimed_count = claimed.as_ref().map_or(0, Vec::len) as u64;
         let now = now(db);
         let empty_poll = Activity::of_empty_poll(db, key);
