@@ -8,17 +8,9 @@ pub mod report;
 pub mod soak;
 pub mod nemesis;
 
-pub mod workload;
-pub mod watchers;
-pub mod cacher;
-pub mod holders;
-pub mod leaseholders;
-pub mod bank;
 pub mod load;
 
 pub mod cluster;
-pub mod caller;
-pub mod language;
 pub mod recorder;
 
 pub mod faults;

@@ -4,6 +4,13 @@
 //!
 //! Not here: the mixture that faults are proved with (workload), the judgement (kv-checkers).
 
+pub mod mixed;
+pub mod bank;
+pub mod cache_reader;
+pub mod lease_holders;
+pub mod lock_holders;
+pub mod watchers;
+
 pub mod data_set;
 pub mod documents;
 pub mod idle_clients;
@@ -22,7 +29,7 @@ use kv_client::Client;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::caller::Caller;
+use crate::clients::caller::Caller;
 use crate::load::stalls::Stalls;
 use crate::recorder::Recorder;
 use crate::wait;

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use kv_tests::clients::language::Language;
 use kv_tests::cluster::Cluster;
-use kv_tests::language::Language;
+use kv_tests::load::mixed::Workload;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::{data_calls, storm};
 use kv_tests::servers::node::binary;
 use kv_tests::wait;
-use kv_tests::workload::Workload;
 
 const ALL_CLIENTS: &str = "python,python-blocking,typescript,go,java";
 

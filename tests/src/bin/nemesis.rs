@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::{Parser, Subcommand};
+use kv_tests::load::mixed::Workload;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::variant::Variant;
 use kv_tests::report;
-use kv_tests::workload::Workload;
 
 #[derive(Parser)]
 #[command(about = "Injects faults into a cluster under load and checks the clients' history")]

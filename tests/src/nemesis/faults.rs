@@ -16,8 +16,9 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::action::{self, Undo};
 use super::schedule::{Kind, Schedule};
 use crate::cluster::Cluster;
+use crate::load::mixed;
 use crate::recorder::Recorder;
-use crate::{wait, workload};
+use crate::wait;
 
 /// What nodes may need to start after their disks and links are whole.
 const HEALS_WITHIN: Duration = Duration::from_secs(60);
@@ -92,7 +93,7 @@ impl Faults {
         wait::until("every shard to take a write after the storm", HEALS_WITHIN, || async {
             // A client of its own: it has no routes yet, and no connections that hang.
             let client: Client = cluster.client().await?;
-            workload::every_shard_serves(&client).await
+            mixed::every_shard_serves(&client).await
         })
         .await?;
         Ok(healed.elapsed())

@@ -19,10 +19,10 @@ use kv_proto::pb::v1::WrongNode;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::caller::{Caller, Nodes};
+use crate::clients::caller::{Caller, Nodes};
 use crate::clients::secured::{self, Secured};
 use crate::cluster::Cluster;
-use crate::workload::ORDERED;
+use crate::load::mixed::ORDERED;
 
 /// The name of the load's user and of its role.
 const USER: &str = "load";

@@ -8,8 +8,9 @@ use anyhow::{Context as _, Result};
 
 use super::action;
 use crate::cluster::Cluster;
+use crate::load::mixed;
 use crate::recorder::Recorder;
-use crate::{wait, workload};
+use crate::wait;
 use kv_client::Client;
 
 /// Longer than this is no recovery.
@@ -33,13 +34,13 @@ pub(super) async fn of_a_killed_leader(
 ) -> Result<Recovery> {
     cluster.ready().await?;
     let idle = cluster.client().await?;
-    tokio::try_join!(workload::every_shard_serves(client), workload::every_shard_serves(&idle))?;
+    tokio::try_join!(mixed::every_shard_serves(client), mixed::every_shard_serves(&idle))?;
     let leader = action::busiest_leader(cluster).await.context("nobody leads after the storm")?;
     recorder.fault(format!("kill {leader}, alone"));
     let killed = Instant::now();
     cluster.node_mut(leader).kill().await?;
     let served = async |client: &Client| {
-        let probe = || workload::every_shard_serves(client);
+        let probe = || mixed::every_shard_serves(client);
         wait::until("every shard of a killed leader to take a write", SERVED_WITHIN, probe).await?;
         anyhow::Ok(killed.elapsed())
     };

@@ -19,8 +19,8 @@ use crate::clients::{kvctl, secured};
 use crate::cluster::Cluster;
 use crate::cluster::replicas;
 use crate::files::files_below;
+use crate::load::mixed::Workload;
 use crate::recorder::Recorder;
-use crate::workload::Workload;
 
 const ROTATION_INTERVAL: Duration = Duration::from_secs(7);
 /// A path segment in many keys of the load.

@@ -20,14 +20,14 @@ use tokio::time::sleep;
 use super::faults::Faults;
 use super::schedule::Schedule;
 use super::storm::{self, Aftermath};
-use crate::caller::listed;
 use crate::campaign::Campaign;
+use crate::clients::caller::listed;
 use crate::clients::kvctl;
 use crate::cluster::Cluster;
 use crate::cluster::replicas;
+use crate::load::mixed::{self, ORDERED, Workload};
 use crate::recorder::Recorder;
 use crate::wait;
-use crate::workload::{self, ORDERED, Workload};
 
 const STANDBY_NODES: usize = 3;
 /// The share of the storm during which the standby has faults.
@@ -147,7 +147,7 @@ impl Standby {
         let arguments = ["-o", "json", "--timeout=60s", "replicate", "promote", "--rollback", "--yes"];
         let output = kvctl::expect(&self.cluster.endpoints(), &arguments, 0).await?.stdout;
         let report: Value = serde_json::from_str(&output)?;
-        wait::until("the new primary to take writes", CATCH_UP_TIMEOUT, || workload::every_shard_serves(&self.client))
+        wait::until("the new primary to take writes", CATCH_UP_TIMEOUT, || mixed::every_shard_serves(&self.client))
             .await?;
         for (name, prefix) in RECORDED {
             let timestamp =

@@ -20,18 +20,18 @@ use super::faults::Faults;
 use super::large::Reader;
 use super::recovery::{self, Recovery};
 use super::schedule::{Kind, Schedule};
-use crate::cacher::Cacher;
 use crate::campaign::Campaign;
+use crate::clients::language::Language;
 use crate::clients::secured;
 use crate::cluster::Cluster;
 use crate::cluster::replicas;
 use crate::cluster::settings::Settings;
-use crate::holders::{self, Holders};
-use crate::language::Language;
-use crate::leaseholders::Leaseholders;
+use crate::load::cache_reader::Cacher;
+use crate::load::lease_holders::Leaseholders;
+use crate::load::lock_holders::{self, Holders};
+use crate::load::mixed::{self, ORDERED, Workload};
+use crate::load::watchers::{Habit, Post, Watchers};
 use crate::recorder::Recorder;
-use crate::watchers::{Habit, Post, Watchers};
-use crate::workload::{self, ORDERED, Workload};
 
 /// From the end of all faults, with all processes running, until every shard takes a write.
 pub const SERVES_WITHIN: Duration = Duration::from_secs(10);
@@ -92,14 +92,14 @@ pub fn settings(nodes: usize) -> Settings {
 fn posts(languages: &[Arc<Language>]) -> Vec<Post> {
     let prefix = |keyspace, prefix: &str, habit| Post { keyspace, of: Watched::Prefix(prefix.to_owned()), habit };
     let moves = |seconds| Habit::Moves(Duration::from_secs(seconds));
-    let one = Watched::Key(format!("{}0", holders::guarded(0)));
+    let one = Watched::Key(format!("{}0", lock_holders::guarded(0)));
     let mut posts = vec![
         prefix("default", "d/0/", Habit::Stays),
         prefix("default", "d/", Habit::Sleeps),
         prefix("default", "d/2/", moves(5)),
         prefix("default", "bank:", moves(3)),
-        prefix("default", &holders::guarded(0), Habit::Stays),
-        prefix("default", &holders::guarded(1), moves(2)),
+        prefix("default", &lock_holders::guarded(0), Habit::Stays),
+        prefix("default", &lock_holders::guarded(1), moves(2)),
         Post { keyspace: "default", of: one, habit: moves(4) },
         prefix(ORDERED, "a/0/", Habit::Stays),
         prefix(ORDERED, "z/1/", moves(7)),
@@ -121,7 +121,7 @@ pub fn campaign(kind: &'static str, schedule: &Schedule) -> Campaign {
 
 /// Lets the schedule loose on the cluster under this load.
 pub async fn run(cluster: &mut Cluster, schedule: &Schedule, load: Workload) -> Result<Aftermath> {
-    workload::prepare(cluster.admin().await?).await?;
+    mixed::prepare(cluster.admin().await?).await?;
     run_prepared(cluster, schedule, load).await
 }
 
@@ -132,7 +132,7 @@ pub(super) async fn run_prepared(cluster: &mut Cluster, schedule: &Schedule, loa
     let languages = load.languages.clone();
     let watchers = Watchers::start(posts(&languages), &cluster.endpoints(), &recorder);
     let load = load.start(&client, cluster.endpoints(), recorder.clone()).await?;
-    let cacher = Cacher::start(&client, holders::GUARDED, &recorder);
+    let cacher = Cacher::start(&client, lock_holders::GUARDED, &recorder);
     let mut holders = Holders::start(&client, &cluster.endpoints(), &recorder);
     languages.iter().for_each(|language| holders.add(language, &recorder));
     let leaseholders = Leaseholders::start(&client, &recorder);
@@ -172,7 +172,7 @@ pub(super) async fn run_prepared(cluster: &mut Cluster, schedule: &Schedule, loa
 
 /// Lets the schedule loose on a cluster that somebody else loads, until it serves again; how many faults there were.
 pub async fn weather(cluster: &mut Cluster, schedule: &Schedule, campaign: &mut Campaign) -> Result<usize> {
-    workload::prepare(cluster.admin().await?).await?;
+    mixed::prepare(cluster.admin().await?).await?;
     let mut faults = Faults::new(schedule.seed, Arc::new(Recorder::new(schedule.seed)));
     faults.run(cluster, schedule).await?;
     campaign.describe(json!({"faults": by_name(&faults.injected), "overlapping": faults.overlapping}));

@@ -11,7 +11,7 @@ use anyhow::Result;
 use super::schedule::Schedule;
 use super::{secure, standby, storm};
 use crate::cluster::Cluster;
-use crate::workload::{self, Workload};
+use crate::load::mixed::{self, Workload};
 
 /// The deployment that a storm hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -39,9 +39,9 @@ impl Variant {
     #[must_use]
     pub fn crews(self) -> usize {
         match self {
-            Self::Plain => workload::CREWS,
-            Self::Secure => workload::CREWS / 2,
-            Self::Standby => workload::CREWS / 4,
+            Self::Plain => mixed::CREWS,
+            Self::Secure => mixed::CREWS / 2,
+            Self::Standby => mixed::CREWS / 4,
         }
     }
 
@@ -57,7 +57,7 @@ impl Variant {
         let mut campaign = storm::campaign(kind, schedule);
         let settings = storm::settings(schedule.nodes);
         let mut cluster = Cluster::start(if self == Self::Secure { settings.encrypted() } else { settings }).await?;
-        workload::prepare(cluster.admin().await?).await?;
+        mixed::prepare(cluster.admin().await?).await?;
         let after = match self {
             Self::Plain => storm::run_prepared(&mut cluster, schedule, load).await?,
             Self::Secure => secure::run(&mut cluster, schedule, load, &mut campaign).await?,

@@ -26,12 +26,12 @@ use tokio::task::block_in_place;
 use super::expiry::{ExpiringKeys, TTL};
 use super::round::{Round, Ticket, value};
 use super::tally::Tally;
-use crate::caller::Caller;
+use crate::clients::caller::Caller;
 use crate::cluster::Cluster;
 use crate::load::read_all;
+use crate::load::watchers::{Habit, Post, Watchers};
 use crate::recorder::Recorder;
 use crate::wait;
-use crate::watchers::{Habit, Post, Watchers};
 
 pub(super) const KEYSPACE: &str = "soak";
 /// Every key starts with one of these. The last has a shard of its own, and [`SPLIT_KEY`] separates the others.

@@ -14,13 +14,13 @@ use futures::TryStreamExt as _;
 use kv_checkers::verdict;
 use kv_client::Snapshot;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, SplitShardRequest};
-use kv_tests::bank::{Bank, Place};
 use kv_tests::clients::admin::{Admin, patient};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::load::Load;
+use kv_tests::load::bank::{Bank, Place};
+use kv_tests::load::mixed::{self, ORDERED, Workload};
 use kv_tests::recorder::Recorder;
-use kv_tests::workload::{self, ORDERED, Workload};
 use kv_tests::{gate, wait};
 use kv_tier::{choose, is_long};
 use tokio::task::JoinSet;
@@ -81,7 +81,7 @@ async fn splitting_into_sixteen_shards_and_merging_back_under_load_fails_no_requ
 async fn snapshots_read_a_batch_atomically_after_a_split_between_its_keys() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let (client, mut admin) = (cluster.client().await?, cluster.admin().await?);
-    workload::prepare(admin.clone()).await?;
+    mixed::prepare(admin.clone()).await?;
     let recorder = Arc::new(Recorder::new(0));
     let load = Workload {
         crews: 1,

@@ -10,8 +10,8 @@ use anyhow::{Result, ensure};
 use kv_checkers::verdict;
 use kv_tests::cluster::Cluster;
 use kv_tests::faults::lying::{Liar, Lie};
+use kv_tests::load::mixed::{self, Workload};
 use kv_tests::recorder::Recorder;
-use kv_tests::workload::{self, Workload};
 use kv_tests::{runs, wait};
 use serde_json::json;
 use tokio::time::Instant;
@@ -28,7 +28,7 @@ const FAULTS_MIN: usize = 4;
 /// Runs the workload through the faulty proxy, and returns the properties that the checkers find violated.
 async fn found(lie: Lie) -> Result<Vec<&'static str>> {
     let cluster = Cluster::of_three().await?;
-    workload::prepare(cluster.admin().await?).await?;
+    mixed::prepare(cluster.admin().await?).await?;
     let client = cluster.client().await?;
     let liar = Liar::start(&cluster.node(1).address(), lie, FAULT_PERIOD).await?;
     let recorder = Arc::new(Recorder::new(0));

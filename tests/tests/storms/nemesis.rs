@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kv_tests::cluster::Cluster;
+use kv_tests::load::mixed::Workload;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::variant::Variant;
 use kv_tests::nemesis::{data_calls, storm};
-use kv_tests::workload::Workload;
 
 use crate::languages;
 

@@ -21,10 +21,10 @@ use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::network::rules::{Party, Rule};
 use kv_tests::load::Load;
+use kv_tests::load::mixed::{self, ORDERED, Workload};
 use kv_tests::recorder::Recorder;
 use kv_tests::servers::released;
 use kv_tests::wait;
-use kv_tests::workload::{self, ORDERED, Workload};
 use kv_tier::{HANG_TIMEOUT, choose, limit};
 
 use super::{
@@ -65,7 +65,7 @@ struct MixedCluster {
     cluster: Cluster,
     client: Client,
     recorder: Arc<Recorder>,
-    workload: workload::Running,
+    workload: mixed::Running,
     /// The only shard of the default keyspace, which the workload writes.
     busy_shard: u64,
     /// The only shard of [`QUIET`].
@@ -79,7 +79,7 @@ impl MixedCluster {
         let Some(third) = released::binaries(THIRD.commit)? else { return Ok(None) };
         let mut cluster = Cluster::start(Settings { binaries: Some(second), ..settings.shards(1) }).await?;
         let mut admin = cluster.admin().await?;
-        workload::prepare(admin.clone()).await?;
+        mixed::prepare(admin.clone()).await?;
         let quiet = CreateKeyspaceRequest { name: QUIET.to_owned(), shards: 1, ..CreateKeyspaceRequest::default() };
         admin.create_keyspace(quiet).await?;
         cluster.voters(3).await?;

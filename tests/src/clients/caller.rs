@@ -22,8 +22,8 @@ use tokio::time::sleep;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
+use crate::clients::language::{Language, increment};
 use crate::clients::secured::{LoadService, load_service};
-use crate::language::{Language, increment};
 
 /// One attempt of a unary call.
 const ATTEMPT: Duration = Duration::from_secs(2);

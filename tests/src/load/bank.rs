@@ -15,7 +15,7 @@ use kv_tier::limit;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::language::{Language, Read, Seen};
+use crate::clients::language::{Language, Read, Seen};
 use crate::recorder::Recorder;
 
 const EACH: i64 = 100;

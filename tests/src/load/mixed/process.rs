@@ -11,8 +11,8 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::crew::{COUNTERS, Crew, GROUP, Moment, REGISTERS, TAGS};
-use crate::caller::Caller;
+use super::client_group::{COUNTERS, Crew, GROUP, Moment, REGISTERS, TAGS};
+use crate::clients::caller::Caller;
 use crate::recorder::Recorder;
 
 /// A scan lists a hundred entries, all of which are kept: it takes this many times as long as other operations.

@@ -14,7 +14,7 @@ use kv_tier::limit;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::caller::listed;
+use crate::clients::caller::listed;
 use crate::recorder::Recorder;
 
 /// Between two looks: as soon as something has changed, but not all the time.

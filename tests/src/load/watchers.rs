@@ -7,7 +7,7 @@
 //!
 //! Not here: the judgement (kv-checkers, feed_complete).
 
-mod plain;
+mod slow;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,9 +22,9 @@ use kv_tier::limit;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use self::plain::Plain;
+use self::slow::Plain;
+use crate::clients::language::Language;
 use crate::clients::secured::load_client;
-use crate::language::Language;
 use crate::recorder::Recorder;
 
 /// From the end of the load until all watchers have been told of everything.

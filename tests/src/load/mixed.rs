@@ -11,7 +11,7 @@
 //! (nemesis).
 
 mod process;
-mod crew;
+mod client_group;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -30,12 +30,12 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::task::JoinSet;
 
-use self::crew::{Crew, HASHED};
+use self::client_group::{Crew, HASHED};
 use self::process::{Process, ROLES};
-use crate::bank::{Bank, Place};
-use crate::caller::{Caller, Nodes};
 use crate::clients::admin::Admin;
-use crate::language::Language;
+use crate::clients::caller::{Caller, Nodes};
+use crate::clients::language::Language;
+use crate::load::bank::{Bank, Place};
 use crate::load::{read_all, scan_all};
 use crate::recorder::Recorder;
 

@@ -18,9 +18,9 @@ use tokio::runtime;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::caller::failed;
+use crate::clients::caller::failed;
+use crate::clients::language::Language;
 use crate::clients::secured::load_client;
-use crate::language::Language;
 use crate::recorder::Recorder;
 
 /// What the second one guards lies in several shards.
