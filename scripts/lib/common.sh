@@ -100,7 +100,8 @@ LONG_BINARIES="$CARGO_TARGET_DIR/long"
 # nodes.
 use_long_tier() {
     export TEST_TIER=long TEST_BINARIES="$LONG_BINARIES"
-    TEST_BUILD=("${TEST_PACKAGES[@]}" --config profile.dev.package.kv-client.opt-level=2 --config profile.dev.package.kv-tests.opt-level=1)
+    TEST_BUILD=("${TEST_PACKAGES[@]}" --config profile.dev.package.kv-client.opt-level=2 --config profile.dev.package.kv-tests.opt-level=1
+        --config profile.dev.package.kv-workloads.opt-level=1)
 }
 
 build_long_tier() {

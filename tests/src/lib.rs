@@ -2,16 +2,15 @@
 //!
 //! Invariants: no test leaves a process behind; a test that fails keeps its directory and prints the path.
 //!
-//! Not here: the tests themselves (`tests/tests`).
+//! Not here: the tests themselves (`tests/tests`); the recorder and the workloads that the simulation shares
+//! (kv-workloads).
 
 pub mod report;
 pub mod soak;
 pub mod nemesis;
-
 pub mod load;
 
 pub mod cluster;
-pub mod recorder;
 
 pub mod faults;
 pub mod clients;

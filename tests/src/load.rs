@@ -1,15 +1,15 @@
-//! Continuous load through kv-client: counters and keys written once, every answer recorded.
+//! Loads for real clusters. This file has the simplest: counters and keys that are written once, through kv-client.
 //!
-//! Invariants: bounded in writers, pace and number of requests.
+//! Invariants: the number of writers, their pace and their requests are bounded; every outcome is recorded.
 //!
-//! Not here: the mixture that faults are proved with (workload), the judgement (kv-checkers).
+//! Not here: the load of storms (mixed, workloads); the checkers (kv-checkers).
 
+pub(crate) mod workloads;
 pub mod mixed;
 pub mod bank;
-pub mod cache_reader;
-pub mod lease_holders;
-pub mod lock_holders;
-pub mod watchers;
+pub(crate) mod cache_reader;
+pub(crate) mod lock_holders;
+pub(crate) mod watchers;
 
 pub mod data_set;
 pub mod documents;
@@ -26,32 +26,31 @@ use kv_checkers::figures::Figures;
 use kv_checkers::history::{Call, History, Mode, Operation, Outcome};
 use kv_checkers::verdict;
 use kv_client::Client;
+use kv_workloads::recorder::Recorder;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::clients::caller::Caller;
 use crate::load::stalls::Stalls;
-use crate::recorder::Recorder;
 use crate::wait;
 
-/// What a client may notice of a leader's death: detection, election, its own retries.
-const NOTICED_MAX: Duration = Duration::from_secs(2);
+/// The longest latency that the death of a leader may cause: detection, election and the client's retries.
+const FAILOVER_LATENCY_MAX: Duration = Duration::from_secs(2);
 
-/// Reads at once when all is compared.
-const READS_AT_ONCE: usize = 64;
+const FINAL_READ_CONCURRENCY: usize = 64;
 
-/// How much load.
+/// The size of a load.
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// Each with a counter of its own and keys of its own.
+    /// Each writer has its own counter and its own keys.
     pub writers: usize,
-    /// Least time between two rounds of a writer; a round is a put, a read and an increment.
+    /// The minimum interval between two rounds of a writer. A round is a put, a read and an increment.
     pub pace: Duration,
-    /// Most rounds of a writer; it ends by itself then.
+    /// A writer ends after this many rounds.
     pub rounds_max: usize,
-    /// Bytes of each value.
+    /// The size of each value.
     pub value_bytes: usize,
-    /// The keyspace it writes.
+    /// The keyspace of all keys.
     pub keyspace: String,
 }
 
@@ -68,7 +67,7 @@ impl Default for Load {
     }
 }
 
-/// A load under way.
+/// A running load.
 #[derive(Debug)]
 pub struct Running {
     client: Client,
@@ -80,7 +79,7 @@ pub struct Running {
 }
 
 impl Load {
-    /// Begins.
+    /// Starts the writers.
     #[must_use]
     pub fn start(self, client: &Client) -> Running {
         let (recorder, stop) = (Arc::new(Recorder::new(0)), Arc::new(AtomicBool::new(false)));
@@ -104,7 +103,7 @@ impl Load {
 }
 
 impl Running {
-    /// Notes what is done to the cluster.
+    /// Records a fault or an operator's action in the history.
     pub fn fault(&self, what: &str) {
         self.recorder.fault(what);
     }
@@ -113,7 +112,7 @@ impl Running {
     pub async fn progress(&self, writes: usize) -> Result<()> {
         let mut acknowledged = self.recorder.acknowledged();
         let goal = acknowledged + writes;
-        // Only a load that stands still is a failure, not a slow one.
+        // A slow load passes; only a stalled one fails.
         while acknowledged < goal {
             let what = format!("{} more acknowledged writes", goal - acknowledged);
             acknowledged = wait::until(&what, kv_tier::HANG_TIMEOUT, || async {
@@ -133,13 +132,14 @@ impl Running {
         Ok(Stopped { keyspace: self.keyspace, recorder: self.recorder })
     }
 
-    /// Ends the load, reads everything it touched, judges, and prints the figures.
+    /// Stops the load, reads all its keys, runs the checkers, and prints the figures.
     pub async fn verify(self) -> Result<Figures> {
         let client = self.client.clone();
         self.stop().await?.verify(&client).await
     }
 
-    /// The same, and no request failed. In the long tier, none took longer than [`NOTICED_MAX`] while the machine ran.
+    /// Like [`Self::verify`], and also fails if a request failed. In the long tier no request may take longer than
+    /// [`FAILOVER_LATENCY_MAX`], not counting stalls of the machine.
     pub async fn verify_unnoticed(self) -> Result<Figures> {
         let (client, stalls) = (self.client.clone(), self.stalls.clone());
         let stopped = self.stop().await?;
@@ -147,12 +147,12 @@ impl Running {
         let slowest = stopped.recorder.with(|history| history.operations.iter().filter_map(took).max());
         let (slowest, figures) = (slowest.unwrap_or_default(), stopped.verify(&client).await?);
         ensure!(figures.not_applied + figures.unknown == 0, "requests failed: {figures}");
-        ensure!(!kv_tier::is_long() || slowest <= NOTICED_MAX, "a request took {slowest:?}");
+        ensure!(!kv_tier::is_long() || slowest <= FAILOVER_LATENCY_MAX, "a request took {slowest:?}");
         Ok(figures)
     }
 }
 
-/// A load that has ended and is not judged yet.
+/// A load that has stopped and is not verified yet.
 #[derive(Debug)]
 pub struct Stopped {
     keyspace: String,
@@ -160,49 +160,43 @@ pub struct Stopped {
 }
 
 impl Stopped {
-    /// Reads everything the load touched through this client, judges, and prints the figures.
+    /// Reads all keys of the load through this client, runs the checkers, and prints the figures.
     pub async fn verify(self, client: &Client) -> Result<Figures> {
-        // Not among the figures: these reads are the test's, not the load's.
+        // The final reads belong to the test, so the load's figures are taken before them.
         let figures = self.recorder.with(|history| Figures::of(history));
         let caller = Caller::client(client.keyspace(&self.keyspace));
         read_all(&caller, &self.recorder, |_| true).await?;
         let verdict = verdict::judge(&self.recorder.take());
         println!("{verdict}");
-        ensure!(verdict.violations.is_empty(), "broken promises:\n{verdict}");
+        ensure!(verdict.violations.is_empty(), "the checkers found violations:\n{verdict}");
         ensure!(figures.acknowledged > 0, "nothing was acknowledged: {:?}", figures.reasons);
         Ok(figures)
     }
 }
 
-/// Reads every key that the history names and `of` accepts; all must answer.
-pub async fn read_all(caller: &Caller, recorder: &Recorder, of: impl Fn(&str) -> bool) -> Result<()> {
+/// Reads every key of the history that `is_selected` accepts. Fails if a read fails.
+pub async fn read_all(caller: &Caller, recorder: &Recorder, is_selected: impl Fn(&str) -> bool) -> Result<()> {
     let mut keys = recorder.with(|history| keys(history));
-    keys.retain(|key| of(key));
+    keys.retain(|key| is_selected(key));
     let process = recorder.process();
     let read = |key: String| async move {
-        let (invoke, call) = (recorder.now(), Call::read(&key));
-        let outcome = caller.call(&call).await;
-        let failed = match &outcome {
+        match caller.record(recorder, process, &Call::read(&key)).await {
             Outcome::NotApplied { reason } | Outcome::Unknown { reason } => Some(format!("reading {key}: {reason}")),
             Outcome::Written { .. } | Outcome::Refused { .. } | Outcome::Found { .. } | Outcome::Listed { .. } => None,
-        };
-        recorder.enter(process, None, invoke, call, outcome);
-        failed
+        }
     };
-    let failed: Vec<Option<String>> = stream::iter(keys).map(read).buffer_unordered(READS_AT_ONCE).collect().await;
+    let failed: Vec<Option<String>> =
+        stream::iter(keys).map(read).buffer_unordered(FINAL_READ_CONCURRENCY).collect().await;
     let failed: Vec<String> = failed.into_iter().flatten().take(5).collect();
     ensure!(failed.is_empty(), "the final reads failed: {failed:?}");
     Ok(())
 }
 
-/// Lists every key that begins so; it must answer.
+/// Scans the keys with this prefix. Fails if the scan fails.
 pub async fn scan_all(caller: &Caller, recorder: &Recorder, prefix: &str) -> Result<()> {
     let call = Call::Scan { prefix: prefix.to_owned(), mode: Mode::Linearizable };
-    let invoke = recorder.now();
-    let outcome = caller.call(&call).await;
-    let listed = matches!(outcome, Outcome::Listed { .. });
-    recorder.enter(recorder.process(), None, invoke, call, outcome.clone());
-    ensure!(listed, "the final scan of {prefix} failed: {outcome:?}");
+    let outcome = caller.record(recorder, recorder.process(), &call).await;
+    ensure!(matches!(outcome, Outcome::Listed { .. }), "the final scan of {prefix} failed: {outcome:?}");
     Ok(())
 }
 
@@ -241,7 +235,7 @@ impl Writer {
         }
     }
 
-    /// Reads the counter and adds one, if the read tells what to add to.
+    /// Reads the counter, and increments it if the read succeeded.
     async fn count(&self) {
         let key = format!("counter/{}", self.name);
         if let Some(from) = self.call(Call::read(&key)).await.count() {
@@ -250,9 +244,6 @@ impl Writer {
     }
 
     async fn call(&self, call: Call) -> Outcome {
-        let invoke = self.recorder.now();
-        let outcome = self.caller.call(&call).await;
-        self.recorder.enter(self.process, None, invoke, call, outcome.clone());
-        outcome
+        self.caller.record(&self.recorder, self.process, &call).await
     }
 }

@@ -1,163 +1,133 @@
-//! What clients do: reads, writes, compare-and-sets and transactions on a few keys they compete for, and keys written once; then the
-//! proof that the cluster serves again. Some clients are plain: they write by unary calls without a session, each sent once.
+//! The register clients: reads, writes, compare-and-sets and transactions on a few contended keys, and keys that are
+//! written once. Plain clients send each write once, as a unary call without a session.
 //!
-//! Invariants: each value is written by one request; every request and answer goes into the history.
+//! Invariants: each value is written by one request; every request and its outcome go into the main history.
 //!
-//! Not here: the judgement (history).
+//! Not here: the other workloads (workloads); running the checkers (run).
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, ensure};
 use bytes::Bytes;
-use kv_checkers::history::{Call, Mode, Outcome, Versioned};
+use kv_checkers::history::{Call, Fate, Mode, Outcome};
 use kv_client::admin::pb::{CreateKeyspaceRequest, KeyspaceKind};
-use kv_client::{CasResult, Client, Consistency, Transaction};
+use kv_client::{Client, Keyspace, Timestamp, Transaction};
 use kv_net::dial::{Settings, dial};
-use kv_proto::errors::{self, ServiceError};
+use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
-use parking_lot::Mutex;
+use kv_workloads::recorder::Attempt;
+use kv_workloads::{calls, transactions};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
+use crate::environment::{REQUEST_TIMEOUT, connect};
 use crate::node::{PORT, name};
 use crate::plan::{Plan, RANGE_KEYSPACE};
 use crate::times;
 use crate::world::World;
 
-/// Time a request gets: long enough for an election, short enough that outcomes stay unknown now and then.
-const TIMEOUT: Duration = Duration::from_millis(2_000);
-/// Time to connect; longer than the slowest link takes.
-const CONNECT: Duration = Duration::from_millis(1_000);
-/// How often a client that holds still looks up.
-const STILL: Duration = Duration::from_millis(50);
+/// Longer than the latency of the slowest link.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
+/// How often a silent client checks the state of the run.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The process of the reads in [`check_availability`].
+const FINAL_READER: u64 = 1_000;
+/// The hash tag of the keys that transactions scan.
+const SCANNED: &str = "{scanned}";
 
-/// The process that proves.
-const PROVER: usize = 1_000;
-
-/// A client of the whole cluster.
-pub(crate) fn connect(world: &World) -> Result<Client, kv_client::Error> {
-    let endpoints = (0..world.plan.nodes).map(|node| format!("{}:{PORT}", name(node)));
-    let client = Client::builder().endpoints(endpoints).keyspace(world.plan.keyspace());
-    client.timeout(TIMEOUT).attempt_timeout(Duration::from_millis(700)).build_lazy()
-}
-
-/// One client, until the run is over.
+/// Runs one client until the run is over.
 pub(crate) async fn run(world: World, number: usize) -> turmoil::Result {
-    let client = connect(&world)?;
-    let seed = world.plan.seed ^ (0xc11e_0000 + number as u64);
-    let plain = (number < world.plan.plain_clients).then(Plain::default);
-    let mut user = User { world, client, plain, number, rng: StdRng::seed_from_u64(seed), written: 0 };
-    loop {
-        let (silent, over) = {
-            let state = user.world.state.lock();
-            (state.silent, state.over)
-        };
-        if over {
-            return Ok(());
-        }
-        if silent {
-            sleep(STILL).await;
+    let mut client = RegisterClient {
+        keyspace: connect(&world)?.keyspace(world.plan.keyspace()),
+        plain: (number < world.plan.plain_clients).then(PlainWriter::default),
+        process: number as u64,
+        rng: StdRng::seed_from_u64(world.plan.seed ^ (0xc11e_0000 + number as u64)),
+        written: 0,
+        world: world.clone(),
+    };
+    while !world.state.lock().over {
+        if world.state.lock().silent {
+            sleep(POLL_INTERVAL).await;
             continue;
         }
-        user.one().await;
-        let pause = user.world.plan.pace.mul_f64(user.rng.random());
-        sleep(pause).await;
+        client.random_operation().await;
+        sleep(world.plan.pace.mul_f64(client.rng.random())).await;
     }
+    Ok(())
 }
 
-struct User {
+/// Sends a call on one key through kv-client, and records it in the main history.
+async fn call(world: &World, keyspace: &Keyspace, process: u64, call: Call) -> Outcome {
+    // The page size matters only for scans.
+    world.recorder.record(process, &call, calls::send(keyspace, &call, 1)).await
+}
+
+struct RegisterClient {
     world: World,
-    client: Client,
-    plain: Option<Plain>,
-    number: usize,
+    keyspace: Keyspace,
+    plain: Option<PlainWriter>,
+    process: u64,
     rng: StdRng,
     written: u64,
 }
 
-impl User {
-    async fn one(&mut self) {
+impl RegisterClient {
+    async fn random_operation(&mut self) {
         let key = format!("k{}", self.rng.random_range(0..self.world.plan.keys));
-        let writes_too = !self.world.state.lock().only_reads;
-        if self.world.plan.wrong_boots && writes_too && self.rng.random_bool(0.05) {
+        let may_write = !self.world.state.lock().only_reads;
+        if self.world.plan.wrong_boots && may_write && self.rng.random_bool(0.05) {
             let key = format!("lasting/{}", self.value());
-            return times::write_lasting_key(&self.world, &self.client, key).await;
+            return times::write_lasting_key(&self.world, &self.keyspace, key).await;
         }
-        match self.rng.random_range(0..if writes_too { 14 } else { 3 }) {
+        match self.rng.random_range(0..if may_write { 14 } else { 3 }) {
             0..=2 => _ = self.read(&key).await,
             3..=5 => self.write(&key).await,
-            6..=8 => self.swap(&key).await,
-            9 => self.brief().await,
+            6..=8 => self.compare_and_set(&key).await,
+            9 => self.write_expiring().await,
             10..=12 => self.transact().await,
-            _ => {
-                let fresh = format!("once/{}/{}", self.number, self.written);
-                self.write(&fresh).await;
-            }
+            _ => self.write(&format!("once/{}/{}", self.process, self.written)).await,
         }
     }
 
     fn value(&mut self) -> String {
         self.written += 1;
-        format!("{}-{}", self.number, self.written)
+        format!("{}-{}", self.process, self.written)
     }
 
-    fn begin(&self, call: Call) -> usize {
-        self.world.state.lock().history.begin(self.number as u64, call)
-    }
-
-    fn end(&self, operation: usize, outcome: Outcome) {
-        self.world.state.lock().history.end(operation, outcome);
-    }
-
-    /// What is there; None if the read failed.
-    async fn read(&mut self, key: &str) -> Option<Option<Versioned>> {
-        let lease = match self.world.plan.lease_one_in {
-            0 => false,
-            one_in => self.rng.random_range(0..one_in) == 0,
-        };
-        let (mode, consistency) =
-            if lease { (Mode::Lease, Consistency::Lease) } else { (Mode::Linearizable, Consistency::Linearizable) };
-        let operation = self.begin(Call::Read { key: key.to_owned(), mode });
-        match self.client.get(key).consistency(consistency).await {
-            Ok(found) => {
-                let entry = found.map(versioned);
-                self.end(operation, Outcome::Found { entry: entry.clone() });
-                Some(entry)
-            }
-            Err(error) => {
-                self.end(operation, failed(&error));
-                None
-            }
-        }
+    async fn read(&mut self, key: &str) -> Outcome {
+        let one_in = self.world.plan.lease_one_in;
+        let mode = if one_in > 0 && self.rng.random_range(0..one_in) == 0 { Mode::Lease } else { Mode::Linearizable };
+        call(&self.world, &self.keyspace, self.process, Call::Read { key: key.to_owned(), mode }).await
     }
 
     async fn write(&mut self, key: &str) {
         let value = self.value();
-        let operation = self.begin(Call::Write { key: key.to_owned(), value: value.clone() });
-        let outcome = match &mut self.plain {
-            Some(plain) => plain.put(&self.world.plan, &mut self.rng, key, &value).await,
-            None => match self.client.put(key, value).await {
-                Ok(version) => Outcome::Written { version: version.0 },
-                Err(error) => failed(&error),
-            },
+        let write = Call::Write { key: key.to_owned(), value: value.clone() };
+        match &mut self.plain {
+            Some(plain) => {
+                let put = plain.put(&self.world.plan, &mut self.rng, key, &value);
+                self.world.recorder.record(self.process, &write, put).await
+            }
+            None => call(&self.world, &self.keyspace, self.process, write).await,
         };
-        self.end(operation, outcome);
     }
 
-    /// Writes a key that expires and watches that it does not come back. When it goes is a matter of clocks, which are off here.
-    async fn brief(&mut self) {
+    /// Writes a key with a short TTL, and checks that it does not reappear. Clocks are wrong here, so the time of its
+    /// expiry is not checked.
+    async fn write_expiring(&mut self) {
         let key = format!("brief/{}", self.value());
         let ttl = Duration::from_millis(self.rng.random_range(1..600));
-        if self.client.put(&key, "v").ttl(ttl).await.is_err() {
+        if self.keyspace.put(&key, "v").ttl(ttl).await.is_err() {
             return;
         }
         let mut is_gone = false;
         for _ in 0..3 {
             sleep(ttl / 2).await;
-            let Ok(found) = self.client.get(&key).await else { continue };
+            let Ok(found) = self.keyspace.get(&key).await else { continue };
             if is_gone && found.is_some() {
                 self.world.violated(format!("{key} came back after it had expired"));
             }
@@ -165,84 +135,57 @@ impl User {
         }
     }
 
-    /// Reads two keys, which most likely lie in several shards, and writes both; or only reads three. Or scans all of one shard, and writes
-    /// two of them.
+    /// Reads a few keys that are probably in different shards, or scans the keys of one hash tag. Most transactions
+    /// then write two of the keys.
     async fn transact(&mut self) {
         let count = u64::from(self.world.plan.keys.max(3));
         let first = self.rng.random_range(0..count);
-        let writes_too = self.rng.random_bool(0.7);
-        let scans = self.rng.random_bool(0.3);
-        let key =
-            |number: u64| format!("{}/{}", if scans { "{scanned}" } else { "together" }, (first + number) % count);
-        let keys: Vec<String> = (0..if scans {
-            count
-        } else if writes_too {
-            2
-        } else {
-            3
-        })
-            .map(key)
-            .collect();
-        let writes: Vec<(String, String)> =
-            keys.iter().take(2).filter(|_| writes_too).map(|key| (key.clone(), self.value())).collect();
-        let process = self.number as u64;
-        let number = self.world.state.lock().history.begin_transaction(process, writes.clone());
-        let read = Arc::new(Mutex::new(Vec::new()));
-        let kept = Arc::clone(&read);
-        let transaction = self.client.transaction(move |t: Transaction| {
-            let (keys, writes, kept) = (keys.clone(), writes.clone(), Arc::clone(&kept));
-            async move {
-                let mut found = Vec::new();
-                let scanned = if scans { t.scan().prefix("{scanned}").await? } else { Vec::new() };
-                for key in keys {
-                    let entry = if scans {
-                        scanned.iter().find(|entry| entry.key == key).cloned()
-                    } else {
-                        t.get(&key).await?
-                    };
-                    found.push((key, entry.map(versioned)));
-                }
-                *kept.lock() = found;
-                writes.into_iter().for_each(|(key, value)| t.put(key, value));
-                Ok::<_, kv_client::Error>(())
+        let is_write = self.rng.random_bool(0.7);
+        let is_scan = self.rng.random_bool(0.3);
+        let (prefix, reads) = if is_scan { (SCANNED, count) } else { ("together", if is_write { 2 } else { 3 }) };
+        let keys: Vec<String> = (0..reads).map(|number| format!("{prefix}/{}", (first + number) % count)).collect();
+        let writes: Vec<_> = keys.iter().take(2).filter(|_| is_write).map(|key| (key.clone(), self.value())).collect();
+        let (keys, writes) = (&keys, &writes);
+        let attempt = |transaction: Transaction| async move {
+            let scanned = if is_scan { transaction.scan().prefix(SCANNED).await? } else { Vec::new() };
+            let mut reads = Vec::new();
+            for key in keys {
+                let entry = if is_scan {
+                    scanned.iter().find(|entry| entry.key == *key).cloned()
+                } else {
+                    transaction.get(key).await?
+                };
+                reads.push((key.clone(), entry.map(calls::versioned)));
             }
-        });
-        let outcome = match transaction.timeout(TIMEOUT * 2).versioned().await {
-            Ok(((), version)) => Outcome::Written { version: version.0 },
-            Err(error) => failed(&error),
+            Ok(Attempt { reads, writes: writes.clone() })
         };
-        let read = read.lock().clone();
-        self.world.state.lock().history.end_transaction(number, read, outcome);
+        transactions::run(&self.keyspace, &self.world.recorder, self.process, REQUEST_TIMEOUT * 2, attempt).await;
     }
 
-    /// Reads, then writes only if nothing came between.
-    async fn swap(&mut self, key: &str) {
-        let Some(found) = self.read(key).await else { return };
+    /// Reads a key, and writes it if its version is unchanged. The other loads compare values instead.
+    async fn compare_and_set(&mut self, key: &str) {
+        let Outcome::Found { entry } = self.read(key).await else { return };
         let set = self.value();
-        let expect = found.as_ref().map(|entry| entry.value.clone());
-        let operation = self.begin(Call::CompareAndSet { key: key.to_owned(), expect, set: set.clone() });
-        let change = self.client.compare_and_set(key);
-        let change = match found {
-            None => change.expect_absent(),
-            Some(entry) => change.expect_version(kv_client::Timestamp(entry.version)),
+        let request = self.keyspace.compare_and_set(key);
+        let request = match &entry {
+            None => request.expect_absent(),
+            Some(entry) => request.expect_version(Timestamp(entry.version)),
         };
-        let outcome = match change.set(set).await {
-            Ok(CasResult::Applied { version }) => Outcome::Written { version: version.0 },
-            Ok(CasResult::Refused { current }) => Outcome::Refused { current: current.map(versioned) },
-            Err(error) => failed(&error),
-        };
-        self.end(operation, outcome);
+        let call =
+            Call::CompareAndSet { key: key.to_owned(), expect: entry.map(|entry| entry.value), set: set.clone() };
+        let swap = async { request.set(set).await.map_or_else(|error| calls::failed(&error), calls::swapped) };
+        self.world.recorder.record(self.process, &call, swap).await;
     }
 }
 
-/// Unary calls to one node, until it does not answer well; then to another.
+/// Sends unary writes to one node, and moves to a random node after a failure.
 #[derive(Default)]
-struct Plain {
+struct PlainWriter {
     node: usize,
     service: Option<KvServiceClient<Channel>>,
 }
 
-impl Plain {
+impl PlainWriter {
     async fn put(&mut self, plan: &Plan, rng: &mut StdRng, key: &str, value: &str) -> Outcome {
         let Some(mut service) = self.service().await else {
             self.node = rng.random_range(0..plan.nodes);
@@ -251,45 +194,28 @@ impl Plain {
         let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
         let header = pb::RequestHeader {
             keyspace: plan.keyspace().to_owned(),
-            timeout_ms: u32::try_from(TIMEOUT.as_millis()).unwrap_or(u32::MAX),
+            timeout_ms: u32::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u32::MAX),
             wrong_node: pb::WrongNode::Redirect.into(),
             ..pb::RequestHeader::default()
         };
         let put = pb::PutRequest { header: Some(header), key: bytes(key), value: bytes(value), ..Default::default() };
-        let answer = timeout(TIMEOUT, service.put(put)).await;
-        if let Ok(Ok(answer)) = answer {
-            return Outcome::Written { version: answer.into_inner().commit_timestamp };
+        let response = timeout(REQUEST_TIMEOUT, service.put(put)).await;
+        if let Ok(Ok(response)) = response {
+            return Outcome::Written { version: response.into_inner().commit_timestamp };
         }
         (self.node, self.service) = (rng.random_range(0..plan.nodes), None);
-        let Ok(Err(status)) = answer else { return Outcome::Unknown { reason: "no answer".to_owned() } };
+        let Ok(Err(status)) = response else { return Outcome::Unknown { reason: "no answer".to_owned() } };
         let error = ServiceError::from_status(&status);
-        outcome(error.outcome(), error.to_string())
+        calls::failure(error.outcome(), error.to_string())
     }
 
     async fn service(&mut self) -> Option<KvServiceClient<Channel>> {
         if self.service.is_none() {
-            let settings = Settings { within: Some(CONNECT), ..Default::default() };
+            let settings = Settings { within: Some(CONNECT_TIMEOUT), ..Default::default() };
             self.service = dial(&format!("{}:{PORT}", name(self.node)), settings).await.ok().map(KvServiceClient::new);
         }
         self.service.clone()
     }
-}
-
-/// The outcome of a request that failed.
-pub(crate) fn failed(error: &kv_client::Error) -> Outcome {
-    outcome(error.outcome(), error.to_string())
-}
-
-fn outcome(outcome: errors::Outcome, reason: String) -> Outcome {
-    match outcome {
-        errors::Outcome::NotApplied => Outcome::NotApplied { reason },
-        errors::Outcome::Unknown => Outcome::Unknown { reason },
-    }
-}
-
-/// An entry as histories record it.
-pub(crate) fn versioned(entry: kv_client::Entry) -> Versioned {
-    Versioned { value: String::from_utf8_lossy(&entry.value).into_owned(), version: entry.version.0 }
 }
 
 async fn create_range_keyspace(client: &Client) -> Result<(), kv_client::Error> {
@@ -306,35 +232,30 @@ async fn create_range_keyspace(client: &Client) -> Result<(), kv_client::Error> 
     client.keyspace(RANGE_KEYSPACE).put("live", "x").await.map(drop)
 }
 
-/// Writes and reads keys of every shard, and whatever was ever written, once each; what failed is not tried again here.
-pub(crate) async fn prove(world: World) -> Result<(), kv_client::Error> {
+/// Writes keys of every shard, and reads every key of the history. Fails at the first error, so the caller retries.
+/// In a new cluster, it first creates the keyspaces.
+pub(crate) async fn check_availability(world: World) -> Result<()> {
     let client = connect(&world)?;
-    let begins = world.state.lock().history.operations().is_empty();
-    if begins && world.plan.replicas != 3 {
+    let is_new = world.recorder.with(|history| history.operations.is_empty());
+    if is_new && world.plan.replicas != 3 {
         let (name, replicas) = (world.plan.keyspace().to_owned(), world.plan.replicas);
         let create = CreateKeyspaceRequest { name, replicas, shards: world.plan.shards, ..Default::default() };
-        // It may be there since the last time; without it nothing else succeeds.
+        // An earlier attempt may have created it. If it is missing, the writes below fail.
         let _ = client.admin().create_keyspace(create).await;
     }
-    if begins && world.plan.is_full() {
+    if is_new && world.plan.is_full() {
         create_range_keyspace(&client).await?;
     }
-    let rng = StdRng::seed_from_u64(world.plan.seed ^ 0x9e0f);
-    let prover = User { number: PROVER, rng, written: 0, client, plain: None, world };
+    let keyspace = client.keyspace(world.plan.keyspace());
     for key in 0..16 {
-        prover.client.put(format!("live/{key}"), "x").await?;
+        keyspace.put(format!("live/{key}"), "x").await?;
     }
-    let keys: BTreeSet<String> = {
-        let state = prover.world.state.lock();
-        state.history.operations().iter().filter_map(|operation| operation.call.key().map(str::to_owned)).collect()
-    };
+    let keys: BTreeSet<String> = world.recorder.with(|history| {
+        history.operations.iter().filter_map(|operation| operation.call.key().map(str::to_owned)).collect()
+    });
     for key in keys {
-        let operation = prover.begin(Call::read(&key));
-        let found = prover.client.get(key.as_str()).await;
-        let outcome =
-            found.as_ref().map_or_else(failed, |found| Outcome::Found { entry: found.clone().map(versioned) });
-        prover.end(operation, outcome);
-        found?;
+        let outcome = call(&world, &keyspace, FINAL_READER, Call::read(&key)).await;
+        ensure!(outcome.fate() == Fate::Applied, "reading {key}: {outcome:?}");
     }
-    times::check_lasting_keys(&prover.world, &prover.client).await
+    Ok(times::check_lasting_keys(&world, &keyspace).await?)
 }

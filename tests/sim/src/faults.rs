@@ -141,7 +141,7 @@ impl Faults {
         let has_begun = self.begin(sim, kind, now);
         if has_begun {
             *self.counts.entry(kind).or_default() += 1;
-            self.world.state.lock().history.fault(kind.name());
+            self.world.recorder.fault(kind.name());
             tracing::info!(kind = kind.name(), now, "fault");
         }
         has_begun
@@ -174,7 +174,7 @@ impl Faults {
     fn everyone(&self) -> Vec<String> {
         let plan = &self.world.plan;
         let clients = (0..plan.clients).map(|client| format!("c{client}"));
-        let workloads = workloads::chosen(plan).map(|workload| workload.name.to_owned());
+        let workloads = workloads::chosen(plan).map(str::to_owned);
         (0..plan.nodes).map(name).chain(clients).chain(workloads).collect()
     }
 

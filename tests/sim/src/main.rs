@@ -1,10 +1,9 @@
-//! A whole cluster in one process, on simulated time and a simulated network, in which everything that can go wrong is
-//! drawn from one seed.
+//! Runs a whole cluster in one process, on simulated time and a simulated network. One seed determines every fault.
 //!
-//! Invariants: what runs is the code of kv-node and kv-client, built with `cfg(kv_sim)`; one process runs one seed; a seed
-//! gives the same run each time, within the limits docs/testing/simulation.md names.
+//! Invariants: the nodes and clients are the code of kv-node and kv-client, built with `cfg(kv_sim)`; one process runs
+//! one seed; a seed always gives the same run, within the limits that docs/testing/simulation.md lists.
 //!
-//! Not here: real processes and disks (tests); anything in a normal build, where this package is empty.
+//! Not here: real processes and disks (kv-tests). In a normal build, this package is empty.
 
 #[cfg(kv_sim)]
 mod campaign;
@@ -25,6 +24,8 @@ mod clients;
 #[cfg(kv_sim)]
 mod times;
 #[cfg(kv_sim)]
+mod environment;
+#[cfg(kv_sim)]
 mod node;
 
 #[cfg(kv_sim)]
@@ -33,8 +34,6 @@ mod world;
 #[cfg(kv_sim)]
 mod oracle;
 
-#[cfg(kv_sim)]
-mod history;
 #[cfg(kv_sim)]
 mod plan;
 

@@ -14,13 +14,14 @@ use kv_proto::ids::{KeyspaceId, SYSTEM_KEYSPACE};
 use kv_proto::keys::{self, Layout};
 use kv_proto::levels::NEWEST;
 use kv_proto::pb::admin::v1::{ActionKind, ActionState, FinishUpgradeRequest, MergeShardsRequest, SplitShardRequest};
+use kv_workloads::environment::Phase;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 use tokio::time::sleep;
 
-use crate::clients::connect;
-use crate::world::{Phase, World};
+use crate::environment::connect;
+use crate::world::World;
 
 const STEP_INTERVAL_MS: std::ops::Range<u64> = 200..1_800;
 const UPGRADE_INTERVAL: Duration = Duration::from_millis(300);

@@ -1,13 +1,14 @@
-//! What a seed draws before it begins: the cluster, its disks and links, the load, and which faults are on.
+//! The choices that a seed makes before it runs: the cluster, its disks and links, the load, and the kinds of fault.
 //!
-//! Faults are drawn as a swarm (Groce et al., 2012): each seed has some kinds switched off, so that those left on meet
-//! more often than they would among all the others.
+//! Faults are drawn as a swarm (Groce et al., 2012): each seed disables some kinds, so that the remaining ones coincide
+//! more often.
 //!
 //! Not here: when a fault happens (faults).
 
 use std::time::Duration;
 
 use kv_proto::levels::{FIRST, NEWEST};
+use kv_workloads::environment::named_rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -15,61 +16,62 @@ use rand::{RngExt as _, SeedableRng as _};
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
-    /// A node stops dead, loses what was not synced, and comes back.
+    /// A node crashes, loses its unsynced data, and restarts.
     Crash,
-    /// All nodes do, at the same moment.
+    /// All nodes crash at once.
     PowerLoss,
-    /// A node is stopped in good order and started again.
+    /// A node shuts down gracefully and restarts.
     Restart,
-    /// All nodes are, at the same moment, and started again when the last one has stopped: none may wait for another.
+    /// All nodes shut down gracefully at once, and restart after the last has stopped. No node may wait for another.
     StopAll,
-    /// Nodes and clients are cut into two parts that hear nothing of each other.
+    /// Nodes and clients are partitioned into two groups.
     Partition,
-    /// One node is no longer heard by another, but hears it.
+    /// The messages from one node to another are dropped, but not those in the other direction.
     OneWay,
-    /// What two nodes send each other waits, and arrives all at once later.
+    /// The messages between two nodes are held back, and later arrive all at once.
     Hold,
     /// A link gets slow.
     SlowLink,
-    /// A link drops messages, which a stream does not survive.
+    /// A link drops messages, which stalls the affected streams.
     Loss,
     /// A node's disk gets slow.
     SlowDisk,
     /// A node's wall clock jumps, by up to ten minutes.
     Clock,
-    /// A node boots with a wall clock that is days off, and the clock is stepped later. Only seeds from [`WRONG_BOOTS`] on draw it.
+    /// A node boots with a wall clock that is days off, and the clock is stepped later. Only seeds from [`WRONG_BOOTS`]
+    /// on draw it.
     ClockBoot,
-    /// A node's clocks run faster than those of others, by up to a tenth.
+    /// A node's clocks run up to 10% faster than those of the others.
     Drift,
-    /// The leader of a shard stops dead.
+    /// The leader of a shard crashes.
     CrashLeader,
-    /// The leader of a shard is cut off from all other nodes, not from clients.
+    /// The leader of a shard is partitioned from all other nodes, but not from clients.
     CutLeader,
-    /// The lease of a leader is put to the test: see `acts`.
+    /// Followers restart at once while their leader holds a lease: see `acts`.
     FastRestart,
-    /// An uncommitted entry is cut off at one replica and committed by another: see `acts`.
+    /// An uncommitted entry is truncated at one replica and committed by another: see `acts`.
     FigureEight,
-    /// A node's disk is put back to an older copy, and emptied later: see `copies`.
+    /// A node's disk is rolled back to an older copy, and emptied later: see `copies`.
     OldDisk,
     /// A second process runs on a copy of a node's disk: see `copies`.
     CopiedDisk,
-    /// Everything loses its power, and every disk goes into another machine.
+    /// All machines lose power, and every disk moves to another machine.
     NewAddresses,
-    /// A leader is asked to hand over.
+    /// A shard's leadership is transferred.
     Transfer,
     /// A replica moves to another node.
     Move,
-    /// A node is drained of leaders and replicas, later no more.
+    /// A node is drained of leaders and replicas, and undrained later.
     Drain,
-    /// The clients fall silent for long enough that shards go to sleep.
+    /// The clients pause for long enough that shards hibernate.
     Silence,
-    /// A shard is cut in two. Only seeds that aim at it draw it.
+    /// A shard is split. Only seeds of [`Shape::Splits`] draw this fault.
     Split,
     Merge,
 }
 
 impl Kind {
-    /// Those that any seed may draw.
+    /// The kinds that any seed may draw.
     pub(crate) const ALL: [Self; 23] = [
         Self::Crash,
         Self::PowerLoss,
@@ -96,7 +98,7 @@ impl Kind {
         Self::Silence,
     ];
 
-    /// As it is counted.
+    /// The name in a seed's record.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Crash => "crash",
@@ -129,29 +131,29 @@ impl Kind {
     }
 }
 
-/// What a seed plays: its last digit says. Four seeds in ten draw from everything; the others aim at what once broke
-/// stores like this one.
+/// The scenario of a seed, which its last digit selects. Four seeds in ten draw from all faults; the others target
+/// known bugs of similar stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
-    /// Figure 8 of the paper (Ongaro and Ousterhout, 2014): an entry of an earlier term is on a majority and must not count
-    /// as committed; and a client is told of a write that was cut off at one replica, not everywhere.
+    /// Figure 8 of the Raft paper (Ongaro and Ousterhout, 2014): an entry of an earlier term is on a majority, and must
+    /// not count as committed. Also, a client must get an unknown outcome for a write that only one replica truncated.
     FigureEight,
     /// Replicas move while others lag behind and need snapshots (openraft#1808: a stale membership survived one).
     Churn,
-    /// Slow disks lose their unsynced tails, of many writes, at power cuts.
+    /// Slow disks lose many unsynced writes at power cuts.
     LostTail,
     /// Leases against fast restarts and against clocks that run at different speeds.
     Leases,
     /// Clocks that jump by minutes and run at different speeds.
     Clocks,
-    /// Shards are cut in two and joined while nodes die, disks lose their tails and replicas move.
+    /// Shards split and merge while nodes crash, disks lose unsynced writes and replicas move.
     Splits,
-    /// Anything.
+    /// Any fault.
     Any,
 }
 
 impl Shape {
-    /// Of a seed.
+    /// The shape of a seed.
     pub(crate) fn of(seed: u64) -> Self {
         match seed % 10 {
             0 => Self::FigureEight,
@@ -164,7 +166,7 @@ impl Shape {
         }
     }
 
-    /// The last digit of its seeds.
+    /// The last digit of the seeds of the shape with this name.
     pub(crate) fn digit(name: &str) -> Option<u64> {
         ["figure-8", "churn", "lost-tail", "leases", "clocks", "splits", "any"]
             .iter()
@@ -172,7 +174,7 @@ impl Shape {
             .and_then(|at| u64::try_from(at).ok())
     }
 
-    /// Makes the plan one of this shape.
+    /// Adapts a plan to this shape.
     fn apply(self, plan: &mut Plan) {
         let millis = Duration::from_millis;
         match self {
@@ -217,43 +219,45 @@ impl Shape {
     }
 }
 
-/// See the module.
+/// The parameters of one seed's run.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// Everything follows from it.
+    /// Determines all other fields.
     pub(crate) seed: u64,
-    /// Milliseconds with faults.
+    /// The simulated milliseconds with faults.
     pub(crate) ticks: u64,
     pub(crate) nodes: usize,
     pub(crate) clients: usize,
-    /// So many of the clients are none of kv-client's: each asks once, without a session, and takes the answer as it is.
+    /// This many clients write without kv-client: they send each write once, without a session, and record the
+    /// response.
     pub(crate) plain_clients: usize,
-    /// Those who watch keys.
+    /// The number of watchers.
     pub(crate) watchers: usize,
     pub(crate) shards: u32,
-    /// Of each shard that clients use; 3 are those of the keyspace every cluster has.
+    /// The replicas of each shard that the register clients use. With 3, they use the default keyspace.
     pub(crate) replicas: u32,
-    /// Keys that clients compete for.
+    /// The number of contended keys.
     pub(crate) keys: u32,
-    /// Longest pause of a client between two requests.
+    /// The longest pause of a client between two requests.
     pub(crate) pace: Duration,
-    /// One in so many reads trusts the leader's lease; 0 means none.
+    /// One in this many reads is a lease read; 0 means none.
     pub(crate) lease_one_in: u32,
-    /// Longest way of a message.
+    /// The longest latency of a message.
     pub(crate) latency: Duration,
-    /// Longest fsync of a disk in order.
+    /// The longest fsync of a healthy disk.
     pub(crate) fsync: Duration,
     pub(crate) flush_interval: Duration,
     pub(crate) log_entries_kept: u64,
     pub(crate) hibernate_after: Duration,
     pub(crate) kinds: Vec<Kind>,
-    /// Mean time between two faults.
+    /// The mean time between two faults.
     pub(crate) gap: Duration,
-    /// So slowly that the log goes on for seconds while a snapshot is on its way.
+    /// Often so low that the log grows for seconds during a snapshot transfer.
     pub(crate) snapshot_bytes_per_second: u64,
-    /// What logs hold for replicas that catch up; without any, those that are behind get snapshots.
+    /// The bytes that logs keep for replicas that catch up. With 0, lagging replicas get snapshots.
     pub(crate) log_bytes_held: u64,
-    /// The cluster begins at `old_level`. A node that starts may run the old build or the new one, until the level is raised.
+    /// The cluster begins at `old_level`. A node that starts may run the old build or the new one, until the level is
+    /// raised.
     pub(crate) upgrades: bool,
     /// The highest feature level that the old build supports.
     pub(crate) old_level: u32,
@@ -261,8 +265,7 @@ pub(crate) struct Plan {
     pub(crate) wrong_boots: bool,
 }
 
-/// Seeds from here on may have watchers. Those that were kept before there were any play without: one more
-/// client would make each another run.
+/// Seeds from here on may have watchers. Lower seeds have none, because another client would change their runs.
 const WATCHED: u64 = 1 << 48;
 
 /// Seeds from here on may boot nodes with wrong clocks. Lower seeds keep their plans.
@@ -279,7 +282,7 @@ pub(crate) const ENCRYPTION: &str = "encryption";
 pub(crate) const ENCRYPTION_SHARE: f64 = 0.2;
 
 impl Plan {
-    /// What clients use.
+    /// The keyspace of the register clients.
     pub(crate) fn keyspace(&self) -> &'static str {
         if self.replicas == 3 { "default" } else { "wide" }
     }
@@ -296,7 +299,7 @@ impl Plan {
 
     /// A source of randomness that depends only on the seed and the name.
     pub(crate) fn rng(&self, name: &str) -> StdRng {
-        StdRng::seed_from_u64(self.seed ^ (u64::from(crc32c::crc32c(name.as_bytes())) << 32))
+        named_rng(self.seed, name)
     }
 
     /// Whether this seed is among the given share of full seeds that have the named feature.

@@ -1,6 +1,7 @@
-//! One seed: a cluster is made, faults happen to it under load, it is healed, and it must serve again and agree.
+//! Runs one seed: starts a cluster, injects faults under load and heals it. The cluster must then serve again, and its
+//! replicas must agree.
 //!
-//! Invariants: the clock of libc moves with the simulation, a millisecond a step; the first violation ends the run.
+//! Invariants: libc's clock advances with the simulation, one millisecond per step; the first violation ends the run.
 //!
 //! Not here: many seeds (campaign).
 
@@ -12,8 +13,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use kv_checkers::history::Fate;
+use kv_checkers::{feed_complete, verdict};
 use kv_net::tls::secret::ClusterSecret;
 use kv_proto::ids::ShardId;
+use kv_workloads::context::Judgement;
+use kv_workloads::environment::Phase;
 use serde_json::{Value, json};
 use turmoil::Sim;
 
@@ -25,27 +29,27 @@ use crate::plan::{Plan, Shape};
 use crate::times;
 use crate::watchers;
 use crate::workloads;
-use crate::world::{Phase, World};
+use crate::world::World;
 
-/// One step.
+/// The simulated time of one step.
 const TICK: Duration = Duration::from_millis(1);
-/// A new cluster serves by then.
-const BEGIN_WITHIN: u64 = 30_000;
-/// Without faults, a full seed has had its upgrade, a split and a merge by then.
-const COMPLETE_WITHIN: u64 = 90_000;
-/// What clients ask at most before they look up: to connect, and two requests of two seconds each.
-const ANSWER_WITHIN: u64 = 6_000;
-/// A healed cluster serves every key by then.
-const SERVE_WITHIN: u64 = 30_000;
-/// Every workload has read the final state by then.
-const JUDGE_WITHIN: u64 = 120_000;
-/// Its replicas agree by then, plus the time to send snapshots of so many bytes at the planned rate.
-const AGREE_WITHIN: u64 = 60_000;
+/// Until a new cluster serves. This and the following timeouts are in simulated milliseconds.
+const START_TIMEOUT_MS: u64 = 30_000;
+/// Until a full seed has had its upgrade, a split and a merge, once the faults have ended.
+const CHANGES_TIMEOUT_MS: u64 = 90_000;
+/// Until the register clients have ended their last operation, which is at most a connection and two requests.
+const RESPONSE_TIMEOUT_MS: u64 = 6_000;
+/// Until a healed cluster serves every key.
+const RECOVERY_TIMEOUT_MS: u64 = 30_000;
+/// Until every workload has returned its judgement.
+const JUDGEMENT_TIMEOUT_MS: u64 = 120_000;
+/// Until the replicas agree, plus the time to send [`SNAPSHOT_BYTES`] at the planned rate.
+const AGREEMENT_TIMEOUT_MS: u64 = 60_000;
 const SNAPSHOT_BYTES: u64 = 1 << 20;
-/// Every node has the true time by then.
-const CLOCKS_WITHIN: u64 = 10_000;
-/// Those who watch have been told of everything by then.
-const TELL_WITHIN: u64 = 30_000;
+/// Until every node has the true time.
+const CLOCKS_TIMEOUT_MS: u64 = 10_000;
+/// Until the watchers have received all events.
+const DELIVERY_TIMEOUT_MS: u64 = 30_000;
 
 struct Run {
     world: World,
@@ -66,8 +70,8 @@ pub(crate) fn run(seed: u64, ticks: u64, disks: &Path) -> Result<Value> {
     kv_raft::simulated::begin(Box::new(world.clone()));
     let mut run = Run { sim: network(&world.plan), world, now: 0, is_extended: false };
     let (mut faults, orders) = Faults::new(&run.world);
-    run.people(orders);
-    run.all(&mut faults);
+    run.add_hosts(orders);
+    run.run_phases(&mut faults);
     Ok(run.summary(&faults))
 }
 
@@ -84,12 +88,12 @@ fn network(plan: &Plan) -> Sim<'static> {
 }
 
 impl Run {
-    fn people(&mut self, orders: tokio::sync::mpsc::Receiver<faults::Order>) {
+    fn add_hosts(&mut self, orders: tokio::sync::mpsc::Receiver<faults::Order>) {
         for number in 0..=self.world.plan.nodes {
             let world = self.world.clone();
             self.sim.host(node::name(number), move || node::run(world.clone(), number));
         }
-        // The machine for copies is off until there is one.
+        // The machine for copied disks stays off until a fault makes a copy.
         self.sim.crash(node::name(self.world.plan.nodes));
         for client in 0..self.world.plan.clients {
             self.sim.client(format!("c{client}"), clients::run(self.world.clone(), client));
@@ -101,16 +105,16 @@ impl Run {
         self.world.state.lock().silent = true;
     }
 
-    fn all(&mut self, faults: &mut Faults) {
-        if !self.until("a new cluster serves", BEGIN_WITHIN, "begin") {
+    fn run_phases(&mut self, faults: &mut Faults) {
+        if !self.await_availability("a new cluster serves", START_TIMEOUT_MS, "begin") {
             return;
         }
         {
             let mut state = self.world.state.lock();
             (state.silent, state.begun) = (false, true);
         }
-        for workload in workloads::chosen(&self.world.plan) {
-            self.sim.client(workload.name, workloads::run(self.world.clone(), workload));
+        for name in workloads::chosen(&self.world.plan) {
+            self.sim.client(name, workloads::run(self.world.clone(), name));
         }
         if self.world.plan.is_full() {
             self.sim.client("operator", operator::run(self.world.clone()));
@@ -128,35 +132,35 @@ impl Run {
         }
         self.world.state.lock().silent = true;
         self.world.state.lock().phase = Phase::Healing;
-        if !self.answered() {
+        if !self.await_responses() {
             return;
         }
-        if !self.until("a healed cluster serves", SERVE_WITHIN, "heal") {
+        if !self.await_availability("a healed cluster serves", RECOVERY_TIMEOUT_MS, "heal") {
             return;
         }
         self.world.state.lock().phase = Phase::Healed;
         if !self.finish_workloads() {
             return;
         }
-        self.agree();
-        self.follow_clocks();
-        self.tell();
+        self.await_agreement();
+        self.await_clocks();
+        self.await_watchers();
+        let judgement = Judgement::from(self.world.recorder.with(|history| verdict::judge(history)));
         let mut state = self.world.state.lock();
         state.over = true;
-        let (operations, broken) = state.history.judge();
-        state.workloads.insert("registers", operations);
-        state.oracle.violations.extend(broken);
+        state.oracle.violations.extend_from_slice(&judgement.violations);
+        state.workloads.insert("registers", judgement);
     }
 
     /// Continues the load until the upgrade, a split and a merge are done. Dense faults can prevent all three.
     fn complete_changes(&mut self, faults: &mut Faults) -> bool {
-        let end = self.now + COMPLETE_WITHIN;
+        let end = self.now + CHANGES_TIMEOUT_MS;
         while !self.world.state.lock().completed.has_all() {
             self.is_extended = true;
             if self.now > end {
                 let actions = self.world.catalog().map(|view| view.catalog().actions.last().cloned());
                 self.world.violated(format!(
-                    "not within {COMPLETE_WITHIN} ms: an upgrade, a split and a merge; last action: {actions:?}"
+                    "not within {CHANGES_TIMEOUT_MS} ms: an upgrade, a split and a merge; last action: {actions:?}"
                 ));
             }
             faults.tick(&mut self.sim, self.now);
@@ -168,14 +172,14 @@ impl Run {
         true
     }
 
-    /// Until every workload has given its verdict.
+    /// Runs until every workload has returned its judgement.
     fn finish_workloads(&mut self) -> bool {
-        let end = self.now + JUDGE_WITHIN;
+        let end = self.now + JUDGEMENT_TIMEOUT_MS;
         let world = self.world.clone();
-        for workload in workloads::chosen(&world.plan) {
-            while !world.state.lock().workloads.contains_key(workload.name) {
+        for name in workloads::chosen(&world.plan) {
+            while !world.state.lock().workloads.contains_key(name) {
                 if self.now > end {
-                    world.violated(format!("not within {JUDGE_WITHIN} ms: workload {} ends", workload.name));
+                    world.violated(format!("not within {JUDGEMENT_TIMEOUT_MS} ms: workload {name} ends"));
                 }
                 if !self.step() {
                     return false;
@@ -185,9 +189,9 @@ impl Run {
         true
     }
 
-    /// One millisecond; false once something is broken.
+    /// Simulates one millisecond. Returns false once there is a violation.
     fn step(&mut self) -> bool {
-        // Moves the clocks of libc.
+        // Advances the simulated clocks of libc.
         std::thread::sleep(TICK);
         self.now += 1;
         self.world.state.lock().now = self.now;
@@ -198,12 +202,13 @@ impl Run {
         self.world.state.lock().oracle.violations.is_empty()
     }
 
-    /// Every request ends by its deadline. What ended is read again afterwards.
-    fn answered(&mut self) -> bool {
-        let end = self.now + ANSWER_WITHIN;
-        while self.world.state.lock().history.waits() {
+    /// Runs until no request is in flight, so that the final reads follow every write.
+    fn await_responses(&mut self) -> bool {
+        let end = self.now + RESPONSE_TIMEOUT_MS;
+        while self.world.recorder.has_requests_in_flight() {
             if self.now > end {
-                self.world.violated(format!("not within {ANSWER_WITHIN} ms: every request has an answer or an error"));
+                self.world
+                    .violated(format!("not within {RESPONSE_TIMEOUT_MS} ms: every request has an answer or an error"));
             }
             if !self.step() {
                 return false;
@@ -212,22 +217,22 @@ impl Run {
         true
     }
 
-    /// Clients prove that every key is served, again and again until it succeeds or the time is up.
-    fn until(&mut self, what: &str, within: u64, client: &str) -> bool {
-        let proved = Rc::new(Cell::new(false));
-        let (world, done) = (self.world.clone(), Rc::clone(&proved));
-        self.sim.client(client, async move {
-            while let Err(error) = clients::prove(world.clone()).await {
-                tracing::info!(%error, "not yet");
+    /// Repeats the availability check on a new host until it succeeds or the time is up.
+    fn await_availability(&mut self, what: &str, timeout_ms: u64, host: &str) -> bool {
+        let has_served = Rc::new(Cell::new(false));
+        let (world, done) = (self.world.clone(), Rc::clone(&has_served));
+        self.sim.client(host, async move {
+            while let Err(error) = clients::check_availability(world.clone()).await {
+                tracing::info!(%error, "the cluster does not serve yet");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             done.set(true);
             Ok(())
         });
-        let end = self.now + within;
-        while !proved.get() {
+        let end = self.now + timeout_ms;
+        while !has_served.get() {
             if self.now > end {
-                self.world.violated(format!("not within {within} ms: {what}"));
+                self.world.violated(format!("not within {timeout_ms} ms: {what}"));
             }
             if !self.step() {
                 return false;
@@ -236,20 +241,20 @@ impl Run {
         true
     }
 
-    /// Replicas of a shard that applied the same entries hold the same.
-    fn agree(&mut self) {
-        let within = AGREE_WITHIN + SNAPSHOT_BYTES * 1000 / self.world.plan.snapshot_bytes_per_second;
-        let end = self.now + within;
+    /// Runs until the replicas of each shard have applied the same entries, and checks that their data is equal.
+    fn await_agreement(&mut self) {
+        let timeout_ms = AGREEMENT_TIMEOUT_MS + SNAPSHOT_BYTES * 1000 / self.world.plan.snapshot_bytes_per_second;
+        let end = self.now + timeout_ms;
         loop {
             if self.now.is_multiple_of(100) {
-                match self.compared() {
+                match self.compare_replicas() {
                     Ok(true) => return,
                     Ok(false) => {}
                     Err(why) => self.world.violated(why),
                 }
             }
             if self.now > end {
-                self.world.violated(format!("not within {within} ms: replicas applied the same entries"));
+                self.world.violated(format!("not within {timeout_ms} ms: replicas applied the same entries"));
             }
             if !self.step() {
                 return;
@@ -257,12 +262,12 @@ impl Run {
         }
     }
 
-    /// Until every node has followed the step of its clock.
-    fn follow_clocks(&mut self) {
-        let end = self.now + CLOCKS_WITHIN;
-        while !times::are_right(&self.world) {
+    /// Runs until every node has followed the step of its clock.
+    fn await_clocks(&mut self) {
+        let end = self.now + CLOCKS_TIMEOUT_MS;
+        while !times::are_correct(&self.world) {
             if self.now > end {
-                self.world.violated(format!("not within {CLOCKS_WITHIN} ms: every node has the true time"));
+                self.world.violated(format!("not within {CLOCKS_TIMEOUT_MS} ms: every node has the true time"));
             }
             if !self.step() {
                 return;
@@ -270,18 +275,21 @@ impl Run {
         }
     }
 
-    /// Until those who watch have been told of everything; what is missing in the end, the judgement says.
-    fn tell(&mut self) {
-        let end = self.now + TELL_WITHIN;
+    /// Runs until the watchers have received all events. After a timeout, the checker reports the missing ones.
+    fn await_watchers(&mut self) {
+        let end = self.now + DELIVERY_TIMEOUT_MS;
         while self.now < end {
-            if self.now.is_multiple_of(100) && self.world.state.lock().history.is_told() || !self.step() {
+            if self.now.is_multiple_of(100)
+                && self.world.recorder.with(|history| feed_complete::check(history).1.is_empty())
+                || !self.step()
+            {
                 return;
             }
         }
     }
 
-    /// Whether all replicas applied the same; an error if they hold different state after it.
-    fn compared(&self) -> Result<bool, String> {
+    /// Returns whether all replicas have applied the same entries. Fails if two have, but hold different data.
+    fn compare_replicas(&self) -> Result<bool, String> {
         let running = self.world.running();
         let mut shards: BTreeMap<ShardId, Vec<(String, Option<String>, u64)>> = BTreeMap::new();
         for shared in &running {
@@ -309,14 +317,14 @@ impl Run {
 
     fn summary(&self, faults: &Faults) -> Value {
         let mut state = self.world.state.lock();
-        let state = &mut *state;
-        for operation in state.history.operations() {
+        let history = self.world.recorder.take();
+        for operation in &history.operations {
             state.oracle.mix(format!("{operation:?}").as_bytes());
         }
-        for feed in state.history.feeds() {
+        for feed in &history.feeds {
             state.oracle.mix(format!("{feed:?}").as_bytes());
         }
-        let (counts, history) = (state.oracle.counts, &state.history);
+        let counts = state.oracle.counts;
         let mut faults: BTreeMap<&str, u64> = faults.counts.iter().map(|(kind, count)| (kind.name(), *count)).collect();
         let completed = &state.completed;
         faults.extend([
@@ -333,20 +341,27 @@ impl Run {
             ("recoveries", counts.recoveries),
             ("lasting_keys", state.lasting_keys.len() as u64),
         ]);
-        judged.extend(history.judged());
+        let mut workloads = BTreeMap::new();
+        for (name, judgement) in &state.workloads {
+            workloads.insert(*name, judgement.operations);
+            for (checker, count) in judgement.checkers.iter().filter(|(_, count)| **count > 0) {
+                *judged.entry(checker).or_default() += *count as u64;
+            }
+        }
+        let count = |fate| history.operations.iter().filter(|operation| operation.outcome.fate() == fate).count();
         json!({
             "seed": self.world.plan.seed,
             "shape": format!("{:?}", Shape::of(self.world.plan.seed)),
             "simulated_ms": self.now,
             "extended": self.is_extended,
             "operations": {
-                "done": history.count(Fate::Applied),
-                "not_done": history.count(Fate::NotApplied),
-                "unknown": history.count(Fate::Unknown),
+                "done": count(Fate::Applied),
+                "not_done": count(Fate::NotApplied),
+                "unknown": count(Fate::Unknown),
             },
             "faults": faults,
             "judged": judged,
-            "workloads": state.workloads,
+            "workloads": workloads,
             "trace": format!("{:016x}", state.oracle.trace_hash()),
             "violations": state.oracle.violations,
         })

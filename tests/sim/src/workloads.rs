@@ -1,71 +1,62 @@
-//! The registry of workloads that run beside the register clients, each on a host of its own and with its own verdict.
+//! Chooses and runs the workloads of a seed, beside the register clients. Each has its own host and its own judgement.
 //!
-//! A workload starts with the faults, issues requests while [`Context::proceed`] returns true, waits for
-//! [`Context::healed`], reads the final state and returns its [`Judgement`]. To add one, give it a row in [`ALL`].
+//! Most come from the registry of kv-workloads, which states their contract. Those in [`SIMULATION_ONLY`] also need the
+//! [`World`].
 //!
-//! Invariants: a workload that returns an error, or does not end in time after the heal, fails the seed.
-//!
-//! Not here: the register clients (clients) and their watchers (watchers), which share one history.
+//! Not here: the register clients (clients) and their watchers (watchers), which share the main history.
 
 mod backups;
-mod consumers;
-mod counters;
-mod deletes;
 mod encryption;
-mod leases;
-mod locks;
-mod ranges;
-mod reads;
 mod redis;
 
 mod backup_operator;
-mod recorder;
-pub(crate) mod context;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use futures::future::LocalBoxFuture;
+use kv_workloads::context::{Context, Judgement};
+use kv_workloads::registry;
 
 use self::backup_operator::BackupOperator;
-use self::context::{Context, Judgement};
 use crate::node::{REDIS, REDIS_SHARE};
 use crate::plan::{ENCRYPTION, ENCRYPTION_SHARE, Plan};
 use crate::world::World;
 
-/// A row of the registry.
-pub(crate) struct Workload {
-    /// Names its host, and its count in the records.
-    pub(crate) name: &'static str,
-    /// The share of seeds that run it.
+/// Like [`registry::Workload`], with access to the simulated world.
+struct Workload {
+    name: &'static str,
     share: f64,
-    run: fn(Context) -> LocalBoxFuture<'static, anyhow::Result<Judgement>>,
+    run: fn(Context, World) -> LocalBoxFuture<'static, anyhow::Result<Judgement>>,
 }
 
 const BACKUPS: &str = "backups";
 
-const ALL: &[Workload] = &[
-    Workload { name: "deletes", share: 0.3, run: |context| Box::pin(deletes::run(context)) },
-    Workload { name: "counters", share: 0.3, run: |context| Box::pin(counters::run(context)) },
-    Workload { name: "ranges", share: 0.3, run: |context| Box::pin(ranges::run(context)) },
-    Workload { name: "snapshots", share: 0.3, run: |context| Box::pin(reads::snapshots(context)) },
-    Workload { name: "stale_reads", share: 0.3, run: |context| Box::pin(reads::stale(context)) },
-    Workload { name: "leases", share: 0.3, run: |context| Box::pin(leases::run(context)) },
-    Workload { name: "locks", share: 0.3, run: |context| Box::pin(locks::run(context)) },
-    Workload { name: "consumers", share: 0.3, run: |context| Box::pin(consumers::run(context)) },
-    Workload { name: REDIS, share: REDIS_SHARE, run: |context| Box::pin(redis::run(context)) },
-    Workload { name: BACKUPS, share: 0.3, run: |context| Box::pin(backups::run(context)) },
-    Workload { name: ENCRYPTION, share: ENCRYPTION_SHARE, run: |context| Box::pin(encryption::run(context)) },
+const SIMULATION_ONLY: &[Workload] = &[
+    Workload { name: REDIS, share: REDIS_SHARE, run: |context, world| Box::pin(redis::run(context, world)) },
+    Workload { name: BACKUPS, share: 0.3, run: |context, world| Box::pin(backups::run(context, world)) },
+    Workload {
+        name: ENCRYPTION,
+        share: ENCRYPTION_SHARE,
+        run: |context, world| Box::pin(encryption::run(context, world)),
+    },
 ];
 
-/// The workloads of a seed. Adding a workload does not change which of the others are chosen.
-pub(crate) fn chosen(plan: &Plan) -> impl Iterator<Item = &'static Workload> {
-    ALL.iter().filter(|workload| plan.draws(workload.name, workload.share))
+/// Returns the name of every workload, and the share of the seeds that run it.
+fn shares() -> impl Iterator<Item = (&'static str, f64)> {
+    let shared = registry::ALL.iter().map(|workload| (workload.name, workload.share));
+    shared.chain(SIMULATION_ONLY.iter().map(|workload| (workload.name, workload.share)))
+}
+
+/// Returns the names of a seed's workloads. Adding a workload does not change which of the others are chosen.
+pub(crate) fn chosen(plan: &Plan) -> impl Iterator<Item = &'static str> {
+    shares().filter(|(name, share)| plan.draws(name, *share)).map(|(name, _)| name)
 }
 
 /// Returns the names of the workloads that a seed runs in full, and of their optional parts.
 fn coverage(plan: &Plan) -> BTreeSet<&'static str> {
-    let mut names: BTreeSet<_> = chosen(plan).map(|workload| workload.name).collect();
+    let mut names: BTreeSet<_> = chosen(plan).collect();
     if !BackupOperator::is_simulated(plan) {
         names.remove(BACKUPS);
     } else if names.contains(REDIS) && redis::draws_backup(plan) {
@@ -77,7 +68,7 @@ fn coverage(plan: &Plan) -> BTreeSet<&'static str> {
 /// Chooses a few of the plans that together run every workload and a Redis backup, and returns their seeds.
 pub(crate) fn covering_seeds(plans: &[Plan]) -> anyhow::Result<Vec<u64>> {
     let coverages: Vec<_> = plans.iter().map(|plan| (plan.seed, coverage(plan))).collect();
-    let mut missing: BTreeSet<&str> = ALL.iter().map(|workload| workload.name).chain([redis::BACKUP]).collect();
+    let mut missing: BTreeSet<&str> = shares().map(|(name, _)| name).chain([redis::BACKUP]).collect();
     let mut seeds = Vec::new();
     while let Some(&next) = missing.first() {
         let candidates = coverages.iter().filter(|(_, names)| names.contains(next));
@@ -89,14 +80,19 @@ pub(crate) fn covering_seeds(plans: &[Plan]) -> anyhow::Result<Vec<u64>> {
     Ok(seeds)
 }
 
-/// Runs a workload to its end, and records its verdict.
-pub(crate) async fn run(world: World, workload: &'static Workload) -> turmoil::Result {
-    let name = workload.name;
-    let failed = |error| Judgement { operations: 0, violations: vec![format!("{error:#}")] };
-    let judgement = (workload.run)(Context::new(world.clone(), name)).await.unwrap_or_else(failed);
-    for violation in judgement.violations {
+/// Runs a workload to its end, and records its judgement.
+pub(crate) async fn run(world: World, name: &'static str) -> turmoil::Result {
+    let context = Context::new(Arc::new(world.clone()), name);
+    let ended = if let Some(workload) = registry::ALL.iter().find(|workload| workload.name == name) {
+        (workload.run)(context).await
+    } else {
+        let workload = SIMULATION_ONLY.iter().find(|workload| workload.name == name).ok_or("an unknown workload")?;
+        (workload.run)(context, world.clone()).await
+    };
+    let judgement = ended.unwrap_or_else(Judgement::of_error);
+    for violation in &judgement.violations {
         world.violated(format!("workload {name}: {violation}"));
     }
-    world.state.lock().workloads.insert(name, judgement.operations);
+    world.state.lock().workloads.insert(name, judgement);
     Ok(())
 }

@@ -18,13 +18,15 @@ use kv_node::security::keyring::Keyring;
 use kv_proto::ids::ShardId;
 use kv_proto::levels::{FIRST, NEWEST};
 use kv_raft::simulated::{Disk, Event, Write};
+use kv_workloads::context::Judgement;
+use kv_workloads::environment::Phase;
+use kv_workloads::recorder::Recorder;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::runtime::{Handle, Id};
 use tokio::sync::Notify;
 
-use crate::history::History;
 use crate::oracle::Oracle;
 use crate::plan::Plan;
 
@@ -51,16 +53,6 @@ pub(crate) struct Seat {
     pub(crate) drift: u64,
 }
 
-/// The phase of a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
-    Load,
-    /// All faults have ended, and no workload starts another operation.
-    Healing,
-    /// The cluster has served requests again.
-    Healed,
-}
-
 /// The changes that the catalog has shown as done.
 #[derive(Debug, Default)]
 pub(crate) struct Completed {
@@ -80,14 +72,13 @@ impl Completed {
 /// The mutable state of the simulation.
 pub(crate) struct State {
     pub(crate) oracle: Oracle,
-    pub(crate) history: History,
     pub(crate) seats: Vec<Seat>,
     pub(crate) phase: Phase,
     pub(crate) completed: Completed,
     /// A key of the range keyspace that a workload has just used.
     pub(crate) hot_key: Option<String>,
-    /// The number of checked operations of each workload that has ended.
-    pub(crate) workloads: BTreeMap<&'static str, usize>,
+    /// The judgement of each workload that has ended.
+    pub(crate) workloads: BTreeMap<&'static str, Judgement>,
     /// Acknowledged keys whose TTL outlasts the run.
     pub(crate) lasting_keys: Vec<String>,
     /// The simulated time in milliseconds.
@@ -116,6 +107,8 @@ pub(crate) struct State {
 pub(crate) struct World {
     pub(crate) plan: Arc<Plan>,
     disks: Arc<Path>,
+    /// The main history: that of the register clients and their watchers, with all faults.
+    pub(crate) recorder: Arc<Recorder>,
     pub(crate) state: Arc<Mutex<State>>,
 }
 
@@ -125,7 +118,6 @@ impl World {
         let seats = (0..=plan.nodes).map(|_| Seat { disk: 1, ..Seat::default() }).collect();
         let state = State {
             oracle: Oracle::default(),
-            history: History::new(plan.seed),
             seats,
             phase: Phase::Load,
             completed: Completed::default(),
@@ -143,7 +135,8 @@ impl World {
             runtimes: BTreeMap::new(),
             rng: StdRng::seed_from_u64(plan.seed ^ 0xd15c),
         };
-        Self { plan: Arc::new(plan), disks: disks.into(), state: Arc::new(Mutex::new(state)) }
+        let recorder = Arc::new(Recorder::with_source("simulation", plan.seed));
+        Self { plan: Arc::new(plan), disks: disks.into(), recorder, state: Arc::new(Mutex::new(state)) }
     }
 
     /// The current data directory of a machine.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::{Parser, Subcommand};
-use kv_tests::load::mixed::Workload;
+use kv_tests::load::mixed::MixedLoad;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::variant::Variant;
 use kv_tests::report;
@@ -36,10 +36,9 @@ enum Command {
         /// The kind of deployment under test.
         #[arg(long, value_enum, default_value_t = Variant::Plain)]
         variant: Variant,
-        /// The load, in groups of 24 clients. The default is the variant's full load, which needs an otherwise idle
-        /// machine.
-        #[arg(long)]
-        crews: Option<usize>,
+        /// The load, in groups of 24 clients. The default is the variant's full load, which needs an idle machine.
+        #[arg(long, alias = "crews")]
+        client_groups: Option<usize>,
         /// A schedule file to run instead of a random schedule.
         #[arg(long)]
         schedule: Option<PathBuf>,
@@ -73,14 +72,14 @@ fn length(minutes: f64) -> Result<Duration> {
 #[tokio::main]
 async fn main() -> Result<()> {
     match Arguments::parse().command {
-        Command::Storm { seed, minutes, nodes, variant, crews, schedule, history } => {
+        Command::Storm { seed, minutes, nodes, variant, client_groups, schedule, history } => {
             let schedule = match schedule {
                 Some(file) => Schedule::parse(&fs::read_to_string(&file)?)
                     .with_context(|| format!("reading {}", file.display()))?,
                 None => Schedule::random(seed.unwrap_or_else(kv_tier::seed), nodes, length(minutes)?),
             };
-            let crews = crews.unwrap_or(variant.crews());
-            let load = Workload { crews, ..Workload::of_storm(schedule.seed, schedule.length) };
+            let client_groups = client_groups.unwrap_or(variant.client_groups());
+            let load = MixedLoad { client_groups, ..MixedLoad::of_storm(schedule.seed, schedule.length) };
             variant.run(variant.kind(), &schedule, load, history.as_deref()).await
         }
         Command::Schedule { seed, minutes, nodes } => {

@@ -87,6 +87,11 @@ impl Admin {
         Ok(shards.map(|shard| shard.shard_id).collect())
     }
 
+    /// The id of the shard that holds a keyspace's lowest keys.
+    pub async fn first_shard(&mut self, keyspace: &str) -> Result<u64> {
+        self.shard_ids(keyspace).await?.first().copied().with_context(|| format!("keyspace {keyspace} has no shard"))
+    }
+
     /// Splits a shard at a key, or in the middle of its data if `at` is empty, and waits until the catalog shows the
     /// split.
     pub async fn cut(&mut self, shard: u64, at: &str) -> Result<pb::Action> {

@@ -1,6 +1,6 @@
-//! The client of another language, behind its driver, in the words of a history.
+//! The client of another language, behind its driver. Converts the driver's responses into the terms of a history.
 //!
-//! Invariants: what the driver itself is at fault for fails the test, and is never taken for an outcome alone.
+//! Invariants: a failure of the driver itself fails the test, and is never only recorded as an outcome.
 //!
 //! Not here: the driver's protocol (kv-spec).
 
@@ -13,31 +13,30 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kv_checkers::history::{Call, Change, Entry, Mode, News, Outcome, Versioned, Watched};
 use kv_spec::driver::{Answer, BROKEN, Driver, Failure};
+use kv_workloads::calls::increment_values;
+use kv_workloads::recorder::Attempt;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
-/// The name of its one client.
+/// The name of the driver's only client.
 const CLIENT: &str = "storm";
 
-/// A key, and what was found.
-pub(crate) type Read = (String, Option<Versioned>);
+/// A key, and its entry if it exists.
+type Read = (String, Option<Versioned>);
 
-/// What one run of a transaction read and wrote.
-pub(crate) type Seen = (Vec<Read>, Vec<(String, String)>);
-
-/// See the module.
+/// A driver process with one connected client.
 #[derive(Debug)]
 pub struct Language {
     name: String,
     driver: Driver,
-    /// Of transactions, watches and locks.
-    names: AtomicU64,
+    /// Numbers the handles of transactions, watches and locks.
+    next_handle: AtomicU64,
     tally: Mutex<Tally>,
 }
 
-/// How often each op succeeded, and each failure came.
+/// Counts the successes of each operation, and the failures by reason and outcome.
 #[derive(Debug, Default)]
 struct Tally {
     done: BTreeMap<&'static str, u64>,
@@ -45,14 +44,14 @@ struct Tally {
     broken: Option<Failure>,
 }
 
-/// The fields of all answers.
+/// The fields of all responses.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Told {
-    entry: Option<Found>,
-    current: Option<Found>,
-    entries: Vec<Option<Found>>,
-    events: Vec<Found>,
+struct Response {
+    entry: Option<DriverEntry>,
+    current: Option<DriverEntry>,
+    entries: Vec<Option<DriverEntry>>,
+    events: Vec<DriverEntry>,
     applied: Option<bool>,
     state: String,
     #[serde(alias = "token", deserialize_with = "decimal")]
@@ -60,7 +59,7 @@ struct Told {
 }
 
 #[derive(Deserialize)]
-struct Found {
+struct DriverEntry {
     key: String,
     value: Option<String>,
     #[serde(deserialize_with = "decimal")]
@@ -71,7 +70,7 @@ pub(crate) fn decimal<'de, D: Deserializer<'de>>(text: D) -> Result<u64, D::Erro
     Option::<String>::deserialize(text)?.map_or(Ok(0), |text| text.parse().map_err(serde::de::Error::custom))
 }
 
-impl Found {
+impl DriverEntry {
     fn versioned(self) -> Versioned {
         Versioned { value: self.value.unwrap_or_default(), version: self.version }
     }
@@ -86,18 +85,13 @@ fn failed(failure: Failure) -> Outcome {
     if failure.outcome == "NOT_APPLIED" { Outcome::NotApplied { reason } } else { Outcome::Unknown { reason } }
 }
 
-fn read(mode: Mode) -> Value {
+fn read_options(mode: Mode) -> Value {
     match mode {
         Mode::Linearizable => json!({"mode": "linearizable"}),
         Mode::Lease => json!({"mode": "lease"}),
         Mode::Stale { max_ms } => json!({"mode": "stale", "max_ms": max_ms}),
         Mode::Snapshot { at } => json!({"mode": "snapshot", "at": at.to_string()}),
     }
-}
-
-/// What a counter is expected to hold, and what it is set to.
-pub(crate) fn increment(from: u64) -> (Option<String>, String) {
-    ((from > 0).then(|| from.to_string()), (from + 1).to_string())
 }
 
 fn swap(key: &str, (expect, set): (Option<String>, String)) -> (&'static str, Value) {
@@ -110,27 +104,28 @@ pub(crate) fn batch(entries: &[(String, String)]) -> Value {
     json!({"conditions": [], "operations": operations})
 }
 
-pub(crate) fn with(mut fields: Value, name: &str, value: &str) -> Value {
+pub(crate) fn with_field(mut fields: Value, name: &str, value: &str) -> Value {
     fields.as_object_mut().map(|fields| fields.insert(name.to_owned(), value.into()));
     fields
 }
 
 impl Language {
-    /// Starts its driver, and connects.
+    /// Starts the driver, and connects its client.
     pub async fn start(name: &str, program: &[String], endpoints: &[String]) -> Result<Arc<Self>> {
         let driver = Driver::start(program)?;
         driver.ask("connect", json!({"client": CLIENT, "endpoints": endpoints})).await?;
-        Ok(Arc::new(Self { name: name.to_owned(), driver, names: AtomicU64::new(0), tally: Mutex::default() }))
+        Ok(Arc::new(Self { name: name.to_owned(), driver, next_handle: AtomicU64::new(0), tally: Mutex::default() }))
     }
 
-    /// Ends its driver, which must have done each of these ops at least so often: who does nothing breaks no promise.
-    pub async fn finish(&self, least: &[(&str, u64)]) -> Result<()> {
+    /// Ends the driver. Fails unless each of these operations succeeded at minimums that often, because an idle client
+    /// passes every checker.
+    pub async fn finish(&self, minimums: &[(&str, u64)]) -> Result<()> {
         {
             let tally = self.tally.lock();
             ensure!(tally.broken.is_none(), "{}: {:?}", self.name, tally.broken);
-            for (op, least) in least {
+            for (op, minimum) in minimums {
                 let done = tally.done.get(op).copied().unwrap_or(0);
-                ensure!(done >= *least, "{}: {op} succeeded {done} times", self.name);
+                ensure!(done >= *minimum, "{}: {op} succeeded {done} times", self.name);
             }
         }
         self.driver.ask("close", json!({"client": CLIENT})).await?;
@@ -141,139 +136,147 @@ impl Language {
         &self.name
     }
 
-    async fn ask(&self, op: &'static str, fields: Value) -> Answer<Told> {
-        self.ask_as(op, fields).await
+    async fn request(&self, op: &'static str, fields: Value) -> Answer<Response> {
+        self.request_as(op, fields).await
     }
 
-    async fn ask_as<T: DeserializeOwned>(&self, op: &'static str, fields: Value) -> Answer<T> {
-        let answer = self.driver.ask(op, fields).await.and_then(|answer| {
-            T::deserialize(&answer).map_err(|error| Failure::broken(format!("{op} was answered {answer}: {error}")))
+    async fn request_as<T: DeserializeOwned>(&self, op: &'static str, fields: Value) -> Answer<T> {
+        let response = self.driver.ask(op, fields).await.and_then(|response| {
+            T::deserialize(&response).map_err(|error| Failure::broken(format!("{op} returned {response}: {error}")))
         });
         let mut tally = self.tally.lock();
-        match &answer {
+        match &response {
             Ok(_) => *tally.done.entry(op).or_default() += 1,
             Err(failure) if failure.reason == BROKEN => tally.broken = Some(failure.clone()),
             Err(failure) => *tally.failed.entry(format!("{} {}", failure.reason, failure.outcome)).or_default() += 1,
         }
-        answer
+        response
     }
 
-    async fn ask_client(&self, op: &'static str, fields: Value) -> Answer<Told> {
-        self.ask_client_as(op, fields).await
+    async fn client_request(&self, op: &'static str, fields: Value) -> Answer<Response> {
+        self.client_request_as(op, fields).await
     }
 
-    pub(crate) async fn ask_client_as<T: DeserializeOwned>(&self, op: &'static str, fields: Value) -> Answer<T> {
-        self.ask_as(op, with(fields, "client", CLIENT)).await
+    pub(crate) async fn client_request_as<T: DeserializeOwned>(&self, op: &'static str, fields: Value) -> Answer<T> {
+        self.request_as(op, with_field(fields, "client", CLIENT)).await
     }
 
-    pub(crate) fn fresh(&self) -> String {
-        self.names.fetch_add(1, Ordering::Relaxed).to_string()
+    pub(crate) fn new_handle(&self) -> String {
+        self.next_handle.fetch_add(1, Ordering::Relaxed).to_string()
     }
 
     pub(crate) async fn call(&self, keyspace: &str, call: &Call) -> Outcome {
         let (op, fields) = match call {
-            Call::Read { key, mode } => ("get", json!({"key": key, "read": read(*mode)})),
-            Call::ReadMany { keys, mode } => ("get_many", json!({"keys": keys, "read": read(*mode)})),
-            Call::Scan { prefix, mode } => ("scan", json!({"prefix": prefix, "page_size": 200, "read": read(*mode)})),
+            Call::Read { key, mode } => ("get", json!({"key": key, "read": read_options(*mode)})),
+            Call::ReadMany { keys, mode } => ("get_many", json!({"keys": keys, "read": read_options(*mode)})),
+            Call::Scan { prefix, mode } => {
+                ("scan", json!({"prefix": prefix, "page_size": 200, "read": read_options(*mode)}))
+            }
             Call::Write { key, value } => ("put", json!({"key": key, "value": value})),
             Call::Delete { key } => ("delete", json!({"key": key})),
             Call::CompareAndSet { key, expect, set } => swap(key, (expect.clone(), set.clone())),
-            Call::Increment { key, from } => swap(key, increment(*from)),
+            Call::Increment { key, from } => swap(key, increment_values(*from)),
             Call::WriteMany { entries } => ("batch", batch(entries)),
         };
-        match (op, self.ask_client(op, with(fields, "keyspace", keyspace)).await) {
+        match (op, self.client_request(op, with_field(fields, "keyspace", keyspace)).await) {
             (_, Err(failure)) => failed(failure),
-            ("get", Ok(told)) => Outcome::Found { entry: told.entry.map(Found::versioned) },
-            ("get_many" | "scan", Ok(told)) => {
-                Outcome::Listed { entries: told.entries.into_iter().flatten().map(Found::listed).collect() }
+            ("get", Ok(response)) => Outcome::Found { entry: response.entry.map(DriverEntry::versioned) },
+            ("get_many" | "scan", Ok(response)) => {
+                Outcome::Listed { entries: response.entries.into_iter().flatten().map(DriverEntry::listed).collect() }
             }
-            (_, Ok(Told { applied: Some(false), current, .. })) => {
-                Outcome::Refused { current: current.map(Found::versioned) }
+            (_, Ok(Response { applied: Some(false), current, .. })) => {
+                Outcome::Refused { current: current.map(DriverEntry::versioned) }
             }
-            (_, Ok(told)) => Outcome::Written { version: told.version },
+            (_, Ok(response)) => Outcome::Written { version: response.version },
         }
     }
 
-    /// Reads these keys and writes what follows from them; what its last run did, and what became of it.
+    /// Reads the keys, and writes the entries that `writes` derives from them. Returns the last attempt and the
+    /// outcome.
     pub(crate) async fn transaction(
         &self,
         keys: &[String],
         writes: impl Fn(&[Read]) -> Vec<(String, String)>,
-    ) -> (Seen, Outcome) {
-        let (txn, mut seen) = (self.fresh(), Seen::default());
-        let mut state = self.ask_client("begin", json!({"txn": txn})).await;
-        while state.as_ref().is_ok_and(|told| told.state == "running") {
-            let ran = self.run(&txn, keys, &writes).await;
-            state = self.ask("end", json!({"txn": txn, "fail": ran.is_err()})).await;
-            seen = ran.unwrap_or_default();
+    ) -> (Attempt, Outcome) {
+        let (txn, mut last) = (self.new_handle(), Attempt::default());
+        let mut state = self.client_request("begin", json!({"txn": txn})).await;
+        while state.as_ref().is_ok_and(|response| response.state == "running") {
+            let attempt = self.attempt(&txn, keys, &writes).await;
+            state = self.request("end", json!({"txn": txn, "fail": attempt.is_err()})).await;
+            last = attempt.unwrap_or_default();
         }
         let outcome = match state {
-            Ok(told) if told.state == "committed" => {
+            Ok(response) if response.state == "committed" => {
                 *self.tally.lock().done.entry("committed").or_default() += 1;
-                Outcome::Written { version: told.version }
+                Outcome::Written { version: response.version }
             }
             Ok(_) => Outcome::NotApplied { reason: "a read failed".to_owned() },
             Err(failure) => failed(failure),
         };
-        (seen, outcome)
+        (last, outcome)
     }
 
-    async fn run(&self, txn: &str, keys: &[String], writes: impl Fn(&[Read]) -> Vec<(String, String)>) -> Answer<Seen> {
+    async fn attempt(
+        &self,
+        txn: &str,
+        keys: &[String],
+        writes: impl Fn(&[Read]) -> Vec<(String, String)>,
+    ) -> Answer<Attempt> {
         let mut reads = Vec::new();
         for key in keys {
-            let found = self.ask("get", json!({"txn": txn, "key": key})).await?.entry;
-            reads.push((key.clone(), found.map(Found::versioned)));
+            let found = self.request("get", json!({"txn": txn, "key": key})).await?.entry;
+            reads.push((key.clone(), found.map(DriverEntry::versioned)));
         }
         let writes = writes(&reads);
         for (key, value) in &writes {
-            self.ask("put", json!({"txn": txn, "key": key, "value": value})).await?;
+            self.request("put", json!({"txn": txn, "key": key, "value": value})).await?;
         }
-        Ok((reads, writes))
+        Ok(Attempt { reads, writes })
     }
 
-    /// The name of a watch that has begun.
-    pub(crate) async fn watch(&self, keyspace: &str, of: &Watched) -> Answer<String> {
-        let watch = self.fresh();
+    /// Starts a watch and returns its handle.
+    pub(crate) async fn watch(&self, keyspace: &str, keys: &Watched) -> Answer<String> {
+        let watch = self.new_handle();
         let fields = json!({"watch": watch, "keyspace": keyspace});
-        let fields = match of {
-            Watched::Key(key) => with(fields, "key", key),
-            Watched::Prefix(prefix) => with(fields, "prefix", prefix),
+        let fields = match keys {
+            Watched::Key(key) => with_field(fields, "key", key),
+            Watched::Prefix(prefix) => with_field(fields, "prefix", prefix),
         };
-        self.ask_client("watch", fields).await.map(|_| watch)
+        self.client_request("watch", fields).await.map(|_| watch)
     }
 
     pub(crate) async fn next(&self, watch: &str) -> News {
-        let change = |Found { key, value, version }| Change { key, value, version };
-        match self.ask("next", json!({"watch": watch})).await {
-            Ok(told) => News::Commit { changes: told.events.into_iter().map(change).collect() },
+        let change = |DriverEntry { key, value, version }| Change { key, value, version };
+        match self.request("next", json!({"watch": watch})).await {
+            Ok(response) => News::Commit { changes: response.events.into_iter().map(change).collect() },
             Err(failure) if failure.reason == "POSITION_COLLECTED" => News::Collected,
             Err(failure) => News::Failed { reason: failure.to_string() },
         }
     }
 
     pub(crate) async fn stop(&self, watch: &str) -> Answer<()> {
-        self.ask("stop", json!({"watch": watch})).await.map(drop)
+        self.request("stop", json!({"watch": watch})).await.map(drop)
     }
 
-    /// The name of a lock that is held, and its token.
+    /// Acquires a lock, and returns its handle and its fencing token.
     pub(crate) async fn lock(&self, name: &str, ttl: Duration, wait: Duration) -> Option<(String, u64)> {
-        let lock = self.fresh();
+        let lock = self.new_handle();
         let fields = json!({"lock": lock, "name": name, "ttl_ms": ttl.as_millis(), "wait_ms": wait.as_millis()});
-        let token = self.ask_client("lock", fields).await.ok()?.version;
+        let token = self.client_request("lock", fields).await.ok()?.version;
         (token != 0).then_some((lock, token))
     }
 
     pub(crate) async fn write_guarded(&self, lock: &str, entries: &[(String, String)]) -> Outcome {
-        match self.ask_client("batch", with(batch(entries), "guard", lock)).await {
-            Ok(Told { applied: Some(true), version, .. }) => Outcome::Written { version },
+        match self.client_request("batch", with_field(batch(entries), "guard", lock)).await {
+            Ok(Response { applied: Some(true), version, .. }) => Outcome::Written { version },
             Ok(_) => Outcome::NotApplied { reason: "the lock was lost".to_owned() },
             Err(failure) => failed(failure),
         }
     }
 
     pub(crate) async fn release(&self, lock: &str) {
-        // If nobody can be told, it expires.
-        let _ = self.ask("release", json!({"lock": lock})).await;
+        // If the release fails, the lock expires.
+        let _ = self.request("release", json!({"lock": lock})).await;
     }
 }
 

@@ -11,10 +11,10 @@ use anyhow::{Context as _, Result, ensure};
 use kv_checkers::equal_replicas;
 use kv_checkers::history::Replica;
 use kv_proto::pb::admin::v1::{CheckShardRequest, CheckShardResponse, Shard, ShardListing};
+use kv_workloads::recorder::Recorder;
 
 use crate::clients::admin::Admin;
 use crate::cluster::Cluster;
-use crate::recorder::Recorder;
 use crate::{gate, wait};
 
 /// The time limit for all replicas of a shard to report. On a busy machine one may still be receiving a snapshot.

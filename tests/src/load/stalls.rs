@@ -8,10 +8,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_workloads::recorder::Recorder;
 use parking_lot::Mutex;
 use tokio::time::sleep;
-
-use crate::recorder::Recorder;
 
 const TICK: Duration = Duration::from_millis(20);
 /// A tick that takes longer than this is a stall, not just scheduling delay on a busy core.

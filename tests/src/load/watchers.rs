@@ -1,124 +1,95 @@
-//! Those who watch keys of a load while faults happen, and note all that they are told.
+//! The watchers of a storm or a soak, which record every event that they receive.
 //!
-//! Most go through kv-client. Some of them leave now and then, and go on from their last position at another node. One is a plain gRPC client that does
-//! as docs/clients.md says, sleeps every few seconds and has small windows, so that its node has to leave it behind.
+//! Most use kv-client, and some of those regularly resume at another node. One is a slow plain gRPC client, and others
+//! use the clients of other languages.
 //!
-//! Invariants: what is told is noted in the order in which it came, and nothing else is; bounded in watchers.
-//!
-//! Not here: the judgement (kv-checkers, feed_complete).
+//! Not here: the kv-client watcher (`kv_workloads::watcher`); the checker (`kv_checkers::feed_complete`).
 
 mod slow;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use futures::TryStreamExt as _;
 use kv_checkers::feed_complete;
-use kv_checkers::history::{Change, Feed, History, News, Watched};
-use kv_client::{Error, Event, WatchPosition};
+use kv_checkers::history::{History, News, Watched};
 use kv_tier::limit;
+use kv_workloads::recorder::Recorder;
+use kv_workloads::watcher::{self, Disconnect, FeedRecorder, RETRY_BACKOFF};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
-use self::slow::Plain;
+use self::slow::SlowWatcher;
 use crate::clients::language::Language;
 use crate::clients::secured::load_client;
-use crate::recorder::Recorder;
 
-/// From the end of the load until all watchers have been told of everything.
-const TOLD_WITHIN: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(200);
-/// Before a watch that failed is begun again.
-const PAUSE: Duration = Duration::from_millis(100);
+/// From the end of the load until every watcher has received all events.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What one watcher is of, and after how long it goes on at another node.
+/// The keys and the behaviour of one watcher.
 #[derive(Clone, Debug)]
-pub struct Post {
-    /// The keyspace.
-    pub keyspace: &'static str,
-    /// Its keys.
-    pub of: Watched,
-    /// How it watches.
-    pub habit: Habit,
+pub(crate) struct WatcherSpec {
+    pub(crate) keyspace: &'static str,
+    pub(crate) keys: Watched,
+    pub(crate) mode: WatcherMode,
 }
 
-/// How somebody watches.
+/// The client that a watcher uses, and how.
 #[derive(Clone, Debug)]
-pub enum Habit {
-    /// By one watch, for as long as that goes on.
-    Stays,
-    /// Leaves after so long, and goes on at the next node.
-    Moves(Duration),
-    /// Without kv-client, and sleeps most of the time.
-    Sleeps,
-    /// By one watch of another language's client.
-    In(Arc<Language>),
+pub(crate) enum WatcherMode {
+    /// kv-client, with one watch for as long as that lasts.
+    Steady,
+    /// kv-client, which resumes at the next node after this time.
+    Moving(Duration),
+    /// Plain gRPC, with long pauses between reads.
+    Slow,
+    /// The client of another language, with one watch for as long as that lasts.
+    Language(Arc<Language>),
 }
 
-/// Watchers at work.
+/// Running watchers.
 #[derive(Debug)]
-pub struct Watchers {
-    feeds: Arc<Mutex<Vec<Feed>>>,
-    ending: Arc<AtomicBool>,
+pub(crate) struct Watchers {
+    /// Separate from the load's history, which is taken before the watchers have caught up.
+    feeds: Arc<Recorder>,
+    is_finishing: Arc<AtomicBool>,
     tasks: JoinSet<()>,
 }
 
-/// Where one watcher notes what it is told.
-#[derive(Clone, Debug)]
-struct Notes {
-    number: usize,
-    feeds: Arc<Mutex<Vec<Feed>>>,
-    recorder: Arc<Recorder>,
-}
-
-impl Notes {
-    fn enter(&self, news: News) {
-        let mut feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(feed) = feeds.get_mut(self.number) {
-            feed.news.push(news);
-        }
-    }
-
-    /// A watch has begun that goes on after no other.
-    fn began(&self) {
-        self.enter(News::Began { at: self.recorder.now() });
-    }
-}
-
 impl Watchers {
-    /// Begins; each at another node.
-    #[must_use]
-    pub fn start(posts: Vec<Post>, endpoints: &[String], recorder: &Arc<Recorder>) -> Self {
-        let feed = |post: &Post| Feed { process: recorder.process(), of: post.of.clone(), news: Vec::new() };
-        let feeds = Arc::new(Mutex::new(posts.iter().map(feed).collect::<Vec<_>>()));
-        let (ending, mut tasks) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
-        for (number, post) in posts.into_iter().enumerate() {
-            let notes = Notes { number, feeds: Arc::clone(&feeds), recorder: Arc::clone(recorder) };
-            let mut endpoints = endpoints.to_vec();
-            let first = number % endpoints.len().max(1);
-            endpoints.rotate_left(first);
-            match &post.habit {
-                Habit::In(language) => tasks.spawn(watch_in(Arc::clone(language), post, notes)),
-                Habit::Sleeps => tasks.spawn(Plain::new(post, notes, Arc::clone(&ending)).run(endpoints)),
-                Habit::Stays | Habit::Moves(_) => tasks.spawn(Watcher { post, notes, position: None }.run(endpoints)),
+    /// Starts the watchers, spread over the nodes.
+    pub(crate) fn start(specs: Vec<WatcherSpec>, endpoints: &[String], recorder: &Recorder) -> Self {
+        let feeds = Arc::new(recorder.sibling());
+        let is_finishing = Arc::new(AtomicBool::new(false));
+        let mut tasks = JoinSet::new();
+        let mut endpoints = endpoints.to_vec();
+        for WatcherSpec { keyspace, keys, mode } in specs {
+            let feed = FeedRecorder::new(&feeds, recorder.process(), keys);
+            let nodes = endpoints.clone();
+            match mode {
+                WatcherMode::Steady => tasks.spawn(watch(keyspace, feed, Disconnect::Never, nodes)),
+                WatcherMode::Moving(after) => tasks.spawn(watch(keyspace, feed, Disconnect::After(after), nodes)),
+                WatcherMode::Slow => tasks.spawn(SlowWatcher::new(keyspace, feed, is_finishing.clone()).run(nodes)),
+                WatcherMode::Language(language) => tasks.spawn(watch_in(language, keyspace, feed)),
             };
+            endpoints.rotate_left(1);
         }
-        Self { feeds, ending, tasks }
+        Self { feeds, is_finishing, tasks }
     }
 
-    /// Waits until they have been told of all that is in the history, or should have been, and enters what they were told.
-    pub async fn finish(mut self, history: &mut History) -> Result<()> {
-        self.ending.store(true, Ordering::Relaxed);
-        let until = Instant::now() + limit(TOLD_WITHIN);
+    /// Waits until the watchers have received every change in the history or their time is up, and adds their feeds.
+    pub(crate) async fn finish(mut self, history: &mut History) -> Result<()> {
+        self.is_finishing.store(true, Ordering::Relaxed);
+        let deadline = Instant::now() + limit(DELIVERY_TIMEOUT);
         loop {
-            history.feeds = self.feeds.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            history.feeds = self.feeds.with(|recorded| recorded.feeds.clone());
             let (_, missing) = feed_complete::check(history);
-            if missing.is_empty() || Instant::now() >= until {
+            if missing.is_empty() || Instant::now() >= deadline {
                 break;
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         self.tasks.abort_all();
         while let Some(ended) = self.tasks.join_next().await {
@@ -128,96 +99,31 @@ impl Watchers {
     }
 }
 
-/// Begins anew only where nobody knows what came after its position: all else is the client's own business.
-async fn watch_in(language: Arc<Language>, post: Post, notes: Notes) {
+/// Each watch has a new client. That knows no routes yet, so it goes to the first endpoint, which changes each time.
+async fn watch(keyspace: &'static str, feed: FeedRecorder, disconnect: Disconnect, mut endpoints: Vec<String>) {
+    let connect = move || {
+        let client = load_client(&endpoints).build_lazy();
+        endpoints.rotate_left(1);
+        Ok(client?.keyspace(keyspace))
+    };
+    watcher::run(feed, disconnect, connect).await;
+}
+
+/// Starts a new watch only after the previous one has ended. Resuming after a fault is the client's job.
+async fn watch_in(language: Arc<Language>, keyspace: &'static str, feed: FeedRecorder) {
     loop {
-        let Ok(watch) = language.watch(post.keyspace, &post.of).await else {
-            sleep(PAUSE).await;
+        let Ok(watch) = language.watch(keyspace, feed.keys()).await else {
+            sleep(RETRY_BACKOFF).await;
             continue;
         };
-        notes.began();
+        feed.started();
         loop {
-            let news = language.next(&watch).await;
-            let has_ended = !matches!(news, News::Commit { .. });
-            notes.enter(news);
+            let event = language.next(&watch).await;
+            let has_ended = !matches!(event, News::Commit { .. });
+            feed.add(event);
             if has_ended {
                 break;
             }
         }
-    }
-}
-
-/// One that goes through kv-client.
-struct Watcher {
-    post: Post,
-    notes: Notes,
-    /// Where its last watch had come to.
-    position: Option<WatchPosition>,
-}
-
-impl Watcher {
-    async fn run(mut self, mut endpoints: Vec<String>) {
-        loop {
-            match self.watch(&endpoints).await {
-                Ok(()) => {}
-                Err(error) if error.is_position_collected() => {
-                    self.position = None;
-                    self.notes.enter(News::Collected);
-                }
-                // No node could be asked in time: that is no fault, unless it stays so.
-                Err(Error::DeadlineExceeded { .. }) => {}
-                Err(error) => {
-                    self.notes.enter(News::Failed { reason: error.to_string() });
-                    sleep(PAUSE).await;
-                }
-            }
-            endpoints.rotate_left(1);
-        }
-    }
-
-    /// Until it is time to leave, or the watch ends.
-    async fn watch(&mut self, endpoints: &[String]) -> Result<(), Error> {
-        // One that knows no node yet asks the first of these.
-        let client = load_client(endpoints).build_lazy()?;
-        let watch = client.keyspace(self.post.keyspace).watch();
-        let watch = match &self.post.of {
-            Watched::Key(key) => watch.key(key),
-            Watched::Prefix(prefix) => watch.prefix(prefix),
-        };
-        let mut changes = match self.position.clone() {
-            Some(position) => watch.after(position).await?,
-            None => {
-                let changes = watch.await?;
-                self.notes.began();
-                changes
-            }
-        };
-        let leaves = match self.post.habit {
-            Habit::Moves(after) => Some(Instant::now() + after),
-            Habit::Stays | Habit::Sleeps | Habit::In(_) => None,
-        };
-        loop {
-            let next = match leaves {
-                None => Ok(changes.try_next().await),
-                Some(until) => timeout_at(until, changes.try_next()).await,
-            };
-            self.position = Some(changes.position());
-            let Ok(next) = next else { return Ok(()) };
-            let Some(commit) = next? else { return Ok(()) };
-            self.notes.enter(News::Commit { changes: commit.events.into_iter().map(change).collect() });
-        }
-    }
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
-}
-
-fn change(event: Event) -> Change {
-    match event {
-        Event::Put(entry) => {
-            Change { key: text(&entry.key), value: Some(text(&entry.value)), version: entry.version.0 }
-        }
-        Event::Deleted { key, version } => Change { key: text(&key), value: None, version: version.0 },
     }
 }

@@ -1,9 +1,9 @@
-//! What each fault does to a cluster, and how it is undone.
+//! Injects each kind of fault into a cluster, and undoes it.
 //!
-//! Invariants: what cannot be done now (the node is down already) is skipped and counted as such, never an error; an
-//! error is a node that does not do what it must.
+//! Invariants: a fault that is impossible now, such as killing a node that is down, is counted as skipped. An error
+//! means that a node misbehaved.
 //!
-//! Not here: when (storm).
+//! Not here: when faults begin and end (faults).
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,35 +25,36 @@ use crate::faults::clock::{self, Wrong};
 use crate::faults::network::Network;
 use crate::faults::network::rules::{Link, Party, Rule};
 
-/// Milliseconds; far beyond `clock_offset_max`.
-const CLOCK_JUMP: i64 = 600_000;
-/// Milliseconds; longer than the TTL of the keys that `expiry` checks.
-const CLOCK_BOOT: i64 = 86_400_000;
-/// Percent; leases allow for a tenth.
-const CLOCK_DRIFT: u32 = 5;
-/// Left of a disk that is filled: too little to take writes, and less than the engines of a node that goes on writing fill.
+/// Far beyond `clock_offset_max`.
+const CLOCK_JUMP_MS: i64 = 600_000;
+/// Longer than the TTL of the keys that `expiry` checks.
+const CLOCK_BOOT_MS: i64 = 86_400_000;
+/// Leases tolerate a drift of 10%.
+const CLOCK_DRIFT_PERCENT: u32 = 5;
+/// The free space of a filled disk: too little to accept writes, and less than the engines of a node would fill if it
+/// kept writing.
 const DISK_LEFT_MEBIBYTES: u64 = 60;
-/// Administration during a storm may hang on what is cut off.
-const ADMIN_WITHIN: Duration = Duration::from_secs(3);
+/// During a storm, an administrative request may hang on an unreachable node.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What has to be undone.
+/// The action that ends a fault.
 #[derive(Debug)]
 pub(super) enum Undo {
-    /// Start what was killed.
+    /// Start these nodes.
     Start(Vec<usize>),
-    /// Let it run again, if it is still this process.
+    /// Resume the node, if it still runs as this process.
     Resume(usize, Option<u32>),
-    /// Start it again with the right clock.
+    /// Restart the node with the correct clock.
     Clock(usize),
-    /// Step its wall clock to the right time.
+    /// Step the node's wall clock to the correct time.
     StepClock(usize),
-    /// End the fault of the network of this name.
+    /// End the network fault with this id.
     Links(u64),
-    /// Make room again.
+    /// Free the space on the node's disk.
     Disk(usize),
 }
 
-/// Carries a fault out. None if it was not possible now.
+/// Injects a fault. Returns `None` if that is impossible now, and otherwise the action that ends it, if it needs one.
 pub(super) async fn begin(cluster: &mut Cluster, step: &Step, random: &mut StdRng) -> Result<Option<Option<Undo>>> {
     let number = match step.target {
         None => 0,
@@ -83,19 +84,19 @@ pub(super) async fn begin(cluster: &mut Cluster, step: &Step, random: &mut StdRn
         }
         Kind::Restart => restart(cluster, number).await,
         Kind::ClockJump => {
-            let milliseconds = if random.random_bool(0.5) { CLOCK_JUMP } else { -CLOCK_JUMP };
+            let milliseconds = if random.random_bool(0.5) { CLOCK_JUMP_MS } else { -CLOCK_JUMP_MS };
             set_clock(cluster, number, Some(Wrong::By(milliseconds))).await?;
             Ok(Some(Some(Undo::Clock(number))))
         }
         Kind::ClockBoot => {
             // Each node has its own offset: wrong clocks that agree could form a majority.
-            let offset = CLOCK_BOOT * i64::try_from(number)?;
+            let offset = CLOCK_BOOT_MS * i64::try_from(number)?;
             let milliseconds = if random.random_bool(0.5) { offset } else { -offset };
             set_clock(cluster, number, Some(Wrong::UntilStepped(milliseconds))).await?;
             Ok(Some(Some(Undo::StepClock(number))))
         }
         Kind::ClockDrift => {
-            let percent = if random.random_bool(0.5) { 100 + CLOCK_DRIFT } else { 100 - CLOCK_DRIFT };
+            let percent = if random.random_bool(0.5) { 100 + CLOCK_DRIFT_PERCENT } else { 100 - CLOCK_DRIFT_PERCENT };
             set_clock(cluster, number, Some(Wrong::Rate(percent))).await?;
             Ok(Some(Some(Undo::Clock(number))))
         }
@@ -119,7 +120,7 @@ pub(super) async fn begin(cluster: &mut Cluster, step: &Step, random: &mut StdRn
             }
         },
         Kind::Transfer => Ok(transfer(cluster, random).await.map(|()| None)),
-        Kind::Move => Ok(relocate(cluster, random).await.map(|()| None)),
+        Kind::Move => Ok(move_replica(cluster, random).await.map(|()| None)),
         Kind::Split => Ok(split(cluster, random).await.map(|()| None)),
         Kind::Merge => Ok(merge(cluster, random).await.map(|()| None)),
         Kind::Isolate
@@ -137,7 +138,7 @@ pub(super) async fn begin(cluster: &mut Cluster, step: &Step, random: &mut StdRn
     }
 }
 
-/// Takes a fault back.
+/// Ends a fault.
 pub(super) async fn undo(cluster: &mut Cluster, undo: Undo) -> Result<()> {
     match undo {
         Undo::Start(numbers) => {
@@ -170,14 +171,14 @@ fn network(cluster: &Cluster) -> Result<&Network> {
 }
 
 fn clock_directory(cluster: &Cluster, number: usize) -> Result<PathBuf> {
-    Ok(cluster.node(number).log().parent().context("a log lies in a directory")?.to_owned())
+    Ok(cluster.node(number).log().parent().context("the log has no parent directory")?.to_owned())
 }
 
-/// Starts it again with a wrong clock or the right one; if it is down, its next start has that clock.
+/// Restarts the node with a wrong or the correct clock. A node that is down gets that clock at its next start.
 async fn set_clock(cluster: &mut Cluster, number: usize, wrong: Option<Wrong>) -> Result<()> {
-    let folder = clock_directory(cluster, number)?;
+    let directory = clock_directory(cluster, number)?;
     let node = cluster.node_mut(number);
-    node.preload(wrong.map(|wrong| clock::library(wrong, &folder)).transpose()?);
+    node.preload(wrong.map(|wrong| clock::library(wrong, &directory)).transpose()?);
     if node.is_started() {
         node.kill().await?;
         node.start().await?;
@@ -185,22 +186,22 @@ async fn set_clock(cluster: &mut Cluster, number: usize, wrong: Option<Wrong>) -
     Ok(())
 }
 
-/// SIGTERM may find the node cut off from whom it hands leadership to, or paused: then it is killed.
+/// Kills the node if SIGTERM does not stop it in time: it may be paused, or unable to transfer its leaderships.
 async fn restart(cluster: &mut Cluster, number: usize) -> Result<Option<Option<Undo>>> {
     let node = cluster.node_mut(number);
-    if timeout(ADMIN_WITHIN, node.stop()).await.is_err() && node.is_started() {
+    if timeout(ADMIN_TIMEOUT, node.stop()).await.is_err() && node.is_started() {
         node.kill().await?;
     }
     Ok(Some(Some(Undo::Start(vec![number]))))
 }
 
-/// What is wrong with which directions.
+/// Returns the rule for each direction of each link that a network fault affects.
 fn links(kind: Kind, number: usize, nodes: usize) -> Vec<Link> {
-    let it = Party::Node(number);
+    let victim = Party::Node(number);
     let others = || (1..=nodes).filter(|other| *other != number).map(Party::Node);
-    let out = |rule: Rule| others().map(move |other| (it, other, rule)).collect::<Vec<Link>>();
-    let into = |rule: Rule| others().map(move |other| (other, it, rule)).collect::<Vec<Link>>();
-    let clients = |rule: Rule| vec![(Party::Clients, it, rule), (it, Party::Clients, rule)];
+    let out = |rule: Rule| others().map(move |other| (victim, other, rule)).collect::<Vec<Link>>();
+    let into = |rule: Rule| others().map(move |other| (other, victim, rule)).collect::<Vec<Link>>();
+    let clients = |rule: Rule| vec![(Party::Clients, victim, rule), (victim, Party::Clients, rule)];
     let blocked = Rule::blocked();
     match kind {
         Kind::Isolate => [out(blocked), into(blocked)].concat(),
@@ -243,11 +244,11 @@ fn links(kind: Kind, number: usize, nodes: usize) -> Vec<Link> {
     }
 }
 
-/// All shards, as a node tells that answers.
+/// Lists all shards through the first node that responds.
 async fn shards(cluster: &Cluster) -> Option<Vec<ShardListing>> {
     for node in cluster.nodes().filter(|node| node.is_started()) {
-        let asked = async { Admin::to(&node.address()).await?.shards("").await };
-        if let Ok(Ok(shards)) = timeout(ADMIN_WITHIN, asked).await {
+        let listed = async { Admin::to(&node.address()).await?.shards("").await };
+        if let Ok(Ok(shards)) = timeout(ADMIN_TIMEOUT, listed).await {
             return Some(shards);
         }
     }
@@ -258,7 +259,7 @@ fn leader_of(listing: &ShardListing) -> Option<u64> {
     listing.replicas.iter().find(|replica| replica.role == "leader").map(|replica| replica.node_id)
 }
 
-/// The node that leads most of the shards the load writes to.
+/// Returns the node that leads the most shards outside the system keyspace.
 pub(super) async fn busiest_leader(cluster: &Cluster) -> Option<usize> {
     let mut led: BTreeMap<u64, usize> = BTreeMap::new();
     for listing in shards(cluster).await? {
@@ -271,9 +272,9 @@ pub(super) async fn busiest_leader(cluster: &Cluster) -> Option<usize> {
     usize::try_from(leader).ok().filter(|leader| (1..=cluster.nodes().count()).contains(leader))
 }
 
-/// Any of them.
-fn drawn<T: Copy>(random: &mut StdRng, among: &[T]) -> Option<T> {
-    among.get(random.random_range(0..among.len().max(1))).copied()
+/// Returns a random element.
+fn choose<T: Copy>(random: &mut StdRng, candidates: &[T]) -> Option<T> {
+    candidates.get(random.random_range(0..candidates.len().max(1))).copied()
 }
 
 async fn transfer(cluster: &Cluster, random: &mut StdRng) -> Option<()> {
@@ -282,41 +283,44 @@ async fn transfer(cluster: &Cluster, random: &mut StdRng) -> Option<()> {
     let leader = leader_of(listing);
     let to: Vec<u64> =
         listing.replicas.iter().map(|replica| replica.node_id).filter(|node| Some(*node) != leader).collect();
-    let request =
-        TransferLeaderRequest { shard_id: listing.shard.as_ref()?.shard_id, to_node_id: drawn(random, &to)?, epoch: 0 };
-    asked(cluster, async |mut admin| admin.service().transfer_leader(request).await.is_ok()).await
+    let request = TransferLeaderRequest {
+        shard_id: listing.shard.as_ref()?.shard_id,
+        to_node_id: choose(random, &to)?,
+        epoch: 0,
+    };
+    request_change(cluster, async |mut admin| admin.service().transfer_leader(request).await.is_ok()).await
 }
 
-async fn relocate(cluster: &Cluster, random: &mut StdRng) -> Option<()> {
+async fn move_replica(cluster: &Cluster, random: &mut StdRng) -> Option<()> {
     let shards = shards(cluster).await?;
     let listing = shards.get(random.random_range(0..shards.len().max(1)))?;
     let on: Vec<u64> = listing.replicas.iter().map(|replica| replica.node_id).collect();
     let free: Vec<u64> = (1..=cluster.nodes().count() as u64).filter(|node| !on.contains(node)).collect();
     let request = MoveReplicaRequest {
         shard_id: listing.shard.as_ref()?.shard_id,
-        from_node_id: drawn(random, &on)?,
-        to_node_id: drawn(random, &free)?,
+        from_node_id: choose(random, &on)?,
+        to_node_id: choose(random, &free)?,
         epoch: 0,
     };
-    asked(cluster, async |mut admin| admin.service().move_replica(request).await.is_ok()).await
+    request_change(cluster, async |mut admin| admin.service().move_replica(request).await.is_ok()).await
 }
 
 async fn split(cluster: &Cluster, random: &mut StdRng) -> Option<()> {
     let shards = shards(cluster).await?;
     let listing = shards.get(random.random_range(0..shards.len().max(1)))?;
     let request = SplitShardRequest { shard_id: listing.shard.as_ref()?.shard_id, ..Default::default() };
-    asked(cluster, async |mut admin| admin.service().split_shard(request.clone()).await.is_ok()).await
+    request_change(cluster, async |mut admin| admin.service().split_shard(request.clone()).await.is_ok()).await
 }
 
 async fn merge(cluster: &Cluster, random: &mut StdRng) -> Option<()> {
     let shards = shards(cluster).await?;
     let listing = shards.get(random.random_range(0..shards.len().max(1)))?;
     let request = MergeShardsRequest { shard_id: listing.shard.as_ref()?.shard_id, epoch: 0 };
-    asked(cluster, async |mut admin| admin.service().merge_shards(request).await.is_ok()).await
+    request_change(cluster, async |mut admin| admin.service().merge_shards(request).await.is_ok()).await
 }
 
-/// Asks the first node that answers; a refusal (another action runs) counts as not done.
-async fn asked(cluster: &Cluster, ask: impl AsyncFn(Admin) -> bool) -> Option<()> {
-    let asking = async { ask(cluster.admin().await.ok()?).await.then_some(()) };
-    timeout(ADMIN_WITHIN, asking).await.ok().flatten()
+/// Sends a request to the first node that responds. A refusal, as when another action runs, counts as a skipped fault.
+async fn request_change(cluster: &Cluster, send: impl AsyncFn(Admin) -> bool) -> Option<()> {
+    let sent = async { send(cluster.admin().await.ok()?).await.then_some(()) };
+    timeout(ADMIN_TIMEOUT, sent).await.ok().flatten()
 }

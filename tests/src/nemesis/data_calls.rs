@@ -1,9 +1,10 @@
-//! A storm on counters, range deletions, counts, reverse scans and watches from a version, through the clients' drivers.
-//! Besides the schedule's faults, the shards of these keys split and merge all the time.
+//! A storm on counters, range deletions, counts, reverse scans and watches from a version, through the clients'
+//! drivers. Besides the schedule's faults, the shards of these keys split and merge all the time.
 //!
 //! Invariants: a range is abandoned after a failed call, because that call may still take effect.
 //!
-//! Not here: the rules (`kv_checkers::objects`); the storm on the other calls (storm).
+//! Not here: the steps of a round (`kv_workloads::registry::ranges`); the rules (`kv_checkers::objects`); the
+//! storm on the other calls (storm).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,12 +13,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
-use kv_checkers::history::News;
-use kv_checkers::objects::range::{self, Batch, Deletion, Round};
-use kv_checkers::objects::{Timed, UNKNOWN, answered, counter};
+use kv_checkers::history::{Change, Fate, News};
+use kv_checkers::objects::range::{self, Batch, Deletion};
+use kv_checkers::objects::{answered, counter};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_spec::driver::{BROKEN, Failure};
 use kv_tier::{HANG_TIMEOUT, is_long};
+use kv_workloads::recorder::{ObjectHistory, Recorder};
+use kv_workloads::registry::counters;
+use kv_workloads::registry::ranges::{self, RangeClient};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -29,22 +33,18 @@ use super::schedule::Schedule;
 use super::storm;
 use crate::campaign::Campaign;
 use crate::clients::admin::Admin;
-use crate::clients::language::{Language, batch, decimal, with};
+use crate::clients::language::{Language, batch, decimal, with_field};
 use crate::cluster::Cluster;
 use crate::cluster::replicas;
-use crate::recorder::Recorder;
 use crate::servers::node::NodeProcess;
 use crate::wait;
 
-/// Sorts after all ranges, so that splits move it.
-const COUNTER: &str = "~counter";
 /// The retention that watches from a version need.
 const RETENTION_SECONDS: u64 = 3600;
 /// The keys of a round's first write.
 const RANGE_KEYS: usize = 12;
-/// The calls of a round without its reverse scan: two writes, a count, two deletions, a scan and a watch.
-const ROUND_CALLS: usize = 7;
-/// The keys of a deletion that is too large to be atomic, and the pause after each, which leaves CPU time for other work.
+/// The keys of a deletion that is too large to be atomic, and the pause after each, which leaves CPU time for other
+/// work.
 const LARGE_RANGE_KEYS: usize = 4200;
 const LARGE_RANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// A keyspace with this many shards is not split further.
@@ -79,7 +79,7 @@ struct KeyspaceLoad {
     has_retention: bool,
     recorder: Recorder,
     is_over: AtomicBool,
-    increments: Mutex<Vec<Timed<counter::Call>>>,
+    increments: ObjectHistory<counter::Call>,
     /// The calls of all rounds that were judged.
     range_calls: AtomicUsize,
     /// A key in the middle of a range that is in use. Empty in a hash keyspace, where the node chooses.
@@ -103,7 +103,7 @@ pub async fn run(
     let addresses: Vec<String> = cluster.nodes().map(NodeProcess::address).collect();
     let work = try_join_all(loads.iter().map(|load| load.run(languages, &addresses)));
     let faults = async {
-        let faults = storm::weather(cluster, schedule, campaign).await?;
+        let faults = storm::inject_faults(cluster, schedule, campaign).await?;
         for load in &loads {
             println!("{} during {faults} faults: {:?}", load.name, *load.tally.lock());
             // Only on the gate's busy machine does work after the storm count.
@@ -119,9 +119,10 @@ pub async fn run(
     };
     tokio::try_join!(work, faults)?;
     for load in &loads {
-        campaign.judged_by("counter", answered(&load.increments.lock()));
+        let increments = load.increments.take();
+        campaign.judged_by("counter", answered(&increments));
         campaign.judged_by("range", load.range_calls.load(Ordering::Relaxed));
-        let violations = counter::judge(&load.increments.lock());
+        let violations = counter::judge(&increments);
         ensure!(violations.is_empty(), "the counter of {}: {violations:?}", load.name);
     }
     for language in languages {
@@ -151,13 +152,14 @@ impl KeyspaceLoad {
         // A node needs keys to choose a split point.
         let filler = cluster.client().await?.keyspace(name).batch();
         (0..200).fold(filler, |filler, number| filler.put(format!("filler/{number}"), "0")).await?;
+        let recorder = Recorder::new(kv_tier::seed());
         Ok(Self {
             name,
             kind,
             has_retention: retention_seconds > 0,
-            recorder: Recorder::new(kv_tier::seed()),
+            increments: recorder.object(),
+            recorder,
             is_over: AtomicBool::new(false),
-            increments: Mutex::default(),
             range_calls: AtomicUsize::new(0),
             split_key: Mutex::default(),
             tally: Mutex::default(),
@@ -182,7 +184,7 @@ impl KeyspaceLoad {
         !self.is_over.load(Ordering::Relaxed)
     }
 
-    fn note(&self, actor: &str, work: &str) {
+    fn count(&self, actor: &str, work: &str) {
         *self.tally.lock().entry(format!("{actor} {work}")).or_default() += 1;
     }
 
@@ -203,24 +205,24 @@ impl KeyspaceLoad {
         Ok(())
     }
 
-    async fn call(&self, language: &Language, op: &'static str, fields: Value) -> Result<Response> {
-        Ok(language.ask_client_as(op, with(fields, "keyspace", self.name)).await?)
+    fn driver<'a>(&'a self, language: &'a Language) -> Driver<'a> {
+        Driver { load: self, language }
     }
 
     /// The timeout outlasts most faults, because each unknown outcome could hide an increment that was applied twice.
     async fn increment(&self, language: &Language) -> Result<()> {
-        let fields = json!({"key": COUNTER, "delta": "1", "timeout_ms": HANG_TIMEOUT.as_millis()});
+        let fields = json!({"key": counters::KEY, "delta": "1", "timeout_ms": HANG_TIMEOUT.as_millis()});
         while self.continues().await {
             let invoke = self.recorder.now();
-            let (complete, value) = match self.call(language, "increment", fields.clone()).await {
-                Ok(response) => (self.recorder.now(), Some(response.value)),
+            let (fate, value) = match self.driver(language).call("increment", fields.clone()).await {
+                Ok(response) => (Fate::Applied, Some(response.value)),
                 Err(error) => match explained(error)?.outcome.as_str() {
                     "NOT_APPLIED" => continue,
-                    _ => (UNKNOWN, None),
+                    _ => (Fate::Unknown, None),
                 },
             };
-            self.increments.lock().push(Timed { invoke, complete, what: counter::Call::Increment(value) });
-            self.note(language.name(), if value.is_some() { "increments" } else { "unknown increments" });
+            self.increments.add(invoke, fate, counter::Call::Increment(value));
+            self.count(language.name(), if value.is_some() { "increments" } else { "unknown increments" });
         }
         Ok(())
     }
@@ -231,12 +233,12 @@ impl KeyspaceLoad {
         while self.continues().await {
             let prefix = format!("{}/{abandoned}/", language.name());
             let write_delay = STEP_INTERVAL.mul_f64(random.random_range(0.0..1.0));
-            match self.round(language, &prefix, write_delay).await {
+            match ranges::round(&self.driver(language), &prefix, RANGE_KEYS, write_delay).await {
                 Ok(round) => {
-                    self.range_calls.fetch_add(ROUND_CALLS + usize::from(round.reversed.is_some()), Ordering::Relaxed);
+                    self.range_calls.fetch_add(ranges::calls_of(&round), Ordering::Relaxed);
                     let violations = range::judge(&round);
                     ensure!(violations.is_empty(), "{violations:?} in {round:?}");
-                    self.note(language.name(), if round.deletion.atomic { "atomic rounds" } else { "other rounds" });
+                    self.count(language.name(), if round.deletion.atomic { "atomic rounds" } else { "other rounds" });
                 }
                 Err(error) => {
                     explained(error)?;
@@ -245,38 +247,6 @@ impl KeyspaceLoad {
             }
         }
         Ok(())
-    }
-
-    async fn round(&self, language: &Language, prefix: &str, write_delay: Duration) -> Result<Round> {
-        let key = |number: usize| format!("{prefix}{number:02}");
-        let initial = self.write(language, (1..=RANGE_KEYS).map(key).collect()).await?;
-        let count = self.call(language, "count", json!({"prefix": prefix})).await?.count;
-        let reversed = if self.kind == KeyspaceKind::Range {
-            *self.split_key.lock() = key(RANGE_KEYS / 2);
-            Some(self.list(language, json!({"prefix": prefix, "reverse": true, "page_size": 4})).await?)
-        } else {
-            None
-        };
-        let write = async {
-            sleep(write_delay).await;
-            self.write(language, vec![key(0), key(RANGE_KEYS + 1)]).await
-        };
-        let (concurrent, deletion) = tokio::try_join!(write, self.delete(language, prefix))?;
-        let survivors = self.list(language, json!({"prefix": prefix})).await?;
-
-        let watch = language.fresh();
-        let start = json!({"watch": watch, "prefix": prefix, "after_version": initial.version.to_string()});
-        self.call(language, "watch", start).await?;
-        let cleanup = self.delete(language, prefix).await?;
-        let mut round = Round { initial, count, reversed, concurrent, deletion, survivors, cleanup, events: vec![] };
-        while round.events.len() < round.changes() {
-            // The checker reports the missing events.
-            let Ok(news) = timeout(HANG_TIMEOUT, language.next(&watch)).await else { break };
-            let News::Commit { changes } = news else { bail!("the watch ended with {news:?} in {round:?}") };
-            round.events.extend(changes);
-        }
-        language.stop(&watch).await?;
-        Ok(round)
     }
 
     /// The languages take turns.
@@ -289,7 +259,7 @@ impl KeyspaceLoad {
                 Ok((deletion, left)) => {
                     let is_exact = deletion.deleted == LARGE_RANGE_KEYS && left == 0;
                     ensure!(is_exact, "{deletion:?} in {} left {left} of {LARGE_RANGE_KEYS} keys", language.name());
-                    self.note("client", "large deletions");
+                    self.count("client", "large deletions");
                 }
                 Err(error) => drop(explained(error)?),
             }
@@ -302,27 +272,13 @@ impl KeyspaceLoad {
     async fn delete_large_range(&self, language: &Language, prefix: &str) -> Result<(Deletion, usize)> {
         let key = |number: usize| format!("{prefix}{number:04}");
         let middle = LARGE_RANGE_KEYS / 2;
-        *self.split_key.lock() = key(middle);
+        let driver = self.driver(language);
+        driver.offer_split_key(&key(middle));
         for half in [0..middle, middle..LARGE_RANGE_KEYS] {
-            self.write(language, half.map(key).collect()).await?;
+            driver.write(half.map(key).collect()).await?;
         }
-        let deletion = self.delete(language, prefix).await?;
-        Ok((deletion, self.call(language, "count", json!({"prefix": prefix})).await?.count))
-    }
-
-    async fn write(&self, language: &Language, keys: Vec<String>) -> Result<Batch> {
-        let entries: Vec<(String, String)> = keys.iter().map(|key| (key.clone(), "0".to_owned())).collect();
-        Ok(Batch { keys, version: self.call(language, "batch", batch(&entries)).await?.version })
-    }
-
-    async fn list(&self, language: &Language, fields: Value) -> Result<Vec<String>> {
-        Ok(self.call(language, "scan", fields).await?.entries.into_iter().map(|entry| entry.key).collect())
-    }
-
-    async fn delete(&self, language: &Language, prefix: &str) -> Result<Deletion> {
-        let fields = json!({"prefix": prefix, "timeout_ms": HANG_TIMEOUT.as_millis()});
-        let Response { deleted, atomic, version, .. } = self.call(language, "delete_range", fields).await?;
-        Ok(Deletion { deleted, atomic, version })
+        let deletion = driver.delete(prefix).await?;
+        Ok((deletion, driver.count(prefix).await?))
     }
 
     /// Ignores failures: the chosen node may be down, and the chosen shard may not hold the split key.
@@ -331,7 +287,7 @@ impl KeyspaceLoad {
         while self.continues().await {
             let address = addresses.get(random.random_range(0..addresses.len())).context("a node")?;
             if let Ok(Ok(change)) = timeout(RESHARD_TIMEOUT, self.change_a_shard(address, &mut random)).await {
-                self.note("shard", change);
+                self.count("shard", change);
             }
         }
         Ok(())
@@ -347,5 +303,71 @@ impl KeyspaceLoad {
         }
         admin.join(shard).await?;
         Ok("merges")
+    }
+}
+
+/// The client of one language on the keyspace of a load.
+struct Driver<'a> {
+    load: &'a KeyspaceLoad,
+    language: &'a Language,
+}
+
+impl Driver<'_> {
+    async fn call(&self, op: &'static str, fields: Value) -> Result<Response> {
+        Ok(self.language.client_request_as(op, with_field(fields, "keyspace", self.load.name)).await?)
+    }
+}
+
+impl RangeClient for Driver<'_> {
+    /// The handle of the watch in the driver.
+    type Watch = String;
+
+    fn is_ordered(&self) -> bool {
+        self.load.kind == KeyspaceKind::Range
+    }
+
+    fn offer_split_key(&self, key: &str) {
+        *self.load.split_key.lock() = key.to_owned();
+    }
+
+    async fn write(&self, keys: Vec<String>) -> Result<Batch> {
+        let entries: Vec<(String, String)> = keys.iter().map(|key| (key.clone(), "0".to_owned())).collect();
+        Ok(Batch { keys, version: self.call("batch", batch(&entries)).await?.version })
+    }
+
+    async fn count(&self, prefix: &str) -> Result<usize> {
+        Ok(self.call("count", json!({"prefix": prefix})).await?.count)
+    }
+
+    async fn list(&self, prefix: &str, is_reverse: bool) -> Result<Vec<String>> {
+        let fields = if is_reverse {
+            json!({"prefix": prefix, "reverse": true, "page_size": 4})
+        } else {
+            json!({"prefix": prefix})
+        };
+        Ok(self.call("scan", fields).await?.entries.into_iter().map(|entry| entry.key).collect())
+    }
+
+    async fn delete(&self, prefix: &str) -> Result<Deletion> {
+        let fields = json!({"prefix": prefix, "timeout_ms": HANG_TIMEOUT.as_millis()});
+        let Response { deleted, atomic, version, .. } = self.call("delete_range", fields).await?;
+        Ok(Deletion { deleted, atomic, version })
+    }
+
+    async fn watch(&self, prefix: &str, after_version: u64) -> Result<String> {
+        let watch = self.language.new_handle();
+        self.call("watch", json!({"watch": watch, "prefix": prefix, "after_version": after_version.to_string()}))
+            .await?;
+        Ok(watch)
+    }
+
+    async fn next_commit(&self, watch: &mut String) -> Result<Option<Vec<Change>>> {
+        let Ok(event) = timeout(HANG_TIMEOUT, self.language.next(watch)).await else { return Ok(None) };
+        let News::Commit { changes } = event else { bail!("the watch ended with {event:?}") };
+        Ok(Some(changes))
+    }
+
+    async fn stop(&self, watch: String) -> Result<()> {
+        Ok(self.language.stop(&watch).await?)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A writer checks each key's remaining TTL and then writes the key again, so TTLs are set under every leader.
 //!
-//! Not here: leases (leaseholders).
+//! Not here: leases (`kv_workloads::registry::leases`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,8 @@ use crate::wait;
 /// Enough for every shard to have some.
 const KEYS: usize = 32;
 const TTL: Duration = Duration::from_secs(12 * 3600);
-/// Above the ten minutes of `clock-jump`, which a majority of nodes may share, and far below the offset of `clock-boot`.
+/// Above the ten minutes of `clock-jump`, which a majority of nodes may share, and far below the offset of
+/// `clock-boot`.
 const TOLERANCE: Duration = Duration::from_secs(3600);
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -1,6 +1,6 @@
 //! Injects the faults of a schedule into a cluster, and ends each of them when it is due.
 //!
-//! Not here: what a fault does (action); the load and its checkers (storm).
+//! Not here: the implementation of each fault (action); the load and its checkers (storm).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use kv_checkers::history::Fault;
 use kv_client::Client;
+use kv_workloads::recorder::Recorder;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -17,20 +18,19 @@ use super::action::{self, Undo};
 use super::schedule::{Kind, Schedule};
 use crate::cluster::Cluster;
 use crate::load::mixed;
-use crate::recorder::Recorder;
 use crate::wait;
 
-/// What nodes may need to start after their disks and links are whole.
-const HEALS_WITHIN: Duration = Duration::from_secs(60);
+/// How long nodes may take to start, and then to serve, after their disks and links are repaired.
+const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The faults that were injected, and those that still last.
+/// Counts the injected faults, and tracks those that are still active.
 pub(super) struct Faults {
     random: StdRng,
     recorder: Arc<Recorder>,
     pub(super) injected: BTreeMap<Kind, usize>,
     pub(super) skipped: usize,
     pub(super) overlapping: usize,
-    /// By the time they are due.
+    /// Sorted by the time at which each is due.
     undos: Vec<(Instant, Undo)>,
 }
 
@@ -82,7 +82,7 @@ impl Faults {
             action::undo(cluster, undo).await?;
         }
         let started = cluster.start_missing();
-        timeout_at(Instant::now() + HEALS_WITHIN, started).await.context("nodes do not start after the storm")?
+        timeout_at(Instant::now() + HEAL_TIMEOUT, started).await.context("nodes do not start after the storm")?
     }
 
     /// Ends all faults, and measures how long it then takes until every shard takes a write.
@@ -90,8 +90,8 @@ impl Faults {
         self.end(cluster).await?;
         let healed = Instant::now();
         let cluster = &*cluster;
-        wait::until("every shard to take a write after the storm", HEALS_WITHIN, || async {
-            // A client of its own: it has no routes yet, and no connections that hang.
+        wait::until("every shard to take a write after the storm", HEAL_TIMEOUT, || async {
+            // A new client has no outdated routes and no stalled connections.
             let client: Client = cluster.client().await?;
             mixed::every_shard_serves(&client).await
         })

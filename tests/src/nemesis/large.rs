@@ -1,6 +1,6 @@
-//! Entries as large as they may be, read while the storm goes on by a client that was told of no limits.
+//! Scans entries of the maximum size during a storm, with a gRPC client that keeps its default limits.
 //!
-//! Invariants: no answer is larger than its library takes by itself, whichever node gives it and whatever happens there.
+//! Invariants: no response exceeds the client library's default message size, from any node and under any fault.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,62 +17,65 @@ use tonic::{Code, Status};
 
 use crate::clients::secured::{LoadService, load_service};
 
-/// Of one shard, and of nothing else in a storm.
+/// The hash tag puts all entries in one shard. No other key of a storm has this prefix.
 const PREFIX: &str = "{large}";
-/// More than one answer holds.
+/// More entries than fit in one response.
 const ENTRIES: usize = CLIENT_BYTES_MAX / VALUE_BYTES_MAX + 2;
-/// Between two scans.
-const PAUSE: Duration = Duration::from_millis(500);
-/// One page.
-const WITHIN: Duration = Duration::from_secs(5);
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A reader under way.
+/// The running reader.
 #[derive(Debug)]
-pub(super) struct Reader {
+pub(super) struct LargeEntryReader {
     stop: Arc<AtomicBool>,
     scans: JoinSet<Result<usize>>,
 }
 
-impl Reader {
-    /// Writes the entries and begins to scan them, at one node after the other.
+impl LargeEntryReader {
+    /// Writes the entries, and starts to scan them at each node in turn.
     pub(super) async fn start(client: &Client, endpoints: Vec<String>) -> Result<Self> {
         for number in 0..ENTRIES {
             client.put(format!("{PREFIX}{number}"), vec![b'v'; VALUE_BYTES_MAX]).await?;
         }
         let stop = Arc::new(AtomicBool::new(false));
         let mut scans = JoinSet::new();
-        scans.spawn(scan_on(endpoints, stop.clone()));
+        scans.spawn(keep_scanning(endpoints, stop.clone()));
         Ok(Self { stop, scans })
     }
 
-    /// Fails if an answer was too large, or if no scan came to its end.
+    /// Stops the reader. Fails if a response was too large, or if no scan completed.
     pub(super) async fn finish(mut self) -> Result<()> {
         self.stop.store(true, Ordering::Relaxed);
-        let whole =
-            self.scans.join_next().await.context("it was begun")?.context("the reader of large entries panicked")??;
-        ensure!(whole > 0, "no scan of large entries came to its end");
+        let completed = self
+            .scans
+            .join_next()
+            .await
+            .context("the reader was not started")?
+            .context("the reader of large entries panicked")??;
+        ensure!(completed > 0, "no scan of large entries completed");
         Ok(())
     }
 }
 
-async fn scan_on(endpoints: Vec<String>, stop: Arc<AtomicBool>) -> Result<usize> {
-    let mut whole = 0;
+async fn keep_scanning(endpoints: Vec<String>, stop: Arc<AtomicBool>) -> Result<usize> {
+    let mut completed = 0;
     for address in endpoints.iter().cycle() {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(WITHIN).timeout(WITHIN);
+        let endpoint =
+            Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(PAGE_TIMEOUT).timeout(PAGE_TIMEOUT);
         match scan(load_service(address, endpoint.connect_lazy())).await {
             Ok(entries) => {
                 ensure!(entries == ENTRIES, "{address} lists {entries} of {ENTRIES} large entries");
-                whole += 1;
+                completed += 1;
             }
-            // By this, tonic tells that an answer is larger than it takes.
+            // tonic reports an oversized response with this code.
             Err(status) => ensure!(status.code() != Code::OutOfRange, "{address}: {status}"),
         }
-        sleep(PAUSE).await;
+        sleep(SCAN_INTERVAL).await;
     }
-    Ok(whole)
+    Ok(completed)
 }
 
 async fn scan(mut kv: LoadService) -> Result<usize, Status> {

@@ -1,9 +1,8 @@
-//! What happens to a cluster while clients use it: faults by a schedule, then the end of all faults, then the proof
-//! that it serves.
+//! Storms: a schedule injects faults into a cluster under load. All faults then end, and the cluster must serve again.
 //!
-//! Invariants: a schedule is a file; what is random in it was drawn from its seed before it began.
+//! Invariants: a schedule is a text file, and its random choices are drawn from its seed before the storm begins.
 //!
-//! Not here: the load (workload), the network that is broken (network).
+//! Not here: the load (load); the proxies, disks and clocks that implement faults (`crate::faults`).
 
 pub mod variant;
 mod secure;

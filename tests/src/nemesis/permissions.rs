@@ -1,4 +1,4 @@
-//! The limited role of a secure storm's load, and probes that keep trying what the role forbids.
+//! The limited role of a secure storm's load, and probes that keep sending requests that the role forbids.
 //!
 //! Invariants: a probe may fail for any reason during a fault, but must never succeed. A grant counts as revoked once
 //! every node has confirmed its removal.

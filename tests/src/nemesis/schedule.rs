@@ -1,20 +1,20 @@
-//! A schedule: which fault begins when and how long it lasts. A text file.
+//! A schedule lists the faults of a storm, with their start times and durations. It has a text format:
 //!
 //! ```text
 //! kv-nemesis 1
 //! seed 42
 //! nodes 4
 //! seconds 60
-//! # seconds since the begin, the fault, on whom, how long
+//! # seconds since the start, the fault, its target, its duration
 //! 2.0 kill leader for 3.0
 //! 3.5 isolate 2 for 4.0
 //! 9.0 kill-all for 1.0
 //! 12.0 transfer
 //! ```
 //!
-//! Invariants: a written schedule is read as the same; faults may overlap; all end before `seconds`.
+//! Invariants: parsing a printed schedule yields the same schedule; faults may overlap; all end before `seconds`.
 //!
-//! Not here: what a fault does (action).
+//! Not here: the implementation of each fault (action).
 
 use std::fmt;
 use std::time::Duration;
@@ -26,42 +26,42 @@ use rand::{RngExt as _, SeedableRng as _};
 /// The format's version.
 const VERSION: u32 = 1;
 
-/// Without faults at the end, so that what still hangs from the last one shows.
-const QUIET: Duration = Duration::from_secs(2);
+/// A schedule ends with this time without faults, which exposes any lasting effect of the last one.
+const QUIET_END: Duration = Duration::from_secs(2);
 
-/// Mean time between the begins of two faults.
-const BETWEEN: f64 = 1.8;
+/// The mean interval between the starts of two faults.
+const MEAN_INTERVAL_SECONDS: f64 = 1.8;
 
-/// All that happens in one storm.
+/// The faults of one storm.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Schedule {
-    /// Where it comes from; also the load's.
+    /// The seed of the schedule and of the load.
     pub seed: u64,
-    /// How many nodes it is for.
+    /// The size of the cluster.
     pub nodes: usize,
     /// How long the load runs.
     pub length: Duration,
-    /// In the order of their begins.
+    /// Sorted by start time.
     pub steps: Vec<Step>,
 }
 
 /// One fault.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step {
-    /// Since the begin.
+    /// The time since the start of the storm.
     pub at: Duration,
-    /// What.
+    /// The kind of fault.
     pub kind: Kind,
-    /// On whom, where the kind needs one.
+    /// The node, for the kinds that need one.
     pub target: Option<Target>,
-    /// Until it is undone; zero for what is over at once.
+    /// The duration; zero for an instantaneous fault.
     pub lasts: Duration,
 }
 
-/// On whom.
+/// The node that a fault hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The node of this number.
+    /// The node with this number.
     Node(usize),
     /// The node that leads most shards when the fault begins.
     Leader,
@@ -69,17 +69,17 @@ pub enum Target {
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident $name:literal $target:literal $lasts:literal;)+) => {
-        /// What kind of fault.
+        /// A kind of fault.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Kind {
             $($(#[$doc])* $kind,)+
         }
 
         impl Kind {
-            /// Each of them.
+            /// All kinds.
             pub const ALL: &'static [Self] = &[$(Self::$kind),+];
 
-            /// As a schedule names it.
+            /// The name in the text format.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
@@ -87,7 +87,7 @@ macro_rules! kinds {
                 }
             }
 
-            /// Whether it is done to one node.
+            /// Whether the fault hits one node.
             #[must_use]
             pub fn has_target(self) -> bool {
                 match self {
@@ -95,7 +95,7 @@ macro_rules! kinds {
                 }
             }
 
-            /// Seconds it lasts at most; 0 if it is over at once.
+            /// The longest duration in seconds; 0 for an instantaneous fault.
             #[must_use]
             pub fn lasts_max(self) -> f64 {
                 match self {
@@ -115,29 +115,29 @@ kinds! {
     Pause "pause" true 5.0;
     /// SIGTERM, and a start at once.
     Restart "restart" true 0.0;
-    /// SIGKILL, and a start with a wall clock ten minutes ahead or behind; afterwards again with the right one.
+    /// SIGKILL, and a start with a wall clock ten minutes ahead or behind. A second restart restores the clock.
     ClockJump "clock-jump" true 6.0;
-    /// SIGKILL, and a start with a wall clock more than a day ahead or behind; afterwards it is stepped, without a restart.
+    /// SIGKILL, and a start with a wall clock more than a day off. The clock is later stepped, without a restart.
     ClockBoot "clock-boot" true 8.0;
-    /// SIGKILL, and a start with clocks that run 5% too fast or too slow; afterwards again with the right ones.
+    /// SIGKILL, and a start with clocks that run 5% too fast or too slow. A second restart restores them.
     ClockDrift "clock-drift" true 6.0;
-    /// No other node is reached, in either direction; clients on both sides go on.
+    /// The node is partitioned from all other nodes, in both directions. Clients still reach every node.
     Isolate "isolate" true 6.0;
-    /// What the node sends to other nodes does not arrive.
+    /// The node's messages to other nodes are dropped.
     Mute "mute" true 5.0;
-    /// What other nodes send to the node does not arrive.
+    /// The messages of other nodes to the node are dropped.
     Deafen "deafen" true 5.0;
-    /// Clients do not reach the node, other nodes do.
+    /// The node is unreachable for clients, but not for other nodes.
     CutClients "cut-clients" true 5.0;
-    /// The node is cut off from all others and from clients.
+    /// The node is partitioned from all other nodes and from clients.
     CutOff "cut-off" true 5.0;
-    /// Everything to and from the node takes 60 ms longer.
+    /// All traffic to and from the node is delayed by 60 ms.
     Slow "slow" true 6.0;
-    /// Everything to and from the node passes at 256 KiB/s.
+    /// The node's links to other nodes are limited to 256 KiB/s.
     Throttle "throttle" true 6.0;
-    /// Every piece on every link waits up to 40 ms at random, so that streams overtake each other.
+    /// Each chunk on every link is delayed by up to 40 ms at random, so that streams overtake each other.
     Jitter "jitter" false 6.0;
-    /// All connections to the node stay open with nobody at the other end.
+    /// All connections to the node stay open, but no longer carry data.
     HalfOpen "half-open" true 0.0;
     /// All connections to the node are closed.
     Reset "reset" true 0.0;
@@ -145,13 +145,13 @@ kinds! {
     Refuse "refuse" true 4.0;
     /// The node's filesystem is filled until it takes no writes.
     FillDisk "fill-disk" true 4.0;
-    /// A shard's leadership goes to another of its nodes.
+    /// A shard's leadership is transferred to another replica.
     Transfer "transfer" false 0.0;
-    /// A shard's replica moves to a node that has none of it: learner, snapshot, joint consensus, removal.
+    /// A replica moves to a node without one of that shard: learner, snapshot, joint consensus, removal.
     Move "move" false 0.0;
-    /// A shard is cut in two.
+    /// A shard is split.
     Split "split" false 0.0;
-    /// A shard takes over the keys of the next one.
+    /// A shard is merged with the next one.
     Merge "merge" false 0.0;
 }
 
@@ -161,7 +161,7 @@ impl Schedule {
     pub fn random(seed: u64, nodes: usize, length: Duration) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let (mut steps, mut at, mut bag) = (vec![], 1.0, vec![]);
-        while at + QUIET.as_secs_f64() < length.as_secs_f64() {
+        while at + QUIET_END.as_secs_f64() < length.as_secs_f64() {
             if bag.is_empty() {
                 bag = Kind::ALL.to_vec();
             }
@@ -170,18 +170,18 @@ impl Schedule {
                 0..5 => Target::Leader,
                 _ => Target::Node(random.random_range(1..=nodes)),
             });
-            let left = length.as_secs_f64() - QUIET.as_secs_f64() - at;
+            let left = length.as_secs_f64() - QUIET_END.as_secs_f64() - at;
             let lasts = (kind.lasts_max() * random.random_range(0.3..1.0)).min(left);
             steps.push(Step { at: tenths(at), kind, target, lasts: tenths(lasts) });
-            at += random.random_range(0.2..2.0 * BETWEEN);
+            at += random.random_range(0.2..2.0 * MEAN_INTERVAL_SECONDS);
         }
         Self { seed, nodes, length, steps }
     }
 
-    /// Reads a file.
+    /// Parses the text format.
     ///
     /// # Errors
-    /// With the line that is none of a schedule.
+    /// Names the first invalid line.
     pub fn parse(text: &str) -> Result<Self> {
         let mut schedule = Self { seed: 0, nodes: 3, length: Duration::ZERO, steps: vec![] };
         let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
@@ -191,7 +191,7 @@ impl Schedule {
         for (number, line) in lines {
             schedule.line(line).with_context(|| format!("line {}: {line:?}", number + 1))?;
         }
-        ensure!(!schedule.length.is_zero(), "no line says how many seconds");
+        ensure!(!schedule.length.is_zero(), "the line `seconds` is missing");
         schedule.steps.sort_by_key(|step| step.at);
         Ok(schedule)
     }
@@ -203,7 +203,7 @@ impl Schedule {
             ["nodes", nodes] => self.nodes = nodes.parse()?,
             ["seconds", seconds] => self.length = Duration::try_from_secs_f64(seconds.parse()?)?,
             [at, kind, rest @ ..] => self.steps.push(step(at, kind, rest)?),
-            [_] | [] => bail!("a word alone"),
+            [_] | [] => bail!("the line has only one word"),
         }
         Ok(())
     }
@@ -226,8 +226,8 @@ fn step(at: &str, kind: &str, rest: &[&str]) -> Result<Step> {
     let (target, lasts) = (target.transpose()?, lasts.map_or(Ok(0.0), |lasts| lasts.parse())?);
     ensure!(
         target.is_some() == kind.has_target(),
-        "it {} a node",
-        if kind.has_target() { "needs" } else { "takes no" }
+        "this fault {} node",
+        if kind.has_target() { "needs a" } else { "takes no" }
     );
     Ok(Step { at, kind, target, lasts: Duration::try_from_secs_f64(lasts)? })
 }

@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_tier::HANG_TIMEOUT;
+use kv_workloads::recorder::Recorder;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::permissions::Probes;
 use super::schedule::Schedule;
-use super::storm::{self, Aftermath};
+use super::storm::{self, StormRecord};
 use crate::campaign::Campaign;
 use crate::clients::{kvctl, secured};
 use crate::cluster::Cluster;
 use crate::cluster::replicas;
 use crate::files::files_below;
-use crate::load::mixed::Workload;
-use crate::recorder::Recorder;
+use crate::load::mixed::MixedLoad;
 
 const ROTATION_INTERVAL: Duration = Duration::from_secs(7);
 /// A path segment in many keys of the load.
@@ -30,9 +30,9 @@ const PLAINTEXT: &[u8] = b"register/";
 pub(super) async fn run(
     cluster: &mut Cluster,
     schedule: &Schedule,
-    load: Workload,
+    load: MixedLoad,
     campaign: &mut Campaign,
-) -> Result<Aftermath> {
+) -> Result<StormRecord> {
     let probes = Probes::prepare(cluster).await?;
     let operator = cluster.client().await?;
     let mut rotations = 0;
@@ -42,12 +42,13 @@ pub(super) async fn run(
             rotations += usize::from(secured::rotate_storage_keys(&operator).await.is_ok());
         }
     };
+    let storm = async { tokio::join!(storm::run_prepared(cluster, schedule, load), timeout(schedule.length, rotate)) };
     let after = tokio::select! {
-        (after, _) = async { tokio::join!(storm::run_prepared(cluster, schedule, load), timeout(schedule.length, rotate)) } => after?,
+        (after, _) = storm => after?,
         Err(violation) = probes.run() => return Err(violation),
     };
     // A later failure must not hide a violation.
-    if after.storm.verdict.violations.is_empty() {
+    if after.storm.violations() == 0 {
         campaign.describe(probes.finish().await?);
         campaign.describe(json!({"rotations": rotations}));
         ensure!(rotations > 0, "no key was rotated");

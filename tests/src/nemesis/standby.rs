@@ -1,7 +1,8 @@
 //! A storm on a primary cluster and on its standby, each with its own faults, that ends in a failover.
 //!
 //! The standby's faults end first. It then catches up and is promoted, while the primary's load and faults continue.
-//! Snapshots of the standby during the storm, and its content after the promotion, are compared with the primary's history.
+//! Snapshots of the standby during the storm, and its content after the promotion, are compared with the primary's
+//! history.
 //!
 //! Not here: the comparison (`kv_checkers::standby_cut`); the primary's load and checkers (storm).
 
@@ -13,20 +14,20 @@ use futures::TryStreamExt as _;
 use kv_checkers::standby_cut::{self, StandbyState};
 use kv_client::{Client, Keyspace, Scan};
 use kv_mirror::state::{Phase, State};
+use kv_workloads::calls;
+use kv_workloads::recorder::Recorder;
 use serde_json::{Value, json};
 use tokio::process::Child;
 use tokio::time::sleep;
 
 use super::faults::Faults;
 use super::schedule::Schedule;
-use super::storm::{self, Aftermath};
+use super::storm::{self, StormRecord};
 use crate::campaign::Campaign;
-use crate::clients::caller::listed;
 use crate::clients::kvctl;
 use crate::cluster::Cluster;
 use crate::cluster::replicas;
-use crate::load::mixed::{self, ORDERED, Workload};
-use crate::recorder::Recorder;
+use crate::load::mixed::{self, MixedLoad, ORDERED};
 use crate::wait;
 
 const STANDBY_NODES: usize = 3;
@@ -46,14 +47,14 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(180);
 pub(super) async fn run(
     primary: &mut Cluster,
     schedule: &Schedule,
-    load: Workload,
+    load: MixedLoad,
     campaign: &mut Campaign,
-) -> Result<Aftermath> {
+) -> Result<StormRecord> {
     let own_schedule = Schedule::random(!schedule.seed, STANDBY_NODES, schedule.length.mul_f64(FAULTY_SHARE));
     println!("the standby's schedule: {own_schedule}");
     let mut standby = Standby::start(primary).await?;
     let failover = async {
-        let faults = standby.weather(&own_schedule).await.context("the standby's faults")?;
+        let faults = standby.inject_faults(&own_schedule).await.context("the standby's faults")?;
         standby.catch_up().await?;
         standby.promote().await.context("the promotion")?;
         anyhow::Ok(faults)
@@ -68,7 +69,7 @@ pub(super) async fn run(
     }
     campaign.describe(json!({"promotions": 1, "standby_states": standby.states.len()}));
     // After a violation the standby's logs are kept.
-    if after.storm.verdict.violations.is_empty() {
+    if after.storm.violations() == 0 {
         replicas::check_all(&standby.cluster, &Recorder::new(schedule.seed)).await?;
         standby.cluster.finish_storm().await?;
     }
@@ -102,7 +103,7 @@ impl Standby {
     }
 
     /// Injects the faults and samples the standby meanwhile. Halfway, kills the replicator so that a spare takes over.
-    async fn weather(&mut self, schedule: &Schedule) -> Result<Faults> {
+    async fn inject_faults(&mut self, schedule: &Schedule) -> Result<Faults> {
         let spare = start_replicator(&self.cluster, &self.primary_endpoints)?;
         let mut first = std::mem::replace(&mut self.replicator, spare);
         let kill = async {
@@ -181,7 +182,7 @@ async fn sample(keyspace: &Keyspace, prefix: &str) -> Result<StandbyState> {
 }
 
 async fn read(scan: Scan, prefix: &str, timestamp: u64) -> Result<StandbyState> {
-    let entries = scan.prefix(prefix).stream().map_ok(listed).map_ok(|entry| (entry.key, entry.value));
+    let entries = scan.prefix(prefix).stream().map_ok(calls::entry).map_ok(|entry| (entry.key, entry.value));
     Ok(StandbyState { timestamp, prefix: prefix.to_owned(), entries: entries.try_collect().await? })
 }
 

@@ -1,7 +1,7 @@
-//! One storm: load, faults by the schedule, heal, serve, judge.
+//! One storm: starts the load, injects the schedule's faults, heals the cluster, and runs the checkers.
 //!
-//! Invariants: after the heal every shard takes a write (in the long tier, within [`SERVES_WITHIN`]); a node that ends by
-//! itself fails the storm.
+//! Invariants: after the heal every shard accepts a write, in the long tier within [`RECOVERY_TIME_MAX`]; a node that
+//! exits by itself fails the storm.
 //!
 //! Not here: injecting the faults (faults).
 
@@ -13,70 +13,69 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kv_checkers::history::{History, Watched};
 use kv_checkers::verdict::{self, Verdict};
+use kv_workloads::context::Judgement;
+use kv_workloads::recorder::Recorder;
 use serde_json::json;
 
 use super::expiry::ExpiryCheck;
 use super::faults::Faults;
-use super::large::Reader;
+use super::large::LargeEntryReader;
 use super::recovery::{self, Recovery};
 use super::schedule::{Kind, Schedule};
 use crate::campaign::Campaign;
 use crate::clients::language::Language;
-use crate::clients::secured;
 use crate::cluster::Cluster;
 use crate::cluster::replicas;
 use crate::cluster::settings::Settings;
-use crate::load::cache_reader::Cacher;
-use crate::load::lease_holders::Leaseholders;
-use crate::load::lock_holders::{self, Holders};
-use crate::load::mixed::{self, ORDERED, Workload};
-use crate::load::watchers::{Habit, Post, Watchers};
-use crate::recorder::Recorder;
+use crate::load::cache_reader::CacheReader;
+use crate::load::lock_holders;
+use crate::load::mixed::{self, MixedLoad, ORDERED};
+use crate::load::watchers::{WatcherMode, WatcherSpec, Watchers};
+use crate::load::workloads::Workloads;
 
-/// From the end of all faults, with all processes running, until every shard takes a write.
-pub const SERVES_WITHIN: Duration = Duration::from_secs(10);
+/// The goal for the time from the end of all faults, with all nodes running, until every shard accepts a write.
+pub const RECOVERY_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The timeout of the load's requests in the long tier.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Leaders killed one after the other when the storm is over.
+/// The number of leaders that are killed, one at a time, after the schedule.
 const LEADER_KILLS: usize = 2;
 
-/// What a storm showed.
+/// The results of a storm.
 #[derive(Clone, Debug)]
 pub struct Storm {
-    /// The schedule's.
+    /// The seed of the schedule.
     pub seed: u64,
-    /// How many nodes there were.
+    /// The number of nodes.
     pub nodes: usize,
-    /// How long load and faults ran.
+    /// The length of the schedule.
     pub length: Duration,
-    /// Operations that ended while faults did.
+    /// The operations of the main history that ended during the schedule.
     pub under_faults: usize,
     /// How often each kind of fault was injected.
     pub injected: BTreeMap<Kind, usize>,
-    /// Faults that were not possible when their time came.
+    /// The faults that were impossible when they were due.
     pub skipped: usize,
-    /// Faults that began while another one lasted.
+    /// The faults that began while another was active.
     pub overlapping: usize,
-    /// From the end of all faults until every shard took a write.
+    /// The time from the end of all faults until every shard accepted a write.
     pub served_after: Duration,
-    /// From the death of a leader, afterwards and alone, until every shard it led took a write.
+    /// The recovery times of the leaders that were killed after the schedule.
     leader_kills: Vec<Recovery>,
-    /// What the checkers say.
+    /// The verdict on the main history.
     pub verdict: Verdict,
+    /// The judgement of each workload of the registry.
+    workloads: BTreeMap<&'static str, Judgement>,
 }
 
-/// Everything a storm left behind.
+/// The results of a storm, with its main history.
 #[derive(Debug)]
-pub struct Aftermath {
-    /// Its figures.
+pub struct StormRecord {
+    /// The results.
     pub storm: Storm,
-    /// What the clients saw.
+    /// The requests and outcomes of the mixed load, the watchers and the holders.
     pub history: History,
 }
 
-/// A cluster that storms can be let loose on: small limits, so that logs are purged and snapshots sent within seconds.
+/// The settings of a storm's cluster. Its limits are small, so that logs are purged and snapshots sent within seconds.
 #[must_use]
 pub fn settings(nodes: usize) -> Settings {
     let lines = [
@@ -88,26 +87,27 @@ pub fn settings(nodes: usize) -> Settings {
     lines.into_iter().fold(Settings::default().nodes(nodes).breakable().production_timeouts(), Settings::line)
 }
 
-/// Who watches: keys of some crews of the load, the accounts of its bank, and what locks guard.
-fn posts(languages: &[Arc<Language>]) -> Vec<Post> {
-    let prefix = |keyspace, prefix: &str, habit| Post { keyspace, of: Watched::Prefix(prefix.to_owned()), habit };
-    let moves = |seconds| Habit::Moves(Duration::from_secs(seconds));
+/// The watchers follow some client groups of the load, the bank's accounts, and the keys that locks guard.
+fn watcher_specs(languages: &[Arc<Language>]) -> Vec<WatcherSpec> {
+    let prefix =
+        |keyspace, prefix: &str, mode| WatcherSpec { keyspace, keys: Watched::Prefix(prefix.to_owned()), mode };
+    let moves = |seconds| WatcherMode::Moving(Duration::from_secs(seconds));
     let one = Watched::Key(format!("{}0", lock_holders::guarded(0)));
-    let mut posts = vec![
-        prefix("default", "d/0/", Habit::Stays),
-        prefix("default", "d/", Habit::Sleeps),
+    let mut specs = vec![
+        prefix("default", "d/0/", WatcherMode::Steady),
+        prefix("default", "d/", WatcherMode::Slow),
         prefix("default", "d/2/", moves(5)),
         prefix("default", "bank:", moves(3)),
-        prefix("default", &lock_holders::guarded(0), Habit::Stays),
+        prefix("default", &lock_holders::guarded(0), WatcherMode::Steady),
         prefix("default", &lock_holders::guarded(1), moves(2)),
-        Post { keyspace: "default", of: one, habit: moves(4) },
-        prefix(ORDERED, "a/0/", Habit::Stays),
+        WatcherSpec { keyspace: "default", keys: one, mode: moves(4) },
+        prefix(ORDERED, "a/0/", WatcherMode::Steady),
         prefix(ORDERED, "z/1/", moves(7)),
     ];
-    for habit in languages.iter().cloned().map(Habit::In) {
-        posts.extend([prefix("default", "d/1/", habit.clone()), prefix(ORDERED, "z/0/", habit)]);
+    for mode in languages.iter().cloned().map(WatcherMode::Language) {
+        specs.extend([prefix("default", "d/1/", mode.clone()), prefix(ORDERED, "z/0/", mode)]);
     }
-    posts
+    specs
 }
 
 /// Prints the schedule, and begins the record of its storm as a run of this kind.
@@ -119,41 +119,39 @@ pub fn campaign(kind: &'static str, schedule: &Schedule) -> Campaign {
     campaign
 }
 
-/// Lets the schedule loose on the cluster under this load.
-pub async fn run(cluster: &mut Cluster, schedule: &Schedule, load: Workload) -> Result<Aftermath> {
+/// Runs a storm with this load.
+pub async fn run(cluster: &mut Cluster, schedule: &Schedule, load: MixedLoad) -> Result<StormRecord> {
     mixed::prepare(cluster.admin().await?).await?;
     run_prepared(cluster, schedule, load).await
 }
 
 /// Like [`run`], on a cluster that already has the load's keyspaces.
-pub(super) async fn run_prepared(cluster: &mut Cluster, schedule: &Schedule, load: Workload) -> Result<Aftermath> {
+pub(super) async fn run_prepared(cluster: &mut Cluster, schedule: &Schedule, load: MixedLoad) -> Result<StormRecord> {
     let recorder = Arc::new(Recorder::new(schedule.seed));
-    let client = secured::load_client(&cluster.endpoints()).timeout(kv_tier::limit(REQUEST_TIMEOUT)).connect().await?;
+    let client = mixed::client(&cluster.endpoints()).connect().await?;
     let languages = load.languages.clone();
-    let watchers = Watchers::start(posts(&languages), &cluster.endpoints(), &recorder);
+    let watchers = Watchers::start(watcher_specs(&languages), &cluster.endpoints(), &recorder);
     let load = load.start(&client, cluster.endpoints(), recorder.clone()).await?;
-    let cacher = Cacher::start(&client, lock_holders::GUARDED, &recorder);
-    let mut holders = Holders::start(&client, &cluster.endpoints(), &recorder);
-    languages.iter().for_each(|language| holders.add(language, &recorder));
-    let leaseholders = Leaseholders::start(&client, &recorder);
-    let large = Reader::start(&client, cluster.endpoints()).await?;
+    let cache_reader = CacheReader::start(&client, lock_holders::GUARDED, &recorder);
+    let workloads = Workloads::start(schedule.seed, &client, cluster.endpoints(), &recorder, &languages);
+    let large = LargeEntryReader::start(&client, cluster.endpoints()).await?;
     let expiry = ExpiryCheck::start(&client).await?;
     let mut faults = Faults::new(schedule.seed, recorder.clone());
     faults.run(cluster, schedule).await?;
-    let under_faults = recorder.with(|history| history.operations.len());
+    let under_faults =
+        recorder.with(|history| history.operations.iter().filter(|operation| operation.complete.is_some()).count());
     let served_after = faults.heal(cluster).await?;
     let mut leader_kills = vec![];
     for _ in 0..LEADER_KILLS {
-        leader_kills.push(recovery::of_a_killed_leader(cluster, &client, &recorder).await?);
+        leader_kills.push(recovery::after_leader_kill(cluster, &client, &recorder).await?);
     }
     large.finish().await?;
     expiry.finish().await?;
     replicas::record_all(cluster, &recorder).await?;
-    holders.stop().await?;
-    leaseholders.stop().await?;
+    let workloads = workloads.finish().await?;
     let mut history = load.stop(&client).await?;
     watchers.finish(&mut history).await?;
-    history.caches.push(cacher.finish().await?);
+    history.caches.push(cache_reader.finish().await?);
     let Faults { injected, skipped, overlapping, .. } = faults;
     let storm = Storm {
         seed: schedule.seed,
@@ -166,12 +164,14 @@ pub(super) async fn run_prepared(cluster: &mut Cluster, schedule: &Schedule, loa
         served_after,
         leader_kills,
         verdict: verdict::judge(&history),
+        workloads,
     };
-    Ok(Aftermath { storm, history })
+    Ok(StormRecord { storm, history })
 }
 
-/// Lets the schedule loose on a cluster that somebody else loads, until it serves again; how many faults there were.
-pub async fn weather(cluster: &mut Cluster, schedule: &Schedule, campaign: &mut Campaign) -> Result<usize> {
+/// Injects the faults into a cluster whose load the caller runs, and waits until it serves again. Returns the number of
+/// faults.
+pub async fn inject_faults(cluster: &mut Cluster, schedule: &Schedule, campaign: &mut Campaign) -> Result<usize> {
     mixed::prepare(cluster.admin().await?).await?;
     let mut faults = Faults::new(schedule.seed, Arc::new(Recorder::new(schedule.seed)));
     faults.run(cluster, schedule).await?;
@@ -185,38 +185,54 @@ fn by_name(injected: &BTreeMap<Kind, usize>) -> BTreeMap<&'static str, usize> {
 }
 
 impl Storm {
-    /// Faults of all kinds.
+    /// The number of injected faults.
     #[must_use]
     pub fn faults(&self) -> usize {
         self.injected.values().sum()
     }
 
-    /// Prints and records the figures. Fails unless the promise was kept, the cluster served in time and the checkers had
-    /// something to judge.
+    /// The number of violations in all histories.
+    pub(super) fn violations(&self) -> usize {
+        self.verdict.violations.len()
+            + self.workloads.values().map(|judgement| judgement.violations.len()).sum::<usize>()
+    }
+
+    /// Prints and records the figures. Fails on a violation, if the cluster recovered too slowly, or if a checker or a
+    /// workload had nothing to judge.
     pub fn conclude(&self, campaign: &mut Campaign) -> Result<()> {
         println!("{self}");
         campaign.describe(self.summary());
-        ensure!(self.verdict.violations.is_empty(), "the promise is broken:\n{self}");
+        ensure!(self.violations() == 0, "the checkers found violations:\n{self}");
         ensure!(
-            self.served_after <= kv_tier::limit(SERVES_WITHIN),
-            "it served only after {:?}\n{self}",
+            self.served_after <= kv_tier::limit(RECOVERY_TIME_MAX),
+            "the cluster served only after {:?}\n{self}",
             self.served_after
         );
         ensure!(self.faults() > 0, "no fault was possible");
         for (property, judged) in &self.verdict.judged {
             ensure!(*judged > 0, "{property} judged nothing\n{self}");
         }
+        for (name, judgement) in &self.workloads {
+            ensure!(judgement.operations > 0, "workload {name} had nothing to judge\n{self}");
+        }
         Ok(())
     }
 
-    /// Operations that ended in a second of the storm.
+    /// The operations per second during the schedule.
     fn rate(&self) -> u64 {
         (self.under_faults as f64 / self.length.as_secs_f64().max(1.0)) as u64
     }
 
-    /// Its figures for the page of a campaign.
+    /// The figures for the run's record.
     fn summary(&self) -> serde_json::Value {
-        let judged: BTreeMap<&str, usize> = self.verdict.judged.iter().copied().collect();
+        let mut judged: BTreeMap<&str, usize> = self.verdict.judged.iter().copied().collect();
+        let mut workloads = BTreeMap::new();
+        for (name, judgement) in &self.workloads {
+            workloads.insert(*name, judgement.operations);
+            for (checker, count) in judgement.checkers.iter().filter(|(_, count)| **count > 0) {
+                *judged.entry(checker).or_default() += count;
+            }
+        }
         let milliseconds = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let undecided = self.verdict.violations.iter().filter(|violation| violation.is_undecided()).count();
         let worst =
@@ -224,14 +240,15 @@ impl Storm {
         json!({
             "under_faults": self.under_faults,
             "per_second": self.rate(),
-            "operations": self.verdict.figures.checked,
+            "operations": self.verdict.figures.checked + workloads.values().sum::<usize>(),
+            "workloads": workloads,
             "acknowledged": self.verdict.figures.acknowledged,
             "unknown": self.verdict.figures.unknown,
             "faults": by_name(&self.injected),
             "skipped": self.skipped,
             "overlapping": self.overlapping,
             "judged": judged,
-            "violations": self.verdict.violations.len(),
+            "violations": self.violations(),
             "undecided": undecided,
             "served_after_ms": milliseconds(self.served_after),
             "leader_kills": self.leader_kills.len(),
@@ -248,8 +265,8 @@ impl fmt::Display for Storm {
             self.injected.iter().map(|(kind, times)| format!("{} {times}", kind.name())).collect();
         writeln!(
             f,
-            "storm of seed {}, {} nodes, {:?}: {} faults ({}), {} skipped, {} overlapping; {} operations/s; every shard \
-             served {:?} after the heal and {:?} after a leader's death",
+            "storm of seed {}, {} nodes, {:?}: {} faults ({}), {} skipped, {} overlapping; {} operations/s; \
+             every shard served {:?} after the heal and {:?} after a leader's death",
             self.seed,
             self.nodes,
             self.length,
@@ -261,6 +278,11 @@ impl fmt::Display for Storm {
             self.served_after,
             self.leader_kills
         )?;
-        write!(f, "{}", self.verdict)
+        write!(f, "{}", self.verdict)?;
+        for (name, Judgement { operations, violations, .. }) in &self.workloads {
+            write!(f, "\nworkload {name}: {operations} operations judged; violations: {}", violations.len())?;
+            violations.iter().try_for_each(|violation| write!(f, "\n  {violation}"))?;
+        }
+        Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Runs a storm from the start of its cluster to the line for docs/proof.md, in one of three variants.
 //!
-//! Not here: the storm itself (storm), and what the variants add to it (secure, standby).
+//! Not here: the storm itself (storm), and the additions of the variants (secure, standby).
 
 use std::fs::File;
 use std::io::BufWriter;
@@ -11,7 +11,7 @@ use anyhow::Result;
 use super::schedule::Schedule;
 use super::{secure, standby, storm};
 use crate::cluster::Cluster;
-use crate::load::mixed::{self, Workload};
+use crate::load::mixed::{self, MixedLoad};
 
 /// The deployment that a storm hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -35,23 +35,23 @@ impl Variant {
         }
     }
 
-    /// The crews of its full load. Re-encryption and a second cluster need their share of the machine.
+    /// The client groups of its full load. Re-encryption and a second cluster need their share of the machine.
     #[must_use]
-    pub fn crews(self) -> usize {
+    pub fn client_groups(self) -> usize {
         match self {
-            Self::Plain => mixed::CREWS,
-            Self::Secure => mixed::CREWS / 2,
-            Self::Standby => mixed::CREWS / 4,
+            Self::Plain => mixed::CLIENT_GROUPS,
+            Self::Secure => mixed::CLIENT_GROUPS / 2,
+            Self::Standby => mixed::CLIENT_GROUPS / 4,
         }
     }
 
-    /// Runs the storm and records it as a run of `kind`, also if it fails. Writes the clients' history to a file if one is
-    /// named.
+    /// Runs the storm and records it as a run of `kind`, also if it fails. Writes the clients' history to a file if one
+    /// is named.
     pub async fn run(
         self,
         kind: &'static str,
         schedule: &Schedule,
-        load: Workload,
+        load: MixedLoad,
         history: Option<&Path>,
     ) -> Result<()> {
         let mut campaign = storm::campaign(kind, schedule);

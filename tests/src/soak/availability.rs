@@ -1,7 +1,7 @@
 //! Counts the requests and the seconds that one protocol served.
 //!
-//! A request is served if it succeeds within its timeout, measured from the time at which it was due. A second is served
-//! if all requests that were due in it are.
+//! A request is served if it succeeds within its timeout, measured from the time at which it was due. A second is
+//! served if all requests that were due in it are.
 //!
 //! Not here: when requests are due (load).
 

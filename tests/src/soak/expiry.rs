@@ -29,7 +29,7 @@ impl ExpiringKeys {
         Ok(())
     }
 
-    /// Asks whether one of the keys exists, and judges the answer. Before the first write it asks for an unused key.
+    /// Reads one of the keys, and checks whether it should exist. Before the first write it reads an unused key.
     pub(super) async fn read<F>(&self, choice: u64, tally: &Tally, exists: impl FnOnce(String) -> F) -> Result<()>
     where
         F: Future<Output = Result<bool>>,

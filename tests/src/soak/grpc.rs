@@ -20,6 +20,7 @@ use kv_checkers::verdict;
 use kv_client::{Client, Entry, Keyspace};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_tier::HANG_TIMEOUT;
+use kv_workloads::recorder::Recorder;
 use parking_lot::Mutex;
 use tokio::task::block_in_place;
 
@@ -29,8 +30,7 @@ use super::tally::Tally;
 use crate::clients::caller::Caller;
 use crate::cluster::Cluster;
 use crate::load::read_all;
-use crate::load::watchers::{Habit, Post, Watchers};
-use crate::recorder::Recorder;
+use crate::load::watchers::{WatcherMode, WatcherSpec, Watchers};
 use crate::wait;
 
 pub(super) const KEYSPACE: &str = "soak";
@@ -79,7 +79,7 @@ pub(super) struct GrpcRound {
     number: u64,
     keyspace: Keyspace,
     caller: Caller,
-    recorder: Arc<Recorder>,
+    recorder: Recorder,
     watchers: Watchers,
     expiring: ExpiringKeys,
     /// The last value that was seen of each counter.
@@ -92,18 +92,18 @@ pub(super) struct GrpcRound {
 
 impl GrpcRound {
     pub(super) fn new(number: u64, client: &Client, endpoints: &[String], output: &Path, tally: Arc<Tally>) -> Self {
-        let recorder = Arc::new(Recorder::new(number));
-        let habits = [Habit::Stays, Habit::Stays, Habit::Moves(WATCH_MOVE_INTERVAL)];
-        let posts = REGIONS.into_iter().zip(habits).map(|(region, habit)| Post {
+        let recorder = Recorder::new(number);
+        let modes = [WatcherMode::Steady, WatcherMode::Steady, WatcherMode::Moving(WATCH_MOVE_INTERVAL)];
+        let specs = REGIONS.into_iter().zip(modes).map(|(region, mode)| WatcherSpec {
             keyspace: KEYSPACE,
-            of: Watched::Prefix(format!("{region}/{number}/")),
-            habit,
+            keys: Watched::Prefix(format!("{region}/{number}/")),
+            mode,
         });
         Self {
             number,
             keyspace: client.keyspace(KEYSPACE),
             caller: Caller::client(client.keyspace(KEYSPACE)),
-            watchers: Watchers::start(posts.collect(), endpoints, &recorder),
+            watchers: Watchers::start(specs.collect(), endpoints, &recorder),
             recorder,
             expiring: ExpiringKeys::default(),
             counts: Mutex::default(),
@@ -119,9 +119,7 @@ impl GrpcRound {
 
     /// Sends a request that becomes part of the history.
     async fn call(&self, call: Call) -> Result<Outcome> {
-        let invoke = self.recorder.now();
-        let outcome = self.caller.call(&call).await;
-        self.recorder.enter(self.recorder.process(), None, invoke, call, outcome.clone());
+        let outcome = self.caller.record(&self.recorder, self.recorder.process(), &call).await;
         if let Outcome::NotApplied { reason } | Outcome::Unknown { reason } = &outcome {
             bail!("{reason}");
         }

@@ -1,8 +1,8 @@
-//! The leak check: one node of an encrypted cluster runs under Valgrind through the soak's load and steps, and must exit
-//! without a lost block or an invalid memory access.
+//! The leak check: one node of an encrypted cluster runs under Valgrind through the soak's load and steps, and must
+//! exit without a lost block or an invalid memory access.
 //!
-//! A negative control follows, in which some blocks are not freed: Valgrind must report those of Rust, of RocksDB and of
-//! kv-env.
+//! A negative control follows, in which some blocks are not freed: Valgrind must report those of Rust, of RocksDB and
+//! of kv-env.
 //!
 //! Not here: memory that grows but stays reachable (resources); Valgrind itself (memcheck).
 
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kv_tier::HANG_TIMEOUT;
+use kv_workloads::recorder::Recorder;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -23,7 +24,6 @@ use crate::clients::kvctl;
 use crate::cluster::Cluster;
 use crate::cluster::replicas;
 use crate::cluster::settings::Settings;
-use crate::recorder::Recorder;
 use crate::{http, runs, wait};
 
 const CHECKED_NODE: usize = 1;
@@ -40,8 +40,8 @@ const STEPS: [Step; 6] = [
     Step::Merge(redis::KEYSPACE),
     Step::Backup,
 ];
-/// Commands of kvctl for features that the load does not use, above all those that run the C++ of kv-env. `DIRECTORY` is
-/// temporary, and `SHARD` is the shard of the keyspace `copy`.
+/// Commands of kvctl for features that the load does not use, above all those that run the C++ of kv-env. `DIRECTORY`
+/// is temporary, and `SHARD` is the shard of the keyspace `copy`.
 const COMMANDS: [&str; 22] = [
     // Ingestion.
     "keyspace create small --range",
@@ -139,7 +139,7 @@ async fn use_other_features(cluster: &Cluster) -> Result<()> {
         for word in command.split(' ') {
             arguments.push(match word {
                 "DIRECTORY" => directory.path().to_string_lossy().into_owned(),
-                "SHARD" => steps::first_shard(cluster, "copy").await?.to_string(),
+                "SHARD" => cluster.admin().await?.first_shard("copy").await?.to_string(),
                 _ => word.to_owned(),
             });
         }

@@ -24,7 +24,8 @@ use super::tally::Tally;
 use crate::clients::secured::load_client;
 use crate::cluster::Cluster;
 
-/// Does not divide a minute. Steps are due on whole minutes, and one between two rounds would meet hardly any judged keys.
+/// Does not divide a minute. Steps are due on whole minutes, and one between two rounds would meet hardly any judged
+/// keys.
 const ROUND_SECONDS: u32 = 19;
 
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +53,7 @@ impl Load {
         grpc::prepare(cluster).await?;
         let pool = Arc::new(RedisPool::new(redis_addresses));
         // The first command creates the database's keyspace.
-        pool.insist(&["GET", "unused"]).await?;
+        pool.send_until_success(&["GET", "unused"]).await?;
         cluster.voters(3).await?;
         let endpoints = cluster.endpoints();
         let client = load_client(&endpoints).timeout(pace.timeout).connect().await?;

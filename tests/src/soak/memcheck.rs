@@ -1,6 +1,6 @@
 //! Runs the ordinary kv-node under Valgrind's Memcheck, and reads the report.
 //!
-//! Not here: redirecting jemalloc (memcheck.c); what the node does meanwhile (leaks).
+//! Not here: redirecting jemalloc (memcheck.c); the node's load (leaks).
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -25,7 +25,7 @@ const OPTIONS: [&str; 8] = [
     "--num-callers=16",
 ];
 
-// How the names of functions begin in a call stack.
+// The prefixes of function names in a call stack.
 const RUST: &str = ": kv_";
 const ROCKSDB: &str = ": rocksdb::";
 const ENV: &str = ": kv::";
@@ -48,7 +48,7 @@ pub(super) fn install(directory: &Path, flags: &[&str]) -> Result<()> {
     Ok(fs::set_permissions(directory.join("kv-node"), Permissions::from_mode(0o755))?)
 }
 
-/// What Memcheck found when the node exited.
+/// The findings of Memcheck when the node exited.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Report {
     allocations: u64,
@@ -95,7 +95,8 @@ impl Report {
     }
 }
 
-/// The code that allocated the blocks of a loss record. Rust, RocksDB and kv-env call each other, so the innermost frame decides.
+/// The code that allocated the blocks of a loss record. Rust, RocksDB and kv-env call each other, so the innermost
+/// frame decides.
 fn owner(record: &str) -> Option<&'static str> {
     let mut frames = record.lines().skip(1).take_while(|line| line.contains(" 0x"));
     frames.find_map(|frame| [RUST, ROCKSDB, ENV].into_iter().find(|prefix| frame.contains(prefix)))

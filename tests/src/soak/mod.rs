@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use kv_workloads::recorder::Recorder;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -35,7 +36,6 @@ use self::tally::Tally;
 use crate::cluster::Cluster;
 use crate::cluster::replicas;
 use crate::cluster::settings::Settings;
-use crate::recorder::Recorder;
 use crate::runs;
 
 /// The default timeout of kv-client and of redis-py.

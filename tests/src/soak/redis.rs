@@ -10,12 +10,13 @@ use std::sync::Arc;
 use anyhow::Result;
 use futures::future::try_join_all;
 use kv_checkers::figures::Figures;
-use kv_checkers::history::{Call, Outcome, Versioned};
+use kv_checkers::history::{Call, Fate, Outcome, Versioned};
 use kv_checkers::linearizability;
-use kv_checkers::objects::{Timed, UNKNOWN, counter, queue};
+use kv_checkers::objects::{answered, counter, queue};
 use kv_resp::Reply;
 use kv_tier::HANG_TIMEOUT;
-use parking_lot::Mutex;
+use kv_workloads::recorder::{ObjectHistory, Recorder};
+use kv_workloads::resp;
 use tokio::task::block_in_place;
 use tokio::time::Instant;
 
@@ -23,7 +24,6 @@ use super::expiry::{ExpiringKeys, TTL};
 use super::redis_pool::RedisPool;
 use super::round::{Round, Ticket, value};
 use super::tally::Tally;
-use crate::recorder::Recorder;
 use crate::wait;
 
 pub(super) const KEYSPACE: &str = "redis0";
@@ -36,40 +36,21 @@ pub(super) struct RedisRound {
     pool: Arc<RedisPool>,
     /// The history of the strings, and the clock of all histories.
     recorder: Recorder,
-    counter: Mutex<Vec<Timed<counter::Call>>>,
-    queue: Mutex<Vec<Timed<queue::Call>>>,
+    counter: ObjectHistory<counter::Call>,
+    queue: ObjectHistory<queue::Call>,
     expiring: ExpiringKeys,
     tally: Arc<Tally>,
 }
 
-/// The text of a reply; `None` for null. A reply of another type yields a text that the checkers reject.
-fn text(reply: &Reply) -> Option<String> {
-    if let Reply::Bulk(bytes) = reply {
-        Some(String::from_utf8_lossy(bytes).into_owned())
-    } else if let Reply::Integer(integer) = reply {
-        Some(integer.to_string())
-    } else {
-        (*reply != Reply::Null).then(|| format!("{reply:?}"))
-    }
-}
-
-/// Like [`text`], for a number.
-fn integer(reply: &Reply) -> Option<u64> {
-    text(reply).map(|text| text.parse().unwrap_or(u64::from(u32::MAX)))
-}
-
-fn answered<T>(history: &[Timed<T>]) -> usize {
-    history.iter().filter(|operation| operation.complete != UNKNOWN).count()
-}
-
 impl RedisRound {
     pub(super) fn new(number: u64, pool: Arc<RedisPool>, tally: Arc<Tally>) -> Self {
+        let recorder = Recorder::new(number);
         Self {
             number,
             pool,
-            recorder: Recorder::new(number),
-            counter: Mutex::default(),
-            queue: Mutex::default(),
+            counter: recorder.object(),
+            queue: recorder.object(),
+            recorder,
             expiring: ExpiringKeys::default(),
             tally,
         }
@@ -86,31 +67,33 @@ impl RedisRound {
             Ok(()) => Outcome::Written { version: 0 },
             Err(error) => Outcome::Unknown { reason: error.to_string() },
         };
-        self.recorder.enter(self.recorder.process(), None, invoke, Call::Write { key, value }, outcome);
+        self.recorder.add(self.recorder.process(), invoke, Call::Write { key, value }, outcome);
         result
     }
 
     async fn get(&self, key: String, deadline: Instant) -> Result<()> {
         let invoke = self.recorder.now();
-        let entry = text(&self.pool.send(&["GET", &key], deadline).await?).map(|value| Versioned { value, version: 0 });
-        self.recorder.enter(self.recorder.process(), None, invoke, Call::read(&key), Outcome::Found { entry });
+        let entry =
+            resp::text(&self.pool.send(&["GET", &key], deadline).await?).map(|value| Versioned { value, version: 0 });
+        self.recorder.add(self.recorder.process(), invoke, Call::read(&key), Outcome::Found { entry });
         Ok(())
     }
 
-    /// Sends a write, and adds it to an object's history. `describe` gets the number in the reply, which is also returned.
+    /// Sends a write, and adds it to an object's history. `describe` gets the number in the reply, which is also
+    /// returned.
     async fn update<T>(
         &self,
-        history: &Mutex<Vec<Timed<T>>>,
+        history: &ObjectHistory<T>,
         words: &[&str],
         deadline: Instant,
         describe: impl FnOnce(Option<u64>) -> T,
     ) -> Result<Option<u64>> {
         let invoke = self.recorder.now();
-        let result = self.pool.send(words, deadline).await.map(|reply| integer(&reply));
-        history.lock().push(match &result {
-            Ok(number) => Timed { invoke, complete: self.recorder.now(), what: describe(*number) },
-            Err(_) => Timed { invoke, complete: UNKNOWN, what: describe(None) },
-        });
+        let result = self.pool.send(words, deadline).await.map(|reply| resp::number(&reply));
+        match &result {
+            Ok(number) => history.add(invoke, Fate::Applied, describe(*number)),
+            Err(_) => history.add(invoke, Fate::Unknown, describe(None)),
+        }
         result
     }
 
@@ -121,8 +104,7 @@ impl RedisRound {
     async fn read_counter(&self, deadline: Instant) -> Result<()> {
         let invoke = self.recorder.now();
         let reply = self.pool.send(&["HGET", &self.key("counter"), "hits"], deadline).await?;
-        let what = counter::Call::Read(integer(&reply).unwrap_or_default());
-        self.counter.lock().push(Timed { invoke, complete: self.recorder.now(), what });
+        self.counter.add(invoke, Fate::Applied, counter::Call::Read(resp::number(&reply).unwrap_or_default()));
         Ok(())
     }
 
@@ -161,9 +143,9 @@ impl RedisRound {
     fn judge(&self) {
         let strings = self.recorder.take();
         self.tally.verdict("redis_strings", Figures::of(&strings).checked, linearizability::check(&strings).violations);
-        let counter = self.counter.lock();
+        let counter = self.counter.take();
         self.tally.verdict("redis_counter", answered(&counter), counter::judge(&counter));
-        let queue = self.queue.lock();
+        let queue = self.queue.take();
         self.tally.verdict("redis_queue", answered(&queue), queue::judge(&queue));
     }
 }
@@ -200,6 +182,6 @@ impl Round for RedisRound {
         keys.extend((0..REGISTERS).map(|register| self.key(register)));
         let mut command = vec!["DEL"];
         command.extend(keys.iter().map(String::as_str));
-        self.pool.insist(&command).await.map(drop)
+        self.pool.send_until_success(&command).await.map(drop)
     }
 }

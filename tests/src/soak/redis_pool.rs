@@ -9,11 +9,10 @@ use std::io::ErrorKind;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use bytes::BytesMut;
-use kv_resp::{Reply, decode, encode_command, is_read_only};
+use anyhow::{Context as _, Result, bail};
+use kv_resp::{Reply, is_read_only};
 use kv_tier::HANG_TIMEOUT;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use kv_workloads::resp;
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -27,7 +26,6 @@ const CONNECTIONS_MAX: usize = 500;
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// How long a connection stays at another node before it tries its own again, so that a restarted node gets load.
 const FAILBACK_INTERVAL: Duration = Duration::from_secs(5);
-const READ_BYTES: usize = 1024;
 
 pub(super) struct RedisPool {
     addresses: Vec<String>,
@@ -53,7 +51,7 @@ impl RedisPool {
     }
 
     /// Repeats an idempotent command until it succeeds.
-    pub(super) async fn insist(&self, words: &[&str]) -> Result<Reply> {
+    pub(super) async fn send_until_success(&self, words: &[&str]) -> Result<Reply> {
         wait::until("a Redis command to succeed", HANG_TIMEOUT, || self.send_with_retries(words)).await
     }
 
@@ -69,7 +67,7 @@ impl RedisPool {
                 Some(connection) => connection,
                 None => self.connect(index).await?,
             };
-            match connection.exchange(words).await {
+            match resp::exchange(&mut connection.stream, &[words.to_vec()], |_| {}).await {
                 Ok(Reply::Error(text)) if text.starts_with("LOADING") => {}
                 Ok(Reply::Error(text)) => bail!("{text}"),
                 Ok(reply) => {
@@ -77,7 +75,7 @@ impl RedisPool {
                     return Ok(reply);
                 }
                 Err(_) if is_read_only(words) => {}
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
             }
             sleep(RETRY_BACKOFF).await;
         }
@@ -105,18 +103,5 @@ impl Connection {
     fn is_usable(&self) -> bool {
         let is_open = self.stream.try_read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
         is_open && self.failback.is_none_or(|due| Instant::now() < due)
-    }
-
-    async fn exchange(&mut self, words: &[&str]) -> Result<Reply> {
-        let mut buffer = BytesMut::with_capacity(READ_BYTES);
-        encode_command(words, &mut buffer);
-        self.stream.write_all(&buffer).await?;
-        buffer.clear();
-        loop {
-            ensure!(self.stream.read_buf(&mut buffer).await? > 0, "the node closed the connection");
-            if let Some((reply, _)) = decode(&buffer)? {
-                return Ok(reply);
-            }
-        }
     }
 }

@@ -1,8 +1,8 @@
 //! Samples the memory, open files and disk space of nodes, and decides whether they stay flat.
 //!
 //! A restart frees memory and files, so these are judged within one process, and only if it lived for half of the run.
-//! The first quarter of a series is warm-up. The median of the last quarter is compared with that of the second, so that
-//! flushes, compactions and backups do not count as growth.
+//! The first quarter of a series is warm-up. The median of the last quarter is compared with that of the second, so
+//! that flushes, compactions and backups do not count as growth.
 //!
 //! Not here: keeping one process alive (schedule).
 
@@ -23,7 +23,7 @@ const GROWTH_PERCENT_MAX: u64 = 10;
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
-/// What one node used at one time.
+/// The resources that one node used at one time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
     second: u64,

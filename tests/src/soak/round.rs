@@ -1,6 +1,7 @@
 //! A round: some seconds of one protocol's load, on keys and with a history of its own.
 //!
-//! A round is judged and its keys are deleted while the next one runs. This bounds the driver's memory and the data set.
+//! A round is judged and its keys are deleted while the next one runs. This bounds the driver's memory and the data
+//! set.
 //!
 //! Not here: pacing (load); the requests (grpc, redis).
 

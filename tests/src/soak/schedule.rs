@@ -1,9 +1,10 @@
 //! The steps of a soak and their times.
 //!
-//! A run consists of cycles of ten minutes, each with a kill. A short run has shorter cycles, so that it has every step.
+//! A run consists of cycles of ten minutes, each with a kill. A short run has shorter cycles, so that it has every
+//! step.
 //!
-//! Invariants: node 1 is restarted only in the first and the last cycle, so that a leak has time to show; a merge undoes
-//! each split, so that the number of shards does not grow.
+//! Invariants: node 1 is restarted only in the first and the last cycle, so that a leak has time to show; a merge
+//! undoes each split, so that the number of shards does not grow.
 //!
 //! Not here: carrying out a step (steps).
 

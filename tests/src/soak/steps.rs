@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use kv_proto::levels::NEWEST;
 use kv_proto::pb::admin::v1::TransferLeaderRequest;
 use kv_tier::HANG_TIMEOUT;
@@ -63,7 +63,9 @@ async fn carry_out(cluster: &mut Cluster, step: Step, tally: &Tally) -> Result<(
         }
         Step::Split(keyspace) => {
             let at = if keyspace == grpc::KEYSPACE { grpc::SPLIT_KEY } else { "" };
-            cluster.admin().await?.cut(first_shard(cluster, keyspace).await?, at).await.map(drop)
+            let mut admin = cluster.admin().await?;
+            let shard = admin.first_shard(keyspace).await?;
+            admin.cut(shard, at).await.map(drop)
         }
         Step::Merge(keyspace) => merge(cluster, keyspace, tally).await,
         Step::Backup => {
@@ -76,15 +78,11 @@ async fn carry_out(cluster: &mut Cluster, step: Step, tally: &Tally) -> Result<(
     }
 }
 
-pub(super) async fn first_shard(cluster: &Cluster, keyspace: &str) -> Result<u64> {
-    cluster.admin().await?.shard_ids(keyspace).await?.first().copied().context("the keyspace has no shard")
-}
-
 /// Makes the node lead a shard of each protocol, so that its death forces a failover of both.
 async fn transfer_leaders(cluster: &Cluster, node: usize) -> Result<()> {
     let mut admin = cluster.admin().await?;
     for keyspace in [grpc::KEYSPACE, redis::KEYSPACE] {
-        let shard_id = first_shard(cluster, keyspace).await?;
+        let shard_id = admin.first_shard(keyspace).await?;
         let request = TransferLeaderRequest { shard_id, to_node_id: node as u64, epoch: 0 };
         if admin.leader(shard_id).await? != request.to_node_id {
             admin.service().transfer_leader(patient(request)).await?;
@@ -96,7 +94,9 @@ async fn transfer_leaders(cluster: &Cluster, node: usize) -> Result<()> {
 /// A shard with a pinned snapshot refuses a merge, and asks the operator to try again.
 async fn merge(cluster: &Cluster, keyspace: &str, tally: &Tally) -> Result<()> {
     loop {
-        match cluster.admin().await?.join(first_shard(cluster, keyspace).await?).await {
+        let mut admin = cluster.admin().await?;
+        let shard = admin.first_shard(keyspace).await?;
+        match admin.join(shard).await {
             Err(error) if error.to_string().contains("try again later") => tally.print(&error.to_string()),
             merged => return merged,
         }

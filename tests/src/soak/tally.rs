@@ -2,7 +2,7 @@
 //!
 //! Invariants: problems are printed when they occur and only counted here, so memory does not grow with the requests.
 //!
-//! Not here: what counts as served (availability).
+//! Not here: the definition of a served request (availability).
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -21,11 +21,11 @@ use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::files::files_below;
-use kv_tests::load::bank::{Bank, Place};
-use kv_tests::recorder::Recorder;
+use kv_tests::load::bank::{Bank, Placement};
 use kv_tests::servers::bucket::Bucket;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose};
+use kv_workloads::recorder::Recorder;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
@@ -54,7 +54,7 @@ async fn a_backup_during_crashes_and_splits_is_consistent_and_restores_into_anot
     let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
     let client = cluster.client().await?;
     let (recorder, ended) = (Arc::new(Recorder::new(0)), Arc::new(AtomicBool::new(false)));
-    let bank = Bank::open(&client, &recorder, Place::Everywhere, 8).await?;
+    let bank = Bank::open(&client, &recorder, Placement::AllShards, 8).await?;
     for group in 0..choose(4, 20) {
         let batch = (0..500).fold(client.batch(), |batch, key| {
             batch.put(format!("k{group}/{key}"), vec![u8::try_from(key % 251).unwrap_or_default(); 300])

@@ -12,8 +12,8 @@ use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::cluster::{logs, replicas};
-use kv_tests::recorder::Recorder;
 use kv_tests::{http, wait};
+use kv_workloads::recorder::Recorder;
 
 /// Detection is quick, but the replacement takes three membership changes, possibly on a loaded machine.
 const REPLACED_WITHIN: Duration = Duration::from_secs(60);

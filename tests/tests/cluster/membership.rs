@@ -28,11 +28,6 @@ async fn voters(admin: &mut Admin, shard: u64) -> Result<Vec<u64>> {
     Ok(nodes)
 }
 
-async fn first_shard(admin: &mut Admin) -> Result<u64> {
-    let listing = admin.shards("default").await?.into_iter().next().context("the default keyspace has no shard")?;
-    Ok(listing.shard.context("the listing has no shard")?.shard_id)
-}
-
 /// Starts four nodes with balancing paused. Otherwise the balancer would move replicas to the fourth after five
 /// seconds.
 async fn with_an_empty_node() -> Result<Cluster> {
@@ -90,7 +85,7 @@ async fn replicas_and_leaders_move_under_load() -> Result<()> {
     let load = Load::default().start(&cluster.client().await?);
     load.progress(200).await?;
     let mut admin = cluster.admin().await?;
-    let shard = first_shard(&mut admin).await?;
+    let shard = admin.first_shard("default").await?;
     let before = voters(&mut admin, shard).await?;
     let free = (1..=4).find(|node| !before.contains(node)).context("every node has a replica")?;
     let leader = admin.leader(shard).await?;
@@ -137,7 +132,7 @@ async fn replicas_and_leaders_move_under_load() -> Result<()> {
 async fn a_change_that_endangers_quorum_is_refused_with_its_reason_and_force_flag() -> Result<()> {
     let cluster = Cluster::of_three().await?;
     let mut admin = cluster.admin().await?;
-    let shard = first_shard(&mut admin).await?;
+    let shard = admin.first_shard("default").await?;
     let request = pb::RemoveReplicaRequest { shard_id: shard, node_id: 2, epoch: 0, force: vec![] };
     let status = admin.service().remove_replica(patient(request)).await.err().context("the request was accepted")?;
     let error = ServiceError::from_status(&status);
@@ -164,7 +159,7 @@ async fn a_change_that_endangers_quorum_is_refused_with_its_reason_and_force_fla
 async fn a_change_planned_from_an_old_epoch_is_refused() -> Result<()> {
     let cluster = with_an_empty_node().await?;
     let mut admin = cluster.admin().await?;
-    let shard = first_shard(&mut admin).await?;
+    let shard = admin.first_shard("default").await?;
     let on = voters(&mut admin, shard).await?;
     let free = (1..=4).find(|node| !on.contains(node)).context("every node has a replica")?;
     let request = pb::AddLearnerRequest { shard_id: shard, node_id: free, epoch: 4711 };
@@ -185,7 +180,7 @@ async fn an_action_resumes_after_the_catalog_leader_crashes() -> Result<()> {
     let driver = usize::try_from(admin.leader(1).await?)?;
     let other = (1..=4).find(|number| *number != driver).context("four nodes")?;
     let mut admin = Admin::to(&cluster.node(other).address()).await?;
-    let shard = first_shard(&mut admin).await?;
+    let shard = admin.first_shard("default").await?;
     let on = voters(&mut admin, shard).await?;
     let free = (1..=4).find(|node| !on.contains(node)).context("every node has a replica")?;
     let from = on.into_iter().find(|node| *node != driver as u64).context("three voters")?;

@@ -18,11 +18,11 @@ use kv_tests::clients::admin::{Admin, patient};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::load::Load;
-use kv_tests::load::bank::{Bank, Place};
-use kv_tests::load::mixed::{self, ORDERED, Workload};
-use kv_tests::recorder::Recorder;
+use kv_tests::load::bank::{Bank, Placement};
+use kv_tests::load::mixed::{self, MixedLoad, ORDERED};
 use kv_tests::{gate, wait};
 use kv_tier::{choose, is_long};
+use kv_workloads::recorder::Recorder;
 use tokio::task::JoinSet;
 
 const LONGER_THAN_A_TEST: Duration = Duration::from_secs(600);
@@ -83,11 +83,11 @@ async fn snapshots_read_a_batch_atomically_after_a_split_between_its_keys() -> R
     let (client, mut admin) = (cluster.client().await?, cluster.admin().await?);
     mixed::prepare(admin.clone()).await?;
     let recorder = Arc::new(Recorder::new(0));
-    let load = Workload {
-        crews: 1,
+    let load = MixedLoad {
+        client_groups: 1,
         pace: Duration::from_millis(15),
         seed: kv_tier::seed(),
-        client: true,
+        uses_kv_client: true,
         languages: Vec::new(),
     };
     let load = load.start(&client, cluster.endpoints(), recorder.clone()).await?;
@@ -143,7 +143,7 @@ async fn scans_and_transactions_stay_correct_during_splits_and_merges() -> Resul
     let (client, mut admin) = (cluster.client().await?, cluster.admin().await?);
     ordered(&mut admin).await?;
     let (recorder, ended) = (Arc::new(Recorder::new(0)), Arc::new(AtomicBool::new(false)));
-    let bank = Bank::open(&client, &recorder, Place::Everywhere, 8).await?;
+    let bank = Bank::open(&client, &recorder, Placement::AllShards, 8).await?;
     let mut running = JoinSet::new();
     for _ in 0..4 {
         running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), gate::pace(), Arc::clone(&ended)));

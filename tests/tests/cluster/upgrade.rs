@@ -19,10 +19,10 @@ use kv_tests::cluster::Cluster;
 use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::load::{Load, Running};
-use kv_tests::recorder::Recorder;
 use kv_tests::servers::released;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose};
+use kv_workloads::recorder::Recorder;
 
 /// A keyspace that keeps old versions and changes, whose rows differ most between builds.
 const HISTORY: &str = "history";

@@ -12,9 +12,9 @@ use kv_tests::cluster::Cluster;
 use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::gate::eventually;
-use kv_tests::recorder::Recorder;
 use kv_tests::wait;
 use kv_tier::{choose, limit};
+use kv_workloads::recorder::Recorder;
 
 /// From the last write until keys with a TTL of [`SHORT_TTL`] are removed, in the long tier.
 const REMOVED_WITHIN: Duration = Duration::from_secs(30);

@@ -13,9 +13,9 @@ use kv_tests::clients::admin::patient;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::recorder::Recorder;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, limit};
+use kv_workloads::recorder::Recorder;
 use tokio::time::{Instant, sleep_until, timeout};
 
 const EVENT_TIMEOUT: Duration = Duration::from_secs(20);

@@ -14,22 +14,22 @@ use kv_checkers::verdict;
 use kv_client::{Entry, Snapshot};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::load::bank::{Bank, Place};
-use kv_tests::recorder::Recorder;
+use kv_tests::load::bank::{Bank, Placement};
 use kv_tests::{gate, wait};
 use kv_tier::{HANG_TIMEOUT, choose, limit};
+use kv_workloads::recorder::Recorder;
 use tokio::task::JoinSet;
 
 const PROCESSES: usize = 8;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_within_a_shard_are_strictly_serializable_while_leaders_die() -> Result<()> {
-    are_serializable(Settings::default().shards(1), Place::Shard).await
+    are_serializable(Settings::default().shards(1), Placement::OneShard).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_over_shards_are_strictly_serializable_while_leaders_die() -> Result<()> {
-    are_serializable(Settings::default().shards(4), Place::Everywhere).await
+    are_serializable(Settings::default().shards(4), Placement::AllShards).await
 }
 
 /// The keyspace has no retention. Meanwhile, bank transfers run and a writer updates [`STEPS`] in order.
@@ -38,7 +38,7 @@ async fn a_snapshot_shows_all_shards_at_one_timestamp() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().shards(4)).await?;
     let (client, recorder) = (cluster.client().await?, Arc::new(Recorder::new(0)));
     let ended = Arc::new(AtomicBool::new(false));
-    let bank = Bank::open(&client, &recorder, Place::Everywhere, 8).await?;
+    let bank = Bank::open(&client, &recorder, Placement::AllShards, 8).await?;
     let mut running = JoinSet::new();
     for _ in 0..4 {
         running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), gate::pace(), Arc::clone(&ended)));
@@ -160,11 +160,11 @@ async fn more_commits(recorder: &Recorder) -> Result<()> {
     .await
 }
 
-async fn are_serializable(settings: Settings, place: Place) -> Result<()> {
+async fn are_serializable(settings: Settings, placement: Placement) -> Result<()> {
     let mut cluster = Cluster::start(settings).await?;
     let (client, recorder) = (cluster.client().await?, Arc::new(Recorder::new(0)));
     let ended = Arc::new(AtomicBool::new(false));
-    let bank = Bank::open(&client, &recorder, place, 8).await?;
+    let bank = Bank::open(&client, &recorder, placement, 8).await?;
     let mut running = JoinSet::new();
     for _ in 0..PROCESSES {
         running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), gate::pace(), Arc::clone(&ended)));

@@ -15,8 +15,8 @@ use kv_tests::cluster::Cluster;
 use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::load::Load;
-use kv_tests::recorder::Recorder;
 use kv_tests::wait;
+use kv_workloads::recorder::Recorder;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 

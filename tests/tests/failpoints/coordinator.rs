@@ -14,7 +14,7 @@ use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::recorder::Recorder;
+use kv_workloads::recorder::Recorder;
 
 use super::table::{Trigger, chosen};
 

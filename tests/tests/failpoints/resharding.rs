@@ -9,8 +9,8 @@ use kv_tests::campaign::Campaign;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::recorder::Recorder;
 use kv_tests::wait;
+use kv_workloads::recorder::Recorder;
 
 use super::table::{Trigger, chosen};
 

@@ -13,10 +13,10 @@ use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::network::rules::{Party, Rule};
 use kv_tests::load::documents::{Documents, await_standby, leave_behind, spread_over_zones, with_short_log};
-use kv_tests::recorder::Recorder;
 use kv_tests::servers::released;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
+use kv_workloads::recorder::Recorder;
 
 /// The bytes that compression has saved on `raft` or `response` traffic, once two readings agree.
 async fn saved(cluster: &Cluster, traffic: &str) -> Result<u64> {

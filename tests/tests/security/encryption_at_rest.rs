@@ -21,7 +21,7 @@ use kv_tests::clients::secured;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::files::files_below;
-use kv_tests::load::mixed::Workload;
+use kv_tests::load::mixed::MixedLoad;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::storm;
 use kv_tests::servers::node::NodeProcess;
@@ -305,7 +305,7 @@ async fn a_storm_violates_no_guarantee_while_encryption_is_enabled_and_keys_rota
         }
     };
     let after = tokio::select! {
-        after = storm::run(&mut cluster, &schedule, Workload::of_storm(schedule.seed, schedule.length)) => after?,
+        after = storm::run(&mut cluster, &schedule, MixedLoad::of_storm(schedule.seed, schedule.length)) => after?,
         never = change => never,
     };
     println!("turned on, then rotated, after {changes:.0?}");

@@ -10,9 +10,9 @@ use anyhow::{Result, ensure};
 use kv_checkers::verdict;
 use kv_tests::cluster::Cluster;
 use kv_tests::faults::lying::{Liar, Lie};
-use kv_tests::load::mixed::{self, Workload};
-use kv_tests::recorder::Recorder;
+use kv_tests::load::mixed::{self, MixedLoad};
 use kv_tests::{runs, wait};
+use kv_workloads::recorder::Recorder;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -32,11 +32,11 @@ async fn found(lie: Lie) -> Result<Vec<&'static str>> {
     let client = cluster.client().await?;
     let liar = Liar::start(&cluster.node(1).address(), lie, FAULT_PERIOD).await?;
     let recorder = Arc::new(Recorder::new(0));
-    let load = Workload {
-        crews: 3,
+    let load = MixedLoad {
+        client_groups: 3,
         pace: Duration::from_millis(1),
         seed: kv_tier::seed(),
-        client: false,
+        uses_kv_client: false,
         languages: Vec::new(),
     };
     let began = Instant::now();

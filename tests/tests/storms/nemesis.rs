@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kv_tests::cluster::Cluster;
-use kv_tests::load::mixed::Workload;
+use kv_tests::load::mixed::MixedLoad;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::variant::Variant;
 use kv_tests::nemesis::{data_calls, storm};
@@ -16,7 +16,7 @@ use crate::languages;
 
 async fn run_storm(kind: &'static str, schedule: Schedule) -> Result<()> {
     let replay = format!("replay: just nemesis {} {}", schedule.seed, schedule.length.as_secs_f64() / 60.0);
-    let load = Workload::of_storm(schedule.seed, schedule.length);
+    let load = MixedLoad::of_storm(schedule.seed, schedule.length);
     Variant::Plain.run(kind, &schedule, load, None).await.context(replay)
 }
 

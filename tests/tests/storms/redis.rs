@@ -324,7 +324,7 @@ async fn run_storm(port: Port, length: Duration) -> Result<()> {
     };
     let clients: Vec<_> = (1..).zip(steps).map(work).collect();
     let storm_result = match port {
-        Port::Ordinary => storm::weather(&mut cluster, &schedule, &mut campaign).await.map(|_| 0),
+        Port::Ordinary => storm::inject_faults(&mut cluster, &schedule, &mut campaign).await.map(|_| 0),
         Port::Cluster => splits::weather(&mut cluster, &schedule, &mut campaign).await,
     };
     if storm_result.is_ok() && !is_long() {

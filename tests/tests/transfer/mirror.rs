@@ -12,11 +12,11 @@ use kv_client::Client;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::load::bank::{Bank, Place};
-use kv_tests::recorder::Recorder;
+use kv_tests::load::bank::{Bank, Placement};
 use kv_tests::servers::postgres::Postgres;
 use kv_tests::{gate, wait};
 use kv_tier::choose;
+use kv_workloads::recorder::Recorder;
 use tokio::process::Child;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -68,7 +68,7 @@ async fn no_reader_sees_a_partial_transaction_while_mirrors_fail_over() -> Resul
             part.result?;
         }
     }
-    let bank = Bank::open(&client, &recorder, Place::Everywhere, 8).await?;
+    let bank = Bank::open(&client, &recorder, Placement::AllShards, 8).await?;
     let mut running = JoinSet::new();
     for _ in 0..3 {
         running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), gate::pace(), Arc::clone(&ended)));

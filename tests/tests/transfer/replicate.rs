@@ -16,10 +16,10 @@ use kv_tests::clients::admin::patient;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::load::bank::{Bank, Place};
-use kv_tests::recorder::Recorder;
+use kv_tests::load::bank::{Bank, Placement};
 use kv_tests::{gate, wait};
 use kv_tier::{choose, is_long};
+use kv_workloads::recorder::Recorder;
 use serde_json::Value;
 use tokio::process::Child;
 use tokio::task::JoinSet;
@@ -145,7 +145,7 @@ async fn every_snapshot_of_the_standby_is_consistent_despite_node_and_replicator
     let mut sites = Sites::start(3).await?;
     let (client, standby) = (sites.source.client().await?, sites.target.client().await?);
     let (recorder, ended) = (Arc::new(Recorder::new(0)), Arc::new(AtomicBool::new(false)));
-    let bank = Bank::open(&client, &recorder, Place::Everywhere, 8).await?;
+    let bank = Bank::open(&client, &recorder, Placement::AllShards, 8).await?;
     let mut running = JoinSet::new();
     for _ in 0..3 {
         running.spawn(bank.clone().work(client.clone(), Arc::clone(&recorder), gate::pace(), Arc::clone(&ended)));

@@ -21,7 +21,7 @@ pub(crate) enum Order {
 
 /// Sends each order once. Only an undrain is retried, so that every drain is undone.
 pub(crate) async fn carry_out(world: World, mut orders: mpsc::Receiver<Order>) -> turmoil::Result {
-    let admin = crate::clients::connect(&world)?.admin();
+    let admin = crate::environment::connect(&world)?.admin();
     while let Some(order) = orders.recv().await {
         let done = match order.clone() {
             Order::Transfer { shard, to } => {

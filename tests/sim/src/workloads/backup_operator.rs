@@ -20,13 +20,14 @@ use kv_backup::{create, restore};
 use kv_checkers::objects::Timed;
 use kv_client::Client;
 use kv_proto::timestamp::now_ms;
+use kv_workloads::context::{Context, tolerate};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};
 
-use super::context::{Context, tolerate};
-use crate::clients::connect;
+use crate::environment::connect;
 use crate::plan::Plan;
+use crate::world::World;
 
 const PROCESS: u64 = 2_000;
 const BACKUPS_MAX: u32 = 3;
@@ -41,6 +42,7 @@ const CLOCK_WAIT_MS_MAX: u64 = 20_000;
 
 pub(super) struct BackupOperator {
     context: Context,
+    is_simulated: bool,
     client: Client,
     keyspace: String,
     target: Target,
@@ -48,10 +50,11 @@ pub(super) struct BackupOperator {
 }
 
 impl BackupOperator {
-    pub(super) fn new(context: &Context, keyspace: &str) -> Result<Self> {
+    pub(super) fn new(context: &Context, world: &World, keyspace: &str) -> Result<Self> {
         Ok(Self {
             context: context.clone(),
-            client: connect(&context.world)?,
+            is_simulated: Self::is_simulated(&world.plan),
+            client: connect(world)?,
             keyspace: keyspace.to_owned(),
             target: Target::in_memory(),
             rng: context.rng(PROCESS),
@@ -67,7 +70,7 @@ impl BackupOperator {
     /// Makes a few backups, restores the last, and returns its times and its timestamp. Returns `None` if wrong clocks
     /// have put that timestamp too far into the future, or if the seed has encryption at rest.
     pub(super) async fn back_up_and_restore(mut self, destination: &str) -> Result<Option<Timed<u64>>> {
-        if !Self::is_simulated(&self.context.world.plan) {
+        if !self.is_simulated {
             return Ok(None);
         }
         for _ in 1..self.rng.random_range(1..=BACKUPS_MAX) {
@@ -117,8 +120,10 @@ impl BackupOperator {
     /// Returns whether the run may explain why a backup cannot be completed.
     fn needs_new_backup(&self, error: &BackupError) -> bool {
         // The cluster follows a wrong time only if several nodes have one.
-        let state = self.context.world.state.lock();
-        let clock_faults = state.history.faults().iter().filter(|fault| fault.what.starts_with("clock")).count();
+        let clock_faults = self
+            .context
+            .main_recorder()
+            .with(|history| history.faults.iter().filter(|fault| fault.what.starts_with("clock")).count());
         matches!(error, BackupError::Refused { .. }) || matches!(error, BackupError::TooSlow(_)) && clock_faults > 1
     }
 

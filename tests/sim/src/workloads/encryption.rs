@@ -11,10 +11,10 @@ use anyhow::{Context as _, Result};
 use kv_node::config::live::encryption_enabled;
 use kv_proto::levels::ENCRYPTION_AT_REST;
 use kv_proto::pb::admin::v1::{RotateStorageKeysRequest, UpdateSettingsRequest};
+use kv_workloads::context::{Context, Judgement, tolerate};
 use rand::RngExt as _;
 
-use super::context::{Context, Judgement, tolerate};
-use crate::clients::connect;
+use crate::environment::connect;
 use crate::world::World;
 
 /// Has no repetitions, so that compression leaves it readable.
@@ -22,8 +22,8 @@ const MARKER: &str = "Zq7#Lw2!Xv9$Kp4";
 /// About one rotation in ten seconds.
 const ROTATION_PROBABILITY: f64 = 0.015;
 
-pub(super) async fn run(context: Context) -> Result<Judgement> {
-    let world = &context.world;
+pub(super) async fn run(context: Context, world: World) -> Result<Judgement> {
+    let world = &world;
     let client = connect(world)?;
     let admin = client.admin().latest();
     context.retry(|| client.put("encryption/before", MARKER)).await?;
@@ -48,7 +48,7 @@ pub(super) async fn run(context: Context) -> Result<Judgement> {
     context.eventually(finished).await.with_context(|| format!("re-encryption does not finish: {:?}", statuses()))?;
     let violations = find_marker(world)?.iter().map(|file| format!("{} holds plaintext", file.display())).collect();
     // The two writes of the marker.
-    Ok(Judgement { operations: 2, violations })
+    Ok(Judgement { operations: 2, violations, ..Judgement::default() })
 }
 
 /// Returns a file of a node that holds the marker.

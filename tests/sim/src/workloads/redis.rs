@@ -14,13 +14,14 @@ use futures::future::{join, join_all};
 use kv_checkers::figures::Figures;
 use kv_checkers::history::History;
 use kv_checkers::linearizability;
-use kv_checkers::objects::{Timed, UNKNOWN, counter, queue};
+use kv_checkers::objects::{answered, counter, queue};
 use kv_proto::levels::REDIS;
+use kv_workloads::context::{Context, Judgement};
 
-use self::client::Client;
+use self::client::{Client, Histories};
 use super::backup_operator::BackupOperator;
-use super::context::{Context, Judgement};
 use crate::plan::Plan;
+use crate::world::World;
 
 const CLIENTS: u64 = 3;
 
@@ -31,44 +32,48 @@ pub(super) fn draws_backup(plan: &Plan) -> bool {
     plan.draws(BACKUP, 0.5)
 }
 
-pub(super) async fn run(context: Context) -> Result<Judgement> {
+pub(super) async fn run(context: Context, world: World) -> Result<Judgement> {
     context.await_level(REDIS).await;
-    let load = join_all((0..CLIENTS).map(|process| Client::new(&context, process, 0).run()));
-    let (mut clients, restored) = join(load, read_backup(&context)).await;
-    clients.extend(restored?);
+    let load = join_all((0..CLIENTS).map(|process| Client::new(&context, &world, process, 0).run()));
+    let (mut histories, restored) = join(load, read_backup(&context, &world)).await;
+    let restored = restored?;
+    let restores = usize::from(restored.is_some());
+    histories.extend(restored);
     context.healed().await;
-    let mut last = Client::new(&context, CLIENTS, 0);
+    let mut last = Client::new(&context, &world, CLIENTS, 0);
     last.read_all().await;
     last.drain().await;
-    clients.push(last);
-    Ok(judge(&clients))
+    histories.push(last.into_histories());
+    let mut judgement = judge(&histories);
+    judgement.checkers.insert("restored_redis", restores);
+    Ok(judgement)
 }
 
-/// Returns a client that has read the restored database, with the times of the backup.
-async fn read_backup(context: &Context) -> Result<Option<Client>> {
-    if !draws_backup(&context.world.plan) {
+/// Returns the reads of the restored database, with the times of the backup.
+async fn read_backup(context: &Context, world: &World) -> Result<Option<Histories>> {
+    if !draws_backup(&world.plan) {
         return Ok(None);
     }
     // The first command creates the database.
-    Client::new(context, CLIENTS + 1, 0).read_all().await;
-    let Some(backup) = BackupOperator::new(context, "redis0")?.back_up_and_restore("redis1").await? else {
+    Client::new(context, world, CLIENTS + 1, 0).read_all().await;
+    let Some(backup) = BackupOperator::new(context, world, "redis0")?.back_up_and_restore("redis1").await? else {
         return Ok(None);
     };
-    let mut reader = Client::new(context, CLIENTS + 1, 1);
+    let mut reader = Client::new(context, world, CLIENTS + 1, 1);
     reader.read_all().await;
-    for read in &mut reader.registers {
+    let mut reads = reader.into_histories();
+    for read in &mut reads.registers {
         read.invoke = backup.invoke;
         read.complete = Some(backup.complete);
     }
-    for read in &mut reader.counter {
+    for read in &mut reads.counter {
         read.invoke = backup.invoke;
         read.complete = backup.complete;
     }
-    context.count("restored_redis", 1);
-    Ok(Some(reader))
+    Ok(Some(reads))
 }
 
-fn judge(clients: &[Client]) -> Judgement {
+fn judge(clients: &[Histories]) -> Judgement {
     let operations = clients.iter().flat_map(|client| client.registers.clone()).collect();
     let registers = History { operations, ..History::default() };
     let counter: Vec<_> = clients.iter().flat_map(|client| client.counter.clone()).collect();
@@ -77,9 +82,6 @@ fn judge(clients: &[Client]) -> Judgement {
         linearizability::check(&registers).violations.iter().map(ToString::to_string).collect();
     violations.extend(counter::judge(&counter).iter().map(|why| format!("counter: {why}")));
     violations.extend(queue::judge(&queue).iter().map(|why| format!("queue: {why}")));
-    Judgement { operations: Figures::of(&registers).checked + answered(&counter) + answered(&queue), violations }
-}
-
-fn answered<T>(history: &[Timed<T>]) -> usize {
-    history.iter().filter(|operation| operation.complete != UNKNOWN).count()
+    let operations = Figures::of(&registers).checked + answered(&counter) + answered(&queue);
+    Judgement { operations, violations, ..Judgement::default() }
 }

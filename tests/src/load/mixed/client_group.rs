@@ -1,42 +1,42 @@
-//! What processes that work on the same keys know of each other, and how those keys are named.
+//! The state that the processes of a client group share, and the names of their keys.
 //!
-//! Invariants: a name that has had its share of operations is not given out again, but for reads at a timestamp.
+//! Invariants: a key that has had its share of operations is not used again, except by snapshot reads.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// Keys of the default keyspace begin so; those of the ordered one begin with a tag.
+/// The prefix of all keys in the default keyspace. Keys in the range keyspace prefix with a tag.
 pub(super) const HASHED: &str = "d/";
-/// One batch group in each shard of the ordered keyspace.
+/// One tag for each shard of the range keyspace. Each tag has a batch group: keys that batches write together.
 pub(super) const TAGS: [&str; 2] = ["a", "z"];
-/// Keys of a batch group.
-pub(super) const GROUP: u64 = 4;
-/// Keys that are fought over at a time.
+/// The keys in a batch group.
+pub(super) const BATCH_GROUP_KEYS: u64 = 4;
+/// The contended registers at any time.
 pub(super) const REGISTERS: u64 = 4;
-/// Counters at a time.
+/// The counters at any time.
 pub(super) const COUNTERS: u64 = 8;
-/// Operations after which a key is left for a fresh one.
-const USES: u64 = 400;
-/// The same for keys that are also deleted, which only a search can judge.
-const DELETED_USES: u64 = 40;
-/// Elements of a set that is scanned.
+/// After this many operations, a new key replaces the old one.
+const USES_PER_KEY: u64 = 400;
+/// The same for keys that are also deleted, which only an expensive search can check.
+const USES_PER_DELETED_KEY: u64 = 40;
+/// The elements in a set, which scans read.
 const SET_SIZE: u64 = 150;
-/// Timestamps kept to read at.
-const MOMENTS: usize = 32;
+/// The recent batches whose timestamps snapshot reads use.
+const RECENT_BATCHES: usize = 32;
 
-/// A batch that was acknowledged.
+/// An acknowledged batch.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Moment {
-    /// The tag's place.
-    pub(super) place: usize,
+pub(super) struct CommittedBatch {
+    /// The index of its tag in [`TAGS`].
+    pub(super) tag_index: usize,
     pub(super) round: u64,
     pub(super) version: u64,
 }
 
-/// See the module.
-#[derive(Debug)]
-pub(super) struct Crew {
+/// Allocates the keys and values of one group of processes.
+#[derive(Debug, Default)]
+pub(super) struct ClientGroup {
     number: usize,
     values: AtomicU64,
     registers: AtomicU64,
@@ -44,46 +44,44 @@ pub(super) struct Crew {
     deletes: AtomicU64,
     elements: AtomicU64,
     batches: AtomicU64,
-    /// Of late.
-    moments: Mutex<VecDeque<Moment>>,
+    recent_batches: Mutex<VecDeque<CommittedBatch>>,
 }
 
-impl Crew {
+impl ClientGroup {
     pub(super) fn new(number: usize) -> Self {
-        let (values, registers, counters, deletes) = <(AtomicU64, AtomicU64, AtomicU64, AtomicU64)>::default();
-        let (elements, batches, moments) = <(AtomicU64, AtomicU64, Mutex<VecDeque<Moment>>)>::default();
-        Self { number, values, registers, counters, deletes, elements, batches, moments }
+        Self { number, ..Self::default() }
     }
 
-    /// A value nobody else writes.
+    /// Returns a value that no other request writes.
     pub(super) fn value(&self) -> String {
         format!("{}-{:>16}", self.number, self.values.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// The register of this number in the round of now.
+    /// Returns the current key of a register.
     pub(super) fn register(&self, register: u64) -> String {
-        let round = self.registers.fetch_add(1, Ordering::Relaxed) / (REGISTERS * USES);
+        let round = self.registers.fetch_add(1, Ordering::Relaxed) / (REGISTERS * USES_PER_KEY);
         format!("{HASHED}{}/register/{round}/{register}", self.number)
     }
 
     pub(super) fn counter(&self, counter: u64) -> String {
-        let round = self.counters.fetch_add(1, Ordering::Relaxed) / (COUNTERS * USES);
+        let round = self.counters.fetch_add(1, Ordering::Relaxed) / (COUNTERS * USES_PER_KEY);
         format!("{HASHED}{}/counter/{round}/{counter}", self.number)
     }
 
     pub(super) fn deleted(&self) -> String {
-        let round = self.deletes.fetch_add(1, Ordering::Relaxed) / DELETED_USES;
+        let round = self.deletes.fetch_add(1, Ordering::Relaxed) / USES_PER_DELETED_KEY;
         format!("{HASHED}{}/deleted/{round}", self.number)
     }
 
-    /// A key for one more element of the set that is being filled, in one of the two keyspaces.
+    /// Returns the key of a new element of the current set. Elements alternate between the two keyspaces.
     pub(super) fn element(&self, tag: &str) -> String {
         let element = self.elements.fetch_add(1, Ordering::Relaxed);
-        let begin = if element.is_multiple_of(2) { self.hashed_sets() } else { self.tagged_sets(tag) };
-        format!("{begin}{}/{element}", element / SET_SIZE)
+        let prefix = if element.is_multiple_of(2) { self.hashed_sets() } else { self.tagged_sets(tag) };
+        format!("{prefix}{}/{element}", element / SET_SIZE)
     }
 
-    /// How the elements begin of the set that is being filled, or of one before.
+    /// Returns the prefix of the current set or of an earlier one: in the range keyspace with a tag, else in the
+    /// default one.
     pub(super) fn set(&self, before: u64, tag: Option<&str>) -> String {
         let set = (self.elements.load(Ordering::Relaxed) / SET_SIZE).saturating_sub(before);
         format!("{}{set}/", tag.map_or_else(|| self.hashed_sets(), |tag| self.tagged_sets(tag)))
@@ -97,39 +95,39 @@ impl Crew {
         format!("{tag}/{}/set/", self.number)
     }
 
-    /// How elements of sets begin.
+    /// Returns the prefixes that cover the elements of all sets.
     pub(super) fn sets(&self) -> impl Iterator<Item = String> {
         std::iter::once(self.hashed_sets()).chain(TAGS.iter().map(|tag| self.tagged_sets(tag)))
     }
 
-    /// The round of batch groups; each use of one is counted.
+    /// Counts a use of a batch group, and returns the current round of groups.
     pub(super) fn round(&self) -> u64 {
-        // There is a group for each tag.
-        self.batches.fetch_add(1, Ordering::Relaxed) / (TAGS.len() as u64 * USES)
+        // Each tag has one batch group.
+        self.batches.fetch_add(1, Ordering::Relaxed) / (TAGS.len() as u64 * USES_PER_KEY)
     }
 
-    /// How the keys of a batch group begin.
-    pub(super) fn group(&self, tag: &str, round: u64) -> String {
+    /// Returns the prefix of a batch group.
+    pub(super) fn batch_group(&self, tag: &str, round: u64) -> String {
         format!("{tag}/{}/group/{round}/", self.number)
     }
 
-    /// A key of a batch group.
+    /// Returns one key of a batch group.
     pub(super) fn member(&self, tag: &str, round: u64, key: u64) -> String {
-        format!("{}{}", self.group(tag, round), key % GROUP)
+        format!("{}{}", self.batch_group(tag, round), key % BATCH_GROUP_KEYS)
     }
 
-    /// Keeps the moment of a batch.
-    pub(super) fn remember(&self, moment: Moment) {
-        let mut moments = self.moments.lock().unwrap_or_else(PoisonError::into_inner);
-        moments.push_back(moment);
-        while moments.len() > MOMENTS {
-            moments.pop_front();
+    /// Remembers a batch for snapshot reads.
+    pub(super) fn remember(&self, batch: CommittedBatch) {
+        let mut recent_batches = self.recent_batches.lock().unwrap_or_else(PoisonError::into_inner);
+        recent_batches.push_back(batch);
+        while recent_batches.len() > RECENT_BATCHES {
+            recent_batches.pop_front();
         }
     }
 
-    /// Moments of late of the group with this tag.
-    pub(super) fn moments(&self, place: usize) -> Vec<Moment> {
-        let moments = self.moments.lock().unwrap_or_else(PoisonError::into_inner);
-        moments.iter().filter(|moment| moment.place == place).copied().collect()
+    /// Returns the recent batches of one tag.
+    pub(super) fn recent_batches(&self, tag_index: usize) -> Vec<CommittedBatch> {
+        let recent_batches = self.recent_batches.lock().unwrap_or_else(PoisonError::into_inner);
+        recent_batches.iter().filter(|batch| batch.tag_index == tag_index).copied().collect()
     }
 }

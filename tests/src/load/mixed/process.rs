@@ -1,24 +1,24 @@
-//! What one process of the mixture does, one operation after the other.
+//! One process of the mixed load, which repeats the operations of its role.
 //!
-//! Not here: how keys are named (crew), how a call is sent (caller).
+//! Not here: the names of keys (client_group); sending a call (`clients::caller`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kv_checkers::history::{Call, Mode, Outcome};
+use kv_workloads::recorder::Recorder;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::client_group::{COUNTERS, Crew, GROUP, Moment, REGISTERS, TAGS};
+use super::client_group::{BATCH_GROUP_KEYS, COUNTERS, ClientGroup, CommittedBatch, REGISTERS, TAGS};
 use crate::clients::caller::Caller;
-use crate::recorder::Recorder;
 
-/// A scan lists a hundred entries, all of which are kept: it takes this many times as long as other operations.
-const SCAN_PACE: u32 = 10;
+/// A scan returns about a hundred entries, which the history keeps, so scans are this many times less frequent.
+const SCAN_INTERVAL_FACTOR: u32 = 10;
 
-/// What a process does.
+/// The kind of operations that a process issues.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Role {
     Registers,
@@ -26,7 +26,7 @@ pub(super) enum Role {
     Counters,
     Set,
     Batches,
-    Moments,
+    BatchReads,
     Scans,
 }
 
@@ -36,7 +36,7 @@ pub(super) const ROLES: [Role; 8] = [
     Role::Set,
     Role::Batches,
     Role::Registers,
-    Role::Moments,
+    Role::BatchReads,
     Role::Deletes,
     Role::Scans,
 ];
@@ -47,16 +47,16 @@ pub(super) struct Process {
     pub(super) hashed: Caller,
     pub(super) ordered: Caller,
     pub(super) random: StdRng,
-    pub(super) crew: Arc<Crew>,
+    pub(super) group: Arc<ClientGroup>,
     pub(super) recorder: Arc<Recorder>,
     pub(super) routes: Vec<Arc<kv_client::Routes>>,
-    /// The register this process saw last and what it held.
+    /// The register that this process saw last, and its value.
     pub(super) seen: Option<(String, Option<String>)>,
 }
 
 impl Process {
     pub(super) async fn run(mut self, pace: Duration, stop: Arc<AtomicBool>) {
-        let mut pace = interval(if matches!(self.role, Role::Scans) { pace * SCAN_PACE } else { pace });
+        let mut pace = interval(if matches!(self.role, Role::Scans) { pace * SCAN_INTERVAL_FACTOR } else { pace });
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !stop.load(Ordering::Relaxed) {
             pace.tick().await;
@@ -66,7 +66,7 @@ impl Process {
                 Role::Counters => self.count().await,
                 Role::Set => self.add().await,
                 Role::Batches => self.batch().await,
-                Role::Moments => self.moment().await,
+                Role::BatchReads => self.read_batch_group().await,
                 Role::Scans => self.scan().await,
             }
         }
@@ -82,13 +82,13 @@ impl Process {
     }
 
     async fn register(&mut self) {
-        let key = self.crew.register(self.random.random_range(0..REGISTERS));
+        let key = self.group.register(self.random.random_range(0..REGISTERS));
         let call = match self.random.random_range(0..100) {
             0..45 => Call::Read { key: key.clone(), mode: self.mode() },
-            45..70 => Call::Write { key: key.clone(), value: self.crew.value() },
+            45..70 => Call::Write { key: key.clone(), value: self.group.value() },
             _ => {
                 let expect = self.seen.take().filter(|(seen, _)| *seen == key).and_then(|(_, value)| value);
-                Call::CompareAndSet { key: key.clone(), expect, set: self.crew.value() }
+                Call::CompareAndSet { key: key.clone(), expect, set: self.group.value() }
             }
         };
         let outcome = self.hashed(call.clone()).await;
@@ -103,26 +103,26 @@ impl Process {
     }
 
     async fn delete(&mut self) {
-        let key = self.crew.deleted();
+        let key = self.group.deleted();
         let call = match self.random.random_range(0..4) {
             0 => Call::Delete { key },
-            1 => Call::Write { key, value: self.crew.value() },
+            1 => Call::Write { key, value: self.group.value() },
             _ => Call::read(&key),
         };
         self.hashed(call).await;
     }
 
     async fn count(&mut self) {
-        let key = self.crew.counter(self.random.random_range(0..COUNTERS));
+        let key = self.group.counter(self.random.random_range(0..COUNTERS));
         if let Some(from) = self.hashed(Call::read(&key)).await.count() {
             self.hashed(Call::Increment { key, from }).await;
         }
     }
 
-    /// Adds to the set that is being filled.
+    /// Adds an element to the current set.
     async fn add(&mut self) {
         let (_, tag) = self.tag();
-        let (key, value) = (self.crew.element(tag), self.crew.value());
+        let (key, value) = (self.group.element(tag), self.group.value());
         let call = Call::Write { key: key.clone(), value };
         if key.starts_with(tag) {
             self.ordered(call).await
@@ -132,52 +132,52 @@ impl Process {
     }
 
     fn tag(&mut self) -> (usize, &'static str) {
-        let place = self.random.random_range(0..TAGS.len());
-        (place, TAGS.get(place).copied().unwrap_or_default())
+        let tag_index = self.random.random_range(0..TAGS.len());
+        (tag_index, TAGS.get(tag_index).copied().unwrap_or_default())
     }
 
     async fn batch(&mut self) {
-        let (place, tag) = self.tag();
-        let round = self.crew.round();
-        let first = self.random.random_range(0..GROUP);
-        let count = self.random.random_range(2..=GROUP);
-        let entry = |key| (self.crew.member(tag, round, key), self.crew.value());
+        let (tag_index, tag) = self.tag();
+        let round = self.group.round();
+        let first = self.random.random_range(0..BATCH_GROUP_KEYS);
+        let count = self.random.random_range(2..=BATCH_GROUP_KEYS);
+        let entry = |key| (self.group.member(tag, round, key), self.group.value());
         let entries = (first..first + count).map(entry).collect();
         if let Outcome::Written { version } = self.ordered(Call::WriteMany { entries }).await {
-            self.crew.remember(Moment { place, round, version });
+            self.group.remember(CommittedBatch { tag_index, round, version });
         }
     }
 
-    /// Reads a batch group at one point: of now, or of a timestamp.
-    async fn moment(&mut self) {
-        let (place, tag) = self.tag();
-        let known = self.crew.moments(place);
-        let moment = known.get(self.random.random_range(0..known.len().max(1)));
-        let members = |round| (0..GROUP).map(|key| self.crew.member(tag, round, key)).collect();
-        let call = match (self.random.random_range(0..6), moment) {
-            (0, Some(Moment { round, version: at, .. })) => {
-                Call::Scan { prefix: self.crew.group(tag, *round), mode: Mode::Snapshot { at: *at } }
+    /// Reads a batch group, either now or at the timestamp of a recent batch.
+    async fn read_batch_group(&mut self) {
+        let (tag_index, tag) = self.tag();
+        let known = self.group.recent_batches(tag_index);
+        let batch = known.get(self.random.random_range(0..known.len().max(1)));
+        let members = |round| (0..BATCH_GROUP_KEYS).map(|key| self.group.member(tag, round, key)).collect();
+        let call = match (self.random.random_range(0..6), batch) {
+            (0, Some(CommittedBatch { round, version: at, .. })) => {
+                Call::Scan { prefix: self.group.batch_group(tag, *round), mode: Mode::Snapshot { at: *at } }
             }
-            (1, Some(Moment { round, version: at, .. })) => {
-                Call::Read { key: self.crew.member(tag, *round, 0), mode: Mode::Snapshot { at: *at } }
+            (1, Some(CommittedBatch { round, version: at, .. })) => {
+                Call::Read { key: self.group.member(tag, *round, 0), mode: Mode::Snapshot { at: *at } }
             }
-            (2 | 3, Some(Moment { round, version: at, .. })) => {
+            (2 | 3, Some(CommittedBatch { round, version: at, .. })) => {
                 Call::ReadMany { keys: members(*round), mode: Mode::Snapshot { at: *at } }
             }
-            (_, _) => Call::ReadMany { keys: members(self.crew.round()), mode: self.mode() },
+            (_, _) => Call::ReadMany { keys: members(self.group.round()), mode: self.mode() },
         };
         self.ordered(call).await;
     }
 
-    /// Reads the set that is being filled, or the one before.
+    /// Scans the current or the previous set.
     async fn scan(&mut self) {
         let before = self.random.random_range(0..2);
         let mode = if self.random.random_bool(0.8) { Mode::Linearizable } else { Mode::Stale { max_ms: 0 } };
         if self.random.random_bool(0.1) {
-            self.hashed(Call::Scan { prefix: self.crew.set(before, None), mode }).await;
+            self.hashed(Call::Scan { prefix: self.group.set(before, None), mode }).await;
         } else {
             let (_, tag) = self.tag();
-            self.ordered(Call::Scan { prefix: self.crew.set(before, Some(tag)), mode }).await;
+            self.ordered(Call::Scan { prefix: self.group.set(before, Some(tag)), mode }).await;
         }
     }
 
@@ -194,19 +194,16 @@ impl Process {
             let route = self.routes.get(keyspace)?.shard_of(key.as_bytes())?;
             Some(route.shard().0)
         });
-        let invoke = self.recorder.now();
-        let outcome = caller.call(&call).await;
-        self.recorder.enter(self.number, shard, invoke, call, outcome.clone());
-        outcome
+        self.recorder.record_in_shard(self.number, shard, &call, caller.call(&call)).await
     }
 }
 
-/// A key whose shard is that of the whole call.
+/// Returns a key whose shard serves the whole call.
 fn first_key(call: &Call) -> Option<&str> {
     match call {
         Call::ReadMany { keys, .. } => keys.first().map(String::as_str),
         Call::WriteMany { entries } => entries.first().map(|(key, _)| key.as_str()),
-        // Its pages come from several shards.
+        // The pages of a scan come from several shards.
         Call::Scan { .. } => None,
         Call::Read { .. }
         | Call::Write { .. }

@@ -21,11 +21,11 @@ use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::network::rules::{Party, Rule};
 use kv_tests::load::Load;
-use kv_tests::load::mixed::{self, ORDERED, Workload};
-use kv_tests::recorder::Recorder;
+use kv_tests::load::mixed::{self, MixedLoad, ORDERED};
 use kv_tests::servers::released;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose, limit};
+use kv_workloads::recorder::Recorder;
 
 use super::{
     SECOND, THIRD, admin_of, ensure_holds, feature_level, replica_on, replicas_on, restart_with, wait_for_purge,
@@ -96,10 +96,10 @@ impl MixedCluster {
         let seed = kv_tier::seed();
         let recorder = Arc::new(Recorder::new(seed));
         let pace = Duration::from_millis(choose(160, 80));
-        let workload = Workload { crews: 3, pace, seed, client: true, languages: Vec::new() };
+        let workload = MixedLoad { client_groups: 3, pace, seed, uses_kv_client: true, languages: Vec::new() };
         let workload = workload.start(&client, cluster.endpoints(), recorder.clone()).await?;
-        let busy_shard = first_shard(&cluster, "default").await?;
-        let quiet_shard = first_shard(&cluster, QUIET).await?;
+        let busy_shard = admin.first_shard("default").await?;
+        let quiet_shard = admin.first_shard(QUIET).await?;
         Ok(Some(Self { cluster, client, recorder, workload, busy_shard, quiet_shard }))
     }
 
@@ -183,7 +183,7 @@ impl MixedCluster {
     /// election. The cluster needs [`Settings::rare_elections`], so that the voters' leader leases are valid
     /// throughout.
     async fn transfer_along_all_pairs(&self, keyspace: &str) -> Result<()> {
-        let shard = first_shard(&self.cluster, keyspace).await?;
+        let shard = self.cluster.admin().await?.first_shard(keyspace).await?;
         for number in NODES {
             // A node does not vote for one election timeout after its start.
             wait::until(&format!("node {number} to vote"), HANG_TIMEOUT, || async {
@@ -249,11 +249,6 @@ impl MixedCluster {
     }
 }
 
-async fn first_shard(cluster: &Cluster, keyspace: &str) -> Result<u64> {
-    let shards = cluster.admin().await?.shard_ids(keyspace).await?;
-    shards.first().copied().with_context(|| format!("keyspace {keyspace} has no shard"))
-}
-
 fn header(keyspace: &str, wrong_node: WrongNode) -> RequestHeader {
     RequestHeader { keyspace: keyspace.to_owned(), wrong_node: wrong_node.into(), ..raw::header().unwrap_or_default() }
 }
@@ -270,7 +265,7 @@ async fn a_leader_transfer_between_any_two_builds_takes_one_election() -> Result
     mixed.cluster.ready().await?;
     let wide = CreateKeyspaceRequest { name: "wide".to_owned(), shards: 1, replicas: 5, ..Default::default() };
     mixed.cluster.admin().await?.create_keyspace(wide).await?;
-    let shard = first_shard(&mixed.cluster, "wide").await?;
+    let shard = mixed.cluster.admin().await?.first_shard("wide").await?;
     mixed.lead_all(1).await?;
     wait::until("the shard to have five voters", HANG_TIMEOUT, || async {
         let replica = replica_on(&mixed.cluster, 1, shard).await?;
@@ -447,7 +442,8 @@ async fn a_leader_of_each_build_splits_shards_and_moves_other_builds_replicas() 
         mixed.lead_all(leader).await?;
         mixed.step(format!("node {leader} splits a shard at {split_key}"));
         let shards_before = admin.shard_ids(ORDERED).await?.len();
-        admin.cut(first_shard(&mixed.cluster, ORDERED).await?, split_key).await?;
+        let shard = admin.first_shard(ORDERED).await?;
+        admin.cut(shard, split_key).await?;
         mixed.cluster.ready().await?;
         ensure!(admin.shard_ids(ORDERED).await?.len() == shards_before + 1, "the split added no shard");
         mixed.compare_replicas().await?;

@@ -19,7 +19,7 @@ const SPLIT_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) async fn weather(cluster: &mut Cluster, schedule: &Schedule, campaign: &mut Campaign) -> Result<usize> {
     let first_shards = database_shards(&mut cluster.admin().await?).await?;
     let splits = split_database(cluster.endpoints(), schedule.length);
-    let (storm_result, all_shards) = tokio::join!(storm::weather(cluster, schedule, campaign), splits);
+    let (storm_result, all_shards) = tokio::join!(storm::inject_faults(cluster, schedule, campaign), splits);
     let new_shards = all_shards.difference(&first_shards).count();
     campaign.describe(json!({"splits": new_shards}));
     storm_result.map(|_| new_shards)

@@ -6,16 +6,19 @@
 
 use std::time::Duration;
 
-use kv_checkers::history::{Call, Operation, Outcome, Versioned};
-use kv_checkers::objects::{Timed, UNKNOWN, counter, queue};
+use kv_checkers::history::{Call, Fate, Operation, Outcome, Versioned};
+use kv_checkers::objects::{Timed, counter, queue};
 use kv_resp::Reply;
+use kv_workloads::context::Context;
+use kv_workloads::recorder::{ObjectHistory, Recorder};
+use kv_workloads::resp;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
 use super::connection::{Connection, Failure};
 use super::registers::{REGISTERS, Register};
-use crate::workloads::context::Context;
+use crate::world::World;
 
 /// Outlasts an election, but leaves some outcomes unknown.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -31,35 +34,44 @@ const VALUES_PER_CLIENT: u64 = 1_000_000;
 
 pub(super) struct Client {
     context: Context,
+    world: World,
     process: u64,
     connection: Connection,
     rng: StdRng,
     last_value: u64,
+    registers: Recorder,
+    counter: ObjectHistory<counter::Call>,
+    queue: ObjectHistory<queue::Call>,
+}
+
+/// The operations of a client that has ended.
+pub(super) struct Histories {
     pub(super) registers: Vec<Operation>,
     pub(super) counter: Vec<Timed<counter::Call>>,
     pub(super) queue: Vec<Timed<queue::Call>>,
 }
 
 impl Client {
-    pub(super) fn new(context: &Context, process: u64, database: u32) -> Self {
+    pub(super) fn new(context: &Context, world: &World, process: u64, database: u32) -> Self {
         let timeout = if process == 0 { LONG_TIMEOUT } else { SHORT_TIMEOUT };
         Self {
             context: context.clone(),
+            world: world.clone(),
             process,
-            connection: Connection::new(&context.world, database, timeout),
+            connection: Connection::new(world, database, timeout),
             rng: context.rng(process),
             last_value: process * VALUES_PER_CLIENT,
-            registers: Vec::new(),
-            counter: Vec::new(),
-            queue: Vec::new(),
+            registers: context.main_recorder().sibling(),
+            counter: context.main_recorder().object(),
+            queue: context.main_recorder().object(),
         }
     }
 
     /// Issues random operations until the load is over.
-    pub(super) async fn run(mut self) -> Self {
+    pub(super) async fn run(mut self) -> Histories {
         while self.context.pace(&mut self.rng).await {
             let mut shared_rng =
-                self.context.world.plan.rng(&format!("redis/focus/{}", self.context.now() / FOCUS_INTERVAL_NS));
+                self.world.plan.rng(&format!("redis/focus/{}", self.context.now() / FOCUS_INTERVAL_NS));
             let register = *REGISTERS.choose(&mut shared_rng).expect("there are registers");
             let view = *register.views().choose(&mut self.rng).unwrap_or(&register);
             match self.rng.random_range(0..16) {
@@ -73,7 +85,15 @@ impl Client {
                 _ => _ = self.pop().await,
             }
         }
-        self
+        self.into_histories()
+    }
+
+    pub(super) fn into_histories(self) -> Histories {
+        Histories {
+            registers: self.registers.take().operations,
+            counter: self.counter.take(),
+            queue: self.queue.take(),
+        }
     }
 
     /// Reads every register and the counter, with retries.
@@ -84,8 +104,9 @@ impl Client {
             }
         }
         loop {
-            if let Some(Timed { invoke, complete, what: Ok(value) }) = self.number("GET counter").await {
-                return self.counter.push(Timed { invoke, complete, what: counter::Call::Read(value.unwrap_or(0)) });
+            let invoke = self.context.now();
+            if let Ok(value) = self.number("GET counter").await {
+                return self.counter.add(invoke, Fate::Applied, counter::Call::Read(value.unwrap_or(0)));
             }
             self.context.back_off().await;
         }
@@ -107,17 +128,12 @@ impl Client {
         self.last_value
     }
 
-    fn record(&mut self, invoke: u64, call: Call, outcome: Outcome) {
-        let complete = Some(self.context.now());
-        self.registers.push(Operation { process: self.process, shard: None, invoke, complete, call, outcome });
-    }
-
     async fn read(&mut self, register: Register) -> Result<Option<String>, Failure> {
         let invoke = self.context.now();
         let replies = self.connection.atomically(&register.read()).await?;
         let value = register.value(&replies);
         let entry = value.clone().map(|value| Versioned { value, version: 0 });
-        self.record(invoke, Call::read(register.name), Outcome::Found { entry });
+        self.registers.add(self.process, invoke, Call::read(register.name), Outcome::Found { entry });
         Ok(value)
     }
 
@@ -125,7 +141,12 @@ impl Client {
         let value = self.new_value().to_string();
         let invoke = self.context.now();
         let replies = self.connection.atomically(&register.write(&value)).await;
-        self.record(invoke, Call::Write { key: register.name.to_owned(), value }, outcome(&replies));
+        self.registers.add(
+            self.process,
+            invoke,
+            Call::Write { key: register.name.to_owned(), value },
+            outcome(&replies),
+        );
     }
 
     /// Reads and writes in one transaction. If it were applied twice, it would read its own value.
@@ -138,7 +159,7 @@ impl Client {
             Ok(replies) => Call::CompareAndSet { key, expect: register.value(replies), set: value },
             Err(_) => Call::Write { key, value },
         };
-        self.record(invoke, call, outcome(&replies));
+        self.registers.add(self.process, invoke, call, outcome(&replies));
     }
 
     async fn compare_and_set(&mut self, register: Register) -> Result<(), Failure> {
@@ -149,7 +170,12 @@ impl Client {
         let set = self.new_value().to_string();
         let invoke = self.context.now();
         let replies = self.transaction(register.write(&set)).await;
-        self.record(invoke, Call::CompareAndSet { key: register.name.to_owned(), expect, set }, outcome(&replies));
+        self.registers.add(
+            self.process,
+            invoke,
+            Call::CompareAndSet { key: register.name.to_owned(), expect, set },
+            outcome(&replies),
+        );
         Ok(())
     }
 
@@ -161,49 +187,34 @@ impl Client {
     }
 
     async fn increment(&mut self) {
-        if let Some(Timed { invoke, complete, what }) = self.number("INCR counter").await {
-            self.counter.push(Timed { invoke, complete, what: counter::Call::Increment(what.ok().flatten()) });
-        }
+        let invoke = self.context.now();
+        let result = self.number("INCR counter").await;
+        self.counter.add(invoke, outcome(&result).fate(), counter::Call::Increment(result.ok().flatten()));
     }
 
     async fn push(&mut self) {
         let element = self.new_value();
-        let command = format!("RPUSH queue {element:0ELEMENT_BYTES$}");
-        if let Some(Timed { invoke, complete, .. }) = self.number(&command).await {
-            self.queue.push(Timed { invoke, complete, what: queue::Call::Push(element) });
-        }
+        let invoke = self.context.now();
+        let result = self.number(&format!("RPUSH queue {element:0ELEMENT_BYTES$}")).await;
+        self.queue.add(invoke, outcome(&result).fate(), queue::Call::Push(element));
     }
 
     async fn pop(&mut self) -> Result<Option<u64>, Failure> {
-        let Timed { invoke, complete, what } = self.number("LPOP queue").await.ok_or(Failure::NotApplied)?;
-        self.queue.push(Timed { invoke, complete, what: queue::Call::Pop(what.ok().flatten()) });
-        what
-    }
-
-    /// Sends a command whose reply is a number or null. Returns `None` if it was not applied.
-    async fn number(&mut self, command: &str) -> Option<Timed<Result<Option<u64>, Failure>>> {
         let invoke = self.context.now();
-        let what = self.connection.command(command).await.map(|reply| number(&reply));
-        let complete = if what.is_ok() { self.context.now() } else { UNKNOWN };
-        (what != Err(Failure::NotApplied)).then_some(Timed { invoke, complete, what })
+        let result = self.number("LPOP queue").await;
+        self.queue.add(invoke, outcome(&result).fate(), queue::Call::Pop(result.ok().flatten()));
+        result
     }
-}
 
-/// A reply that is neither null nor a number becomes a number that no client has written.
-fn number(reply: &Reply) -> Option<u64> {
-    let parsed = if let Reply::Integer(number) = reply {
-        u64::try_from(*number).ok()
-    } else if let Reply::Bulk(text) = reply {
-        String::from_utf8_lossy(text).parse().ok()
-    } else {
-        None
-    };
-    (*reply != Reply::Null).then(|| parsed.unwrap_or(u32::MAX.into()))
+    /// Sends a command whose reply is a number or null.
+    async fn number(&mut self, command: &str) -> Result<Option<u64>, Failure> {
+        self.connection.command(command).await.map(|reply| resp::number(&reply))
+    }
 }
 
 /// Returns the outcome of a write. Redis has no versions.
-fn outcome(replies: &Result<Vec<Reply>, Failure>) -> Outcome {
-    match replies {
+fn outcome<T>(result: &Result<T, Failure>) -> Outcome {
+    match result {
         Ok(_) => Outcome::Written { version: 0 },
         Err(Failure::NotApplied) => Outcome::NotApplied { reason: "refused".to_owned() },
         Err(Failure::Unknown) => Outcome::Unknown { reason: "no reply".to_owned() },

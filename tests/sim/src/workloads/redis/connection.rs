@@ -7,9 +7,8 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::{Buf as _, BytesMut};
-use kv_resp::{Reply, decode, encode_command};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use kv_resp::Reply;
+use kv_workloads::resp;
 use tokio::time::timeout;
 use turmoil::net::TcpStream;
 
@@ -90,23 +89,13 @@ impl Connection {
     }
 
     async fn exchange(&self, stream: &mut TcpStream, commands: &[&str]) -> io::Result<Reply> {
-        let mut buffer = BytesMut::new();
-        for command in commands {
-            encode_command(&command.split(' ').collect::<Vec<_>>(), &mut buffer);
+        let commands: Vec<Vec<&str>> = commands.iter().map(|command| command.split(' ').collect()).collect();
+        let reply = resp::exchange(stream, &commands, |bytes| self.world.state.lock().oracle.mix(bytes)).await;
+        if let Err(error) = &reply
+            && error.kind() == io::ErrorKind::InvalidData
+        {
+            self.world.violated(error.to_string());
         }
-        stream.write_all_buf(&mut buffer).await?;
-        let mut missing = commands.len();
-        loop {
-            let decoded = decode(&buffer).inspect_err(|error| self.world.violated(format!("{error}: {buffer:?}")));
-            if let Some((reply, length)) = decoded.map_err(io::Error::other)? {
-                self.world.state.lock().oracle.mix(&buffer.copy_to_bytes(length));
-                missing -= 1;
-                if missing == 0 {
-                    return Ok(reply);
-                }
-            } else if stream.read_buf(&mut buffer).await? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-        }
+        reply
     }
 }

@@ -17,9 +17,9 @@ use kv_proto::levels::MERGED_JOURNALS;
 use rand::RngExt as _;
 use tokio::time::sleep;
 
-use super::context::{Context, Judgement, tolerate};
-use super::recorder::Recorder;
-use crate::watchers::change;
+use crate::calls::change;
+use crate::client::RecordingClient;
+use crate::context::{Context, Judgement, tolerate};
 
 const INPUT: &str = "consumers/input/";
 const RECEIPTS: &str = "consumers/receipts/";
@@ -34,45 +34,45 @@ const DELIVERIES: std::ops::Range<u32> = 1..60;
 const RECEIPT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(context: Context) -> Result<Judgement> {
-    let recorder = Recorder::new(&context, context.range_keyspace()?);
+    let client = RecordingClient::new(&context, context.range_keyspace()?);
     // Below this level, a merge makes readers that are behind start over.
     context.await_level(MERGED_JOURNALS).await;
     // The first member creates the group.
-    drop(join(&recorder).await?);
+    drop(join(&client).await?);
     let began = context.now();
     let produce = async {
         let mut rng = context.rng(PRODUCER);
         while context.pace(&mut rng).await {
-            recorder.put(PRODUCER, format!("{INPUT}{}", rng.random_range(0..KEYS))).await;
+            client.put(PRODUCER, format!("{INPUT}{}", rng.random_range(0..KEYS))).await;
         }
         context.healed().await;
-        read_receipts(&recorder, began).await?;
+        read_receipts(&client, began).await?;
         // The checker reports the missing changes.
-        context.eventually(await_receipts(&recorder, began)).await.unwrap_or(Ok(()))
+        context.eventually(await_receipts(&client, began)).await.unwrap_or(Ok(()))
     };
     tokio::select! {
         produced = produce => produced?,
-        failed = try_join_all((0..MEMBERS).map(|member| consume(&recorder, member))) => drop(failed?),
+        failed = try_join_all((0..MEMBERS).map(|member| consume(&client, member))) => drop(failed?),
     }
-    Ok(recorder.judge().await)
+    Ok(client.judge().await)
 }
 
-async fn join(recorder: &Recorder) -> Result<Consumer> {
-    recorder.context.retry(|| recorder.keyspace.consumer("group").prefix(INPUT).parts(PARTS).lease(LEASE)).await
+async fn join(client: &RecordingClient) -> Result<Consumer> {
+    client.context.retry(|| client.keyspace.consumer("group").prefix(INPUT).parts(PARTS).lease(LEASE)).await
 }
 
 /// Returns only with an error that no fault explains.
-async fn consume(recorder: &Recorder, member: u64) -> Result<()> {
-    let mut rng = recorder.context.rng(member);
+async fn consume(client: &RecordingClient, member: u64) -> Result<()> {
+    let mut rng = client.context.rng(member);
     loop {
-        let consumer = join(recorder).await?;
+        let consumer = join(client).await?;
         for _ in 0..rng.random_range(DELIVERIES) {
             match consumer.next().await {
                 Ok(_) if rng.random_bool(0.05) => {}
                 Ok(mut delivery) => {
                     let changes: Vec<Change> = delivery.events().iter().cloned().map(change).collect();
-                    let key = format!("{RECEIPTS}{}", recorder.value());
-                    let receipt = recorder.keyspace.batch().put(key, serde_json::to_string(&changes)?);
+                    let key = format!("{RECEIPTS}{}", client.value());
+                    let receipt = client.keyspace.batch().put(key, serde_json::to_string(&changes)?);
                     delivery.acknowledge_with(receipt).await.map(drop).or_else(tolerate)?;
                 }
                 Err(error) => tolerate(error)?,
@@ -82,23 +82,24 @@ async fn consume(recorder: &Recorder, member: u64) -> Result<()> {
     }
 }
 
-async fn await_receipts(recorder: &Recorder, began: u64) -> Result<()> {
-    while !feed_complete::check(&recorder.history.borrow()).1.is_empty() {
+async fn await_receipts(client: &RecordingClient, began: u64) -> Result<()> {
+    while !client.recorder.with(|history| feed_complete::check(history).1.is_empty()) {
         sleep(RECEIPT_POLL_INTERVAL).await;
-        read_receipts(recorder, began).await?;
+        read_receipts(client, began).await?;
     }
     Ok(())
 }
 
 /// Replaces the history's feed with the receipts so far.
-async fn read_receipts(recorder: &Recorder, began: u64) -> Result<()> {
-    let scan = || recorder.keyspace.scan().prefix(RECEIPTS).stream().try_collect::<Vec<Entry>>();
-    let mut receipts = recorder.context.retry(scan).await?;
+async fn read_receipts(client: &RecordingClient, began: u64) -> Result<()> {
+    let scan = || client.keyspace.scan().prefix(RECEIPTS).stream().try_collect::<Vec<Entry>>();
+    let mut receipts = client.context.retry(scan).await?;
     receipts.sort_by_key(|receipt| receipt.version);
     let mut news = vec![News::Began { at: began }];
     for receipt in receipts {
         news.push(News::Commit { changes: serde_json::from_slice(&receipt.value)? });
     }
-    recorder.history.borrow_mut().feeds = vec![Feed { process: 0, of: Watched::Prefix(INPUT.to_owned()), news }];
+    let feed = Feed { process: 0, of: Watched::Prefix(INPUT.to_owned()), news };
+    client.recorder.with(|history| history.feeds = vec![feed]);
     Ok(())
 }

@@ -1,0 +1,146 @@
+//! Runs the shared workloads on real nodes: those of the registry, and the lock and lease holders of a storm.
+//!
+//! Invariants: the workloads stop when [`Workloads`] is dropped, also after an error.
+//!
+//! Not here: the workloads themselves (kv-workloads); the storm's main load (mixed).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use kv_client::{Client, Keyspace};
+use kv_proto::levels::NEWEST;
+use kv_workloads::context::{Context, Judgement};
+use kv_workloads::environment::{Environment, KeyspaceKind, Phase};
+use kv_workloads::recorder::Recorder;
+use kv_workloads::registry::{self, leases};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use super::lock_holders;
+use super::mixed::{self, ORDERED};
+use crate::clients::language::Language;
+use crate::clients::secured;
+
+const LEASE_HOLDERS: usize = 4;
+const LEASES: leases::Settings = leases::Settings {
+    prefix: "leased ",
+    ttl: Duration::from_secs(5),
+    renewals_max: 7,
+    renewal_interval: Duration::from_millis(1500),
+    read_interval: Duration::from_millis(200),
+    // A slow machine may elect several leaders in a row, and each gives the owners of leases time to reconnect.
+    expiry_timeout: Duration::from_secs(120),
+};
+/// From the stop signal until every workload of the registry has returned its judgement.
+const JUDGEMENT_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The environment of a cluster that runs the current build and has the keyspaces of the mixed load.
+struct RealCluster {
+    seed: u64,
+    endpoints: Vec<String>,
+    recorder: Arc<Recorder>,
+    is_stopped: AtomicBool,
+}
+
+impl Environment for RealCluster {
+    fn recorder(&self) -> &Recorder {
+        &self.recorder
+    }
+
+    fn seed(&self) -> u64 {
+        self.seed
+    }
+
+    /// A storm stops its load only after the cluster has served again.
+    fn phase(&self) -> Phase {
+        if self.is_stopped.load(Ordering::Relaxed) { Phase::Healed } else { Phase::Load }
+    }
+
+    fn feature_level(&self) -> u32 {
+        NEWEST
+    }
+
+    fn addresses(&self) -> Vec<String> {
+        self.endpoints.clone()
+    }
+
+    /// The limited role of a secure storm may write any key only in the range keyspace, so all workloads use that one.
+    fn connect(&self, kind: KeyspaceKind) -> Result<Keyspace> {
+        let secured = self.endpoints.first().and_then(|address| secured::of(address));
+        let is_limited = secured.is_some_and(|secured| secured.load_key.is_some());
+        let name = if kind == KeyspaceKind::Range || is_limited { ORDERED } else { "default" };
+        Ok(mixed::client(&self.endpoints).build_lazy()?.keyspace(name))
+    }
+}
+
+/// The running workloads of a storm.
+pub(crate) struct Workloads {
+    environment: Arc<RealCluster>,
+    registered: Vec<(&'static str, JoinSet<Result<Judgement>>)>,
+    holders: JoinSet<Result<()>>,
+}
+
+impl Workloads {
+    /// Starts the workloads. The holders use `client` and `recorder`; each other workload has a client and a history.
+    pub(crate) fn start(
+        seed: u64,
+        client: &Client,
+        endpoints: Vec<String>,
+        recorder: &Arc<Recorder>,
+        languages: &[Arc<Language>],
+    ) -> Self {
+        let is_stopped = AtomicBool::new(false);
+        let environment = Arc::new(RealCluster { seed, endpoints, recorder: Arc::clone(recorder), is_stopped });
+        let context = |name| Context::new(environment.clone(), name);
+        let mut registered = Vec::new();
+        for workload in registry::ALL.iter().filter(|workload| workload.in_storms) {
+            let mut task = JoinSet::new();
+            task.spawn((workload.run)(context(workload.name)));
+            registered.push((workload.name, task));
+        }
+        let mut holders = JoinSet::new();
+        let keyspace = client.keyspace("default");
+        lock_holders::spawn(&mut holders, &context("lock holders"), &keyspace, languages);
+        for _ in 0..LEASE_HOLDERS {
+            holders.spawn(hold_leases(context("lease holders"), keyspace.clone()));
+        }
+        Self { environment, registered, holders }
+    }
+
+    /// Stops the workloads on a healed cluster, and returns the judgement of each workload of the registry.
+    pub(crate) async fn finish(mut self) -> Result<BTreeMap<&'static str, Judgement>> {
+        self.stop();
+        let deadline = Instant::now() + JUDGEMENT_TIMEOUT;
+        let mut judgements = BTreeMap::new();
+        for (name, task) in &mut self.registered {
+            let ended =
+                async { timeout_at(deadline, task.join_next()).await.context("it does not end")?.context("no task")?? };
+            judgements.insert(*name, ended.await.unwrap_or_else(Judgement::of_error));
+        }
+        while let Some(ended) = self.holders.join_next().await {
+            ended.context("the holder of a lock or a lease panicked")??;
+        }
+        Ok(judgements)
+    }
+
+    fn stop(&self) {
+        self.environment.is_stopped.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Workloads {
+    fn drop(&mut self) {
+        // Some lock holders have threads, which cannot be aborted and which the runtime waits for.
+        self.stop();
+    }
+}
+
+async fn hold_leases(context: Context, keyspace: Keyspace) -> Result<()> {
+    let recorder = context.main_recorder();
+    let process = recorder.process();
+    leases::Holder { context: &context, keyspace: &keyspace, recorder, process, settings: LEASES }.run().await;
+    Ok(())
+}
