@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result};
-use kv_checkers::figures::Figures;
+use kv_checkers::figures::Statistics;
 use serde_json::{Map, Value, json};
 
 use crate::runs;
@@ -59,7 +59,7 @@ impl Campaign {
     }
 
     /// Adds the figures of a history in which the checkers found no violation.
-    pub fn judged(&mut self, figures: &Figures) {
+    pub fn judged(&mut self, figures: &Statistics) {
         self.operations += figures.checked;
         self.acknowledged += figures.acknowledged;
         self.unknown += figures.unknown;

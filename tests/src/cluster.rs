@@ -23,7 +23,7 @@ use kv_proto::pb::admin::v1::ReplicaRole;
 use tempfile::TempDir;
 
 use crate::clients::admin::Admin;
-use crate::clients::secured::{self, Secured};
+use crate::clients::secured::{self, ClusterCredentials};
 use crate::cluster::settings::Settings;
 use crate::faults::disk::SmallDisk;
 use crate::faults::image::ImageDisk;
@@ -159,7 +159,7 @@ impl Cluster {
         let mut lines = self.settings.node_lines();
         lines.extend(self.membership_lines(number));
         let secret = directory.join("secret");
-        if self.settings.closed {
+        if self.settings.is_secure {
             if number == 1 {
                 fs::write(&secret, ClusterSecret::generate()?.reveal())?;
             }
@@ -172,12 +172,12 @@ impl Cluster {
             node.configure(&lines)?;
             self.disks.extend(SmallDisk::mount(&node.data_dir(), DISK_MEBIBYTES)?.map(|disk| (number, disk)));
         }
-        if self.settings.closed {
+        if self.settings.is_secure {
             for address in [node.address(), node.advertised()] {
-                secured::register(address, Secured::of_file(&secret)?);
+                secured::register(address, ClusterCredentials::of_file(&secret)?);
             }
         }
-        if self.settings.mains {
+        if self.settings.power_cuts {
             self.images.extend(ImageDisk::mount(&node.data_dir())?.map(|image| (number, image)));
         }
         node.start().await?;
@@ -213,7 +213,7 @@ impl Cluster {
 
     /// Whether every node has a disk that supports [`Cluster::cut_power`].
     #[must_use]
-    pub fn has_mains(&self) -> bool {
+    pub fn can_cut_power(&self) -> bool {
         self.images.len() == self.nodes.len()
     }
 
@@ -323,7 +323,7 @@ impl Cluster {
 
     /// The cluster's secret and credentials, if it is secure.
     #[must_use]
-    pub fn secured(&self) -> Option<Secured> {
+    pub fn secured(&self) -> Option<ClusterCredentials> {
         self.nodes.first().and_then(|node| secured::of(&node.address()))
     }
 
@@ -333,16 +333,16 @@ impl Cluster {
     }
 
     /// The sum of a counter without labels over all running nodes.
-    pub async fn counted(&self, name: &str) -> Result<u64> {
+    pub async fn counter_total(&self, name: &str) -> Result<u64> {
         let mut sum = 0;
         for node in self.nodes().filter(|node| node.is_started()) {
-            sum += self.counted_on(node.number(), name).await?;
+            sum += self.counter_of_node(node.number(), name).await?;
         }
         Ok(sum)
     }
 
     /// Returns a counter without labels of node `number`. Counters restart at 0 with each start of the node.
-    pub async fn counted_on(&self, number: usize, name: &str) -> Result<u64> {
+    pub async fn counter_of_node(&self, number: usize, name: &str) -> Result<u64> {
         let (_, metrics) = http::get(&self.node(number).http_address(), "/metrics").await?;
         Ok(metrics.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok()).sum())
     }

@@ -14,15 +14,15 @@ use crate::wait;
 
 /// Checks a condition that holds immediately on an idle machine. The long tier checks once; the gate retries until the
 /// check succeeds.
-pub async fn eventually<T, F, Fut>(what: &str, mut check: F) -> Result<T>
+pub async fn eventually<T, F, Fut>(description: &str, mut check: F) -> Result<T>
 where
     F: FnMut() -> Fut,
     Fut: Future<Output = Result<T>>,
 {
     if is_long() {
-        return check().await.with_context(|| format!("expected at once: {what}"));
+        return check().await.with_context(|| format!("expected at once: {description}"));
     }
-    wait::until(what, HANG_TIMEOUT, check).await
+    wait::until(description, HANG_TIMEOUT, check).await
 }
 
 /// The pause between two requests of a background load. The long tier has none; in the gate it leaves the CPU to other

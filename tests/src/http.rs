@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 /// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The status code.
     pub status: u16,
     /// The status line and the headers.
@@ -19,7 +19,7 @@ pub struct Answer {
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     /// The value of a header, whose name is case-insensitive; empty if the header is missing.
     #[must_use]
     pub fn header(&self, name: &str) -> &str {
@@ -36,12 +36,12 @@ pub async fn get(address: &str, path: &str) -> Result<(u16, String)> {
 }
 
 /// Returns the whole response to `GET path`.
-pub async fn exchange(address: &str, path: &str) -> Result<Answer> {
+pub async fn exchange(address: &str, path: &str) -> Result<HttpResponse> {
     send(address, "GET", path, "").await
 }
 
 /// Sends a request whose body is JSON or empty, and returns the whole response.
-pub async fn send(address: &str, method: &str, path: &str, body: &str) -> Result<Answer> {
+pub async fn send(address: &str, method: &str, path: &str, body: &str) -> Result<HttpResponse> {
     let content = match body.len() {
         0 => String::new(),
         length => format!("Content-Type: application/json\r\nContent-Length: {length}\r\n"),
@@ -59,5 +59,5 @@ pub async fn send(address: &str, method: &str, path: &str, body: &str) -> Result
     let response = timeout(within, exchange).await.with_context(|| format!("no HTTP response within {within:?}"))??;
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).context("no HTTP status")?;
-    Ok(Answer { status, head: head.to_owned(), body: body.to_owned() })
+    Ok(HttpResponse { status, head: head.to_owned(), body: body.to_owned() })
 }

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::stream::{self, StreamExt as _};
-use kv_checkers::figures::Figures;
+use kv_checkers::figures::Statistics;
 use kv_checkers::history::{Call, History, Mode, Operation, Outcome};
 use kv_checkers::verdict;
 use kv_client::Client;
@@ -104,8 +104,8 @@ impl Load {
 
 impl Running {
     /// Records a fault or an operator's action in the history.
-    pub fn fault(&self, what: &str) {
-        self.recorder.fault(what);
+    pub fn fault(&self, description: &str) {
+        self.recorder.fault(description);
     }
 
     /// Waits until this many further writes are acknowledged.
@@ -114,8 +114,8 @@ impl Running {
         let goal = acknowledged + writes;
         // A slow load passes; only a stalled one fails.
         while acknowledged < goal {
-            let what = format!("{} more acknowledged writes", goal - acknowledged);
-            acknowledged = wait::until(&what, kv_tier::HANG_TIMEOUT, || async {
+            let description = format!("{} more acknowledged writes", goal - acknowledged);
+            acknowledged = wait::until(&description, kv_tier::HANG_TIMEOUT, || async {
                 Some(self.recorder.acknowledged()).filter(|now| *now > acknowledged).context("none was acknowledged")
             })
             .await?;
@@ -133,14 +133,14 @@ impl Running {
     }
 
     /// Stops the load, reads all its keys, runs the checkers, and prints the figures.
-    pub async fn verify(self) -> Result<Figures> {
+    pub async fn verify(self) -> Result<Statistics> {
         let client = self.client.clone();
         self.stop().await?.verify(&client).await
     }
 
     /// Like [`Self::verify`], and also fails if a request failed. In the long tier no request may take longer than
     /// [`FAILOVER_LATENCY_MAX`], not counting stalls of the machine.
-    pub async fn verify_unnoticed(self) -> Result<Figures> {
+    pub async fn verify_unnoticed(self) -> Result<Statistics> {
         let (client, stalls) = (self.client.clone(), self.stalls.clone());
         let stopped = self.stop().await?;
         let took = |operation: &Operation| Some(stalls.ran(operation.invoke..operation.complete?));
@@ -161,9 +161,9 @@ pub struct Stopped {
 
 impl Stopped {
     /// Reads all keys of the load through this client, runs the checkers, and prints the figures.
-    pub async fn verify(self, client: &Client) -> Result<Figures> {
+    pub async fn verify(self, client: &Client) -> Result<Statistics> {
         // The final reads belong to the test, so the load's figures are taken before them.
-        let figures = self.recorder.with(|history| Figures::of(history));
+        let figures = self.recorder.with(|history| Statistics::of(history));
         let caller = Caller::client(client.keyspace(&self.keyspace));
         read_all(&caller, &self.recorder, |_| true).await?;
         let verdict = verdict::judge(&self.recorder.take());

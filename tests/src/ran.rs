@@ -5,7 +5,7 @@ use tokio::process::Command;
 
 /// The exit code and the output of a finished command.
 #[derive(Debug)]
-pub struct Ran {
+pub struct CommandOutput {
     /// The exit code; `None` if a signal ended the process.
     pub code: Option<i32>,
     /// The standard output.
@@ -14,7 +14,7 @@ pub struct Ran {
     pub stderr: String,
 }
 
-impl Ran {
+impl CommandOutput {
     /// Runs the command and waits for it to exit.
     pub async fn of(command: &mut Command) -> Result<Self> {
         let output = command.output().await.with_context(|| format!("running {command:?}"))?;

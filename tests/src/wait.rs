@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 /// The pause between two attempts, which leaves the CPU to the nodes under test.
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
 
-/// Calls `check` until it succeeds. Fails after `within` with the last error, and with `what` as the context.
-pub async fn until<T, F, Fut>(what: &str, within: Duration, mut check: F) -> Result<T>
+/// Calls `check` until it succeeds. Fails after `within` with the last error, and with `description` as the context.
+pub async fn until<T, F, Fut>(description: &str, within: Duration, mut check: F) -> Result<T>
 where
     F: FnMut() -> Fut,
     Fut: Future<Output = Result<T>>,
@@ -27,5 +27,5 @@ where
         }
         sleep(POLL_INTERVAL).await;
     }
-    Err(last).with_context(|| format!("waited {within:?} for: {what}"))
+    Err(last).with_context(|| format!("waited {within:?} for: {description}"))
 }

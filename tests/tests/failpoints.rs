@@ -294,7 +294,7 @@ impl Storm {
             match (trigger, round) {
                 (Trigger::Stop, 0) => {
                     self.lead_all().await;
-                    self.cluster.node(VICTIM).ask_to_stop()?;
+                    self.cluster.node(VICTIM).send_sigterm()?;
                 }
                 (Trigger::Send, _) => {
                     self.lead_all().await;

@@ -118,7 +118,10 @@ async fn a_disk_at_its_reserve_allows_backup_node_replacement_and_deletion() -> 
 async fn fill_disks(site: &Site) -> Result<()> {
     wait::until("all nodes to be read-only", kv_tier::HANG_TIMEOUT, || async {
         for number in NODES {
-            site.cluster.disk(number).context("the node has no disk of its own")?.leave(RESERVE_MIB - SHORTFALL_MIB)?;
+            site.cluster
+                .disk(number)
+                .context("the node has no disk of its own")?
+                .fill_until_free(RESERVE_MIB - SHORTFALL_MIB)?;
         }
         // Longer than `disk_check_interval`, so that the nodes report the new state.
         tokio::time::sleep(Duration::from_millis(1500)).await;

@@ -48,7 +48,7 @@ impl KvCluster {
         if guard == Guard::Insecure {
             return Ok(Self { cluster: Cluster::start(settings).await?, guard, credentials: Credentials::default() });
         }
-        let cluster = Cluster::start(settings.closed()).await?;
+        let cluster = Cluster::start(settings.secure()).await?;
         let admin = cluster.client().await?.admin().latest();
         let name = "load".to_owned();
         let verbs = vec![Verb::Read.into(), Verb::Write.into()];
@@ -71,7 +71,8 @@ impl KvCluster {
     pub(crate) fn target(&self, keyspace: Keyspace, stale: bool) -> Result<ClusterTarget> {
         let mut client = Client::builder().endpoints(self.cluster.endpoints()).timeout(CLIENT_TIMEOUT);
         if self.guard != Guard::Insecure {
-            let tls = self.cluster.secured().context("the secure cluster has no TLS configuration")?.stranger()?;
+            let tls =
+                self.cluster.secured().context("the secure cluster has no TLS configuration")?.anonymous_connector()?;
             client = client.tls(tls).credentials(self.credentials.clone());
         }
         let name = match (self.guard, keyspace) {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kv_tests::files::copy_folder;
+use kv_tests::files::copy_directory;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
@@ -114,7 +114,7 @@ fn scratch_docs(directory: &Path) -> Result<PathBuf> {
     if !docs.exists() {
         fs::create_dir_all(&root)?;
         fs::copy("README.md", root.join("README.md")).context("copying README.md: run in the repository's root")?;
-        copy_folder(Path::new("docs"), &docs)?;
+        copy_directory(Path::new("docs"), &docs)?;
         fs::write(docs.join(JOURNAL), "")?;
     }
     Ok(docs)

@@ -99,7 +99,7 @@ mod tests {
         let caches = vec![Cache { process: 1, prefix: String::new(), looks, scanned: snapshot(scanned) }];
         let (checked, violations) = check(&History { operations: vec![batch], caches, ..History::default() });
         assert!(checked > 0);
-        violations.into_iter().map(|violation| violation.what).collect()
+        violations.into_iter().map(|violation| violation.message).collect()
     }
 
     #[test]

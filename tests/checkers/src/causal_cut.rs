@@ -37,9 +37,9 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
             judged += 1;
             if version <= *observed {
                 let Operation { process, invoke, .. } = operation;
-                let what =
+                let message =
                     format!("process {process} wrote version {version} at {invoke}, after it had observed {observed}");
-                violations.push(Violation::new(PROPERTY, what));
+                violations.push(Violation::new(PROPERTY, message));
             }
         }
         *observed = operation.outcome.latest().max(*observed);

@@ -9,7 +9,7 @@
 
 use std::collections::HashMap;
 
-use crate::history::{Call, Fate, History, Mode, Operation, Outcome};
+use crate::history::{ApplyStatus, Call, History, Mode, Operation, Outcome};
 use crate::known_writes::{KnownWrite, KnownWrites};
 use crate::violation::Violation;
 
@@ -36,7 +36,7 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
         listed += entries.len();
         let context = format!("scan of {prefix:?} at {}", operation.invoke);
         let faults = repeated(operation).into_iter().chain(judge(operation, prefix, *mode, &known));
-        violations.extend(faults.map(|what| Violation::new(PROPERTY, format!("{context}: {what}"))));
+        violations.extend(faults.map(|message| Violation::new(PROPERTY, format!("{context}: {message}"))));
     }
     (listed, violations)
 }
@@ -64,8 +64,10 @@ fn judge(operation: &Operation, prefix: &str, mode: Mode, known: &KnownWrites<'_
     if matches!(mode, Mode::Snapshot { .. }) {
         return faults;
     }
-    let span =
-        Span { begin: mode.looks_back().map(|back| operation.invoke.saturating_sub(back)), end: operation.over() };
+    let span = Span {
+        begin: mode.max_staleness_nanos().map(|back| operation.invoke.saturating_sub(back)),
+        end: operation.completed_at(),
+    };
     for (key, writes) in known.keys_with(prefix) {
         let fault = match found.get(key) {
             Some(&(value, version)) => span.wrong_value(writes, value, version),
@@ -88,7 +90,7 @@ impl Span {
     /// Given the writes to a key, describes the violation if the scan could not have returned this value.
     fn wrong_value(self, writes: &[KnownWrite<'_>], value: &str, version: u64) -> Option<String> {
         let mut sources = writes.iter().filter(|write| write.value == Some(value));
-        if !sources.clone().any(|write| write.fate != Fate::NotApplied) {
+        if !sources.clone().any(|write| write.apply_status != ApplyStatus::NotApplied) {
             return Some(format!("holds {:?}, which was not written", value.trim()));
         }
         if !sources.any(|write| write.possible_before(self.end)) {

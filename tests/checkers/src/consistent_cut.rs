@@ -8,7 +8,7 @@
 //!
 //! Not here: whether the snapshot is recent enough (linearizability, complete_scans).
 
-use crate::history::{Call, Fate, History, Mode, Operation, Outcome, Seen};
+use crate::history::{ApplyStatus, Call, History, Mode, Observation, Operation, Outcome};
 use crate::known_writes::{KnownWrite, KnownWrites};
 use crate::violation::Violation;
 
@@ -24,7 +24,7 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
         let Some(at) = read_timestamp(operation) else { continue };
         judged += 1;
         let faults = covered(operation, &known).into_iter().filter_map(|seen| judge(operation, at, seen, &known));
-        violations.extend(faults.map(|what| Violation::new(PROPERTY, what)));
+        violations.extend(faults.map(|message| Violation::new(PROPERTY, message)));
     }
     (judged, violations)
 }
@@ -54,18 +54,18 @@ fn read_timestamp(operation: &Operation) -> Option<u64> {
 }
 
 /// The observations of a read, one for each key that it covers. For a scan this includes the keys that it omitted.
-fn covered<'h>(operation: &'h Operation, known: &KnownWrites<'h>) -> Vec<Seen<'h>> {
+fn covered<'h>(operation: &'h Operation, known: &KnownWrites<'h>) -> Vec<Observation<'h>> {
     let mut seen = operation.seen();
     if let Call::Scan { prefix, .. } = &operation.call {
         let found: std::collections::HashSet<&str> = seen.iter().map(|seen| seen.key).collect();
         let missing = known.keys_with(prefix).filter(|(key, _)| !found.contains(key));
-        seen.extend(missing.map(|(key, _)| Seen { key, entry: None }));
+        seen.extend(missing.map(|(key, _)| Observation { key, entry: None }));
     }
     seen
 }
 
-fn judge(operation: &Operation, at: u64, seen: Seen<'_>, known: &KnownWrites<'_>) -> Option<String> {
-    let Seen { key, entry } = seen;
+fn judge(operation: &Operation, at: u64, seen: Observation<'_>, known: &KnownWrites<'_>) -> Option<String> {
+    let Observation { key, entry } = seen;
     let context = || format!("key {key} at timestamp {at}, read at {}", operation.invoke);
     if let Some((value, version)) = entry.filter(|(_, version)| *version > at) {
         return Some(format!("{}: {:?} has the later version {version}", context(), value.trim()));
@@ -78,7 +78,7 @@ fn judge(operation: &Operation, at: u64, seen: Seen<'_>, known: &KnownWrites<'_>
         return None;
     }
     // A delete of unknown outcome has no known timestamp, so it can explain any missing key.
-    let may_be_deleted = writes.iter().any(|write| write.value.is_none() && write.fate == Fate::Unknown);
+    let may_be_deleted = writes.iter().any(|write| write.value.is_none() && write.apply_status == ApplyStatus::Unknown);
     if shown.is_none() && may_be_deleted {
         return None;
     }

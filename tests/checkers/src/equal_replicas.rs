@@ -26,11 +26,11 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
         compared += others.iter().filter(|other| other.node != first.node).count();
         let differing = others.iter().find(|other| other.checksum != first.checksum);
         violations.extend(differing.map(|other| {
-            let what = format!(
+            let message = format!(
                 "shard {shard} at index {index}: node {} has {}, node {} has {}",
                 first.node, first.checksum, other.node, other.checksum
             );
-            Violation::new(PROPERTY, what)
+            Violation::new(PROPERTY, message)
         }));
     }
     (compared, violations)

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::history::{Call, Fate, History, Mode, Outcome};
+use crate::history::{ApplyStatus, Call, History, Mode, Outcome};
 use crate::violation::Violation;
 
 const PROPERTY: &str = "exactly_once";
@@ -18,15 +18,15 @@ const PROPERTY: &str = "exactly_once";
 /// An increment that was not refused.
 struct Increment {
     invoke: u64,
-    over: u64,
-    fate: Fate,
+    completed_at: u64,
+    apply_status: ApplyStatus,
     from: u64,
 }
 
 /// A read of a counter that must reflect every increment acknowledged before it.
 struct Read {
     invoke: u64,
-    over: u64,
+    completed_at: u64,
     found: u64,
 }
 
@@ -45,7 +45,7 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
     let mut counted = 0;
     for (key, counter) in &mut counters {
         counter.judge();
-        counted += counter.increments.iter().filter(|increment| increment.fate == Fate::Applied).count();
+        counted += counter.increments.iter().filter(|increment| increment.apply_status == ApplyStatus::Applied).count();
         let faults = counter.faults.drain(..);
         violations.extend(faults.map(|fault| Violation::new(PROPERTY, format!("counter {key}: {fault}"))));
     }
@@ -58,11 +58,11 @@ fn counters(history: &History) -> BTreeMap<&str, Counter> {
         if let Call::Increment { key, from } = &operation.call {
             let counter = counters.entry(key).or_default();
             if !matches!(operation.outcome, Outcome::Refused { .. }) {
-                let fate = operation.outcome.fate();
+                let apply_status = operation.outcome.apply_status();
                 counter.increments.push(Increment {
                     invoke: operation.invoke,
-                    over: operation.over(),
-                    fate,
+                    completed_at: operation.completed_at(),
+                    apply_status,
                     from: *from,
                 });
             }
@@ -82,7 +82,9 @@ fn counters(history: &History) -> BTreeMap<&str, Counter> {
         for seen in operation.seen().into_iter().filter(|_| fresh) {
             let Some(counter) = counters.get_mut(seen.key) else { continue };
             match seen.entry.map_or(Ok(0), |(value, _)| value.trim().parse::<u64>()) {
-                Ok(found) => counter.reads.push(Read { invoke: operation.invoke, over: operation.over(), found }),
+                Ok(found) => {
+                    counter.reads.push(Read { invoke: operation.invoke, completed_at: operation.completed_at(), found })
+                }
                 Err(_) => counter.faults.push(format!("holds {:?}, which is not a number", seen.entry)),
             }
         }
@@ -95,7 +97,12 @@ impl Counter {
         self.judge_steps();
         self.judge_reads();
         self.judge_order();
-        let last = self.increments.iter().filter(|increment| increment.fate == Fate::Applied).map(|one| one.over).max();
+        let last = self
+            .increments
+            .iter()
+            .filter(|increment| increment.apply_status == ApplyStatus::Applied)
+            .map(|one| one.completed_at)
+            .max();
         if last.is_some_and(|last| !self.reads.iter().any(|read| read.invoke > last)) {
             self.faults.push("never read after its last increment".to_owned());
         }
@@ -104,7 +111,7 @@ impl Counter {
     /// Checks that no two acknowledged increments start from the same value.
     fn judge_steps(&mut self) {
         let mut from: HashMap<u64, usize> = HashMap::new();
-        for increment in self.increments.iter().filter(|increment| increment.fate == Fate::Applied) {
+        for increment in self.increments.iter().filter(|increment| increment.apply_status == ApplyStatus::Applied) {
             *from.entry(increment.from).or_default() += 1;
         }
         let mut twice: Vec<u64> = from.into_iter().filter(|(_, times)| *times > 1).map(|(from, _)| from).collect();
@@ -119,13 +126,13 @@ impl Counter {
             times.sort_unstable();
             times
         };
-        let applied = self.increments.iter().filter(|increment| increment.fate == Fate::Applied);
-        let acknowledged = sorted(applied.map(|increment| increment.over).collect());
-        let possible = self.increments.iter().filter(|increment| increment.fate != Fate::NotApplied);
+        let applied = self.increments.iter().filter(|increment| increment.apply_status == ApplyStatus::Applied);
+        let acknowledged = sorted(applied.map(|increment| increment.completed_at).collect());
+        let possible = self.increments.iter().filter(|increment| increment.apply_status != ApplyStatus::NotApplied);
         let invoked = sorted(possible.map(|increment| increment.invoke).collect());
         for read in &self.reads {
-            let least = acknowledged.partition_point(|over| *over < read.invoke) as u64;
-            let most = invoked.partition_point(|invoke| *invoke <= read.over) as u64;
+            let least = acknowledged.partition_point(|completed_at| *completed_at < read.invoke) as u64;
+            let most = invoked.partition_point(|invoke| *invoke <= read.completed_at) as u64;
             if !(least..=most).contains(&read.found) {
                 self.faults.push(format!(
                     "was read as {} at {}; {least} increments were acknowledged before, and {most} invoked",
@@ -140,10 +147,10 @@ impl Counter {
         let mut by_start: Vec<&Read> = self.reads.iter().collect();
         by_start.sort_by_key(|read| read.invoke);
         let mut by_end: Vec<&Read> = self.reads.iter().collect();
-        by_end.sort_by_key(|read| read.over);
+        by_end.sort_by_key(|read| read.completed_at);
         let (mut ended, mut most) = (by_end.into_iter().peekable(), 0);
         for read in by_start {
-            while let Some(before) = ended.next_if(|before| before.over < read.invoke) {
+            while let Some(before) = ended.next_if(|before| before.completed_at < read.invoke) {
                 most = most.max(before.found);
             }
             if read.found < most {

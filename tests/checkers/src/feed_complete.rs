@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use crate::history::{Call, Change, Fate, Feed, History, News, Outcome, Watched};
+use crate::history::{ApplyStatus, Call, Change, Feed, History, Outcome, WatchEvent, WatchTarget};
 use crate::known_writes::{hash_tag, written};
 use crate::violation::Violation;
 
@@ -41,8 +41,8 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
             .map(|(_, delivered)| delivered.len())
             .sum::<usize>();
         let failed = feed.news.iter().filter_map(|news| match news {
-            News::Failed { reason } => Some(format!("the watch failed: {reason}")),
-            News::Began { .. } | News::Commit { .. } | News::Collected => None,
+            WatchEvent::Failed { reason } => Some(format!("the watch failed: {reason}")),
+            WatchEvent::Began { .. } | WatchEvent::Commit { .. } | WatchEvent::Collected => None,
         });
         let wrong = watched(&keys, &feed.of)
             .filter_map(|(key, writes)| Some(format!("key {key}: {}", received.judge(key, writes)?)));
@@ -74,7 +74,7 @@ impl Effect<'_> {
 /// A write request or transaction, with any outcome.
 struct Request<'h> {
     invoke: u64,
-    fate: Fate,
+    apply_status: ApplyStatus,
     version: Option<u64>,
     writes: Vec<(&'h str, Effect<'h>)>,
 }
@@ -98,8 +98,13 @@ fn requests(history: &History) -> Vec<Request<'_>> {
         (one.invoke, &one.outcome, writes.collect())
     });
     let all = operations.chain(transactions).filter(|(_, _, writes): &(_, _, Vec<_>)| !writes.is_empty());
-    all.map(|(invoke, outcome, writes)| Request { invoke, fate: outcome.fate(), version: outcome.written(), writes })
-        .collect()
+    all.map(|(invoke, outcome, writes)| Request {
+        invoke,
+        apply_status: outcome.apply_status(),
+        version: outcome.written(),
+        writes,
+    })
+    .collect()
 }
 
 /// A write to one key, with the index of its request.
@@ -123,14 +128,14 @@ type Keys<'h> = BTreeMap<&'h str, Writes<'h>>;
 
 fn by_key<'h>(requests: &[Request<'h>]) -> Keys<'h> {
     let mut keys = Keys::new();
-    for (request, Request { invoke, fate, version, writes }) in requests.iter().enumerate() {
+    for (request, Request { invoke, apply_status, version, writes }) in requests.iter().enumerate() {
         for (key, effect) in writes {
             let write = Write { request, invoke: *invoke, effect: *effect };
             let own = keys.entry(*key).or_default();
-            match (fate, version) {
-                (Fate::Applied, Some(version)) => _ = own.known.insert(*version, write),
-                (Fate::Applied, None) | (Fate::Unknown, _) => own.uncertain.push(write),
-                (Fate::NotApplied, _) => {}
+            match (apply_status, version) {
+                (ApplyStatus::Applied, Some(version)) => _ = own.known.insert(*version, write),
+                (ApplyStatus::Applied, None) | (ApplyStatus::Unknown, _) => own.uncertain.push(write),
+                (ApplyStatus::NotApplied, _) => {}
             }
         }
     }
@@ -138,10 +143,10 @@ fn by_key<'h>(requests: &[Request<'h>]) -> Keys<'h> {
 }
 
 /// The keys that a watch covers.
-fn watched<'k, 'h>(keys: &'k Keys<'h>, of: &'k Watched) -> impl Iterator<Item = (&'h str, &'k Writes<'h>)> {
-    let (Watched::Key(first) | Watched::Prefix(first)) = of;
+fn watched<'k, 'h>(keys: &'k Keys<'h>, of: &'k WatchTarget) -> impl Iterator<Item = (&'h str, &'k Writes<'h>)> {
+    let (WatchTarget::Key(first) | WatchTarget::Prefix(first)) = of;
     let from = (Bound::Included(first.as_str()), Bound::Unbounded);
-    keys.range::<str, _>(from).take_while(|(key, _)| of.takes(key)).map(|(key, writes)| (*key, writes))
+    keys.range::<str, _>(from).take_while(|(key, _)| of.covers(key)).map(|(key, writes)| (*key, writes))
 }
 
 impl<'h> Writes<'h> {
@@ -186,13 +191,13 @@ impl<'h> Received<'h> {
         let mut received = Self { watches: Vec::new(), delivered: BTreeMap::new() };
         for news in &feed.news {
             match news {
-                News::Began { at } => {
+                WatchEvent::Began { at } => {
                     received.end();
                     received.watches.push(Watch { began: *at, is_last: true });
                 }
-                News::Collected => received.end(),
-                News::Failed { .. } => {}
-                News::Commit { changes } => {
+                WatchEvent::Collected => received.end(),
+                WatchEvent::Failed { .. } => {}
+                WatchEvent::Commit { changes } => {
                     let watch = received.watches.len().saturating_sub(1);
                     for Change { key, value, version } in changes {
                         let delivered = Delivery { watch, value: value.as_deref(), version: *version };
@@ -259,15 +264,17 @@ fn split_commits<'h>(
     requests: &'h [Request<'h>],
     keys: &'h Keys<'h>,
 ) -> impl Iterator<Item = String> + 'h {
-    let commits =
-        feed.news.iter().filter_map(|news| if let News::Commit { changes } = news { Some(changes) } else { None });
+    let commits = feed
+        .news
+        .iter()
+        .filter_map(|news| if let WatchEvent::Commit { changes } = news { Some(changes) } else { None });
     commits.flat_map(move |changes| {
         changes.iter().filter_map(move |change| {
             let tag = hash_tag(&change.key)?;
             let request = requests.get(keys.get(change.key.as_str())?.source(change)?)?;
             let mut others = request.writes.iter().map(|(key, _)| *key);
             let missing = others.find(|key| {
-                let is_expected = feed.of.takes(key) && hash_tag(key) == Some(tag);
+                let is_expected = feed.of.covers(key) && hash_tag(key) == Some(tag);
                 is_expected && !changes.iter().any(|change| change.key == *key)
             })?;
             Some(format!(
@@ -304,31 +311,34 @@ mod tests {
         Operation { outcome: Outcome::Unknown { reason: String::new() }, ..operation }
     }
 
-    fn commit(changes: &[(&str, &str, u64)]) -> News {
+    fn commit(changes: &[(&str, &str, u64)]) -> WatchEvent {
         let change = |(key, value, version): &(&str, &str, u64)| Change {
             key: (*key).into(),
             value: (!value.is_empty()).then(|| (*value).into()),
             version: *version,
         };
-        News::Commit { changes: changes.iter().map(change).collect() }
+        WatchEvent::Commit { changes: changes.iter().map(change).collect() }
     }
 
-    fn one(key: &str, value: &str, version: u64) -> News {
+    fn one(key: &str, value: &str, version: u64) -> WatchEvent {
         commit(&[(key, value, version)])
     }
 
-    const BEGAN: News = News::Began { at: 0 };
+    const BEGAN: WatchEvent = WatchEvent::Began { at: 0 };
 
-    fn judged(operations: Vec<Operation>, news: Vec<News>) -> Vec<String> {
-        let feeds = vec![Feed { process: 1, of: Watched::Prefix(String::new()), news }];
+    fn judged(operations: Vec<Operation>, news: Vec<WatchEvent>) -> Vec<String> {
+        let feeds = vec![Feed { process: 1, of: WatchTarget::Prefix(String::new()), news }];
         let (_, violations) = check(&History { operations, feeds, ..History::default() });
-        violations.into_iter().map(|violation| violation.what).collect()
+        violations.into_iter().map(|violation| violation.message).collect()
     }
 
     #[track_caller]
-    fn broken(operations: Vec<Operation>, news: Vec<News>, part: &str) {
+    fn broken(operations: Vec<Operation>, news: Vec<WatchEvent>, part: &str) {
         let found = judged(operations, news);
-        assert!(!found.is_empty() && found.iter().all(|what| what.contains(part)), "{part:?} is not all of {found:?}");
+        assert!(
+            !found.is_empty() && found.iter().all(|message| message.contains(part)),
+            "{part:?} is not all of {found:?}"
+        );
     }
 
     #[test]
@@ -337,7 +347,7 @@ mod tests {
             || vec![write(1, "a", "1"), write(2, "b", "1"), write(3, "a", "2"), delete(4, "a"), delete(5, "c")];
         let news = vec![BEGAN, one("b", "1", 2), one("a", "1", 1), one("a", "2", 3), one("a", "", 4)];
         assert_eq!(judged(writes(), news), [""; 0]);
-        let late = vec![News::Began { at: 2 }, one("a", "2", 3), one("a", "", 4)];
+        let late = vec![WatchEvent::Began { at: 2 }, one("a", "2", 3), one("a", "", 4)];
         assert_eq!(judged(writes(), late), [""; 0]);
     }
 
@@ -352,7 +362,11 @@ mod tests {
         broken(vec![write(1, "a", "1"), delete(2, "a")], vec![BEGAN, one("a", "1", 1)], "version 2, was not delivered");
         let all = vec![write(1, "a", "1"), write(2, "a", "2"), write(5, "a", "3")];
         // Version 2 was invoked before the watch started, but the watch delivered an older version.
-        broken(all, vec![News::Began { at: 3 }, one("a", "1", 1), one("a", "3", 5)], "version 2, was not delivered");
+        broken(
+            all,
+            vec![WatchEvent::Began { at: 3 }, one("a", "1", 1), one("a", "3", 5)],
+            "version 2, was not delivered",
+        );
     }
 
     #[test]
@@ -395,7 +409,7 @@ mod tests {
         let writes = || (1..=6).map(|at| write(at, "a", &at.to_string())).collect::<Vec<_>>();
         let news = |delivered: &[u64], then: &[u64]| {
             let all = |delivered: &[u64]| delivered.iter().map(|at| one("a", &at.to_string(), *at)).collect::<Vec<_>>();
-            [vec![BEGAN], all(delivered), vec![News::Collected, News::Began { at: 4 }], all(then)].concat()
+            [vec![BEGAN], all(delivered), vec![WatchEvent::Collected, WatchEvent::Began { at: 4 }], all(then)].concat()
         };
         assert_eq!(judged(writes(), news(&[1, 2], &[5, 6])), [""; 0]);
         assert_eq!(judged(writes(), news(&[], &[4, 5, 6])), [""; 0]);
@@ -403,7 +417,7 @@ mod tests {
         broken(writes(), news(&[1, 2], &[6]), "version 5, was not delivered");
         broken(writes(), news(&[1, 2], &[5]), "version 6, was not delivered");
         broken(writes(), news(&[1, 2], &[2, 5, 6]), "after version 2");
-        let ended = vec![BEGAN, one("a", "1", 1), News::Collected];
+        let ended = vec![BEGAN, one("a", "1", 1), WatchEvent::Collected];
         assert_eq!(judged(writes(), ended), [""; 0]);
     }
 
@@ -428,11 +442,11 @@ mod tests {
         let transactions =
             vec![Transaction { process: 1, invoke: 1, complete: Some(2), reads: Vec::new(), writes, outcome }];
         let judged = |news| {
-            let feeds = vec![Feed { process: 1, of: Watched::Key("a".into()), news }];
+            let feeds = vec![Feed { process: 1, of: WatchTarget::Key("a".into()), news }];
             check(&History { transactions: transactions.clone(), feeds, ..History::default() })
         };
         assert_eq!(judged(vec![BEGAN, one("a", "1", 3)]), (1, Vec::new()));
         assert_eq!(judged(vec![BEGAN]).1.len(), 1);
-        assert_eq!(judged(vec![BEGAN, one("a", "1", 3), News::Failed { reason: "x".into() }]).1.len(), 1);
+        assert_eq!(judged(vec![BEGAN, one("a", "1", 3), WatchEvent::Failed { reason: "x".into() }]).1.len(), 1);
     }
 }

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{History, Turn};
+use crate::history::{History, LockAcquisition};
 use crate::known_writes::KnownWrites;
 use crate::violation::Violation;
 
@@ -23,7 +23,7 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
         return (0, Vec::new());
     }
     let known = KnownWrites::of(history);
-    let mut locks: BTreeMap<&str, Vec<&Turn>> = BTreeMap::new();
+    let mut locks: BTreeMap<&str, Vec<&LockAcquisition>> = BTreeMap::new();
     for turn in &history.turns {
         locks.entry(&turn.lock).or_default().push(turn);
     }
@@ -34,13 +34,13 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
         let overtaken =
             writes.into_iter().filter_map(|(key, writes)| Some(format!("key {key}: {}", stale_write(writes)?)));
         let faults = token_regression(&turns).into_iter().chain(overtaken);
-        violations.extend(faults.map(|what| Violation::new(PROPERTY, format!("lock {lock}: {what}"))));
+        violations.extend(faults.map(|message| Violation::new(PROPERTY, format!("lock {lock}: {message}"))));
     }
     (judged, violations)
 }
 
 /// Finds a token that is not higher than the token of a holder that acquired the lock before this request.
-fn token_regression(turns: &[&Turn]) -> Option<String> {
+fn token_regression(turns: &[&LockAcquisition]) -> Option<String> {
     let (mut by_claim, mut by_hold) = (turns.to_vec(), turns.to_vec());
     by_claim.sort_by_key(|turn| turn.invoke);
     by_hold.sort_by_key(|turn| turn.held);
@@ -49,14 +49,14 @@ fn token_regression(turns: &[&Turn]) -> Option<String> {
         while let Some(before) = held.next_if(|before| before.held < turn.invoke) {
             highest = highest.max(before.token);
         }
-        let Turn { process, invoke, token, .. } = turn;
+        let LockAcquisition { process, invoke, token, .. } = turn;
         (*token <= highest)
             .then(|| format!("process {process} got token {token} at {invoke}, after {highest} had held it"))
     })
 }
 
 /// The version and token of each guarded write that was applied, by key.
-fn by_key<'h>(turns: &[&'h Turn], known: &KnownWrites<'_>) -> BTreeMap<&'h str, Vec<(u64, u64)>> {
+fn by_key<'h>(turns: &[&'h LockAcquisition], known: &KnownWrites<'_>) -> BTreeMap<&'h str, Vec<(u64, u64)>> {
     let mut writes: BTreeMap<&str, Vec<(u64, u64)>> = BTreeMap::new();
     for turn in turns {
         for (key, value) in &turn.writes {
@@ -80,11 +80,11 @@ fn stale_write(mut writes: Vec<(u64, u64)>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Call, Change, Feed, News, Operation, Outcome, Watched};
+    use crate::history::{Call, Change, Feed, Operation, Outcome, WatchEvent, WatchTarget};
 
     /// An acquisition that is requested at time `token` and granted one unit later, with writes at `versions`. Version
     /// 0 stands for an unknown outcome.
-    fn turn(token: u64, versions: &[u64]) -> (Turn, Vec<Operation>) {
+    fn turn(token: u64, versions: &[u64]) -> (LockAcquisition, Vec<Operation>) {
         let value = |number: usize| format!("{token}/{number}");
         let writes = (0..versions.len()).map(|number| ("k".to_owned(), value(number))).collect();
         let operations = versions.iter().enumerate().map(|(number, version)| Operation {
@@ -98,10 +98,13 @@ mod tests {
                 version => Outcome::Written { version: *version },
             },
         });
-        (Turn { process: token, lock: "l".into(), invoke: token, held: token + 1, token, writes }, operations.collect())
+        (
+            LockAcquisition { process: token, lock: "l".into(), invoke: token, held: token + 1, token, writes },
+            operations.collect(),
+        )
     }
 
-    fn history(turns: Vec<(Turn, Vec<Operation>)>) -> History {
+    fn history(turns: Vec<(LockAcquisition, Vec<Operation>)>) -> History {
         let (turns, operations): (Vec<_>, Vec<_>) = turns.into_iter().unzip();
         History { turns, operations: operations.concat(), ..History::default() }
     }
@@ -109,7 +112,7 @@ mod tests {
     #[track_caller]
     fn broken(history: &History, part: &str) {
         let (_, found) = check(history);
-        assert!(found.len() == 1 && found[0].what.contains(part), "{part:?} does not match {found:?}");
+        assert!(found.len() == 1 && found[0].message.contains(part), "{part:?} does not match {found:?}");
     }
 
     #[test]
@@ -131,8 +134,8 @@ mod tests {
         let mut history = history(vec![turn(1, &[0]), turn(5, &[12])]);
         assert!(check(&history).1.is_empty());
         let changes = vec![Change { key: "k".into(), value: Some("1/0".into()), version: 13 }];
-        let news = vec![News::Began { at: 0 }, News::Commit { changes }];
-        history.feeds = vec![Feed { process: 1, of: Watched::Key("k".into()), news }];
+        let news = vec![WatchEvent::Began { at: 0 }, WatchEvent::Commit { changes }];
+        history.feeds = vec![Feed { process: 1, of: WatchTarget::Key("k".into()), news }];
         broken(&history, "version 13, guarded by token 1");
     }
 

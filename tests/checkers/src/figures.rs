@@ -6,11 +6,11 @@ use std::collections::HashSet;
 use std::fmt;
 use std::time::Duration;
 
-use crate::history::{Call, Fate, History, Mode, Operation, Outcome};
+use crate::history::{ApplyStatus, Call, History, Mode, Operation, Outcome};
 
 /// Counts and times of a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Figures {
+pub struct Statistics {
     /// The number of operations.
     pub operations: usize,
     /// Requests and committed transactions whose result the checkers compare with the rest of the history. Failed
@@ -32,12 +32,13 @@ pub struct Figures {
     pub reasons: Vec<String>,
 }
 
-impl Figures {
+impl Statistics {
     /// Computes the statistics of a history.
     #[must_use]
     pub fn of(history: &History) -> Self {
         let operations = || history.operations.iter();
-        let fate = |fate| operations().filter(|operation| operation.outcome.fate() == fate).count();
+        let apply_status =
+            |apply_status| operations().filter(|operation| operation.outcome.apply_status() == apply_status).count();
         let written = || operations().filter(|operation| operation.outcome.written().is_some());
         let mut ends: Vec<u64> = written().filter_map(|operation| operation.complete).collect();
         ends.sort_unstable();
@@ -47,9 +48,9 @@ impl Figures {
             operations: history.operations.len(),
             checked: checked(history),
             acknowledged: ends.len(),
-            read: fate(Fate::Applied) - written().count(),
-            not_applied: fate(Fate::NotApplied),
-            unknown: fate(Fate::Unknown),
+            read: apply_status(ApplyStatus::Applied) - written().count(),
+            not_applied: apply_status(ApplyStatus::NotApplied),
+            unknown: apply_status(ApplyStatus::Unknown),
             longest_gap: Duration::from_nanos(gaps.max().unwrap_or_default()),
             slowest: Duration::from_nanos(times.max().unwrap_or_default()),
             reasons: reasons(history),
@@ -66,10 +67,13 @@ fn checked(history: &History) -> usize {
     let requests: HashSet<(u64, u64)> = history
         .operations
         .iter()
-        .filter(|operation| operation.outcome.fate() == Fate::Applied && !is_unconstrained(&operation.call))
+        .filter(|operation| {
+            operation.outcome.apply_status() == ApplyStatus::Applied && !is_unconstrained(&operation.call)
+        })
         .map(|operation| (operation.process, operation.invoke))
         .collect();
-    let committed = history.transactions.iter().filter(|transaction| transaction.outcome.fate() == Fate::Applied);
+    let committed =
+        history.transactions.iter().filter(|transaction| transaction.outcome.apply_status() == ApplyStatus::Applied);
     requests.len() + committed.count()
 }
 
@@ -85,7 +89,7 @@ fn reasons(history: &History) -> Vec<String> {
     reasons
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for Statistics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -119,7 +123,7 @@ mod tests {
             at(5, part("a"), Outcome::Listed { entries: vec![] }),
             at(5, part("b"), Outcome::Listed { entries: vec![] }),
         ];
-        assert_eq!(Figures::of(&History { operations, ..History::default() }).checked, 2);
+        assert_eq!(Statistics::of(&History { operations, ..History::default() }).checked, 2);
     }
 
     #[test]
@@ -135,7 +139,7 @@ mod tests {
         let done = || Outcome::Written { version: 1 };
         let failed = Outcome::NotApplied { reason: "x".into() };
         let operations = vec![at(10, done()), at(400, failed), at(900, done()), at(20, done())];
-        let figures = Figures::of(&History { operations, ..History::default() });
+        let figures = Statistics::of(&History { operations, ..History::default() });
         assert_eq!(figures.longest_gap, Duration::from_nanos(880));
         assert_eq!(figures.slowest, Duration::from_nanos(1));
         assert_eq!((figures.acknowledged, figures.read, figures.not_applied, figures.unknown), (3, 0, 1, 0));

@@ -31,9 +31,9 @@ pub struct History {
     /// The events that each watcher received.
     pub feeds: Vec<Feed>,
     /// The acquisitions of exclusive locks.
-    pub turns: Vec<Turn>,
+    pub turns: Vec<LockAcquisition>,
     /// The lifetimes of keys attached to leases.
-    pub leases: Vec<Leased>,
+    pub leases: Vec<LeasedKey>,
     /// The snapshots of client-side caches.
     pub caches: Vec<Cache>,
     /// Content checksums of replicas.
@@ -101,15 +101,15 @@ pub struct Feed {
     /// The watcher's process.
     pub process: u64,
     /// The watched keys.
-    pub of: Watched,
+    pub of: WatchTarget,
     /// The events, in order of arrival.
-    pub news: Vec<News>,
+    pub news: Vec<WatchEvent>,
 }
 
 /// The keys that a watch covers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Watched {
+pub enum WatchTarget {
     /// A single key.
     Key(String),
     /// All keys with this prefix.
@@ -119,7 +119,7 @@ pub enum Watched {
 /// An event that a watcher receives. Resuming a watch from the position of an earlier watch records no event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum News {
+pub enum WatchEvent {
     /// A new watch has started, and covers every later write.
     Began {
         /// When the watcher learned that the watch had started.
@@ -152,7 +152,7 @@ pub struct Change {
 
 /// One acquisition of an exclusive lock, and the writes that it guarded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Turn {
+pub struct LockAcquisition {
     /// The process that acquired the lock.
     pub process: u64,
     /// The lock's name.
@@ -169,7 +169,7 @@ pub struct Turn {
 
 /// The lifetime of a key that was attached to a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leased {
+pub struct LeasedKey {
     /// The process that renewed the lease.
     pub process: u64,
     /// The key.
@@ -357,7 +357,7 @@ pub struct Fault {
 
 /// Whether a request took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum ApplyStatus {
     /// The request took effect before it completed.
     Applied,
     /// The request may have taken effect, or may do so later.
@@ -368,7 +368,7 @@ pub enum Fate {
 
 /// The state of one key according to a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen<'h> {
+pub struct Observation<'h> {
     /// The key.
     pub key: &'h str,
     /// The value and its version (0 if unknown); `None` if the key did not exist.
@@ -382,17 +382,17 @@ enum Line {
     Operation(Operation),
     Transaction(Transaction),
     Feed(Feed),
-    Turn(Turn),
-    Leased(Leased),
+    Turn(LockAcquisition),
+    Leased(LeasedKey),
     Cache(Cache),
     Replica(Replica),
     Fault(Fault),
 }
 
-impl Watched {
+impl WatchTarget {
     /// Whether the watch covers this key.
     #[must_use]
-    pub fn takes(&self, key: &str) -> bool {
+    pub fn covers(&self, key: &str) -> bool {
         match self {
             Self::Key(own) => own == key,
             Self::Prefix(prefix) => key.starts_with(prefix),
@@ -403,7 +403,9 @@ impl Watched {
 impl Feed {
     /// All changes, in order of arrival.
     pub fn changes(&self) -> impl Iterator<Item = &Change> {
-        self.news.iter().flat_map(|news| if let News::Commit { changes } = news { changes.as_slice() } else { &[] })
+        self.news
+            .iter()
+            .flat_map(|news| if let WatchEvent::Commit { changes } = news { changes.as_slice() } else { &[] })
     }
 }
 
@@ -451,7 +453,7 @@ impl Mode {
     /// The permitted staleness in nanoseconds, measured from the start of the read. `None` if it is unbounded, or if
     /// the read specifies its own timestamp.
     #[must_use]
-    pub fn looks_back(self) -> Option<u64> {
+    pub fn max_staleness_nanos(self) -> Option<u64> {
         match self {
             Self::Linearizable | Self::Lease => Some(0),
             Self::Stale { max_ms: 0 } | Self::Snapshot { .. } => None,
@@ -463,11 +465,13 @@ impl Mode {
 impl Outcome {
     /// Whether the request took effect. A refused conditional write took effect as a read.
     #[must_use]
-    pub fn fate(&self) -> Fate {
+    pub fn apply_status(&self) -> ApplyStatus {
         match self {
-            Self::Written { .. } | Self::Refused { .. } | Self::Found { .. } | Self::Listed { .. } => Fate::Applied,
-            Self::NotApplied { .. } => Fate::NotApplied,
-            Self::Unknown { .. } => Fate::Unknown,
+            Self::Written { .. } | Self::Refused { .. } | Self::Found { .. } | Self::Listed { .. } => {
+                ApplyStatus::Applied
+            }
+            Self::NotApplied { .. } => ApplyStatus::NotApplied,
+            Self::Unknown { .. } => ApplyStatus::Unknown,
         }
     }
 
@@ -514,27 +518,28 @@ impl Outcome {
 impl Operation {
     /// The completion time; `u64::MAX` if no response arrived or the outcome is unknown.
     #[must_use]
-    pub fn over(&self) -> u64 {
-        match self.outcome.fate() {
-            Fate::Unknown => u64::MAX,
-            Fate::Applied | Fate::NotApplied => self.complete.unwrap_or(u64::MAX),
+    pub fn completed_at(&self) -> u64 {
+        match self.outcome.apply_status() {
+            ApplyStatus::Unknown => u64::MAX,
+            ApplyStatus::Applied | ApplyStatus::NotApplied => self.complete.unwrap_or(u64::MAX),
         }
     }
 
     /// The state of each requested key according to the response. For a scan, only the keys that it returned.
     #[must_use]
-    pub fn seen(&self) -> Vec<Seen<'_>> {
+    pub fn seen(&self) -> Vec<Observation<'_>> {
         match &self.outcome {
             Outcome::Found { entry } | Outcome::Refused { current: entry } => {
                 let entry = entry.as_ref().map(|entry| (entry.value.as_str(), entry.version));
-                self.call.key().map(|key| Seen { key, entry }).into_iter().collect()
+                self.call.key().map(|key| Observation { key, entry }).into_iter().collect()
             }
             Outcome::Listed { entries } => {
-                let present = entries
-                    .iter()
-                    .map(|entry| Seen { key: entry.key.as_str(), entry: Some((entry.value.as_str(), entry.version)) });
+                let present = entries.iter().map(|entry| Observation {
+                    key: entry.key.as_str(),
+                    entry: Some((entry.value.as_str(), entry.version)),
+                });
                 let missing = self.call.keys().filter(|key| !entries.iter().any(|entry| entry.key == *key));
-                present.chain(missing.map(|key| Seen { key, entry: None })).collect()
+                present.chain(missing.map(|key| Observation { key, entry: None })).collect()
             }
             Outcome::Written { .. } | Outcome::NotApplied { .. } | Outcome::Unknown { .. } => vec![],
         }
@@ -617,14 +622,15 @@ mod tests {
             outcome: Outcome::Written { version: 4 },
         };
         let change = Change { key: "b".into(), value: None, version: 4 };
-        let news = vec![News::Began { at: 1 }, News::Commit { changes: vec![change] }, News::Collected];
-        let feed = Feed { process: 5, of: Watched::Prefix("b".into()), news };
+        let news =
+            vec![WatchEvent::Began { at: 1 }, WatchEvent::Commit { changes: vec![change] }, WatchEvent::Collected];
+        let feed = Feed { process: 5, of: WatchTarget::Prefix("b".into()), news };
         let writes = vec![("c".into(), "1".into())];
-        let turn = Turn { process: 6, lock: "l".into(), invoke: 1, held: 2, token: 3, writes };
+        let turn = LockAcquisition { process: 6, lock: "l".into(), invoke: 1, held: 2, token: 3, writes };
         let (operations, transactions) = (vec![operation], vec![transaction]);
         let entry = Entry { key: "d".into(), value: "1".into(), version: 2 };
         let cache = Cache { process: 7, prefix: "d".into(), looks: vec![vec![entry.clone()]], scanned: vec![entry] };
-        let leases = vec![Leased { process: 8, key: "e".into(), ttl: 3, renewed: 1, gone: Some(5) }];
+        let leases = vec![LeasedKey { process: 8, key: "e".into(), ttl: 3, renewed: 1, gone: Some(5) }];
         let (feeds, turns, caches) = (vec![feed], vec![turn], vec![cache]);
         let (replicas, faults) = (vec![replica], vec![fault]);
         History { header, operations, transactions, feeds, turns, leases, caches, replicas, faults }

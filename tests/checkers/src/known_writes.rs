@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use crate::history::{Call, Fate, Feed, History, Operation, Seen};
+use crate::history::{ApplyStatus, Call, Feed, History, Observation, Operation};
 
 /// One write of a value to a key, or its deletion.
 #[derive(Clone, Debug)]
@@ -18,9 +18,9 @@ pub struct KnownWrite<'h> {
     /// When the request was sent.
     pub invoke: u64,
     /// When the request completed; `u64::MAX` if its outcome is unknown.
-    pub over: u64,
+    pub completed_at: u64,
     /// Whether the write was applied.
-    pub fate: Fate,
+    pub apply_status: ApplyStatus,
     /// The commit timestamp, if it is known.
     pub version: Option<u64>,
 }
@@ -29,13 +29,13 @@ impl KnownWrite<'_> {
     /// Whether it was acknowledged before this time.
     #[must_use]
     pub fn acknowledged_before(&self, time: u64) -> bool {
-        self.fate == Fate::Applied && self.over < time
+        self.apply_status == ApplyStatus::Applied && self.completed_at < time
     }
 
     /// Whether it may have taken effect before this time.
     #[must_use]
     pub fn possible_before(&self, time: u64) -> bool {
-        self.fate != Fate::NotApplied && self.invoke <= time
+        self.apply_status != ApplyStatus::NotApplied && self.invoke <= time
     }
 }
 
@@ -61,8 +61,8 @@ impl<'h> KnownWrites<'h> {
                 let write = KnownWrite {
                     value,
                     invoke: operation.invoke,
-                    over: operation.over(),
-                    fate: operation.outcome.fate(),
+                    completed_at: operation.completed_at(),
+                    apply_status: operation.outcome.apply_status(),
                     version: operation.outcome.written(),
                 };
                 known.keys.entry(key).or_default().push(write);
@@ -76,7 +76,7 @@ impl<'h> KnownWrites<'h> {
     /// Fills in missing commit timestamps from the reads and watches that returned a value.
     fn fill_in_versions(&mut self, history: &'h History) {
         let mut versions: HashMap<(&str, &str), u64> = HashMap::new();
-        for Seen { key, entry } in history.operations.iter().flat_map(Operation::seen) {
+        for Observation { key, entry } in history.operations.iter().flat_map(Operation::seen) {
             if let Some((value, version)) = entry.filter(|(_, version)| *version > 0) {
                 versions.insert((key, value), version);
             }

@@ -5,7 +5,7 @@
 //!
 //! Not here: an upper bound on the expiry time. An outage delays expiry by its own length and a few seconds more.
 
-use crate::history::{History, Leased};
+use crate::history::{History, LeasedKey};
 use crate::violation::Violation;
 
 const PROPERTY: &str = "lease_bounds";
@@ -20,7 +20,7 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
     (history.leases.len(), violations.collect())
 }
 
-fn fault(Leased { process, key, ttl, renewed, gone }: &Leased) -> Option<String> {
+fn fault(LeasedKey { process, key, ttl, renewed, gone }: &LeasedKey) -> Option<String> {
     let Some(gone) = gone else {
         return Some(format!("key {key} of process {process} still exists, although its lease is no longer renewed"));
     };
@@ -41,7 +41,7 @@ mod tests {
     const SECOND: u64 = 1_000_000_000;
 
     fn judged(renewed: u64, gone: Option<u64>) -> usize {
-        let leased = Leased { process: 1, key: "k".into(), ttl: 10 * SECOND, renewed, gone };
+        let leased = LeasedKey { process: 1, key: "k".into(), ttl: 10 * SECOND, renewed, gone };
         check(&History { leases: vec![leased], ..History::default() }).1.len()
     }
 

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::history::{Call, Fate, History, Operation, Outcome};
+use crate::history::{ApplyStatus, Call, History, Operation, Outcome};
 use crate::violation::Violation;
 
 const PROPERTY: &str = "monotonic_commits";
@@ -23,7 +23,7 @@ enum Log<'h> {
 #[derive(Clone, Copy)]
 struct Commit {
     invoke: u64,
-    over: u64,
+    completed_at: u64,
     version: u64,
     is_write: bool,
 }
@@ -41,10 +41,13 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
         };
         writes += commits.iter().filter(|commit| commit.is_write).count();
         faults.extend(
-            duplicates(&mut commits).into_iter().chain(regressions(&mut commits)).map(|what| format!("{name}: {what}")),
+            duplicates(&mut commits)
+                .into_iter()
+                .chain(regressions(&mut commits))
+                .map(|message| format!("{name}: {message}")),
         );
     }
-    (writes, faults.into_iter().map(|what| Violation::new(PROPERTY, what)).collect())
+    (writes, faults.into_iter().map(|message| Violation::new(PROPERTY, message)).collect())
 }
 
 fn logs(history: &History) -> BTreeMap<Log<'_>, Vec<Commit>> {
@@ -55,7 +58,12 @@ fn logs(history: &History) -> BTreeMap<Log<'_>, Vec<Commit>> {
             (None, Some(key)) => Log::Key(key),
             (None, None) => continue,
         };
-        let commit = |version, is_write| Commit { invoke: operation.invoke, over: operation.over(), version, is_write };
+        let commit = |version, is_write| Commit {
+            invoke: operation.invoke,
+            completed_at: operation.completed_at(),
+            version,
+            is_write,
+        };
         let returned = operation.outcome.written().map(|version| commit(version, true));
         let seen = operation.seen().into_iter().filter_map(|seen| Some(commit(seen.entry?.1, false)));
         logs.entry(log).or_default().extend(returned.into_iter().chain(seen).filter(|commit| commit.version > 0));
@@ -74,13 +82,13 @@ fn duplicates(commits: &mut [Commit]) -> Vec<String> {
 
 /// Finds writes whose timestamp is not above every timestamp returned before they were invoked.
 fn regressions(commits: &mut [Commit]) -> Vec<String> {
-    commits.sort_by_key(|commit| commit.over);
+    commits.sort_by_key(|commit| commit.completed_at);
     let by_end = commits.to_vec();
     commits.sort_by_key(|commit| commit.invoke);
     let (mut ended, mut returned) = (by_end.into_iter().peekable(), 0);
     let mut faults = vec![];
     for commit in commits.iter().filter(|commit| commit.is_write) {
-        while let Some(before) = ended.next_if(|before| before.over < commit.invoke) {
+        while let Some(before) = ended.next_if(|before| before.completed_at < commit.invoke) {
             returned = returned.max(before.version);
         }
         if commit.version <= returned {
@@ -112,7 +120,7 @@ fn changed_timestamps(history: &History) -> Vec<String> {
 
 fn acknowledged(operation: &Operation) -> Vec<(&str, &str, u64)> {
     let Outcome::Written { version } = operation.outcome else { return vec![] };
-    debug_assert!(operation.outcome.fate() == Fate::Applied);
+    debug_assert!(operation.outcome.apply_status() == ApplyStatus::Applied);
     match &operation.call {
         Call::Write { key, value } | Call::CompareAndSet { key, set: value, .. } => vec![(key, value, version)],
         Call::WriteMany { entries } => {

@@ -10,7 +10,7 @@
 
 use std::collections::HashMap;
 
-use crate::history::{Call, Fate, History, Operation};
+use crate::history::{ApplyStatus, Call, History, Operation};
 use crate::known_writes::{KnownWrite, KnownWrites};
 use crate::violation::Violation;
 
@@ -55,7 +55,9 @@ fn key_reads(history: &History) -> HashMap<&str, Vec<KeyRead<'_>>> {
 
 fn is_fresh(operation: &Operation) -> bool {
     match &operation.call {
-        Call::Read { mode, .. } | Call::ReadMany { mode, .. } | Call::Scan { mode, .. } => mode.looks_back() == Some(0),
+        Call::Read { mode, .. } | Call::ReadMany { mode, .. } | Call::Scan { mode, .. } => {
+            mode.max_staleness_nanos() == Some(0)
+        }
         Call::CompareAndSet { .. } => true,
         Call::Write { .. } | Call::Delete { .. } | Call::Increment { .. } | Call::WriteMany { .. } => false,
     }
@@ -63,18 +65,20 @@ fn is_fresh(operation: &Operation) -> bool {
 
 /// Checks one key, and returns the number of acknowledged writes verified.
 fn judge(writes: &[KnownWrite<'_>], seen: &[KeyRead<'_>]) -> Result<usize, String> {
-    for write in writes.iter().filter(|write| write.fate == Fate::NotApplied && write.value.is_some()) {
-        let same = writes.iter().any(|other| other.value == write.value && other.fate != Fate::NotApplied);
+    for write in writes.iter().filter(|write| write.apply_status == ApplyStatus::NotApplied && write.value.is_some()) {
+        let same =
+            writes.iter().any(|other| other.value == write.value && other.apply_status != ApplyStatus::NotApplied);
         if !same && seen.iter().any(|key_read| key_read.value == write.value) {
             return Err(format!("{} failed as not applied and was seen", name(write.value)));
         }
     }
-    let acknowledged: Vec<&KnownWrite<'_>> = writes.iter().filter(|write| write.fate == Fate::Applied).collect();
-    let Some(first) = acknowledged.iter().map(|write| write.over).min() else { return Ok(0) };
+    let acknowledged: Vec<&KnownWrite<'_>> =
+        writes.iter().filter(|write| write.apply_status == ApplyStatus::Applied).collect();
+    let Some(first) = acknowledged.iter().map(|write| write.completed_at).min() else { return Ok(0) };
     if writes.iter().any(|write| write.value.is_none()) {
         return Ok(0);
     }
-    let possible = writes.iter().filter(|write| write.fate != Fate::NotApplied).count();
+    let possible = writes.iter().filter(|write| write.apply_status != ApplyStatus::NotApplied).count();
     let only = acknowledged.first().filter(|_| possible == 1);
     for key_read in seen.iter().filter(|key_read| key_read.fresh && key_read.invoke > first) {
         match (key_read.value, only) {
@@ -85,7 +89,7 @@ fn judge(writes: &[KnownWrite<'_>], seen: &[KeyRead<'_>]) -> Result<usize, Strin
             (Some(_), _) => {}
         }
     }
-    let last = acknowledged.iter().map(|write| write.over).max().unwrap_or(first);
+    let last = acknowledged.iter().map(|write| write.completed_at).max().unwrap_or(first);
     if !seen.iter().any(|key_read| key_read.fresh && key_read.invoke > last) {
         return Err("was acknowledged and never read afterwards".to_owned());
     }

@@ -17,7 +17,7 @@ pub struct Timed<T> {
     /// A time after the response arrived; [`UNKNOWN`] if none did.
     pub complete: u64,
     /// The operation and its result.
-    pub what: T,
+    pub observed: T,
 }
 
 /// The completion time of an operation that got no response.
@@ -31,5 +31,5 @@ pub fn answered<T>(history: &[Timed<T>]) -> usize {
 
 #[cfg(test)]
 fn history<T: Copy>(operations: &[(u64, u64, T)]) -> Vec<Timed<T>> {
-    operations.iter().map(|&(invoke, complete, what)| Timed { invoke, complete, what }).collect()
+    operations.iter().map(|&(invoke, complete, observed)| Timed { invoke, complete, observed }).collect()
 }

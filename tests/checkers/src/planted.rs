@@ -10,7 +10,7 @@ type Check = fn(&History) -> (usize, Vec<Violation>);
 /// Returns the messages of the violations that the checker finds.
 pub(crate) fn judged(check: Check, operations: Vec<Operation>) -> Vec<String> {
     let (_, violations) = check(&History { operations, ..History::default() });
-    violations.into_iter().map(|violation| violation.what).collect()
+    violations.into_iter().map(|violation| violation.message).collect()
 }
 
 /// Asserts that the checker finds a violation, and that every message contains `part`.
@@ -18,7 +18,7 @@ pub(crate) fn judged(check: Check, operations: Vec<Operation>) -> Vec<String> {
 pub(crate) fn broken(check: Check, operations: Vec<Operation>, part: &str) {
     let found = judged(check, operations);
     assert!(
-        !found.is_empty() && found.iter().all(|what| what.contains(part)),
+        !found.is_empty() && found.iter().all(|message| message.contains(part)),
         "{part:?} is not in every message of {found:?}"
     );
 }

@@ -16,16 +16,16 @@ const PROPERTY: &str = "restored_cut";
 /// Returns the number of keys compared, and the violations.
 #[must_use]
 pub fn check(history: &History, backup: Timed<u64>, entries: BTreeMap<String, String>) -> (usize, Vec<Violation>) {
-    let timestamp = backup.what;
+    let timestamp = backup.observed;
     let (compared, differences) =
         standby_cut::check(history, &[StandbyState { timestamp, prefix: String::new(), entries }]);
-    let earlier = history.operations.iter().filter(|operation| operation.over() < backup.invoke);
+    let earlier = history.operations.iter().filter(|operation| operation.completed_at() < backup.invoke);
     let missed =
         earlier.filter(|operation| operation.outcome.written().is_some_and(|version| version > timestamp)).map(
             |write| format!("the backup at {timestamp} lacks a write that was acknowledged before it began: {write:?}"),
         );
-    let all = differences.into_iter().map(|difference| difference.what).chain(missed);
-    (compared, all.map(|what| Violation::new(PROPERTY, what)).collect())
+    let all = differences.into_iter().map(|difference| difference.message).chain(missed);
+    (compared, all.map(|message| Violation::new(PROPERTY, message)).collect())
 }
 
 #[cfg(test)]
@@ -54,7 +54,7 @@ mod tests {
         });
         let history = History { operations: operations.into(), ..History::default() };
         let restored = restored.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
-        check(&history, Timed { invoke: 25, complete: 45, what: timestamp }, restored).1
+        check(&history, Timed { invoke: 25, complete: 45, observed: timestamp }, restored).1
     }
 
     #[test]

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-use crate::history::{Fate, History, Transaction};
+use crate::history::{ApplyStatus, History, Transaction};
 use crate::violation::Violation;
 
 const PROPERTY: &str = "serializability";
@@ -56,7 +56,7 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
     let mut graph = dependencies(all, &writers, &versions);
     add_real_time_edges(all, &versions, &mut graph);
     faults.extend(cycles(&graph).iter().map(|cycle| describe(all, cycle)));
-    (all.len(), faults.into_iter().map(|what| Violation::new(PROPERTY, what)).collect())
+    (all.len(), faults.into_iter().map(|message| Violation::new(PROPERTY, message)).collect())
 }
 
 /// Returns the commit timestamps of the transactions that took effect. Adds to `faults` each read of a value that was
@@ -66,7 +66,7 @@ fn versions(
     writers: &HashMap<Written<'_>, usize>,
     faults: &mut Vec<String>,
 ) -> BTreeMap<usize, u64> {
-    let is_committed = |one: &Transaction| one.outcome.fate() == Fate::Applied;
+    let is_committed = |one: &Transaction| one.outcome.apply_status() == ApplyStatus::Applied;
     let committed = all.iter().enumerate().filter(|(_, one)| is_committed(one));
     let mut versions: BTreeMap<usize, u64> =
         committed.map(|(at, one)| (at, one.outcome.written().unwrap_or_default())).collect();
@@ -81,8 +81,8 @@ fn versions(
                 faults.push(format!("{}: {:?} was read, which no transaction wrote", context(), found.value));
                 continue;
             };
-            match (versions.get(&writer), all.get(writer).map(|one| one.outcome.fate())) {
-                (_, Some(Fate::NotApplied)) => {
+            match (versions.get(&writer), all.get(writer).map(|one| one.outcome.apply_status())) {
+                (_, Some(ApplyStatus::NotApplied)) => {
                     faults.push(format!(
                         "{}: {:?} was read, of a transaction that was not applied",
                         context(),
@@ -148,7 +148,7 @@ fn dependencies(all: &[Transaction], writers: &HashMap<Written<'_>, usize>, vers
 /// ordered transitively.
 fn add_real_time_edges(all: &[Transaction], versions: &BTreeMap<usize, u64>, graph: &mut Graph) {
     let committed = || versions.keys().filter_map(|at| Some((*at, all.get(*at)?)));
-    let ends = committed().filter(|(_, one)| one.outcome.fate() == Fate::Applied);
+    let ends = committed().filter(|(_, one)| one.outcome.apply_status() == ApplyStatus::Applied);
     // At equal times, invocations sort before completions, so the transactions count as concurrent.
     let mut events: Vec<(u64, bool, usize)> = committed().map(|(at, one)| (one.invoke, false, at)).collect();
     events.extend(ends.filter_map(|(at, one)| Some((one.complete?, true, at))));
@@ -296,7 +296,7 @@ mod tests {
     fn judged(transactions: Vec<Transaction>) -> Vec<String> {
         let (judged, violations) = check(&History { transactions: transactions.clone(), ..History::default() });
         assert_eq!(judged, transactions.len());
-        violations.into_iter().map(|violation| violation.what).collect()
+        violations.into_iter().map(|violation| violation.message).collect()
     }
 
     #[track_caller]

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Call, Fate, History, Outcome};
+use crate::history::{ApplyStatus, Call, History, Outcome};
 use crate::known_writes::KnownWrites;
 use crate::violation::Violation;
 
@@ -42,8 +42,8 @@ pub fn check(primary: &History, states: &[StandbyState]) -> (usize, Vec<Violatio
     let mut violations = Vec::new();
     for StandbyState { timestamp, prefix, entries } in states {
         let mut report = |key: &str, expected: Option<&String>| {
-            let what = format!("key {key} as of {timestamp} is {:?}, not {expected:?}", entries.get(key));
-            violations.push(Violation::new(PROPERTY, what));
+            let message = format!("key {key} as of {timestamp} is {:?}, not {expected:?}", entries.get(key));
+            violations.push(Violation::new(PROPERTY, message));
         };
         for (key, writes) in writes.range(prefix.as_str()..).take_while(|(key, _)| key.starts_with(prefix)) {
             let expected = writes.by_timestamp.range(..=*timestamp).next_back().and_then(|(_, value)| value.as_ref());
@@ -62,20 +62,20 @@ pub fn check(primary: &History, states: &[StandbyState]) -> (usize, Vec<Violatio
 
 fn writes_by_key(history: &History) -> BTreeMap<&str, KeyWrites> {
     let mut keys: BTreeMap<&str, KeyWrites> = BTreeMap::new();
-    let mut add = |key, value: Option<String>, fate: Fate, timestamp: Option<u64>| {
+    let mut add = |key, value: Option<String>, apply_status: ApplyStatus, timestamp: Option<u64>| {
         let writes: &mut KeyWrites = keys.entry(key).or_default();
         if let Some(timestamp) = timestamp {
             writes.by_timestamp.insert(timestamp, value);
-        } else if fate == Fate::Unknown {
+        } else if apply_status == ApplyStatus::Unknown {
             writes.undated.push(value);
         }
     };
     for (key, writes) in KnownWrites::of(history).keys() {
         for write in writes {
-            add(key, write.value.map(str::to_owned), write.fate, write.version);
+            add(key, write.value.map(str::to_owned), write.apply_status, write.version);
         }
     }
-    let mut add_put = |key, value, outcome: &Outcome| add(key, Some(value), outcome.fate(), outcome.written());
+    let mut add_put = |key, value, outcome: &Outcome| add(key, Some(value), outcome.apply_status(), outcome.written());
     for operation in &history.operations {
         if let Call::Increment { key, from } = &operation.call {
             add_put(key.as_str(), (from + 1).to_string(), &operation.outcome);

@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use crate::figures::Figures;
+use crate::figures::Statistics;
 use crate::history::History;
 use crate::violation::Violation;
 use crate::{
@@ -19,7 +19,7 @@ const PRINTED_VIOLATIONS_MAX: usize = 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
     /// The statistics of the history.
-    pub figures: Figures,
+    pub figures: Statistics,
     /// The number of items that each checker examined, by checker name. A count of 0 proves nothing.
     pub judged: Vec<(&'static str, usize)>,
     /// The violations that the checkers found.
@@ -57,7 +57,7 @@ pub fn judge(history: &History) -> Verdict {
         ("fenced", history.turns.is_empty()),
         ("lease_bounds", history.leases.is_empty()),
     ];
-    let mut verdict = Verdict { figures: Figures::of(history), ..Verdict::default() };
+    let mut verdict = Verdict { figures: Statistics::of(history), ..Verdict::default() };
     for (property, (judged, violations)) in checks {
         if absent.contains(&(property, true)) {
             continue;

@@ -11,25 +11,25 @@ pub struct Violation {
     /// The name of the checker's module.
     pub property: &'static str,
     /// A one-line description that locates the violation.
-    pub what: String,
+    pub message: String,
 }
 
 impl Violation {
     /// Creates a violation of `property`.
     #[must_use]
-    pub fn new(property: &'static str, what: impl Into<String>) -> Self {
-        Self { property, what: what.into() }
+    pub fn new(property: &'static str, message: impl Into<String>) -> Self {
+        Self { property, message: message.into() }
     }
 
     /// Whether the checker could not decide if the history is valid.
     #[must_use]
     pub fn is_undecided(&self) -> bool {
-        self.what.contains(UNDECIDED)
+        self.message.contains(UNDECIDED)
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.property, self.what)
+        write!(f, "{}: {}", self.property, self.message)
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use kv_checkers::history::{Call, Fate, Mode, Outcome};
+use kv_checkers::history::{ApplyStatus, Call, Mode, Outcome};
 use kv_client::admin::pb::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_client::{Client, Keyspace, Timestamp, Transaction};
 use kv_net::dial::{Settings, dial};
@@ -255,7 +255,7 @@ pub(crate) async fn check_availability(world: World) -> Result<()> {
     });
     for key in keys {
         let outcome = call(&world, &keyspace, FINAL_READER, Call::read(&key)).await;
-        ensure!(outcome.fate() == Fate::Applied, "reading {key}: {outcome:?}");
+        ensure!(outcome.apply_status() == ApplyStatus::Applied, "reading {key}: {outcome:?}");
     }
     Ok(times::check_lasting_keys(&world, &keyspace).await?)
 }

@@ -25,9 +25,9 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::{Notify, mpsc};
 use turmoil::Sim;
 
-use self::acts::Act;
-use self::copies::{Copied, Use};
-pub(crate) use self::orders::{Order, carry_out};
+use self::acts::Scenario;
+use self::copies::{Copied, CopyPlacement};
+pub(crate) use self::orders::{AdminCall, send_admin_calls};
 use self::required::Required;
 use crate::node::{self, name};
 use crate::plan::Kind;
@@ -75,21 +75,21 @@ pub(crate) struct Faults {
     ends: BTreeMap<(u64, u64), End>,
     last_end_id: u64,
     down: Vec<bool>,
-    act: Option<Act>,
+    act: Option<Scenario>,
     copied: Option<Copied>,
     required: Option<Required>,
     /// Whether a disk has been lost permanently. A second loss could destroy a quorum.
     has_lost: bool,
     /// Whether the first fault is a restart of all nodes, most of them with the newest build.
     is_upgrade_due: bool,
-    orders: mpsc::Sender<Order>,
+    orders: mpsc::Sender<AdminCall>,
     /// The number of injected faults, by kind.
     pub(crate) counts: BTreeMap<Kind, u64>,
 }
 
 impl Faults {
-    /// Creates the injector. The receiver is for [`carry_out`].
-    pub(crate) fn new(world: &World) -> (Self, mpsc::Receiver<Order>) {
+    /// Creates the injector. The receiver is for [`send_admin_calls`].
+    pub(crate) fn new(world: &World) -> (Self, mpsc::Receiver<AdminCall>) {
         let (orders, receiver) = mpsc::channel(CALLS_MAX);
         let faults = Self {
             rng: StdRng::seed_from_u64(world.plan.seed ^ 0xfa17),
@@ -208,15 +208,15 @@ impl Faults {
                 if self.is_down(node) {
                     return false;
                 }
-                self.seat(node, |seat| seat.stop.notify_one());
+                self.update_machine(node, |machine_state| machine_state.stop.notify_one());
                 self.after(now, 500..4_000, End::StartStopped(node));
             }
             Kind::StopAll => {
                 let mut signalled = Vec::new();
                 for node in (0..nodes).filter(|node| !self.is_down(*node)) {
-                    self.seat(node, |seat| {
-                        seat.stop.notify_one();
-                        signalled.push((node, Arc::clone(&seat.stop)));
+                    self.update_machine(node, |machine_state| {
+                        machine_state.stop.notify_one();
+                        signalled.push((node, Arc::clone(&machine_state.stop)));
                     });
                 }
                 self.after(now, 500..4_000, End::StartAll(signalled));
@@ -249,13 +249,13 @@ impl Faults {
             }
             Kind::SlowDisk => {
                 let times = self.rng.random_range(10..200);
-                self.seat(node, |seat| seat.disk = times);
+                self.update_machine(node, |machine_state| machine_state.disk = times);
                 self.after(now, 100..5_000, End::Disk(node));
             }
             Kind::Clock => {
                 let ahead = self.rng.random_range(-600_000..=600_000);
                 let ahead = ahead / if self.rng.random_bool(0.4) { 1 } else { 1_000 };
-                self.seat(node, |seat| seat.clock_ms += ahead);
+                self.update_machine(node, |machine_state| machine_state.clock_ms += ahead);
                 self.after(now, 100..8_000, End::Clock(node));
             }
             Kind::ClockBoot => {
@@ -265,12 +265,12 @@ impl Faults {
                     self.crash(sim, node);
                     self.after(now, 20..1_000, End::Start(node));
                 }
-                self.seat(node, |seat| seat.clock_ms = offset_ms);
+                self.update_machine(node, |machine_state| machine_state.clock_ms = offset_ms);
                 self.after(now, 500..8_000, End::Clock(node));
             }
             Kind::Drift => {
                 let thousandths = self.rng.random_range(1..=DRIFT_MAX);
-                self.seat(node, |seat| seat.drift = thousandths);
+                self.update_machine(node, |machine_state| machine_state.drift = thousandths);
                 self.after(now, 1_000..10_000, End::Drift(node));
             }
             Kind::CrashLeader => {
@@ -286,8 +286,8 @@ impl Faults {
             }
             Kind::FastRestart => return self.act.is_none() && self.begin_fast_restart(now),
             Kind::FigureEight => return self.act.is_none() && self.begin_figure_eight(sim, now),
-            Kind::OldDisk => return self.begin_copied(sim, now, node, Use::InItsPlace),
-            Kind::CopiedDisk => return self.begin_copied(sim, now, node, Use::BesideIt),
+            Kind::OldDisk => return self.begin_copied(sim, now, node, CopyPlacement::SameMachine),
+            Kind::CopiedDisk => return self.begin_copied(sim, now, node, CopyPlacement::SpareMachine),
             Kind::NewAddresses => {
                 if self.copied.is_some() {
                     return false;
@@ -296,26 +296,26 @@ impl Faults {
                     self.crash(sim, node);
                     self.after(now, 20..1_500, End::Start(node));
                 }
-                if let Some(folders) = self.world.state.lock().folders.get_mut(..nodes) {
-                    folders.rotate_left(1);
+                if let Some(directory_numbers) = self.world.state.lock().directory_numbers.get_mut(..nodes) {
+                    directory_numbers.rotate_left(1);
                 }
             }
             Kind::Transfer => return self.transfer(),
             Kind::Move => return self.relocate(),
             Kind::Split => {
                 let Some((shard, ..)) = self.shard() else { return false };
-                self.order(Order::Split { shard });
+                self.order(AdminCall::Split { shard });
             }
             Kind::Merge => {
                 let Some((shard, ..)) = self.shard() else { return false };
-                self.order(Order::Merge { shard });
+                self.order(AdminCall::Merge { shard });
             }
             Kind::Drain => {
                 if nodes < 4 {
                     return false;
                 }
                 let node = self.node_id(node);
-                self.order(Order::Drain { node });
+                self.order(AdminCall::Drain { node });
                 self.after(now, 1_000..6_000, End::Undrain(node));
             }
             Kind::Silence => {
@@ -350,10 +350,10 @@ impl Faults {
             End::Release(one, other) => sim.release(one, other),
             End::Latency(one, other) => sim.set_link_max_message_latency(one, other, self.world.plan.latency),
             End::Loss(one, other) => sim.set_link_fail_rate(one, other, 0.0),
-            End::Disk(node) => self.seat(node, |seat| seat.disk = 1),
-            End::Clock(node) => self.seat(node, |seat| seat.clock_ms = 0),
-            End::Drift(node) => self.seat(node, |seat| seat.drift = 0),
-            End::Undrain(node) => self.order(Order::Undrain { node }),
+            End::Disk(node) => self.update_machine(node, |machine_state| machine_state.disk = 1),
+            End::Clock(node) => self.update_machine(node, |machine_state| machine_state.clock_ms = 0),
+            End::Drift(node) => self.update_machine(node, |machine_state| machine_state.drift = 0),
+            End::Undrain(node) => self.order(AdminCall::Undrain { node }),
             End::ResumeClients => self.world.state.lock().silent = false,
         }
     }
@@ -362,8 +362,11 @@ impl Faults {
     fn stop_states(&self, signalled: &[(usize, Arc<Notify>)]) -> Vec<(usize, bool)> {
         let state = self.world.state.lock();
         let is_the_same = |(node, stop): &(usize, Arc<Notify>)| {
-            let seat = state.seats.get(*node).filter(|seat| Arc::ptr_eq(&seat.stop, stop) && !self.is_down(*node))?;
-            Some((*node, seat.stopped))
+            let machine_state = state
+                .machine_states
+                .get(*node)
+                .filter(|machine_state| Arc::ptr_eq(&machine_state.stop, stop) && !self.is_down(*node))?;
+            Some((*node, machine_state.stopped))
         };
         signalled.iter().filter_map(is_the_same).collect()
     }
@@ -374,9 +377,9 @@ impl Faults {
         }
     }
 
-    fn seat(&self, node: usize, change: impl FnOnce(&mut crate::world::Seat)) {
-        if let Some(seat) = self.world.state.lock().seats.get_mut(node) {
-            change(seat);
+    fn update_machine(&self, node: usize, change: impl FnOnce(&mut crate::world::MachineState)) {
+        if let Some(machine_state) = self.world.state.lock().machine_states.get_mut(node) {
+            change(machine_state);
         }
     }
 
@@ -397,7 +400,9 @@ impl Faults {
         if let Some(down) = self.down.get_mut(node)
             && std::mem::replace(down, false)
         {
-            self.seat(node, |seat| (seat.stopped, seat.stop) = (false, Arc::default()));
+            self.update_machine(node, |machine_state| {
+                (machine_state.stopped, machine_state.stop) = (false, Arc::default())
+            });
             sim.bounce(name(node));
         }
     }
@@ -427,7 +432,7 @@ impl Faults {
     fn transfer(&mut self) -> bool {
         let Some((shard, holds, _)) = self.shard() else { return false };
         let Some(to) = holds.choose(&mut self.rng).copied() else { return false };
-        self.order(Order::Transfer { shard, to });
+        self.order(AdminCall::Transfer { shard, to });
         true
     }
 
@@ -437,11 +442,11 @@ impl Faults {
         else {
             return false;
         };
-        self.order(Order::Move { shard, from, to });
+        self.order(AdminCall::Move { shard, from, to });
         true
     }
 
-    fn order(&self, order: Order) {
+    fn order(&self, order: AdminCall) {
         // If the queue is full, the fault is skipped.
         let _ = self.orders.try_send(order);
     }

@@ -57,7 +57,12 @@ pub(crate) fn name(node: usize) -> String {
 /// Crashes a machine's process, and discards its volatile state.
 pub(crate) fn crash(world: &World, sim: &mut Sim<'_>, machine: usize) {
     sim.crash(name(machine));
-    let forget = world.state.lock().seats.get_mut(machine).map(|seat| std::mem::take(&mut seat.forget));
+    let forget = world
+        .state
+        .lock()
+        .machine_states
+        .get_mut(machine)
+        .map(|machine_state| std::mem::take(&mut machine_state.forget));
     forget.into_iter().flatten().for_each(|forget| forget());
 }
 
@@ -79,7 +84,7 @@ pub(crate) async fn run(world: World, node: usize) -> turmoil::Result {
                 Ok(Ended::Refused) => {}
                 Ok(Ended::Stopped) => break,
                 Err(why) if level < NEWEST && why.contains(NEWER_BUILD) => {
-                    world.was_taken_back_too_late(node);
+                    world.require_newer_build(node);
                     break;
                 }
                 Err(why) => {
@@ -157,11 +162,11 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
     let node_running = started.map_err(|error| format!("the node did not start: {error}; {}", why()))?;
     let stop = {
         let mut state = world.state.lock();
-        let Some(seat) = state.seats.get_mut(node) else {
+        let Some(machine_state) = state.machine_states.get_mut(node) else {
             return Err("the simulation has no state for this machine".to_owned());
         };
-        seat.shared = Arc::downgrade(node_running.shared());
-        Arc::clone(&seat.stop)
+        machine_state.shared = Arc::downgrade(node_running.shared());
+        Arc::clone(&machine_state.stop)
     };
     let server = Server::new(Arc::clone(node_running.shared()), Arc::clone(&telemetry.edge));
     let redis = world.plan.draws(REDIS, REDIS_SHARE).then(|| RedisPorts::new(server.clone()));
@@ -193,9 +198,9 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
         .await
         .map_err(|_| format!("it did not stop within {limit:?}"))?;
     if matches!(ended, Ended::Stopped)
-        && let Some(seat) = world.state.lock().seats.get_mut(node)
+        && let Some(machine_state) = world.state.lock().machine_states.get_mut(node)
     {
-        seat.stopped = true;
+        machine_state.stopped = true;
     }
     Ok(ended)
 }
@@ -207,7 +212,7 @@ fn config(world: &World, node: usize) -> Config {
     let others = (0..plan.nodes).filter(|other| *other != node).map(address);
     let snapshot_rate_min = if plan.draws(REDIS, REDIS_SHARE) { REDIS_SNAPSHOT_BYTES_PER_SECOND_MIN } else { 0 };
     Config {
-        data_dir: world.folder(node),
+        data_dir: world.data_directory(node),
         listen: ([0, 0, 0, 0], PORT).into(),
         advertise: address(node),
         http_advertise: format!("{}:7101", name(node)),

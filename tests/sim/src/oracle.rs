@@ -23,7 +23,7 @@ use kv_raft::types::{Entry, LeaderId, LogId};
 use openraft::EntryPayload;
 
 use self::committed_on_quorum::{CommittedOnQuorum, Joint};
-pub(crate) use self::disks::Copy;
+pub(crate) use self::disks::DiskCopy;
 use self::disks::Disks;
 use self::election_safety::ElectionSafety;
 use self::leadership::Leadership;
@@ -72,14 +72,14 @@ impl Oracle {
     pub(crate) fn saw(&mut self, node: usize, shard: ShardId, event: &Event<'_>) {
         self.counts.steps += 1;
         self.trace(node, shard, event);
-        if let Err(what) = self.judge(node, shard, event) {
-            self.violated(format!("{what} (shard {shard}, node n{}, {event:?})", node + 1));
+        if let Err(message) = self.judge(node, shard, event) {
+            self.violated(format!("{message} (shard {shard}, node n{}, {event:?})", node + 1));
         }
     }
 
     /// Records a violation.
-    pub(crate) fn violated(&mut self, what: String) {
-        self.violations.push(what);
+    pub(crate) fn violated(&mut self, message: String) {
+        self.violations.push(message);
     }
 
     /// Whether a node with this disk could be elected by its own vote alone. A new shard has only one voter.
@@ -89,12 +89,12 @@ impl Oracle {
     }
 
     /// Copies the model of a stopped node's disk.
-    pub(crate) fn copy_disk(&self, node: usize) -> Copy {
+    pub(crate) fn copy_disk(&self, node: usize) -> DiskCopy {
         self.disks.copy(node)
     }
 
     /// Replaces the model of a stopped node's disk.
-    pub(crate) fn put_disk(&mut self, node: usize, copy: Copy) {
+    pub(crate) fn put_disk(&mut self, node: usize, copy: DiskCopy) {
         self.disks.put(node, copy);
     }
 

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Result;
-use kv_checkers::history::Fate;
+use kv_checkers::history::ApplyStatus;
 use kv_checkers::{feed_complete, verdict};
 use kv_net::tls::secret::ClusterSecret;
 use kv_proto::ids::ShardId;
@@ -88,7 +88,7 @@ fn network(plan: &Plan) -> Sim<'static> {
 }
 
 impl Run {
-    fn add_hosts(&mut self, orders: tokio::sync::mpsc::Receiver<faults::Order>) {
+    fn add_hosts(&mut self, orders: tokio::sync::mpsc::Receiver<faults::AdminCall>) {
         for number in 0..=self.world.plan.nodes {
             let world = self.world.clone();
             self.sim.host(node::name(number), move || node::run(world.clone(), number));
@@ -101,7 +101,7 @@ impl Run {
         for watcher in 0..self.world.plan.watchers {
             self.sim.client(format!("w{watcher}"), watchers::run(self.world.clone(), watcher));
         }
-        self.sim.client("admin", faults::carry_out(self.world.clone(), orders));
+        self.sim.client("admin", faults::send_admin_calls(self.world.clone(), orders));
         self.world.state.lock().silent = true;
     }
 
@@ -218,7 +218,7 @@ impl Run {
     }
 
     /// Repeats the availability check on a new host until it succeeds or the time is up.
-    fn await_availability(&mut self, what: &str, timeout_ms: u64, host: &str) -> bool {
+    fn await_availability(&mut self, description: &str, timeout_ms: u64, host: &str) -> bool {
         let has_served = Rc::new(Cell::new(false));
         let (world, done) = (self.world.clone(), Rc::clone(&has_served));
         self.sim.client(host, async move {
@@ -232,7 +232,7 @@ impl Run {
         let end = self.now + timeout_ms;
         while !has_served.get() {
             if self.now > end {
-                self.world.violated(format!("not within {timeout_ms} ms: {what}"));
+                self.world.violated(format!("not within {timeout_ms} ms: {description}"));
             }
             if !self.step() {
                 return false;
@@ -348,16 +348,18 @@ impl Run {
                 *judged.entry(checker).or_default() += *count as u64;
             }
         }
-        let count = |fate| history.operations.iter().filter(|operation| operation.outcome.fate() == fate).count();
+        let count = |apply_status| {
+            history.operations.iter().filter(|operation| operation.outcome.apply_status() == apply_status).count()
+        };
         json!({
             "seed": self.world.plan.seed,
             "shape": format!("{:?}", Shape::of(self.world.plan.seed)),
             "simulated_ms": self.now,
             "extended": self.is_extended,
             "operations": {
-                "done": count(Fate::Applied),
-                "not_done": count(Fate::NotApplied),
-                "unknown": count(Fate::Unknown),
+                "done": count(ApplyStatus::Applied),
+                "not_done": count(ApplyStatus::NotApplied),
+                "unknown": count(ApplyStatus::Unknown),
             },
             "faults": faults,
             "judged": judged,

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use kv_checkers::history::Watched;
+use kv_checkers::history::WatchTarget;
 use kv_workloads::watcher::{self, Disconnect, FeedRecorder};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -23,9 +23,9 @@ pub(crate) async fn run(world: World, number: usize) -> turmoil::Result {
     let mut rng = StdRng::seed_from_u64(world.plan.seed ^ (0xfeed_0000 + number as u64));
     // All keys, the contended keys, or one of them.
     let keys = match rng.random_range(0..3) {
-        0 => Watched::Prefix(String::new()),
-        1 => Watched::Prefix("k".to_owned()),
-        _ => Watched::Key("k0".to_owned()),
+        0 => WatchTarget::Prefix(String::new()),
+        1 => WatchTarget::Prefix("k".to_owned()),
+        _ => WatchTarget::Key("k0".to_owned()),
     };
     let feed = FeedRecorder::new(&world.recorder, FIRST_PROCESS + number as u64, keys);
     let keyspace = connect(&world)?.keyspace(world.plan.keyspace());

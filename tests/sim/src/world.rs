@@ -32,7 +32,7 @@ use crate::plan::Plan;
 
 /// The simulation's state for one machine.
 #[derive(Default)]
-pub(crate) struct Seat {
+pub(crate) struct MachineState {
     /// The node's shared state, while it is running.
     pub(crate) shared: Weak<NodeShared>,
     /// Callbacks that discard the node's volatile state when its process ends.
@@ -72,7 +72,7 @@ impl Completed {
 /// The mutable state of the simulation.
 pub(crate) struct State {
     pub(crate) oracle: Oracle,
-    pub(crate) seats: Vec<Seat>,
+    pub(crate) machine_states: Vec<MachineState>,
     pub(crate) phase: Phase,
     pub(crate) completed: Completed,
     /// A key of the range keyspace that a workload has just used.
@@ -94,7 +94,7 @@ pub(crate) struct State {
     /// Whether a node has recorded a feature level above the old build's. From then on no node starts the old build.
     upgraded: bool,
     /// The number of each machine's data directory.
-    pub(crate) folders: Vec<usize>,
+    pub(crate) directory_numbers: Vec<usize>,
     /// The data directories that are stale copies. A node that runs on one must not vote, append entries or serve
     /// reads.
     pub(crate) outdated: BTreeSet<usize>,
@@ -115,10 +115,10 @@ pub(crate) struct World {
 impl World {
     /// Creates the plan's machines, and a spare one for disk copies. Their data directories are in `disks`.
     pub(crate) fn new(plan: Plan, disks: &Path) -> Self {
-        let seats = (0..=plan.nodes).map(|_| Seat { disk: 1, ..Seat::default() }).collect();
+        let machine_states = (0..=plan.nodes).map(|_| MachineState { disk: 1, ..MachineState::default() }).collect();
         let state = State {
             oracle: Oracle::default(),
-            seats,
+            machine_states,
             phase: Phase::Load,
             completed: Completed::default(),
             hot_key: None,
@@ -130,7 +130,7 @@ impl World {
             over: false,
             begun: false,
             upgraded: false,
-            folders: (0..=plan.nodes).collect(),
+            directory_numbers: (0..=plan.nodes).collect(),
             outdated: BTreeSet::new(),
             runtimes: BTreeMap::new(),
             rng: StdRng::seed_from_u64(plan.seed ^ 0xd15c),
@@ -140,9 +140,9 @@ impl World {
     }
 
     /// The current data directory of a machine.
-    pub(crate) fn folder(&self, machine: usize) -> PathBuf {
-        let folder = self.state.lock().folder(machine);
-        self.disks.join(format!("disk{folder}"))
+    pub(crate) fn data_directory(&self, machine: usize) -> PathBuf {
+        let directory = self.state.lock().directory_number(machine);
+        self.disks.join(format!("disk{directory}"))
     }
 
     /// Chooses the build of a process that is starting, and returns its feature level.
@@ -158,8 +158,8 @@ impl World {
         let is_old = !state.begun && (node == 0 || self.plan.encrypts());
         let is_new = state.upgraded || (!is_old && state.rng.random_bool(0.8));
         let level = if is_new { NEWEST } else { self.plan.old_level };
-        if let Some(seat) = state.seats.get_mut(node) {
-            seat.known_level = level;
+        if let Some(machine_state) = state.machine_states.get_mut(node) {
+            machine_state.known_level = level;
         }
         level
     }
@@ -190,18 +190,20 @@ impl World {
 
     /// Records that the node's process ended because the cluster needs a newer build. No node starts the old build
     /// afterwards.
-    pub(crate) fn was_taken_back_too_late(&self, node: usize) {
+    pub(crate) fn require_newer_build(&self, node: usize) {
         let mut state = self.state.lock();
         state.upgraded = true;
-        if let Some(seat) = state.seats.get_mut(node) {
-            seat.too_old = true;
+        if let Some(machine_state) = state.machine_states.get_mut(node) {
+            machine_state.too_old = true;
         }
     }
 
     /// The nodes that have ended for lack of a newer build since the last call.
     pub(crate) fn take_too_old(&self) -> Vec<usize> {
-        let too_old = |(node, seat): (usize, &mut Seat)| std::mem::take(&mut seat.too_old).then_some(node);
-        self.state.lock().seats.iter_mut().enumerate().filter_map(too_old).collect()
+        let too_old = |(node, machine_state): (usize, &mut MachineState)| {
+            std::mem::take(&mut machine_state.too_old).then_some(node)
+        };
+        self.state.lock().machine_states.iter_mut().enumerate().filter_map(too_old).collect()
     }
 
     /// Associates the caller's runtime with this node.
@@ -210,19 +212,26 @@ impl World {
     }
 
     /// Records a violation, which fails the run.
-    pub(crate) fn violated(&self, what: String) {
-        self.state.lock().oracle.violated(what);
+    pub(crate) fn violated(&self, message: String) {
+        self.state.lock().oracle.violated(message);
     }
 
     /// The simulated time in milliseconds, and this node's clock drift in thousandths.
     pub(crate) fn time(&self, node: usize) -> (u64, u64) {
         let state = self.state.lock();
-        (state.now, state.seats.get(node).map_or(0, |seat| seat.drift))
+        (state.now, state.machine_states.get(node).map_or(0, |machine_state| machine_state.drift))
     }
 
     /// The machine and shard of every replica that considers itself a leader.
     pub(crate) fn leaders(&self) -> Vec<(usize, ShardId)> {
-        let running: Vec<_> = self.state.lock().seats.iter().map(|seat| seat.shared.upgrade()).enumerate().collect();
+        let running: Vec<_> = self
+            .state
+            .lock()
+            .machine_states
+            .iter()
+            .map(|machine_state| machine_state.shared.upgrade())
+            .enumerate()
+            .collect();
         let led = |(node, shared): (usize, Option<Arc<NodeShared>>)| {
             let replicas = shared.map(|shared| shared.host.replicas()).unwrap_or_default();
             replicas.into_iter().filter(|replica| replica.is_leader()).map(move |replica| (node, replica.shard()))
@@ -232,7 +241,7 @@ impl World {
 
     /// The running nodes, in the order of their machines.
     pub(crate) fn running(&self) -> Vec<Arc<NodeShared>> {
-        self.state.lock().seats.iter().filter_map(|seat| seat.shared.upgrade()).collect()
+        self.state.lock().machine_states.iter().filter_map(|machine_state| machine_state.shared.upgrade()).collect()
     }
 }
 
@@ -247,12 +256,12 @@ impl State {
     }
 
     /// The number of a machine's data directory.
-    pub(crate) fn folder(&self, machine: usize) -> usize {
-        self.folders.get(machine).copied().unwrap_or(machine)
+    pub(crate) fn directory_number(&self, machine: usize) -> usize {
+        self.directory_numbers.get(machine).copied().unwrap_or(machine)
     }
 
-    fn seat(&self) -> Option<&Seat> {
-        self.seats.get(self.node()?)
+    fn current_machine(&self) -> Option<&MachineState> {
+        self.machine_states.get(self.node()?)
     }
 }
 
@@ -260,25 +269,25 @@ impl kv_raft::simulated::World for World {
     fn saw(&self, shard: ShardId, event: Event<'_>) {
         let mut state = self.state.lock();
         if let Some(machine) = state.node() {
-            let folder = state.folder(machine);
+            let directory = state.directory_number(machine);
             let takes_part = matches!(
                 event,
                 Event::Written { write: Write::Entries(_) | Write::Vote(_), .. } | Event::Served { .. }
             );
-            if takes_part && state.outdated.contains(&folder) {
+            if takes_part && state.outdated.contains(&directory) {
                 state.oracle.violated(format!(
                     "a node participates with a stale copy of its data directory: shard {shard}, {event:?}"
                 ));
             }
-            state.oracle.saw(folder, shard, &event);
+            state.oracle.saw(directory, shard, &event);
         }
     }
 
     fn began(&self, forget: Box<dyn FnOnce() + Send>) {
         let mut state = self.state.lock();
         let node = state.node();
-        if let Some(seat) = node.and_then(|node| state.seats.get_mut(node)) {
-            seat.forget.push(forget);
+        if let Some(machine_state) = node.and_then(|node| state.machine_states.get_mut(node)) {
+            machine_state.forget.push(forget);
         }
     }
 
@@ -288,7 +297,7 @@ impl kv_raft::simulated::World for World {
 
     fn delay(&self, step: Disk) -> Duration {
         let mut state = self.state.lock();
-        let slow = state.seat().map_or(1, |seat| seat.disk);
+        let slow = state.current_machine().map_or(1, |machine_state| machine_state.disk);
         let longest = match step {
             Disk::Work => Duration::from_millis(2),
             Disk::BeforeWrite | Disk::BeforeAnswer => self.plan.fsync / 2,
@@ -297,7 +306,7 @@ impl kv_raft::simulated::World for World {
     }
 
     fn clock_offset_ms(&self) -> i64 {
-        self.state.lock().seat().map_or(0, |seat| seat.clock_ms)
+        self.state.lock().current_machine().map_or(0, |machine_state| machine_state.clock_ms)
     }
 
     fn tick_phase(&self) -> Duration {

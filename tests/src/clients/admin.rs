@@ -22,7 +22,7 @@ const ACTION_TIMEOUT: Duration = Duration::from_secs(60);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Wraps the request for a change that must succeed. In the gate its timeout is longer than the node's default.
-pub fn patient<T>(message: T) -> Request<T> {
+pub fn with_change_timeout<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(limit(CHANGE_TIMEOUT));
     request
@@ -54,7 +54,7 @@ impl Admin {
     /// Makes the node's catalog include every earlier change, even one whose caller got no response. Undraining an
     /// active node changes nothing, but the node updates its catalog to the result of that edit.
     pub async fn catch_up(&mut self, active_node: u64) -> Result<()> {
-        self.service.undrain_node(patient(pb::UndrainNodeRequest { node_id: active_node })).await?;
+        self.service.undrain_node(with_change_timeout(pb::UndrainNodeRequest { node_id: active_node })).await?;
         Ok(())
     }
 
@@ -94,27 +94,27 @@ impl Admin {
 
     /// Splits a shard at a key, or in the middle of its data if `at` is empty, and waits until the catalog shows the
     /// split.
-    pub async fn cut(&mut self, shard: u64, at: &str) -> Result<pb::Action> {
+    pub async fn split_and_wait(&mut self, shard: u64, at: &str) -> Result<pb::Action> {
         let request = pb::SplitShardRequest { shard_id: shard, at: at.to_owned().into(), epoch: 0 };
         let action = self
             .service
-            .split_shard(patient(request))
+            .split_shard(with_change_timeout(request))
             .await?
             .into_inner()
             .action
             .context("the response has no action")?;
-        self.done(Some(action.clone())).await?;
+        self.await_action(Some(action.clone())).await?;
         Ok(action)
     }
 
     /// Merges the next shard into this one, and waits for the merge. Like an operator, it retries a merge that fails
     /// because of cross-shard transactions.
-    pub async fn join(&mut self, shard: u64) -> Result<()> {
+    pub async fn merge_and_wait(&mut self, shard: u64) -> Result<()> {
         let mut tries = 1;
         loop {
             let request = pb::MergeShardsRequest { shard_id: shard, epoch: 0 };
-            let action = self.service.merge_shards(patient(request)).await?.into_inner().action;
-            match self.done(action).await {
+            let action = self.service.merge_shards(with_change_timeout(request)).await?.into_inner().action;
+            match self.await_action(action).await {
                 Err(error) if tries < MERGE_TRIES && error.to_string().contains("transactions over several shards") => {
                     tries += 1
                 }
@@ -168,7 +168,7 @@ impl Admin {
     /// Creates a keyspace and waits until it serves.
     pub async fn create_keyspace(&mut self, request: pb::CreateKeyspaceRequest) -> Result<()> {
         let name = request.name.clone();
-        self.service.create_keyspace(patient(request)).await?;
+        self.service.create_keyspace(with_change_timeout(request)).await?;
         let admin = self.clone();
         wait::until(&format!("keyspace {name} to be ready"), ACTION_TIMEOUT, || {
             let (mut admin, name) = (admin.clone(), name.clone());
@@ -190,7 +190,7 @@ impl Admin {
     }
 
     /// Waits until an action has ended, and fails unless it succeeded.
-    pub async fn done(&mut self, action: Option<pb::Action>) -> Result<()> {
+    pub async fn await_action(&mut self, action: Option<pb::Action>) -> Result<()> {
         let id = action.context("the response has no action")?.action_id;
         let admin = self.clone();
         let ended = wait::until(&format!("action {id} to end"), ACTION_TIMEOUT, || {

@@ -21,12 +21,12 @@ use tonic::Status;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 
 /// An HTTP/2 connection whose receive windows grow only when the test releases capacity.
-pub struct Bare {
+pub struct Http2Connection {
     requests: SendRequest<Bytes>,
     _connection: JoinSet<()>,
 }
 
-impl Bare {
+impl Http2Connection {
     /// Connects with an initial stream window of `window` bytes.
     pub async fn connect(address: &str, window: u32) -> Result<Self> {
         let stream = TcpStream::connect(address).await.with_context(|| format!("connecting to {address}"))?;

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
 use crate::clients::secured;
-use crate::ran::Ran;
+use crate::ran::CommandOutput;
 use crate::servers::node::{binary, without_aws_settings};
 
 /// The command with its endpoints, the tier's timeout unless `arguments` has one, and no identity. The caller adds
@@ -35,12 +35,12 @@ pub fn command_of(program: &Path, endpoints: &[String], arguments: &[&str]) -> C
 }
 
 /// Runs kvctl to completion. On a secure cluster it authenticates with the cluster secret.
-pub async fn kvctl(endpoints: &[String], arguments: &[&str]) -> Result<Ran> {
+pub async fn kvctl(endpoints: &[String], arguments: &[&str]) -> Result<CommandOutput> {
     let mut command = command(endpoints, arguments)?;
     if let Some(secured) = endpoints.first().and_then(|address| secured::of(address)) {
         command.arg("--cluster-secret").arg(secured.file);
     }
-    Ran::of(command.args(arguments)).await
+    CommandOutput::of(command.args(arguments)).await
 }
 
 /// Starts kvctl in the background. Dropping the child kills the process.
@@ -57,21 +57,21 @@ pub async fn stop(mut running: Child) -> Result<ExitStatus> {
 
 /// Runs kvctl with these environment variables and without the cluster secret, and requires this exit code. Returns its
 /// standard output followed by its standard error.
-pub async fn expect_of(
+pub async fn expect_without_secret(
     endpoints: &[String],
     variables: &[(&str, &str)],
     arguments: &[&str],
     code: i32,
 ) -> Result<String> {
-    let ran = Ran::of(command(endpoints, arguments)?.envs(variables.iter().copied()).args(arguments)).await?;
+    let ran = CommandOutput::of(command(endpoints, arguments)?.envs(variables.iter().copied()).args(arguments)).await?;
     ensure!(ran.code == Some(code), "kvctl {arguments:?} ended with {:?}:\n{}\n{}", ran.code, ran.stdout, ran.stderr);
     Ok(ran.stdout + &ran.stderr)
 }
 
 /// Like [`kvctl`], but requires this exit code.
-pub async fn expect(endpoints: &[String], arguments: &[&str], code: i32) -> Result<Ran> {
+pub async fn expect(endpoints: &[String], arguments: &[&str], code: i32) -> Result<CommandOutput> {
     let ran = kvctl(endpoints, arguments).await?;
-    let Ran { code: ended, stdout, stderr } = &ran;
+    let CommandOutput { code: ended, stdout, stderr } = &ran;
     ensure!(*ended == Some(code), "kvctl {arguments:?} ended with {ended:?}, not {code}:\n{stdout}\n{stderr}");
     Ok(ran)
 }

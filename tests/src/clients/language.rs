@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kv_checkers::history::{Call, Change, Entry, Mode, News, Outcome, Versioned, Watched};
+use kv_checkers::history::{Call, Change, Entry, Mode, Outcome, Versioned, WatchEvent, WatchTarget};
 use kv_spec::driver::{Answer, BROKEN, Driver, Failure};
 use kv_workloads::calls::increment_values;
 use kv_workloads::recorder::Attempt;
@@ -235,22 +235,22 @@ impl Language {
     }
 
     /// Starts a watch and returns its handle.
-    pub(crate) async fn watch(&self, keyspace: &str, keys: &Watched) -> Answer<String> {
+    pub(crate) async fn watch(&self, keyspace: &str, keys: &WatchTarget) -> Answer<String> {
         let watch = self.new_handle();
         let fields = json!({"watch": watch, "keyspace": keyspace});
         let fields = match keys {
-            Watched::Key(key) => with_field(fields, "key", key),
-            Watched::Prefix(prefix) => with_field(fields, "prefix", prefix),
+            WatchTarget::Key(key) => with_field(fields, "key", key),
+            WatchTarget::Prefix(prefix) => with_field(fields, "prefix", prefix),
         };
         self.client_request("watch", fields).await.map(|_| watch)
     }
 
-    pub(crate) async fn next(&self, watch: &str) -> News {
+    pub(crate) async fn next(&self, watch: &str) -> WatchEvent {
         let change = |DriverEntry { key, value, version }| Change { key, value, version };
         match self.request("next", json!({"watch": watch})).await {
-            Ok(response) => News::Commit { changes: response.events.into_iter().map(change).collect() },
-            Err(failure) if failure.reason == "POSITION_COLLECTED" => News::Collected,
-            Err(failure) => News::Failed { reason: failure.to_string() },
+            Ok(response) => WatchEvent::Commit { changes: response.events.into_iter().map(change).collect() },
+            Err(failure) if failure.reason == "POSITION_COLLECTED" => WatchEvent::Collected,
+            Err(failure) => WatchEvent::Failed { reason: failure.to_string() },
         }
     }
 

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::ran::Ran;
+use crate::ran::CommandOutput;
 
 /// A Python interpreter, and a directory with the stubs generated from the schema.
 #[derive(Debug)]
@@ -42,8 +42,8 @@ impl Python {
 
     async fn execute(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(&self.interpreter);
-        let run = Ran::of(command.current_dir(self.directory.path()).args(arguments).kill_on_drop(true));
-        let Ran { code, stdout, stderr } =
+        let run = CommandOutput::of(command.current_dir(self.directory.path()).args(arguments).kill_on_drop(true));
+        let CommandOutput { code, stdout, stderr } =
             timeout(kv_tier::HANG_TIMEOUT, run).await.context("a Python program hangs")??;
         ensure!(code == Some(0), "Python ended with {code:?}:\n{stdout}\n{stderr}");
         Ok(stdout)

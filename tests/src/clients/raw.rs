@@ -37,7 +37,7 @@ pub async fn admin(address: &str) -> anyhow::Result<AdminServiceClient<Channel>>
 /// Opens a new connection. On a secure cluster it authenticates as an operator.
 pub async fn channel(address: &str) -> anyhow::Result<Channel> {
     if let Some(secured) = secured::of(address) {
-        return channel_by(address, &secured.operator).await;
+        return tls_channel(address, &secured.operator).await;
     }
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
     let endpoint = endpoint.connect_timeout(limit(CONNECT_TIMEOUT)).timeout(limit(REQUEST_TIMEOUT) + RESPONSE_MARGIN);
@@ -45,7 +45,7 @@ pub async fn channel(address: &str) -> anyhow::Result<Channel> {
 }
 
 /// Opens a new connection with this TLS configuration.
-pub async fn channel_by(address: &str, tls: &Connector) -> anyhow::Result<Channel> {
+pub async fn tls_channel(address: &str, tls: &Connector) -> anyhow::Result<Channel> {
     let settings = Settings { within: Some(limit(CONNECT_TIMEOUT)), tls: Some(tls), ..Settings::default() };
     dial(address, settings).await.with_context(|| format!("connecting to {address}"))
 }

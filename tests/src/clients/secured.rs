@@ -26,7 +26,7 @@ const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// The secret and the credentials of a secure cluster.
 #[derive(Clone, Debug)]
-pub struct Secured {
+pub struct ClusterCredentials {
     /// The file with the cluster secret.
     pub file: PathBuf,
     /// The fingerprint of the cluster's CA.
@@ -37,7 +37,7 @@ pub struct Secured {
     pub load_key: Option<String>,
 }
 
-impl Secured {
+impl ClusterCredentials {
     /// Derives the credentials from the cluster secret in a file.
     pub fn of_file(file: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(file)?;
@@ -50,32 +50,33 @@ impl Secured {
     }
 
     /// A TLS connector that trusts the cluster's CA and presents no client certificate.
-    pub fn stranger(&self) -> Result<Connector> {
+    pub fn anonymous_connector(&self) -> Result<Connector> {
         Ok(Connector::new(Trust::Cluster(vec![self.fingerprint]), None)?)
     }
 }
 
-fn registry() -> &'static RwLock<BTreeMap<String, Secured>> {
-    static REGISTRY: OnceLock<RwLock<BTreeMap<String, Secured>>> = OnceLock::new();
+fn registry() -> &'static RwLock<BTreeMap<String, ClusterCredentials>> {
+    static REGISTRY: OnceLock<RwLock<BTreeMap<String, ClusterCredentials>>> = OnceLock::new();
     REGISTRY.get_or_init(RwLock::default)
 }
 
 /// Records that the node at this address belongs to a secure cluster.
-pub fn register(address: String, secured: Secured) {
+pub fn register(address: String, secured: ClusterCredentials) {
     registry().write().expect("no thread panics while it holds the lock").insert(address, secured);
 }
 
 /// The credentials for the node at this address, if its cluster is secure.
 #[must_use]
-pub fn of(address: &str) -> Option<Secured> {
+pub fn of(address: &str) -> Option<ClusterCredentials> {
     registry().read().expect("no thread panics while it holds the lock").get(address).cloned()
 }
 
-/// Returns the builder for a client of a storm's load. In a secure cluster it uses TLS and [`Secured::load_key`].
+/// Returns the builder for a client of a storm's load. In a secure cluster it uses TLS and
+/// [`ClusterCredentials::load_key`].
 pub fn load_client(endpoints: &[String]) -> ClientBuilder {
     let builder = Client::builder().endpoints(endpoints);
     let Some(secured) = endpoints.first().and_then(|address| of(address)) else { return builder };
-    let tls = secured.stranger().expect("the operator's connector trusts the same CA");
+    let tls = secured.anonymous_connector().expect("the operator's connector trusts the same CA");
     builder.tls(tls).credentials(secured.load_key.map(Credentials::bearer).unwrap_or_default())
 }
 
@@ -96,7 +97,7 @@ impl Interceptor for Bearer {
 /// A plain gRPC client of a storm's load.
 pub(crate) type LoadService = KvServiceClient<InterceptedService<Channel, Bearer>>;
 
-/// Wraps a channel to the node at this address, so that its calls carry [`Secured::load_key`].
+/// Wraps a channel to the node at this address, so that its calls carry [`ClusterCredentials::load_key`].
 pub(crate) fn load_service(address: &str, channel: Channel) -> LoadService {
     KvServiceClient::with_interceptor(channel, Bearer(of(address).and_then(|secured| secured.load_key)))
 }

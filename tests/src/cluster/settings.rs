@@ -20,9 +20,9 @@ pub struct Settings {
     /// disk of its own.
     pub breakable: bool,
     /// Whether each node has a disk whose power can be cut.
-    pub mains: bool,
+    pub power_cuts: bool,
     /// Whether the cluster has a secret, and therefore requires authentication.
-    pub closed: bool,
+    pub is_secure: bool,
     /// The directory with the kv-node binary, if it is not the current build.
     pub binaries: Option<PathBuf>,
     /// Whether nodes keep their default election timeouts in the gate too, as they always do in the long tier.
@@ -37,8 +37,8 @@ impl Default for Settings {
             lines: Vec::new(),
             expected: Vec::new(),
             breakable: false,
-            mains: false,
-            closed: false,
+            power_cuts: false,
+            is_secure: false,
             binaries: None,
             production_timeouts: kv_tier::is_long(),
         }
@@ -69,22 +69,22 @@ impl Settings {
 
     /// Gives each node a disk whose power can be cut, where mounting is allowed.
     #[must_use]
-    pub fn mains(mut self) -> Self {
-        self.mains = true;
+    pub fn power_cuts(mut self) -> Self {
+        self.power_cuts = true;
         self
     }
 
     /// Makes the cluster secure: it has a secret, and callers must authenticate.
     #[must_use]
-    pub fn closed(mut self) -> Self {
-        self.closed = true;
+    pub fn secure(mut self) -> Self {
+        self.is_secure = true;
         self
     }
 
     /// Makes the cluster secure, with encryption at rest from the first start.
     #[must_use]
     pub fn encrypted(self) -> Self {
-        self.closed().line("encrypt_at_rest = true")
+        self.secure().line("encrypt_at_rest = true")
     }
 
     /// Adds a line, such as `flush_interval = "200ms"`, to every node's configuration file.

@@ -45,12 +45,12 @@ int clock_gettime(clockid_t id, struct timespec *now) {
 }
 ";
 
-/// A [`Wrong::UntilStepped`] clock is wrong while this file exists beside the library.
+/// A [`ClockFault::UntilStepped`] clock is wrong while this file exists beside the library.
 const WRONG_WHILE: &str = "clock.wrong";
 
 /// A clock fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wrong {
+pub enum ClockFault {
     /// The wall clock is off by this many milliseconds.
     By(i64),
     /// The wall clock is off by this many milliseconds until [`step`] is called.
@@ -63,15 +63,15 @@ pub enum Wrong {
 
 /// Compiles the library in a directory, and returns its path for `LD_PRELOAD`. A C compiler is available, because
 /// RocksDB needs one.
-pub fn library(wrong: Wrong, directory: &Path) -> Result<PathBuf> {
+pub fn library(wrong: ClockFault, directory: &Path) -> Result<PathBuf> {
     let (shift, rate, leap) = match wrong {
-        Wrong::By(milliseconds) | Wrong::UntilStepped(milliseconds) => (milliseconds, 100, 0),
-        Wrong::Rate(percent) => (0, percent, 0),
-        Wrong::LeapsWhenStepped(days) => (0, 100, days),
+        ClockFault::By(milliseconds) | ClockFault::UntilStepped(milliseconds) => (milliseconds, 100, 0),
+        ClockFault::Rate(percent) => (0, percent, 0),
+        ClockFault::LeapsWhenStepped(days) => (0, 100, days),
     };
     let (source, library) = (directory.join("clock.c"), directory.join(format!("clock{shift}at{rate}leap{leap}.so")));
     fs::write(&source, SOURCE)?;
-    let steps = matches!(wrong, Wrong::UntilStepped(_) | Wrong::LeapsWhenStepped(_));
+    let steps = matches!(wrong, ClockFault::UntilStepped(_) | ClockFault::LeapsWhenStepped(_));
     if steps {
         fs::write(directory.join(WRONG_WHILE), "")?;
     }
@@ -91,8 +91,8 @@ pub fn library(wrong: Wrong, directory: &Path) -> Result<PathBuf> {
     Ok(library)
 }
 
-/// Steps the [`Wrong::UntilStepped`] clocks whose library is in this directory to the right time, and lets
-/// the [`Wrong::LeapsWhenStepped`] clocks leap.
+/// Steps the [`ClockFault::UntilStepped`] clocks whose library is in this directory to the right time, and lets
+/// the [`ClockFault::LeapsWhenStepped`] clocks leap.
 pub fn step(directory: &Path) -> Result<()> {
     let file = directory.join(WRONG_WHILE);
     if file.exists() {

@@ -23,7 +23,7 @@ impl SmallDisk {
     }
 
     /// Fills the disk until only `free_mib` MiB are free.
-    pub fn leave(&self, free_mib: u64) -> Result<()> {
+    pub fn fill_until_free(&self, free_mib: u64) -> Result<()> {
         loop {
             self.empty()?;
             let stats = rustix::fs::statvfs(&self.0)?;
@@ -37,7 +37,7 @@ impl SmallDisk {
         }
     }
 
-    /// Frees the space that [`SmallDisk::leave`] filled.
+    /// Frees the space that [`SmallDisk::fill_until_free`] filled.
     pub fn empty(&self) -> Result<()> {
         if self.filler().exists() {
             fs::remove_file(self.filler())?;

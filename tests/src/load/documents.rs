@@ -11,7 +11,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 
-use crate::clients::admin::{Admin, patient};
+use crate::clients::admin::{Admin, with_change_timeout};
 use crate::cluster::Cluster;
 use crate::cluster::settings::Settings;
 use crate::wait;
@@ -112,7 +112,7 @@ pub async fn spread_over_zones(cluster: &Cluster) -> Result<()> {
     cluster.voters(3).await?;
     for node_id in 1..=3 {
         let request = UpdateNodeRequest { node_id, zone: Some(format!("zone{node_id}")), weight: None };
-        cluster.admin().await?.service().update_node(patient(request)).await?;
+        cluster.admin().await?.service().update_node(with_change_timeout(request)).await?;
     }
     Ok(())
 }

@@ -63,7 +63,7 @@ async fn open_redis(address: &str) -> Result<IdleClient> {
         expect_reply(&mut socket, "PING", "+PONG").await?;
         return Ok(Box::new(socket));
     };
-    let mut socket = secured.stranger()?.connect("localhost", socket).await?;
+    let mut socket = secured.anonymous_connector()?.connect("localhost", socket).await?;
     expect_reply(&mut socket, &format!("AUTH {USER} {PASSWORD}"), "+OK").await?;
     expect_reply(&mut socket, "PING", "+PONG").await?;
     Ok(Box::new(socket))

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use kv_checkers::history::{Call, Turn};
+use kv_checkers::history::{Call, LockAcquisition};
 use kv_client::Keyspace;
 use kv_workloads::context::Context;
 use kv_workloads::registry::locks::{Holder, Release, Settings, TTL};
@@ -105,7 +105,7 @@ async fn take_turns_in(context: Context, language: Arc<Language>, lock: usize) -
             let call = Call::WriteMany { entries: writes.clone() };
             recorder.record(process, &call, language.write_guarded(&handle, &writes)).await;
             language.release(&handle).await;
-            let turn = Turn { process, lock: name(lock), invoke, held, token, writes };
+            let turn = LockAcquisition { process, lock: name(lock), invoke, held, token, writes };
             recorder.with(|history| history.turns.push(turn));
         }
         sleep(TURN_INTERVAL).await;

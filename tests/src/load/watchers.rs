@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kv_checkers::feed_complete;
-use kv_checkers::history::{History, News, Watched};
+use kv_checkers::history::{History, WatchEvent, WatchTarget};
 use kv_tier::limit;
 use kv_workloads::recorder::Recorder;
 use kv_workloads::watcher::{self, Disconnect, FeedRecorder, RETRY_BACKOFF};
@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug)]
 pub(crate) struct WatcherSpec {
     pub(crate) keyspace: &'static str,
-    pub(crate) keys: Watched,
+    pub(crate) keys: WatchTarget,
     pub(crate) mode: WatcherMode,
 }
 
@@ -119,7 +119,7 @@ async fn watch_in(language: Arc<Language>, keyspace: &'static str, feed: FeedRec
         feed.started();
         loop {
             let event = language.next(&watch).await;
-            let has_ended = !matches!(event, News::Commit { .. });
+            let has_ended = !matches!(event, WatchEvent::Commit { .. });
             feed.add(event);
             if has_ended {
                 break;

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::schedule::{Kind, Step, Target};
 use crate::clients::admin::Admin;
 use crate::cluster::Cluster;
-use crate::faults::clock::{self, Wrong};
+use crate::faults::clock::{self, ClockFault};
 use crate::faults::network::Network;
 use crate::faults::network::rules::{Link, Party, Rule};
 
@@ -85,19 +85,19 @@ pub(super) async fn begin(cluster: &mut Cluster, step: &Step, random: &mut StdRn
         Kind::Restart => restart(cluster, number).await,
         Kind::ClockJump => {
             let milliseconds = if random.random_bool(0.5) { CLOCK_JUMP_MS } else { -CLOCK_JUMP_MS };
-            set_clock(cluster, number, Some(Wrong::By(milliseconds))).await?;
+            set_clock(cluster, number, Some(ClockFault::By(milliseconds))).await?;
             Ok(Some(Some(Undo::Clock(number))))
         }
         Kind::ClockBoot => {
             // Each node has its own offset: wrong clocks that agree could form a majority.
             let offset = CLOCK_BOOT_MS * i64::try_from(number)?;
             let milliseconds = if random.random_bool(0.5) { offset } else { -offset };
-            set_clock(cluster, number, Some(Wrong::UntilStepped(milliseconds))).await?;
+            set_clock(cluster, number, Some(ClockFault::UntilStepped(milliseconds))).await?;
             Ok(Some(Some(Undo::StepClock(number))))
         }
         Kind::ClockDrift => {
             let percent = if random.random_bool(0.5) { 100 + CLOCK_DRIFT_PERCENT } else { 100 - CLOCK_DRIFT_PERCENT };
-            set_clock(cluster, number, Some(Wrong::Rate(percent))).await?;
+            set_clock(cluster, number, Some(ClockFault::Rate(percent))).await?;
             Ok(Some(Some(Undo::Clock(number))))
         }
         Kind::HalfOpen | Kind::Reset => {
@@ -115,7 +115,7 @@ pub(super) async fn begin(cluster: &mut Cluster, step: &Step, random: &mut StdRn
                 Ok(None)
             }
             Some(disk) => {
-                disk.leave(DISK_LEFT_MEBIBYTES)?;
+                disk.fill_until_free(DISK_LEFT_MEBIBYTES)?;
                 Ok(Some(Some(Undo::Disk(number))))
             }
         },
@@ -175,7 +175,7 @@ fn clock_directory(cluster: &Cluster, number: usize) -> Result<PathBuf> {
 }
 
 /// Restarts the node with a wrong or the correct clock. A node that is down gets that clock at its next start.
-async fn set_clock(cluster: &mut Cluster, number: usize, wrong: Option<Wrong>) -> Result<()> {
+async fn set_clock(cluster: &mut Cluster, number: usize, wrong: Option<ClockFault>) -> Result<()> {
     let directory = clock_directory(cluster, number)?;
     let node = cluster.node_mut(number);
     node.preload(wrong.map(|wrong| clock::library(wrong, &directory)).transpose()?);

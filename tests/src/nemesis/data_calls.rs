@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
-use kv_checkers::history::{Change, Fate, News};
+use kv_checkers::history::{ApplyStatus, Change, WatchEvent};
 use kv_checkers::objects::range::{self, Batch, Deletion};
 use kv_checkers::objects::{answered, counter};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
@@ -214,14 +214,14 @@ impl KeyspaceLoad {
         let fields = json!({"key": counters::KEY, "delta": "1", "timeout_ms": HANG_TIMEOUT.as_millis()});
         while self.continues().await {
             let invoke = self.recorder.now();
-            let (fate, value) = match self.driver(language).call("increment", fields.clone()).await {
-                Ok(response) => (Fate::Applied, Some(response.value)),
+            let (apply_status, value) = match self.driver(language).call("increment", fields.clone()).await {
+                Ok(response) => (ApplyStatus::Applied, Some(response.value)),
                 Err(error) => match explained(error)?.outcome.as_str() {
                     "NOT_APPLIED" => continue,
-                    _ => (Fate::Unknown, None),
+                    _ => (ApplyStatus::Unknown, None),
                 },
             };
-            self.increments.add(invoke, fate, counter::Call::Increment(value));
+            self.increments.add(invoke, apply_status, counter::Call::Increment(value));
             self.count(language.name(), if value.is_some() { "increments" } else { "unknown increments" });
         }
         Ok(())
@@ -298,10 +298,10 @@ impl KeyspaceLoad {
         let shards = admin.shard_ids(self.name).await?;
         let shard = *shards.get(random.random_range(0..shards.len().max(1))).context("a shard")?;
         let split_key = self.split_key.lock().clone();
-        if shards.len() < SHARDS_MAX && admin.cut(shard, &split_key).await.is_ok() {
+        if shards.len() < SHARDS_MAX && admin.split_and_wait(shard, &split_key).await.is_ok() {
             return Ok("splits");
         }
-        admin.join(shard).await?;
+        admin.merge_and_wait(shard).await?;
         Ok("merges")
     }
 }
@@ -363,7 +363,7 @@ impl RangeClient for Driver<'_> {
 
     async fn next_commit(&self, watch: &mut String) -> Result<Option<Vec<Change>>> {
         let Ok(event) = timeout(HANG_TIMEOUT, self.language.next(watch)).await else { return Ok(None) };
-        let News::Commit { changes } = event else { bail!("the watch ended with {event:?}") };
+        let WatchEvent::Commit { changes } = event else { bail!("the watch ended with {event:?}") };
         Ok(Some(changes))
     }
 

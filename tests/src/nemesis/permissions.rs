@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::clients::caller::{Caller, Nodes};
-use crate::clients::secured::{self, Secured};
+use crate::clients::secured::{self, ClusterCredentials};
 use crate::cluster::Cluster;
 use crate::load::mixed::ORDERED;
 
@@ -91,13 +91,14 @@ impl Probes {
         let key = admin.create_key(CreateKeyRequest { user: USER.into(), ..Default::default() }).await?.key;
 
         let endpoints = cluster.endpoints();
-        let secured = Secured { load_key: Some(key), ..cluster.secured().context("the cluster is insecure")? };
+        let secured =
+            ClusterCredentials { load_key: Some(key), ..cluster.secured().context("the cluster is insecure")? };
         for address in &endpoints {
             secured::register(address.clone(), secured.clone());
         }
         Ok(Self {
             user: secured::load_client(&endpoints).build_lazy()?,
-            anonymous: Client::builder().endpoints(&endpoints).tls(secured.stranger()?).build_lazy()?,
+            anonymous: Client::builder().endpoints(&endpoints).tls(secured.anonymous_connector()?).build_lazy()?,
             endpoints,
             operator,
             revoked: RefCell::default(),

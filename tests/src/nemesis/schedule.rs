@@ -262,7 +262,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn a_random_schedule_is_the_same_for_the_same_seed_and_survives_its_file() {
+    fn a_random_schedule_follows_its_seed_and_round_trips_through_text() {
         let schedule = Schedule::random(7, 4, Duration::from_secs(60));
         assert_eq!(schedule, Schedule::random(7, 4, Duration::from_secs(60)));
         assert_ne!(schedule, Schedule::random(8, 4, Duration::from_secs(60)));
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_minute_holds_all_kinds_and_overlaps() {
+    fn a_schedule_of_a_minute_has_every_kind_and_overlapping_faults() {
         for seed in 0..50 {
             let steps = Schedule::random(seed, 4, Duration::from_secs(60)).steps;
             let kinds: BTreeSet<Kind> = steps.iter().map(|step| step.kind).collect();
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_schedule_is_refused_with_its_line() {
+    fn an_invalid_schedule_is_refused() {
         for bad in [
             "",
             "kv-nemesis 2\nseconds 1",

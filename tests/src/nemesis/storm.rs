@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kv_checkers::history::{History, Watched};
+use kv_checkers::history::{History, WatchTarget};
 use kv_checkers::verdict::{self, Verdict};
 use kv_workloads::context::Judgement;
 use kv_workloads::recorder::Recorder;
@@ -90,9 +90,9 @@ pub fn settings(nodes: usize) -> Settings {
 /// The watchers follow some client groups of the load, the bank's accounts, and the keys that locks guard.
 fn watcher_specs(languages: &[Arc<Language>]) -> Vec<WatcherSpec> {
     let prefix =
-        |keyspace, prefix: &str, mode| WatcherSpec { keyspace, keys: Watched::Prefix(prefix.to_owned()), mode };
+        |keyspace, prefix: &str, mode| WatcherSpec { keyspace, keys: WatchTarget::Prefix(prefix.to_owned()), mode };
     let moves = |seconds| WatcherMode::Moving(Duration::from_secs(seconds));
-    let one = Watched::Key(format!("{}0", lock_holders::guarded(0)));
+    let one = WatchTarget::Key(format!("{}0", lock_holders::guarded(0)));
     let mut specs = vec![
         prefix("default", "d/0/", WatcherMode::Steady),
         prefix("default", "d/", WatcherMode::Slow),

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::http;
 use crate::ports::free_port;
-use crate::ran::Ran;
+use crate::ran::CommandOutput;
 use crate::wait;
 
 /// The time limit for a graceful stop, which transfers leadership and flushes.
@@ -161,7 +161,7 @@ impl NodeProcess {
     }
 
     /// Sends SIGTERM without waiting for the exit.
-    pub fn ask_to_stop(&self) -> Result<()> {
+    pub fn send_sigterm(&self) -> Result<()> {
         self.signal(Signal::TERM)
     }
 
@@ -183,7 +183,7 @@ impl NodeProcess {
 
     /// The gRPC and HTTP ports, for [`NodeProcess::move_to`].
     #[must_use]
-    pub fn place(&self) -> [u16; 2] {
+    pub fn ports(&self) -> [u16; 2] {
         [self.grpc_port, self.http_port]
     }
 
@@ -238,8 +238,8 @@ impl NodeProcess {
     pub async fn start(&mut self) -> Result<()> {
         self.spawn()?;
         let address = self.http_address();
-        let what = format!("node {} to answer", self.number);
-        let alive = wait::until(&what, START_TIMEOUT, || async {
+        let description = format!("node {} to answer", self.number);
+        let alive = wait::until(&description, START_TIMEOUT, || async {
             let (status, _) = http::get(&address, "/livez").await?;
             ensure!(status == 200, "/livez answers {status}");
             Ok(())
@@ -264,11 +264,11 @@ impl NodeProcess {
     }
 
     /// Runs a kv-node subcommand to completion with this node's configuration file. The node itself may be running.
-    pub async fn run(&self, arguments: &[&str]) -> Result<Ran> {
+    pub async fn run(&self, arguments: &[&str]) -> Result<CommandOutput> {
         let mut command = Command::new(self.program("kv-node")?);
         without_settings(&mut command);
         command.args(arguments).arg("--config").arg(self.directory.join("node.toml"));
-        Ran::of(command.stdin(Stdio::null()).kill_on_drop(true)).await
+        CommandOutput::of(command.stdin(Stdio::null()).kill_on_drop(true)).await
     }
 
     /// Whether the process has exited by itself.
@@ -288,7 +288,7 @@ impl NodeProcess {
 
     /// Sends SIGTERM and waits for the exit.
     pub async fn stop(&mut self) -> Result<ExitStatus> {
-        self.ask_to_stop()?;
+        self.send_sigterm()?;
         self.stopped().await
     }
 

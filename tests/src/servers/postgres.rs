@@ -14,7 +14,7 @@ use tokio::process::{Child, Command};
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
 use crate::ports::free_port;
-use crate::ran::Ran;
+use crate::ran::CommandOutput;
 use crate::wait;
 
 /// The id of the unprivileged user that runs the server when the tests run as root, which PostgreSQL refuses.
@@ -59,7 +59,8 @@ impl Postgres {
             "--no-sync",
             "--pwfile",
         ]);
-        let Ran { code, stderr, .. } = Ran::of(create.arg(password).arg("--pgdata").arg(data)).await?;
+        let CommandOutput { code, stderr, .. } =
+            CommandOutput::of(create.arg(password).arg("--pgdata").arg(data)).await?;
         ensure!(code == Some(0), "initdb: {stderr}");
         postgres.start_again().await?;
         Ok(Some(postgres))

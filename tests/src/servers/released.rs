@@ -17,7 +17,8 @@ pub const SECOND: &str = "10bc577";
 pub const THIRD: &str = "07e7b54f";
 
 /// The fault that a load records if it runs on nodes of [`FIRST`], so that causality across shards is not checked.
-pub const NO_TIME: &str = "clocks: nodes of the first release do not propagate the timestamp that a client has seen";
+pub const NO_CAUSAL_TIMESTAMPS: &str =
+    "clocks: nodes of the first release do not propagate the timestamp that a client has seen";
 
 /// The directory with a released commit's binaries. Returns `None`, and reports a skip, if the clone lacks the commit.
 pub fn binaries(commit: &str) -> Result<Option<PathBuf>> {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use futures::TryStreamExt as _;
-use kv_checkers::history::{Call, History, Mode, News, Outcome, Watched};
+use kv_checkers::history::{Call, History, Mode, Outcome, WatchEvent, WatchTarget};
 use kv_checkers::verdict;
 use kv_client::{Client, Entry, Keyspace};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
@@ -96,7 +96,7 @@ impl GrpcRound {
         let modes = [WatcherMode::Steady, WatcherMode::Steady, WatcherMode::Moving(WATCH_MOVE_INTERVAL)];
         let specs = REGIONS.into_iter().zip(modes).map(|(region, mode)| WatcherSpec {
             keyspace: KEYSPACE,
-            keys: Watched::Prefix(format!("{region}/{number}/")),
+            keys: WatchTarget::Prefix(format!("{region}/{number}/")),
             mode,
         });
         Self {
@@ -199,7 +199,7 @@ impl Round for GrpcRound {
                 .await?;
         }
         // The checker excuses the changes that such a watcher missed.
-        let is_reset = history.feeds.iter().any(|feed| feed.news.contains(&News::Collected));
+        let is_reset = history.feeds.iter().any(|feed| feed.news.contains(&WatchEvent::Collected));
         ensure!(!is_reset, "a watch of round {} could not resume within the retention", self.number);
         Ok(())
     }

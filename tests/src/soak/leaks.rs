@@ -146,7 +146,7 @@ async fn use_other_features(cluster: &Cluster) -> Result<()> {
         kvctl::expect(&[node.address()], &Vec::from_iter(arguments.iter().map(String::as_str)), 0).await?;
     }
     for metric in EVIDENCE {
-        ensure!(cluster.counted_on(CHECKED_NODE, metric).await? > 0, "{metric} is 0");
+        ensure!(cluster.counter_of_node(CHECKED_NODE, metric).await? > 0, "{metric} is 0");
     }
     for path in HTTP_PATHS {
         let (status, body) = http::get(&node.http_address(), path).await?;

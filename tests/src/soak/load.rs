@@ -87,7 +87,7 @@ struct Pacer {
 impl Pacer {
     async fn run<R: Round>(self, new_round: impl Fn(u64, Arc<Tally>) -> R) {
         let round_requests = u64::from(self.pace.rate * ROUND_SECONDS);
-        let what = format!("finishing a round of {}", R::PROTOCOL);
+        let description = format!("finishing a round of {}", R::PROTOCOL);
         let mut random = StdRng::seed_from_u64(self.seed);
         let mut finishing = JoinSet::new();
         let mut number = 0;
@@ -106,11 +106,11 @@ impl Pacer {
             }
             finishing.spawn(finish(round, requests));
             while let Some(ended) = finishing.try_join_next() {
-                self.tally.attempt(&what, ended.unwrap_or_else(|panic| Err(panic.into())));
+                self.tally.attempt(&description, ended.unwrap_or_else(|panic| Err(panic.into())));
             }
         }
         for finished in finishing.join_all().await {
-            self.tally.attempt(&what, finished);
+            self.tally.attempt(&description, finished);
         }
     }
 

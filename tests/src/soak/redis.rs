@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use futures::future::try_join_all;
-use kv_checkers::figures::Figures;
-use kv_checkers::history::{Call, Fate, Outcome, Versioned};
+use kv_checkers::figures::Statistics;
+use kv_checkers::history::{ApplyStatus, Call, Outcome, Versioned};
 use kv_checkers::linearizability;
 use kv_checkers::objects::{answered, counter, queue};
 use kv_resp::Reply;
@@ -91,8 +91,8 @@ impl RedisRound {
         let invoke = self.recorder.now();
         let result = self.pool.send(words, deadline).await.map(|reply| resp::number(&reply));
         match &result {
-            Ok(number) => history.add(invoke, Fate::Applied, describe(*number)),
-            Err(_) => history.add(invoke, Fate::Unknown, describe(None)),
+            Ok(number) => history.add(invoke, ApplyStatus::Applied, describe(*number)),
+            Err(_) => history.add(invoke, ApplyStatus::Unknown, describe(None)),
         }
         result
     }
@@ -104,7 +104,7 @@ impl RedisRound {
     async fn read_counter(&self, deadline: Instant) -> Result<()> {
         let invoke = self.recorder.now();
         let reply = self.pool.send(&["HGET", &self.key("counter"), "hits"], deadline).await?;
-        self.counter.add(invoke, Fate::Applied, counter::Call::Read(resp::number(&reply).unwrap_or_default()));
+        self.counter.add(invoke, ApplyStatus::Applied, counter::Call::Read(resp::number(&reply).unwrap_or_default()));
         Ok(())
     }
 
@@ -142,7 +142,11 @@ impl RedisRound {
 
     fn judge(&self) {
         let strings = self.recorder.take();
-        self.tally.verdict("redis_strings", Figures::of(&strings).checked, linearizability::check(&strings).violations);
+        self.tally.verdict(
+            "redis_strings",
+            Statistics::of(&strings).checked,
+            linearizability::check(&strings).violations,
+        );
         let counter = self.counter.take();
         self.tally.verdict("redis_counter", answered(&counter), counter::judge(&counter));
         let queue = self.queue.take();

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::schedule::Step;
 use super::tally::Tally;
 use super::{grpc, redis};
-use crate::clients::admin::patient;
+use crate::clients::admin::with_change_timeout;
 use crate::clients::kvctl;
 use crate::cluster::Cluster;
 use crate::cluster::rolling;
@@ -65,7 +65,7 @@ async fn carry_out(cluster: &mut Cluster, step: Step, tally: &Tally) -> Result<(
             let at = if keyspace == grpc::KEYSPACE { grpc::SPLIT_KEY } else { "" };
             let mut admin = cluster.admin().await?;
             let shard = admin.first_shard(keyspace).await?;
-            admin.cut(shard, at).await.map(drop)
+            admin.split_and_wait(shard, at).await.map(drop)
         }
         Step::Merge(keyspace) => merge(cluster, keyspace, tally).await,
         Step::Backup => {
@@ -85,7 +85,7 @@ async fn transfer_leaders(cluster: &Cluster, node: usize) -> Result<()> {
         let shard_id = admin.first_shard(keyspace).await?;
         let request = TransferLeaderRequest { shard_id, to_node_id: node as u64, epoch: 0 };
         if admin.leader(shard_id).await? != request.to_node_id {
-            admin.service().transfer_leader(patient(request)).await?;
+            admin.service().transfer_leader(with_change_timeout(request)).await?;
         }
     }
     Ok(())
@@ -96,7 +96,7 @@ async fn merge(cluster: &Cluster, keyspace: &str, tally: &Tally) -> Result<()> {
     loop {
         let mut admin = cluster.admin().await?;
         let shard = admin.first_shard(keyspace).await?;
-        match admin.join(shard).await {
+        match admin.merge_and_wait(shard).await {
             Err(error) if error.to_string().contains("try again later") => tally.print(&error.to_string()),
             merged => return merged,
         }

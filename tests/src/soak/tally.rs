@@ -92,10 +92,10 @@ impl Tally {
     }
 
     /// Counts an error as a failed step. Returns whether there was none.
-    pub(super) fn attempt(&self, what: &str, result: Result<()>) -> bool {
+    pub(super) fn attempt(&self, description: &str, result: Result<()>) -> bool {
         let Err(error) = result else { return true };
         self.totals.lock().failed_steps += 1;
-        self.print(&format!("FAILED {what}: {error:#}"));
+        self.print(&format!("FAILED {description}: {error:#}"));
         false
     }
 

@@ -29,7 +29,7 @@ const PASSWORD: &str = "correct horse";
 
 /// Starts a secure cluster of one node.
 async fn secure_cluster() -> Result<Cluster> {
-    Cluster::start(Settings::default().nodes(1).shards(1).closed()).await
+    Cluster::start(Settings::default().nodes(1).shards(1).secure()).await
 }
 
 async fn run(cluster: &Cluster, command: &str, code: i32) -> Result<String> {
@@ -187,7 +187,7 @@ async fn a_modified_truncated_or_swapped_encrypted_file_is_refused_by_name() -> 
 }
 
 async fn client(cluster: &Cluster, credentials: Credentials) -> Result<Client> {
-    let tls = cluster.secured().context("the cluster is not secure")?.stranger()?;
+    let tls = cluster.secured().context("the cluster is not secure")?.anonymous_connector()?;
     let client = Client::builder().endpoints(cluster.endpoints()).timeout(limit(Duration::from_secs(5)));
     Ok(client.tls(tls).credentials(credentials).build_lazy()?)
 }

@@ -11,7 +11,7 @@ use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use serde_json::{Value, json};
@@ -34,11 +34,11 @@ impl Fixture {
     }
 
     /// Runs kvctl. `@` stands for the directory.
-    async fn run(&self, line: &str) -> Result<Ran> {
+    async fn run(&self, line: &str) -> Result<CommandOutput> {
         self.expect(line, 0).await
     }
 
-    async fn expect(&self, line: &str, code: i32) -> Result<Ran> {
+    async fn expect(&self, line: &str, code: i32) -> Result<CommandOutput> {
         let directory = self.directory.path().display().to_string();
         let words: Vec<String> = line.split(' ').map(|word| word.replace('@', &directory)).collect();
         kvctl::expect(&self.cluster.endpoints(), &words.iter().map(String::as_str).collect::<Vec<_>>(), code).await
@@ -246,7 +246,7 @@ async fn a_blocked_redis_database_is_copied_whole_and_doctor_reports_it() -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_the_contacted_node_refuses_is_audited_unless_it_is_a_dry_run() -> Result<()> {
-    let fixture = Fixture::start_with(Settings::default().closed()).await?;
+    let fixture = Fixture::start_with(Settings::default().secure()).await?;
     fixture.fill_database().await?;
     fixture.run("tenant create plain").await?;
     fixture.expect("keyspace update redis0 --max-age 1d", 2).await?;
@@ -261,7 +261,7 @@ async fn a_change_that_the_contacted_node_refuses_is_audited_unless_it_is_a_dry_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn doctor_does_not_read_a_redis_database_that_its_user_may_not_read() -> Result<()> {
-    let fixture = Fixture::start_with(Settings::default().closed()).await?;
+    let fixture = Fixture::start_with(Settings::default().secure()).await?;
     fixture.fill_database().await?;
     // With a grant for some keys the client gets the routes, so a scan would reach the node and be denied there.
     fixture.run("role create observer --grant observe --grant read:redis0:shop:").await?;
@@ -270,7 +270,7 @@ async fn doctor_does_not_read_a_redis_database_that_its_user_may_not_read() -> R
     let mut doctor = kvctl::command(&fixture.cluster.endpoints(), &[])?;
     doctor.env("KV_TLS_CA", fixture.cluster.secured().context("no secret")?.fingerprint.to_string());
     doctor.env("KV_TOKEN_FILE", fixture.directory.path().join("observer.key"));
-    let diagnosis = Ran::of(doctor.args(["doctor", "--quick", "-o", "json"])).await?;
+    let diagnosis = CommandOutput::of(doctor.args(["doctor", "--quick", "-o", "json"])).await?;
     ensure!(diagnosis.stdout.contains("redis-values-unchecked"), "{diagnosis:?}");
     let refusals = fixture.audited_refusals().await?;
     ensure!(refusals.is_empty(), "{refusals:?}");

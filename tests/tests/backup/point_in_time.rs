@@ -213,7 +213,7 @@ async fn a_merge_while_the_archiver_and_a_watcher_are_down_leaves_no_gap() -> Re
     let mut admin = fixture.cluster.admin().await?;
     let shards = admin.shard_ids("orders").await?;
     for left_shard in shards.iter().rev().skip(1) {
-        admin.join(*left_shard).await?;
+        admin.merge_and_wait(*left_shard).await?;
     }
     ensure!(admin.shard_ids("orders").await?.len() == 1);
     // Only the disk has the changes now.
@@ -253,7 +253,7 @@ async fn writes_around_a_merge_that_the_archiver_missed_are_restored() -> Result
     orders.delete("k0").await?;
     let mut admin = fixture.cluster.admin().await?;
     let shard = *admin.shard_ids("orders").await?.first().context("a shard")?;
-    admin.join(shard).await?;
+    admin.merge_and_wait(shard).await?;
     fixture.cluster.node_mut(1).kill().await?;
     fixture.cluster.restart(1).await?;
 

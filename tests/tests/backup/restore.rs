@@ -78,7 +78,7 @@ async fn a_backup_during_crashes_and_splits_is_consistent_and_restores_into_anot
             tokio::time::sleep(Duration::from_millis(300)).await;
             let mut admin = cluster.admin().await?;
             let shard = *admin.shard_ids("default").await?.first().context("the keyspace has no shard")?;
-            admin.cut(shard, "").await?;
+            admin.split_and_wait(shard, "").await?;
             cluster.node_mut(victim).kill().await?;
             tokio::time::sleep(Duration::from_millis(500)).await;
             cluster.restart(victim).await
@@ -323,7 +323,7 @@ async fn a_backup_with_a_high_rate_reads_larger_pages_and_has_the_same_content()
             part.result?;
         }
     }
-    let scans = || cluster.counted("kv_requests_served_total{call=\"scan\"}");
+    let scans = || cluster.counter_total("kv_requests_served_total{call=\"scan\"}");
     let before = scans().await?;
     let gentle = create(&endpoints, &target, &[]).await?;
     let between = scans().await?;
@@ -346,7 +346,9 @@ async fn backups_in_s3_are_created_verified_and_restored_despite_failed_requests
     for number in 0..500 {
         client.put(format!("k{number}"), vec![7; 1000]).await?;
     }
-    let run = |arguments: &'static [&'static str], code| kvctl::expect_of(&endpoints, &variables, arguments, code);
+    let run = |arguments: &'static [&'static str], code| {
+        kvctl::expect_without_secret(&endpoints, &variables, arguments, code)
+    };
     run(&["backup", "create", "s3://bucket/some/where"], 0).await?;
     run(&["backup", "create", "s3://bucket/some/where"], 0).await?;
     let names = bucket.names();
@@ -362,7 +364,8 @@ async fn backups_in_s3_are_created_verified_and_restored_despite_failed_requests
     let name = part.strip_prefix("some/where/").context("a name")?;
     ensure!(output.contains(&format!("{name} is missing")), "{output}");
     let unset =
-        kvctl::expect_of(&endpoints, &[("AWS_ACCESS_KEY_ID", "")], &["backup", "list", "s3://bucket"], 2).await?;
+        kvctl::expect_without_secret(&endpoints, &[("AWS_ACCESS_KEY_ID", "")], &["backup", "list", "s3://bucket"], 2)
+            .await?;
     ensure!(unset.contains("set AWS_ACCESS_KEY_ID"), "{unset}");
     cluster.finish().await
 }

@@ -12,7 +12,7 @@ use kv_client::{Client, Entry};
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
@@ -124,7 +124,7 @@ async fn a_killed_restore_of_an_encrypted_chain_continues_with_its_own_backup() 
     fixture.expect(&format!("api-key create observer --out {key}"), 0).await?;
     let ca = fixture.cluster.secured().context("no secret")?.fingerprint.to_string();
     let mut doctor = kvctl::command(&fixture.cluster.endpoints(), &[])?;
-    let observed = Ran::of(doctor.env("KV_TLS_CA", ca).env("KV_TOKEN_FILE", key).arg("doctor")).await?;
+    let observed = CommandOutput::of(doctor.env("KV_TLS_CA", ca).env("KV_TOKEN_FILE", key).arg("doctor")).await?;
     ensure!(observed.stdout.contains("found (1 node"), "{observed:?}");
     fixture.expect("balance resume", 0).await?;
     let events = fixture.json("audit query").await?["events"].take();

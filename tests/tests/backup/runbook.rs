@@ -13,7 +13,7 @@ use kv_proto::datetime;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::servers::node::{NodeProcess, binary};
 use kv_tests::wait;
 use tokio::process::Command;
@@ -39,7 +39,7 @@ fn blocks(page: &str) -> Vec<(&str, String)> {
     blocks
 }
 
-async fn run(endpoints: &[String], directory: &Path, script: &str) -> Result<Ran> {
+async fn run(endpoints: &[String], directory: &Path, script: &str) -> Result<CommandOutput> {
     let kvctl = binary("kvctl")?;
     let tools = kvctl.parent().context("kvctl has no parent directory")?.display().to_string();
     let path = format!("{tools}:{}", std::env::var("PATH").unwrap_or_default());
@@ -50,7 +50,7 @@ async fn run(endpoints: &[String], directory: &Path, script: &str) -> Result<Ran
     let script = format!("set -eo pipefail\n{alias}{}", script.replace(" &  ", " > /dev/null 2>&1 &  "));
     let mut command = Command::new("bash");
     command.arg("-c").arg(script).current_dir(directory).env("PATH", path);
-    let ran = Ran::of(command.env("KV_ENDPOINTS", endpoints.join(",")).env_remove("KV_KEYSPACE")).await?;
+    let ran = CommandOutput::of(command.env("KV_ENDPOINTS", endpoints.join(",")).env_remove("KV_KEYSPACE")).await?;
     ensure!(ran.code == Some(0), "{ran:?}");
     Ok(ran)
 }

@@ -16,7 +16,7 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use kv_proto::datetime;
 use kv_tests::clients::kvctl;
 use kv_tests::ports::free_port;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::servers::bucket::Bucket;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -103,7 +103,7 @@ impl Fixture {
     }
 
     /// Lists backups with these variables. The mock serves instance metadata, which is disabled by default.
-    async fn list(&self, variables: &[(&str, &str)]) -> Result<Ran> {
+    async fn list(&self, variables: &[(&str, &str)]) -> Result<CommandOutput> {
         self.issued.lock().clear();
         let arguments = ["backup", "list", "s3://bucket/p"];
         let mut command = kvctl::command(&["127.0.0.1:1".to_owned()], &arguments)?;
@@ -111,7 +111,7 @@ impl Fixture {
         command.env("AWS_ENDPOINT_URL_S3", format!("http://{}", self.bucket.address()));
         command.env("AWS_ENDPOINT_URL_STS", &self.services_url);
         command.env("AWS_EC2_METADATA_SERVICE_ENDPOINT", &self.services_url).env("AWS_EC2_METADATA_DISABLED", "true");
-        let ran = Ran::of(command.envs(variables.iter().copied()).args(arguments)).await?;
+        let ran = CommandOutput::of(command.envs(variables.iter().copied()).args(arguments)).await?;
         ensure!(!ran.stdout.contains("hidden") && !ran.stderr.contains("hidden"), "a secret is shown: {ran:?}");
         Ok(ran)
     }

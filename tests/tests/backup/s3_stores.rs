@@ -46,7 +46,7 @@ async fn backup(
     let own = bucket.variables();
     let variables: Vec<_> =
         own.iter().map(|(name, value)| (*name, value.as_str())).chain(others.iter().copied()).collect();
-    kvctl::expect_of(endpoints, &variables, &[&["backup"], arguments].concat(), code).await
+    kvctl::expect_without_secret(endpoints, &variables, &[&["backup"], arguments].concat(), code).await
 }
 
 /// Lists the backups, which needs no cluster.

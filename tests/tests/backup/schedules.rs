@@ -10,7 +10,7 @@ use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{
     BackupSchedule, BackupState, CreateBackupScheduleRequest, ListBackupSchedulesRequest, SetBalanceRequest,
 };
-use kv_tests::clients::admin::patient;
+use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -34,7 +34,7 @@ async fn scheduled_backups_of_a_secure_cluster_continue_after_a_leader_crash() -
     let backup_directory = dir.path().join("shared");
     std::fs::create_dir(&backup_directory)?;
     // The catalog's leader runs the backups. Rare elections keep a busy machine from replacing it.
-    let settings = Settings::default().closed().rare_elections().line(format!("backup_folder = {backup_directory:?}"));
+    let settings = Settings::default().secure().rare_elections().line(format!("backup_folder = {backup_directory:?}"));
     let mut cluster = Cluster::start(settings).await?;
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
     kvctl::expect(&endpoints, &["keyspace", "update", "default", "--retention", "1h"], 0).await?;
@@ -55,7 +55,7 @@ async fn scheduled_backups_of_a_secure_cluster_continue_after_a_leader_crash() -
     };
     let target = schedule.target.clone();
     let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
-    cluster.admin().await?.service().create_backup_schedule(patient(request)).await?;
+    cluster.admin().await?.service().create_backup_schedule(with_change_timeout(request)).await?;
     wait::until("the first backup", WAIT_TIMEOUT, || async {
         let state = state(&cluster, "often").await?;
         ensure!(!state.done_id.is_empty() && state.archived_ms > 0, "{state:?}");
@@ -155,7 +155,7 @@ async fn a_schedule_that_names_a_deleted_keyspace_backs_up_and_archives_the_othe
         ..BackupSchedule::default()
     };
     let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
-    cluster.admin().await?.service().create_backup_schedule(patient(request)).await?;
+    cluster.admin().await?.service().create_backup_schedule(with_change_timeout(request)).await?;
     // The first backup waits for the archive's first segments, so the deletion and the restart come before it.
     kvctl::expect(&endpoints, &["keyspace", "delete", "scratch", "--yes"], 0).await?;
     cluster.node_mut(1).kill().await?;
@@ -196,14 +196,14 @@ async fn create_idle(cluster: &Cluster, name: &str, target: &std::path::Path, by
         ..BackupSchedule::default()
     };
     let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
-    cluster.admin().await?.service().create_backup_schedule(patient(request)).await?;
+    cluster.admin().await?.service().create_backup_schedule(with_change_timeout(request)).await?;
     Ok(first_ms)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_requested_backup_reports_its_result_and_needs_the_manage_permission() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let settings = Settings::default().nodes(1).shards(1).closed().line(format!("backup_folder = {:?}", dir.path()));
+    let settings = Settings::default().nodes(1).shards(1).secure().line(format!("backup_folder = {:?}", dir.path()));
     let cluster = Cluster::start(settings.expect("a backup failed")).await?;
     let endpoints = cluster.endpoints();
     let target = dir.path().join("good");
@@ -229,7 +229,7 @@ async fn a_requested_backup_reports_its_result_and_needs_the_manage_permission()
     let authority = cluster.secured().context("no secret")?.fingerprint.to_string();
     let mut command = kvctl::command(&endpoints, &[])?;
     command.env("KV_TOKEN_FILE", token).env("KV_TLS_CA", authority).args(["backup", "schedule", "run", "good"]);
-    let refused = kv_tests::ran::Ran::of(&mut command).await?;
+    let refused = kv_tests::ran::CommandOutput::of(&mut command).await?;
     ensure!(refused.code != Some(0) && refused.stderr.contains("manage"), "{refused:?}");
     let audit = json(&cluster, "audit query").await?.to_string();
     ensure!(audit.contains("RunBackupSchedule") && audit.contains(r#"name=\"bad\""#), "{audit}");
@@ -242,7 +242,7 @@ async fn a_requested_backup_waits_for_a_running_one_and_outlasts_a_leader_change
     let cluster =
         Cluster::start(Settings::default().shards(1).line(format!("backup_folder = {:?}", dir.path()))).await?;
     // Otherwise the controller may move the leadership back after the transfer.
-    cluster.admin().await?.service().set_balance(patient(SetBalanceRequest { paused: true })).await?;
+    cluster.admin().await?.service().set_balance(with_change_timeout(SetBalanceRequest { paused: true })).await?;
     // At this rate, each page of 500 keys but the last delays the backup by about a second.
     let client = cluster.client().await?;
     for part in

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::{BackupSchedule, CreateBackupScheduleRequest};
-use kv_tests::clients::admin::patient;
+use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -28,16 +28,18 @@ async fn a_malformed_store_address_or_variable_is_refused_by_name() -> Result<()
     ];
     for variable in malformed {
         let variables = [valid.as_slice(), &[variable]].concat();
-        let output = kvctl::expect_of(&endpoints, &variables, &["backup", "list", "s3://bucket/p"], 2).await?;
+        let output =
+            kvctl::expect_without_secret(&endpoints, &variables, &["backup", "list", "s3://bucket/p"], 2).await?;
         ensure!(output.contains(variable.0), "{output}");
     }
     for command in [["backup", "create"].as_slice(), &["backup", "schedule", "create", "nightly"]] {
-        let output = kvctl::expect_of(&endpoints, &valid, &[command, &["s3://<bucket>/p"]].concat(), 2).await?;
+        let output =
+            kvctl::expect_without_secret(&endpoints, &valid, &[command, &["s3://<bucket>/p"]].concat(), 2).await?;
         ensure!(output.contains("invalid bucket name"), "{output}");
     }
     let target = "s3://my backups/p".to_owned();
     let schedule = BackupSchedule { name: "nightly".into(), target, every_seconds: 3600, ..BackupSchedule::default() };
-    let request = patient(CreateBackupScheduleRequest { schedule: Some(schedule) });
+    let request = with_change_timeout(CreateBackupScheduleRequest { schedule: Some(schedule) });
     let refused = cluster.admin().await?.service().create_backup_schedule(request).await.err();
     let refused = refused.context("the node accepted the schedule")?;
     ensure!(refused.code() == tonic::Code::InvalidArgument, "{refused:?}");
@@ -53,7 +55,8 @@ async fn a_backup_succeeds_when_the_store_keeps_a_file_and_loses_the_response() 
     cluster.client().await?.put("a", "one").await?;
     bucket.fail_after_conditional_writes();
     for command in ["create", "verify"] {
-        kvctl::expect_of(&cluster.endpoints(), &variables, &["backup", command, "s3://bucket/p"], 0).await?;
+        kvctl::expect_without_secret(&cluster.endpoints(), &variables, &["backup", command, "s3://bucket/p"], 0)
+            .await?;
     }
     cluster.finish().await
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1 as pb;
 use kv_proto::pb::admin::v1::NodeState;
-use kv_tests::clients::admin::{Admin, patient};
+use kv_tests::clients::admin::{Admin, with_change_timeout};
 use kv_tests::cluster::Cluster;
 use kv_tests::wait;
 use tonic::{Code, Request};
@@ -16,7 +16,7 @@ use tonic::{Code, Request};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn dry_run<T>(message: T, value: &'static str) -> Request<T> {
-    let mut request = patient(message);
+    let mut request = with_change_timeout(message);
     request.metadata_mut().insert("kv-dry-run", tonic::metadata::MetadataValue::from_static(value));
     request
 }
@@ -79,11 +79,19 @@ async fn every_node_reports_the_balance_plan_and_a_pause_survives_a_controller_c
         let mut admin = Admin::to(&cluster.node(number).address()).await?;
         let zone = Some(format!("z{number}"));
         let request = pb::UpdateNodeRequest { node_id: number as u64, zone: zone.clone(), weight: Some(200) };
-        let node = admin.service().update_node(patient(request)).await?.into_inner().node.context("the node")?;
+        let node =
+            admin.service().update_node(with_change_timeout(request)).await?.into_inner().node.context("the node")?;
         ensure!((Some(&node.zone), node.weight) == (zone.as_ref(), 200) && admin.node(number as u64).await? == node);
     }
     let mut admin = cluster.admin().await?;
-    ensure!(admin.service().set_balance(patient(pb::SetBalanceRequest { paused: true })).await?.into_inner().paused);
+    ensure!(
+        admin
+            .service()
+            .set_balance(with_change_timeout(pb::SetBalanceRequest { paused: true }))
+            .await?
+            .into_inner()
+            .paused
+    );
     cluster.join_node().await?;
     let leader = usize::try_from(admin.leader(1).await?)?;
     cluster.node_mut(leader).kill().await?;
@@ -104,7 +112,7 @@ async fn every_node_reports_the_balance_plan_and_a_pause_survives_a_controller_c
         })
         .await?;
     }
-    cluster.admin().await?.service().set_balance(patient(pb::SetBalanceRequest { paused: false })).await?;
+    cluster.admin().await?.service().set_balance(with_change_timeout(pb::SetBalanceRequest { paused: false })).await?;
     wait::until("the fourth node to be given replicas", WAIT_TIMEOUT, || async {
         let shards = cluster.admin().await?.catalog().await?.shards;
         ensure!(shards.iter().flat_map(|shard| &shard.replicas).any(|replica| replica.node_id == 4), "{shards:?}");

@@ -18,7 +18,7 @@ use kv_tests::clients::kvctl::{expect, kvctl};
 use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::faults::clock::{self, Wrong};
+use kv_tests::faults::clock::{self, ClockFault};
 use kv_tests::ports::free_port;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
@@ -34,7 +34,7 @@ const KEYS: usize = 24;
 async fn boot(cluster: &mut Cluster, node: usize, offset_ms: i64, directory: &Path) -> Result<()> {
     let node = cluster.node_mut(node);
     node.kill().await?;
-    node.preload(Some(clock::library(Wrong::UntilStepped(offset_ms), directory)?));
+    node.preload(Some(clock::library(ClockFault::UntilStepped(offset_ms), directory)?));
     node.start().await
 }
 
@@ -216,7 +216,7 @@ async fn a_single_node_follows_a_clock_step_and_doctors_remedy_repairs_future_ti
     pipeline_keeps_its_ttls(&redis, "on shards that are ahead").await?;
     let mut admin = cluster.admin().await?;
     let first = admin.shard_ids("default").await?.first().copied().context("no shard")?;
-    let refusal = admin.join(first).await.err().context("shards that are ahead were merged")?;
+    let refusal = admin.merge_and_wait(first).await.err().context("shards that are ahead were merged")?;
     ensure!(refusal.to_string().contains("ahead of the clocks"), "{refusal}");
 
     for finding in findings {
@@ -241,7 +241,7 @@ async fn a_single_node_follows_a_clock_step_and_doctors_remedy_repairs_future_ti
 #[tokio::test(flavor = "multi_thread")]
 async fn a_redis_key_keeps_its_ttl_in_an_encrypted_shard_whose_timestamps_are_ahead() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let mut cluster = Cluster::start(Settings::default().nodes(1).closed()).await?;
+    let mut cluster = Cluster::start(Settings::default().nodes(1).secure()).await?;
     let endpoints = cluster.endpoints();
     expect(&endpoints, &["tenant", "create", "acme", "--sealed"], 0).await?;
     expect(&endpoints, &["keyspace", "create", "redis0", "--tenant", "acme", "--shards", "1"], 0).await?;

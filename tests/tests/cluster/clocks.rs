@@ -12,7 +12,7 @@ use kv_tests::clients::admin::Admin;
 use kv_tests::clients::kvctl::expect;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::faults::clock::{self, Wrong};
+use kv_tests::faults::clock::{self, ClockFault};
 use kv_tests::http;
 use kv_tests::load::Load;
 use kv_tests::wait;
@@ -48,7 +48,7 @@ async fn a_node_with_a_large_clock_skew_refuses_to_lead_and_reports_why() -> Res
     load.fault("clock-jump");
     for milliseconds in [HOUR_MS, -HOUR_MS] {
         cluster.node_mut(3).stop().await?;
-        cluster.node_mut(3).preload(Some(clock::library(Wrong::By(milliseconds), directory.path())?));
+        cluster.node_mut(3).preload(Some(clock::library(ClockFault::By(milliseconds), directory.path())?));
         cluster.node_mut(3).start().await?;
         wait::until("node 3 to compare its clock with both peers", WAIT_TIMEOUT, || async {
             let reason = node_3_may_lead(&cluster, false).await?;
@@ -103,7 +103,7 @@ async fn a_node_that_starts_with_its_clock_far_ahead_expires_no_key_early() -> R
     cluster.node_mut(1).stop().await?;
     cluster.client().await?.put("key", "value").ttl(Duration::from_secs(1800)).await?;
     cluster.kill_all().await?;
-    cluster.node_mut(3).preload(Some(clock::library(Wrong::By(HOUR_MS), directory.path())?));
+    cluster.node_mut(3).preload(Some(clock::library(ClockFault::By(HOUR_MS), directory.path())?));
     cluster.node_mut(1).start().await?;
     cluster.node_mut(3).start().await?;
     let reason = wait::until("node 3 to lead or to refuse", WAIT_TIMEOUT, || async {
@@ -133,7 +133,7 @@ async fn versions_respect_causality_across_leaders_with_skewed_clocks() -> Resul
     let mut cluster = Cluster::start(Settings::default().expect("the only reachable node")).await?;
     for (node, milliseconds) in [(1, SKEW_MS), (3, -SKEW_MS)] {
         cluster.node_mut(node).stop().await?;
-        cluster.node_mut(node).preload(Some(clock::library(Wrong::By(milliseconds), directory.path())?));
+        cluster.node_mut(node).preload(Some(clock::library(ClockFault::By(milliseconds), directory.path())?));
         cluster.node_mut(node).start().await?;
     }
     cluster.ready().await?;

@@ -85,7 +85,7 @@ async fn a_replica_with_a_flipped_bit_is_detected_and_replaced() -> Result<()> {
         }
     }
     let (_, differing) = recorder.with(|history| equal_replicas::check(history));
-    assert!(matches!(differing.as_slice(), [one] if one.what.contains("node 2 has")), "{differing:?}");
+    assert!(matches!(differing.as_slice(), [one] if one.message.contains("node 2 has")), "{differing:?}");
     let (listing, old) = wrong.with_context(|| format!("no replica of {checked} shards was found wrong"))?;
     let shard = listing.shard.as_ref().map_or(0, |shard| shard.shard_id);
 

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::v1::{PipelineCall, PipelineRequest};
 use kv_tests::clients::{kvctl, raw};
 use kv_tests::files::files_below;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::servers::dev_node::DevNode;
 use kv_tests::servers::node::NodeProcess;
 use kv_tests::{http, wait};
@@ -32,7 +32,7 @@ fn redis_connection(node: &DevNode) -> Result<redis::Connection> {
 }
 
 async fn output_of(node: &DevNode, arguments: &[&str]) -> Result<String> {
-    kvctl::expect_of(std::slice::from_ref(&node.grpc), &[], arguments, 0).await
+    kvctl::expect_without_secret(std::slice::from_ref(&node.grpc), &[], arguments, 0).await
 }
 
 fn contents(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
@@ -60,7 +60,7 @@ async fn a_dev_node_serves_every_protocol_and_says_that_nothing_is_kept() -> Res
     })
     .await?;
 
-    let second = Ran::of(DevNode::command()?.args(["--redis-listen", node.redis.as_str()])).await?;
+    let second = CommandOutput::of(DevNode::command()?.args(["--redis-listen", node.redis.as_str()])).await?;
     ensure!(second.code == Some(1) && second.stderr.contains("address in use"), "{second:?}");
     ensure!(second.stderr.contains("pass --redis-listen"), "{second:?}");
     Ok(())
@@ -93,7 +93,7 @@ async fn a_memory_node_ignores_a_data_directory_and_starts_empty_each_time() -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_memory_node_joins_no_cluster_and_admits_no_node() -> Result<()> {
     let node = DevNode::start(&mut DevNode::command()?).await?;
-    let joiner = Ran::of(DevNode::command()?.args(["--join", node.grpc.as_str()])).await?;
+    let joiner = CommandOutput::of(DevNode::command()?.args(["--join", node.grpc.as_str()])).await?;
     ensure!(joiner.code == Some(2) && joiner.stderr.contains("always runs alone"), "{joiner:?}");
 
     for is_seed_list in [false, true] {

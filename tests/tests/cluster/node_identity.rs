@@ -14,7 +14,7 @@ use kv_tests::clients::admin::Admin;
 use kv_tests::clients::kvctl::kvctl;
 use kv_tests::cluster::logs;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::files::copy_folder;
+use kv_tests::files::copy_directory;
 use kv_tests::gate::eventually;
 use kv_tests::servers::node::NodeProcess;
 use kv_tests::{http, wait};
@@ -67,13 +67,13 @@ impl Cluster {
     fn restore_data_dir(&self, number: usize, copy: &Path) -> Result<()> {
         let node = self.node_ref(number);
         node.wipe()?;
-        copy_folder(copy, &node.data_dir())
+        copy_directory(copy, &node.data_dir())
     }
 
     /// Adds a stopped node with a copy of this node's data directory. Returns its number.
     fn clone_node(&mut self, number: usize) -> Result<usize> {
         let copy = NodeProcess::new(self.nodes.len() + 1, self.directory.path(), &[])?;
-        copy_folder(&self.node_ref(number).data_dir(), &copy.data_dir())?;
+        copy_directory(&self.node_ref(number).data_dir(), &copy.data_dir())?;
         self.nodes.push(copy);
         self.configure_addresses()?;
         Ok(self.nodes.len())
@@ -163,7 +163,7 @@ async fn a_node_rolled_back_to_an_older_copy_is_rejected_until_it_is_wiped() -> 
     // Copies all files of the running process at one point in time, as a snapshot of a virtual machine does.
     let copy = cluster.directory.path().join("copy");
     cluster.node(3).pause()?;
-    copy_folder(&cluster.node(3).data_dir(), &copy)?;
+    copy_directory(&cluster.node(3).data_dir(), &copy)?;
     cluster.node(3).resume()?;
     cluster.await_voters(3).await?;
     cluster.write("late").await?;
@@ -232,7 +232,7 @@ async fn a_cluster_whose_nodes_all_have_new_addresses_serves_again() -> Result<(
     let mut cluster = Cluster::start().await?;
     cluster.write("kept").await?;
     for node in &mut cluster.nodes {
-        node.ask_to_stop()?;
+        node.send_sigterm()?;
     }
     for node in &mut cluster.nodes {
         node.stopped().await?;
@@ -255,7 +255,7 @@ async fn a_cluster_whose_nodes_all_have_new_addresses_serves_again() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_swap_addresses_keep_their_identities() -> Result<()> {
     let mut cluster = Cluster::start().await?;
-    let [second, third] = [cluster.node(2).place(), cluster.node(3).place()];
+    let [second, third] = [cluster.node(2).ports(), cluster.node(3).ports()];
     cluster.node(3).stop().await?;
     cluster.node(2).stop().await?;
     cluster.node(2).move_to(Some(third))?;

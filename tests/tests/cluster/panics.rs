@@ -13,7 +13,7 @@ use kv_proto::pb::v1::{
     GetRequest, PipelineCall, PipelineRequest, PutRequest, ScanRequest, ScanStreamRequest, StartWatch, WatchRequest,
     pipeline_call, pipeline_reply, start_watch, watch_request, watch_response,
 };
-use kv_tests::clients::admin::patient;
+use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::clients::raw::{self, header};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::logs;
@@ -54,7 +54,7 @@ fn is_panic(error: &ServiceError) -> bool {
 }
 
 async fn panics(cluster: &Cluster, scope: &str) -> Result<u64> {
-    cluster.counted(&format!("kv_panics_total{{scope=\"{scope}\"}}")).await
+    cluster.counter_total(&format!("kv_panics_total{{scope=\"{scope}\"}}")).await
 }
 
 /// Sends inline Redis commands at once, and returns their one-line replies until the connection closes.
@@ -101,7 +101,7 @@ async fn a_panic_fails_its_request_or_job_and_ends_the_node_only_in_consensus() 
     jobs(&cluster, &backups.path().display().to_string()).await.context("jobs")?;
     wait::until("all budgets to be released", HANG_TIMEOUT, || async {
         for gauge in ["kv_requests_in_flight", "kv_request_in_flight_bytes", "kv_unread_answer_bytes", "kv_watches"] {
-            ensure!(cluster.counted(gauge).await? == 0, "{gauge} is not zero");
+            ensure!(cluster.counter_total(gauge).await? == 0, "{gauge} is not zero");
         }
         Ok(())
     })
@@ -223,7 +223,9 @@ async fn jobs(cluster: &Cluster, directory: &str) -> Result<()> {
     for (name, archive) in [("backup-bug", true), ("healthy", false)] {
         let target = format!("{directory}/{name}");
         let schedule = BackupSchedule { name: name.into(), target, every_seconds: 3600, archive, ..Default::default() };
-        admin.create_backup_schedule(patient(CreateBackupScheduleRequest { schedule: Some(schedule) })).await?;
+        admin
+            .create_backup_schedule(with_change_timeout(CreateBackupScheduleRequest { schedule: Some(schedule) }))
+            .await?;
     }
     wait::until("one schedule to fail and the other to succeed", HANG_TIMEOUT, || async {
         let schedules =
@@ -251,7 +253,7 @@ async fn a_disk_that_fills_while_redis_commands_wait_causes_no_panic() -> Result
     cluster.restart(1).await?;
     await_redis(&address).await?;
 
-    let served = || cluster.counted("kv_requests_served_total{call=\"get\"}");
+    let served = || cluster.counter_total("kv_requests_served_total{call=\"get\"}");
     let before = served().await?;
     let scripts = ["a", "b", "c"].map(|key| format!("EVAL \"for i = 1, 2000 do redis.call('GET', i) end\" 1 {key}"));
     let load = join_all(scripts.iter().map(|script| async {

@@ -16,7 +16,7 @@ use kv_proto::words::list;
 use kv_tests::clients::kvctl::expect;
 use kv_tests::cluster::Cluster;
 use kv_tests::files::files_below;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::{gate, http, wait};
 use kv_tier::choose;
 
@@ -29,12 +29,12 @@ fn keys() -> usize {
 }
 
 /// Runs `kv-node unsafe-recover-shard` with these arguments on the survivor's data directory.
-async fn recover(cluster: &Cluster, arguments: &[&str]) -> Result<Ran> {
+async fn recover(cluster: &Cluster, arguments: &[&str]) -> Result<CommandOutput> {
     let directory = cluster.node(SURVIVOR).data_dir();
     recover_in(cluster, arguments, &directory).await
 }
 
-async fn recover_in(cluster: &Cluster, arguments: &[&str], directory: &Path) -> Result<Ran> {
+async fn recover_in(cluster: &Cluster, arguments: &[&str], directory: &Path) -> Result<CommandOutput> {
     let directory = directory.to_str().context("the path is not UTF-8")?;
     cluster.node(SURVIVOR).run(&[&["unsafe-recover-shard"], arguments, &["--data-dir", directory]].concat()).await
 }

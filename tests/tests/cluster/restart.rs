@@ -69,7 +69,7 @@ async fn two_stop_signals_that_arrive_together_stop_a_node_cleanly() -> Result<(
     let node = cluster.node_mut(1);
     // Two kinds, because the kernel merges pending signals of one kind.
     node.pause()?;
-    node.ask_to_stop()?;
+    node.send_sigterm()?;
     node.interrupt()?;
     node.resume()?;
     let status = node.stopped().await?;
@@ -117,7 +117,7 @@ async fn a_stopping_node_refuses_connections_while_it_transfers_leadership() -> 
         ensure!(tokio::net::TcpStream::connect(&address).await.is_err(), "the node still accepts connections");
         Ok(())
     });
-    cluster.node(1).ask_to_stop()?;
+    cluster.node(1).send_sigterm()?;
     closed.await?;
     cluster.node(2).resume()?;
     cluster.node(3).resume()?;

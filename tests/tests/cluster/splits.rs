@@ -14,7 +14,7 @@ use futures::TryStreamExt as _;
 use kv_checkers::verdict;
 use kv_client::Snapshot;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, SplitShardRequest};
-use kv_tests::clients::admin::{Admin, patient};
+use kv_tests::clients::admin::{Admin, with_change_timeout};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::load::Load;
@@ -54,7 +54,7 @@ async fn splitting_into_sixteen_shards_and_merging_back_under_load_fails_no_requ
     for keyspace in ["default", "ordered"] {
         for _ in 0..halvings {
             for shard in admin.shard_ids(keyspace).await? {
-                admin.cut(shard, "").await?;
+                admin.split_and_wait(shard, "").await?;
             }
         }
         ensure!(admin.shard_ids(keyspace).await?.len() == shards);
@@ -65,7 +65,7 @@ async fn splitting_into_sixteen_shards_and_merging_back_under_load_fails_no_requ
     for keyspace in ["default", "ordered"] {
         let first = *admin.shard_ids(keyspace).await?.first().context("the keyspace has no shard")?;
         for _ in 1..shards {
-            admin.join(first).await?;
+            admin.merge_and_wait(first).await?;
         }
         ensure!(admin.shard_ids(keyspace).await? == [first]);
     }
@@ -93,14 +93,14 @@ async fn snapshots_read_a_batch_atomically_after_a_split_between_its_keys() -> R
     let load = load.start(&client, cluster.endpoints(), recorder.clone()).await?;
     let first = *admin.shard_ids(ORDERED).await?.first().context("the keyspace has no shard")?;
     // Splits in the middle of the second batch group, which the workload uses up before it starts the third.
-    admin.cut(first, "a/0/group/1/2").await?;
+    admin.split_and_wait(first, "a/0/group/1/2").await?;
     let ordered = client.keyspace(ORDERED);
     wait::until("the third group to be written", Duration::from_secs(120), || async {
         ordered.get("a/0/group/2/0").await?.context("the key is absent").map(drop)
     })
     .await?;
     // The merge restores the original shards, so only their epochs show that there was a split.
-    admin.join(first).await?;
+    admin.merge_and_wait(first).await?;
     let verdict = verdict::judge(&load.stop(&client).await?);
     ensure!(verdict.violations.is_empty(), "{verdict}");
     cluster.finish().await
@@ -117,11 +117,11 @@ async fn writes_acknowledged_by_a_new_shard_survive_a_crash_of_all_nodes() -> Re
     let shard = *admin.shard_ids("ordered").await?.first().context("the keyspace has no shard")?;
     client.put("a", "before").await?;
     client.put("x", "before").await?;
-    let child = admin.cut(shard, "m").await?.new_shard_id;
+    let child = admin.split_and_wait(shard, "m").await?.new_shard_id;
     for number in 0..50 {
         client.put(format!("x{number}"), "after").await?;
     }
-    let grandchild = admin.cut(child, "x3").await?.new_shard_id;
+    let grandchild = admin.split_and_wait(child, "x3").await?.new_shard_id;
     client.put("x9", "last").await?;
     for _ in 0..2 {
         cluster.kill_all().await?;
@@ -185,10 +185,10 @@ async fn scans_and_transactions_stay_correct_during_splits_and_merges() -> Resul
         // Encoded keys start with the keyspace.
         let holds = |shard: &kv_proto::pb::admin::v1::Shard| shard.start.get(4..).unwrap_or_default() < key.as_bytes();
         let shard = listings.filter(holds).max_by_key(|shard| shard.start.clone()).context("no shard holds the key")?;
-        admin.cut(shard.shard_id, &key).await?;
+        admin.split_and_wait(shard.shard_id, &key).await?;
         // Splits one more shard of the default keyspace, unless each account already has its own.
         for shard in admin.shard_ids("default").await? {
-            if admin.cut(shard, "").await.is_ok() {
+            if admin.split_and_wait(shard, "").await.is_ok() {
                 break;
             }
         }
@@ -199,7 +199,7 @@ async fn scans_and_transactions_stay_correct_during_splits_and_merges() -> Resul
             let mut admin = cluster.admin().await?;
             let shards = admin.shard_ids(keyspace).await?;
             if shards.len() > 1 {
-                admin.join(*shards.first().context("the keyspace has no shard")?).await?;
+                admin.merge_and_wait(*shards.first().context("the keyspace has no shard")?).await?;
             }
             ensure!(shards.len() == 1, "{} shards are left", shards.len());
             Ok(())
@@ -248,7 +248,7 @@ async fn a_snapshot_that_a_split_overtakes_is_readable_in_both_shards() -> Resul
         .await?;
         anyhow::Ok(keys.snapshot().keep(LONGER_THAN_A_TEST).await?)
     };
-    let (_, snapshot) = tokio::try_join!(admin.cut(shard, "m"), during_the_split)?;
+    let (_, snapshot) = tokio::try_join!(admin.split_and_wait(shard, "m"), during_the_split)?;
     keys.batch().put("a", "new").put("z", "new").await?;
     ensure!(values(&snapshot).await? == ["old", "old"]);
     cluster.finish().await
@@ -265,9 +265,9 @@ async fn a_snapshot_stays_readable_through_a_later_split_and_merge() -> Result<(
     keys.batch().put("a", "old").put("z", "old").await?;
     let snapshot = keys.snapshot().keep(LONGER_THAN_A_TEST).await?;
 
-    admin.cut(shard, "m").await?;
+    admin.split_and_wait(shard, "m").await?;
     keys.put("z", "new").await?;
-    admin.join(shard).await?;
+    admin.merge_and_wait(shard).await?;
     keys.put("a", "new").await?;
     ensure!(values(&snapshot).await? == ["old", "old"]);
     cluster.finish().await
@@ -281,7 +281,7 @@ async fn an_invalid_split_is_refused_with_the_reason() -> Result<()> {
     let shard = *admin.shard_ids("ordered").await?.first().context("the keyspace has no shard")?;
     let refusal = async |admin: &mut Admin, shard_id, at: &str| {
         let request = SplitShardRequest { shard_id, at: at.to_owned().into(), epoch: 0 };
-        let refused = admin.service().split_shard(patient(request)).await;
+        let refused = admin.service().split_shard(with_change_timeout(request)).await;
         refused.err().map(|status| status.message().to_owned()).unwrap_or_default()
     };
     for (shard, at, why) in
@@ -290,7 +290,7 @@ async fn an_invalid_split_is_refused_with_the_reason() -> Result<()> {
         let message = refusal(&mut admin, shard, at).await;
         ensure!(message.contains(why), "shard {shard} at {at:?}: {message:?}");
     }
-    admin.cut(shard, "m").await?;
+    admin.split_and_wait(shard, "m").await?;
     ensure!(refusal(&mut admin, shard, "m").await.contains("is a key of shard"));
     ensure!(refusal(&mut admin, shard, "x").await.contains("is a key of shard"));
     cluster.finish().await

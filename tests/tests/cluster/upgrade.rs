@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kv_checkers::verdict::{self, Verdict};
 use kv_proto::levels::{self, NEWEST};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, FinishUpgradeRequest, KeyspaceKind, ReplicaStatus};
-use kv_tests::clients::admin::{Admin, patient};
+use kv_tests::clients::admin::{Admin, with_change_timeout};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
@@ -160,7 +160,7 @@ async fn upgrade_from(release: &Release) -> Result<()> {
     let loads = ["default", HISTORY].map(load);
     if release.commit == released::FIRST {
         cluster.expect(FLUSH_CRASH);
-        loads.iter().for_each(|load| load.fault(released::NO_TIME));
+        loads.iter().for_each(|load| load.fault(released::NO_CAUSAL_TIMESTAMPS));
     }
 
     let recorder = Recorder::new(0);
@@ -235,7 +235,7 @@ async fn a_node_can_be_rolled_back_until_the_upgrade_is_finished() -> Result<()>
         replicas::check_all(&cluster, &recorder).await?;
     }
     feature_level(&cluster, NEWEST).await?;
-    cluster.admin().await?.service().finish_upgrade(patient(FinishUpgradeRequest {})).await?;
+    cluster.admin().await?.service().finish_upgrade(with_change_timeout(FinishUpgradeRequest {})).await?;
     feature_level(&cluster, next).await?;
     for load in loads {
         load.verify_unnoticed().await?;

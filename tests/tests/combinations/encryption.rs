@@ -16,7 +16,7 @@ use super::site::{SECRET, Site, content, execute, expect_list, keys, large_list,
 
 #[tokio::test(flavor = "multi_thread")]
 async fn encryption_is_invisible_to_transactions_watches_exports_and_redis() -> Result<()> {
-    let site = Site::start(Settings::default().closed().nodes(1).shards(1)).await?;
+    let site = Site::start(Settings::default().secure().nodes(1).shards(1)).await?;
     site.run("tenant create acme --sealed").await?;
     let keyspace = site.keyspace("safe", "--tenant acme --shards 3 --retention 1h").await?;
     report([

@@ -25,7 +25,7 @@ const FULL: &str = "space of tenant";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_at_its_space_quota_can_do_everything_but_add_data() -> Result<()> {
-    let settings = Settings::default().closed().nodes(1).shards(1).line("flush_interval = \"500ms\"");
+    let settings = Settings::default().secure().nodes(1).shards(1).line("flush_interval = \"500ms\"");
     let site = Site::start(settings).await?;
     site.run("tenant create acme --sealed --bytes 1GiB").await?;
     site.keyspace("files", "--tenant acme --shards 2").await?;
@@ -116,7 +116,7 @@ async fn redis_values_can_shrink(site: &Site, database: &Keyspace, elements: &[R
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rate_limit_counts_a_redis_command_once_and_only_slows_a_restore() -> Result<()> {
-    let site = Site::start(Settings::default().closed().nodes(1).shards(1)).await?;
+    let site = Site::start(Settings::default().secure().nodes(1).shards(1)).await?;
     site.run("tenant create acme --sealed").await?;
     site.keyspace("redis4", "--tenant acme --shards 2").await?;
     let redis = site.client.redis(4);

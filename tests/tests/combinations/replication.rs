@@ -25,7 +25,7 @@ struct Pair {
 
 impl Pair {
     async fn start() -> Result<Self> {
-        let settings = || Settings::default().closed().nodes(1).shards(1).line("flush_interval = \"500ms\"");
+        let settings = || Settings::default().secure().nodes(1).shards(1).line("flush_interval = \"500ms\"");
         let (source, target) = tokio::try_join!(Site::start(settings()), Site::start(settings()))?;
         target.run("tenant create vault --sealed --bytes 1GiB").await?;
         // One shard, because the initial copy pins a snapshot for a minute, during which only the halves of a split can

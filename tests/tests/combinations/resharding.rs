@@ -21,7 +21,7 @@ use super::site::{
 /// Each shard has one replica, so requests, watches and merged keys cross nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn splits_and_merges_preserve_encrypted_ttls_leases_and_lists_of_a_limited_role() -> Result<()> {
-    let site = Site::start(Settings::default().closed().shards(1)).await?;
+    let site = Site::start(Settings::default().secure().shards(1)).await?;
     site.run("tenant create acme --sealed").await?;
     site.keyspace("redis1", "--tenant acme --shards 2 --replicas 1").await?;
     let user = site.user("app", "redis1", &["read,write:redis1:app/"]).await?;
@@ -109,10 +109,10 @@ async fn an_export_is_one_snapshot_across_transactions_splits_and_merges() -> Re
     let mut admin = site.cluster.admin().await?;
     let shards = admin.shard_ids("default").await?;
     for first_half in shards.iter().step_by(2) {
-        admin.join(*first_half).await?;
+        admin.merge_and_wait(*first_half).await?;
     }
     // Each of the original shards pinned the snapshot at a different timestamp.
-    if let Err(refused) = admin.join(*shards.get(4).context("the third original shard")?).await {
+    if let Err(refused) = admin.merge_and_wait(*shards.get(4).context("the third original shard")?).await {
         ensure!(refused.to_string().contains(SNAPSHOT_PREVENTS_MERGE), "{refused:#}");
     }
     overwrite("after the merges").delete("c/000").await?;
@@ -138,7 +138,7 @@ async fn a_range_deletion_does_not_delay_merges() -> Result<()> {
     site.run("del --prefix a/ --yes").await?;
     let mut admin = site.cluster.admin().await?;
     let first = *admin.shard_ids("default").await?.first().context("a shard")?;
-    admin.join(first).await?;
+    admin.merge_and_wait(first).await?;
     Ok(())
 }
 
@@ -166,7 +166,7 @@ async fn a_listing_watch_pins_its_snapshot_only_until_it_has_caught_up() -> Resu
 
     if kv_tier::is_long() {
         let first = *site.cluster.admin().await?.shard_ids("default").await?.first().context("a shard")?;
-        let merge = || async { site.cluster.admin().await?.join(first).await };
+        let merge = || async { site.cluster.admin().await?.merge_and_wait(first).await };
         wait::until("a merge", 2 * LONGER_THAN_A_PIN, merge).await?;
     }
     ensure!(watch.try_wait()?.is_none(), "the watch ended");

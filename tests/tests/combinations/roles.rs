@@ -14,7 +14,7 @@ use super::site::{HOUR, SECRET, Site, User, content, expect_events, keys, refusa
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ttls_watches_exports_and_backups_stay_within_a_roles_prefix() -> Result<()> {
-    let site = Site::start(Settings::default().closed().nodes(1)).await?;
+    let site = Site::start(Settings::default().secure().nodes(1)).await?;
     let user = site.user("app", "default", &["read,write:default:app/"]).await?;
     let batch = keys("app/").iter().fold(site.client.batch(), |batch, key| batch.put(key, "own"));
     keys("other/").iter().fold(batch, |batch, key| batch.put(key, SECRET)).await?;

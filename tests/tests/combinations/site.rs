@@ -14,7 +14,7 @@ use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::files::files_below;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose};
 use tempfile::TempDir;
@@ -77,7 +77,7 @@ impl Site {
     }
 
     pub(crate) async fn run_as(&self, user: Option<&User>, line: &str) -> Result<String> {
-        let ran = Ran::of(&mut self.command(user, line)?).await?;
+        let ran = CommandOutput::of(&mut self.command(user, line)?).await?;
         ensure!(ran.code == Some(0), "kvctl {line}: {ran:?}");
         Ok(ran.stdout)
     }
@@ -85,7 +85,8 @@ impl Site {
     /// Runs kvctl, which must fail with an error that contains `reason`.
     pub(crate) async fn refuses(&self, user: Option<&User>, line: &str, reason: &str) -> Result<()> {
         let mut command = self.command(user, line)?;
-        let ran = timeout(HANG_TIMEOUT, Ran::of(&mut command)).await.with_context(|| format!("kvctl {line}"))??;
+        let ran =
+            timeout(HANG_TIMEOUT, CommandOutput::of(&mut command)).await.with_context(|| format!("kvctl {line}"))??;
         ensure!(ran.code != Some(0) && ran.stderr.contains(reason), "kvctl {line} lacks {reason:?}: {ran:?}");
         Ok(())
     }
@@ -104,7 +105,7 @@ impl Site {
         self.run(&format!("user create {name} --role {name} --no-password")).await?;
         self.run(&format!("key create {name} --out {key_file}")).await?;
         let key = fs::read_to_string(&key_file)?;
-        let tls = self.cluster.secured().context("the cluster has no secret")?.stranger()?;
+        let tls = self.cluster.secured().context("the cluster has no secret")?.anonymous_connector()?;
         let connect = |endpoints: Vec<String>| {
             let client = Client::builder().endpoints(endpoints).timeout(HANG_TIMEOUT).tls(tls.clone());
             client.credentials(Credentials::bearer(&key)).build_lazy()
@@ -120,7 +121,7 @@ impl Site {
     pub(crate) async fn split_all(&self, keyspace: &str) -> Result<()> {
         let mut admin = self.cluster.admin().await?;
         for shard in admin.shard_ids(keyspace).await? {
-            admin.cut(shard, "").await.with_context(|| format!("splitting shard {shard}"))?;
+            admin.split_and_wait(shard, "").await.with_context(|| format!("splitting shard {shard}"))?;
         }
         Ok(())
     }
@@ -131,7 +132,7 @@ impl Site {
         while let [first, _, ..] = *admin.shard_ids(keyspace).await?.as_slice() {
             // Replication takes brief snapshots all the time.
             let attempt = || async {
-                match self.cluster.admin().await?.join(first).await {
+                match self.cluster.admin().await?.merge_and_wait(first).await {
                     Err(error) if error.to_string().contains(SNAPSHOT_PREVENTS_MERGE) => Err(error),
                     merged => Ok(merged),
                 }

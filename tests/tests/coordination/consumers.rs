@@ -143,7 +143,7 @@ async fn each_change_is_processed_once_in_order_despite_member_node_and_shard_ch
     dying.shutdown_background();
     let mut admin = cluster.admin().await?;
     let shard = *admin.shard_ids("default").await?.first().context("the keyspace has no shard")?;
-    admin.cut(shard, "").await?;
+    admin.split_and_wait(shard, "").await?;
     // Another member joins and leaves gracefully while a node is down.
     let mut second_workers = JoinSet::new();
     let (second, second_has_acknowledged) = start_member(&keys, &mut second_workers).await?;
@@ -157,7 +157,7 @@ async fn each_change_is_processed_once_in_order_despite_member_node_and_shard_ch
     Arc::into_inner(second).context("the consumer is still shared")?.leave().await;
     cluster.start_missing().await?;
     cluster.ready().await?;
-    cluster.admin().await?.join(shard).await?;
+    cluster.admin().await?.merge_and_wait(shard).await?;
     ended.store(true, Ordering::Relaxed);
     let mut last = Numbers::new();
     while let Some(written) = writers.join_next().await {

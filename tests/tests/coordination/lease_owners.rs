@@ -48,7 +48,7 @@ async fn user(cluster: &Cluster, name: &str) -> Result<Keyspace> {
     let user = SaveUserRequest { name: name.into(), create: true, add_roles: vec![name.into()], ..Default::default() };
     admin.save_user(user).await?;
     let key = admin.create_key(CreateKeyRequest { user: name.into(), ..Default::default() }).await?.key;
-    let tls = cluster.secured().context("a secure cluster")?.stranger()?;
+    let tls = cluster.secured().context("a secure cluster")?.anonymous_connector()?;
     let connect = |endpoints: Vec<String>| {
         let client = Client::builder().endpoints(endpoints).timeout(limit(Duration::from_secs(5)));
         anyhow::Ok(client.tls(tls.clone()).credentials(Credentials::bearer(&key)).build_lazy()?.keyspace(KEYSPACE))
@@ -159,7 +159,7 @@ async fn locks_and_consumers_are_named_under_the_prefix(web: &Keyspace, billing:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_prefix_role_has_leases_locks_and_consumers_that_other_roles_cannot_access() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed()).await?;
+    let cluster = Cluster::start(Settings::default().secure()).await?;
     let client = cluster.client().await?;
     let admin = client.admin().latest();
     admin
@@ -185,7 +185,7 @@ async fn a_prefix_role_has_leases_locks_and_consumers_that_other_roles_cannot_ac
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_grant_on_lease_keys_cannot_revoke_a_lease_with_unwritable_keys() -> Result<()> {
-    let mut cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
+    let mut cluster = Cluster::start(Settings::default().secure().nodes(1)).await?;
     let request = CreateKeyspaceRequest { name: KEYSPACE.into(), shards: 2, replicas: 1, ..Default::default() };
     cluster.admin().await?.create_keyspace(request).await?;
     let web = application(&cluster, "web", &["web/", "lease:"]).await?;
@@ -197,7 +197,7 @@ async fn a_grant_on_lease_keys_cannot_revoke_a_lease_with_unwritable_keys() -> R
     // An anonymous client's lease has no owner, like one from before the upgrade.
     let endpoints = cluster.endpoints();
     kvctl::expect(&endpoints, &["security", "open"], 0).await?;
-    let tls = cluster.secured().context("a secure cluster")?.stranger()?;
+    let tls = cluster.secured().context("a secure cluster")?.anonymous_connector()?;
     let anonymous = Client::builder().endpoints(cluster.endpoints()).timeout(HANG_TIMEOUT).tls(tls).build_lazy()?;
     let unowned = anonymous.keyspace(KEYSPACE).lease(HOUR).grant().await?;
     ensure!(anonymous.keyspace(KEYSPACE).renew_lease(of_billing).await?.is_some());
@@ -254,7 +254,7 @@ async fn a_restored_keyspace_has_no_leases_and_its_locks_are_free() -> Result<()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn counts_and_reverse_scans_of_leases_include_only_those_of_the_caller() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
+    let cluster = Cluster::start(Settings::default().secure().nodes(1)).await?;
     let request = CreateKeyspaceRequest {
         name: KEYSPACE.into(),
         kind: KeyspaceKind::Range.into(),

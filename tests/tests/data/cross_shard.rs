@@ -65,9 +65,9 @@ async fn requests_that_name_no_shard_get_no_final_error_during_merges_and_splits
         try_join_all(clients.map(|((address, has_session), id)| send(address, id, has_session, &pause, &done)));
     let reshape = async {
         for _ in 0..choose(4, 30) {
-            admin.cut(first, "m").await?;
+            admin.split_and_wait(first, "m").await?;
             // A merge needs a gap between transactions, which a slow machine offers only under a lighter load.
-            while let Err(error) = admin.join(first).await {
+            while let Err(error) = admin.merge_and_wait(first).await {
                 let is_busy = error.to_string().contains("transactions over several shards");
                 ensure!(is_busy && pause.get() < HANG_TIMEOUT, "{error:#}");
                 pause.set((pause.get() * 4).max(Duration::from_millis(100)));

@@ -142,7 +142,7 @@ async fn many_keys_that_expire_together_are_removed_on_all_replicas() -> Result<
     let keys: u64 = choose(2_000, 5_000);
     let writes_at_once: u64 = choose(100, 500);
     let cluster = Cluster::start(Settings::default().line("flush_interval = \"500ms\"")).await?;
-    let elections = cluster.counted("kv_elections_won_total").await?;
+    let elections = cluster.counter_total("kv_elections_won_total").await?;
     let client = cluster.client().await?;
     let put = |number: u64| {
         let client = client.clone();
@@ -156,8 +156,8 @@ async fn many_keys_that_expire_together_are_removed_on_all_replicas() -> Result<
         client.put(format!("marker-{number}"), "v").await?;
     }
     wait::until("all expired keys to be removed", limit(REMOVED_WITHIN), || async {
-        let removed = cluster.counted("kv_keys_expired_total").await?;
-        let replaced = cluster.counted("kv_elections_won_total").await? - elections;
+        let removed = cluster.counter_total("kv_keys_expired_total").await?;
+        let replaced = cluster.counter_total("kv_elections_won_total").await? - elections;
         ensure!(
             removed > 0 && removed + replaced * AT_ONCE >= keys,
             "{removed} keys are removed, and {replaced} leaders were replaced"

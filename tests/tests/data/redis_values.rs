@@ -20,7 +20,7 @@ use kv_proto::redis_rows::Sort;
 use kv_tests::clients::{kvctl, raw};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::servers::postgres::Postgres;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
@@ -55,11 +55,11 @@ impl Database {
     }
 
     /// Runs kvctl on the database's keyspace.
-    async fn kvctl(&self, line: &str, code: i32) -> Result<Ran> {
+    async fn kvctl(&self, line: &str, code: i32) -> Result<CommandOutput> {
         self.kvctl_in(&self.name, line, code).await
     }
 
-    async fn kvctl_in(&self, keyspace: &str, line: &str, code: i32) -> Result<Ran> {
+    async fn kvctl_in(&self, keyspace: &str, line: &str, code: i32) -> Result<CommandOutput> {
         let arguments: Vec<&str> = ["-k", keyspace].into_iter().chain(line.split(' ')).collect();
         kvctl::expect(&self.endpoints, &arguments, code).await
     }

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::latest::admin::UpdateKeyspaceRequest;
 use kv_client::{Client, Commit, Event, Snapshot, WatchStream};
-use kv_tests::clients::admin::patient;
+use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
@@ -34,7 +34,7 @@ async fn next(changes: &mut WatchStream) -> Result<Commit> {
 async fn keep(cluster: &Cluster, client: &Client, seconds: u64) -> Result<()> {
     let name = "default".to_owned();
     let request = UpdateKeyspaceRequest { name, retention_seconds: Some(seconds), ..Default::default() };
-    cluster.admin().await?.service().update_keyspace(patient(request)).await?;
+    cluster.admin().await?.service().update_keyspace(with_change_timeout(request)).await?;
     wait::until("all shards to keep old versions", limit(EVENT_TIMEOUT), async || {
         let mut changes = client.watch().previous().await?;
         for key in 0..16 {
@@ -94,7 +94,7 @@ async fn a_watch_resumes_with_previous_values_after_all_nodes_restart() -> Resul
     client.delete("a").await?;
     let mut admin = cluster.admin().await?;
     for shard in admin.shard_ids("default").await? {
-        admin.cut(shard, "").await?;
+        admin.split_and_wait(shard, "").await?;
     }
     for node in 1..=3 {
         cluster.node_mut(node).kill().await?;

@@ -17,7 +17,7 @@ use kv_proto::pb::v1::{
 };
 use kv_proto::slot::Slot;
 use kv_tests::clients::admin::Admin;
-use kv_tests::clients::bare::{self, Bare};
+use kv_tests::clients::bare::{self, Http2Connection};
 use kv_tests::clients::raw::{self, header, refusal};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -181,7 +181,7 @@ async fn a_follower_serves_stale_reads_itself() -> Result<()> {
 /// Exhausts a node's budget of 32 MiB for partly received messages, which stays full while the result is kept.
 async fn fill_receive_budget(address: &str, user_agent: &str) -> Result<impl Sized + use<>> {
     let put = PutRequest { value: vec![0; 7 << 20].into(), ..Default::default() };
-    let mut connection = Bare::connect(address, 1 << 16).await?;
+    let mut connection = Http2Connection::connect(address, 1 << 16).await?;
     let (mut responses, mut streams) = (Vec::new(), Vec::new());
     for _ in 0..6 {
         let (response, stream) = connection.begin_message("kv.v1.KvService/Put", user_agent, &put).await?;

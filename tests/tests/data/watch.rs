@@ -108,7 +108,7 @@ async fn each_change_is_delivered_once_in_order_through_splits_merges_and_crashe
     let mut admin = cluster.admin().await?;
     for round in 0..3 {
         let first = *admin.shard_ids("default").await?.first().context("the keyspace has no shard")?;
-        admin.cut(first, "").await?;
+        admin.split_and_wait(first, "").await?;
         let node = round + 1;
         cluster.node_mut(node).kill().await?;
         // More than one put for each key, so every shard takes writes without the node.
@@ -121,7 +121,7 @@ async fn each_change_is_delivered_once_in_order_through_splits_merges_and_crashe
         cluster.start_missing().await?;
         cluster.ready().await?;
         admin = cluster.admin().await?;
-        admin.join(first).await?;
+        admin.merge_and_wait(first).await?;
     }
     ended.store(true, Ordering::Relaxed);
     let mut last = Numbers::new();
@@ -216,10 +216,10 @@ async fn watches_that_a_client_drops_end_on_the_nodes() -> Result<()> {
     for number in 0..50 {
         all.push(client.watch().key(format!("k{number}")).await?);
     }
-    ensure!(cluster.counted(watches).await? >= 50);
+    ensure!(cluster.counter_total(watches).await? >= 50);
     drop(all);
     wait::until("the watches to end", limit(EVENT_TIMEOUT), || async {
-        let left = cluster.counted(watches).await?;
+        let left = cluster.counter_total(watches).await?;
         ensure!(left == 0, "{left} watches are still open");
         Ok(())
     })

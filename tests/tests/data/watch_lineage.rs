@@ -13,7 +13,7 @@ use kv_proto::levels::LINEAGE;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceLink, LinkRole, UpdateKeyspaceRequest};
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchRequest, WatchStarted, watch_request, watch_response};
-use kv_tests::clients::admin::patient;
+use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -99,7 +99,7 @@ async fn link(cluster: &Cluster, name: &str, role: LinkRole, source: &Client) ->
     let cluster_id = source.cluster_id().context("the client has no cluster ID")?.into();
     let link = Some(KeyspaceLink { role: role.into(), cluster_id, ..Default::default() });
     let request = UpdateKeyspaceRequest { name: name.into(), link, ..Default::default() };
-    cluster.admin().await?.service().update_keyspace(patient(request)).await?;
+    cluster.admin().await?.service().update_keyspace(with_change_timeout(request)).await?;
     Ok(())
 }
 
@@ -258,7 +258,7 @@ async fn a_watch_survives_while_another_cluster_has_the_address_of_a_stopped_nod
     let mut lines = Settings::default().node_lines();
     lines.extend(["bootstrap = true".to_owned(), "default_shards = 1".to_owned()]);
     let mut foreign = NodeProcess::new(1, directory.path(), &lines)?;
-    foreign.move_to(Some(cluster.node(stopped).place()))?;
+    foreign.move_to(Some(cluster.node(stopped).ports()))?;
     foreign.configure(&lines)?;
     foreign.start().await?;
     let endpoints = [foreign.address()];

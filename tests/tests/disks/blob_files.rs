@@ -73,9 +73,9 @@ impl Versions {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn power_cuts_during_collection_lose_nothing_and_no_file_holds_plaintext() -> Result<()> {
-    let settings = Settings::default().shards(1).mains().encrypted().line("flush_interval = \"200ms\"");
+    let settings = Settings::default().shards(1).power_cuts().encrypted().line("flush_interval = \"200ms\"");
     let mut cluster = Cluster::start(settings).await?;
-    if !cluster.has_mains() {
+    if !cluster.can_cut_power() {
         // The harness has reported the skip.
         return cluster.discard().await;
     }
@@ -113,8 +113,8 @@ async fn power_cuts_during_collection_lose_nothing_and_no_file_holds_plaintext()
     let live_bytes = (KEYS * VALUE_BYTES) as u64;
     for node in cluster.nodes() {
         wait::until("the garbage to be collected", HANG_TIMEOUT, async || {
-            let bytes = cluster.counted_on(node.number(), "kv_data_blob_bytes").await?;
-            let garbage = cluster.counted_on(node.number(), "kv_data_blob_garbage_bytes").await?;
+            let bytes = cluster.counter_of_node(node.number(), "kv_data_blob_bytes").await?;
+            let garbage = cluster.counter_of_node(node.number(), "kv_data_blob_garbage_bytes").await?;
             ensure!(bytes >= live_bytes && garbage <= bytes / 3, "{garbage} of {bytes} bytes are garbage");
             Ok(())
         })

@@ -13,7 +13,7 @@ use kv_proto::pb::v1::{GetRequest, PutRequest, ScanRequest};
 use kv_tests::clients::admin::Admin;
 use kv_tests::clients::raw::{self, header};
 use kv_tests::faults::disk::SmallDisk;
-use kv_tests::files::{copy_folder, files_below, flip_bit, keep_only, largest_file, truncate};
+use kv_tests::files::{copy_directory, files_below, flip_bit, keep_only, largest_file, truncate};
 use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
@@ -95,7 +95,7 @@ async fn the_files_of_another_node_are_refused() -> Result<()> {
     for engine in ["log", "data"].map(|name| one.data_dir().join(name)) {
         let kept = directory.path().join("kept");
         fs::rename(&engine, &kept)?;
-        copy_folder(&other.data_dir().join(file_name(&engine)), &engine)?;
+        copy_directory(&other.data_dir().join(file_name(&engine)), &engine)?;
         let before = files_below(&one.data_dir())?.len();
         let (status, output) = one.start_refused().await?;
         ensure!(!status.success(), "the node started with the {} of another node", file_name(&engine));
@@ -149,7 +149,7 @@ async fn a_node_refuses_to_start_on_damaged_files_and_names_them() -> Result<()>
     let pristine = directory.path().join("pristine");
     fill(&node).await?;
     node.kill().await?;
-    copy_folder(&node.data_dir(), &pristine)?;
+    copy_directory(&node.data_dir(), &pristine)?;
 
     let manifest = |directory: &Path| Ok(vec![largest_named(directory, "MANIFEST-")?]);
     let log = |directory: &Path| Ok(vec![largest_file(&directory.join("log"), ".log")?]);
@@ -224,7 +224,7 @@ async fn a_node_with_a_full_disk_is_read_only_until_there_is_space_again() -> Re
     node.start().await?;
     put_with_retries(&node, "before").await?;
 
-    disk.leave(40)?;
+    disk.fill_until_free(40)?;
     let mut kv = raw::kv(&node.address()).await?;
     wait::until("writes to be refused", HANG_TIMEOUT, || {
         let mut kv = kv.clone();
@@ -272,7 +272,7 @@ async fn fill(node: &NodeProcess) -> Result<()> {
 
 fn restore(pristine: &Path, node: &NodeProcess) -> Result<()> {
     node.wipe()?;
-    copy_folder(pristine, &node.data_dir())
+    copy_directory(pristine, &node.data_dir())
 }
 
 fn tables(below: &Path) -> Result<Vec<PathBuf>> {

@@ -115,12 +115,12 @@ async fn a_node_with_a_full_disk_gives_up_leadership_and_catches_up_later() -> R
     let load = Load { writers: choose(2, 12), ..Load::default() }.start(&nodes.client().await?);
     load.progress(100).await?;
 
-    disk.leave(75)?;
+    disk.fill_until_free(75)?;
     nodes
         .await_node_1("node 1 to transfer its leaderships", |held, _| !held.is_empty() && !held.iter().any(leads))
         .await?;
     load.progress(100).await?;
-    disk.leave(40)?;
+    disk.fill_until_free(40)?;
     nodes
         .await_node_1("node 1 to refuse entries", |held, others| held.iter().any(|replica| lags(replica, others)))
         .await?;
@@ -143,7 +143,7 @@ async fn a_node_with_a_full_disk_gives_up_leadership_and_catches_up_later() -> R
 async fn full_disks_refuse_writes_and_serve_reads_until_space_is_freed() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let Some(nodes) = Nodes::start(directory.path()).await? else { return Ok(()) };
-    nodes.disks.iter().try_for_each(|disk| disk.leave(75))?;
+    nodes.disks.iter().try_for_each(|disk| disk.fill_until_free(75))?;
     for node in &nodes.nodes {
         wait::until("writes to be refused and reads served", TIMEOUT, || async {
             let mut kv = raw::kv(&node.address()).await?;
@@ -251,7 +251,7 @@ async fn a_node_that_runs_out_of_space_recovers_when_space_is_freed() -> Result<
     let Some((mut node, disk)) = single_node(directory.path(), 300, &lines).await? else { return Ok(()) };
     let pid = node.pid();
     let mut kv = raw::kv(&node.address()).await?;
-    disk.leave(0)?;
+    disk.fill_until_free(0)?;
     let mut acknowledged = 0;
     while kv.put(put(acknowledged + 1, 10_000)).await.is_ok() {
         acknowledged += 1;
@@ -275,13 +275,13 @@ async fn a_node_that_runs_out_of_space_recovers_when_space_is_freed() -> Result<
 
     // The node starts on a full disk.
     node.stop().await?;
-    disk.leave(0)?;
+    disk.fill_until_free(0)?;
     node.start_to_crash()?;
     fill_until_unready(&node).await?;
     disk.empty()?;
     await_write(&node, 0).await?;
     // A node that waits for space can be stopped.
-    disk.leave(0)?;
+    disk.fill_until_free(0)?;
     node.kill().await?;
     node.start_to_crash()?;
     fill_until_unready(&node).await?;

@@ -11,7 +11,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::as_maintenance;
 use kv_client::{Client, Keyspace};
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, ReplicaStatus, SetBalanceRequest};
-use kv_tests::clients::admin::patient;
+use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::bad_disk::BadDisk;
@@ -46,7 +46,7 @@ impl Nodes {
             disks.push(disk);
         }
         let mut admin = cluster.admin().await?;
-        admin.service().set_balance(patient(SetBalanceRequest { paused: true })).await?;
+        admin.service().set_balance(with_change_timeout(SetBalanceRequest { paused: true })).await?;
         let (name, kind) = ("other".to_owned(), KeyspaceKind::Range.into());
         admin.create_keyspace(CreateKeyspaceRequest { name, kind, ..CreateKeyspaceRequest::default() }).await?;
         cluster.voters(3).await?;
@@ -58,7 +58,7 @@ impl Nodes {
     /// Waits until the sum of a metric is above zero.
     async fn await_metric(&self, name: &str) -> Result<()> {
         wait::until(name, HANG_TIMEOUT, || async {
-            ensure!(self.cluster.counted(name).await? > 0, "the metric is 0");
+            ensure!(self.cluster.counter_total(name).await? > 0, "the metric is 0");
             Ok(())
         })
         .await
@@ -66,7 +66,7 @@ impl Nodes {
 
     async fn finish(self) -> Result<()> {
         for stalls in ["kv_data_write_delays_total", "kv_data_write_stops_total"] {
-            ensure!(self.cluster.counted(stalls).await? == 0, "{stalls} is not 0");
+            ensure!(self.cluster.counter_total(stalls).await? == 0, "{stalls} is not 0");
         }
         self.disks.iter().try_for_each(BadDisk::disarm)?;
         self.cluster.finish().await
@@ -165,7 +165,7 @@ async fn an_entry_that_occupies_the_links_for_seconds_is_sent_once_and_keeps_its
     let tolerant = settings.clone().line("election_timeout_min = \"4s\"").line("election_timeout_max = \"4500ms\"");
     let (settings, link_bytes_per_second) = choose((tolerant, 80_000), (settings, 125_000));
     let cluster = Cluster::start(settings).await?;
-    cluster.admin().await?.service().set_balance(patient(SetBalanceRequest { paused: true })).await?;
+    cluster.admin().await?.service().set_balance(with_change_timeout(SetBalanceRequest { paused: true })).await?;
     let client = Client::builder().endpoints(cluster.endpoints()).timeout(HANG_TIMEOUT).connect().await?;
     client.put("key", "small").await?;
     let before = replica_with_role(&cluster, "leader").await?;
@@ -173,7 +173,7 @@ async fn an_entry_that_occupies_the_links_for_seconds_is_sent_once_and_keeps_its
     let rules = cluster.network().context("the cluster has no proxies")?.rules();
     let slow = Rule { link_bytes_per_second, ..Rule::default() };
     rules.begin((1..=3).flat_map(|from| (1..=3).map(move |to| (Party::Node(from), Party::Node(to), slow))).collect());
-    let sent = || cluster.counted("kv_raft_compression_input_bytes_total");
+    let sent = || cluster.counter_total("kv_raft_compression_input_bytes_total");
     let sent_before = sent().await?;
     client.put("key", std::iter::repeat_with(rand::random).take(BYTES).collect::<Vec<u8>>()).await?;
     let sent = sent().await? - sent_before;

@@ -29,7 +29,7 @@ const LONG_CUTS: u64 = 20;
 /// of log segments.
 fn settings() -> Settings {
     let lines = ["flush_interval = \"200ms\"", "log_entries_kept = 100", "log_cache = \"1MiB\""];
-    lines.into_iter().fold(Settings::default().mains(), Settings::line)
+    lines.into_iter().fold(Settings::default().power_cuts(), Settings::line)
 }
 
 /// Counter updates and write-once keys, at full speed in the long tier and at a lower rate in the gate.
@@ -49,7 +49,7 @@ async fn a_power_cut_during_a_key_rotation_loses_nothing_acknowledged() -> Resul
 
 async fn cut_repeatedly(is_encrypted: bool) -> Result<()> {
     let mut cluster = Cluster::start(if is_encrypted { settings().encrypted() } else { settings() }).await?;
-    if !cluster.has_mains() {
+    if !cluster.can_cut_power() {
         // The harness has reported the skip.
         return cluster.discard().await;
     }
@@ -82,7 +82,7 @@ async fn cut_repeatedly(is_encrypted: bool) -> Result<()> {
 #[ignore = "long tier: a negative control under full load"]
 async fn a_power_cut_loses_writes_if_the_disks_ignore_fsync() -> Result<()> {
     let mut cluster = Cluster::start(settings()).await?;
-    if !cluster.has_mains() {
+    if !cluster.can_cut_power() {
         // The harness has reported the skip.
         return cluster.discard().await;
     }

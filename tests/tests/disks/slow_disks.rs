@@ -14,7 +14,7 @@ use kv_proto::pb::admin::v1::{
     CreateKeyspaceRequest, KeyspaceKind, ReplicaStatus, SetBalanceRequest, TransferLeaderRequest,
 };
 use kv_proto::pb::v1::{Consistency, GetRequest, ReadOptions};
-use kv_tests::clients::admin::{Admin, patient};
+use kv_tests::clients::admin::{Admin, with_change_timeout};
 use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -38,7 +38,7 @@ struct SlowCluster {
 impl SlowCluster {
     async fn start(settings: Settings, directory: &Path) -> Result<Self> {
         let mut cluster = Cluster::start(settings.shards(1)).await?;
-        cluster.admin().await?.service().set_balance(patient(SetBalanceRequest { paused: true })).await?;
+        cluster.admin().await?.service().set_balance(with_change_timeout(SetBalanceRequest { paused: true })).await?;
         let mut disks = Vec::new();
         for number in 1..=3 {
             let disk = BadDisk::new(&directory.join(number.to_string()))?;

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt as _;
@@ -27,7 +27,7 @@ impl Site {
     async fn start() -> Result<Self> {
         let directory = tempfile::tempdir()?;
         fs::write(directory.path().join("ann.password"), format!("\u{feff}{PASSWORD}\r\n"))?;
-        let settings = Settings::default().nodes(1).shards(1).closed();
+        let settings = Settings::default().nodes(1).shards(1).secure();
         let cluster = Cluster::start(settings.line(format!("backup_folder = {:?}", directory.path()))).await?;
         Ok(Self { cluster, directory })
     }
@@ -45,7 +45,7 @@ impl Site {
             command.arg("--cluster-secret").arg(secured.file);
         }
         command.current_dir(directory).env("WEB_PASSWORD", format!("{PASSWORD} staple")).stdin(fs::File::open(file)?);
-        let ran = Ran::of(command.args(["apply", "-"]).args(options)).await?;
+        let ran = CommandOutput::of(command.args(["apply", "-"]).args(options)).await?;
         ensure!(ran.code == Some(code), "{text}: {ran:?}");
         let output = ran.stdout + &ran.stderr;
         ensure!(!output.contains(PASSWORD), "a password was printed: {output}");
@@ -159,8 +159,10 @@ async fn without_a_terminal_a_change_that_discards_data_warns_and_proceeds() -> 
     let update = async |retention: &str| {
         let arguments = ["-o", "json", "keyspace", "update", "b", "--retention", retention];
         let mut command = kvctl::command(&site.cluster.endpoints(), &arguments)?;
-        Ran::of(command.args(arguments).arg("--cluster-secret").arg(site.cluster.secured().context("not secure")?.file))
-            .await
+        CommandOutput::of(
+            command.args(arguments).arg("--cluster-secret").arg(site.cluster.secured().context("not secure")?.file),
+        )
+        .await
     };
     // In whole seconds this is 0, which would discard all history.
     ensure!(update("500ms").await?.code == Some(2));
@@ -183,7 +185,8 @@ async fn in_a_terminal_a_change_that_discards_data_waits_for_yes() -> Result<()>
         keyboard.write_all(answer.as_bytes()).await?;
         let mut command = kvctl::command(&site.cluster.endpoints(), &[])?;
         command.arg("--cluster-secret").arg(site.cluster.secured().context("not secure")?.file);
-        let ran = Ran::of(command.arg("apply").arg(&file).stdin(terminal.as_fd().try_clone_to_owned()?)).await?;
+        let ran =
+            CommandOutput::of(command.arg("apply").arg(&file).stdin(terminal.as_fd().try_clone_to_owned()?)).await?;
         ensure!(ran.code == Some(code) && ran.stderr.contains("Discard this data? Type yes:"), "{ran:?}");
         ensure!(ran.stdout.contains(result) || ran.stderr.contains(result), "{ran:?}");
     }

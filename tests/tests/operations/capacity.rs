@@ -1,7 +1,7 @@
 //! `kvctl capacity` and its REST route report the measurements of real nodes, also while nodes are down.
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::clients::kvctl::{expect, expect_of};
+use kv_tests::clients::kvctl::{expect, expect_without_secret};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::{http, wait};
@@ -71,7 +71,7 @@ async fn capacity_follows_load_zones_and_failures() -> Result<()> {
 
 #[tokio::test]
 async fn capacity_needs_only_the_observe_permission() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed().nodes(1).shards(1)).await?;
+    let cluster = Cluster::start(Settings::default().secure().nodes(1).shards(1)).await?;
     let endpoints = cluster.endpoints();
     let directory = tempfile::tempdir()?;
     for (name, grant, code, expected) in
@@ -81,7 +81,8 @@ async fn capacity_needs_only_the_observe_permission() -> Result<()> {
         expect(&endpoints, &["role", "create", name, "--grant", grant], 0).await?;
         expect(&endpoints, &["user", "create", name, "--no-password", "--role", name], 0).await?;
         expect(&endpoints, &["key", "create", name, "--out", &key], 0).await?;
-        let text = expect_of(&endpoints, &[("KV_TOKEN_FILE", &key)], &["-o", "json", "capacity"], code).await?;
+        let text =
+            expect_without_secret(&endpoints, &[("KV_TOKEN_FILE", &key)], &["-o", "json", "capacity"], code).await?;
         ensure!(text.contains(expected), "{text}");
     }
     cluster.finish().await

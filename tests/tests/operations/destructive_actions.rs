@@ -88,7 +88,7 @@ async fn each_deletion_needs_its_permission() -> Result<()> {
             let words = site.words(line);
             let arguments: Vec<&str> = words.iter().map(String::as_str).collect();
             let variables = [("KV_TLS_CA", authority.as_str()), ("KV_TOKEN_FILE", token.as_str())];
-            let output = kvctl::expect_of(&endpoints, &variables, &arguments, 1).await?;
+            let output = kvctl::expect_without_secret(&endpoints, &variables, &arguments, 1).await?;
             ensure!(output.contains("may not") || output.contains("NOPERM"), "{line}: {output}");
         }
     }
@@ -143,7 +143,8 @@ async fn flushdb_is_refused_if_the_named_keyspace_is_not_its_database() -> Resul
     for line in ["-k redis3 redis FLUSHDB", "-k default redis flushdb", "-k '' redis FLUSHDB"] {
         site.refuses(line, 2, "would delete the keys of database 0").await?;
     }
-    kvctl::expect_of(&site.cluster.endpoints(), &[("KV_KEYSPACE", "redis3")], &["redis", "FLUSHDB"], 2).await?;
+    kvctl::expect_without_secret(&site.cluster.endpoints(), &[("KV_KEYSPACE", "redis3")], &["redis", "FLUSHDB"], 2)
+        .await?;
     let read = site.run("-k redis3 redis GET zero").await?;
     ensure!(read.stdout == "v\n" && read.stderr.contains("pass -n 3"), "{read:?}");
     site.run("-k redis3 redis -n 3 FLUSHDB").await?;

@@ -14,7 +14,7 @@ use kv_tests::clients::kvctl::{expect, kvctl};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::disk::SmallDisk;
-use kv_tests::files::copy_folder;
+use kv_tests::files::copy_directory;
 use kv_tests::wait;
 use serde_json::Value;
 
@@ -94,7 +94,7 @@ async fn fill_disk(cluster: &mut Cluster) -> Result<Option<SmallDisk>> {
     fs::rename(&data, &kept)?;
     let disk = SmallDisk::mount(&data, 200)?;
     if disk.is_some() {
-        copy_folder(&kept, &data)?;
+        copy_directory(&kept, &data)?;
     } else {
         kv_tier::skip("the repair of a full disk needs permission to mount a tmpfs")?;
         fs::remove_dir(&data)?;
@@ -106,7 +106,7 @@ async fn fill_disk(cluster: &mut Cluster) -> Result<Option<SmallDisk>> {
     cluster.node(4).configure(&lines)?;
     cluster.node_mut(4).start().await?;
     if let Some(disk) = &disk {
-        disk.leave(45)?;
+        disk.fill_until_free(45)?;
     }
     Ok(disk)
 }

@@ -273,7 +273,7 @@ async fn a_stopping_node_reports_not_serving_to_health_watchers() -> Result<()> 
         watches.push((service, stream));
     }
     let stop_requested = Instant::now();
-    cluster.node(3).ask_to_stop()?;
+    cluster.node(3).send_sigterm()?;
     for (service, stream) in &mut watches {
         let next = tokio::time::timeout(HANG_TIMEOUT, stream.next()).await.context("no health update arrived")?;
         let next = next.with_context(|| format!("the stream of {service:?} ended without a health update"))??;

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use kv_tests::clients::kvctl::expect;
 use kv_tests::gate::eventually;
 use kv_tests::ports::free_ports;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::servers::node::binary;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
@@ -109,15 +109,15 @@ impl Local {
         Ok(command)
     }
 
-    async fn run(&self, arguments: &[&str]) -> Result<Ran> {
+    async fn run(&self, arguments: &[&str]) -> Result<CommandOutput> {
         let mut command = Command::from(self.command(arguments)?);
-        timeout(self.command_timeout, Ran::of(command.kill_on_drop(true)))
+        timeout(self.command_timeout, CommandOutput::of(command.kill_on_drop(true)))
             .await
             .with_context(|| format!("{arguments:?}"))?
     }
 
     /// Runs the script, which must succeed.
-    async fn succeeds(&self, arguments: &[&str]) -> Result<Ran> {
+    async fn succeeds(&self, arguments: &[&str]) -> Result<CommandOutput> {
         let ran = self.run(arguments).await?;
         ensure!(ran.code == Some(0), "scripts/cluster {arguments:?}: {ran:?}");
         Ok(ran)

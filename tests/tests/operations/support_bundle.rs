@@ -10,7 +10,7 @@ use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::http;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -31,7 +31,7 @@ async fn download(address: &str, token: &str) -> Result<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bundle_describes_a_degraded_cluster_without_secrets_keys_or_values() -> Result<()> {
-    let mut cluster = Cluster::start(Settings::default().shards(1).closed().line("slow_request = \"1ms\"")).await?;
+    let mut cluster = Cluster::start(Settings::default().shards(1).secure().line("slow_request = \"1ms\"")).await?;
     cluster.voters(3).await?;
     let endpoints = cluster.endpoints();
     let secured = cluster.secured().context("not secure")?;
@@ -64,7 +64,7 @@ async fn a_bundle_describes_a_degraded_cluster_without_secrets_keys_or_values() 
     ensure!(head.contains("attachment; filename=\"kv-bundle-"), "{response}");
     let mut command = kvctl::command(&endpoints, &[])?;
     command.env("KV_TLS_CA", secured.fingerprint.to_string()).env("KV_PASSWORD_FILE", password);
-    let of_kvctl = Ran::of(command.args(["--user", "ann", "debug", "bundle", "-"])).await?;
+    let of_kvctl = CommandOutput::of(command.args(["--user", "ann", "debug", "bundle", "-"])).await?;
     ensure!(of_kvctl.code == Some(0), "{of_kvctl:?}");
 
     let secret = fs::read_to_string(&secured.file)?;

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use kv_client::Client;
 use kv_proto::pb::admin::v1::SetBalanceRequest;
 use kv_tests::campaign::Campaign;
-use kv_tests::clients::admin::patient;
+use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, limit};
@@ -118,7 +118,7 @@ async fn load_and_repair(budget_mib: u64, data: &DataSet) -> Result<()> {
 
 /// Keeps the leaders off the node that will be wiped, because an election takes longer than a put may.
 async fn move_leaders_to_first_node(site: &Site) -> Result<()> {
-    site.cluster.admin().await?.service().set_balance(patient(SetBalanceRequest { paused: true })).await?;
+    site.cluster.admin().await?.service().set_balance(with_change_timeout(SetBalanceRequest { paused: true })).await?;
     site::poll("node 1 to lead all shards", HANG_TIMEOUT, || async {
         let mut admin = site.cluster.admin().await?;
         admin.lead_all(1).await;

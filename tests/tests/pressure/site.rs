@@ -34,7 +34,7 @@ pub(crate) fn operation_timeout() -> Duration {
 }
 
 /// Like [`wait::until`], but checks the condition less often.
-pub(crate) async fn poll<T, F>(what: &str, timeout: Duration, check: impl Fn() -> F) -> Result<T>
+pub(crate) async fn poll<T, F>(description: &str, timeout: Duration, check: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {
@@ -45,7 +45,7 @@ where
         }
         outcome
     };
-    wait::until(what, timeout, paced).await
+    wait::until(description, timeout, paced).await
 }
 
 /// A node's metrics page.

@@ -16,7 +16,7 @@ use kv_proto::pb::v1::{
     BatchGetRequest, BatchWriteRequest, DeleteRequest, GetRequest, PipelineCall, PipelineRequest, PutOperation,
     PutRequest, RequestHeader, ScanRequest, Session, WriteOperation, pipeline_call, pipeline_reply,
 };
-use kv_tests::clients::bare::{self, Bare};
+use kv_tests::clients::bare::{self, Http2Connection};
 use kv_tests::clients::raw::{self, header, refusal};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -255,7 +255,7 @@ async fn a_deadline_is_needed_and_bounded() -> Result<()> {
 async fn an_expired_grpc_timeout_returns_deadline_exceeded() -> Result<()> {
     on_a_node(|cluster, _| async move {
         // Uses bare HTTP/2, because a client library would time out before the node can respond.
-        let mut bare = Bare::connect(&cluster.node(1).address(), 64 << 10).await?;
+        let mut bare = Http2Connection::connect(&cluster.node(1).address(), 64 << 10).await?;
         let get = GetRequest { header: None, key: WITNESS.into(), read: None };
         for timeout in ["0S", "1n", "1u", "1m"] {
             for _ in 0..kv_tier::choose(25, 200) {

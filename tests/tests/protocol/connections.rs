@@ -65,7 +65,7 @@ async fn a_burst_of_connections_waits_in_the_backlog_of_a_busy_node() -> Result<
 
 #[tokio::test]
 async fn hundreds_of_clients_log_in_at_once_over_tls() -> Result<()> {
-    let (cluster, address) = start(Settings::default().closed()).await?;
+    let (cluster, address) = start(Settings::default().secure()).await?;
     secured::register(address.clone(), cluster.secured().context("the cluster is secure")?);
     create_user(&cluster).await?;
     timeout(HANG_TIMEOUT, try_join_all((0..300).map(|_| ClientKind::Redis.open(&address)))).await??;

@@ -14,7 +14,7 @@ use kv_proto::pb::v1::{
     ParticipateRequest, PipelineCall, PipelineRequest, RequestHeader, Session, TransactionStep, pipeline_call,
     pipeline_reply,
 };
-use kv_tests::clients::admin::patient;
+use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::clients::{kvctl, raw};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::logs;
@@ -97,7 +97,7 @@ async fn extreme_durations_and_commit_timestamps_are_refused_or_served() -> Resu
     let set = vec![Setting { name: "slow_request".into(), value: format!("{}s 1000ms", u64::MAX) }];
     let update = UpdateSettingsRequest { set, reset: Vec::new() };
     let mut settings = SettingsServiceClient::new(raw::channel(&address).await?);
-    let error = raw::refusal(settings.update_settings(patient(update)).await)?;
+    let error = raw::refusal(settings.update_settings(with_change_timeout(update)).await)?;
     ensure!(matches!(error, ServiceError::Invalid { .. }), "{error:?}");
 
     let longest = format!("{}s", u64::MAX);

@@ -131,8 +131,8 @@ async fn nodes_can_connect_when_clients_use_all_connections() -> Result<()> {
 /// With and without a cluster secret, since kvctl has an operator's certificate only with one.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_administrator_connects_at_the_connection_limit_and_raises_it() -> Result<()> {
-    for settings in [Settings::default(), Settings::default().closed()] {
-        let is_insecure = !settings.closed;
+    for settings in [Settings::default(), Settings::default().secure()] {
+        let is_insecure = !settings.is_secure;
         let settings = settings.nodes(1).shards(1).line("connections_max = 20").line("keepalive_interval = \"1h\"");
         let cluster = Cluster::start(settings.line("handshake_timeout = \"1h\"")).await?;
         let endpoints = cluster.endpoints();

@@ -11,7 +11,7 @@ use kv_proto::pb::v1::{
     BatchGetRequest, GetRequest, PipelineCall, PipelineRequest, PutRequest, ScanRequest, ScanStreamRequest,
     pipeline_call,
 };
-use kv_tests::clients::bare::{self, Bare};
+use kv_tests::clients::bare::{self, Http2Connection};
 use kv_tests::clients::raw::{self, header};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -138,7 +138,7 @@ async fn unread_responses_are_bounded_block_no_write_and_are_dropped() -> Result
     // Uses four connections, so that the node's budget limits the responses, not the budget of one connection.
     let mut connections = Vec::new();
     for _ in 0..4 {
-        connections.push(Bare::connect(&address, 0).await?);
+        connections.push(Http2Connection::connect(&address, 0).await?);
     }
     for bare in &mut connections {
         for _ in 0..UNREAD / 4 {

@@ -159,7 +159,7 @@ async fn every_service_reads_gzip_and_zstd_within_the_size_limits() -> Result<()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_caller_without_credentials_cannot_make_a_node_expand_a_large_message() -> Result<()> {
     const HEALTH: &str = "/grpc.health.v1.Health/Check";
-    let cluster = Cluster::start(Settings::default().nodes(1).shards(1).closed()).await?;
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1).secure()).await?;
     let (connection, driver) = h2::client::handshake(TcpStream::connect(cluster.node(1).address()).await?).await?;
     let mut tasks = JoinSet::new();
     tasks.spawn(driver);

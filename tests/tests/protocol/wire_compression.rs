@@ -20,7 +20,7 @@ use kv_workloads::recorder::Recorder;
 
 /// The bytes that compression has saved on `raft` or `response` traffic, once two readings agree.
 async fn saved(cluster: &Cluster, traffic: &str) -> Result<u64> {
-    let count = async |side: &str| cluster.counted(&format!("kv_{traffic}_compression_{side}_bytes_total")).await;
+    let count = async |side: &str| cluster.counter_total(&format!("kv_{traffic}_compression_{side}_bytes_total")).await;
     wait::until("the counters to settle", HANG_TIMEOUT, || async {
         let output = count("output").await?;
         let input = count("input").await?;
@@ -54,7 +54,7 @@ async fn appends_within_a_zone_are_compressed_only_on_a_slow_link() -> Result<()
     let documents = Documents::json(1000);
     let client = cluster.client().await?;
     documents.write(&client).await?;
-    let sent = cluster.counted("kv_raft_compression_input_bytes_total").await?;
+    let sent = cluster.counter_total("kv_raft_compression_input_bytes_total").await?;
     ensure!(sent > documents.bytes() && saved(&cluster, "raft").await? == 0, "a fast link was compressed");
 
     let rules = cluster.network().context("the cluster has no proxies")?.rules();
@@ -199,7 +199,7 @@ async fn a_released_node_installs_a_snapshot_of_zstd_files() -> Result<()> {
     leave_behind(&mut cluster, &client).await?;
     cluster.restart(3).await?;
     replicas::check_all(&cluster, &Recorder::new(0)).await?;
-    let sent = cluster.counted("kv_snapshot_sent_bytes_total").await?;
+    let sent = cluster.counter_total("kv_snapshot_sent_bytes_total").await?;
     ensure!((documents.bytes() / 10..documents.bytes() * 45 / 100).contains(&sent), "{sent} of {}", documents.bytes());
     cluster.finish().await
 }

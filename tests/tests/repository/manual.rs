@@ -88,8 +88,8 @@ fn the_readme_shows_the_tested_python_program() -> Result<()> {
 
 #[test]
 fn a_broken_link_is_found() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let page = folder.path().join("page.md");
+    let directory = tempfile::tempdir()?;
+    let page = directory.path().join("page.md");
     fs::write(&page, "# A `word`, two\n[a](#a-word-two) [b](#c) [d](none.md) [e](page.md#x)\n```\n[f](none)\n```\n")?;
     let found = broken(&page)?;
     let links: Vec<&str> = found.iter().filter_map(|fault| fault.rsplit(' ').next()).collect();

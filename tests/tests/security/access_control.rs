@@ -19,7 +19,7 @@ use kv_proto::pb::raft::v1::peer_service_client::PeerServiceClient;
 use kv_proto::pb::v1::GetRequest;
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_tests::clients::admin::Admin;
-use kv_tests::clients::kvctl::{expect, expect_of, kvctl};
+use kv_tests::clients::kvctl::{expect, expect_without_secret, kvctl};
 use kv_tests::clients::raw;
 use kv_tests::clients::secured;
 use kv_tests::cluster::Cluster;
@@ -49,7 +49,7 @@ async fn user(cluster: &Cluster, name: &str, add: Vec<NamedGrant>) -> Result<()>
 }
 
 async fn client(cluster: &Cluster, credentials: Credentials) -> Result<Client> {
-    let tls = cluster.secured().expect("the cluster is secure").stranger()?;
+    let tls = cluster.secured().expect("the cluster is secure").anonymous_connector()?;
     let client = Client::builder().endpoints(cluster.endpoints()).timeout(limit(Duration::from_secs(5)));
     Ok(client.tls(tls).credentials(credentials).build_lazy()?)
 }
@@ -60,12 +60,12 @@ fn service_error(error: kv_client::Error) -> LatestError {
 
 #[tokio::test]
 async fn a_secure_cluster_refuses_unauthenticated_callers() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed()).await?;
+    let cluster = Cluster::start(Settings::default().secure()).await?;
     cluster.client().await?.put("a", "1").await?;
     let address = cluster.node(1).address();
     let secured = cluster.secured().expect("the cluster is secure");
     let plain = tonic::transport::Endpoint::from_shared(format!("http://{address}"))?.connect().await?;
-    for channel in [plain, raw::channel_by(&address, &secured.stranger()?).await?] {
+    for channel in [plain, raw::tls_channel(&address, &secured.anonymous_connector()?).await?] {
         let get = GetRequest { header: raw::header(), key: "a".into(), read: None };
         let refused = raw::refusal(KvServiceClient::new(channel.clone()).get(get).await)?;
         ensure!(matches!(refused, ServiceError::Unauthenticated { .. }), "{refused}");
@@ -87,7 +87,7 @@ async fn a_secure_cluster_refuses_unauthenticated_callers() -> Result<()> {
 
 #[tokio::test]
 async fn a_user_may_do_what_its_roles_allow_and_nothing_else() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed()).await?;
+    let cluster = Cluster::start(Settings::default().secure()).await?;
     let operator = cluster.client().await?;
     operator.put("app/1", "x").await?;
     operator.put("other", "x").await?;
@@ -148,7 +148,7 @@ async fn refused_everywhere(client: &Client, why: &str, unreached: &[u64]) -> Re
 
 #[tokio::test]
 async fn a_revoked_permission_ends_on_every_node_and_on_open_streams() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed()).await?;
+    let cluster = Cluster::start(Settings::default().secure()).await?;
     user(&cluster, "app", vec![grant(&[Verb::Read, Verb::Write], "", "")]).await?;
     let admin = cluster.client().await?.admin().latest();
     let key = admin.create_key(CreateKeyRequest { user: "app".into(), ..Default::default() }).await?;
@@ -173,7 +173,7 @@ async fn a_revoked_permission_ends_on_every_node_and_on_open_streams() -> Result
 
 #[tokio::test]
 async fn kvctl_creates_users_and_logs_them_in() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
+    let cluster = Cluster::start(Settings::default().secure().nodes(1)).await?;
     let endpoints = cluster.endpoints();
     expect(&endpoints, &["role", "create", "app", "--grant", "read,write:default:app/"], 0).await?;
     expect(&endpoints, &["user", "create", "robot", "--no-password", "--role", "app"], 0).await?;
@@ -194,37 +194,39 @@ async fn kvctl_creates_users_and_logs_them_in() -> Result<()> {
     let ca = cluster.secured().expect("the cluster is secure").fingerprint.to_string();
     let basic = [("HOME", own.as_str()), ("XDG_CONFIG_HOME", own.as_str()), ("KV_TLS_CA", ca.as_str())];
     let with = |name, value| [&basic[..], &[(name, value)]].concat();
-    expect_of(&endpoints, &with("KV_PASSWORD_FILE", &password), &["user", "list"], 1).await?;
+    expect_without_secret(&endpoints, &with("KV_PASSWORD_FILE", &password), &["user", "list"], 1).await?;
     let create = ["user", "create", "ann", "--admin"];
     let operator = [&basic[..], &[("KV_PASSWORD_FILE", &password)]].concat();
     let secret = cluster.secured().expect("the cluster is secure").file.display().to_string();
-    expect_of(&endpoints, &[&operator[..], &[("KV_CLUSTER_SECRET_FILE", &secret)]].concat(), &create, 0).await?;
-    let output = expect_of(&endpoints, &with("KV_PASSWORD_FILE", &password), &["login", "ann"], 0).await?;
+    expect_without_secret(&endpoints, &[&operator[..], &[("KV_CLUSTER_SECRET_FILE", &secret)]].concat(), &create, 0)
+        .await?;
+    let output = expect_without_secret(&endpoints, &with("KV_PASSWORD_FILE", &password), &["login", "ann"], 0).await?;
     ensure!(output.contains("logged in as ann"), "{output}");
     // Uses the saved login.
     let known = with("KV_CONTEXT", "default");
-    let output = expect_of(&endpoints, &known, &["whoami"], 0).await?;
+    let output = expect_without_secret(&endpoints, &known, &["whoami"], 0).await?;
     ensure!(output.contains("user ann"), "{output}");
-    expect_of(&endpoints, &known, &["key", "create", "robot", "--out", &key_file], 0).await?;
-    let measured = expect_of(&endpoints, &known, &["bench", "put", "--duration", "1s", "--keys", "100"], 0).await?;
+    expect_without_secret(&endpoints, &known, &["key", "create", "robot", "--out", &key_file], 0).await?;
+    let measured =
+        expect_without_secret(&endpoints, &known, &["bench", "put", "--duration", "1s", "--keys", "100"], 0).await?;
     ensure!(!measured.contains("failed"), "{measured}");
     let robot = with("KV_TOKEN_FILE", &key_file);
-    expect_of(&endpoints, &robot, &["put", "app/1", "x"], 0).await?;
-    let refused = expect_of(&endpoints, &robot, &["put", "other", "x"], 1).await?;
+    expect_without_secret(&endpoints, &robot, &["put", "app/1", "x"], 0).await?;
+    let refused = expect_without_secret(&endpoints, &robot, &["put", "other", "x"], 1).await?;
     ensure!(refused.contains("may not write key"), "{refused}");
-    let refused = expect_of(&endpoints, &robot, &["doctor"], 1).await?;
+    let refused = expect_without_secret(&endpoints, &robot, &["doctor"], 1).await?;
     ensure!(refused.contains("may not"), "{refused}");
     // The saved login also applies without its context, until the user logs out.
-    expect_of(&endpoints, &basic, &["health"], 0).await?;
-    expect_of(&endpoints, &basic, &["logout"], 0).await?;
-    let refused = expect_of(&endpoints, &basic, &["health"], 1).await?;
+    expect_without_secret(&endpoints, &basic, &["health"], 0).await?;
+    expect_without_secret(&endpoints, &basic, &["logout"], 0).await?;
+    let refused = expect_without_secret(&endpoints, &basic, &["health"], 1).await?;
     ensure!(refused.contains("requires authentication"), "{refused}");
     cluster.finish().await
 }
 
 #[tokio::test]
 async fn a_join_token_admits_one_node_and_gives_it_the_cluster_secret() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
+    let cluster = Cluster::start(Settings::default().secure().nodes(1)).await?;
     let endpoints = cluster.endpoints();
     let directory = tempfile::tempdir()?;
     let token = expect(&endpoints, &["node", "token"], 0).await?.stdout;
@@ -268,13 +270,13 @@ async fn the_audit_log_hides_denied_keys_and_split_keys_only_with_encryption_at_
         (false, &[][..], r#"may not write key \"private"#),
         (true, &["--key", denied_key][..], "may not write a key of keyspace"),
     ] {
-        let settings = Settings::default().closed().nodes(1).shards(1);
+        let settings = Settings::default().secure().nodes(1).shards(1);
         let cluster = Cluster::start(settings.line(format!("encrypt_at_rest = {is_encrypted}"))).await?;
         let endpoints = cluster.endpoints();
         expect(&endpoints, &["keyspace", "create", "ordered", "--range"], 0).await?;
         let mut admin = cluster.admin().await?;
         for shard in admin.shard_ids("ordered").await? {
-            admin.cut(shard, "private").await?;
+            admin.split_and_wait(shard, "private").await?;
         }
         user(&cluster, "app", vec![grant(&[Verb::Read], "default", "app/")]).await?;
         let app = client(&cluster, Credentials::password("app", PASSWORD)).await?;
@@ -296,7 +298,7 @@ async fn the_audit_log_hides_denied_keys_and_split_keys_only_with_encryption_at_
 
 #[tokio::test]
 async fn the_audit_log_records_actions_and_detects_a_changed_line() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed()).await?;
+    let cluster = Cluster::start(Settings::default().secure()).await?;
     let endpoints = cluster.endpoints();
     user(&cluster, "app", vec![grant(&[Verb::Read], "default", "app/")]).await?;
     let app = client(&cluster, Credentials::password("app", PASSWORD)).await?;

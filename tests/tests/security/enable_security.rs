@@ -11,7 +11,7 @@ use kv_client::connection::Credentials;
 use kv_client::latest::access::SaveUserRequest;
 use kv_client::tls::secret::ClusterSecret;
 use kv_tests::clients::kvctl::expect;
-use kv_tests::clients::secured::{self, Secured};
+use kv_tests::clients::secured::{self, ClusterCredentials};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::gate;
@@ -76,7 +76,7 @@ async fn secure_under_load(binaries: Option<PathBuf>) -> Result<()> {
     let steps = async {
         let file = directory.path().join("secret");
         fs::write(&file, ClusterSecret::generate()?.reveal())?;
-        let secured = Secured::of_file(&file)?;
+        let secured = ClusterCredentials::of_file(&file)?;
         for number in 1..=3 {
             let node = cluster.node_mut(number);
             node.add_line(format!("cluster_secret_file = {file:?}"))?;
@@ -95,7 +95,7 @@ async fn secure_under_load(binaries: Option<PathBuf>) -> Result<()> {
         let refused = expect(&endpoints, &["security", "require"], 1).await?.stderr;
         ensure!(refused.contains("clients at 127.0.0.1 connected without credentials"), "{refused}");
         let builder = Client::builder().endpoints(endpoints.clone()).timeout(limit(REQUEST_TIMEOUT));
-        let app = builder.clone().tls(secured.stranger()?);
+        let app = builder.clone().tls(secured.anonymous_connector()?);
         let app = app.credentials(Credentials::password("app", PASSWORD)).build_lazy()?;
         let require_authentication = async {
             authenticated.progress().await?;

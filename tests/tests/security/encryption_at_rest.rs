@@ -39,7 +39,7 @@ const DISABLE: &str = "settings set encrypt_at_rest=false";
 const ENABLED_AT_START: &str = "encrypt_at_rest = true";
 
 fn one_secure_node() -> Settings {
-    Settings::default().nodes(1).shards(1).closed()
+    Settings::default().nodes(1).shards(1).secure()
 }
 
 async fn run(cluster: &Cluster, command: &str, code: i32) -> Result<String> {
@@ -107,7 +107,7 @@ fn ensure_no_plaintext(cluster: &Cluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_file_holds_a_key_or_value_once_a_running_cluster_is_encrypted() -> Result<()> {
-    let settings = Settings::default().shards(1).closed().line("flush_interval = \"500ms\"").expect("WARN");
+    let settings = Settings::default().shards(1).secure().line("flush_interval = \"500ms\"").expect("WARN");
     let mut cluster = Cluster::start(settings).await?;
     fill(&cluster).await?;
     wait::until("all markers to be on disk", TIMEOUT, async || {
@@ -235,7 +235,7 @@ async fn a_manual_split_leaves_its_key_in_no_file() -> Result<()> {
     fill(&cluster).await?;
     let mut admin = cluster.admin().await?;
     let shard = *admin.shard_ids("history").await?.last().context("no shard")?;
-    admin.cut(shard, &format!("~{}", marker("late key"))).await?;
+    admin.split_and_wait(shard, &format!("~{}", marker("late key"))).await?;
     ensure!(run(&cluster, "audit query -o json", 0).await?.contains("SplitShard"));
     ensure_no_plaintext(&cluster)?;
     cluster.finish().await
@@ -286,7 +286,7 @@ async fn a_storm_violates_no_guarantee_while_encryption_is_enabled_and_keys_rota
 
     let schedule = Schedule::random(kv_tier::seed(), 4, Duration::from_secs(60));
     let mut campaign = storm::campaign("encryption", &schedule);
-    let mut cluster = Cluster::start(storm::settings(schedule.nodes).closed()).await?;
+    let mut cluster = Cluster::start(storm::settings(schedule.nodes).secure()).await?;
     // The storm's clients have no credentials.
     run(&cluster, "security disable", 0).await?;
     fill(&cluster).await?;

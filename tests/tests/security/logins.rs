@@ -6,11 +6,11 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
-use kv_tests::clients::kvctl::{expect, expect_of};
+use kv_tests::clients::kvctl::{expect, expect_without_secret};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::ports::free_port;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::servers::node::{NodeProcess, binary};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
@@ -47,12 +47,12 @@ fn by_host_name(endpoints: &[String]) -> Vec<String> {
 async fn create_ann(cluster: &Cluster, password_file: &str) -> Result<()> {
     let secret = cluster.secured().context("the cluster has no secret")?.file.display().to_string();
     let operator = [("KV_CLUSTER_SECRET_FILE", &*secret), ("KV_PASSWORD_FILE", password_file)];
-    expect_of(&cluster.endpoints(), &operator, &["user", "create", "ann", "--admin"], 0).await.map(drop)
+    expect_without_secret(&cluster.endpoints(), &operator, &["user", "create", "ann", "--admin"], 0).await.map(drop)
 }
 
 #[tokio::test]
 async fn the_last_login_is_used_at_its_own_endpoints_and_nowhere_else() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed().nodes(1).shards(1)).await?;
+    let cluster = Cluster::start(Settings::default().secure().nodes(1).shards(1)).await?;
     let (endpoints, home) = (cluster.endpoints(), tempfile::tempdir()?);
     let (config, password) = (home.path().display().to_string(), write(home.path(), "password", PASSWORD)?);
     let secured = cluster.secured().context("the cluster has no secret")?;
@@ -60,29 +60,29 @@ async fn the_last_login_is_used_at_its_own_endpoints_and_nowhere_else() -> Resul
     create_ann(&cluster, &password).await?;
     let (saved, ca) = (("XDG_CONFIG_HOME", &*config), ("KV_TLS_CA", fingerprint.trim_start_matches("sha256:")));
     let login = [saved, ca, ("KV_PASSWORD_FILE", &*password)];
-    expect_of(&endpoints, &login, &["login", "ann"], 0).await?;
+    expect_without_secret(&endpoints, &login, &["login", "ann"], 0).await?;
 
     let mut exported = Command::new(binary("kvctl")?);
     exported.env_clear().envs([saved, ca]).env("KV_ENDPOINTS", format!(" http://{}/, ", endpoints[0]));
-    let ran = Ran::of(exported.args(["--timeout", "60s", "whoami"])).await?;
+    let ran = CommandOutput::of(exported.args(["--timeout", "60s", "whoami"])).await?;
     ensure!(ran.stdout.contains("user ann"), "{}{}", ran.stdout, ran.stderr);
-    ensure!(expect_of(&endpoints, &[saved], &["whoami"], 0).await?.contains("user ann"));
+    ensure!(expect_without_secret(&endpoints, &[saved], &["whoami"], 0).await?.contains("user ann"));
 
     // The node would accept the token in all these cases, so its refusal shows that kvctl did not send it.
     let (elsewhere, both) = (by_host_name(&endpoints), [endpoints.clone(), by_host_name(&endpoints)].concat());
     let two_cas = format!("{fingerprint},sha256:{}", "0".repeat(64));
     for (endpoints, ca) in [(&elsewhere, ca), (&both, ca), (&endpoints, ("KV_TLS_CA", &*two_cas))] {
-        let output = expect_of(endpoints, &[saved, ca], &["whoami"], 1).await?;
+        let output = expect_without_secret(endpoints, &[saved, ca], &["whoami"], 1).await?;
         ensure!(output.contains(UNAUTHENTICATED), "{endpoints:?} {ca:?}: {output}");
     }
     let by_context = ["--context", "default", "whoami"];
     for variables in [&[saved][..], &[saved, ("KV_TLS_CA", &*two_cas)]] {
-        let output = expect_of(&elsewhere, variables, &by_context, 0).await?;
+        let output = expect_without_secret(&elsewhere, variables, &by_context, 0).await?;
         ensure!(output.contains("user ann"), "{variables:?}: {output}");
     }
 
     // A failed login cannot add a row to the audit table.
-    expect_of(&endpoints, &login, &["login", "eve\nforged"], 1).await?;
+    expect_without_secret(&endpoints, &login, &["login", "eve\nforged"], 1).await?;
     kv_tests::wait::until("the audit log to show the failed login", kv_tier::HANG_TIMEOUT, || async {
         let audit = expect(&endpoints, &["audit", "query", "forged"], 0).await?.stdout;
         ensure!(audit.contains(r"user eve\nforged"), "{audit}");
@@ -96,7 +96,7 @@ async fn the_last_login_is_used_at_its_own_endpoints_and_nowhere_else() -> Resul
     logins["logins"]["default"]["expires_ms"] = json!(1);
     for content in [logins.to_string(), "{".to_owned()] {
         fs::write(&file, content)?;
-        ensure!(expect_of(&endpoints, &[saved, ca], &["whoami"], 1).await?.contains(UNAUTHENTICATED));
+        ensure!(expect_without_secret(&endpoints, &[saved, ca], &["whoami"], 1).await?.contains(UNAUTHENTICATED));
     }
     cluster.finish().await
 }
@@ -109,7 +109,7 @@ async fn a_self_signed_certificate_is_trusted_as_its_own_ca_in_pem_and_der() -> 
     let (as_pem, as_der) = (write(home.path(), "tls.crt", exported)?, write(home.path(), "tls.der", &certificate)?);
     let key = write(home.path(), "tls.key", pem("PRIVATE KEY", &key))?;
     let redis = format!("127.0.0.1:{}", free_port()?);
-    let settings = Settings::default().closed().nodes(1).shards(1).line(format!("redis_listen = {redis:?}"));
+    let settings = Settings::default().secure().nodes(1).shards(1).line(format!("redis_listen = {redis:?}"));
     let cluster =
         Cluster::start(settings.line(format!("tls_cert = {as_pem:?}")).line(format!("tls_key = {key:?}"))).await?;
     let (endpoints, password) = (cluster.endpoints(), write(home.path(), "password", PASSWORD)?);
@@ -117,23 +117,25 @@ async fn a_self_signed_certificate_is_trusted_as_its_own_ca_in_pem_and_der() -> 
     let config = home.path().display().to_string();
     let saved = [("XDG_CONFIG_HOME", &*config), ("KV_PASSWORD_FILE", &*password)];
 
-    expect_of(&endpoints, &saved, &["--tls-ca", &as_pem, "login", "ann"], 0).await?;
+    expect_without_secret(&endpoints, &saved, &["--tls-ca", &as_pem, "login", "ann"], 0).await?;
     for arguments in [&["whoami"][..], &["--tls-ca", &as_der, "whoami"]] {
-        ensure!(expect_of(&endpoints, &saved, arguments, 0).await?.contains("user ann"), "{arguments:?}");
+        ensure!(expect_without_secret(&endpoints, &saved, arguments, 0).await?.contains("user ann"), "{arguments:?}");
     }
     // A named context also applies at an address other than that of the login, such as a forwarded port.
     let file = home.path().join("kvctl/logins.json");
     let mut logins: Value = serde_json::from_slice(&fs::read(&file)?)?;
     logins["logins"]["default"]["endpoints"] = json!(["127.0.0.1:1"]);
     fs::write(&file, logins.to_string())?;
-    ensure!(expect_of(&endpoints, &saved, &["--context", "default", "whoami"], 0).await?.contains("user ann"));
+    ensure!(
+        expect_without_secret(&endpoints, &saved, &["--context", "default", "whoami"], 0).await?.contains("user ann")
+    );
 
     let other = write(home.path(), "other.der", self_signed()?.0)?;
     for (endpoints, ca, cause) in
         [(by_host_name(&endpoints), &as_pem, "does not match the host name"), (endpoints.clone(), &other, "unknown CA")]
     {
         let mut command = kv_tests::clients::kvctl::command(&endpoints, &[])?;
-        let ran = Ran::of(command.envs(saved).args(["--tls-ca", ca, "whoami"])).await?;
+        let ran = CommandOutput::of(command.envs(saved).args(["--tls-ca", ca, "whoami"])).await?;
         ensure!(ran.code != Some(0) && ran.stderr.contains(cause), "{cause}: {}", ran.stderr);
     }
 
@@ -147,8 +149,13 @@ async fn a_self_signed_certificate_is_trusted_as_its_own_ca_in_pem_and_der() -> 
         (&redis, &other, 3, "invalid peer certificate"),
     ] {
         let variables = [("SSL_CERT_FILE", ca.as_str()), ("KV_REDIS_PASSWORD", PASSWORD)];
-        let output =
-            expect_of(&endpoints, &variables, &["redis", "check", &format!("rediss://ann@{address}")], code).await?;
+        let output = expect_without_secret(
+            &endpoints,
+            &variables,
+            &["redis", "check", &format!("rediss://ann@{address}")],
+            code,
+        )
+        .await?;
         ensure!(output.contains(expected), "{address} with {ca}: {output}");
     }
     cluster.finish().await

@@ -52,8 +52,11 @@ fn with_token<T>(message: T, token: &str) -> Result<Request<T>> {
 
 /// Connects without a client certificate.
 async fn channel(cluster: &Cluster, number: usize) -> Result<Channel> {
-    raw::channel_by(&cluster.node(number).address(), &cluster.secured().expect("the cluster is secure").stranger()?)
-        .await
+    raw::tls_channel(
+        &cluster.node(number).address(),
+        &cluster.secured().expect("the cluster is secure").anonymous_connector()?,
+    )
+    .await
 }
 
 /// Returns the status code of a call with an empty message.
@@ -66,7 +69,7 @@ async fn code(channel: &Channel, path: &str, token: &str) -> Result<Code> {
 
 #[tokio::test]
 async fn every_rpc_of_the_schema_refuses_unauthorized_callers() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
+    let cluster = Cluster::start(Settings::default().secure().nodes(1)).await?;
     let (roleless, observer) =
         (user(&cluster, "nobody", &[]).await?, user(&cluster, "observer", &[Verb::Observe]).await?);
     let (anonymous, operator) = (channel(&cluster, 1).await?, raw::channel(&cluster.node(1).address()).await?);
@@ -116,7 +119,7 @@ async fn every_rpc_of_the_schema_refuses_unauthorized_callers() -> Result<()> {
 
 #[tokio::test]
 async fn tokens_survive_restarts_and_a_user_deletion_reaches_a_node_that_was_down() -> Result<()> {
-    let mut cluster = Cluster::start(Settings::default().closed().expect("is not reachable")).await?;
+    let mut cluster = Cluster::start(Settings::default().secure().expect("is not reachable")).await?;
     let mut tokens = Vec::new();
     for name in ["ann", "ben"] {
         user(&cluster, name, &[Verb::Observe]).await?;
@@ -152,7 +155,7 @@ async fn tokens_survive_restarts_and_a_user_deletion_reaches_a_node_that_was_dow
 
 #[tokio::test]
 async fn users_with_the_same_session_id_do_not_share_a_session() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
+    let cluster = Cluster::start(Settings::default().secure().nodes(1)).await?;
     let mut kv = KvServiceClient::new(channel(&cluster, 1).await?);
     for name in ["ann", "ben"] {
         let key = user(&cluster, name, &[Verb::Write]).await?;
@@ -174,7 +177,7 @@ async fn users_with_the_same_session_id_do_not_share_a_session() -> Result<()> {
 
 #[tokio::test]
 async fn a_scan_ends_once_its_user_may_no_longer_read() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
+    let cluster = Cluster::start(Settings::default().secure().nodes(1)).await?;
     let client = cluster.client().await?;
     for number in 0..100 {
         client.put(format!("{number}"), vec![b'x'; 200_000]).await?;
@@ -203,7 +206,7 @@ async fn a_scan_ends_once_its_user_may_no_longer_read() -> Result<()> {
 /// Verifying a password takes tens of milliseconds of CPU time.
 #[tokio::test]
 async fn many_concurrent_logins_do_not_delay_reads() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
+    let cluster = Cluster::start(Settings::default().secure().nodes(1)).await?;
     let client = cluster.client().await?;
     client.put("a", "x").await?;
     user(&cluster, "ann", &[Verb::Read]).await?;

@@ -6,11 +6,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::clients::kvctl::{expect, expect_of};
+use kv_tests::clients::kvctl::{expect, expect_without_secret};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::files::files_below;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::servers::node::binary;
 use tokio::process::Command;
 
@@ -24,7 +24,7 @@ fn ensure_private(path: &Path) -> Result<()> {
 
 #[tokio::test]
 async fn an_explicit_identity_overrides_an_exported_cluster_secret() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
+    let cluster = Cluster::start(Settings::default().secure().nodes(1)).await?;
     let endpoints = cluster.endpoints();
     let home = tempfile::tempdir()?;
     let file = |name: &str| home.path().join(name).display().to_string();
@@ -33,10 +33,10 @@ async fn an_explicit_identity_overrides_an_exported_cluster_secret() -> Result<(
     fs::write(&password, "a long enough password")?;
     let exported =
         [("XDG_CONFIG_HOME", &*config), ("KV_CLUSTER_SECRET_FILE", &*secret), ("KV_PASSWORD_FILE", &*password)];
-    expect_of(&endpoints, &exported, &["user", "create", "ann"], 0).await?;
+    expect_without_secret(&endpoints, &exported, &["user", "create", "ann"], 0).await?;
     expect(&endpoints, &["user", "create", "robot", "--no-password"], 0).await?;
     expect(&endpoints, &["key", "create", "robot", "--out", &key], 0).await?;
-    expect_of(&endpoints, &exported, &["--context", "work", "login", "ann"], 0).await?;
+    expect_without_secret(&endpoints, &exported, &["--context", "work", "login", "ann"], 0).await?;
 
     let token = ("KV_TOKEN_FILE", &*key);
     for (variable, flags, identity) in [
@@ -51,17 +51,18 @@ async fn an_explicit_identity_overrides_an_exported_cluster_secret() -> Result<(
         (token, &["--cluster-secret", &*secret, "--user", "ann"][..], "user ann"),
     ] {
         let variables = [&exported[..], &[variable]].concat();
-        let output = expect_of(&endpoints, &variables, &[flags, &["whoami"]].concat(), 0).await?;
+        let output = expect_without_secret(&endpoints, &variables, &[flags, &["whoami"]].concat(), 0).await?;
         ensure!(output.contains(identity), "{variable:?} {flags:?}: {output}");
     }
-    expect_of(&endpoints, &[&exported[..], &[token]].concat(), &["put", "a", "b"], 1).await?;
-    expect_of(&endpoints, &[&exported[..], &[("KV_TOKEN_FILE", "/no/such/file")]].concat(), &["whoami"], 6).await?;
+    expect_without_secret(&endpoints, &[&exported[..], &[token]].concat(), &["put", "a", "b"], 1).await?;
+    expect_without_secret(&endpoints, &[&exported[..], &[("KV_TOKEN_FILE", "/no/such/file")]].concat(), &["whoami"], 6)
+        .await?;
 
     // Without endpoints, kvctl uses the last login, and a line of the shell can name another identity.
     fs::write(file("lines"), format!("whoami\nwhoami --cluster-secret {secret}\nwhoami\n"))?;
     let mut shell = Command::new("sh");
     shell.args(["-c", "\"$0\" --timeout 60s shell <\"$1\""]).arg(binary("kvctl")?).arg(file("lines"));
-    let ran = Ran::of(shell.env_remove("KV_ENDPOINTS").envs(exported)).await?;
+    let ran = CommandOutput::of(shell.env_remove("KV_ENDPOINTS").envs(exported)).await?;
     let users: Vec<bool> =
         ran.stdout.lines().filter(|line| line.starts_with("You are")).map(|line| line.contains("user ann")).collect();
     ensure!(users == [true, false, true], "{}{}", ran.stdout, ran.stderr);
@@ -78,7 +79,7 @@ async fn exports_and_the_files_of_a_node_are_readable_by_their_owner_alone() -> 
         "umask 0; for name in a.csv a.jsonl a.db; do \"$@\" export $name || exit; done; \"$@\" get card --out a";
     let mut shell = Command::new("sh");
     shell.args(["-c", script, "sh"]).arg(binary("kvctl")?).args(["--timeout", "60s", "--endpoints"]);
-    let ran = Ran::of(shell.args(cluster.endpoints()).current_dir(directory.path())).await?;
+    let ran = CommandOutput::of(shell.args(cluster.endpoints()).current_dir(directory.path())).await?;
     let exports = files_below(directory.path())?;
     ensure!(exports.len() == 4, "{exports:?}: {}", ran.stderr);
     let data = cluster.node(1).data_dir();

@@ -9,7 +9,7 @@ use kv_client::tls::secret::ClusterSecret;
 use kv_proto::pb::admin::v1::ListNodesRequest;
 use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
 use kv_tests::clients::raw;
-use kv_tests::clients::secured::Secured;
+use kv_tests::clients::secured::ClusterCredentials;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::logs;
 use kv_tests::cluster::settings::Settings;
@@ -18,7 +18,7 @@ use kv_tier::HANG_TIMEOUT;
 
 #[tokio::test]
 async fn sighup_reloads_the_secret_and_keeps_it_if_the_file_is_invalid() -> Result<()> {
-    let mut cluster = Cluster::start(Settings::default().nodes(1).shards(1).closed()).await?;
+    let mut cluster = Cluster::start(Settings::default().nodes(1).shards(1).secure()).await?;
     let file = cluster.secured().context("the cluster has no secret")?.file;
     let node = cluster.node(1);
     let hang_up = async |expected: &str| {
@@ -29,15 +29,15 @@ async fn sighup_reloads_the_secret_and_keeps_it_if_the_file_is_invalid() -> Resu
         })
         .await
     };
-    let connect = async |secured: &Secured| {
-        let channel = raw::channel_by(&node.address(), &secured.operator).await?;
+    let connect = async |secured: &ClusterCredentials| {
+        let channel = raw::tls_channel(&node.address(), &secured.operator).await?;
         AdminServiceClient::new(channel).list_nodes(ListNodesRequest::default()).await?;
         anyhow::Ok(())
     };
 
     let secrets = format!("{}\n{}", ClusterSecret::generate()?.reveal(), fs::read_to_string(&file)?);
     fs::write(&file, &secrets)?;
-    let new = Secured::of_file(&file)?;
+    let new = ClusterCredentials::of_file(&file)?;
     hang_up("SIGHUP: certificates and key files were reloaded").await?;
     connect(&new).await.context("the new secret is not in use")?;
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use kv_client::tls::secret::ClusterSecret;
 use kv_tests::clients::kvctl::expect;
-use kv_tests::clients::secured::{self, Secured};
+use kv_tests::clients::secured::{self, ClusterCredentials};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::logs;
 use kv_tests::cluster::settings::Settings;
@@ -25,7 +25,7 @@ async fn run(cluster: &Cluster, command: &str) -> Result<String> {
 /// Starts a cluster whose nodes hold storage keys, a tenant key and a backup key.
 async fn start(nodes: usize) -> Result<Cluster> {
     let cluster =
-        Cluster::start(Settings::default().nodes(nodes).shards(1).closed().line("encrypt_at_rest = true")).await?;
+        Cluster::start(Settings::default().nodes(nodes).shards(1).secure().line("encrypt_at_rest = true")).await?;
     for command in
         ["tenant create acme --encrypted", "keyspace create orders --tenant acme", "-k orders put order/1 paid"]
     {
@@ -82,7 +82,7 @@ async fn an_unrelated_secret_file_is_refused_and_the_real_secret_still_opens_the
     let (file, real, wrong) = (&secured.file, fs::read_to_string(&secured.file)?, ClusterSecret::generate()?.reveal());
     let copy = file.with_extension("copy");
     fs::write(&copy, &real)?;
-    secured::register(cluster.node(1).address(), Secured { file: copy, ..secured.clone() });
+    secured::register(cluster.node(1).address(), ClusterCredentials { file: copy, ..secured.clone() });
 
     reload(cluster.node(1), file, &[&wrong]).await?;
     await_log(cluster.node(1), "contains none of the secrets that this node uses").await?;

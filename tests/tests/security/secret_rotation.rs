@@ -13,7 +13,7 @@ use kv_client::latest::admin::{CreateKeyspaceRequest, ListNodesRequest};
 use kv_client::tls::authority::{Authority, Holder};
 use kv_client::tls::connector::{Connector, Trust};
 use kv_client::tls::secret::ClusterSecret;
-use kv_tests::clients::secured::{self, Secured};
+use kv_tests::clients::secured::{self, ClusterCredentials};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::{gate, wait};
@@ -30,7 +30,7 @@ const PASSWORD: &str = "correct horse";
 
 #[tokio::test]
 async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result<()> {
-    let mut cluster = Cluster::start(Settings::default().closed()).await?;
+    let mut cluster = Cluster::start(Settings::default().secure()).await?;
     let old = cluster.secured().expect("the cluster is secure");
     let admin = cluster.client().await?.admin().latest();
     let request = SaveTenantRequest { name: "acme".into(), create: true, sealed: true, ..Default::default() };
@@ -46,7 +46,7 @@ async fn a_secret_is_replaced_without_a_restart_and_no_request_fails() -> Result
     let file = directory.path().join("secret");
     let secret = ClusterSecret::generate()?;
     fs::write(&file, secret.reveal())?;
-    let new = Secured::of_file(&file)?;
+    let new = ClusterCredentials::of_file(&file)?;
     let (first, second) = (fs::read_to_string(&old.file)?, fs::read_to_string(&file)?);
     let trust: Trust = format!("{},{}", old.fingerprint, new.fingerprint).parse()?;
     let operator = |secret: &ClusterSecret| -> Result<Connector> {

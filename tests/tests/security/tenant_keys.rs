@@ -11,7 +11,7 @@ use kv_client::latest::access::{DeleteTenantRequest, ListTenantsRequest};
 use kv_client::latest::admin::GetCatalogRequest;
 use kv_client::tls::secret::ClusterSecret;
 use kv_proto::levels::KEPT_TENANT_KEYS;
-use kv_tests::clients::kvctl::{command, expect, expect_of, kvctl, start, stop};
+use kv_tests::clients::kvctl::{command, expect, expect_without_secret, kvctl, start, stop};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::{http, wait};
@@ -30,7 +30,7 @@ struct Shop {
 impl Shop {
     async fn start(settings: Settings) -> Result<Self> {
         let shop =
-            Self { cluster: Cluster::start(settings.shards(1).closed()).await?, directory: tempfile::tempdir()? };
+            Self { cluster: Cluster::start(settings.shards(1).secure()).await?, directory: tempfile::tempdir()? };
         fs::write(shop.directory.path().join("passphrase"), "a long passphrase\n")?;
         shop.create_tenant().await?;
         Ok(shop)
@@ -129,9 +129,9 @@ async fn deleting_a_tenant_needs_only_the_manage_permission() -> Result<()> {
     let ca = shop.cluster.secured().context("no secret")?.fingerprint.to_string();
     let key = shop.directory.path().join("manager.key").display().to_string();
     let variables = [("KV_TLS_CA", ca.as_str()), ("KV_TOKEN_FILE", key.as_str())];
-    expect_of(&shop.cluster.endpoints(), &variables, &["tenant", "delete", "plain"], 0).await?;
+    expect_without_secret(&shop.cluster.endpoints(), &variables, &["tenant", "delete", "plain"], 0).await?;
     ensure!(!shop.run("tenant list", 0).await?.contains("plain"));
-    expect_of(&shop.cluster.endpoints(), &variables, &["tenant", "delete", "vault"], 0).await?;
+    expect_without_secret(&shop.cluster.endpoints(), &variables, &["tenant", "delete", "vault"], 0).await?;
     ensure!(shop.deleted_tenants().await?[0]["name"] == "vault");
     shop.cluster.finish().await
 }
@@ -276,7 +276,7 @@ async fn verify_decrypts_a_backup_with_key_files_alone_and_names_the_missing_one
     ] {
         let arguments = shop.arguments(&format!("backup verify DIR/backups{options}"));
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        let output = expect_of(&shop.cluster.endpoints(), &[], &arguments, code).await?;
+        let output = expect_without_secret(&shop.cluster.endpoints(), &[], &arguments, code).await?;
         ensure!(output.contains(expected), "{options}: {output}");
     }
     shop.cluster.finish().await

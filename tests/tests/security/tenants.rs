@@ -61,7 +61,7 @@ fn files_containing(cluster: &Cluster, text: &str) -> Result<Vec<String>> {
 
 #[tokio::test]
 async fn no_file_holds_plaintext_of_an_encrypted_tenant_after_kills_and_rotations() -> Result<()> {
-    let settings = Settings::default().closed().line("flush_interval = \"200ms\"");
+    let settings = Settings::default().secure().line("flush_interval = \"200ms\"");
     let mut cluster = Cluster::start(settings.expect("is not reachable").expect("catalog fetch failed")).await?;
     let request = SaveTenantRequest { name: "acme".into(), sealed: true, ..Default::default() };
     let keys = tenant(&cluster, request, "secrets", AuditLevel::Off).await?;
@@ -118,7 +118,7 @@ async fn no_file_holds_plaintext_of_an_encrypted_tenant_after_kills_and_rotation
 
 #[tokio::test]
 async fn a_node_that_was_down_destroys_an_erased_tenants_keys_on_restart() -> Result<()> {
-    let settings = Settings::default().closed().expect("is not reachable").expect("catalog fetch failed");
+    let settings = Settings::default().secure().expect("is not reachable").expect("catalog fetch failed");
     let mut cluster = Cluster::start(settings).await?;
     let request = SaveTenantRequest { name: "acme".into(), sealed: true, ..Default::default() };
     tenant(&cluster, request, "secrets", AuditLevel::Off).await?;
@@ -216,7 +216,7 @@ async fn a_rate_limit_applies_across_nodes_and_returns_a_retry_delay() -> Result
 
 #[tokio::test]
 async fn the_audit_level_of_a_keyspace_controls_whether_writes_are_recorded() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().closed().nodes(1)).await?;
+    let cluster = Cluster::start(Settings::default().secure().nodes(1)).await?;
     let request = SaveTenantRequest { name: "acme".into(), ..Default::default() };
     let keys = tenant(&cluster, request, "orders", AuditLevel::Writes).await?;
     keys.put("order/1", "x").await?;

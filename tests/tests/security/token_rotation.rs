@@ -21,7 +21,7 @@ use kv_client::{Client, ClientBuilder, Outcome};
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::servers::postgres::Postgres;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
@@ -47,7 +47,7 @@ impl Site {
     }
 
     async fn with(settings: Settings) -> Result<Self> {
-        let cluster = Cluster::start(settings.closed().shards(1)).await?;
+        let cluster = Cluster::start(settings.secure().shards(1)).await?;
         let operator = cluster.client().await?;
         let mut site = Self { cluster, operator, directory: tempfile::tempdir()?, key_id: String::new() };
         site.run(&["user", "create", "app", "--no-password", "--admin"]).await?;
@@ -56,7 +56,7 @@ impl Site {
     }
 
     /// Runs kvctl as the operator.
-    async fn run(&self, arguments: &[&str]) -> Result<Ran> {
+    async fn run(&self, arguments: &[&str]) -> Result<CommandOutput> {
         kvctl::expect(&self.cluster.endpoints(), arguments, 0).await
     }
 
@@ -90,7 +90,7 @@ impl Site {
     }
 
     fn builder(&self, credentials: Credentials) -> Result<ClientBuilder> {
-        let tls = self.cluster.secured().context("the cluster has no secret")?.stranger()?;
+        let tls = self.cluster.secured().context("the cluster has no secret")?.anonymous_connector()?;
         Ok(Client::builder()
             .endpoints(self.cluster.endpoints())
             .timeout(HANG_TIMEOUT)
@@ -380,7 +380,7 @@ async fn kvctl_reloads_token_files_and_logins_and_reads_a_piped_token_once() -> 
             &["--cluster-secret", &secret, "user", "update", "app", "--password"][..],
             &["--context", "work", "login", "app"],
         ] {
-            let ran = Ran::of(site.kvctl(arguments)?.env("KV_PASSWORD_FILE", &password)).await?;
+            let ran = CommandOutput::of(site.kvctl(arguments)?.env("KV_PASSWORD_FILE", &password)).await?;
             ensure!(ran.code == Some(0), "{arguments:?}: {}", ran.stderr);
         }
         anyhow::Ok(())
@@ -417,7 +417,7 @@ async fn a_client_with_a_password_logs_in_again_when_its_token_is_refused() -> R
     let set_password = async |text: &str| {
         fs::write(&file, text)?;
         let arguments = ["--cluster-secret", &secret, "user", "update", "app", "--password"];
-        let ran = Ran::of(site.kvctl(&arguments)?.env("KV_PASSWORD_FILE", &file)).await?;
+        let ran = CommandOutput::of(site.kvctl(&arguments)?.env("KV_PASSWORD_FILE", &file)).await?;
         ensure!(ran.code == Some(0), "{}", ran.stderr);
         anyhow::Ok(())
     };

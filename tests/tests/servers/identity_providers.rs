@@ -15,11 +15,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kv_proto::pb::access::v1::GetCallerRequest;
 use kv_proto::pb::access::v1::access_service_client::AccessServiceClient;
-use kv_tests::clients::kvctl::{expect, expect_of};
+use kv_tests::clients::kvctl::{expect, expect_without_secret};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::ports::free_port;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tier::HANG_TIMEOUT;
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;
@@ -68,7 +68,7 @@ impl Site {
             "jwt_roles = \"realm_access.roles\"".to_owned(),
             format!("redis_listen = {redis:?}"),
         ];
-        let settings = lines.into_iter().fold(Settings::default().closed().nodes(1).shards(1), Settings::line);
+        let settings = lines.into_iter().fold(Settings::default().secure().nodes(1).shards(1), Settings::line);
         let site = Self { cluster: Cluster::start(settings).await?, directory, redis };
         site.as_operator(&["role", "create", "app", "--grant", "read,write:default:app/"]).await?;
         Ok(site)
@@ -81,7 +81,7 @@ impl Site {
     async fn with_token(&self, token: &str, arguments: &[&str], code: i32) -> Result<String> {
         let file = self.directory.path().join("token").display().to_string();
         fs::write(&file, token)?;
-        expect_of(&self.cluster.endpoints(), &[("KV_TOKEN_FILE", &file)], arguments, code).await
+        expect_without_secret(&self.cluster.endpoints(), &[("KV_TOKEN_FILE", &file)], arguments, code).await
     }
 
     /// The whole response to a request without a body.
@@ -192,7 +192,7 @@ async fn subjects_of_identity_providers_are_users_at_every_entry_point() -> Resu
     let root_token = site.directory.path().join("root").display().to_string();
     fs::write(&root_token, signer.sign("kubernetes", "root")?)?;
     let variables = [("KV_TOKEN_FILE", &*root_token), ("KV_PASSWORD_FILE", &*password)];
-    expect_of(&site.cluster.endpoints(), &variables, &["user", "create", of_github], 0).await?;
+    expect_without_secret(&site.cluster.endpoints(), &variables, &["user", "create", of_github], 0).await?;
     site.redis(&[of_github, "a long enough password"]).await?;
 
     let plain = Channel::from_shared(format!("http://{}", site.cluster.node(1).address()))?;
@@ -245,8 +245,10 @@ async fn record(provider: &str, programs: &[&str]) -> Result<Option<Recording>> 
         kv_tier::skip(format!("{} on the PATH", programs.join(" and ")))?;
         return Ok(None);
     };
-    let ran = Ran::of(Command::new("python3").arg(format!("{RECORDINGS}/record_tokens.py")).arg(provider).args(found))
-        .await?;
+    let ran = CommandOutput::of(
+        Command::new("python3").arg(format!("{RECORDINGS}/record_tokens.py")).arg(provider).args(found),
+    )
+    .await?;
     ensure!(ran.code == Some(0), "{}", ran.stderr);
     let recording: Recording = serde_json::from_str(&ran.stdout)?;
     eprintln!("{provider} {}", recording.version);

@@ -19,7 +19,7 @@ use kv_tests::clients::kvctl::{self, expect};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::ports::free_port;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::servers::postgres::Postgres;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
@@ -70,7 +70,7 @@ fn rdb(strings: &[(&[u8], &[u8], Option<u64>)]) -> Result<Vec<u8>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_value_too_large_for_an_encrypted_keyspace_is_reported_and_skipped() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().nodes(1).closed()).await?;
+    let cluster = Cluster::start(Settings::default().nodes(1).secure()).await?;
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
     expect(&endpoints, &["tenant", "create", "acme", "--sealed"], 0).await?;
     expect(&endpoints, &["keyspace", "create", "sealed", "--tenant", "acme"], 0).await?;
@@ -129,7 +129,7 @@ async fn a_redis_import_waits_for_disk_space() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_warns_when_it_may_not_read_the_existing_data() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().nodes(1).closed()).await?;
+    let cluster = Cluster::start(Settings::default().nodes(1).secure()).await?;
     let (client, endpoints) = (cluster.client().await?, cluster.endpoints());
     let directory = tempfile::tempdir()?;
     let [dump, lines, key] =
@@ -151,7 +151,7 @@ async fn an_import_warns_when_it_may_not_read_the_existing_data() -> Result<()> 
         (&["import", &lines], "may not read consumers"),
     ] {
         let mut command = kvctl::command(&endpoints, arguments)?;
-        let ran = Ran::of(command.env("KV_TLS_CA", &ca).env("KV_TOKEN_FILE", &key).args(arguments)).await?;
+        let ran = CommandOutput::of(command.env("KV_TLS_CA", &ca).env("KV_TOKEN_FILE", &key).args(arguments)).await?;
         ensure!(ran.code == Some(0) && ran.stderr.contains(warning), "{ran:?}");
     }
     ensure!(entries(&client, "default", "consumer:").await?.len() == 1);
@@ -202,14 +202,14 @@ async fn entries_of_a_dump_that_cannot_be_stored_are_named_and_skipped() -> Resu
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: needs etcd and etcdctl on the PATH"]
 async fn an_import_of_a_real_etcd_equals_what_etcdctl_lists() -> Result<()> {
-    let Ok(version) = Ran::of(Command::new("etcd").arg("--version")).await else {
+    let Ok(version) = CommandOutput::of(Command::new("etcd").arg("--version")).await else {
         return Ok(kv_tier::skip("etcd: put etcd and etcdctl on the PATH")?);
     };
     eprintln!("{}", version.stdout.lines().next().unwrap_or_default());
     let directory = tempfile::tempdir()?;
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kv-client/dumps/tests/files/etcd-history.sh");
     let ports = [free_port()?.to_string(), free_port()?.to_string()];
-    let filled = Ran::of(Command::new(script).arg(directory.path()).args(ports).arg("large")).await?;
+    let filled = CommandOutput::of(Command::new(script).arg(directory.path()).args(ports).arg("large")).await?;
     ensure!(filled.code == Some(0), "{}", filled.stderr);
 
     let listing: Value = serde_json::from_slice(&fs::read(directory.path().join("get.json"))?)?;

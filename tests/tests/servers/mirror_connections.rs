@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::servers::postgres::Postgres;
 use kv_tier::HANG_TIMEOUT;
 use tempfile::TempDir;
@@ -130,7 +130,7 @@ impl Servers {
         };
         let files = tempfile::tempdir()?;
         let script = include_str!("../../postgres/certificates.sh");
-        let made = Ran::of(Command::new("bash").args(["-c", script]).current_dir(&files)).await?;
+        let made = CommandOutput::of(Command::new("bash").args(["-c", script]).current_dir(&files)).await?;
         ensure!(made.code == Some(0), "making certificates with openssl: {}", made.stderr);
         let passwords = files.path().join("passwords");
         fs::write(&passwords, format!("localhost:{}:*:kv:p\\:\\\\w\n", primary.port()))?;
@@ -200,7 +200,7 @@ impl Servers {
         let mut command = Command::new(program);
         let url = self.prepare(&mut command, case);
         let query = "SELECT pg_is_in_recovery(), ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
-        let ran = Ran::of(command.args(["--no-password", "--no-psqlrc", "-Atc", query, &url])).await?;
+        let ran = CommandOutput::of(command.args(["--no-password", "--no-psqlrc", "-Atc", query, &url])).await?;
         Ok(match (ran.code, ran.stdout.trim()) {
             (Some(2), _) => Refused,
             (_, "f|f") => Plain,
@@ -267,7 +267,7 @@ async fn every_sslmode_certificate_and_root_file_has_the_same_outcome_as_psql() 
     }
     let counts = [Tls, Plain, Refused].map(|kind| (kind, outcomes.iter().filter(|one| **one == kind).count()));
     let server = servers.primary.value("SHOW server_version").await?.unwrap_or_default();
-    let client = Ran::of(Command::new(&psql).arg("--version")).await?.stdout;
+    let client = CommandOutput::of(Command::new(&psql).arg("--version")).await?.stdout;
     println!("{} combinations with server {server} and {}: {counts:?}", outcomes.len(), client.trim());
     servers.finish(&differences).await
 }

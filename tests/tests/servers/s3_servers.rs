@@ -20,7 +20,7 @@ use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::ports::{free_port, free_ports};
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, seed, skip};
 use rand::rngs::StdRng;
@@ -102,7 +102,7 @@ impl Server {
         curl.args(["--silent", "--show-error", "--fail-with-body", "--noproxy", "*", "--request", method]);
         curl.args(["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &format!("{KEY_ID}:{SECRET_KEY}")]);
         curl.args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]).args(options);
-        let ran = Ran::of(curl.arg(format!("http://127.0.0.1:{}/bucket{suffix}", self.port))).await?;
+        let ran = CommandOutput::of(curl.arg(format!("http://127.0.0.1:{}/bucket{suffix}", self.port))).await?;
         ensure!(ran.code == Some(0), "{ran:?}");
         Ok(ran.stdout)
     }
@@ -116,7 +116,7 @@ impl Server {
     async fn backup(&self, cluster: &Cluster, arguments: &[&str]) -> Result<String> {
         let variables = self.variables();
         let variables: Vec<_> = variables.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        kvctl::expect_of(&cluster.endpoints(), &variables, &[&["backup"], arguments].concat(), 0).await
+        kvctl::expect_without_secret(&cluster.endpoints(), &variables, &[&["backup"], arguments].concat(), 0).await
     }
 
     /// Starts `kvctl backup`. Returns the process and the file that receives its standard error.

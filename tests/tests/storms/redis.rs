@@ -153,9 +153,9 @@ impl Client {
                 Ok(answer) => {
                     self.connections.insert(node.clone(), connection);
                     self.node = Some(node);
-                    return Some(Timed { invoke, complete: now(), what: Some(answer) });
+                    return Some(Timed { invoke, complete: now(), observed: Some(answer) });
                 }
-                Err(error) if error.is_io_error() => return Some(Timed { invoke, complete: UNKNOWN, what: None }),
+                Err(error) if error.is_io_error() => return Some(Timed { invoke, complete: UNKNOWN, observed: None }),
                 Err(error) => error,
             };
             self.node = self.redirect_target(&error);
@@ -189,21 +189,25 @@ impl Client {
     }
 
     fn count(&mut self) -> Option<()> {
-        let Timed { invoke, complete, what } = self.query(cmd("HINCRBY").arg("counts").arg("hits").arg(1))?;
-        self.seen.counter.lock().push(Timed { invoke, complete, what: counter::Call::Increment(what) });
+        let Timed { invoke, complete, observed } = self.query(cmd("HINCRBY").arg("counts").arg("hits").arg(1))?;
+        self.seen.counter.lock().push(Timed { invoke, complete, observed: counter::Call::Increment(observed) });
         self.read_count()
     }
 
     fn read_count(&mut self) -> Option<()> {
-        let Timed { invoke, complete, what } = self.query::<Option<u64>>(cmd("HGET").arg("counts").arg("hits"))?;
-        self.seen.counter.lock().push(Timed { invoke, complete, what: counter::Call::Read(what?.unwrap_or(0)) });
+        let Timed { invoke, complete, observed } = self.query::<Option<u64>>(cmd("HGET").arg("counts").arg("hits"))?;
+        self.seen.counter.lock().push(Timed {
+            invoke,
+            complete,
+            observed: counter::Call::Read(observed?.unwrap_or(0)),
+        });
         Some(())
     }
 
     fn push(&mut self, mut command: Cmd, into: fn(&Observations) -> &Mutex<Vec<Timed<queue::Call>>>) -> Option<()> {
         let number = self.seen.elements.fetch_add(1, Ordering::Relaxed);
         let Timed { invoke, complete, .. } = self.query::<redis::Value>(command.arg(format!("{number:0>200}")))?;
-        into(&self.seen).lock().push(Timed { invoke, complete, what: queue::Call::Push(number) });
+        into(&self.seen).lock().push(Timed { invoke, complete, observed: queue::Call::Push(number) });
         Some(())
     }
 
@@ -220,25 +224,25 @@ impl Client {
             1 => cmd("LMOVE").arg(&["list", "taken", "LEFT", "RIGHT"]).clone(),
             _ => cmd("BLMOVE").arg(&["list", "{list}taken", "LEFT", "RIGHT", "0.1"]).clone(),
         };
-        let Timed { invoke, complete, what: listed } = self.query::<Option<String>>(&pop)?;
-        let what = queue::Call::Pop(listed.clone().flatten().as_deref().map(element));
-        self.seen.list.lock().push(Timed { invoke, complete, what });
+        let Timed { invoke, complete, observed: listed } = self.query::<Option<String>>(&pop)?;
+        let observed = queue::Call::Pop(listed.clone().flatten().as_deref().map(element));
+        self.seen.list.lock().push(Timed { invoke, complete, observed });
         let read = cmd("XREADGROUP").arg(&["GROUP", "all", "one", "COUNT", "1", "STREAMS", "stream", ">"]).clone();
         type Entries = Option<Vec<(String, Vec<(String, Vec<String>)>)>>;
-        let Timed { invoke, complete, what: read } = self.query::<Entries>(&read)?;
+        let Timed { invoke, complete, observed: read } = self.query::<Entries>(&read)?;
         let fields = read.iter().flatten().flatten().flat_map(|(_, entries)| entries).flat_map(|(_, fields)| fields);
-        let what = queue::Call::Pop(fields.last().map(|text| element(text)));
-        self.seen.stream.lock().push(Timed { invoke, complete, what });
+        let observed = queue::Call::Pop(fields.last().map(|text| element(text)));
+        self.seen.stream.lock().push(Timed { invoke, complete, observed });
         Some(listed == Some(None) && read == Some(None))
     }
 
     fn lock(&mut self) -> Option<()> {
         let token = format!("{}:{}", self.number, now());
         let taken = self.query::<Option<String>>(cmd("SET").arg("lock").arg(&token).arg("NX").arg("GET"))?;
-        let own = match taken.what? {
+        let own = match taken.observed? {
             None => {
                 thread::sleep(Duration::from_millis(5));
-                self.seen.lock.lock().push(Timed { invoke: taken.complete, complete: now(), what: self.number });
+                self.seen.lock.lock().push(Timed { invoke: taken.complete, complete: now(), observed: self.number });
                 token
             }
             // This client holds the lock from an attempt whose reply was lost.
@@ -263,7 +267,7 @@ impl Client {
                 .arg(to)
                 .query::<redis::Value>(connection)
         });
-        let balances = self.query::<Vec<Option<i64>>>(cmd("MGET").arg(&ACCOUNTS))?.what?;
+        let balances = self.query::<Vec<Option<i64>>>(cmd("MGET").arg(&ACCOUNTS))?.observed?;
         self.seen.sums.lock().push(balances.into_iter().flatten().sum());
         Some(())
     }

@@ -119,7 +119,7 @@ impl Site {
     async fn verify(&self, name: &str, expected: &Content) -> Result<u64> {
         let found = self.content(name).await?;
         ensure!(found == *expected, "{name} has {} keys instead of {}, or wrong values", found.len(), expected.len());
-        self.cluster.counted(INGESTED_FILES).await
+        self.cluster.counter_total(INGESTED_FILES).await
     }
 
     async fn ensure_expires(&self, name: &str, key: &'static str) -> Result<()> {
@@ -195,7 +195,7 @@ async fn a_resumed_restore_ingests_the_missing_keys() -> Result<()> {
     site.first_keys("copy").await?;
     slow.kill().await?;
     ensure!(site.content("copy").await?.len() < expected.len(), "nothing is left to restore");
-    let before = site.cluster.counted(INGESTED_FILES).await?;
+    let before = site.cluster.counter_total(INGESTED_FILES).await?;
     ensure!(site.json(restore).await?["resumed"][0] == "copy");
     ensure!(site.verify("copy", &expected).await? > before, "the remaining keys were not ingested");
     site.cluster.finish().await
@@ -212,7 +212,7 @@ async fn a_restore_continues_through_a_split_and_a_failover() -> Result<()> {
     let shard = *admin.shard_ids("copy").await?.first().context("no shard")?;
     let leader = usize::try_from(admin.leader(shard).await?)?;
     // The split key falls inside a later batch.
-    admin.cut(shard, "k004500").await?;
+    admin.split_and_wait(shard, "k004500").await?;
     site.cluster.node_mut(leader).kill().await?;
     let output = restore.wait_with_output().await?;
     ensure!(output.status.success(), "{output:?}");
@@ -260,7 +260,7 @@ async fn an_interrupted_import_resumes_at_the_key_that_it_names() -> Result<()> 
     site.restart(Some("data.ingested=1*off->pause".to_owned())).await?;
     let import = site.spawn("import @/data.csv --temp-dir @")?;
     wait::until("the first file", HANG_TIMEOUT, || async {
-        ensure!(site.cluster.counted(INGESTED_FILES).await? > 0, "none was ingested");
+        ensure!(site.cluster.counter_total(INGESTED_FILES).await? > 0, "none was ingested");
         Ok(())
     })
     .await?;
@@ -271,7 +271,7 @@ async fn an_interrupted_import_resumes_at_the_key_that_it_names() -> Result<()> 
     let key = rest.split_whitespace().next().context("no key")?;
     site.restart(None).await?;
     ensure!(site.content("default").await?.len() < expected.len(), "nothing is left to import");
-    let before = site.cluster.counted(INGESTED_FILES).await?;
+    let before = site.cluster.counter_total(INGESTED_FILES).await?;
     site.expect(&format!("import @/data.csv --temp-dir @ --from-key {key}"), 0).await?;
     ensure!(site.verify("default", &expected).await? > before, "the remaining keys were not ingested");
 
@@ -284,7 +284,7 @@ async fn an_interrupted_import_resumes_at_the_key_that_it_names() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_power_cut_during_an_ingestion_loses_nothing_acknowledged() -> Result<()> {
-    let mut site = Site::start(Settings::default().shards(1).mains()).await?;
+    let mut site = Site::start(Settings::default().shards(1).power_cuts()).await?;
     let content = content(RESTORED_KEYS / 2);
     let entries: Vec<_> = content.iter().collect();
     for (name, failpoint) in [("before", "data.ingest"), ("after", "data.ingested")] {
@@ -307,7 +307,7 @@ async fn a_power_cut_during_an_ingestion_loses_nothing_acknowledged() -> Result<
             reached = reached(&site.cluster, failpoint) => reached?,
         }
         // Without such disks, the harness has reported the skip, and the nodes are only killed.
-        if site.cluster.has_mains() {
+        if site.cluster.can_cut_power() {
             site.cluster.cut_power().await?;
         }
         site.restart(None).await?;

@@ -12,7 +12,7 @@ use futures::TryStreamExt as _;
 use kv_client::{Client, TimeToLive, Timestamp};
 use kv_mirror::state::State;
 use kv_proto::pb::admin::v1::{KeyspaceLink, LinkRole, UpdateKeyspaceRequest};
-use kv_tests::clients::admin::patient;
+use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -84,7 +84,7 @@ fn keyspace(report: &Value) -> Result<&Value> {
 /// Sets a keyspace's link to another cluster, as a replicator or a switchover does.
 async fn set_link(cluster: &Cluster, name: &str, link: KeyspaceLink) -> Result<KeyspaceLink> {
     let request = UpdateKeyspaceRequest { name: name.into(), link: Some(link), ..UpdateKeyspaceRequest::default() };
-    let changed = cluster.admin().await?.service().update_keyspace(patient(request)).await?.into_inner();
+    let changed = cluster.admin().await?.service().update_keyspace(with_change_timeout(request)).await?.into_inner();
     Ok(changed.keyspace.and_then(|keyspace| keyspace.link).unwrap_or_default())
 }
 

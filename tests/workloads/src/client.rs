@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kv_checkers::history::{Call, Fate, Mode, Outcome};
+use kv_checkers::history::{ApplyStatus, Call, Mode, Outcome};
 use kv_checkers::known_writes::KnownWrites;
 use kv_checkers::verdict;
 use kv_client::Keyspace;
@@ -82,7 +82,8 @@ impl RecordingClient {
         let keys: Vec<String> =
             self.recorder.with(|history| KnownWrites::of(history).keys().map(|(key, _)| key.to_owned()).collect());
         for key in keys {
-            while self.read(FINAL_READER, key.clone(), Mode::Linearizable).await.fate() != Fate::Applied {
+            while self.read(FINAL_READER, key.clone(), Mode::Linearizable).await.apply_status() != ApplyStatus::Applied
+            {
                 self.context.back_off().await;
             }
         }

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
-use kv_checkers::history::{Call, Fate, Fault, Header, History, Operation, Outcome, Replica, Transaction, Versioned};
+use kv_checkers::history::{
+    ApplyStatus, Call, Fault, Header, History, Operation, Outcome, Replica, Transaction, Versioned,
+};
 use kv_checkers::objects::{Timed, UNKNOWN};
 use parking_lot::Mutex;
 
@@ -149,8 +151,8 @@ impl Recorder {
     }
 
     /// Records a fault or an operator's action.
-    pub fn fault(&self, what: impl Into<String>) {
-        let fault = Fault { at: self.now(), what: what.into() };
+    pub fn fault(&self, description: impl Into<String>) {
+        let fault = Fault { at: self.now(), what: description.into() };
         self.with(|history| history.faults.push(fault));
     }
 
@@ -201,13 +203,13 @@ pub struct ObjectHistory<T> {
 
 impl<T> ObjectHistory<T> {
     /// Records an operation that ends now. An operation that was certainly not applied is left out.
-    pub fn add(&self, invoke: u64, fate: Fate, what: T) {
-        let complete = match fate {
-            Fate::Applied => self.clock.now(),
-            Fate::Unknown => UNKNOWN,
-            Fate::NotApplied => return,
+    pub fn add(&self, invoke: u64, apply_status: ApplyStatus, observed: T) {
+        let complete = match apply_status {
+            ApplyStatus::Applied => self.clock.now(),
+            ApplyStatus::Unknown => UNKNOWN,
+            ApplyStatus::NotApplied => return,
         };
-        self.operations.lock().push(Timed { invoke, complete, what });
+        self.operations.lock().push(Timed { invoke, complete, observed });
     }
 
     /// Removes and returns the operations.

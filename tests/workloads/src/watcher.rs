@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use kv_checkers::history::{Feed, News, Watched};
+use kv_checkers::history::{Feed, WatchEvent, WatchTarget};
 use kv_client::{Error, Keyspace, WatchPosition};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -28,13 +28,13 @@ const COMMITS_MAX: u64 = 2_000;
 pub struct FeedRecorder {
     recorder: Arc<Recorder>,
     index: usize,
-    keys: Watched,
+    keys: WatchTarget,
 }
 
 impl FeedRecorder {
     /// Adds an empty feed of these keys to the history.
     #[must_use]
-    pub fn new(recorder: &Arc<Recorder>, process: u64, keys: Watched) -> Self {
+    pub fn new(recorder: &Arc<Recorder>, process: u64, keys: WatchTarget) -> Self {
         let index = recorder.with(|history| {
             history.feeds.push(Feed { process, of: keys.clone(), news: Vec::new() });
             history.feeds.len() - 1
@@ -44,18 +44,18 @@ impl FeedRecorder {
 
     /// The watched keys.
     #[must_use]
-    pub fn keys(&self) -> &Watched {
+    pub fn keys(&self) -> &WatchTarget {
         &self.keys
     }
 
     /// Records an event.
-    pub fn add(&self, event: News) {
+    pub fn add(&self, event: WatchEvent) {
         self.recorder.with(|history| history.feeds.get_mut(self.index).map(|feed| feed.news.push(event)));
     }
 
     /// Records that a watch has started without a position to resume from.
     pub fn started(&self) {
-        self.add(News::Began { at: self.recorder.now() });
+        self.add(WatchEvent::Began { at: self.recorder.now() });
     }
 }
 
@@ -87,10 +87,10 @@ pub async fn run(
             Ok(()) | Err(Error::DeadlineExceeded { .. }) => {}
             Err(error) if error.is_position_collected() => {
                 position = None;
-                feed.add(News::Collected);
+                feed.add(WatchEvent::Collected);
             }
             Err(error) => {
-                feed.add(News::Failed { reason: error.to_string() });
+                feed.add(WatchEvent::Failed { reason: error.to_string() });
                 sleep(RETRY_BACKOFF).await;
             }
         }
@@ -105,8 +105,8 @@ async fn watch(
     position: &mut Option<WatchPosition>,
 ) -> kv_client::Result<()> {
     let request = match feed.keys() {
-        Watched::Key(key) => keyspace.watch().key(key),
-        Watched::Prefix(prefix) => keyspace.watch().prefix(prefix),
+        WatchTarget::Key(key) => keyspace.watch().key(key),
+        WatchTarget::Prefix(prefix) => keyspace.watch().prefix(prefix),
     };
     let mut stream = match position.clone() {
         Some(position) => request.after(position).await?,
@@ -124,7 +124,7 @@ async fn watch(
     let receive = async {
         for _ in 0..commits {
             let Some(commit) = stream.try_next().await? else { break };
-            feed.add(News::Commit { changes: commit.events.into_iter().map(change).collect() });
+            feed.add(WatchEvent::Commit { changes: commit.events.into_iter().map(change).collect() });
         }
         Ok(())
     };

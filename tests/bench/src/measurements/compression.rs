@@ -99,7 +99,7 @@ async fn snapshot(cluster: &mut Cluster, documents: &Documents) -> Result<String
     let before = cpu_seconds(cluster)?;
     cluster.restart(3).await?;
     wait::until("the snapshot", SNAPSHOT_TIMEOUT, || async {
-        ensure!(cluster.counted("kv_snapshots_installed_total").await? > 0);
+        ensure!(cluster.counter_total("kv_snapshots_installed_total").await? > 0);
         Ok(())
     })
     .await?;

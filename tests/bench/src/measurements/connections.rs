@@ -127,7 +127,7 @@ impl Deployment {
             .shards(1)
             .production_timeouts()
             .line(format!("connections_max = {}", connections_per_node_max()? + 64));
-        let mut cluster = Cluster::start(if scenario.is_secure { settings.closed() } else { settings }).await?;
+        let mut cluster = Cluster::start(if scenario.is_secure { settings.secure() } else { settings }).await?;
         let addresses =
             if scenario.kind == ClientKind::Redis { cluster.enable_redis_ports().await? } else { cluster.endpoints() };
         if scenario.is_secure {
@@ -181,7 +181,7 @@ impl Deployment {
     async fn sample(&mut self, node_percent: f64) -> Result<IdleConnections> {
         let nodes = self.addresses.len();
         let connections = nodes * self.connections_per_node;
-        let open = self.cluster.counted("kv_connections").await?;
+        let open = self.cluster.counter_total("kv_connections").await?;
         ensure!(open >= connections as u64, "only {open} of {connections} connections are still open");
         let resident_bytes = self.cluster.nodes().map(NodeProcess::resident_bytes).sum::<Result<u64>>()?;
         if connections == 0 {
@@ -213,7 +213,7 @@ impl Deployment {
         let address = self.addresses.get(self.leader().await? - 1).context("the leader is unknown")?;
         let plan = ClientPlan { concurrency: connections, ..self.plan(address, connections) };
         let (before, ()) = self.latency_during(sleep(LATENCY_WINDOW)).await?;
-        let elections_before = self.cluster.counted(ELECTIONS).await?;
+        let elections_before = self.cluster.counter_total(ELECTIONS).await?;
         let began = Instant::now();
         let (during, clients) = self.latency_during(plan.connect()).await?;
         let clients = clients?;
@@ -222,7 +222,7 @@ impl Deployment {
             connections,
             seconds: rounded(began.elapsed().as_secs_f64()),
             failed_attempts: clients.failed_attempts,
-            elections: self.cluster.counted(ELECTIONS).await? - elections_before,
+            elections: self.cluster.counter_total(ELECTIONS).await? - elections_before,
             before,
             during,
         };

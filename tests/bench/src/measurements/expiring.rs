@@ -53,7 +53,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Expiring> {
     let during = puts(&client, begun + LIFE.get() + WINDOW.get()).await?;
     let ended = Instant::now();
     wait::until("all of them to be removed", Duration::from_secs(600), || async {
-        let removed = cluster.counted("kv_keys_expired_total").await?;
+        let removed = cluster.counter_total("kv_keys_expired_total").await?;
         ensure!(removed >= KEYS.get(), "{removed} are");
         Ok(())
     })

@@ -16,7 +16,7 @@ pub mod zones;
 
 use std::collections::BTreeMap;
 
-use crate::history::{Call, Fate, History, Operation, Outcome, Versioned};
+use crate::history::{ApplyStatus, Call, History, Operation, Outcome, Versioned};
 use crate::violation::{UNDECIDED, Violation};
 
 const PROPERTY: &str = "linearizability";
@@ -34,7 +34,7 @@ pub struct Step<'h> {
     /// The operation's effect on the register.
     pub action: Action<'h>,
     /// Whether the operation was applied.
-    pub fate: Fate,
+    pub apply_status: ApplyStatus,
 }
 
 /// An operation on a register. `None` is the absent key, which is the initial state of every register.
@@ -45,7 +45,7 @@ pub enum Action<'h> {
     /// Wrote this value.
     Write(Option<&'h str>),
     /// A compare-and-set that was refused although it returned the expected value. No state explains that.
-    Never,
+    SpuriousRefusal,
     /// Atomically replaced the first value with the second.
     Swap(Option<&'h str>, &'h str),
 }
@@ -76,9 +76,11 @@ pub fn check(history: &History) -> Judgement {
 /// Uses the fast algorithm if values are unique and the key is never deleted, and the search otherwise.
 fn check_key(steps: &[Step<'_>]) -> Result<(), String> {
     match zones::check(steps) {
-        Err(zones::Fault::Unfit) => match wgl::check(steps, STEPS_MAX) {
+        Err(zones::Fault::NotApplicable) => match wgl::check(steps, STEPS_MAX) {
             wgl::Answer::Linearizable => Ok(()),
-            wgl::Answer::Not => Err(format!("no order of its {} operations explains the responses", steps.len())),
+            wgl::Answer::NotLinearizable => {
+                Err(format!("no order of its {} operations explains the responses", steps.len()))
+            }
             wgl::Answer::Undecided => Err(format!("{UNDECIDED} after {STEPS_MAX} steps of the search")),
         },
         Err(zones::Fault::Violated(why)) => Err(why),
@@ -105,13 +107,14 @@ fn by_key(history: &History) -> BTreeMap<&str, Vec<Step<'_>>> {
 fn steps(operation: &Operation) -> Vec<(&str, Step<'_>)> {
     match &operation.call {
         Call::Read { key, mode } => {
-            let (Outcome::Found { entry }, Some(staleness)) = (&operation.outcome, mode.looks_back()) else {
+            let (Outcome::Found { entry }, Some(staleness)) = (&operation.outcome, mode.max_staleness_nanos()) else {
                 return vec![];
             };
             vec![(key, read(operation, value(entry.as_ref()), staleness))]
         }
         Call::ReadMany { keys, mode } => {
-            let (Outcome::Listed { entries }, Some(staleness)) = (&operation.outcome, mode.looks_back()) else {
+            let (Outcome::Listed { entries }, Some(staleness)) = (&operation.outcome, mode.max_staleness_nanos())
+            else {
                 return vec![];
             };
             let found = |key: &String| entries.iter().find(|entry| entry.key == *key);
@@ -147,12 +150,17 @@ fn read<'h>(operation: &Operation, seen: Option<&'h str>, staleness: u64) -> Ste
 /// Models a refused compare-and-set as a read. A refusal that returned the expected value is always a violation.
 fn refusal<'h>(operation: &Operation, seen: Option<&'h str>, expected: Option<&str>) -> Step<'h> {
     let step = read(operation, seen, 0);
-    if seen == expected { Step { action: Action::Never, ..step } } else { step }
+    if seen == expected { Step { action: Action::SpuriousRefusal, ..step } } else { step }
 }
 
 fn write<'h>(operation: &Operation, action: Action<'h>) -> Step<'h> {
     let time = |at: u64| i64::try_from(at).unwrap_or(i64::MAX);
-    Step { invoke: time(operation.invoke), complete: time(operation.over()), action, fate: operation.outcome.fate() }
+    Step {
+        invoke: time(operation.invoke),
+        complete: time(operation.completed_at()),
+        action,
+        apply_status: operation.outcome.apply_status(),
+    }
 }
 
 #[cfg(test)]

@@ -6,12 +6,12 @@ use rand::{RngExt as _, SeedableRng as _};
 const NO_RESPONSE: i64 = i64::MAX;
 
 fn step(invoke: i64, complete: i64, action: Action<'_>) -> Step<'_> {
-    let fate = if complete == NO_RESPONSE { Fate::Unknown } else { Fate::Applied };
-    Step { invoke, complete, action, fate }
+    let apply_status = if complete == NO_RESPONSE { ApplyStatus::Unknown } else { ApplyStatus::Applied };
+    Step { invoke, complete, action, apply_status }
 }
 
 fn failed(invoke: i64, complete: i64, action: Action<'_>) -> Step<'_> {
-    Step { fate: Fate::NotApplied, ..step(invoke, complete, action) }
+    Step { apply_status: ApplyStatus::NotApplied, ..step(invoke, complete, action) }
 }
 
 fn write(value: &str) -> Action<'_> {
@@ -39,7 +39,7 @@ fn linearizable(steps: &[Step<'_>]) {
 #[track_caller]
 fn broken(steps: &[Step<'_>]) {
     assert!(matches!(zones::check(steps), Err(zones::Fault::Violated(_))), "{:?}", zones::check(steps));
-    assert_eq!(wgl::check(steps, STEPS_MAX), wgl::Answer::Not);
+    assert_eq!(wgl::check(steps, STEPS_MAX), wgl::Answer::NotLinearizable);
 }
 
 #[test]
@@ -149,13 +149,13 @@ fn a_cycle_of_compare_and_sets_is_caught() {
 
 #[test]
 fn a_refusal_although_the_key_was_as_expected_is_caught() {
-    broken(&[step(1, 2, write("a")), step(3, 4, Action::Never)]);
+    broken(&[step(1, 2, write("a")), step(3, 4, Action::SpuriousRefusal)]);
 }
 
 #[test]
 fn deletes_and_repeated_values_are_left_to_the_search() {
     let steps = [step(1, 2, write("a")), step(3, 4, Action::Write(None)), step(5, 6, read("a"))];
-    assert_eq!(zones::check(&steps), Err(zones::Fault::Unfit));
+    assert_eq!(zones::check(&steps), Err(zones::Fault::NotApplicable));
     assert!(check_key(&steps).is_err());
     let steps = [step(1, 2, write("a")), step(3, 4, Action::Write(None)), step(5, 6, ABSENT), step(7, 8, write("a"))];
     assert!(check_key(&steps).is_ok());
@@ -190,7 +190,7 @@ fn random(random: &mut SmallRng, names: &[String]) -> Vec<Step<'static>> {
         match action {
             Action::Write(value) if applied => register = value,
             Action::Swap(_, value) if applied => register = Some(value),
-            Action::Read(_) | Action::Never | Action::Write(_) | Action::Swap(..) => {}
+            Action::Read(_) | Action::SpuriousRefusal | Action::Write(_) | Action::Swap(..) => {}
         }
         if !(is_unknown && matches!(action, Action::Read(_))) {
             steps.push(step(invoke, if is_unknown { NO_RESPONSE } else { complete }, action));
@@ -205,7 +205,7 @@ fn corrupt(random: &mut SmallRng, steps: &mut [Step<'static>]) {
         .filter_map(|step| match step.action {
             Action::Write(value) => Some(value),
             Action::Swap(_, value) => Some(Some(value)),
-            Action::Read(_) | Action::Never => None,
+            Action::Read(_) | Action::SpuriousRefusal => None,
         })
         .chain([None])
         .collect();
@@ -216,7 +216,7 @@ fn corrupt(random: &mut SmallRng, steps: &mut [Step<'static>]) {
         step.action = match step.action {
             Action::Read(_) => Action::Read(other),
             Action::Swap(_, value) => Action::Swap(other, value),
-            action @ (Action::Write(_) | Action::Never) => action,
+            action @ (Action::Write(_) | Action::SpuriousRefusal) => action,
         };
     }
 }
@@ -240,7 +240,7 @@ fn both_algorithms_agree_on_random_histories() {
         let fast = zones::check(&steps);
         let agree = match search {
             wgl::Answer::Linearizable => fast == Ok(()),
-            wgl::Answer::Not => matches!(fast, Err(zones::Fault::Violated(_))),
+            wgl::Answer::NotLinearizable => matches!(fast, Err(zones::Fault::Violated(_))),
             wgl::Answer::Undecided => false,
         };
         assert!(agree, "seed {seed}, round {round}: search {search:?}, zones {fast:?}, of {steps:#?}");

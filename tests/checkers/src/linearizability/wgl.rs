@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 
 use super::{Action, Step};
-use crate::history::Fate;
+use crate::history::ApplyStatus;
 
 /// The result of the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub enum Answer {
     /// A linearization exists.
     Linearizable,
     /// No linearization exists.
-    Not,
+    NotLinearizable,
     /// The search exceeded its budget.
     Undecided,
 }
@@ -42,7 +42,7 @@ impl Prefix<'_> {
 /// Searches for a linearization, and gives up after visiting `prefixes_max` partial ones.
 #[must_use]
 pub fn check(steps: &[Step<'_>], prefixes_max: usize) -> Answer {
-    let mut steps: Vec<&Step<'_>> = steps.iter().filter(|step| step.fate != Fate::NotApplied).collect();
+    let mut steps: Vec<&Step<'_>> = steps.iter().filter(|step| step.apply_status != ApplyStatus::NotApplied).collect();
     steps.sort_by_key(|step| step.invoke);
     let first = Prefix { linearized: vec![0; steps.len().div_ceil(64)], value: None };
     let mut visited = HashSet::from([first.clone()]);
@@ -52,7 +52,10 @@ pub fn check(steps: &[Step<'_>], prefixes_max: usize) -> Answer {
             return Answer::Undecided;
         }
         let missing = || steps.iter().enumerate().filter(|(index, _)| !prefix.contains(*index));
-        let bound = missing().filter(|(_, step)| step.fate == Fate::Applied).map(|(_, step)| step.complete).min();
+        let bound = missing()
+            .filter(|(_, step)| step.apply_status == ApplyStatus::Applied)
+            .map(|(_, step)| step.complete)
+            .min();
         let Some(bound) = bound else { return Answer::Linearizable };
         for (index, step) in missing().take_while(|(_, step)| step.invoke <= bound) {
             let Some(value) = after(prefix.value, step.action) else { continue };
@@ -63,7 +66,7 @@ pub fn check(steps: &[Step<'_>], prefixes_max: usize) -> Answer {
             }
         }
     }
-    Answer::Not
+    Answer::NotLinearizable
 }
 
 /// The register's value after the action; `None` if the action is impossible in a register that holds `value`.
@@ -72,6 +75,6 @@ fn after<'h>(value: Option<&'h str>, action: Action<'h>) -> Option<Option<&'h st
         Action::Read(seen) => (seen == value).then_some(value),
         Action::Write(new) => Some(new),
         Action::Swap(seen, new) => (seen == value).then_some(Some(new)),
-        Action::Never => None,
+        Action::SpuriousRefusal => None,
     }
 }

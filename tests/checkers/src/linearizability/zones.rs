@@ -15,13 +15,13 @@
 use std::collections::HashMap;
 
 use super::{Action, Step};
-use crate::history::Fate;
+use crate::history::ApplyStatus;
 
 /// Why a register was not found linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The algorithm does not apply, because values repeat or the key was deleted.
-    Unfit,
+    NotApplicable,
     /// The history is not linearizable.
     Violated(String),
 }
@@ -77,16 +77,16 @@ impl<'h> Clusters<'h> {
         for step in steps {
             let value = match step.action {
                 Action::Read(_) => continue,
-                Action::Never => {
+                Action::SpuriousRefusal => {
                     return Err(violated(
                         "a compare-and-set was refused although the key had the expected value".to_owned(),
                     ));
                 }
-                Action::Write(None) => return Err(Fault::Unfit),
+                Action::Write(None) => return Err(Fault::NotApplicable),
                 Action::Write(Some(value)) | Action::Swap(_, value) => Some(value),
             };
             if clusters.by_value.contains_key(&value) {
-                return Err(Fault::Unfit);
+                return Err(Fault::NotApplicable);
             }
             clusters.add(value, Some(step.clone()));
         }
@@ -95,7 +95,7 @@ impl<'h> Clusters<'h> {
 
     fn add(&mut self, value: Option<&'h str>, writer: Option<Step<'h>>) {
         let initial = writer.is_none();
-        let is_written = initial || writer.as_ref().is_some_and(|step| step.fate == Fate::Applied);
+        let is_written = initial || writer.as_ref().is_some_and(|step| step.apply_status == ApplyStatus::Applied);
         // The initial value precedes every operation.
         let (first_end, last_start) = if initial { (i64::MIN, i64::MIN) } else { (i64::MAX, i64::MIN) };
         self.by_value.insert(value, self.list.len());
@@ -114,17 +114,17 @@ impl<'h> Clusters<'h> {
     /// Marks every observed value as written and, transitively, the value that its compare-and-set replaced.
     fn mark_written(&mut self, steps: &[Step<'h>]) -> Result<(), Fault> {
         let mut seen: Vec<Option<&'h str>> = vec![];
-        for step in steps.iter().filter(|step| step.fate == Fate::Applied) {
+        for step in steps.iter().filter(|step| step.apply_status == ApplyStatus::Applied) {
             match step.action {
                 Action::Read(value) | Action::Swap(value, _) => seen.push(value),
-                Action::Write(_) | Action::Never => {}
+                Action::Write(_) | Action::SpuriousRefusal => {}
             }
         }
         while let Some(value) = seen.pop() {
             let index = self.index_of(value)?;
             let cluster = self.at(index);
             let Some(writer) = cluster.writer.clone() else { continue };
-            if writer.fate == Fate::NotApplied {
+            if writer.apply_status == ApplyStatus::NotApplied {
                 return Err(violated(format!("{} was seen and its write failed as not applied", name(value))));
             }
             if cluster.is_written {
@@ -133,7 +133,7 @@ impl<'h> Clusters<'h> {
             cluster.is_written = true;
             match writer.action {
                 Action::Swap(from, _) => seen.push(from),
-                Action::Read(_) | Action::Write(_) | Action::Never => {}
+                Action::Read(_) | Action::Write(_) | Action::SpuriousRefusal => {}
             }
         }
         Ok(())
@@ -143,7 +143,7 @@ impl<'h> Clusters<'h> {
     fn join(&mut self, steps: &[Step<'h>]) -> Result<(), Fault> {
         for step in steps {
             let (from, to) = match step.action {
-                Action::Read(_) | Action::Never | Action::Write(None) => continue,
+                Action::Read(_) | Action::SpuriousRefusal | Action::Write(None) => continue,
                 Action::Write(Some(to)) => (None, to),
                 Action::Swap(from, to) => (Some(from), to),
             };
@@ -166,7 +166,7 @@ impl<'h> Clusters<'h> {
     fn add_reads(&mut self, steps: &[Step<'h>]) -> Result<(), Fault> {
         for step in steps {
             let Action::Read(value) = step.action else { continue };
-            if step.fate != Fate::Applied {
+            if step.apply_status != ApplyStatus::Applied {
                 continue;
             }
             let index = self.index_of(value)?;

@@ -16,11 +16,11 @@ pub enum Call {
 /// Returns the violations in a counter's history.
 #[must_use]
 pub fn judge(history: &[Timed<Call>]) -> Vec<String> {
-    let value = |one: &Timed<Call>| match one.what {
+    let value = |one: &Timed<Call>| match one.observed {
         Call::Increment(value) => value,
         Call::Read(value) => Some(value),
     };
-    let is_increment = |one: &Timed<Call>| matches!(one.what, Call::Increment(_));
+    let is_increment = |one: &Timed<Call>| matches!(one.observed, Call::Increment(_));
     let mut invoked: Vec<u64> = history.iter().filter(|one| is_increment(one)).map(|one| one.invoke).collect();
     invoked.sort_unstable();
     let mut returned: Vec<_> = history.iter().filter_map(|one| Some((one.complete, value(one)?))).collect();

@@ -3,7 +3,7 @@
 use super::Timed;
 
 /// Returns the violations. Each interval lasts from the response that granted the lock until the release was sent, and
-/// `what` identifies the holder.
+/// `observed` identifies the holder.
 #[must_use]
 pub fn judge(holdings: &[Timed<u64>]) -> Vec<String> {
     let mut holdings = holdings.to_vec();

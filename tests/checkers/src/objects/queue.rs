@@ -23,7 +23,7 @@ pub enum Call {
 pub fn judge(history: &[Timed<Call>]) -> Vec<String> {
     let (mut pushes, mut pops, mut empty, mut found) = (HashMap::new(), HashMap::new(), Vec::new(), Vec::new());
     for one in history {
-        match one.what {
+        match one.observed {
             Call::Push(element) => drop(pushes.insert(element, one)),
             Call::Pop(Some(element)) => {
                 found.extend(pops.insert(element, one).map(|_| format!("{element} was popped twice")))
@@ -37,7 +37,7 @@ pub fn judge(history: &[Timed<Call>]) -> Vec<String> {
     let mut stays: Vec<(u64, u64)> = Vec::new();
     let mut missing = HashSet::new();
     for push in history.iter().filter(|one| one.complete != UNKNOWN) {
-        let Call::Push(element) = push.what else { continue };
+        let Call::Push(element) = push.observed else { continue };
         match pops.get(&element) {
             Some(pop) => stays.push((push.complete, pop.invoke)),
             None => drop(missing.insert(element)),
@@ -57,7 +57,7 @@ pub fn judge(history: &[Timed<Call>]) -> Vec<String> {
         last.and_then(|at| stays.get(at)).is_some_and(|(_, until)| *until > after)
     };
     for pop in history {
-        let Call::Pop(Some(element)) = pop.what else { continue };
+        let Call::Pop(Some(element)) = pop.observed else { continue };
         match pushes.get(&element).filter(|push| push.invoke <= pop.complete) {
             None => found.push(format!("{element} was popped before it was pushed")),
             Some(push) if outstays(push.invoke, pop.complete) => found.push(format!("{element} overtook another")),

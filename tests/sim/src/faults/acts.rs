@@ -23,7 +23,7 @@ const ELECTION_WAIT_MS: u64 = 3_000;
 
 /// The current step of an act. The next step starts at `at`, in simulated milliseconds.
 #[derive(Clone, Debug)]
-pub(super) enum Act {
+pub(super) enum Scenario {
     /// Clients have stopped writing. At `at`, one follower is partitioned from the leader.
     Quiet { at: u64, leader: usize, deaf: usize, others: Vec<usize> },
     /// One follower is partitioned from the leader. At `at`, the others restart.
@@ -61,7 +61,7 @@ impl Faults {
         let Some((leader, _, mut others)) = self.choose_target() else { return false };
         let deaf = others.swap_remove(self.rng.random_range(0..others.len()));
         self.world.state.lock().only_reads = true;
-        self.act = Some(Act::Quiet { at: now + self.rng.random_range(100..400), leader, deaf, others });
+        self.act = Some(Scenario::Quiet { at: now + self.rng.random_range(100..400), leader, deaf, others });
         true
     }
 
@@ -72,27 +72,27 @@ impl Faults {
         };
         let companion = rest.swap_remove(self.rng.random_range(0..rest.len()));
         self.hold(sim, &[leader, companion], &rest);
-        self.act = Some(Act::Split { until: now + ELECTION_WAIT_MS, shard, cut: [leader, companion], rest });
+        self.act = Some(Scenario::Split { until: now + ELECTION_WAIT_MS, shard, cut: [leader, companion], rest });
         true
     }
 
     /// Advances the current act, if there is one, by one simulated millisecond.
     pub(super) fn act(&mut self, sim: &mut Sim<'_>, now: u64) {
         self.act = match self.act.take() {
-            Some(Act::Quiet { at, leader, deaf, others }) if at <= now => {
+            Some(Scenario::Quiet { at, leader, deaf, others }) if at <= now => {
                 self.hold(sim, &[leader], &[deaf]);
-                Some(Act::Deaf { at: now + self.rng.random_range(900..2_000), leader, others })
+                Some(Scenario::Deaf { at: now + self.rng.random_range(900..2_000), leader, others })
             }
-            Some(Act::Deaf { at, leader, others }) if at <= now => {
+            Some(Scenario::Deaf { at, leader, others }) if at <= now => {
                 self.hold(sim, &[leader], &others);
                 for other in others {
                     self.crash(sim, other);
                     self.after(now, 1..20, End::Start(other));
                 }
-                Some(Act::Last { at: now + self.rng.random_range(700..1_500) })
+                Some(Scenario::Last { at: now + self.rng.random_range(700..1_500) })
             }
-            Some(Act::Split { until, shard, cut, rest }) => self.split(sim, now, (until, shard, cut, rest)),
-            Some(Act::Overwrites { at, cut: [old, companion], new, rest }) if at <= now => {
+            Some(Scenario::Split { until, shard, cut, rest }) => self.split(sim, now, (until, shard, cut, rest)),
+            Some(Scenario::Overwrites { at, cut: [old, companion], new, rest }) if at <= now => {
                 self.crash(sim, new);
                 self.hold(sim, &[old], &[companion]);
                 for back in rest {
@@ -101,9 +101,9 @@ impl Faults {
                 }
                 let at = now + self.rng.random_range(1_800..3_000);
                 self.ends.insert((at, u64::MAX), End::Start(new));
-                Some(Act::Last { at })
+                Some(Scenario::Last { at })
             }
-            Some(Act::Last { at }) if at <= now => {
+            Some(Scenario::Last { at }) if at <= now => {
                 self.world.state.lock().only_reads = false;
                 let all = self.everyone();
                 pairs(&all, &all).filter(|(one, other)| one < other).for_each(|(one, other)| sim.release(one, other));
@@ -118,11 +118,15 @@ impl Faults {
         sim: &mut Sim<'_>,
         now: u64,
         (until, shard, cut, mut rest): (u64, ShardId, [usize; 2], Vec<usize>),
-    ) -> Option<Act> {
+    ) -> Option<Scenario> {
         let leaders = self.world.leaders();
         let leads = |node: &usize| leaders.contains(&(*node, shard));
         let Some(at) = rest.iter().position(leads) else {
-            return Some(if now < until { Act::Split { until, shard, cut, rest } } else { Act::Last { at: now } });
+            return Some(if now < until {
+                Scenario::Split { until, shard, cut, rest }
+            } else {
+                Scenario::Last { at: now }
+            });
         };
         // The new leader's first entries have not been replicated yet, and will reach only the old leader.
         let new = rest.swap_remove(at);
@@ -130,6 +134,6 @@ impl Faults {
             self.crash(sim, *other);
         }
         sim.release(name(cut[0]), name(new));
-        Some(Act::Overwrites { at: now + self.rng.random_range(30..400), cut, new, rest })
+        Some(Scenario::Overwrites { at: now + self.rng.random_range(30..400), cut, new, rest })
     }
 }

@@ -22,7 +22,7 @@ use turmoil::Sim;
 
 use super::{End, Faults};
 use crate::node::{self, name};
-use crate::oracle::Copy;
+use crate::oracle::DiskCopy;
 
 /// The copy is discarded if the peers have not seen a later incarnation within this time.
 const INCARNATION_WAIT_MS: u64 = 8_000;
@@ -32,20 +32,20 @@ const MESSAGE_DRAIN_MS: u64 = 3_000;
 
 /// Where a copy is started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Use {
+pub(super) enum CopyPlacement {
     /// On the node's own machine, replacing its disk.
-    InItsPlace,
+    SameMachine,
     /// On the spare machine.
-    BesideIt,
+    SpareMachine,
 }
 
 /// The state of a fault with a disk copy.
 pub(super) struct Copied {
-    how: Use,
+    how: CopyPlacement,
     /// The node that was copied.
     machine: usize,
     /// The oracle's model of the copy; `None` once the copy is in use.
-    copy: Option<Copy>,
+    copy: Option<DiskCopy>,
     /// The earliest time of the next step, in simulated milliseconds.
     at: u64,
     until: u64,
@@ -55,19 +55,19 @@ pub(super) struct Copied {
 
 impl Faults {
     /// Copies a node's disk. Returns false if that is not possible now.
-    pub(super) fn begin_copied(&mut self, sim: &mut Sim<'_>, now: u64, machine: usize, how: Use) -> bool {
+    pub(super) fn begin_copied(&mut self, sim: &mut Sim<'_>, now: u64, machine: usize, how: CopyPlacement) -> bool {
         // A lost node blocks the upgrade and merges until it is replaced, which takes longer than a run.
         let is_too_early = self.world.plan.is_full() && !self.world.state.lock().completed.has_all();
-        let must_keep_disk = how == Use::InItsPlace && (self.has_lost || is_too_early);
+        let must_keep_disk = how == CopyPlacement::SameMachine && (self.has_lost || is_too_early);
         if self.copied.is_some() || must_keep_disk || self.is_down(machine) || self.could_lead_alone(machine) {
             return false;
         }
         self.crash(sim, machine);
         let copy = {
             let state = self.world.state.lock();
-            state.oracle.copy_disk(state.folder(machine))
+            state.oracle.copy_disk(state.directory_number(machine))
         };
-        self.put(&self.world.folder(machine), &self.world.folder(self.spare()));
+        self.put(&self.world.data_directory(machine), &self.world.data_directory(self.spare()));
         self.after(now, 1..200, End::Start(machine));
         let at = now + self.rng.random_range(500..4_000);
         self.copied =
@@ -77,7 +77,7 @@ impl Faults {
 
     fn could_lead_alone(&self, machine: usize) -> bool {
         let state = self.world.state.lock();
-        state.oracle.could_lead_alone(state.folder(machine))
+        state.oracle.could_lead_alone(state.directory_number(machine))
     }
 
     /// The machine for copies, which has a disk of its own.
@@ -97,8 +97,8 @@ impl Faults {
             self.copied = (now < copied.until).then_some(copied);
             return;
         }
-        let machine = if copied.how == Use::InItsPlace { copied.machine } else { self.spare() };
-        if copied.how == Use::InItsPlace && !self.is_down(machine) {
+        let machine = if copied.how == CopyPlacement::SameMachine { copied.machine } else { self.spare() };
+        if copied.how == CopyPlacement::SameMachine && !self.is_down(machine) {
             self.crash(sim, machine);
             copied.copy = Some(copy);
             copied.at = now + MESSAGE_DRAIN_MS;
@@ -106,15 +106,15 @@ impl Faults {
             self.copied = Some(copied);
             return;
         }
-        if copied.how == Use::InItsPlace {
+        if copied.how == CopyPlacement::SameMachine {
             self.has_lost = true;
-            self.put(&self.world.folder(self.spare()), &self.world.folder(machine));
+            self.put(&self.world.data_directory(self.spare()), &self.world.data_directory(machine));
         }
         {
             let mut state = self.world.state.lock();
-            let folder = state.folder(machine);
-            state.oracle.put_disk(folder, copy);
-            state.outdated.insert(folder);
+            let directory = state.directory_number(machine);
+            state.oracle.put_disk(directory, copy);
+            state.outdated.insert(directory);
         }
         if machine == self.spare() {
             sim.bounce(name(machine))
@@ -135,20 +135,20 @@ impl Faults {
             }
             return;
         }
-        let machine = if how == Use::InItsPlace { machine } else { self.spare() };
+        let machine = if how == CopyPlacement::SameMachine { machine } else { self.spare() };
         if machine == self.spare() {
             node::crash(&self.world, sim, machine)
         } else {
             self.crash(sim, machine)
         }
-        self.empty(&self.world.folder(machine));
+        self.empty(&self.world.data_directory(machine));
         {
             let mut state = self.world.state.lock();
-            let folder = state.folder(machine);
-            state.oracle.put_disk(folder, Copy::default());
-            state.outdated.remove(&folder);
+            let directory = state.directory_number(machine);
+            state.oracle.put_disk(directory, DiskCopy::default());
+            state.outdated.remove(&directory);
         }
-        if how == Use::InItsPlace {
+        if how == CopyPlacement::SameMachine {
             self.start(sim, machine);
         }
     }
@@ -157,7 +157,12 @@ impl Faults {
     /// tolerates the loss of a disk. A new catalog has only one voter.
     fn is_met(&self, machine: usize) -> bool {
         let state = self.world.state.lock();
-        let running: Vec<_> = state.seats.iter().take(self.spare()).map(|seat| seat.shared.upgrade()).collect();
+        let running: Vec<_> = state
+            .machine_states
+            .iter()
+            .take(self.spare())
+            .map(|machine_state| machine_state.shared.upgrade())
+            .collect();
         drop(state);
         let Some(Some(node)) = running.get(machine) else { return false };
         let mut replicas = running.iter().flatten().flat_map(|node| node.host.replicas());
@@ -184,8 +189,8 @@ impl Faults {
         }
     }
 
-    fn empty(&self, folder: &Path) {
-        match fs::remove_dir_all(folder) {
+    fn empty(&self, directory: &Path) {
+        match fs::remove_dir_all(directory) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 self.world.violated(format!("could not wipe a disk: {error}"));
             }

@@ -10,7 +10,7 @@ use crate::world::World;
 
 /// A call to the admin service.
 #[derive(Clone, Debug)]
-pub(crate) enum Order {
+pub(crate) enum AdminCall {
     Transfer { shard: u64, to: u64 },
     Move { shard: u64, from: u64, to: u64 },
     Split { shard: u64 },
@@ -20,30 +20,30 @@ pub(crate) enum Order {
 }
 
 /// Sends each order once. Only an undrain is retried, so that every drain is undone.
-pub(crate) async fn carry_out(world: World, mut orders: mpsc::Receiver<Order>) -> turmoil::Result {
+pub(crate) async fn send_admin_calls(world: World, mut orders: mpsc::Receiver<AdminCall>) -> turmoil::Result {
     let admin = crate::environment::connect(&world)?.admin();
     while let Some(order) = orders.recv().await {
         let done = match order.clone() {
-            Order::Transfer { shard, to } => {
+            AdminCall::Transfer { shard, to } => {
                 let request = pb::TransferLeaderRequest { shard_id: shard, to_node_id: to, epoch: 0 };
                 admin.transfer_leader(request).await.map(|_| ())
             }
-            Order::Move { shard, from, to } => {
+            AdminCall::Move { shard, from, to } => {
                 let request = pb::MoveReplicaRequest { shard_id: shard, from_node_id: from, to_node_id: to, epoch: 0 };
                 admin.move_replica(request).await.map(|_| ())
             }
-            Order::Split { shard } => {
+            AdminCall::Split { shard } => {
                 let request = SplitShardRequest { shard_id: shard, ..Default::default() };
                 admin.clone().latest().split_shard(request).await.map(|_| ())
             }
-            Order::Merge { shard } => {
+            AdminCall::Merge { shard } => {
                 let request = MergeShardsRequest { shard_id: shard, epoch: 0 };
                 admin.clone().latest().merge_shards(request).await.map(|_| ())
             }
-            Order::Drain { node } => {
+            AdminCall::Drain { node } => {
                 admin.drain_node(pb::DrainNodeRequest { node_id: node, force: Vec::new() }).await.map(|_| ())
             }
-            Order::Undrain { node } => {
+            AdminCall::Undrain { node } => {
                 while let Err(error) = admin.undrain_node(pb::UndrainNodeRequest { node_id: node }).await {
                     if world.state.lock().over || matches!(error, kv_client::Error::Service { .. }) {
                         break;

@@ -34,7 +34,7 @@ impl Faults {
         if now >= required.next_restart
             && let Some(node) = self.old_node()
         {
-            self.seat(node, |seat| seat.stop.notify_one());
+            self.update_machine(node, |machine_state| machine_state.stop.notify_one());
             self.after(now, 300..1_000, End::StartStopped(node));
             required.next_restart = now + RESTART_INTERVAL_MS;
         }
@@ -44,6 +44,10 @@ impl Faults {
     /// A node that runs the old build.
     fn old_node(&self) -> Option<usize> {
         let state = self.world.state.lock();
-        state.seats.iter().enumerate().position(|(node, seat)| seat.known_level < NEWEST && !self.is_down(node))
+        state
+            .machine_states
+            .iter()
+            .enumerate()
+            .position(|(node, machine_state)| machine_state.known_level < NEWEST && !self.is_down(node))
     }
 }

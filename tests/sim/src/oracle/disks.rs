@@ -77,7 +77,7 @@ impl Disk {
 
 /// A copy of the model of one node's disk. The default is an empty disk.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Copy(BTreeMap<ShardId, Disk>);
+pub(crate) struct DiskCopy(BTreeMap<ShardId, Disk>);
 
 /// The models of all logs, by node and shard.
 #[derive(Debug, Default)]
@@ -109,12 +109,12 @@ impl Disks {
     }
 
     /// Copies the model of a node's disk, for [`Disks::put`].
-    pub(super) fn copy(&self, node: usize) -> Copy {
-        Copy(self.on(node).map(|(shard, disk)| (shard, disk.clone())).collect())
+    pub(super) fn copy(&self, node: usize) -> DiskCopy {
+        DiskCopy(self.on(node).map(|(shard, disk)| (shard, disk.clone())).collect())
     }
 
     /// Replaces the model of a node's disk with a copy.
-    pub(super) fn put(&mut self, node: usize, copy: Copy) {
+    pub(super) fn put(&mut self, node: usize, copy: DiskCopy) {
         self.live.retain(|(of, _), _| *of != node);
         self.live.extend(copy.0.into_iter().map(|(shard, disk)| ((node, shard), disk)));
     }

@@ -76,12 +76,12 @@ impl BackupOperator {
         for _ in 1..self.rng.random_range(1..=BACKUPS_MAX) {
             self.back_up().await?;
         }
-        let Timed { invoke, complete, what: manifest } = self.back_up().await?;
+        let Timed { invoke, complete, observed: manifest } = self.back_up().await?;
         if manifest.timestamp().millis() > now_ms() + CLOCK_WAIT_MS_MAX {
             return Ok(None);
         }
         self.restore(&manifest, destination).await?;
-        Ok(Some(Timed { invoke, complete, what: manifest.at }))
+        Ok(Some(Timed { invoke, complete, observed: manifest.at }))
     }
 
     async fn back_up(&mut self) -> Result<Timed<Manifest>> {
@@ -105,7 +105,7 @@ impl BackupOperator {
             };
             tracing::info!(options.resume, result = ?result.as_ref().map(|manifest| &manifest.base), "a backup ended");
             match result {
-                Ok(manifest) => return Ok(Timed { invoke, complete: self.context.now(), what: manifest }),
+                Ok(manifest) => return Ok(Timed { invoke, complete: self.context.now(), observed: manifest }),
                 Err(BackupError::Cluster { error, .. }) => tolerate(*error)?,
                 Err(error) if self.needs_new_backup(&error) => {
                     if let Some(id) = self.unfinished().await? {

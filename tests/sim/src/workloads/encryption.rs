@@ -53,7 +53,7 @@ pub(super) async fn run(context: Context, world: World) -> Result<Judgement> {
 
 /// Returns a file of a node that holds the marker.
 fn find_marker(world: &World) -> Result<Option<PathBuf>> {
-    (0..world.plan.nodes).find_map(|node| search(&world.folder(node)).transpose()).transpose()
+    (0..world.plan.nodes).find_map(|node| search(&world.data_directory(node)).transpose()).transpose()
 }
 
 fn search(path: &Path) -> Result<Option<PathBuf>> {

@@ -11,7 +11,7 @@ mod connection;
 
 use anyhow::Result;
 use futures::future::{join, join_all};
-use kv_checkers::figures::Figures;
+use kv_checkers::figures::Statistics;
 use kv_checkers::history::History;
 use kv_checkers::linearizability;
 use kv_checkers::objects::{answered, counter, queue};
@@ -82,6 +82,6 @@ fn judge(clients: &[Histories]) -> Judgement {
         linearizability::check(&registers).violations.iter().map(ToString::to_string).collect();
     violations.extend(counter::judge(&counter).iter().map(|why| format!("counter: {why}")));
     violations.extend(queue::judge(&queue).iter().map(|why| format!("queue: {why}")));
-    let operations = Figures::of(&registers).checked + answered(&counter) + answered(&queue);
+    let operations = Statistics::of(&registers).checked + answered(&counter) + answered(&queue);
     Judgement { operations, violations, ..Judgement::default() }
 }

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::owner::Owners;
-use super::rules::{Party, Rule, Rules, Shocks, Table};
+use super::rules::{Disruptions, Party, Rule, Rules, Table};
 use super::traffic::Traffic;
 use crate::ports::free_port;
 
@@ -87,7 +87,7 @@ async fn serve(stream: TcpStream, from: SocketAddr, node: Node) {
     let Ok(to) = stream.local_addr() else { return };
     let Ok(party) = node.owners.of(from, to).await else { return };
     let rules = node.rules.watch();
-    let shocks = rules.borrow().shocks(node.number);
+    let disruptions = rules.borrow().disruptions(node.number);
     let towards =
         Direction { rules: rules.clone(), traffic: node.traffic.clone(), from: party, to: Party::Node(node.number) };
     let back = Direction { from: towards.to, to: party, ..towards.clone() };
@@ -100,7 +100,7 @@ async fn serve(stream: TcpStream, from: SocketAddr, node: Node) {
         let _ = stream.set_nodelay(true);
         let _ = target.set_nodelay(true);
         let ((client_in, client_out), (node_in, node_out)) = (stream.into_split(), target.into_split());
-        let (frozen, held) = (rules.clone(), shocks);
+        let (frozen, held) = (rules.clone(), disruptions);
         let pumps = async {
             // A half-close ends one direction; an error ends both.
             let _ = tokio::try_join!(pump(client_in, node_out, towards), pump(node_in, client_out, back));
@@ -114,9 +114,9 @@ async fn serve(stream: TcpStream, from: SocketAddr, node: Node) {
 }
 
 /// Returns when the connection must be closed: immediately after a reset, and [`FREEZE_DURATION`] after a freeze.
-async fn disrupted(mut rules: watch::Receiver<Table>, number: usize, before: Shocks) {
-    let changed = rules.wait_for(|table| table.shocks(number) != before).await;
-    let frozen = changed.is_ok_and(|table| table.shocks(number).freezes != before.freezes);
+async fn disrupted(mut rules: watch::Receiver<Table>, number: usize, before: Disruptions) {
+    let changed = rules.wait_for(|table| table.disruptions(number) != before).await;
+    let frozen = changed.is_ok_and(|table| table.disruptions(number).freezes != before.freezes);
     if frozen {
         sleep(FREEZE_DURATION).await;
     }

@@ -37,7 +37,7 @@ pub struct Rule {
 
 /// Counts the faults that hit all open connections to a node at once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Shocks {
+pub struct Disruptions {
     /// How often the connections were closed.
     pub resets: u64,
     /// How often the connections were frozen.
@@ -50,7 +50,7 @@ pub type Link = (Party, Party, Rule);
 #[derive(Clone, Debug, Default)]
 pub(super) struct Table {
     faults: BTreeMap<u64, Vec<Link>>,
-    shocks: BTreeMap<usize, Shocks>,
+    disruptions: BTreeMap<usize, Disruptions>,
     last: u64,
 }
 
@@ -61,8 +61,8 @@ impl Table {
         links.fold(Rule::default(), |all, (_, _, rule)| all.and(*rule))
     }
 
-    pub(super) fn shocks(&self, node: usize) -> Shocks {
-        self.shocks.get(&node).copied().unwrap_or_default()
+    pub(super) fn disruptions(&self, node: usize) -> Disruptions {
+        self.disruptions.get(&node).copied().unwrap_or_default()
     }
 }
 
@@ -125,12 +125,12 @@ impl Rules {
 
     /// Closes all open connections to a node.
     pub fn reset(&self, node: usize) {
-        self.0.send_modify(|table| table.shocks.entry(node).or_default().resets += 1);
+        self.0.send_modify(|table| table.disruptions.entry(node).or_default().resets += 1);
     }
 
     /// Freezes all open connections to a node, as if their other end had vanished without closing them.
     pub fn freeze(&self, node: usize) {
-        self.0.send_modify(|table| table.shocks.entry(node).or_default().freezes += 1);
+        self.0.send_modify(|table| table.disruptions.entry(node).or_default().freezes += 1);
     }
 
     pub(super) fn watch(&self) -> watch::Receiver<Table> {

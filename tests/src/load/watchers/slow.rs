@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kv_checkers::history::{Change, News, Watched};
+use kv_checkers::history::{Change, WatchEvent, WatchTarget};
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::v1::start_watch::Keys;
@@ -69,8 +69,8 @@ impl SlowWatcher {
         let endpoint = endpoint.http2_keep_alive_interval(CONNECTION_TIMEOUT).keep_alive_timeout(CONNECTION_TIMEOUT);
         let mut service = load_service(address, endpoint.connect().await.map_err(failed)?);
         let keys = match self.feed.keys() {
-            Watched::Key(key) => Keys::Key(key.clone().into()),
-            Watched::Prefix(prefix) => Keys::Prefix(prefix.clone().into()),
+            WatchTarget::Key(key) => Keys::Key(key.clone().into()),
+            WatchTarget::Prefix(prefix) => Keys::Prefix(prefix.clone().into()),
         };
         let header = Some(RequestHeader { keyspace: self.keyspace.to_owned(), ..RequestHeader::default() });
         let start = StartWatch { header, keys: Some(keys), after: self.positions.to_pb(), ..Default::default() };
@@ -109,7 +109,7 @@ impl SlowWatcher {
         }
         let all = std::mem::take(&mut self.partial_commit);
         for commit in all.chunk_by(|one, other| one.place == other.place) {
-            self.feed.add(News::Commit { changes: commit.iter().filter_map(change).collect() });
+            self.feed.add(WatchEvent::Commit { changes: commit.iter().filter_map(change).collect() });
         }
         if let Some(reached) = position
             && let Some(range) = KeyRange::new(reached.start, reached.end)
@@ -122,9 +122,9 @@ impl SlowWatcher {
         let error = ServiceError::from_failure(failure);
         if matches!(error, ServiceError::PositionCollected { .. }) {
             self.positions = Positions::default();
-            self.feed.add(News::Collected);
+            self.feed.add(WatchEvent::Collected);
         } else if !error.retry().helps() {
-            self.feed.add(News::Failed { reason: error.to_string() });
+            self.feed.add(WatchEvent::Failed { reason: error.to_string() });
         }
     }
 }

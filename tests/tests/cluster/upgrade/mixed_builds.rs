@@ -14,7 +14,7 @@ use kv_client::Client;
 use kv_proto::levels::NEWEST;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, MoveReplicaRequest, SetBalanceRequest, TransferLeaderRequest};
 use kv_proto::pb::v1::{Consistency, GetRequest, PutRequest, ReadOptions, RequestHeader, WrongNode};
-use kv_tests::clients::admin::patient;
+use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::replicas;
@@ -83,7 +83,7 @@ impl MixedCluster {
         let quiet = CreateKeyspaceRequest { name: QUIET.to_owned(), shards: 1, ..CreateKeyspaceRequest::default() };
         admin.create_keyspace(quiet).await?;
         cluster.voters(3).await?;
-        admin.service().set_balance(patient(SetBalanceRequest { paused: true })).await?;
+        admin.service().set_balance(with_change_timeout(SetBalanceRequest { paused: true })).await?;
         for (number, binaries, level) in [(2, Some(third), THIRD.level), (3, None, NEWEST)] {
             cluster.node_mut(number).stop().await?;
             restart_with(&mut cluster, number, binaries).await?;
@@ -125,7 +125,7 @@ impl MixedCluster {
 
     async fn request_transfer(&self, shard: u64, to: usize) -> Result<()> {
         let request = TransferLeaderRequest { shard_id: shard, to_node_id: to as u64, epoch: 0 };
-        admin_of(&self.cluster, to).await?.service().transfer_leader(patient(request)).await?;
+        admin_of(&self.cluster, to).await?.service().transfer_leader(with_change_timeout(request)).await?;
         Ok(())
     }
 
@@ -321,7 +321,7 @@ async fn a_follower_catches_up_from_the_log_of_each_other_build() -> Result<()> 
         let replica = replica_on(&mixed.cluster, leader, mixed.busy_shard).await?;
         ensure!(replica.role == "leader", "the leader changed: {replica:?}");
         ensure!(
-            mixed.cluster.counted_on(follower, SNAPSHOTS_INSTALLED).await? == 0,
+            mixed.cluster.counter_of_node(follower, SNAPSHOTS_INSTALLED).await? == 0,
             "the follower installed a snapshot"
         );
     }
@@ -338,11 +338,14 @@ async fn a_follower_installs_a_snapshot_of_each_other_build() -> Result<()> {
         mixed.cluster.node_mut(follower).kill().await?;
         let last = replica_on(&mixed.cluster, leader, mixed.busy_shard).await?.last_index;
         wait_for_purge(&mixed.cluster, mixed.busy_shard, last).await?;
-        let sent_before = mixed.cluster.counted_on(leader, SNAPSHOT_BYTES_SENT).await?;
+        let sent_before = mixed.cluster.counter_of_node(leader, SNAPSHOT_BYTES_SENT).await?;
         mixed.cluster.restart(follower).await?;
         mixed.compare_replicas().await?;
-        ensure!(mixed.cluster.counted_on(leader, SNAPSHOT_BYTES_SENT).await? > sent_before, "no snapshot was sent");
-        ensure!(mixed.cluster.counted_on(follower, SNAPSHOTS_INSTALLED).await? > 0, "no snapshot was installed");
+        ensure!(
+            mixed.cluster.counter_of_node(leader, SNAPSHOT_BYTES_SENT).await? > sent_before,
+            "no snapshot was sent"
+        );
+        ensure!(mixed.cluster.counter_of_node(follower, SNAPSHOTS_INSTALLED).await? > 0, "no snapshot was installed");
     }
     mixed.finish().await
 }
@@ -357,7 +360,7 @@ async fn an_uncommitted_tail_is_overwritten_by_a_leader_of_each_other_build() ->
         mixed.lead_all(deposed).await?;
         mixed.step(format!("node {successor} overwrites the uncommitted entries of node {deposed}"));
         let others = [successor, third_node(deposed, successor)];
-        let snapshots_before = cluster.counted_on(deposed, SNAPSHOTS_INSTALLED).await?;
+        let snapshots_before = cluster.counter_of_node(deposed, SNAPSHOTS_INSTALLED).await?;
         let service = raw::kv(&cluster.node(deposed).address()).await?;
         // This write renews the leader's lease, so that the leader still appends entries just after the partition.
         mixed.client.keyspace(QUIET).put("probe", "before the partition").await?;
@@ -383,7 +386,7 @@ async fn an_uncommitted_tail_is_overwritten_by_a_leader_of_each_other_build() ->
         rules.end(partition);
         mixed.ensure_serves(QUIET).await?;
         mixed.compare_replicas().await?;
-        let snapshots = cluster.counted_on(deposed, SNAPSHOTS_INSTALLED).await?;
+        let snapshots = cluster.counter_of_node(deposed, SNAPSHOTS_INSTALLED).await?;
         ensure!(snapshots == snapshots_before, "the log was replaced by a snapshot instead of being truncated");
         let found = mixed.client.keyspace(QUIET).batch_get(&keys).await?;
         ensure!(found.iter().all(Option::is_none), "uncommitted writes were applied: {found:?}");
@@ -443,7 +446,7 @@ async fn a_leader_of_each_build_splits_shards_and_moves_other_builds_replicas() 
         mixed.step(format!("node {leader} splits a shard at {split_key}"));
         let shards_before = admin.shard_ids(ORDERED).await?.len();
         let shard = admin.first_shard(ORDERED).await?;
-        admin.cut(shard, split_key).await?;
+        admin.split_and_wait(shard, split_key).await?;
         mixed.cluster.ready().await?;
         ensure!(admin.shard_ids(ORDERED).await?.len() == shards_before + 1, "the split added no shard");
         mixed.compare_replicas().await?;
@@ -453,8 +456,8 @@ async fn a_leader_of_each_build_splits_shards_and_moves_other_builds_replicas() 
                 mixed.step(format!("node {leader} moves a replica from node {from} to node {to}"));
                 let (shard_id, from_node_id, to_node_id) = (mixed.busy_shard, from as u64, to as u64);
                 let request = MoveReplicaRequest { shard_id, from_node_id, to_node_id, epoch: 0 };
-                let action = admin.service().move_replica(patient(request)).await?.into_inner().action;
-                admin.done(action).await?;
+                let action = admin.service().move_replica(with_change_timeout(request)).await?.into_inner().action;
+                admin.await_action(action).await?;
                 mixed.cluster.voters(3).await?;
                 mixed.wait_for_commits(to, shard_id, STEP_ENTRIES).await?;
                 mixed.compare_replicas().await?;

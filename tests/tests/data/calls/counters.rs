@@ -24,7 +24,7 @@ use crate::combinations::site::{HOUR, Site, await_deleted, events, keys, report}
 const KEYSPACES: [(&str, &str); 2] = [("plain", ""), ("encrypted", " --tenant acme")];
 
 fn settings() -> Settings {
-    Settings::default().closed().shards(1).line("flush_interval = \"500ms\"")
+    Settings::default().secure().shards(1).line("flush_interval = \"500ms\"")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -269,7 +269,7 @@ async fn a_retried_increment_returns_its_first_result_after_overwrites_failovers
     site.run("tenant rotate acme").await?;
     let mut admin = site.cluster.admin().await?;
     for (keyspace, shard) in &shards {
-        admin.cut(*shard, "m").await?;
+        admin.split_and_wait(*shard, "m").await?;
         repeat(&site.cluster, "a split").await?;
         // Only the new shard has this reply, so the merge must carry it over.
         let header = in_session(keyspace.name(), 2);
@@ -277,7 +277,7 @@ async fn a_retried_increment_returns_its_first_result_after_overwrites_failovers
         let address = site.cluster.node(1).address();
         let send = || async { Ok(raw::kv(&address).await?.increment(second.clone()).await?.into_inner().value) };
         ensure!(wait::until("an increment in the new shard", HANG_TIMEOUT, send).await? == 101);
-        admin.join(*shard).await?;
+        admin.merge_and_wait(*shard).await?;
         repeat(&site.cluster, "a merge").await?;
         ensure!(wait::until("an increment in the merged shard", HANG_TIMEOUT, send).await? == 101);
         ensure!(keyspace.get("z").await?.is_some_and(|entry| entry.value == "101"), "a retry changed the counter");

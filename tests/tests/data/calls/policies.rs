@@ -81,7 +81,7 @@ async fn reads_show_secrets(keyspace: &Keyspace, version: Timestamp) -> Result<(
 /// Each shard has one replica, so the calls cross nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn counters_and_range_calls_stay_within_a_roles_prefix_in_an_encrypted_keyspace() -> Result<()> {
-    let site = Site::start(Settings::default().closed().shards(1)).await?;
+    let site = Site::start(Settings::default().secure().shards(1)).await?;
     site.run("tenant create acme --sealed").await?;
     let options = "--tenant acme --range --split app/008 --split app/016 --replicas 1 --retention 1h";
     let operator = site.keyspace("safe", options).await?;
@@ -112,7 +112,7 @@ async fn counters_and_range_calls_stay_within_a_roles_prefix_in_an_encrypted_key
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_space_quota_stops_only_increments_and_rate_limits_also_count_range_calls() -> Result<()> {
-    let site = Site::start(Settings::default().closed().nodes(1).shards(1).line("flush_interval = \"500ms\"")).await?;
+    let site = Site::start(Settings::default().secure().nodes(1).shards(1).line("flush_interval = \"500ms\"")).await?;
     site.run("tenant create acme --bytes 1GiB").await?;
     let keyspace = site.keyspace("files", "--tenant acme --range --split app/010 --retention 1h").await?;
     let version = keyspace.put("first", "v").await?;

@@ -41,7 +41,7 @@ fn largest_commit(events: &[Event]) -> usize {
 /// Each shard has one replica, so tombstones are forwarded.
 #[tokio::test(flavor = "multi_thread")]
 async fn tombstones_delete_exactly_their_range_and_keep_watches_snapshots_and_leases_correct() -> Result<()> {
-    let site = Site::start(Settings::default().closed().shards(1)).await?;
+    let site = Site::start(Settings::default().secure().shards(1)).await?;
     let keyspace = site.keyspace("sorted", "--range --split k/00100 --split k/04300 --replicas 1").await?;
     let owner = site.user("owner", "sorted", &["read,write:sorted:k/"]).await?.client.keyspace("sorted");
     let keys = fill(&keyspace, "k/", MANY + 200).await?;
@@ -145,7 +145,7 @@ async fn a_repeated_tombstone_counts_once_after_a_split_a_merge_and_a_failover()
     for stage in ["unchanged", "split", "merged", "failed over"] {
         match stage {
             // The tombstone's first key moves to the new shard.
-            "split" => drop(admin.cut(shard, "k").await?),
+            "split" => drop(admin.split_and_wait(shard, "k").await?),
             "merged" => site.merge_all("sorted").await?,
             "failed over" => {
                 let leader = admin.leader(shard).await?;

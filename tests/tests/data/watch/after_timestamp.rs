@@ -109,7 +109,7 @@ async fn a_watch_after_a_snapshot_or_transaction_has_no_gap_or_duplicate() -> Re
     Watch::start(&cluster, 1, after(written)).await?.expect(KEYS, &[DELETED, "2"]).await?;
     let mut admin = cluster.admin().await?;
     let shard = *admin.shard_ids("default").await?.first().context("no shards")?;
-    admin.cut(shard, "").await?;
+    admin.split_and_wait(shard, "").await?;
     empty_change_buffers(&mut cluster).await?;
 
     let cases: [(Timestamp, &[&str]); 3] =
@@ -148,7 +148,7 @@ async fn a_watch_after_a_timestamp_has_no_gap_or_duplicate_across_a_merge() -> R
     let resumed = StartWatch { after: running.start_position.clone(), header: header.clone(), ..Default::default() };
     let mut admin = cluster.admin().await?;
     let shard = *admin.shard_ids("merged").await?.first().context("no shards")?;
-    admin.join(shard).await?;
+    admin.merge_and_wait(shard).await?;
     write_all(&keyspace, "2").await?;
     running.expect(KEYS, &[DELETED, "2"]).await?;
 
@@ -200,7 +200,7 @@ async fn a_position_from_before_the_first_write_is_valid_unless_a_change_is_lost
     client.keyspace("lost").put("a", "2").await?;
     let mut admin = cluster.admin().await?;
     let shard = *admin.shard_ids("lost").await?.first().context("no shards")?;
-    admin.join(shard).await?;
+    admin.merge_and_wait(shard).await?;
     empty_change_buffers(&mut cluster).await?;
 
     Watch::start(&cluster, 2, kept).await?.expect(2, &["1"]).await?;

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::faults::clock::{self, Wrong};
+use kv_tests::faults::clock::{self, ClockFault};
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
@@ -47,7 +47,7 @@ async fn a_watch_and_a_consumer_outlast_a_year_without_a_change() -> Result<()> 
         let arguments = [command, &["--prefix", "config/"]].concat();
         let mut reader = kvctl::command(&endpoints, &arguments)?
             .args(&arguments)
-            .env("LD_PRELOAD", clock::library(Wrong::LeapsWhenStepped(IDLE_DAYS), directory.path())?)
+            .env("LD_PRELOAD", clock::library(ClockFault::LeapsWhenStepped(IDLE_DAYS), directory.path())?)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;

@@ -79,7 +79,7 @@ async fn fill_to_reserve(nodes: &[NodeProcess], disks: &[SmallDisk], megabytes: 
             let (log, data) = sizes()?;
             let status = Admin::to(&node.address()).await?.node_status().await?;
             if !(free_mib - 2..free_mib + 2).contains(&(status.disk_free_bytes >> 20)) {
-                disk.leave(free_mib)?;
+                disk.fill_until_free(free_mib)?;
                 anyhow::bail!("{} bytes were free", status.disk_free_bytes);
             }
             ensure!(status.read_only, "the node is writable");

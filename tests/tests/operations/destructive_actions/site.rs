@@ -7,7 +7,7 @@ use kv_client::Client;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 use serde_json::{Value, json};
@@ -34,7 +34,7 @@ impl Site {
     }
 
     pub(super) async fn secure() -> Result<Self> {
-        Self::start(|settings, _| settings.closed()).await
+        Self::start(|settings, _| settings.secure()).await
     }
 
     /// Splits a command line at spaces. `''` is an empty argument.
@@ -44,14 +44,14 @@ impl Site {
     }
 
     /// Runs kvctl without a terminal, and checks its exit code.
-    pub(super) async fn expect(&self, line: &str, code: i32) -> Result<Ran> {
+    pub(super) async fn expect(&self, line: &str, code: i32) -> Result<CommandOutput> {
         let words = self.words(line);
         let endpoints = self.cluster.endpoints();
         let arguments: Vec<&str> = words.iter().map(String::as_str).collect();
         timeout(HANG_TIMEOUT, kvctl::expect(&endpoints, &arguments, code)).await.context(line.to_owned())?
     }
 
-    pub(super) async fn run(&self, line: &str) -> Result<Ran> {
+    pub(super) async fn run(&self, line: &str) -> Result<CommandOutput> {
         self.expect(line, 0).await
     }
 

@@ -175,7 +175,7 @@ async fn a_message_that_always_fails_does_not_hold_up_the_next_one() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn https_alerts_survive_a_failing_receiver_and_a_restart_and_leak_no_secret() -> Result<()> {
     let mut cluster =
-        Cluster::start(Settings::default().nodes(1).shards(1).closed().expect("WARN").expect("ERROR*disk")).await?;
+        Cluster::start(Settings::default().nodes(1).shards(1).secure().expect("WARN").expect("ERROR*disk")).await?;
     let endpoints = cluster.endpoints();
     let mut receiver = Receiver::start().await?;
     let (url, certificate) = receiver.serve_tls().await?;

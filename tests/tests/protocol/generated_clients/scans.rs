@@ -105,9 +105,9 @@ async fn reverse_scans_and_counts_agree_with_listings_across_splits_and_merges()
     let rest = ScanRequest { cursor: first.cursor, ..reverse };
     let expected: Vec<&str> = KEYS.into_iter().rev().skip(first.entries.len()).collect();
     let mut admin = cluster.admin().await?;
-    admin.cut(last_shard, "r1").await?;
+    admin.split_and_wait(last_shard, "r1").await?;
     ensure!(read_all(&kv, rest.clone()).await?.0 == expected);
-    admin.join(last_shard).await?;
+    admin.merge_and_wait(last_shard).await?;
     ensure!(read_all(&kv, rest).await?.0 == expected);
 
     keyspace.batch().delete("a1").delete("r1").put("r2", "new").put("s", "new").await?;

@@ -7,9 +7,9 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use kv_client::tls::secret::ClusterSecret;
 use kv_tests::clients::kvctl::command;
-use kv_tests::clients::secured::{self, Secured};
+use kv_tests::clients::secured::{self, ClusterCredentials};
 use kv_tests::cluster::Cluster;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::wait;
 use serde_json::Value;
 use tokio::process::Command;
@@ -35,7 +35,8 @@ fn as_user(cluster: &Cluster, token: &Path, arguments: &[&str]) -> Result<Comman
 /// Creates an incremental backup. Returns its id, and whether it builds on another.
 async fn back_up(cluster: &Cluster, token: &Path, target: &str) -> Result<(String, bool)> {
     let ran =
-        Ran::of(&mut as_user(cluster, token, &["backup", "create", target, "--incremental", "-o", "json"])?).await?;
+        CommandOutput::of(&mut as_user(cluster, token, &["backup", "create", target, "--incremental", "-o", "json"])?)
+            .await?;
     ensure!(ran.code == Some(0), "{ran:?}");
     let created: Value = serde_json::from_str(&ran.stdout)?;
     let field = |pointer| created.pointer(pointer).and_then(Value::as_str);
@@ -99,7 +100,7 @@ async fn use_secrets(cluster: &mut Cluster, secrets: &[&str]) -> Result<()> {
     let before = key_files.each_ref().map(|file| fs::read(file).ok());
     let is_rotation = fs::read_to_string(&file)?.lines().next() != secrets.first().copied();
     fs::write(&file, secrets.join("\n"))?;
-    secured::register(cluster.node(1).address(), Secured::of_file(&file)?);
+    secured::register(cluster.node(1).address(), ClusterCredentials::of_file(&file)?);
     cluster.start_all().await?;
     wait::until("the keys to be wrapped again", TIMEOUT, async || {
         ensure!(!is_rotation || key_files.iter().zip(&before).all(|(file, before)| fs::read(file).ok() != *before));

@@ -41,8 +41,8 @@ impl Application {
         let text = |field: &str| {
             created.get(field).and_then(Value::as_str).map(str::to_owned).context("a field of the new key")
         };
-        let tls = cluster.secured().context("the cluster is secure")?.stranger()?;
-        let kv = KvServiceClient::new(raw::channel_by(&cluster.node(1).address(), &tls).await?);
+        let tls = cluster.secured().context("the cluster is secure")?.anonymous_connector()?;
+        let kv = KvServiceClient::new(raw::tls_channel(&cluster.node(1).address(), &tls).await?);
         Ok(Self { id: text("id")?, key: text("key")?, kv, http_address: cluster.node(1).http_address() })
     }
 
@@ -89,7 +89,7 @@ impl Application {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn limits_apply_to_open_connections_of_every_protocol_and_never_to_administration() -> Result<()> {
-    let mut cluster = Cluster::start(Settings::default().nodes(1).shards(1).closed()).await?;
+    let mut cluster = Cluster::start(Settings::default().nodes(1).shards(1).secure()).await?;
     let redis_address = cluster.enable_redis_ports().await?.remove(0);
     run(&cluster, "user create ann --admin --no-password").await?;
     let noisy = Application::create(&cluster, "ann").await?;
@@ -137,7 +137,7 @@ async fn limits_apply_to_open_connections_of_every_protocol_and_never_to_adminis
 
 #[tokio::test(flavor = "multi_thread")]
 async fn limits_can_be_declared_in_a_file_and_are_restored_from_a_backup() -> Result<()> {
-    let cluster = Cluster::start(Settings::default().nodes(1).shards(1).closed()).await?;
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1).secure()).await?;
     let directory = tempfile::tempdir()?;
     let path = directory.path().display();
     std::fs::write(directory.path().join("users.yaml"), "users: {ann: {roles: [admin], ops: 700}}")?;

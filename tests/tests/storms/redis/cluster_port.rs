@@ -15,7 +15,7 @@ use super::{Client, Port, run_storm};
 impl Client {
     /// Checks that the node's slot map assigns each slot exactly once.
     pub(super) fn check_slot_map(&mut self) -> Option<()> {
-        let ranges = self.query::<Vec<Vec<Value>>>(cmd("CLUSTER").arg("SLOTS"))?.what?;
+        let ranges = self.query::<Vec<Vec<Value>>>(cmd("CLUSTER").arg("SLOTS"))?.observed?;
         let end = ranges.iter().try_fold(0, |next, range| match range.as_slice() {
             [Value::Int(first), Value::Int(last), _, ..] if *first == next => Some(last + 1),
             _ => None,

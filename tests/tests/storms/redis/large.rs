@@ -77,31 +77,31 @@ fn execute<T: FromRedisValue>(connection: &mut Connection, transaction: &Pipelin
 impl Client {
     /// Runs a transaction that returns all keys of an object, and checks that they are equal.
     fn count_of_keys(&mut self, commands: &Pipeline) -> Option<Timed<Option<u64>>> {
-        let Timed { invoke, complete, what } =
+        let Timed { invoke, complete, observed } =
             self.execute_timed(|connection| execute::<Vec<Option<u64>>>(connection, commands, KEYS))?;
-        let counts: BTreeSet<u64> = what.iter().flatten().map(|count| count.unwrap_or(0)).collect();
-        if what.is_some_and(|all| all.len() != KEYS || counts.len() != 1) {
+        let counts: BTreeSet<u64> = observed.iter().flatten().map(|count| count.unwrap_or(0)).collect();
+        if observed.is_some_and(|all| all.len() != KEYS || counts.len() != 1) {
             self.seen.violations.lock().push(format!("torn keys with the counts {counts:?}"));
         }
-        Some(Timed { invoke, complete, what: counts.first().copied() })
+        Some(Timed { invoke, complete, observed: counts.first().copied() })
     }
 
     /// Runs a transaction that returns a `Snapshot`, and checks every byte of its values.
     fn count_of_values(&mut self, commands: &Pipeline) -> Option<Timed<Option<u64>>> {
-        let Timed { invoke, complete, what } =
+        let Timed { invoke, complete, observed } =
             self.execute_timed(|connection| execute::<Snapshot>(connection, commands, SNAPSHOT_REPLIES))?;
-        let what = what.map(|(count, write_id, string, field)| {
+        let observed = observed.map(|(count, write_id, string, field)| {
             let expected = write_id.map(payload);
             if string != expected || field != expected {
                 self.seen.violations.lock().push(format!("torn values at count {count}, after write {write_id:?}"));
             }
             count
         });
-        Some(Timed { invoke, complete, what })
+        Some(Timed { invoke, complete, observed })
     }
 
     fn increment(&mut self, object: Object) -> Option<()> {
-        let Timed { invoke, complete, what } = match object {
+        let Timed { invoke, complete, observed } = match object {
             Object::Keys(prefix) => {
                 let mut transaction = pipe();
                 for key in keys(prefix) {
@@ -111,10 +111,10 @@ impl Client {
             }
             Object::Values(prefix) => {
                 let before = self.replace_values(prefix)?;
-                Timed { what: before.what.map(|count| count + 1), ..before }
+                Timed { observed: before.observed.map(|count| count + 1), ..before }
             }
         };
-        self.seen.counter.lock().push(Timed { invoke, complete, what: Call::Increment(what) });
+        self.seen.counter.lock().push(Timed { invoke, complete, observed: Call::Increment(observed) });
         Some(())
     }
 
@@ -135,7 +135,7 @@ impl Client {
     }
 
     fn read(&mut self, object: Object) -> Option<()> {
-        let Timed { invoke, complete, what } = match object {
+        let Timed { invoke, complete, observed } = match object {
             Object::Keys(prefix) => {
                 let mut transaction = pipe();
                 for key in keys(prefix) {
@@ -145,7 +145,7 @@ impl Client {
             }
             Object::Values(prefix) => self.count_of_values(&snapshot(prefix))?,
         };
-        self.seen.counter.lock().push(Timed { invoke, complete, what: Call::Read(what?) });
+        self.seen.counter.lock().push(Timed { invoke, complete, observed: Call::Read(observed?) });
         Some(())
     }
 
@@ -173,7 +173,7 @@ impl Client {
         self.retry(|client| client.increment(object))?;
         self.retry(|client| client.read(object))?;
         let history = self.seen.counter.lock().clone();
-        let writes = history.iter().filter(|call| matches!(call.what, Call::Increment(Some(_)))).count();
+        let writes = history.iter().filter(|call| matches!(call.observed, Call::Increment(Some(_)))).count();
         let unknown = history.iter().filter(|call| call.complete == UNKNOWN).count();
         let reads = history.len() - writes - unknown;
         println!("{object:?}: {writes} acknowledged writes, {unknown} with an unknown outcome, {reads} reads");
@@ -186,7 +186,7 @@ impl Client {
             Object::Keys(prefix) => cmd("DEL").arg(format!("{prefix}4100")).clone(),
             Object::Values(prefix) => cmd("SETRANGE").arg(format!("{prefix}string")).arg(1 << 20).arg("x").clone(),
         };
-        self.retry(|client| client.query::<u64>(&tear)?.what.map(drop))?;
+        self.retry(|client| client.query::<u64>(&tear)?.observed.map(drop))?;
         self.retry(|client| client.read(object))?;
         ensure!(self.seen.violations.lock().concat().starts_with("torn"), "the checker missed a torn object");
         Ok(())

@@ -11,7 +11,7 @@ use anyhow::Result;
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kv_checkers::feed_complete;
-use kv_checkers::history::{Change, Feed, News, Watched};
+use kv_checkers::history::{Change, Feed, WatchEvent, WatchTarget};
 use kv_client::{Consumer, Entry};
 use kv_proto::levels::MERGED_JOURNALS;
 use rand::RngExt as _;
@@ -95,11 +95,11 @@ async fn read_receipts(client: &RecordingClient, began: u64) -> Result<()> {
     let scan = || client.keyspace.scan().prefix(RECEIPTS).stream().try_collect::<Vec<Entry>>();
     let mut receipts = client.context.retry(scan).await?;
     receipts.sort_by_key(|receipt| receipt.version);
-    let mut news = vec![News::Began { at: began }];
+    let mut news = vec![WatchEvent::Began { at: began }];
     for receipt in receipts {
-        news.push(News::Commit { changes: serde_json::from_slice(&receipt.value)? });
+        news.push(WatchEvent::Commit { changes: serde_json::from_slice(&receipt.value)? });
     }
-    let feed = Feed { process: 0, of: Watched::Prefix(INPUT.to_owned()), news };
+    let feed = Feed { process: 0, of: WatchTarget::Prefix(INPUT.to_owned()), news };
     client.recorder.with(|history| history.feeds = vec![feed]);
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures::future::try_join_all;
-use kv_checkers::history::Fate;
+use kv_checkers::history::ApplyStatus;
 use kv_checkers::objects::counter::{self, Call};
 use kv_client::Keyspace;
 use kv_proto::levels::COUNTERS;
@@ -29,9 +29,9 @@ pub(super) async fn run(context: Context) -> Result<Judgement> {
     context.healed().await;
     let invoke = context.now();
     let entry = context.retry(|| keyspace.get(KEY)).await?;
-    history.add(invoke, Fate::Applied, Call::Read(entry.map_or(Ok(0), |entry| text(&entry.value).parse())?));
+    history.add(invoke, ApplyStatus::Applied, Call::Read(entry.map_or(Ok(0), |entry| text(&entry.value).parse())?));
     let history = history.take();
-    let operations = history.iter().filter(|call| matches!(call.what, Call::Increment(Some(_)))).count();
+    let operations = history.iter().filter(|call| matches!(call.observed, Call::Increment(Some(_)))).count();
     Ok(Judgement { operations, violations: counter::judge(&history), ..Judgement::default() })
 }
 
@@ -39,11 +39,11 @@ async fn increment(context: &Context, keyspace: &Keyspace, history: &ObjectHisto
     let mut rng = context.rng(process);
     while context.pace(&mut rng).await {
         let invoke = context.now();
-        let (fate, value) = match keyspace.increment(KEY, 1).timeout(TIMEOUT).await {
-            Ok(incremented) => (Fate::Applied, Some(incremented.value.try_into()?)),
-            Err(error) => (failed(&error).fate(), None),
+        let (apply_status, value) = match keyspace.increment(KEY, 1).timeout(TIMEOUT).await {
+            Ok(incremented) => (ApplyStatus::Applied, Some(incremented.value.try_into()?)),
+            Err(error) => (failed(&error).apply_status(), None),
         };
-        history.add(invoke, fate, Call::Increment(value));
+        history.add(invoke, apply_status, Call::Increment(value));
     }
     Ok(())
 }

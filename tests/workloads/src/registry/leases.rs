@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures::future::join_all;
-use kv_checkers::history::Leased;
+use kv_checkers::history::LeasedKey;
 use kv_client::Keyspace;
 use kv_proto::levels::LEASES;
 use rand::RngExt as _;
@@ -82,7 +82,7 @@ impl Holder<'_> {
     }
 
     /// Follows one key until it is gone. Returns `None` if the key was not written.
-    async fn hold(&self, key: String, renewals: u32) -> Option<Leased> {
+    async fn hold(&self, key: String, renewals: u32) -> Option<LeasedKey> {
         let Self { context, keyspace, recorder, process, settings } = *self;
         context.offer_split_key(keyspace, &key);
         let mut renewed = recorder.now();
@@ -111,6 +111,6 @@ impl Holder<'_> {
             let leases = keyspace.leases().await;
             eprintln!("key {key} still exists; its lease is {lease:?}, and the keyspace has {leases:?}");
         }
-        Some(Leased { process, key, ttl: settings.ttl.as_nanos().try_into().ok()?, renewed, gone })
+        Some(LeasedKey { process, key, ttl: settings.ttl.as_nanos().try_into().ok()?, renewed, gone })
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::future::join_all;
-use kv_checkers::history::{Call, Fate, Outcome, Turn};
+use kv_checkers::history::{ApplyStatus, Call, LockAcquisition, Outcome};
 use kv_client::{Batch, BatchResult, Keyspace, Lock};
 use kv_proto::levels::LEASES;
 use rand::RngExt as _;
@@ -68,7 +68,7 @@ pub struct Holder<'a> {
 pub struct Acquired<'a> {
     holder: Holder<'a>,
     lock: Lock,
-    turn: Turn,
+    turn: LockAcquisition,
 }
 
 pub(super) async fn run(context: Context) -> Result<Judgement> {
@@ -101,7 +101,8 @@ impl<'a> Holder<'a> {
         let request = keyspace.lock(name).owner(format!("process {process}")).ttl(TTL);
         let lock = request.within(settings.wait_max).await.ok()??;
         let token = lock.token().0;
-        let turn = Turn { process, lock: name.to_owned(), invoke, held: recorder.now(), token, writes: Vec::new() };
+        let turn =
+            LockAcquisition { process, lock: name.to_owned(), invoke, held: recorder.now(), token, writes: Vec::new() };
         Some(Acquired { holder: self, lock, turn })
     }
 }
@@ -124,7 +125,7 @@ impl Acquired<'_> {
             match release {
                 // Dropping the lock releases it.
                 Release::Early => lock = None,
-                Release::AtEnd if outcome.fate() == Fate::NotApplied => break,
+                Release::AtEnd if outcome.apply_status() == ApplyStatus::NotApplied => break,
                 Release::AtEnd => {}
             }
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kv_tests::clients::secured::{self, Secured};
+use kv_tests::clients::secured::{self, ClusterCredentials};
 use kv_tests::load::idle_clients::{ClientKind, IdleClient};
 use kv_tests::wait;
 use serde::{Deserialize, Serialize};
@@ -53,7 +53,7 @@ impl ClientPlan {
 pub(crate) async fn hold(plan: &str) -> Result<()> {
     let plan: ClientPlan = serde_json::from_str(plan)?;
     if let Some(file) = &plan.secret_file {
-        secured::register(plan.address.clone(), Secured::of_file(file)?);
+        secured::register(plan.address.clone(), ClusterCredentials::of_file(file)?);
     }
     let attempts = Cell::new(0_usize);
     let attempt = || {

@@ -263,7 +263,7 @@ impl Nodes {
     ///
     /// The request waits only seconds for the checksums, so the result is read from the nodes' counters.
     async fn check_shard(&self, shard_id: u64) -> Result<bool> {
-        let count = |name| self.cluster.counted(name);
+        let count = |name| self.cluster.counter_total(name);
         let (computed_before, equal_before) = (count(CHECKSUMS_COMPUTED).await?, count(CHECKS_EQUAL).await?);
         wait::until("the check to start", WAIT_TIMEOUT, || async {
             Ok(self.cluster.admin().await?.service().check_shard(CheckShardRequest { shard_id, index: 0 }).await?)

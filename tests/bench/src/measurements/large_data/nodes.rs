@@ -18,7 +18,7 @@ use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::load::data_set::DataSet;
-use kv_tests::ran::Ran;
+use kv_tests::ran::CommandOutput;
 use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 
@@ -212,7 +212,7 @@ impl Nodes {
     async fn kvctl(&self, arguments: &[&str]) -> Result<String> {
         let timeout = format!("--timeout={}s", REQUEST_TIMEOUT.as_secs());
         let all = [&[timeout.as_str()], arguments].concat();
-        let ran = Ran::of(kvctl::command_of(&self.kvctl, &self.cluster.endpoints(), &all).args(&all)).await?;
+        let ran = CommandOutput::of(kvctl::command_of(&self.kvctl, &self.cluster.endpoints(), &all).args(&all)).await?;
         ensure!(ran.code == Some(0), "kvctl failed: {}", ran.stderr.trim());
         Ok(ran.stdout)
     }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use kv_checkers::history::{Call, Fate, Operation, Outcome, Versioned};
+use kv_checkers::history::{ApplyStatus, Call, Operation, Outcome, Versioned};
 use kv_checkers::objects::{Timed, counter, queue};
 use kv_resp::Reply;
 use kv_workloads::context::Context;
@@ -106,7 +106,7 @@ impl Client {
         loop {
             let invoke = self.context.now();
             if let Ok(value) = self.number("GET counter").await {
-                return self.counter.add(invoke, Fate::Applied, counter::Call::Read(value.unwrap_or(0)));
+                return self.counter.add(invoke, ApplyStatus::Applied, counter::Call::Read(value.unwrap_or(0)));
             }
             self.context.back_off().await;
         }
@@ -189,20 +189,20 @@ impl Client {
     async fn increment(&mut self) {
         let invoke = self.context.now();
         let result = self.number("INCR counter").await;
-        self.counter.add(invoke, outcome(&result).fate(), counter::Call::Increment(result.ok().flatten()));
+        self.counter.add(invoke, outcome(&result).apply_status(), counter::Call::Increment(result.ok().flatten()));
     }
 
     async fn push(&mut self) {
         let element = self.new_value();
         let invoke = self.context.now();
         let result = self.number(&format!("RPUSH queue {element:0ELEMENT_BYTES$}")).await;
-        self.queue.add(invoke, outcome(&result).fate(), queue::Call::Push(element));
+        self.queue.add(invoke, outcome(&result).apply_status(), queue::Call::Push(element));
     }
 
     async fn pop(&mut self) -> Result<Option<u64>, Failure> {
         let invoke = self.context.now();
         let result = self.number("LPOP queue").await;
-        self.queue.add(invoke, outcome(&result).fate(), queue::Call::Pop(result.ok().flatten()));
+        self.queue.add(invoke, outcome(&result).apply_status(), queue::Call::Pop(result.ok().flatten()));
         result
     }
 
