@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result};
-use kv_checkers::figures::Statistics;
+use kv_checkers::statistics::Statistics;
 use serde_json::{Map, Value, json};
 
 use crate::runs;

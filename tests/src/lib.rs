@@ -20,7 +20,7 @@ pub mod campaign;
 pub mod runs;
 pub mod http;
 pub mod open_metrics;
-pub mod ran;
+pub mod command_output;
 pub mod ports;
 pub mod files;
 pub mod gate;

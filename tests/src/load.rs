@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::stream::{self, StreamExt as _};
-use kv_checkers::figures::Statistics;
 use kv_checkers::history::{Call, History, Mode, Operation, Outcome};
+use kv_checkers::statistics::Statistics;
 use kv_checkers::verdict;
 use kv_client::Client;
 use kv_workloads::recorder::Recorder;

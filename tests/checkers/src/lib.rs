@@ -49,7 +49,7 @@ pub mod caches_follow;
 pub mod fenced;
 pub mod lease_bounds;
 pub mod equal_replicas;
-pub mod figures;
+pub mod statistics;
 pub mod known_writes;
 #[cfg(test)]
 mod planted;

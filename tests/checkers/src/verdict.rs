@@ -4,8 +4,8 @@
 
 use std::fmt;
 
-use crate::figures::Statistics;
 use crate::history::History;
+use crate::statistics::Statistics;
 use crate::violation::Violation;
 use crate::{
     caches_follow, causal_cut, complete_scans, consistent_cut, equal_replicas, exactly_once, feed_complete, fenced,

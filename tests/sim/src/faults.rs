@@ -3,16 +3,16 @@
 //! To add a kind of fault, name it in `plan`, start it in `Faults::begin`, and add an [`End`] that undoes it. It must
 //! end by itself or in `Faults::heal`, which ends all faults.
 //!
-//! Multi-step faults that react to the cluster are in `acts`.
+//! Multi-step faults that react to the cluster are in `scenarios`.
 //!
 //! Invariants: every fault ends. After healing, only the nodes' own state shows that there were faults.
 //!
 //! Not here: the kinds of faults of a seed (plan); the data that a crash loses (kv-raft, simulated).
 
-mod acts;
+mod scenarios;
 mod copies;
 mod required;
-mod orders;
+mod admin_calls;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,10 +25,10 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::{Notify, mpsc};
 use turmoil::Sim;
 
-use self::acts::Scenario;
+pub(crate) use self::admin_calls::{AdminCall, send_admin_calls};
 use self::copies::{Copied, CopyPlacement};
-pub(crate) use self::orders::{AdminCall, send_admin_calls};
 use self::required::Required;
+use self::scenarios::Scenario;
 use crate::node::{self, name};
 use crate::plan::Kind;
 use crate::workloads;

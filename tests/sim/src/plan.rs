@@ -47,9 +47,9 @@ pub(crate) enum Kind {
     CrashLeader,
     /// The leader of a shard is partitioned from all other nodes, but not from clients.
     CutLeader,
-    /// Followers restart at once while their leader holds a lease: see `acts`.
+    /// Followers restart at once while their leader holds a lease: see `scenarios`.
     FastRestart,
-    /// An uncommitted entry is truncated at one replica and committed by another: see `acts`.
+    /// An uncommitted entry is truncated at one replica and committed by another: see `scenarios`.
     FigureEight,
     /// A node's disk is rolled back to an older copy, and emptied later: see `copies`.
     OldDisk,

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
 use crate::clients::secured;
-use crate::ran::CommandOutput;
+use crate::command_output::CommandOutput;
 use crate::servers::node::{binary, without_aws_settings};
 
 /// The command with its endpoints, the tier's timeout unless `arguments` has one, and no identity. The caller adds

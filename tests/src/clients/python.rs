@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::ran::CommandOutput;
+use crate::command_output::CommandOutput;
 
 /// A Python interpreter, and a directory with the stubs generated from the schema.
 #[derive(Debug)]

@@ -17,9 +17,9 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
+use crate::command_output::CommandOutput;
 use crate::http;
 use crate::ports::free_port;
-use crate::ran::CommandOutput;
 use crate::wait;
 
 /// The time limit for a graceful stop, which transfers leadership and flushes.

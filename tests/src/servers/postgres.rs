@@ -13,8 +13,8 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
+use crate::command_output::CommandOutput;
 use crate::ports::free_port;
-use crate::ran::CommandOutput;
 use crate::wait;
 
 /// The id of the unprivileged user that runs the server when the tests run as root, which PostgreSQL refuses.

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use futures::future::try_join_all;
-use kv_checkers::figures::Statistics;
 use kv_checkers::history::{ApplyStatus, Call, Outcome, Versioned};
 use kv_checkers::linearizability;
 use kv_checkers::objects::{answered, counter, queue};
+use kv_checkers::statistics::Statistics;
 use kv_resp::Reply;
 use kv_tier::HANG_TIMEOUT;
 use kv_workloads::recorder::{ObjectHistory, Recorder};

@@ -12,7 +12,7 @@ use kv_client::{Client, Entry};
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::ran::CommandOutput;
+use kv_tests::command_output::CommandOutput;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};

@@ -13,7 +13,7 @@ use kv_proto::datetime;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::ran::CommandOutput;
+use kv_tests::command_output::CommandOutput;
 use kv_tests::servers::node::{NodeProcess, binary};
 use kv_tests::wait;
 use tokio::process::Command;

@@ -229,7 +229,7 @@ async fn a_requested_backup_reports_its_result_and_needs_the_manage_permission()
     let authority = cluster.secured().context("no secret")?.fingerprint.to_string();
     let mut command = kvctl::command(&endpoints, &[])?;
     command.env("KV_TOKEN_FILE", token).env("KV_TLS_CA", authority).args(["backup", "schedule", "run", "good"]);
-    let refused = kv_tests::ran::CommandOutput::of(&mut command).await?;
+    let refused = kv_tests::command_output::CommandOutput::of(&mut command).await?;
     ensure!(refused.code != Some(0) && refused.stderr.contains("manage"), "{refused:?}");
     let audit = json(&cluster, "audit query").await?.to_string();
     ensure!(audit.contains("RunBackupSchedule") && audit.contains(r#"name=\"bad\""#), "{audit}");

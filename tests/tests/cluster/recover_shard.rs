@@ -15,8 +15,8 @@ use kv_proto::pb::admin::v1::{NodeState, ReplicaRole};
 use kv_proto::words::list;
 use kv_tests::clients::kvctl::expect;
 use kv_tests::cluster::Cluster;
+use kv_tests::command_output::CommandOutput;
 use kv_tests::files::files_below;
-use kv_tests::ran::CommandOutput;
 use kv_tests::{gate, http, wait};
 use kv_tier::choose;
 

@@ -20,7 +20,7 @@ use kv_proto::redis_rows::Sort;
 use kv_tests::clients::{kvctl, raw};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::ran::CommandOutput;
+use kv_tests::command_output::CommandOutput;
 use kv_tests::servers::postgres::Postgres;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::clients::kvctl::expect;
+use kv_tests::command_output::CommandOutput;
 use kv_tests::gate::eventually;
 use kv_tests::ports::free_ports;
-use kv_tests::ran::CommandOutput;
 use kv_tests::servers::node::binary;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;

@@ -9,8 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 use kv_tests::clients::kvctl::{expect, expect_without_secret};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
+use kv_tests::command_output::CommandOutput;
 use kv_tests::files::files_below;
-use kv_tests::ran::CommandOutput;
 use kv_tests::servers::node::binary;
 use tokio::process::Command;
 

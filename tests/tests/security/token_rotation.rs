@@ -21,7 +21,7 @@ use kv_client::{Client, ClientBuilder, Outcome};
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::ran::CommandOutput;
+use kv_tests::command_output::CommandOutput;
 use kv_tests::servers::postgres::Postgres;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::ran::CommandOutput;
+use kv_tests::command_output::CommandOutput;
 use kv_tests::servers::postgres::Postgres;
 use kv_tier::HANG_TIMEOUT;
 use tempfile::TempDir;

@@ -11,10 +11,10 @@ mod connection;
 
 use anyhow::Result;
 use futures::future::{join, join_all};
-use kv_checkers::figures::Statistics;
 use kv_checkers::history::History;
 use kv_checkers::linearizability;
 use kv_checkers::objects::{answered, counter, queue};
+use kv_checkers::statistics::Statistics;
 use kv_proto::levels::REDIS;
 use kv_workloads::context::{Context, Judgement};
 

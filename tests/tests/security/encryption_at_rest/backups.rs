@@ -9,7 +9,7 @@ use kv_client::tls::secret::ClusterSecret;
 use kv_tests::clients::kvctl::command;
 use kv_tests::clients::secured::{self, ClusterCredentials};
 use kv_tests::cluster::Cluster;
-use kv_tests::ran::CommandOutput;
+use kv_tests::command_output::CommandOutput;
 use kv_tests::wait;
 use serde_json::Value;
 use tokio::process::Command;

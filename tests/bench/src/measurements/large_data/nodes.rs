@@ -17,8 +17,8 @@ use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
+use kv_tests::command_output::CommandOutput;
 use kv_tests::load::data_set::DataSet;
-use kv_tests::ran::CommandOutput;
 use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 
