@@ -18,7 +18,7 @@ from kv_client._generated import messages as pb
 from kv_client._waiting import BLOCKING, run
 
 
-def test_each_task_gets_its_own_answer_in_whatever_order_they_come(fake: Fake) -> None:
+def test_each_task_gets_its_own_response_in_any_arrival_order(fake: Fake) -> None:
     async def main() -> None:
         async with fake.async_client() as client:
             keys = [str(number) for number in range(300)]
@@ -199,7 +199,7 @@ def test_a_transaction_that_scans_too_many_keys_is_told_the_limit(client: kv.Cli
         client.transaction(lambda run: run.scan("{a}"))
 
 
-def test_an_error_of_the_caller_is_not_told_if_nobody_can_say_that_its_reads_held(client: kv.Client) -> None:
+def test_a_caller_error_is_not_raised_if_its_reads_cannot_be_validated(client: kv.Client) -> None:
     def audit(run: kv.Transaction) -> None:
         before = run.get("a")
         client.batch([kv.Put("a", ""), kv.Put("b", "")])

@@ -74,7 +74,7 @@ def test_changes_are_redelivered_until_they_commit_with_the_callers_writes(clien
     assert list(consumer) == []
 
 
-def test_an_async_loop_redelivers_what_it_did_not_acknowledge(client: kv.Client) -> None:
+def test_an_async_loop_redelivers_unacknowledged_events(client: kv.Client) -> None:
     async def consume() -> list[bytes | None]:
         seen = []
         async with (

@@ -99,7 +99,7 @@ def keys(watch: kv.Watch) -> bytes:
     return b"".join(event.key for event in watch.poll(PATIENT) or ())
 
 
-def test_a_watch_goes_on_after_the_last_whole_commit_and_its_position_is_that_of_what_it_gave() -> None:
+def test_a_watch_resumes_after_the_last_complete_commit_and_reports_the_delivered_position() -> None:
     first, second = [told(4, a=2, b=3, c=3), told(None, d=5)], [told(None, d=5), told(5, e=5)]
     with serving(Node(first, second)) as node, kv.Client(node.address, **LIMITS) as client, client.watch() as watch:
         assert [list(node.starts.get(timeout=PATIENT).after) for _ in range(2)] == [[], [at(4)]]
@@ -110,7 +110,7 @@ def test_a_watch_goes_on_after_the_last_whole_commit_and_its_position_is_that_of
         assert watch.poll(0) is None
 
 
-def test_a_watch_whose_position_is_collected_says_so_after_what_came_before() -> None:
+def test_a_watch_delivers_earlier_events_before_reporting_a_collected_position() -> None:
     info = pb.ErrorInfo(reason="POSITION_COLLECTED", domain="kv.v1").SerializeToString()
     ended = pb.WatchResponse(ended=pb.Failure(details=[pb.Any(type_url="/google.rpc.ErrorInfo", value=info)]))
     with serving(Node([told(2, a=2), ended])) as node, kv.Client(node.address, **LIMITS) as client:

@@ -7,14 +7,14 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { REDIS_URL: url, CONNECTIONS: connections } = process.env;
 assert(url && connections);
 const PAUSE_MS = 50;
-const PATIENCE_MS = 60_000;
+const TIMEOUT_MS = 60_000;
 const JOBS_MAX = 10_000;
 
 /** @type {(kind: "sent" | "done" | "error", text: unknown) => void} */
-const tell = (kind, text) => void writeSync(1, `${kind} ${text}\n`);
+const reportEvent = (kind, text) => void writeSync(1, `${kind} ${text}\n`);
 
 /** @type {(error: unknown) => void} */
-const report = (error) => tell("error", error);
+const report = (error) => reportEvent("error", error);
 
 const pause = () => sleep(PAUSE_MS);
 
@@ -29,11 +29,11 @@ async function* numbers() {
 
 /** @param {() => Promise<boolean>} condition */
 async function waitFor(condition) {
-  const last = performance.now() + PATIENCE_MS;
+  const last = performance.now() + TIMEOUT_MS;
   while (!(await condition())) {
     assert(performance.now() < last, `waited in vain for ${condition}`);
     await pause();
   }
 }
 
-module.exports = { url, connections, isKept: connections === "kept", tell, report, pause, numbers, waitFor };
+module.exports = { url, connections, isKept: connections === "kept", reportEvent, report, pause, numbers, waitFor };

@@ -3,7 +3,7 @@
 const assert = require("node:assert/strict");
 const { Queue, Worker } = require("bullmq");
 const { Redis } = require("ioredis");
-const { url, tell, report, numbers, waitFor } = require("./events.js");
+const { url, reportEvent, report, numbers, waitFor } = require("./events.js");
 
 const JOBS = 7000;
 const connection = new Redis(url, { maxRetriesPerRequest: null }).on("error", report);
@@ -32,8 +32,8 @@ async function main() {
     assert.deepEqual([runs, await queue.getFailedCount()], [JOBS, 0]);
     await worker.close();
     await queue.close();
-    tell("sent", number);
-    tell("done", number);
+    reportEvent("sent", number);
+    reportEvent("done", number);
   }
   process.exit(0);
 }

@@ -3,7 +3,7 @@
 const assert = require("node:assert/strict");
 const { FlowProducer, Queue, QueueEvents, Worker } = require("bullmq");
 const { Redis } = require("ioredis");
-const { url, isKept, tell, report, numbers, waitFor } = require("./events.js");
+const { url, isKept, reportEvent, report, numbers, waitFor } = require("./events.js");
 
 const NAME = "jobs";
 /** @type {Record<string, import("bullmq").JobsOptions>} */
@@ -24,7 +24,7 @@ const flows = new FlowProducer({ connection }).on("error", report);
 async function run(job) {
   if (job.name === "failing" && job.attemptsMade === 0) throw new Error("as planned");
   if (job.name === "flow") assert.deepEqual(Object.values(await job.getChildrenValues()), [job.data, job.data]);
-  tell("done", job.id);
+  reportEvent("done", job.id);
   return job.data;
 }
 
@@ -50,7 +50,7 @@ async function main() {
   const sent = /** @type {unknown[]} */ ([]);
   for await (const number of numbers()) {
     for (const id of (await add(number).catch(report)) ?? []) {
-      tell("sent", id);
+      reportEvent("sent", id);
       sent.push(id);
     }
   }

@@ -2,7 +2,7 @@
 
 const assert = require("node:assert/strict");
 const { Cluster, Redis } = require("ioredis");
-const { url, connections, isKept, tell, report, pause, numbers, waitFor } = require("./events.js");
+const { url, connections, isKept, reportEvent, report, pause, numbers, waitFor } = require("./events.js");
 
 // One in each third of the slots.
 const STREAMS = ["{b}", "{c}", "{a}"];
@@ -27,7 +27,7 @@ async function work(stream) {
       // First read the entries that were delivered on a connection that has since broken.
       const pending = await read("0");
       for (const [id, [, job]] of pending.length > 0 ? pending : await read(">")) {
-        tell("done", job);
+        reportEvent("done", job);
         await client.multi().xack(stream, "workers", id).xdel(stream, id).exec();
       }
     } catch (error) {
@@ -55,7 +55,7 @@ async function main() {
   let sent = 0;
   for await (const number of numbers()) {
     await add(client, number).then(() => {
-      tell("sent", number);
+      reportEvent("sent", number);
       sent++;
     }, report);
   }

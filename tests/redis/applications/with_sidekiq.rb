@@ -9,11 +9,11 @@ require "sidekiq/api"
 
 IS_KEPT = ENV.fetch("CONNECTIONS") == "kept"
 # A client that times out closes its own connection, which a busy machine must not cause.
-PATIENCE_SECONDS = 60
+TIMEOUT_SECONDS = 60
 PAUSE_SECONDS = 0.05
 JOBS_MAX = 10_000
 
-def tell(kind, text)
+def report_event(kind, text)
   $stdout.syswrite("#{kind} #{text}\n")
 end
 
@@ -30,15 +30,15 @@ class Job
       FAILED[name] = true
       raise Planned
     end
-    tell("done", name)
+    report_event("done", name)
   end
 end
 
 Redis.silence_deprecations = true
 Sidekiq.logger = Sidekiq::Logger.new($stderr, level: :warn)
-Sidekiq.redis = { url: ENV.fetch("REDIS_URL"), network_timeout: PATIENCE_SECONDS }
+Sidekiq.redis = { url: ENV.fetch("REDIS_URL"), network_timeout: TIMEOUT_SECONDS }
 Sidekiq.options[:poll_interval_average] = 0.2
-Sidekiq.error_handlers.replace([->(error, _) { tell("error", error.inspect) unless error.is_a?(Planned) }])
+Sidekiq.error_handlers.replace([->(error, _) { report_event("error", error.inspect) unless error.is_a?(Planned) }])
 
 # The names of the jobs that were acknowledged. The backlog is due in an hour.
 def produce
@@ -48,16 +48,16 @@ def produce
 
     kind, delay = kinds.next
     Job.perform_in(delay, "#{kind}-#{number}")
-    tell("sent", sent.push("#{kind}-#{number}").last)
+    report_event("sent", sent.push("#{kind}-#{number}").last)
   rescue Redis::BaseError => e
-    tell("error", e.inspect)
+    report_event("error", e.inspect)
   end
 end
 
 # Waits until the statistics are as expected. It forces retries, which would otherwise wait for up to ten seconds.
 def await(expected)
   found = nil
-  (PATIENCE_SECONDS / 0.2).to_i.times do
+  (TIMEOUT_SECONDS / 0.2).to_i.times do
     Sidekiq::RetrySet.new.retry_all
     stats = Sidekiq::Stats.new
     found = expected.to_h { |name, _| [name, stats.public_send(name)] }

@@ -1,4 +1,4 @@
-//! Runs bulk operations with kvctl's defaults, measures what each costs the nodes, and verifies the data at the end.
+//! Runs bulk operations with kvctl's defaults, measures their cost to the nodes, and verifies the data at the end.
 //!
 //! An exceeded limit fails the test only at its end, so that one run shows the figures of all operations. The parent
 //! module `pressure` sets up the conditions under which the operations run.

@@ -33,7 +33,8 @@ const VAGUE: [&str; 3] = ["what", "whatever", "nobody"];
 const VAGUE_PER_THOUSAND_WORDS_MAX: usize = 3;
 
 /// The programs of released versions, which never change.
-const WITHOUT_FROZEN: &str = ":!tests/compat/releases";
+const WITHOUT_RELEASES: &str = ":!tests/compat/releases";
+const WITHOUT_CLIENT_PROGRAM: &str = ":!tests/compat/client-program/main.rs";
 
 const SEARCHED_TERMS: [&str; 10] = [
     "api key",
@@ -105,7 +106,7 @@ fn the_manual_uses_standard_words() -> Result<()> {
 fn the_comments_of_tests_use_standard_words() -> Result<()> {
     let mut found = Vec::new();
     let mut all_text = String::new();
-    for (path, source) in files(&["tests/*.rs", "tests/*.py", WITHOUT_FROZEN])? {
+    for (path, source) in files(&["tests/*.rs", "tests/*.py", WITHOUT_RELEASES, WITHOUT_CLIENT_PROGRAM])? {
         let text = comments(&path, &source);
         found.extend(violations(&path, &text));
         all_text += &normalized(&text);

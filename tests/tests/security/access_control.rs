@@ -86,7 +86,7 @@ async fn a_secure_cluster_refuses_unauthenticated_callers() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_user_may_do_what_its_roles_allow_and_nothing_else() -> Result<()> {
+async fn a_user_has_exactly_the_permissions_of_its_roles() -> Result<()> {
     let cluster = Cluster::start(Settings::default().secure()).await?;
     let operator = cluster.client().await?;
     operator.put("app/1", "x").await?;

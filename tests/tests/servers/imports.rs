@@ -201,7 +201,7 @@ async fn entries_of_a_dump_that_cannot_be_stored_are_named_and_skipped() -> Resu
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: needs etcd and etcdctl on the PATH"]
-async fn an_import_of_a_real_etcd_equals_what_etcdctl_lists() -> Result<()> {
+async fn an_import_of_a_real_etcd_equals_the_output_of_etcdctl() -> Result<()> {
     let Ok(version) = CommandOutput::of(Command::new("etcd").arg("--version")).await else {
         return Ok(kv_tier::skip("etcd: put etcd and etcdctl on the PATH")?);
     };

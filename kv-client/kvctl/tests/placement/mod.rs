@@ -41,7 +41,7 @@ async fn a_split_ends_by_naming_the_new_shard_and_where_it_begins() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_merge_names_the_shard_that_ceases_to_exist() {
+async fn a_merge_names_the_shard_that_it_removes() {
     let fake = Fake::start().await;
     let json = run(&fake, &["shard", "merge", "4", "-o", "json"]).await.json();
     assert_eq!((&json["action"]["kind"], &json["action"]["merged_shard"]), (&json!("merge"), &json!(9)));
