@@ -34,7 +34,8 @@ const LEASES: leases::Settings = leases::Settings {
     // A slow machine may elect several leaders in a row, and each gives the owners of leases time to reconnect.
     expiry_timeout: Duration::from_secs(120),
 };
-/// From the stop signal until every workload of the registry has returned its judgement.
+/// From the stop signal until every workload of the registry has returned its judgement. The length of the run is
+/// added, because the final reads and the checkers take longer after a long one.
 const JUDGEMENT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The environment of a cluster that runs the current build and has the keyspaces of the mixed load.
@@ -113,7 +114,7 @@ impl Workloads {
     /// Stops the workloads on a healed cluster, and returns the judgement of each workload of the registry.
     pub(crate) async fn finish(mut self) -> Result<BTreeMap<&'static str, Judgement>> {
         self.stop();
-        let deadline = Instant::now() + JUDGEMENT_TIMEOUT;
+        let deadline = Instant::now() + JUDGEMENT_TIMEOUT + Duration::from_nanos(self.environment.recorder.now());
         let mut judgements = BTreeMap::new();
         for (name, task) in &mut self.registered {
             let ended =

@@ -63,7 +63,7 @@ pub struct Storm {
     /// The verdict on the main history.
     pub verdict: Verdict,
     /// The judgement of each workload of the registry.
-    workloads: BTreeMap<&'static str, Judgement>,
+    pub(super) workloads: BTreeMap<&'static str, Judgement>,
 }
 
 /// The results of a storm, with its main history.
@@ -234,7 +234,8 @@ impl Storm {
             }
         }
         let milliseconds = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let undecided = self.verdict.violations.iter().filter(|violation| violation.is_undecided()).count();
+        let undecided = self.verdict.violations.iter().filter(|violation| violation.is_undecided()).count()
+            + self.workloads.values().map(|judgement| judgement.undecided).sum::<usize>();
         let worst =
             |of: fn(&Recovery) -> Duration| milliseconds(self.leader_kills.iter().map(of).max().unwrap_or_default());
         json!({

@@ -46,7 +46,7 @@ impl Variant {
     }
 
     /// Runs the storm and records it as a run of `kind`, also if it fails. Writes the clients' history to a file if one
-    /// is named.
+    /// is named, and beside it the history of each workload with violations.
     pub async fn run(
         self,
         kind: &'static str,
@@ -65,6 +65,11 @@ impl Variant {
         };
         if let Some(file) = history {
             after.history.write(BufWriter::new(File::create(file)?))?;
+            for (name, judgement) in &after.storm.workloads {
+                if let Some(history) = &judgement.history {
+                    history.write(BufWriter::new(File::create(file.with_extension(format!("{name}.jsonl")))?))?;
+                }
+            }
         }
         after.storm.conclude(&mut campaign)?;
         cluster.finish_storm().await?;

@@ -91,6 +91,7 @@ impl RecordingClient {
         history.faults = self.context.main_recorder().with(|main| main.faults.clone());
         let mut judgement = Judgement::from(verdict::judge(&history));
         judgement.operations += history.leases.len();
+        judgement.history = (!judgement.violations.is_empty()).then_some(history);
         judgement
     }
 }

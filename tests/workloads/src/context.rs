@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use kv_checkers::history::History;
 use kv_checkers::verdict::Verdict;
 use kv_client::{Error, Keyspace};
 use rand::RngExt as _;
@@ -35,6 +36,10 @@ pub struct Judgement {
     pub checkers: BTreeMap<&'static str, usize>,
     /// Any violation fails the run.
     pub violations: Vec<String>,
+    /// How many of the violations are searches that reached their limit.
+    pub undecided: usize,
+    /// The workload's history, if it has violations.
+    pub history: Option<History>,
 }
 
 impl From<Verdict> for Judgement {
@@ -43,6 +48,8 @@ impl From<Verdict> for Judgement {
             operations: verdict.figures.checked,
             checkers: verdict.judged.into_iter().collect(),
             violations: verdict.violations.iter().map(ToString::to_string).collect(),
+            undecided: verdict.violations.iter().filter(|violation| violation.is_undecided()).count(),
+            history: None,
         }
     }
 }

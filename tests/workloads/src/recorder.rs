@@ -37,7 +37,8 @@ impl Clock {
 pub struct Recorder {
     clock: Clock,
     acknowledged: AtomicUsize,
-    in_flight: AtomicUsize,
+    /// Each request in flight holds a clone.
+    in_flight: Arc<()>,
     next_process: AtomicU64,
     history: Mutex<History>,
 }
@@ -66,7 +67,7 @@ impl Recorder {
         Self {
             clock,
             acknowledged: AtomicUsize::new(0),
-            in_flight: AtomicUsize::new(0),
+            in_flight: Arc::default(),
             next_process: AtomicU64::new(1),
             history: Mutex::new(History { header, ..History::default() }),
         }
@@ -129,7 +130,8 @@ impl Recorder {
         self.with(|history| history.operations.push(operation));
     }
 
-    /// Runs and records a transaction. The request returns the reads and writes of its last attempt.
+    /// Runs and records a transaction. The request returns the reads and writes of its last attempt. The future must
+    /// not be dropped, because its writes would be missing from the history.
     pub async fn record_transaction(&self, process: u64, request: impl Future<Output = (Attempt, Outcome)>) -> Outcome {
         let invoke = self.now();
         let (Attempt { reads, writes }, outcome) = self.track(request).await;
@@ -140,10 +142,8 @@ impl Recorder {
     }
 
     async fn track<T>(&self, request: impl Future<Output = T>) -> T {
-        self.in_flight.fetch_add(1, Ordering::Relaxed);
-        let response = request.await;
-        self.in_flight.fetch_sub(1, Ordering::Relaxed);
-        response
+        let _in_flight = Arc::clone(&self.in_flight);
+        request.await
     }
 
     fn count(&self, outcome: &Outcome) {
@@ -170,7 +170,7 @@ impl Recorder {
     /// Whether a request or a transaction has no outcome yet.
     #[must_use]
     pub fn has_requests_in_flight(&self) -> bool {
-        self.in_flight.load(Ordering::Relaxed) > 0
+        Arc::strong_count(&self.in_flight) > 1
     }
 
     /// Reads or extends the history so far. The closure must not use the recorder's history again.

@@ -113,6 +113,7 @@ impl Acquired<'_> {
         let Self { holder: Holder { keyspace, recorder, process, settings, .. }, lock, mut turn } = self;
         let guard = lock.guard(keyspace.batch());
         let mut lock = Some(lock);
+        let mut has_failed = false;
         for number in 0..settings.writes {
             if number > 0 {
                 sleep(settings.write_interval).await;
@@ -125,8 +126,9 @@ impl Acquired<'_> {
             match release {
                 // Dropping the lock releases it.
                 Release::Early => lock = None,
-                Release::AtEnd if outcome.apply_status() == ApplyStatus::NotApplied => break,
-                Release::AtEnd => {}
+                // One more write follows a failed one, because the lease may have expired by then.
+                Release::AtEnd if has_failed => break,
+                Release::AtEnd => has_failed = outcome.apply_status() == ApplyStatus::NotApplied,
             }
         }
         if let Some(lock) = lock {
