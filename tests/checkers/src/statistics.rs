@@ -102,7 +102,7 @@ impl fmt::Display for Statistics {
             self.longest_gap,
             self.slowest
         )?;
-        self.reasons.iter().try_for_each(|reason| write!(f, "\n  failed: {reason}"))
+        self.reasons.iter().try_for_each(|reason| write!(f, "\n  requests returned: {reason}"))
     }
 }
 

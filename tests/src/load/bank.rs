@@ -72,7 +72,7 @@ impl Bank {
     pub async fn work(self, client: Client, recorder: Arc<Recorder>, pace: Duration, stop: Arc<AtomicBool>) {
         let keyspace = client.keyspace(KEYSPACE);
         let process = recorder.process();
-        let mut rng = StdRng::seed_from_u64(kv_tier::seed().wrapping_add(process));
+        let mut rng = StdRng::seed_from_u64(recorder.with(|history| history.header.seed).wrapping_add(process));
         while !stop.load(Ordering::Relaxed) {
             let plan = self.plan(&mut rng);
             let attempt = |transaction| self.attempt(transaction, &plan);
@@ -90,7 +90,7 @@ impl Bank {
         stop: Arc<AtomicBool>,
     ) {
         let process = recorder.process();
-        let mut rng = StdRng::seed_from_u64(kv_tier::seed().wrapping_add(process));
+        let mut rng = StdRng::seed_from_u64(recorder.with(|history| history.header.seed).wrapping_add(process));
         while !stop.load(Ordering::Relaxed) {
             let plan = self.plan(&mut rng);
             let transaction = language.transaction(&plan.keys, |reads| self.writes(&plan, reads));

@@ -277,7 +277,7 @@ impl fmt::Display for Storm {
             self.overlapping,
             self.rate(),
             self.served_after,
-            self.leader_kills
+            self.leader_kills.iter().map(|recovery| recovery.busy_client).collect::<Vec<_>>()
         )?;
         write!(f, "{}", self.verdict)?;
         for (name, Judgement { operations, violations, .. }) in &self.workloads {

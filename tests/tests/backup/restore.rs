@@ -47,13 +47,15 @@ async fn count(client: &Client, keyspace: &str) -> Result<usize> {
     Ok(client.keyspace(keyspace).scan().keys_only().stream().try_collect::<Vec<_>>().await?.len())
 }
 
+/// Transactions move money between accounts in all shards. The total is constant, so it is correct in a restored backup
+/// only if that backup is a consistent snapshot (`Bank::check`).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_during_crashes_and_splits_is_consistent_and_restores_into_another_cluster() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let target = dir.path().join("backups").display().to_string();
     let mut cluster = Cluster::start(Settings::default().shards(2)).await?;
     let client = cluster.client().await?;
-    let (recorder, ended) = (Arc::new(Recorder::new(0)), Arc::new(AtomicBool::new(false)));
+    let (recorder, ended) = (Arc::new(Recorder::new(kv_tier::seed())), Arc::new(AtomicBool::new(false)));
     let bank = Bank::open(&client, &recorder, Placement::AllShards, 8).await?;
     for group in 0..choose(4, 20) {
         let batch = (0..500).fold(client.batch(), |batch, key| {

@@ -82,7 +82,7 @@ async fn snapshots_read_a_batch_atomically_after_a_split_between_its_keys() -> R
     let cluster = Cluster::of_three().await?;
     let (client, mut admin) = (cluster.client().await?, cluster.admin().await?);
     mixed::prepare(admin.clone()).await?;
-    let recorder = Arc::new(Recorder::new(0));
+    let recorder = Arc::new(Recorder::new(kv_tier::seed()));
     let load = MixedLoad {
         client_groups: 1,
         pace: Duration::from_millis(15),
@@ -142,7 +142,7 @@ async fn scans_and_transactions_stay_correct_during_splits_and_merges() -> Resul
     let cluster = Cluster::start(Settings::default().shards(1)).await?;
     let (client, mut admin) = (cluster.client().await?, cluster.admin().await?);
     ordered(&mut admin).await?;
-    let (recorder, ended) = (Arc::new(Recorder::new(0)), Arc::new(AtomicBool::new(false)));
+    let (recorder, ended) = (Arc::new(Recorder::new(kv_tier::seed())), Arc::new(AtomicBool::new(false)));
     let bank = Bank::open(&client, &recorder, Placement::AllShards, 8).await?;
     let mut running = JoinSet::new();
     for _ in 0..4 {

@@ -72,7 +72,8 @@ async fn a_lock_has_one_holder_at_a_time_across_a_leader_crash() -> Result<()> {
     cluster.finish().await
 }
 
-/// The holder's runtime is paused, so it neither renews its claim nor learns that it has lost the lock.
+/// The holder's runtime runs only inside `block_on`. In between, the holder neither renews its claim nor learns that it
+/// has lost the lock.
 #[test]
 fn a_holder_paused_beyond_its_lease_cannot_make_guarded_writes() -> Result<()> {
     let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();

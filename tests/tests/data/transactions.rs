@@ -36,7 +36,7 @@ async fn transactions_over_shards_are_strictly_serializable_while_leaders_die() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_shows_all_shards_at_one_timestamp() -> Result<()> {
     let mut cluster = Cluster::start(Settings::default().shards(4)).await?;
-    let (client, recorder) = (cluster.client().await?, Arc::new(Recorder::new(0)));
+    let (client, recorder) = (cluster.client().await?, Arc::new(Recorder::new(kv_tier::seed())));
     let ended = Arc::new(AtomicBool::new(false));
     let bank = Bank::open(&client, &recorder, Placement::AllShards, 8).await?;
     let mut running = JoinSet::new();
@@ -162,7 +162,7 @@ async fn more_commits(recorder: &Recorder) -> Result<()> {
 
 async fn are_serializable(settings: Settings, placement: Placement) -> Result<()> {
     let mut cluster = Cluster::start(settings).await?;
-    let (client, recorder) = (cluster.client().await?, Arc::new(Recorder::new(0)));
+    let (client, recorder) = (cluster.client().await?, Arc::new(Recorder::new(kv_tier::seed())));
     let ended = Arc::new(AtomicBool::new(false));
     let bank = Bank::open(&client, &recorder, placement, 8).await?;
     let mut running = JoinSet::new();

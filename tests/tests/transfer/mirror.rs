@@ -61,7 +61,7 @@ async fn no_reader_sees_a_partial_transaction_while_mirrors_fail_over() -> Resul
     let Some(postgres) = Postgres::start().await? else { return Ok(()) };
     let cluster = Cluster::start(Settings::default().shards(3)).await?;
     let client = cluster.client().await?;
-    let (recorder, ended) = (Arc::new(Recorder::new(0)), Arc::new(AtomicBool::new(false)));
+    let (recorder, ended) = (Arc::new(Recorder::new(kv_tier::seed())), Arc::new(AtomicBool::new(false)));
     for group in 0..choose(1, 10) {
         let keys = (0..2000).map(|key| format!("other{group}/{key}"));
         for part in keys.fold(client.batch(), |batch, key| batch.put(key, "1")).spread().await? {

@@ -144,7 +144,7 @@ async fn write(client: Client, writer: usize, writers: Arc<Writers>) -> BTreeMap
 async fn every_snapshot_of_the_standby_is_consistent_despite_node_and_replicator_crashes() -> Result<()> {
     let mut sites = Sites::start(3).await?;
     let (client, standby) = (sites.source.client().await?, sites.target.client().await?);
-    let (recorder, ended) = (Arc::new(Recorder::new(0)), Arc::new(AtomicBool::new(false)));
+    let (recorder, ended) = (Arc::new(Recorder::new(kv_tier::seed())), Arc::new(AtomicBool::new(false)));
     let bank = Bank::open(&client, &recorder, Placement::AllShards, 8).await?;
     let mut running = JoinSet::new();
     for _ in 0..3 {
