@@ -89,16 +89,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_key_has_its_last_position(told in prop::collection::vec((0u8..11, 0u8..12, 1u64..100), 0..12)) {
+        fn each_key_has_its_last_position(updates in prop::collection::vec((0u8..11, 0u8..12, 1u64..100), 0..12)) {
             let (mut positions, mut expected) = (Positions::default(), vec![0; 10]);
-            for (start, end, place) in told {
+            for (start, end, position) in updates {
                 // 0 and 11 stand for no bound.
                 let bound = |key: u8| if key.is_multiple_of(11) { Vec::new() } else { vec![key] };
                 let Some(range) = KeyRange::new(bound(start), bound(end)) else { continue };
-                positions.reach(&range, Timestamp(place));
+                positions.reach(&range, Timestamp(position));
                 for (key, own) in (1u8..=10).zip(&mut expected) {
                     if range.contains(&[key]) {
-                        *own = place;
+                        *own = position;
                     }
                 }
                 prop_assert_eq!(&places(&positions), &expected);
