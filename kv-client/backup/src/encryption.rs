@@ -209,6 +209,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
+    use crate::part::PartWriter;
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_node_gets_a_minute_to_create_or_open_a_data_key() {
@@ -226,5 +227,24 @@ mod tests {
         let start = Instant::now();
         let error = Decryptor::new(admin(), None).key(&Bytes::from_static(b"wrapped")).await.err().unwrap();
         assert!(expected.contains(&start.elapsed().as_secs()), "after {:?}: {error}", start.elapsed());
+    }
+
+    #[test]
+    fn a_keyspace_of_an_unknown_tenant_is_refused_instead_of_copied_in_plaintext() {
+        let tenant = |tenant_id, is_sealed| Tenant { tenant_id, name: "acme".into(), is_sealed, ..Tenant::default() };
+        let tenants = [tenant(1, true), tenant(2, false)];
+        let of = |tenant_id| encrypting_tenant(&Keyspace { tenant_id, ..Keyspace::default() }, &tenants);
+        assert_eq!([of(0).unwrap(), of(1).unwrap(), of(2).unwrap()], [None, Some("acme".to_owned()), None]);
+        assert!(matches!(of(3), Err(BackupError::Refused { .. })));
+    }
+
+    #[tokio::test]
+    async fn a_plaintext_file_is_refused_only_among_the_files_of_an_encrypted_tenant() {
+        let (file, _) = PartWriter::new().finish(Bytes::new());
+        let of_cluster = Decryptor::of_files(Arc::default(), None);
+        assert!(decrypted(Some(&of_cluster), "part", Part::read(&file).unwrap()).await.is_ok());
+        let of_tenant = Decryptor::of_files(Arc::default(), Some("acme"));
+        let error = decrypted(Some(&of_tenant), "part", Part::read(&file).unwrap()).await.unwrap_err();
+        assert!(error.to_string().contains("part is not encrypted"), "{error}");
     }
 }

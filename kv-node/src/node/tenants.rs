@@ -9,7 +9,7 @@ use kv_keys::backup_key;
 use kv_proto::bookmark::UNDO_PREFIX;
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::access::v1::Tenant;
-use kv_proto::pb::admin::v1::LinkRole;
+use kv_proto::pb::admin::v1::{Catalog, LinkRole};
 use kv_proto::pb::v1::RequestHeader;
 use kv_raft::replica::Replica;
 use kv_raft::ticks;
@@ -75,13 +75,7 @@ fn leaders(shared: &NodeShared) -> impl Iterator<Item = Arc<Replica>> {
 /// Destroys the keys that have no record in the catalog, such as those of a tenant that was erased and deleted while this
 /// node was down.
 fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<u64, Instant>) {
-    if view.version() == 0 {
-        return;
-    }
-    let mut tenants = shared.key_store.owners();
-    for owner in view.catalog().tenants.iter().map(|tenant| tenant.tenant_id).chain([backup_key::OWNER]) {
-        tenants.remove(&owner);
-    }
+    let tenants = unknown_owners(shared.key_store.owners(), view.catalog());
     unknown.retain(|tenant, _| tenants.contains(tenant));
     for tenant in tenants {
         if unknown.entry(tenant).or_insert_with(Instant::now).elapsed() > UNKNOWN_TENANT_GRACE
@@ -90,6 +84,18 @@ fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<
             tracing::error!(%error, tenant, "the keys of an unknown tenant are not destroyed yet");
         }
     }
+}
+
+/// Returns the owners of keys that are neither a tenant of the catalog nor the cluster's backups. Returns none while
+/// the node has no catalog.
+fn unknown_owners(mut owners: BTreeSet<u64>, catalog: &Catalog) -> BTreeSet<u64> {
+    if catalog.version == 0 {
+        return BTreeSet::new();
+    }
+    for owner in catalog.tenants.iter().map(|tenant| tenant.tenant_id).chain([backup_key::OWNER]) {
+        owners.remove(&owner);
+    }
+    owners
 }
 
 /// Destroys an erased tenant's keys, or fetches another tenant's missing keys from peers.
@@ -158,5 +164,17 @@ mod tests {
         // A node that has just started leads nothing.
         assert_eq!([is_due(0, &[]), is_due(1, &[]), is_due(2, &[7]), is_due(3, &[7])], [true, false, true, false]);
         assert_eq!([is_due(4, &[8]), is_due(5, &[8]), is_due(SIZES_EVERY, &[8])], [true, false, true]);
+    }
+
+    #[test]
+    fn backup_keys_and_the_keys_of_deleted_tenants_are_not_unknown() {
+        let tenant = |tenant_id, is_deleted| Tenant { tenant_id, is_deleted, ..Tenant::default() };
+        let catalog = Catalog { version: 1, tenants: vec![tenant(7, false), tenant(8, true)], ..Catalog::default() };
+        assert_eq!(unknown_owners(BTreeSet::from([backup_key::OWNER, 7, 8, 9]), &catalog), BTreeSet::from([9]));
+    }
+
+    #[test]
+    fn a_node_without_a_catalog_treats_no_key_as_unknown() {
+        assert!(unknown_owners(BTreeSet::from([7]), &Catalog::default()).is_empty());
     }
 }

@@ -174,3 +174,44 @@ pub fn by_name<'a>(records: &'a Records, name: &str) -> Result<&'a Tenant, Servi
 fn deleted_by_name<'a>(records: &'a Records, name: &str) -> Option<&'a Tenant> {
     records.tenants.values().find(|tenant| tenant.name == name && tenant.is_deleted)
 }
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::admin::v1::Cluster;
+    use kv_proto::timestamp::Timestamp;
+
+    use super::*;
+
+    fn create(records: &Records) -> (Records, Tenant) {
+        let request = SaveTenantRequest { name: "acme".into(), create: true, sealed: true, ..Default::default() };
+        let (change, tenant) = save(records, &request).unwrap();
+        (change.applied_to(records, Timestamp(records.version + 1)), tenant)
+    }
+
+    fn with_keys(key_ids: &[u32]) -> (Records, Tenant) {
+        let cluster = Cluster { feature_level: KEPT_TENANT_KEYS, ..Cluster::default() };
+        let mut state = create(&Records { cluster: Some(cluster), ..Records::default() });
+        for key_id in key_ids {
+            let (change, tenant) = add_key(&state.0, state.1.tenant_id, *key_id, false).unwrap();
+            state = (change.applied_to(&state.0, Timestamp(state.0.version + 1)), tenant);
+        }
+        state
+    }
+
+    #[test]
+    fn a_recreated_tenant_takes_over_all_keys_of_the_deleted_one() {
+        let (records, original) = with_keys(&[5, 2]);
+        let (change, keeps_keys) = delete(&records, "acme").unwrap();
+        assert!(keeps_keys);
+        let (records, recreated) = create(&change.applied_to(&records, Timestamp(records.version + 1)));
+        assert_eq!((recreated.tenant_id, recreated.key_ids), (original.tenant_id, vec![5, 2]));
+        assert_eq!(records.tenants.len(), 1);
+    }
+
+    #[test]
+    fn an_imported_key_does_not_become_the_active_key() {
+        let (records, tenant) = with_keys(&[5, 2]);
+        let (_, imported) = add_key(&records, tenant.tenant_id, 9, true).unwrap();
+        assert_eq!(imported.key_ids, [9, 5, 2]);
+    }
+}
