@@ -438,6 +438,26 @@ mod tests {
     }
 
     #[test]
+    fn a_peer_limits_writes_only_while_it_is_alive() {
+        let (peers, rates) = (Peers::new(), WriteRates::from_wire([2000, 1000]));
+        let cell = peers.cell(NodeId(2));
+        cell.heard();
+        peers.set_rates(Some(&*cell), rates);
+        peers.sweep(SILENCE);
+        assert_eq!((peers.rates(NodeId(2), SILENCE), peers.is_any_paced()), (Some(rates), true));
+
+        while cell.is_alive(Duration::ZERO) {
+            std::thread::yield_now();
+        }
+        peers.sweep(Duration::ZERO);
+        assert_eq!((peers.rates(NodeId(2), Duration::ZERO), peers.is_any_paced()), (None, false));
+
+        peers.set_rates(None, rates);
+        peers.sweep(Duration::ZERO);
+        assert!(peers.is_any_paced(), "this node's own rates need no live peer");
+    }
+
+    #[test]
     fn a_peer_clock_is_skewed_unless_most_peers_differ_from_the_local_clock() {
         let is_first_off = |offsets: &[u64]| {
             let peers = Peers::new();

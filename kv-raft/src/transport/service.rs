@@ -296,3 +296,28 @@ fn take_frames(done: &mut Vec<Frame>) -> Vec<Frame> {
     let rest = done.split_off(count);
     std::mem::replace(done, rest)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_has_no_room_at_its_byte_limit_until_a_frame_finishes() {
+        let mut in_flight = InFlightFrames { bytes: BYTES_IN_FLIGHT_MAX, ..InFlightFrames::default() };
+        assert!(!in_flight.have_room());
+        in_flight.finish((1, Frame::default()));
+        assert!(in_flight.have_room());
+    }
+
+    #[test]
+    fn unsent_responses_count_against_the_frame_limit_of_a_stream() {
+        let mut in_flight = InFlightFrames::default();
+        for _ in 0..FRAMES_IN_FLIGHT_MAX {
+            assert!(in_flight.have_room());
+            in_flight.finish((0, Frame::default()));
+        }
+        assert!(!in_flight.have_room());
+        take_frames(&mut in_flight.done);
+        assert!(in_flight.have_room());
+    }
+}

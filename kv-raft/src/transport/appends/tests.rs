@@ -1,4 +1,4 @@
-//! The timing of append requests. All but the last test step the stream manually, so that no time passes.
+//! The timing and limits of append requests. Most tests step the stream manually, so that no time passes.
 
 use futures::FutureExt as _;
 use futures::stream::{self, Pending};
@@ -251,4 +251,33 @@ async fn the_stream_sends_deferred_entries_on_a_hurry_or_at_its_end_and_stops_on
     answer.send(Ok(rejection.clone())).unwrap();
     assert_eq!(answers.next().await.unwrap().unwrap(), rejection);
     assert!(answers.next().await.is_none(), "a rejection ends the stream");
+}
+
+/// Offers a follower many requests that each count as `bytes`. Returns how many are sent before its first response,
+/// and how many more after it.
+fn sent_to_a_slow_follower(bytes: usize) -> (usize, usize) {
+    let (sends, mut last) = (Sends::default(), None);
+    let indexes = (0_u64..).take(4 * IN_FLIGHT);
+    let requests: Vec<_> = indexes.map(|index| request(&mut last, vec![entry(index, 1, 100)], None)).collect();
+    let record = recorded(&sends);
+    let send: Send = Box::new(move |request| Append { bytes, ..record(request) });
+    let delays = DelayLimits::until(Arc::default(), Arc::new(Grouping::of_commits()));
+    let mut answers = stream::unfold(Appends::new(stream::iter(requests), send, delays), Appends::next).boxed();
+    assert!(answers.next().now_or_never().is_none());
+    let mut unanswered = std::mem::take(&mut *sends.lock());
+    let before = unanswered.len();
+
+    let (_, answer) = unanswered.pop_front().unwrap();
+    answer.send(Ok(Ok(Some(log_id(0))))).unwrap();
+    assert!(answers.next().now_or_never().flatten().is_some());
+    assert!(answers.next().now_or_never().is_none());
+    let after = sends.lock().len();
+    (before, after)
+}
+
+#[test]
+fn requests_in_flight_are_limited_by_count_and_by_bytes() {
+    assert_eq!(sent_to_a_slow_follower(100), (IN_FLIGHT, 1));
+    assert_eq!(sent_to_a_slow_follower(BYTES_IN_FLIGHT / 4), (4, 1));
+    assert_eq!(sent_to_a_slow_follower(2 * BYTES_IN_FLIGHT), (1, 1), "an oversized request is sent alone");
 }
