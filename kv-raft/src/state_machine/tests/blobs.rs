@@ -115,6 +115,20 @@ async fn a_replica_with_blobs_equals_one_without_and_passes_its_headers_on() {
 }
 
 #[tokio::test]
+async fn overwriting_a_large_value_from_a_snapshot_removes_its_header() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (sender, mut sending) = newest_replica(dirs[0].path(), Duration::ZERO);
+    let overwrite = write((&sender, &mut sending), 1, 0..2, LARGE_BYTES).await;
+    let (engine, mut machine) = newest_replica(dirs[1].path(), Duration::ZERO);
+    let (meta, view) = current(&mut sending).await;
+    machine.install_snapshot(&meta, SnapshotData::View(view)).await.unwrap();
+    assert_eq!(header_count(&engine), 2);
+
+    write((&engine, &mut machine), overwrite, 0..1, 10).await;
+    assert_eq!(header_count(&engine), 1, "conditions would see the timestamp of the old value");
+}
+
+#[tokio::test]
 async fn listing_checking_and_deleting_keys_reads_no_blob() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut writer) = newest_replica(dir.path(), Duration::ZERO);
@@ -242,6 +256,43 @@ async fn blobs_count_for_their_own_replica_and_its_split_key_until_it_is_destroy
     engine.flush().await.unwrap();
     eventually("the blob files are deleted", || blob_files(dir.path()).is_empty()).await;
     assert_eq!(header_count(&engine), 0);
+}
+
+/// RocksDB deletes unreferenced blob files that are older than all referenced ones even without counting their garbage.
+#[tokio::test]
+async fn a_destroyed_replica_frees_its_blobs_although_older_blobs_are_live() {
+    const OTHER: ShardId = ShardId(8);
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut destroyed) = newest_replica(dir.path(), Duration::ZERO);
+    engine.create(new_replica(OTHER, 1, Duration::ZERO)).unwrap();
+    write((&engine, &mut machine(&engine, OTHER)), 1, 0..4, LARGE_BYTES).await;
+    engine.compact(OTHER).unwrap();
+    let live = engine.blob_stats();
+    write((&engine, &mut destroyed), 1, 0..20, LARGE_BYTES).await;
+    // Only files below level 0 can be dropped whole.
+    engine.compact(SHARD).unwrap();
+    assert!(engine.blob_stats().files > live.files);
+
+    drop(destroyed);
+    engine.destroy(SHARD).unwrap();
+    engine.flush().await.unwrap();
+    let store = engine.store();
+    store.raw_db().compact_range_cf(store.raw_table(Table::Latest), None::<&[u8]>, None::<&[u8]>);
+    assert_eq!(engine.blob_stats(), live);
+}
+
+/// A node collects garbage only while it may have blobs.
+#[tokio::test]
+async fn blob_files_are_noticed_at_the_first_flush_and_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = newest_replica(dir.path(), Duration::ZERO);
+    let next = write((&engine, &mut machine), 1, 0..2, 10).await;
+    assert!(!engine.may_have_blobs());
+    write((&engine, &mut machine), next, 0..2, LARGE_BYTES).await;
+    assert!(engine.may_have_blobs());
+    engine.close().await;
+    drop((machine, engine));
+    assert!(open(dir.path()).may_have_blobs());
 }
 
 #[tokio::test]

@@ -85,6 +85,35 @@ async fn every_kind_of_read_sees_the_rows_of_an_unfinished_file() {
     assert_eq!((view().get(&key(90)).unwrap(), ingested()), (None, 4));
 }
 
+#[tokio::test]
+async fn a_load_over_existing_keys_leaves_no_stale_row_in_the_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = newest_replica(dir.path(), Duration::ZERO);
+    for index in 1..=2 {
+        apply_and_spill(&engine, &mut machine, &load(index, 1)).await;
+        let row = engine.view(SHARD).unwrap().get(&key(25)).unwrap().unwrap();
+        assert_eq!(row.commit, Timestamp::from_millis(index));
+    }
+    assert_eq!(engine.ingestion_stats().files, 1, "only the first load finds an empty range");
+}
+
+#[tokio::test]
+async fn the_file_of_an_unfinished_run_is_deleted_after_a_crash() {
+    let (dir, crashed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (engine, mut machine) = newest_replica(dir.path(), Duration::ZERO);
+    apply_and_spill(&engine, &mut machine, &load(1, 1)).await;
+    copy_folder(&engine, crashed.path());
+    // That copy omits subdirectories.
+    let first_entry = |dir: &Path| std::fs::read_dir(dir).unwrap().next().unwrap().unwrap().path();
+    let file = first_entry(&first_entry(&engine.store().scratch()));
+    let leftover = crashed.path().join(file.strip_prefix(dir.path()).unwrap());
+    std::fs::create_dir_all(leftover.parent().unwrap()).unwrap();
+    std::fs::copy(&file, &leftover).unwrap();
+
+    let restarted = open(crashed.path());
+    assert_eq!(std::fs::read_dir(restarted.store().scratch()).unwrap().count(), 0);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crash_leaves_all_or_none_of_a_run_even_amid_disorder_and_other_writes() {
     let mut dice = Dice(5);
