@@ -140,7 +140,15 @@ async fn restores_replace_whole_values(db: &Database) -> Result<()> {
     db.kvctl(&format!("import {file}"), 0).await?;
     ensure!(db.content("user:").await? == expected, "the recipe brought back other values");
     // This range holds the pages too, and SQLite refuses a key that is written twice.
-    db.kvctl_in("before", &format!("export {} --start user:", db.path("range.sqlite")), 0).await?;
+    let ran = db.kvctl_in("before", &format!("export {} --start user:", db.path("range.sqlite")), 0).await?;
+    ensure!(ran.stdout.starts_with("4 entries"), "the export of a range counts pages as keys: {ran:?}");
+
+    let all = db.path("all.jsonl");
+    let ran = db.kvctl_in("before", &format!("export {all}"), 0).await?;
+    ensure!(ran.stdout.starts_with("5 entries"), "the export of the keyspace counts pages as keys: {ran:?}");
+    db.run("FLUSHDB").await?;
+    db.kvctl(&format!("import {all}"), 0).await?;
+    ensure!(db.content("user:").await? == expected, "the export of the keyspace lacks pages");
     Ok(())
 }
 
