@@ -5,4 +5,5 @@ pub(crate) mod ingestion;
 mod mirror;
 mod mirror_rows;
 mod replicate;
+mod replicate_end;
 mod slow_links;

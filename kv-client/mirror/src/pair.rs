@@ -8,6 +8,8 @@
 //!
 //! Not here: replicating the changes (`follower`).
 
+use std::ops::ControlFlow;
+
 use futures::TryStreamExt as _;
 use kv_backup::keyspaces::tenants_of;
 use kv_backup::manifest::Settings;
@@ -69,6 +71,19 @@ pub struct PrimaryKeyspaces {
 
 #[doc(hidden)]
 pub use self::PrimaryKeyspaces as Found;
+
+/// Why a keyspace can no longer be replicated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EndCause {
+    /// The standby's keyspace took over, by a failover or a switchover.
+    Promoted,
+    /// The primary's keyspace was deleted. The standby keeps its copy.
+    DeletedOnPrimary,
+    /// The standby's keyspace was deleted.
+    DeletedOnStandby,
+    /// The standby's keyspace has no link now, or a link that does not follow this primary.
+    Unlinked,
+}
 
 /// Returns the keyspaces that serve requests, except the system keyspace.
 pub(crate) async fn keyspaces(client: &Client) -> Result<Vec<Keyspace>> {
@@ -238,19 +253,30 @@ impl Pair {
         Ok(())
     }
 
-    /// Returns the follower with which to continue, since the keyspace's link may have been replaced. Returns `None` if
-    /// the keyspace is no longer a standby, or the primary's keyspace was deleted.
+    /// Returns the follower with which to continue, since the keyspace's link may have been replaced, or the reason why
+    /// replication has ended. A promotion is recognised even while the primary is down.
     ///
     /// # Errors
     /// If a cluster does not respond.
-    pub async fn successor(&self, follower: &Follower) -> Result<Option<Follower>> {
+    pub async fn next_follower(&self, follower: &Follower) -> Result<ControlFlow<EndCause, Follower>> {
         let id = self.source.id().await?;
         let here = keyspaces(&self.target.client).await?.into_iter().find(|keyspace| keyspace.name == follower.name());
-        let Some(linked) = here.filter(|here| is_linked(here, &STANDBY_ROLES, &id)) else { return Ok(None) };
+        let Some(linked) = here else { return Ok(ControlFlow::Break(EndCause::DeletedOnStandby)) };
+        if !is_linked(&linked, &STANDBY_ROLES, &id) {
+            let is_promoted = linked.link.as_ref().is_some_and(|link| link.role() == LinkRole::TookOver);
+            return Ok(ControlFlow::Break(if is_promoted { EndCause::Promoted } else { EndCause::Unlinked }));
+        }
         let there = keyspaces(&self.source.client).await?;
         let source = there.into_iter().find(|keyspace| keyspace.keyspace_id == follower.source_id());
+        let Some(source) = source else { return Ok(ControlFlow::Break(EndCause::DeletedOnPrimary)) };
         let is_same = linked.link.as_ref().is_some_and(|link| link.number == follower.link());
-        Ok(source.map(|source| if is_same { follower.clone() } else { self.follower(&source, &linked) }))
+        Ok(ControlFlow::Continue(if is_same { follower.clone() } else { self.follower(&source, &linked) }))
+    }
+
+    /// Like [`Pair::next_follower`], without the reason. Programs written against earlier releases call it.
+    #[doc(hidden)]
+    pub async fn successor(&self, follower: &Follower) -> Result<Option<Follower>> {
+        Ok(self.next_follower(follower).await?.continue_value())
     }
 }
 

@@ -11,6 +11,7 @@ mod view;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use futures::future::{TryFutureExt as _, join_all};
@@ -27,7 +28,7 @@ use kv_view::human;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use self::view::{rollback_note, table, to_json, word};
+use self::view::{end_note, rollback_note, table, to_json, word};
 use crate::commands::transfer::source_cluster::SourceArgs;
 use crate::context::{Context, client, signals};
 use crate::io::duration;
@@ -326,8 +327,8 @@ impl Context {
         loop {
             followers.borrow_mut().insert(name.clone(), follower.clone());
             let Err(error) = follower.follow(interval, show).await else { return Ok(()) };
-            match pair.successor(&follower).await {
-                Ok(Some(successor)) => {
+            match pair.next_follower(&follower).await {
+                Ok(ControlFlow::Continue(successor)) => {
                     let is_relinked = successor.link() != follower.link();
                     follower = successor;
                     if is_relinked {
@@ -335,9 +336,8 @@ impl Context {
                         continue;
                     }
                 }
-                Ok(None) => {
-                    let why = "it was promoted, or was deleted on the primary";
-                    self.output.note(&format!("keyspace {name} is no longer replicated: {why}"));
+                Ok(ControlFlow::Break(cause)) => {
+                    self.output.note(&end_note(&name, cause));
                     return Ok(());
                 }
                 // Either cluster may be unavailable; the retry below waits for it.

@@ -1,6 +1,7 @@
 //! Formats the state and lag of replicated keyspaces for `kvctl replicate`, as a table and as JSON.
 
 use kv_client::latest::admin::LinkRole;
+use kv_mirror::pair::EndCause;
 use kv_mirror::standby::Standby;
 use kv_mirror::state::Phase;
 use kv_view::human;
@@ -38,6 +39,26 @@ pub(super) fn rollback_note(standby: &Standby) -> String {
     let name = values::show(standby.name.as_bytes());
     let at = human::datetime(as_of(standby).unwrap_or_default().millis());
     format!("keyspace {name} has only some of the writes after {at}, so they will be rolled back")
+}
+
+/// Explains why the replication of a keyspace has ended, and what to do next.
+pub(super) fn end_note(name: &str, cause: EndCause) -> String {
+    let why = match cause {
+        EndCause::Promoted => "it was promoted, and accepts writes in this cluster. To make the old primary its \
+                               standby, run `kvctl replicate run` there, with this cluster as --from"
+            .to_owned(),
+        EndCause::DeletedOnPrimary => format!(
+            "it was deleted on the primary. This cluster keeps its copy: `kvctl replicate promote --only {name}` \
+             makes it an ordinary keyspace, and `kvctl keyspace delete {name}` deletes it"
+        ),
+        EndCause::DeletedOnStandby => {
+            "it was deleted in this cluster. To copy it again, restart `kvctl replicate run`".to_owned()
+        }
+        EndCause::Unlinked => {
+            "its link to the primary was removed or replaced. `kvctl replicate status` shows the links".to_owned()
+        }
+    };
+    format!("keyspace {name} is no longer replicated: {why}")
 }
 
 pub(super) fn to_json(standby: &Standby, now_ms: u64) -> Value {
