@@ -4,7 +4,7 @@ use kv_proto::ids::ExtentId;
 use kv_proto::levels::BLOB_FILES;
 
 use super::super::{SnapshotData, SnapshotSource};
-use super::crash::copy_folder;
+use super::crash::copy_data_directory;
 use super::reads::spec;
 use super::snapshots::{current, eventually};
 use super::storage::{reencrypt, reveals, set_keys};
@@ -160,7 +160,7 @@ async fn listing_checking_and_deleting_keys_reads_no_blob() {
 /// Opens a copy of the engine, without verification, in which one bit of the oldest blob is flipped.
 fn damaged_copy(engine: &DataEngine) -> (tempfile::TempDir, DataEngine) {
     let dir = tempfile::tempdir().unwrap();
-    copy_folder(engine, dir.path());
+    copy_data_directory(engine, dir.path());
     let path = blob_files(dir.path()).into_iter().min().unwrap();
     let mut content = std::fs::read(&path).unwrap();
     // The value is incompressible, so it still decompresses and only its checksum reveals the damage.
@@ -312,7 +312,7 @@ async fn garbage_is_collected_and_a_crash_after_any_step_loses_nothing() {
     let mut crashed_after = 0;
     while engine.collect_blobs_step(0, false).unwrap() {
         let crashed = tempfile::tempdir().unwrap();
-        copy_folder(&engine, crashed.path());
+        copy_data_directory(&engine, crashed.path());
         assert_eq!(open(crashed.path()).checksum(SHARD).unwrap(), expected);
         crashed_after += 1;
     }
@@ -341,7 +341,7 @@ async fn blob_files_are_encrypted_rotated_and_decrypted() {
         assert_eq!(reveals(dir.path(), &old), active.is_none());
         assert!(!blob_files(dir.path()).is_empty());
         let crashed = disk_dir();
-        copy_folder(&engine, crashed.path());
+        copy_data_directory(&engine, crashed.path());
         let reopened = DataEngine::open_on(&storage, crashed.path(), &options()).unwrap();
         assert_eq!(reopened.checksum(SHARD).unwrap(), expected);
     }

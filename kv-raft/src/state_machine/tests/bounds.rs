@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::crash::copy_folder;
+use super::crash::copy_data_directory;
 use super::reads::{rest, spec};
 use super::*;
 use crate::command::Reply;
@@ -72,7 +72,7 @@ async fn old_versions_are_written_ahead_and_a_crash_before_the_rest_changes_no_r
     let buffered = engine.store().write_buffer().bytes();
     assert!(buffered < 3 * MIB, "{buffered} bytes are buffered");
     engine.store().flush().unwrap();
-    copy_folder(&engine, crashed.path());
+    copy_data_directory(&engine, crashed.path());
 
     let recovered = open(crashed.path());
     let view = recovered.view(SHARD).unwrap();

@@ -6,28 +6,39 @@ use openraft::storage::RaftStateMachine as _;
 
 use super::*;
 
-/// What a machine that loses its power would find: what names files as of now first, then the files, of which none
-/// goes meanwhile. Files that are still being written belong to flushes that are not done.
-pub(super) fn copy_folder(engine: &DataEngine, to: &Path) {
+/// Copies the data directory as a power cut would leave it. The manifest comes first, and RocksDB deletes none of its
+/// files during the copy. Files that are still being written belong to unfinished flushes.
+pub(super) fn copy_data_directory(engine: &DataEngine, to: &Path) {
     let store = engine.store();
     store.raw_db().disable_file_deletions().unwrap();
     let entries = || std::fs::read_dir(store.dir()).unwrap().map(Result::unwrap);
-    let is_name = |name: &str| name.starts_with("MANIFEST") || name == "CURRENT";
-    for names in [true, false] {
+    let is_manifest = |name: &str| name.starts_with("MANIFEST") || name == "CURRENT";
+    for manifests in [true, false] {
         for entry in entries().filter(|entry| entry.file_type().unwrap().is_file()) {
             let name = entry.file_name().into_string().unwrap();
-            if is_name(&name) == names && name != "LOCK" {
-                match std::fs::copy(entry.path(), to.join(name)) {
-                    Ok(_) => {}
-                    // Obsolete before deletions were off, and its deletion under way: were it needed, the copy would
-                    // not open.
-                    Err(error) if error.kind() == std::io::ErrorKind::NotFound && !names => {}
-                    Err(error) => panic!("{}: {error}", entry.path().display()),
-                }
+            if is_manifest(&name) == manifests && name != "LOCK" {
+                let copy = std::fs::copy(entry.path(), to.join(name));
+                // The deletion of an obsolete file may have begun earlier. If it were needed, the copy would not open.
+                assert!(unless_deleted(copy).is_some() || !manifests, "{} is missing", entry.path().display());
             }
         }
     }
     store.raw_db().enable_file_deletions().unwrap();
+
+    let in_copy = |path: &Path| to.join(path.strip_prefix(store.dir()).unwrap());
+    for directory in std::fs::read_dir(store.scratch()).unwrap().map(|entry| entry.unwrap().path()) {
+        std::fs::create_dir_all(in_copy(&directory)).unwrap();
+        for file in unless_deleted(std::fs::read_dir(&directory)).into_iter().flatten().filter_map(unless_deleted) {
+            unless_deleted(std::fs::copy(file.path(), in_copy(&file.path())));
+        }
+    }
+}
+
+fn unless_deleted<T>(result: std::io::Result<T>) -> Option<T> {
+    match result {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+        result => Some(result.unwrap()),
+    }
 }
 
 pub(super) async fn checksums(entries: &[Entry], retention: Duration) -> Vec<u64> {
@@ -66,7 +77,7 @@ async fn crash_anywhere(retention: Duration, seed: u64) {
             flushed = applied;
         }
         let crashed = tempfile::tempdir().unwrap();
-        copy_folder(&engine, crashed.path());
+        copy_data_directory(&engine, crashed.path());
         recover(crashed.path(), &entries, flushed..=applied, &expected).await;
     }
 }

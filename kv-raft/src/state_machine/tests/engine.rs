@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::crash::copy_folder;
+use super::crash::copy_data_directory;
 use super::snapshots::rows_under;
 use super::*;
 use crate::data_engine::{CreateError, DataError, OpenError, Table};
@@ -60,7 +60,7 @@ async fn a_crash_keeps_a_created_replica_and_never_revives_a_destroyed_one() {
 
 fn after_a_crash(engine: &DataEngine) -> (tempfile::TempDir, DataEngine) {
     let copy = tempfile::tempdir().unwrap();
-    copy_folder(engine, copy.path());
+    copy_data_directory(engine, copy.path());
     let engine = open(copy.path());
     (copy, engine)
 }

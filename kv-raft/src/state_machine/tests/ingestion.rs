@@ -1,6 +1,6 @@
 //! A sorted bulk load is ingested as files, and has the effect of ordinary puts.
 
-use super::crash::{checksums, copy_folder, recover};
+use super::crash::{checksums, copy_data_directory, recover};
 use super::storage::{encrypted_with, reveals};
 use super::*;
 use crate::direct::tests::disk_dir;
@@ -102,13 +102,8 @@ async fn the_file_of_an_unfinished_run_is_deleted_after_a_crash() {
     let (dir, crashed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (engine, mut machine) = newest_replica(dir.path(), Duration::ZERO);
     apply_and_spill(&engine, &mut machine, &load(1, 1)).await;
-    copy_folder(&engine, crashed.path());
-    // That copy omits subdirectories.
-    let first_entry = |dir: &Path| std::fs::read_dir(dir).unwrap().next().unwrap().unwrap().path();
-    let file = first_entry(&first_entry(&engine.store().scratch()));
-    let leftover = crashed.path().join(file.strip_prefix(dir.path()).unwrap());
-    std::fs::create_dir_all(leftover.parent().unwrap()).unwrap();
-    std::fs::copy(&file, &leftover).unwrap();
+    copy_data_directory(&engine, crashed.path());
+    assert_eq!(std::fs::read_dir(crashed.path().join("scratch")).unwrap().count(), 1);
 
     let restarted = open(crashed.path());
     assert_eq!(std::fs::read_dir(restarted.store().scratch()).unwrap().count(), 0);
@@ -136,7 +131,7 @@ async fn a_crash_leaves_all_or_none_of_a_run_even_amid_disorder_and_other_writes
             flushed = applied;
         }
         let crashed = tempfile::tempdir().unwrap();
-        copy_folder(&engine, crashed.path());
+        copy_data_directory(&engine, crashed.path());
         recover(crashed.path(), &entries, flushed..=applied, &expected).await;
     }
     assert_eq!(engine.checksum(SHARD).unwrap().1, expected[40]);

@@ -6,7 +6,7 @@ use openraft::storage::RaftStateMachine as _;
 use rocksdb::{IteratorMode, WriteBatch};
 
 use super::super::{SnapshotData, SnapshotSource};
-use super::crash::copy_folder;
+use super::crash::copy_data_directory;
 use super::snapshots::{current, receive};
 use super::*;
 use crate::data_engine::rows::{self, AppliedRow, MembershipRow, RecordRow};
@@ -63,7 +63,7 @@ async fn a_directory_of_the_first_format_is_fully_migrated_and_stays_usable() {
         let migrated = open(old.path());
         assert_eq!((migrated.checksum(SHARD).unwrap(), migrated.replicas()), before);
         let crashed = tempfile::tempdir().unwrap();
-        copy_folder(&migrated, crashed.path());
+        copy_data_directory(&migrated, crashed.path());
         assert_eq!(open(crashed.path()).checksum(SHARD).unwrap(), before.0, "it is durable once it is open");
 
         // Its replicas go on like those that never were of that format.
@@ -90,7 +90,7 @@ async fn a_directory_is_refused_by_builds_that_do_not_support_its_feature_level(
     }
     // Without a word: the process is killed.
     let crashed = tempfile::tempdir().unwrap();
-    copy_folder(&engine, crashed.path());
+    copy_data_directory(&engine, crashed.path());
 
     let before = DataOptions { known_level: FIRST, ..options() };
     let refused = DataEngine::open(crashed.path(), &before).err().unwrap();

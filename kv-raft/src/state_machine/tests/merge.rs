@@ -1,6 +1,6 @@
 //! After a merge, the target shard holds and serves the data of both shards.
 
-use super::crash::copy_folder;
+use super::crash::copy_data_directory;
 use super::split::{CHILD, KEY, cut, keys_of, order};
 use super::*;
 use crate::admin_command::{AdminCommand, MergePiece};
@@ -83,7 +83,7 @@ async fn a_replica_replays_a_merge_identically_after_a_crash() {
     apply(&mut halves[0], std::slice::from_ref(&after)).await;
     let sum = engine.checksum(SHARD).unwrap();
     let crashed = tempfile::tempdir().unwrap();
-    copy_folder(&engine, crashed.path());
+    copy_data_directory(&engine, crashed.path());
     let engine = open(crashed.path());
     let mut whole = machine(&engine, SHARD);
     assert_eq!(whole.applied_state().await.unwrap().0, Some(log_id(81)));

@@ -5,7 +5,7 @@ use openraft::RaftSnapshotBuilder as _;
 use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
 
 use super::super::{ReceivedSnapshot, SnapshotData, SnapshotSource, SnapshotView};
-use super::crash::copy_folder;
+use super::crash::copy_data_directory;
 use super::*;
 use crate::command::Reply;
 use crate::data_engine::DataError;
@@ -58,7 +58,7 @@ async fn an_installed_snapshot_is_the_state_it_names_and_the_old_extent_is_gone(
         assert_ne!(follower.replicas()[0].extent, old);
         assert_eq!(rows_under(&follower, old), 0);
         let crashed = tempfile::tempdir().unwrap();
-        copy_folder(&follower, crashed.path());
+        copy_data_directory(&follower, crashed.path());
         assert_eq!(open(crashed.path()).checksum(SHARD).unwrap(), expected, "durable when it is installed");
         apply(&mut following, &entries[150..]).await;
         apply(&mut leading, &entries[160..]).await;
@@ -146,7 +146,7 @@ async fn a_node_that_dies_before_the_switch_keeps_its_old_state_and_nothing_of_t
     assert!(rows_under(&follower, extent) > 0);
     // The process ends here.
     let crashed = tempfile::tempdir().unwrap();
-    copy_folder(&follower, crashed.path());
+    copy_data_directory(&follower, crashed.path());
 
     let follower = open(crashed.path());
     assert_eq!(follower.checksum(SHARD).unwrap(), before);
@@ -159,7 +159,7 @@ async fn starts(log: &log_store::LogEngine, data: &DataEngine) -> Result<(), Str
     let crashed = tempfile::tempdir().unwrap();
     let (log_dir, data_dir) = (crashed.path().join("log"), crashed.path().join("data"));
     std::fs::create_dir(&data_dir).unwrap();
-    copy_folder(data, &data_dir);
+    copy_data_directory(data, &data_dir);
     logs::copy(log.dir(), &log_dir).unwrap();
     let (log, data) = (logs::open(&log_dir), open(&data_dir));
     let mut store = log.store(SHARD, ReplicaId(1)).unwrap();

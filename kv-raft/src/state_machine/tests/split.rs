@@ -4,7 +4,7 @@ use bytes::Bytes;
 use openraft::storage::RaftStateMachine as _;
 
 use super::super::SnapshotData;
-use super::crash::copy_folder;
+use super::crash::copy_data_directory;
 use super::snapshots::{current, receive, rows_under};
 use super::*;
 use crate::admin_command::{AdminCommand, Split};
@@ -130,7 +130,7 @@ async fn a_split_is_atomic_across_a_crash_and_later_entries_are_replayed() {
         }
         apply(&mut machine(&engine, CHILD), &later[..5]).await;
         let crashed = tempfile::tempdir().unwrap();
-        copy_folder(&engine, crashed.path());
+        copy_data_directory(&engine, crashed.path());
         let engine = open(crashed.path());
         assert_eq!(engine.replica_state(CHILD).is_ok(), flushes == 2, "{flushes}");
         let mut whole = machine(&engine, SHARD);

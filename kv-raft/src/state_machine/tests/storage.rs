@@ -1,7 +1,7 @@
 //! The data engine behaves alike on a plaintext disk, on an encrypted disk and in memory.
 
 use super::super::SnapshotData;
-use super::crash::copy_folder;
+use super::crash::copy_data_directory;
 use super::snapshots::{current, receive};
 use super::*;
 use crate::data_engine::OpenError;
@@ -78,7 +78,7 @@ async fn existing_files_are_encrypted_rotated_and_decrypted() {
         assert_eq!(reveals(dir.path(), KEY), active.is_none());
         assert!(active.is_none() || !reveals(dir.path(), VALUE));
         let crashed = disk_dir();
-        copy_folder(&engine, crashed.path());
+        copy_data_directory(&engine, crashed.path());
         let reopened = DataEngine::open_on(&storage, crashed.path(), &options()).unwrap();
         assert_eq!((reopened.checksum(SHARD).unwrap(), engine.checksum(SHARD).unwrap()), (expected, expected));
     }
@@ -107,7 +107,7 @@ async fn a_crash_after_any_step_of_reencryption_loses_nothing() {
     let mut steps = 0;
     while engine.reencrypt_step(0).unwrap() {
         let crashed = tempfile::tempdir().unwrap();
-        copy_folder(&engine, crashed.path());
+        copy_data_directory(&engine, crashed.path());
         // A file whose header was cut off by the crash.
         std::fs::write(crashed.path().join("009999.sst"), b"\xff\xff\xff\xff\xff\xff\xff\xffkv-data\n").unwrap();
         let reopened = DataEngine::open_on(&storage, crashed.path(), &options()).unwrap();
@@ -145,7 +145,7 @@ async fn a_damaged_encryption_header_is_reported_as_damage() {
     fill(&engine, &mut machine).await;
     for kind in ["MANIFEST-", ".sst"] {
         let damaged = tempfile::tempdir().unwrap();
-        copy_folder(&engine, damaged.path());
+        copy_data_directory(&engine, damaged.path());
         let entries = std::fs::read_dir(damaged.path()).unwrap().map(Result::unwrap);
         for entry in entries.filter(|entry| entry.file_name().to_string_lossy().contains(kind)) {
             let mut bytes = std::fs::read(entry.path()).unwrap();
@@ -182,7 +182,7 @@ async fn a_manifest_that_ends_in_zeros_opens_and_is_never_appended_to() {
         let (engine, mut original) = replica_on(&storage, dir.path());
         fill(&engine, &mut original).await;
         let before = engine.checksum(SHARD).unwrap();
-        copy_folder(&engine, synced.path());
+        copy_data_directory(&engine, synced.path());
         let synced_bytes = std::fs::read(manifest_in(synced.path())).unwrap().len();
         let next = [batch(152, Timestamp::from_millis(1_010_001), &[put(VALUE, KEY)])];
         apply(&mut original, &next).await;
@@ -207,7 +207,7 @@ async fn a_manifest_that_ends_in_zeros_opens_and_is_never_appended_to() {
             // A new file has a new salt, and so a new keystream.
             assert_ne!(manifest_in(crashed.path()).file_name(), manifest_in(synced.path()).file_name());
             let again = tempfile::tempdir().unwrap();
-            copy_folder(&recovered, again.path());
+            copy_data_directory(&recovered, again.path());
             let reopened = DataEngine::open_on(&storage, again.path(), &options()).unwrap();
             assert_eq!(reopened.checksum(SHARD).unwrap(), engine.checksum(SHARD).unwrap());
         }
@@ -223,7 +223,7 @@ async fn zeros_elsewhere_in_an_encrypted_manifest_are_reported_as_damage() {
     fill(&engine, &mut machine).await;
     for (from, to) in [(HEADER_BYTES + 10, HEADER_BYTES + 20), (0, usize::MAX), (30, usize::MAX)] {
         let damaged = tempfile::tempdir().unwrap();
-        copy_folder(&engine, damaged.path());
+        copy_data_directory(&engine, damaged.path());
         let manifest = manifest_in(damaged.path());
         let mut bytes = [&std::fs::read(&manifest).unwrap()[..], &ZERO_TAIL[..]].concat();
         bytes.iter_mut().take(to).skip(from).for_each(|byte| *byte = 0);
@@ -241,7 +241,7 @@ async fn a_damaged_record_type_in_a_manifest_is_reported_and_does_not_hang_the_s
     let dir = tempfile::tempdir().unwrap();
     let (engine, _machine) = replica_on(&Storage::default(), dir.path());
     let damaged = tempfile::tempdir().unwrap();
-    copy_folder(&engine, damaged.path());
+    copy_data_directory(&engine, damaged.path());
     let manifest = manifest_in(damaged.path());
     let mut bytes = std::fs::read(&manifest).unwrap();
     let second_record = RECORD_HEADER_BYTES + usize::from(u16::from_le_bytes([bytes[4], bytes[5]]));
