@@ -18,7 +18,7 @@ use futures::FutureExt as _;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::panic_failpoint;
-use kv_raft::replica::{ReadMode, Replica};
+use kv_raft::replica::Replica;
 use kv_redis::node::{QueueShard, ShardQueueId};
 use kv_values::deadlines::HeadDeadlines;
 use kv_values::errors::CommandError;
@@ -204,11 +204,7 @@ impl Executor {
         mut context: Context,
     ) -> Result<ExecutionRound, RoundFailure> {
         let local = match replica {
-            Some(replica) => {
-                let view =
-                    replica.read(ReadMode::Stale { max_staleness: None }).await.map_err(|_| RoundFailure::Unread)?;
-                Some(LocalReplica { replica, view })
-            }
+            Some(replica) => Some(LocalReplica::open(replica).await.ok_or(RoundFailure::Unread)?),
             None => None,
         };
         let mut reader = RowReader::new(database.clone(), local.clone());

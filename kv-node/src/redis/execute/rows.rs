@@ -53,6 +53,14 @@ pub(in crate::redis) struct LocalReplica {
     pub(super) view: ReadView,
 }
 
+impl LocalReplica {
+    /// Takes a view of the replica's applied state, which may be stale. Returns `None` if the replica cannot be read.
+    pub(super) async fn open(replica: Arc<Replica>) -> Option<Self> {
+        let view = replica.read(ReadMode::Stale { max_staleness: None }).await.ok()?;
+        Some(Self { replica, view })
+    }
+}
+
 pub(in crate::redis) struct RowReader {
     database: Database,
     local: Option<LocalReplica>,

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kv_proto::pb::redis::v1::Job;
 use kv_proto::timestamp::Timestamp;
-use kv_raft::replica::ReadMode;
 use kv_redis::node::ShardQueueId;
 use kv_values::errors::{CommandError, Result};
 use kv_values::round::{Context, CurrentRows, JobBatch, JobResponse, evaluate_reads, first_key, read_keys};
@@ -115,11 +114,10 @@ impl Executor {
         until: Instant,
     ) -> Option<Vec<Option<JobResponse>>> {
         let database = self.databases.open(queue_id.database, until).await.ok()?;
-        let mut local = None;
-        if let Some(replica) = self.local(queue_id).ok()? {
-            let view = replica.read(ReadMode::Stale { max_staleness: None }).await.ok()?;
-            local = Some(LocalReplica { replica, view });
-        }
+        let local = match self.local(queue_id).ok()? {
+            Some(replica) => Some(LocalReplica::open(replica).await?),
+            None => None,
+        };
         let context = Context { now: self.round_time(local.as_ref()).ok()?, ..self.context(queue_id, &database) };
         let large_round = Arc::clone(&database.large_round);
         // Without a replica, the reader makes a linearizable request for each row.
