@@ -123,6 +123,7 @@ impl Redis {
     /// Starts the background tasks. Call this once the node serves watches.
     pub fn start(self: &Arc<Self>, feeds: Arc<Feeds>, frontend: Arc<Frontend>) {
         self.feeds.get_or_init(|| feeds);
+        self.executor.set_frontend(&frontend);
         let tasks = &self.tasks;
         tasks.spawn(supervise("Redis sweep", Arc::clone(self), tasks.stop.clone(), |redis, _| redis.sweep()));
         tasks.spawn(supervise("Redis head search", Arc::clone(self), tasks.stop.clone(), |redis, _| {

@@ -11,11 +11,13 @@ mod threads;
 pub(super) mod rows;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::LARGE_REDIS;
+use kv_proto::pb::redis::v1::Publication;
 use kv_raft::replica::Replica;
+use kv_redis::Frontend;
 use kv_redis::node::ShardQueueId;
 use kv_values::round::{Context, JobBatch, JobResponse, only_reads};
 use kv_values::sweep::LinkedValues;
@@ -61,6 +63,8 @@ pub(super) struct Executor {
     queue_threads: Threads,
     unqueued_threads: Threads,
     read_threads: Threads,
+    /// Weak, because the frontend owns the service that owns this executor.
+    frontend: OnceLock<Weak<Frontend>>,
     tasks: Tasks,
 }
 
@@ -74,8 +78,14 @@ impl Executor {
             queue_threads: Threads::default(),
             unqueued_threads: Threads::default(),
             read_threads: Threads::default(),
+            frontend: OnceLock::new(),
             tasks,
         }
+    }
+
+    /// Sets the frontend through which rounds publish the keyspace events of reads.
+    pub(super) fn set_frontend(&self, frontend: &Arc<Frontend>) {
+        self.frontend.get_or_init(|| Arc::downgrade(frontend));
     }
 
     /// Evaluates a job batch on this node. Dropping the future withdraws the batch unless its round has started.
@@ -108,6 +118,14 @@ impl Executor {
 
     fn shared(&self) -> &Arc<NodeShared> {
         self.server.shared()
+    }
+
+    fn publish(&self, events: Vec<Publication>) {
+        if !events.is_empty()
+            && let Some(frontend) = self.frontend.get().and_then(Weak::upgrade)
+        {
+            frontend.publish(events);
+        }
     }
 
     fn count_round<'a>(&self, answers: impl Iterator<Item = &'a Option<JobResponse>>) {

@@ -118,7 +118,7 @@ impl Executor {
             sleep(HEDGE_DELAY + 2 * attempt_time).await;
             match self.read_serially(queue_id, &job_batch, until).await {
                 Some(answers) => Ok(answers),
-                None => self.evaluate_unqueued(queue_id, Arc::new(leading_round(&job_batch)), until).await,
+                None => self.evaluate_in_task(queue_id, Arc::new(leading_round(&job_batch)), until).await,
             }
         };
         let for_writes = ShardQueueId { only_reads: false, ..queue_id };

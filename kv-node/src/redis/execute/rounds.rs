@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::pb::redis::v1::Publication;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::panic_failpoint;
 use kv_raft::replica::Replica;
@@ -63,12 +64,7 @@ impl Executor {
         if self.job_batches.push(queue_id, QueuedBatch { job_batch, until, answers }) {
             self.tasks.spawn_queue_task(self, queue_id, Self::lead);
         }
-        match answered.await {
-            Ok(answers) => answers,
-            // The round may have proposed its batch before the shutdown cancelled it.
-            Err(_) if self.tasks.stop.is_cancelled() => Err(unknown(&stopping())),
-            Err(_) => Err(internal("the execution round ended without a response", Outcome::Unknown)),
-        }
+        answered.await.unwrap_or_else(|_| Err(self.unanswered()))
     }
 
     /// Evaluates a job batch in a round of its own, beside the rounds of the queue.
@@ -79,6 +75,33 @@ impl Executor {
         until: Instant,
     ) -> JobResponses {
         Ok(self.round(queue_id, [job_batch].into(), until, || false).boxed().await?.pop().unwrap_or_default())
+    }
+
+    /// Like [`Self::evaluate_unqueued`], but dropping the future only withdraws the batch. The running attempt
+    /// continues, because it may be committing a purge whose events must be published.
+    pub(super) async fn evaluate_in_task(
+        self: &Arc<Self>,
+        queue_id: ShardQueueId,
+        job_batch: Arc<JobBatch>,
+        until: Instant,
+    ) -> JobResponses {
+        let (answers, answered) = oneshot::channel::<JobResponses>();
+        let executor = Arc::clone(self);
+        self.tasks.spawn(async move {
+            let all = executor.round(queue_id, [job_batch].into(), until, || answers.is_closed()).await;
+            drop(answers.send(all.map(|mut all| all.pop().unwrap_or_default())));
+        });
+        answered.await.unwrap_or_else(|_| Err(self.unanswered()))
+    }
+
+    /// Returns the error for a round whose task was cancelled or panicked.
+    fn unanswered(&self) -> ServiceError {
+        if self.tasks.stop.is_cancelled() {
+            // The round may have proposed its batch before the shutdown cancelled it.
+            unknown(&stopping())
+        } else {
+            internal("the execution round ended without a response", Outcome::Unknown)
+        }
     }
 
     /// Makes one attempt beside the rounds of the queue. The jobs must be safe to repeat, because `None` hides the
@@ -142,9 +165,10 @@ impl Executor {
         loop {
             let local = self.local(queue_id)?;
             match self.attempt(queue_id, &mut database, local, &job_batches, context.clone()).await {
-                Ok(round) => {
+                Ok(mut round) => {
                     panic_failpoint!("redis.committed", job_batches);
                     self.count_round(round.answers.iter().flatten());
+                    self.publish(take_events_of_reads(&job_batches, &mut round.answers));
                     return Ok(round.answers);
                 }
                 Err(RoundFailure::Conflict) => database.conflicts += 1,
@@ -273,6 +297,22 @@ impl Executor {
     }
 }
 
+/// Removes the keyspace events (`hexpired`) from the responses to batches that only read. The caller of such a batch
+/// may use the responses of a hedged request instead, which finds the fields already purged and has no event. A named
+/// batch keeps its events, because a retry returns its stored responses.
+fn take_events_of_reads(job_batches: &[Arc<JobBatch>], answers: &mut [Vec<Option<JobResponse>>]) -> Vec<Publication> {
+    let mut events = Vec::new();
+    for (job_batch, answers) in job_batches.iter().zip(answers) {
+        if job_batch.name.is_none()
+            && answers.iter().flatten().any(|answer| !answer.publications.is_empty())
+            && job_batch.jobs.iter().all(round::only_reads)
+        {
+            answers.iter_mut().flatten().for_each(|answer| events.append(&mut answer.publications));
+        }
+    }
+    events
+}
+
 fn refused(error: ServiceError) -> RoundFailure {
     if matches!(error, ServiceError::ReadOnly { .. } | ServiceError::KeyspaceClosed { .. }) {
         RoundFailure::Closed(error)
@@ -290,8 +330,28 @@ fn retries_exhausted(shard: QueueShard) -> ServiceError {
 #[cfg(test)]
 mod tests {
     use kv_proto::ids::ShardId;
+    use kv_values::memory::{Memory, job};
 
     use super::*;
+
+    #[test]
+    fn a_round_takes_only_the_events_of_unnamed_batches_that_only_read() {
+        // Returns the number of events that are taken, and the number that stay in the response.
+        let events = |lines: &[&str], name: Option<&'static str>| {
+            let memory = Memory::default();
+            memory.run("HSET h a 1 b 2");
+            memory.run("HPEXPIREAT h 2000 FIELDS 1 a");
+            let context = Context { now: 2000, notifications: "Eh".to_owned(), ..Context::default() };
+            let mut answers = [vec![None, Some(memory.execute(job(&["HLEN h"]), &context))]];
+            let jobs = lines.iter().map(|line| job(&[line])).collect();
+            let job_batch = Arc::new(JobBatch { jobs, name: name.map(Into::into), is_repeat: false });
+            let taken = take_events_of_reads(&[job_batch], &mut answers);
+            (taken.len(), answers[0][1].as_ref().unwrap().publications.len())
+        };
+        assert_eq!(events(&["GET a", "HLEN h"], None), (1, 0));
+        assert_eq!(events(&["GET a", "HLEN h"], Some("name")), (0, 1));
+        assert_eq!(events(&["SET a 1", "HLEN h"], None), (0, 1));
+    }
 
     #[test]
     fn a_round_that_times_out_names_a_shard_only_if_its_queue_has_one() {
