@@ -4,13 +4,14 @@
 //!
 //! Not here: plain gRPC from Rust (raw, bare).
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::command_output::CommandOutput;
+use crate::files::workspace;
 
 /// A Python interpreter, and a directory with the stubs generated from the schema.
 #[derive(Debug)]
@@ -27,7 +28,7 @@ impl Python {
             return Ok(None);
         };
         let python = Self { interpreter, directory: tempfile::tempdir()? };
-        let schema = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kv-proto/proto");
+        let schema = workspace().join("kv-proto/proto");
         let schema = format!("-I{}", schema.display());
         let generate = ["-m", "grpc_tools.protoc", &schema, "--python_out=.", "--grpc_python_out=.", "kv/v1/kv.proto"];
         python.execute(&generate).await?;

@@ -1,6 +1,7 @@
 use serde_json::json;
 
 use super::*;
+use crate::files::workspace;
 
 const CUTS: &str = r#"{"kind":"power-cut","faults":{"power":20},"operations":12,"acknowledged":9,"violations":0}"#;
 
@@ -41,12 +42,11 @@ fn assert_shows(text: &str, expected: &str) {
 
 #[test]
 fn the_committed_pages_are_generated_from_the_committed_results() {
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let parts = parts::read(&workspace.join("tests/proof")).unwrap();
-    let readme = fs::read_to_string(workspace.join("README.md")).unwrap();
-    let page = super::page(&parts, &Ages::read(&workspace.join("tests/proof")).unwrap());
+    let parts = parts::read(&workspace().join("tests/proof")).unwrap();
+    let readme = fs::read_to_string(workspace().join("README.md")).unwrap();
+    let page = super::page(&parts, &Ages::read(&workspace().join("tests/proof")).unwrap());
     let remedy = "run `scripts/proof report`";
-    assert_eq!(fs::read_to_string(workspace.join("docs/proof.md")).unwrap(), page, "{remedy}");
+    assert_eq!(fs::read_to_string(workspace().join("docs/proof.md")).unwrap(), page, "{remedy}");
     assert_eq!(readme, with_summary(&readme, &parts).unwrap(), "{remedy}");
 }
 

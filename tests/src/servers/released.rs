@@ -2,10 +2,12 @@
 //!
 //! Not here: building them (`scripts/released`).
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+
+use crate::files::workspace;
 
 /// The first release, 0.1.0, which predates feature levels.
 pub const FIRST: &str = "583d185";
@@ -22,7 +24,7 @@ pub const NO_CAUSAL_TIMESTAMPS: &str =
 
 /// The directory with a released commit's binaries. Returns `None`, and reports a skip, if the clone lacks the commit.
 pub fn binaries(commit: &str) -> Result<Option<PathBuf>> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/released");
+    let script = workspace().join("scripts/released");
     let built = Command::new(script).arg(commit).output()?;
     let stderr = String::from_utf8_lossy(&built.stderr);
     if stderr.contains("does not hold commit") {

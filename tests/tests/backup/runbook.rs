@@ -14,6 +14,7 @@ use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::command_output::CommandOutput;
+use kv_tests::files::workspace;
 use kv_tests::servers::node::{NodeProcess, binary};
 use kv_tests::wait;
 use tokio::process::Command;
@@ -57,7 +58,7 @@ async fn run(endpoints: &[String], directory: &Path, script: &str) -> Result<Com
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_command_in_the_backup_manual_works_as_documented() -> Result<()> {
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/backup.md"))?;
+    let page = fs::read_to_string(workspace().join("docs/backup.md"))?;
     let directory = tempfile::tempdir()?;
     let target = directory.path().join("backups").display().to_string();
     let settings = Settings::default().line(format!("backup_folder = {target:?}"));
@@ -99,7 +100,7 @@ async fn every_command_in_the_backup_manual_works_as_documented() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_restore_drill_succeeds_with_only_the_items_that_backup_create_names() -> Result<()> {
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/restore-drill.md"))?;
+    let page = fs::read_to_string(workspace().join("docs/restore-drill.md"))?;
     let (directory, unused) = (tempfile::tempdir()?, tempfile::tempdir()?);
     // This node is never started. It only reserves the ports.
     let ports = NodeProcess::new(1, unused.path(), &[])?;

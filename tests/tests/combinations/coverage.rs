@@ -2,9 +2,9 @@
 //! the gate runs.
 
 use std::fs;
-use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use kv_tests::files::workspace;
 
 use crate::repository::guarantees::Tests;
 
@@ -53,7 +53,7 @@ fn check(page: &str, features: &[&str], tests: &Tests) -> Result<()> {
 
 #[test]
 fn every_pair_of_features_names_tests_that_exist_and_one_that_the_gate_runs() -> Result<()> {
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/testing/combinations.md"))?;
+    let page = fs::read_to_string(workspace().join("docs/testing/combinations.md"))?;
     check(&page, &FEATURES, &Tests::of_workspace()?)
 }
 

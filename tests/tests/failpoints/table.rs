@@ -3,11 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::campaign::setting;
-use kv_tests::files::files_below;
+use kv_tests::files::{files_below, workspace};
 
 /// The activity that makes a node reach a failpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,10 +28,6 @@ pub(crate) enum Trigger {
     Staged,
     /// Loads or overwrites much data, in the tests of power cuts.
     Bulk,
-}
-
-fn workspace() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
 /// The table of docs/testing/failpoints.md.

@@ -1,12 +1,12 @@
 //! kvctl against a real cluster: its output, its exit codes, and the findings of `doctor`.
 
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::clients::kvctl::expect;
 use kv_tests::cluster::Cluster;
+use kv_tests::files::workspace;
 use kv_tests::gate::eventually;
 use kv_tests::ports::free_port;
 use kv_tests::wait;
@@ -56,7 +56,7 @@ async fn exit_codes_distinguish_the_kinds_of_failure() -> Result<()> {
 /// The gate does not run `scripts/dist`, so this test checks that kvctl accepts the script's profiling loads.
 #[tokio::test(flavor = "multi_thread")]
 async fn kvctl_accepts_the_profiling_loads_of_the_release_build() -> Result<()> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/dist");
+    let script = workspace().join("scripts/dist");
     let script = fs::read_to_string(script)?;
     let (_, loads) = script.split_once("LOADS=(\n").context("the script has no LOADS")?;
     let (loads, _) = loads.split_once("\n)").context("LOADS is not terminated")?;

@@ -5,13 +5,12 @@
 mod site;
 
 use std::fs;
-use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::{KeyspaceLink, LinkRole, UpdateKeyspaceRequest};
 use kv_tests::clients::kvctl;
-use kv_tests::files::files_below;
+use kv_tests::files::{files_below, workspace};
 use kv_tests::servers::node::binary;
 use kv_tests::servers::postgres::Postgres;
 use kv_tests::wait;
@@ -405,7 +404,7 @@ async fn a_mirror_keeps_its_rows_while_a_recreated_keyspace_is_empty() -> Result
 
 #[test]
 fn no_package_script_or_chart_template_deletes_data_or_the_secret() -> Result<()> {
-    let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
+    let deploy = workspace().join("deploy");
     let deletions = ["rm", "rmdir", "-delete", "userdel", "deluser", "clean"];
     // Kubernetes keeps the claims of a StatefulSet unless its retention policy says otherwise. Helm deletes only the
     // objects that it rendered.

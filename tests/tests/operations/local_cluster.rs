@@ -3,13 +3,14 @@
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::clients::kvctl::expect;
 use kv_tests::command_output::CommandOutput;
+use kv_tests::files::workspace;
 use kv_tests::gate::eventually;
 use kv_tests::ports::free_ports;
 use kv_tests::servers::node::binary;
@@ -166,10 +167,6 @@ impl Drop for Local {
             let _ = wipe.stdout(Stdio::null()).stderr(Stdio::null()).status();
         }
     }
-}
-
-fn workspace() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
 /// Whether the process exists and is not a zombie.

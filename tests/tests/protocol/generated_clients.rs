@@ -5,7 +5,6 @@
 mod scans;
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
@@ -23,6 +22,7 @@ use kv_tests::clients::python::Python;
 use kv_tests::clients::raw::{self, header, refusal};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
+use kv_tests::files::workspace;
 use kv_tests::servers::node::NodeProcess;
 use tonic::transport::Channel;
 
@@ -126,7 +126,7 @@ async fn every_response_fits_the_default_limits_of_a_generated_client() -> Resul
 
 /// The Python programs in docs/clients.md, in order.
 fn programs() -> Result<Vec<String>> {
-    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/clients.md"))?;
+    let page = std::fs::read_to_string(workspace().join("docs/clients.md"))?;
     let blocks = page.split("```python\n").skip(1);
     Ok(blocks.filter_map(|program| Some(program.split("```").next()?.to_owned())).collect())
 }

@@ -3,10 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::files::files_below;
+use kv_tests::files::{files_below, workspace};
 
 /// The tests and checkers that a row of a page can name.
 #[derive(Debug, Default)]
@@ -83,10 +82,6 @@ impl Tests {
         ensure!(names.iter().any(|name| self.gate.contains(*name)), "the gate runs no test for: {row}");
         Ok(())
     }
-}
-
-fn workspace() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
 /// Checks the tests of every table row of a page, which has more than `rows_min` rows.

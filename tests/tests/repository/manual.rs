@@ -9,10 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-
-fn workspace() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
+use kv_tests::files::workspace;
 
 /// Lines outside of code blocks.
 fn prose(text: &str) -> impl Iterator<Item = &str> {

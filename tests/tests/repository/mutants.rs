@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use kv_tests::files::workspace;
 
 /// Mutants of the core guarantees, which must never be removed.
 const MUTANTS: [&str; 12] = [
@@ -23,10 +24,6 @@ const MUTANTS: [&str; 12] = [
     "vote-in-memory-only",
     "snapshot-without-sessions",
 ];
-
-fn workspace() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
 
 fn package_directory(package: &str) -> Result<PathBuf> {
     let manifest = fs::read_to_string(workspace().join("Cargo.toml"))?;

@@ -2,16 +2,15 @@
 //!
 //! Not here: the tests that use failpoints (`failpoints`).
 
-use std::path::Path;
-
 use anyhow::{Result, ensure};
+use kv_tests::files::workspace;
 
 #[test]
 fn a_product_build_has_no_failpoints() -> Result<()> {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let tree = std::process::Command::new(cargo)
         .args(["tree", "--locked", "--offline", "--package", "kv-node", "--edges", "normal", "--prefix", "none"])
-        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
+        .current_dir(workspace())
         .output()?;
     let tree = String::from_utf8(tree.stdout)?;
     ensure!(tree.contains("kv-raft"), "cargo tree says nothing");

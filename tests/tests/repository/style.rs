@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::files::files_below;
+use kv_tests::files::{files_below, workspace};
 
 /// Lines of code in one file, without comments, blank lines and tests: around 400. A longer file has more than one job.
 const PRODUCTION_LINES_MAX: usize = 430;
@@ -469,8 +469,4 @@ fn refuse(heading: &str, find: impl Fn(&Path, &str) -> Option<String>) -> Result
 
 fn read(file: &Path) -> Result<String> {
     fs::read_to_string(file).with_context(|| format!("reading {}", file.display()))
-}
-
-fn workspace() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use kv_tests::files::workspace;
 use kv_tests::servers::node::binary;
 
 use super::guarantees::Tests;
@@ -66,11 +67,10 @@ fn violations(source: &str, text: &str) -> Vec<String> {
 
 /// Returns the path and text of each tracked file that matches the git pathspecs.
 fn files(pathspecs: &[&str]) -> Result<Vec<(String, String)>> {
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let listed = Command::new("git").arg("ls-files").args(pathspecs).current_dir(&workspace).output()?;
+    let listed = Command::new("git").arg("ls-files").args(pathspecs).current_dir(workspace()).output()?;
     let paths = String::from_utf8(listed.stdout)?;
     ensure!(paths.lines().count() > 20, "too few files match {pathspecs:?}: {paths}");
-    paths.lines().map(|path| Ok((path.to_owned(), fs::read_to_string(workspace.join(path))?))).collect()
+    paths.lines().map(|path| Ok((path.to_owned(), fs::read_to_string(workspace().join(path))?))).collect()
 }
 
 /// Returns the whole-line comments of a Rust or Python file, and Python's docstrings.

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -19,6 +18,7 @@ use kv_tests::clients::kvctl::{self, expect};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::command_output::CommandOutput;
+use kv_tests::files::workspace;
 use kv_tests::ports::free_port;
 use kv_tests::servers::postgres::Postgres;
 use kv_tests::wait;
@@ -207,7 +207,7 @@ async fn an_import_of_a_real_etcd_equals_the_output_of_etcdctl() -> Result<()> {
     };
     eprintln!("{}", version.stdout.lines().next().unwrap_or_default());
     let directory = tempfile::tempdir()?;
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kv-client/dumps/tests/files/etcd-history.sh");
+    let script = workspace().join("kv-client/dumps/tests/files/etcd-history.sh");
     let ports = [free_port()?.to_string(), free_port()?.to_string()];
     let filled = CommandOutput::of(Command::new(script).arg(directory.path()).args(ports).arg("large")).await?;
     ensure!(filled.code == Some(0), "{}", filled.stderr);
