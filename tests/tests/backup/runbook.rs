@@ -17,11 +17,15 @@ use kv_tests::command_output::CommandOutput;
 use kv_tests::files::workspace;
 use kv_tests::servers::node::{NodeProcess, binary};
 use kv_tests::wait;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
 /// The backup target and the recovery time in the page's examples, which the test replaces.
 const TARGET: &str = "/mnt/backups";
 const EXAMPLE_TIME: &str = "2026-03-01T14:05:00Z";
+
+/// The file in a script's directory that holds the process ID of the command that it left running.
+const PID_FILE: &str = "background.pid";
 
 /// Returns the page's shell blocks, each with the heading of its section.
 fn blocks(page: &str) -> Vec<(&str, String)> {
@@ -47,8 +51,9 @@ async fn run(endpoints: &[String], directory: &Path, script: &str) -> Result<Com
     let timeout = kv_tier::HANG_TIMEOUT.as_secs();
     let alias =
         kv_tier::choose(format!("shopt -s expand_aliases\nalias kvctl='kvctl --timeout {timeout}s'\n"), String::new());
-    // Background commands outlive the script, so their output is discarded.
-    let script = format!("set -eo pipefail\n{alias}{}", script.replace(" &  ", " > /dev/null 2>&1 &  "));
+    // Background commands outlive the script, so their output is discarded and their process ID is recorded.
+    let detached = format!(" > /dev/null 2>&1 & echo $! > {PID_FILE}  ");
+    let script = format!("set -eo pipefail\n{alias}{}", script.replace(" &  ", &detached));
     let mut command = Command::new("bash");
     command.arg("-c").arg(script).current_dir(directory).env("PATH", path);
     let ran = CommandOutput::of(command.env("KV_ENDPOINTS", endpoints.join(",")).env_remove("KV_KEYSPACE")).await?;
@@ -92,8 +97,9 @@ async fn every_command_in_the_backup_manual_works_as_documented() -> Result<()> 
     ensure!(new.client().await?.get("user:bob").await?.is_some(), "the new cluster is empty");
     let settings = kvctl::expect(&new.endpoints(), &["keyspace", "list"], 0).await?;
     ensure!(settings.stdout.contains("1h 0m"), "the retention was not restored: {settings:?}");
-    let archiving = Command::new("pkill").args(["-f", &format!("backup archive {target}")]).status().await?;
-    ensure!(archiving.success(), "no archiver was running");
+    let archiver = fs::read_to_string(directory.path().join(PID_FILE)).context("no archiver was started")?;
+    let archiver = Pid::from_raw(archiver.trim().parse()?).context("the archiver's process ID is 0")?;
+    kill_process(archiver, Signal::TERM).context("no archiver was running")?;
     cluster.finish().await?;
     new.finish().await
 }
