@@ -1,15 +1,22 @@
 """Commands that run at the same time as slow or large ones, and the order between connections."""
 
+import re
 import select
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 
-from nodes import Node, until
+from nodes import Node, await_catalog, get, until
+from ports import http_port
 from support.large_workloads import MIB, expect, number
 from support.redis_cluster import OK, connect, create_database, redis_cluster, transfer_leaders
 from support.wire import Connection, Reply
+
+
+def repeated_rounds(node: Node) -> int:
+    metrics = get(f"http://{node.host}:{http_port()}/metrics")
+    return int(re.findall(r"(?m)^kv_redis_rounds_repeated_total (.*)", metrics)[0])
 
 
 class Concurrency(unittest.TestCase):
@@ -116,6 +123,39 @@ class Concurrency(unittest.TestCase):
                 values = [floor, *(int(reader.read().text or 0) for _ in keys)]
                 self.assertEqual(values, sorted(values))
             writing.result()
+
+
+class ConflictingReads(unittest.TestCase):
+    """The cross-shard rounds of one node outlast their key reservations, so a steady writer invalidates them."""
+
+    def test_a_serial_read_answers_and_its_round_is_withdrawn(self) -> None:
+        with redis_cluster() as nodes:
+            slow, leader = nodes[:2]
+            slow.kill()
+            slow.program = "kv-node-failpoints"
+            slow.env["FAILPOINTS"] = "redis.evaluated=sleep(500)"
+            slow.start()
+            slow.await_probes()
+            with connect(slow) as reader, connect(leader) as writer, ThreadPoolExecutor(1) as pool:
+                create_database(writer)
+                transfer_leaders(nodes, leader)
+                await_catalog(nodes)
+                expect(writer, ["SET", "hot", 0], OK)
+
+                def read_then_write() -> None:
+                    # Switching between shards moves the rest of a pipeline to the cross-shard queue.
+                    reply = reader.call_all([*(["GET", key] for key in "abca"), ["GET", "hot"]])[-1]
+                    self.assertEqual(reply.kind, "$", reply)
+                    retries = repeated_rounds(slow)
+                    self.assertGreater(retries, 0, "no round conflicted")
+                    # The last write waits for the read's queued round. It and a hedged round may finish one attempt.
+                    self.assertEqual(reader.call_all([["SET", key, 1] for key in "abcab"]), [OK] * 5)
+                    self.assertLessEqual(repeated_rounds(slow), retries + 2)
+
+                reading = pool.submit(read_then_write)
+                while not reading.done():
+                    self.assertEqual(writer.call("INCR", "hot").kind, ":")
+                reading.result()
 
 
 class OrderBetweenConnections(unittest.TestCase):
