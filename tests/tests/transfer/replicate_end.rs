@@ -34,7 +34,7 @@ async fn end_replication(primary: &Cluster, standby: &Cluster) -> Result<()> {
     wait::until("all keyspaces to follow", COPY_TIMEOUT, || async {
         let ran = kvctl::expect(&endpoints, &["-o", "json", "replicate", "status"], 0).await?;
         let status: Value = serde_json::from_str(&ran.stdout)?;
-        let keyspaces = status["keyspaces"].as_array().context("keyspaces")?;
+        let keyspaces = status.get("keyspaces").and_then(Value::as_array).context("keyspaces")?;
         let following = keyspaces.iter().filter(|keyspace| keyspace["state"] == "following").count();
         ensure!(following == EXPECTED.len(), "{status}");
         Ok(())
