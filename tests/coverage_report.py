@@ -14,6 +14,8 @@ from pathlib import Path
 
 GAPS_SHOWN = 40
 TEST_MODULE = r'^#\[cfg\((?:all\()?test\b.*\n(?:#\[path = "(?P<path>.*)"\]\n)?(?:pub\S* )?mod (?P<name>\w+)'
+# As rustfmt lays it out, an item ends with the first line of its own indentation that ends in one of ; , }
+TEST_ITEM = r"^( *)#\[cfg\((?:all\()?test\b.*\n(?:.*\n)*?\1(?:\S.*)?[;,}]$"
 
 # Whether each line with code has run, by line number.
 Lines = dict[int, bool]
@@ -40,10 +42,13 @@ def test_modules(source: Path) -> Iterator[Path]:
 
 
 def without_inline_tests(text: str, lines: Lines) -> Lines:
-    """Drops the module of unit tests, which is the last item of a file."""
+    """Drops the module of unit tests, which is the last item of a file, and the test-only items before it."""
     module = re.search(TEST_MODULE + " {", text, re.MULTILINE)
     last = text.count("\n", 0, module.start() if module else None)
-    return {number: has_run for number, has_run in lines.items() if number <= last}
+    tests: set[int] = set()
+    for item in re.finditer(TEST_ITEM, text, re.MULTILINE):
+        tests.update(range(text.count("\n", 0, item.start()) + 1, text.count("\n", 0, item.end()) + 2))
+    return {number: has_run for number, has_run in lines.items() if number <= last and number not in tests}
 
 
 def crate_of(source: Path) -> str:
@@ -55,6 +60,8 @@ def product_lines(files: dict[Path, Lines]) -> dict[Path, Lines]:
     # kv-spec is the test harness of the client libraries.
     sources = [source for source in Path().glob("kv-*/**/src/**/*.rs") if crate_of(source) != "kv-spec"]
     tests = {path for source in sources for path in test_modules(source)}
+    # The entry points of the fuzz targets, which cannot be `cfg(test)` because another crate calls them.
+    tests.update(source for source in sources if source.stem == "fuzzing")
     return {
         source: without_inline_tests(source.read_text(), files[source.resolve()])
         for source in sources
