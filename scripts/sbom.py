@@ -33,29 +33,79 @@ class Library:
     name: str
     # An SPDX expression; None if the crate's own covers the library.
     license: str | None
+    # The files with its licence and notices, as CRATE/PATH. Of a source file, only copyright comments are used.
+    notices: tuple[str, ...]
     # The file that states the version, as CRATE/PATH, and a pattern whose matches are the version's parts.
     version_file: str
     version_pattern: str = r"#define \w+_(?:MAJOR|MINOR|PATCH|RELEASE) +(\d+)"
+    # A sentence for the third-party notices.
+    remark: str = ""
 
 
 # Every linked crate that compiles C or C++. An empty list means that it compiles only its own code.
 BUNDLED = {
-    "aws-lc-sys": [Library("aws-lc", None, "aws-lc-sys/aws-lc/include/openssl/base.h", r'NUMBER_STRING "(.+)"')],
+    "aws-lc-sys": [
+        Library(
+            "aws-lc",
+            None,
+            ("aws-lc-sys/aws-lc/LICENSE", "aws-lc-sys/aws-lc/third_party/fiat/LICENSE"),
+            "aws-lc-sys/aws-lc/include/openssl/base.h",
+            r'NUMBER_STRING "(.+)"',
+        )
+    ],
     "librocksdb-sys": [
         Library(
             "rocksdb",
             "(Apache-2.0 OR GPL-2.0-only) AND BSD-3-Clause",
+            tuple(
+                f"librocksdb-sys/rocksdb/{path}"
+                for path in (
+                    "db/db_impl/db_impl.cc",
+                    "AUTHORS",
+                    "LICENSE.Apache",
+                    "LICENSE.leveldb",
+                    "util/xxph3.h",
+                    "utilities/transactions/lock/range/range_tree/lib/locktree/locktree.h",
+                )
+            ),
             "librocksdb-sys/rocksdb/include/rocksdb/version.h",
+            remark="Where RocksDB offers a choice of licences, kv uses it under Apache-2.0.",
         ),
-        Library("xxhash", "BSD-2-Clause", "librocksdb-sys/rocksdb/util/xxhash.h"),
+        Library(
+            "xxhash", "BSD-2-Clause", ("librocksdb-sys/rocksdb/util/xxhash.h",), "librocksdb-sys/rocksdb/util/xxhash.h"
+        ),
     ],
-    "libsqlite3-sys": [Library("sqlite", "blessing", "libsqlite3-sys/sqlite3/sqlite3.h", r'SQLITE_VERSION +"(.+)"')],
-    "lz4-sys": [Library("lz4", "BSD-2-Clause", "lz4-sys/liblz4/lib/lz4.h")],
-    "mlua-sys": [Library("lua", "MIT", "lua-src/lua-5.1.5/lua.h", r'LUA_RELEASE\s+"Lua (.+)"')],
+    "libsqlite3-sys": [
+        Library(
+            "sqlite",
+            "blessing",
+            ("libsqlite3-sys/sqlite3/sqlite3.h",),
+            "libsqlite3-sys/sqlite3/sqlite3.h",
+            r'SQLITE_VERSION +"(.+)"',
+        )
+    ],
+    "lz4-sys": [Library("lz4", "BSD-2-Clause", ("lz4-sys/liblz4/lib/LICENSE",), "lz4-sys/liblz4/lib/lz4.h")],
+    "mlua-sys": [
+        Library("lua", "MIT", ("lua-src/lua-5.1.5/lua.h",), "lua-src/lua-5.1.5/lua.h", r'LUA_RELEASE\s+"Lua (.+)"')
+    ],
     "tikv-jemalloc-sys": [
-        Library("jemalloc", "BSD-2-Clause", "tikv-jemalloc-sys/Cargo.toml", r'version = ".+\+([\d.]+)')
+        Library(
+            "jemalloc",
+            "BSD-2-Clause",
+            ("tikv-jemalloc-sys/jemalloc/COPYING",),
+            "tikv-jemalloc-sys/Cargo.toml",
+            r'version = ".+\+([\d.]+)',
+        )
     ],
-    "zstd-sys": [Library("zstd", "BSD-3-Clause OR GPL-2.0-only", "zstd-sys/zstd/lib/zstd.h")],
+    "zstd-sys": [
+        Library(
+            "zstd",
+            "BSD-3-Clause OR GPL-2.0-only",
+            ("zstd-sys/zstd/LICENSE",),
+            "zstd-sys/zstd/lib/zstd.h",
+            remark="kv uses Zstandard under BSD-3-Clause.",
+        )
+    ],
     "cxx": [],
     "kv-env": [],
     "link-cplusplus": [],
@@ -94,6 +144,10 @@ def component(ecosystem: str, name: str, version: str, license_expression: str) 
     return {"type": "library", "bom-ref": purl, "name": name, "version": version, "purl": purl, "licenses": licenses}
 
 
+def rust_std() -> Json:
+    return component("generic", "rust-std", output("rustc", "--version").split()[1], "MIT OR Apache-2.0")
+
+
 def sha256(digest: str) -> Json:
     return {"hashes": [{"alg": "SHA-256", "content": digest}]}
 
@@ -117,20 +171,23 @@ class Workspace:
         # pkg:cargo would identify an unrelated crate of the same name on crates.io.
         return component("generic/kv", *fields)
 
-    def bundled(self, crate: str) -> list[Json]:
+    def bundled(self, crate: str) -> dict[Library, Json]:
         package = self.packages[crate]
         compiles = any(self.packages[needed]["name"] in COMPILER_DRIVERS for needed in self.built[crate])
         if compiles and package["name"] not in BUNDLED:
             sys.exit(f"{crate} compiles C or C++: add the libraries that it bundles to BUNDLED in scripts/sbom.py")
-        return [
-            component("generic", library.name, self.version_of(library), library.license or package["license"])
+        return {
+            library: component("generic", library.name, self.version_of(library), library.license or package["license"])
             for library in BUNDLED.get(package["name"], [])
-        ]
+        }
+
+    def source(self, crate_and_path: str) -> Path:
+        name, path = crate_and_path.split("/", 1)
+        (crate,) = (crate for crate in self.built if crate.startswith(f"{name}@"))
+        return Path(self.packages[crate]["manifest_path"]).parent / path
 
     def version_of(self, library: Library) -> str:
-        name, path = library.version_file.split("/", 1)
-        (crate,) = (crate for crate in self.built if crate.startswith(f"{name}@"))
-        file = Path(self.packages[crate]["manifest_path"]).parent / path
+        file = self.source(library.version_file)
         version = ".".join(re.findall(library.version_pattern, file.read_text()))
         if not re.fullmatch(r"\d+\.\d+\.\d+", version):
             sys.exit(f"found {version!r} as the version of {library.name} in {file}: update BUNDLED in scripts/sbom.py")
@@ -140,12 +197,12 @@ class Workspace:
 def bill_of_materials(version: str, binaries: Path) -> Json:
     workspace = Workspace()
     product = component("generic", "kv", version, "Apache-2.0") | {"type": "application"}
-    standard_library = component("generic", "rust-std", output("rustc", "--version").split()[1], "MIT OR Apache-2.0")
+    standard_library = rust_std()
     components = [standard_library]
     dependencies = defaultdict[str, list[Json]](list)
     for crate, needed in workspace.linked.items():
         described = workspace.crate(crate)
-        libraries = workspace.bundled(crate)
+        libraries = workspace.bundled(crate).values()
         dependencies[described["bom-ref"]] = [*map(workspace.crate, needed), *libraries]
         if described["name"] in PROGRAMS:
             digest = hashlib.sha256((binaries / described["name"]).read_bytes()).hexdigest()

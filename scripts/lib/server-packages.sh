@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Packs kv-node and kvctl for scripts/release, with their man pages and completions, the .proto files, the manual,
-# deploy/ and scripts/cluster. It builds in WORK and writes to PACKAGES.
+# deploy/, scripts/cluster and the third-party notices. It builds in WORK and writes to PACKAGES.
 
 # Prints the name of the archive, without its suffix.
 server_name() {
@@ -44,6 +44,7 @@ gather() {
     cp -r "$2/kv-proto/proto" "$2/include"
     unlink_sources "$2"
     write_help "$2"
+    python3 -B "$ROOT/scripts/notices.py" >"$2/THIRD-PARTY-NOTICES.txt"
 }
 
 # unlink_sources DIR: replaces each Markdown link to a file that is not packed with its text and its path in the source.
@@ -70,6 +71,14 @@ write_help() {
     gzip -9 --no-name "$share"/man/man1/*
 }
 
+# debian_copyright DIR: prints Debian's `copyright` file. It repeats the notices, because a system that leaves out the
+# manual keeps only this file.
+debian_copyright() {
+    say "kv is licensed under the Apache License, Version 2.0: see /usr/share/common-licenses/Apache-2.0."
+    say ""
+    cat "$1/THIRD-PARTY-NOTICES.txt"
+}
+
 # lay_out DIR TREE: moves the archive's contents to their Debian paths.
 lay_out() {
     local depends
@@ -80,6 +89,7 @@ lay_out() {
     install -D -m 0644 -t "$2/lib/systemd/system" "$1/deploy/systemd/kv-node.service"
     install -D -m 0644 -t "$2/etc/kv" "$1/deploy/systemd/kv.toml"
     install -D -t "$2/DEBIAN" "$ROOT"/deploy/debian/*
+    debian_copyright "$1" >"$1/copyright"
     mv "$1"/{bin,include,share} "$2/usr"
     mv "$1" "$2/usr/share/doc/kv"
     say /etc/kv/kv.toml >"$2/DEBIAN/conffiles"

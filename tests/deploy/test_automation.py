@@ -31,3 +31,6 @@ class Automation(unittest.TestCase):
         sbom = json.loads(run(sys.executable, ROOT / "scripts/sbom.py", "0.1.0", BINARIES))
         versions = {component["name"]: component["version"] for component in sbom["components"]}
         self.assertEqual(versions["rocksdb"], versions["librocksdb-sys"].split("+")[1])
+
+    def test_every_linked_component_has_a_licence_text_for_the_notices(self) -> None:
+        self.assertRegex(run(sys.executable, "-B", ROOT / "scripts/notices.py"), r"\nrocksdb [\d.]+: ")

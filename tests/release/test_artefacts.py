@@ -1,4 +1,4 @@
-"""The checksums, the SBOM and the packed Helm chart. The Debian package's files are checked in tests/deploy."""
+"""The checksums, the SBOM, the notices and the Helm chart. tests/deploy checks the Debian package's other files."""
 
 import hashlib
 import json
@@ -30,6 +30,19 @@ SYMBOLS = {
     "sqlite": "sqlite3_step",
     "zstd": "ZSTD_compress",
 }
+NOTICES = "THIRD-PARTY-NOTICES.txt"
+# From licence files, a NOTICE file, comments in C and C++ sources, and the Rust toolchain.
+COPYRIGHTS = (
+    "Tokio Contributors",
+    "The Apache Software Foundation",
+    "Copyright (c) 2011-present, Facebook, Inc.",
+    "Copyright (c) 2011 The LevelDB Authors",
+    "Copyright (C) 1994-2012 Lua.org, PUC-Rio",
+    "Jason Evans",
+    "Yann Collet",
+    "Unicode, Inc.",
+    "Copyright: The Rust Project Developers",
+)
 
 
 class Artefacts(NewUser):
@@ -71,6 +84,33 @@ class Artefacts(NewUser):
             self.assertTrue(
                 any(component["purl"].startswith(f"pkg:generic/{library}@") for component in components), library
             )
+
+    def archived_notices(self) -> str:
+        return run("tar", "-xOf", package("kv-*-linux-*.tar.gz"), "--wildcards", f"*/{NOTICES}")
+
+    def test_the_notices_have_a_text_for_every_third_party_component_of_the_sbom(self) -> None:
+        notices = self.archived_notices()
+        entries = dict(re.findall(r"^(\S+ \d\S*: .+)\n((?:    .+\n)+)", notices, re.MULTILINE))
+        texts = set(re.findall(r"^Text (\d+)\n=+\n.*\S", notices, re.MULTILINE))
+        components = json.loads(package("*.cdx.json").read_text())["components"]
+        third_party = [component for component in components if not component["purl"].startswith("pkg:generic/kv/")]
+        self.assertGreater(len(third_party), 50)
+        for component in third_party:
+            heading = f"{component['name']} {component['version']}: {component['licenses'][0]['expression']}"
+            numbers = set(re.findall(r": text (\d+)$", entries[heading], re.MULTILINE))
+            self.assertTrue(numbers and numbers <= texts, heading)
+
+    def test_the_notices_have_known_copyright_lines(self) -> None:
+        notices = self.archived_notices()
+        self.assertEqual([line for line in COPYRIGHTS if line not in notices], [])
+
+    def test_the_debian_package_has_the_notices_and_a_copyright_file(self) -> None:
+        run("dpkg-deb", "--extract", package("*.deb"), self.directory)
+        documents = self.directory / "usr/share/doc/kv"
+        notices, copyright_file = self.archived_notices(), (documents / "copyright").read_text()
+        self.assertTrue((documents / NOTICES).read_text() == notices, "the packages have different notices")
+        self.assertTrue(copyright_file.endswith(notices), "the copyright file lacks the notices")
+        self.assertIn("/usr/share/common-licenses/Apache-2.0", copyright_file.splitlines()[0])
 
     @unittest.skipUnless(shutil.which("helm"), "needs helm")
     def test_the_pods_of_the_chart_form_a_cluster(self) -> None:
