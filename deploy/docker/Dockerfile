@@ -3,6 +3,7 @@
 #   docker build --tag kv --file deploy/docker/Dockerfile .
 #
 # With target/production as the context, it packages the faster, profile-guided binaries of scripts/dist instead.
+# In the unpacked archive of a release, the same command packages the archive's binaries.
 FROM rust:1.95-bookworm AS build
 
 WORKDIR /src
@@ -20,6 +21,8 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
         && cargo build --profile dist --locked -p kv-node -p kvctl \
         && install -D -t /out target/dist/kv-node target/dist/kvctl \
         && rm -r target; \
+    elif [ -f bin/kv-node ]; then \
+        install -D -t /out bin/kv-node bin/kvctl; \
     else \
         install -D -t /out kv-node kvctl; \
     fi
