@@ -173,6 +173,8 @@ impl Executor {
                 }
                 Err(RoundFailure::Conflict) => database.conflicts += 1,
                 Err(RoundFailure::Unread) => {}
+                // A withdrawn batch must not wait for memory ahead of other commands.
+                Err(RoundFailure::NotAdmitted) if has_withdrawal() => return Ok(Vec::new()),
                 Err(RoundFailure::NotAdmitted) => {
                     if !database.large_round.acquire(memory_until).await {
                         return Err(overloaded("the node's memory for large Redis commands and scripts"));
