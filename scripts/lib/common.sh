@@ -96,10 +96,13 @@ build_release() {
 # The long tier's binaries: links to the optimised kv-node and kvctl, and to the test build's other programs.
 LONG_BINARIES="$CARGO_TARGET_DIR/long"
 
-# Switches later builds and tests to the long tier. Its load generators are optimised, so that they can saturate the
-# nodes.
+# Switches later tests to the long tier.
 use_long_tier() {
     export TEST_TIER=long TEST_BINARIES="$LONG_BINARIES"
+}
+
+# Optimises the load generators of later test builds, so that they can saturate the nodes. This compiles the workspace again.
+optimise_load_generators() {
     TEST_BUILD=("${TEST_PACKAGES[@]}" --config profile.dev.package.kv-client.opt-level=2 --config profile.dev.package.kv-tests.opt-level=1
         --config profile.dev.package.kv-workloads.opt-level=1)
 }
