@@ -87,6 +87,43 @@ async fn purged_segments_are_released_and_their_files_are_recycled() {
     assert_eq!(read(&store(&engine, 1)).await, expected);
 }
 
+/// Two shards share the first segment, and give it up one after the other. The log is too short for any relocation.
+#[tokio::test]
+async fn a_segment_is_kept_until_its_last_entry_is_removed() {
+    for removal in ["purge", "truncate", "destroy"] {
+        let remove_entries = async |engine: &LogEngine, shard: u64| match removal {
+            "purge" => store(engine, shard).purge(log_id(1, 1)).await.unwrap(),
+            "truncate" => store(engine, shard).truncate_after(Some(log_id(1, 0))).await.unwrap(),
+            _ => engine.destroy(ShardId(shard)).await.unwrap(),
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open_small(dir.path());
+        let first_segment = files(dir.path()).into_iter().find(|path| is_segment(path)).unwrap();
+        for shard in [1, 2] {
+            // Only entry 1 remains, with a removed entry on either side.
+            let mut log = store(&engine, shard);
+            append(&mut log, entries(1, 0..3)).await;
+            log.purge(log_id(1, 0)).await.unwrap();
+            log.truncate_after(Some(log_id(1, 1))).await.unwrap();
+        }
+        // Each of these entries starts a segment.
+        for index in 0..2 {
+            append(&mut store(&engine, 3), vec![entry(1, index, 60_000)]).await;
+        }
+        remove_entries(&engine, 2).await;
+        engine.close().await;
+        assert!(first_segment.exists(), "shard 1 still has an entry in it after the {removal}");
+
+        // Replay counts the live entries again, and the next write acts on that count.
+        let engine = open_small(dir.path());
+        append(&mut store(&engine, 3), entries(1, 2..3)).await;
+        assert_eq!(read(&store(&engine, 1)).await, entries(1, 1..2), "after the {removal}");
+        remove_entries(&engine, 1).await;
+        engine.close().await;
+        assert!(!first_segment.exists(), "the {removal} removed its last entry");
+    }
+}
+
 /// Shard 1 and 2 are idle with entries in the first segments; shard 3 goes on and purges.
 #[tokio::test]
 async fn idle_shards_do_not_hold_old_segments_for_ever_and_lose_nothing() {
