@@ -99,13 +99,21 @@ async fn first_reads_miss_the_caches_and_repeated_reads_hit_them() -> Result<()>
 
     read_all().await?;
     let (hits, misses) = lookups("row").await?;
-    ensure!(hits < once_each.start && once_each.contains(&misses), "{hits} hits, {misses} misses");
+    ensure!(hits < once_each.start && once_each.contains(&misses), "row cache: {hits} hits, {misses} misses");
     let (hits, misses) = lookups("block").await?;
-    ensure!(hits > misses && misses > 0.0, "{hits} hits, {misses} misses");
+    ensure!(hits > misses && misses > 0.0, "block cache: {hits} hits, {misses} misses");
 
-    read_all().await?;
-    let (hits, misses) = lookups("row").await?;
-    ensure!(once_each.contains(&hits) && once_each.contains(&misses), "{hits} hits, {misses} misses");
+    // A row is not cached if its read overlaps a write of the replica, such as the new leader's first entry. A later
+    // read caches it.
+    wait::until("all reads to hit the row cache", HANG_TIMEOUT, || async {
+        let before = lookups("row").await?;
+        read_all().await?;
+        let after = lookups("row").await?;
+        let (hits, misses) = (after.0 - before.0, after.1 - before.1);
+        ensure!(once_each.contains(&hits) && misses < once_each.start, "{hits} hits, {misses} misses");
+        Ok(())
+    })
+    .await?;
     cluster.finish().await
 }
 
