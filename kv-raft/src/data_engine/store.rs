@@ -291,14 +291,14 @@ impl Store {
         self.notice_blobs();
         #[cfg(kv_sim)]
         self.compact_in_line()?;
-        if cfg!(kv_sim) {
-            assert!(self.caches_are_half_empty()?, "a cache may evict, which breaks replay: raise data_cache");
-        }
+        #[cfg(kv_sim)]
+        assert!(self.caches_are_half_empty()?, "a cache may evict, which breaks replay: raise data_cache");
         Ok(())
     }
 
     /// Returns whether both caches are far from evicting, although their partitions fill unevenly. The simulation needs
     /// that, because the victim of an eviction depends on addresses and on RocksDB's random ids.
+    #[cfg(kv_sim)]
     fn caches_are_half_empty(&self) -> Result<bool, DataError> {
         // All tables share one block cache.
         let table = self.table(Table::Latest);

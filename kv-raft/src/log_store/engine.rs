@@ -300,12 +300,6 @@ impl LogEngine {
         self.0.shared.shard(shard).map_or(0, |log| log.lock().bytes_after(index))
     }
 
-    /// Waits until the log of a shard is durable through an index. An atomic load when it is.
-    pub async fn wait_durable(&self, shard: ShardId, index: u64) -> Result<(), LogError> {
-        let log = self.0.shared.shard(shard).ok_or(LogError::NoLog(shard))?;
-        self.0.shared.durable(&log, index).await
-    }
-
     /// Returns a handle for waiting on one shard's log without repeated lookups.
     pub fn log_wait(&self, shard: ShardId) -> Result<LogWait, LogError> {
         let log = self.0.shared.shard(shard).ok_or(LogError::NoLog(shard))?;
