@@ -81,7 +81,7 @@ pub(super) struct Pacer {
     /// Signals a write that has to wait.
     waiting: Notify,
     /// The count of log bytes from which large appends are refused, or 0 if they are not.
-    refuse_from: AtomicU64,
+    pub(super) refuse_from: AtomicU64,
 }
 
 /// Removes a write from its queue when its request ends.

@@ -2,6 +2,7 @@
 
 mod dormancy;
 mod flow_control;
+mod interruptions;
 
 use std::collections::BTreeMap;
 use std::path::Path;

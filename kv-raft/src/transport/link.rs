@@ -530,6 +530,19 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_call_that_the_queue_rejects_fails_at_once_and_is_not_counted() {
+        let (link, queue) = link();
+        let within = Duration::from_secs(60);
+        let calls: Vec<_> = (0..LINK_QUEUE_FRAMES).map(|_| link.call(frame(1), within)).collect();
+        let counted = || (link.queued_bytes.load(Ordering::Relaxed), link.waiting.lock().len());
+        assert_eq!(link.call(frame(10), within).await, Err(CallError::QueueFull(NodeId(2))));
+        assert_eq!(counted(), (calls.len(), calls.len()));
+        drop(queue);
+        assert!(matches!(link.call(frame(10), within).await, Err(CallError::Unreachable { .. })));
+        assert_eq!(counted(), (calls.len(), calls.len()));
+    }
+
+    #[tokio::test]
     async fn a_broken_link_fails_pending_calls_and_drops_queued_frames() {
         let (link, mut queue) = link();
         let call = link.call(frame(10), Duration::from_secs(60));

@@ -291,6 +291,7 @@ impl RaftNetworkV2<ShardRaft> for Connection {
         }
     }
 
+    /// Only a leader that was removed from its group sends this. `replica::leader_transfer` makes all other transfers.
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<ShardRaft>,

@@ -1,10 +1,13 @@
 //! Leader transfer, and how the leader continues if the target does not take over.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::support::{self, Cluster, SHARD, awake, eventually, stable};
 use kv_proto::ids::{NodeId, ReplicaId};
 use kv_raft::replica::{DiskSpace, MembershipError, Replica};
+use kv_raft::timing::Timing;
 
 /// Returns the leader and another voter that is fully caught up.
 async fn leader_and_successor(cluster: &Cluster) -> (Arc<Replica>, Arc<Replica>) {
@@ -65,6 +68,32 @@ async fn leadership_is_not_transferred_to_a_replica_that_cannot_lead() {
     let to_a_full_node = leader.transfer_leader(successor.replica()).await;
     assert!(matches!(to_a_full_node, Err(MembershipError::Refused(_))), "{to_a_full_node:?}");
     assert_eq!((leader.is_leader(), leader.status().term), (true, term));
+    cluster.stop_all().await;
+}
+
+/// The controller moves leadership away before it removes a voter, but leadership may return in between.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_removes_itself_transfers_leadership_without_an_election_timeout() {
+    let hour = Duration::from_secs(3600);
+    let mut cluster = Cluster::start(1, Timing { election_min: hour, election_max: hour * 2, ..awake() }).await;
+    cluster.put("a", "1").await;
+    let leader = cluster.leader().await;
+    let term = leader.status().term;
+    for id in [2, 3] {
+        cluster.start_node(NodeId(id)).await;
+        cluster.start_replica(NodeId(id), ReplicaId(id), None).await;
+        leader.add_learner(ReplicaId(id), NodeId(id)).await.unwrap();
+    }
+    let is_alive = |id: &NodeId| cluster.nodes.values().all(|node| node.id == *id || node.transport.alive(*id));
+    eventually("all nodes see each other alive", || cluster.nodes.keys().all(is_alive).then_some(())).await;
+    let caught_up = || leader.status().followers.iter().filter(|follower| follower.lag == 0).count();
+    eventually("the learners have caught up", || (caught_up() == 2).then_some(())).await;
+
+    leader.change_voters(BTreeSet::from([ReplicaId(2), ReplicaId(3)])).await.unwrap();
+    assert_ne!(cluster.leader_after(term).await.replica(), leader.replica());
+    cluster.kill(NodeId(1)).await;
+    cluster.put("b", "2").await;
+    assert_eq!(cluster.get("a").await.as_deref(), Some(b"1".as_slice()));
     cluster.stop_all().await;
 }
 

@@ -3,8 +3,9 @@
 use kv_proto::ids::{NodeId, ReplicaId};
 use kv_proto::levels::NEWEST;
 use kv_raft::replica::{MembershipError, Replica};
+use kv_tier::HANG_TIMEOUT;
 
-use crate::support::{Cluster, eventually, stable};
+use crate::support::{Cluster, awake, eventually, stable};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_can_be_removed_but_a_voter_cannot() {
@@ -74,4 +75,16 @@ async fn a_peer_below_the_feature_level_is_refused_whichever_side_connects() {
         assert!(!transport.alive(old));
         cluster.stop_all().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_a_peer_keeps_refusing_stops_and_reports_the_reason() {
+    let (current, old) = (NodeId(1), NodeId(2));
+    let mut cluster = Cluster::empty(awake());
+    cluster.start_node(current).await;
+    cluster.nodes[&current].transport.set_level(NEWEST + 1);
+    cluster.start_node(old).await;
+    let reason = tokio::time::timeout(HANG_TIMEOUT, cluster.nodes[&old].transport.outcast()).await.unwrap();
+    assert!(reason.contains("node 1 rejected it") && reason.contains("feature levels up to"), "{reason}");
+    cluster.stop_all().await;
 }

@@ -1,11 +1,15 @@
-//! Tests of writes that wait for flow control.
+//! Tests of writes that wait for flow control, and of appends that it refuses.
+
+use std::sync::atomic::Ordering;
 
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::Instant as Deadline;
 
 use super::*;
+use crate::command::CommandBatch;
 use crate::flow::{WriteClass, WriteRates};
 use crate::replica::PacedWrite;
+use crate::transport::messages::encode_append;
 
 /// Returns a write of 1 MiB that may wait for this long.
 fn large_write(wait: Duration) -> PacedWrite {
@@ -35,4 +39,49 @@ async fn a_paced_write_waits_until_its_deadline_or_until_the_rate_admits_it() {
         assert_eq!(waiting.await, Ok(()), "at a rate of {next_rate}");
     }
     end(context, replica).await;
+}
+
+/// Sends the follower entry `index`, with a value of `value_bytes`, while its limit on log bytes is `refuse_from`.
+async fn append_at_limit(
+    follower: &Arc<Replica>,
+    refuse_from: u64,
+    index: u64,
+    value_bytes: usize,
+) -> Result<(), String> {
+    let vote = Vote::new_committed(5, 2);
+    let log_id = |index| LogId::new(vote.leader_id, index);
+    let value = vec![0; value_bytes];
+    let operations = vec![Operation::Put { key: b"k", value: &value }];
+    let command = EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations });
+    let payload = EntryPayload::Normal(CommandBatch::new(Timestamp(1), &[command]));
+    let (prev_log_id, entries) = (index.checked_sub(1).map(log_id), vec![Entry { log_id: log_id(index), payload }]);
+    let body = encode_append(&AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: None });
+    let limit = &follower.context.pacer.refuse_from;
+    loop {
+        limit.store(refuse_from, Ordering::SeqCst);
+        let from = Origin { node: NodeId(2), replica: ReplicaId(2) };
+        let response = Arc::clone(follower).handle(from, FrameKind::Append, body.clone()).await;
+        // A measurement of the real backlog, which is empty, may have removed the limit.
+        if limit.load(Ordering::SeqCst) == refuse_from {
+            return response.map(drop);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backlogged_follower_refuses_only_large_appends_until_it_has_recovered() {
+    const LARGE_BYTES: usize = 64 << 10;
+    let directory = tempfile::tempdir().unwrap();
+    let engines = engines(directory.path());
+    let context = context(&engines, &Timing::default());
+    let follower = Replica::start(&context, spec(1, 0)).await.unwrap();
+    assert_eq!(append_at_limit(&follower, u64::MAX, 0, LARGE_BYTES).await, Ok(()), "below the limit");
+
+    let refused = append_at_limit(&follower, 1, 1, LARGE_BYTES).await;
+    assert!(refused.as_ref().is_err_and(|why| why.contains("far behind")), "{refused:?}");
+    assert_eq!(append_at_limit(&follower, 1, 1, 100).await, Ok(()), "quiet shards are still served");
+
+    assert_eq!(append_at_limit(&follower, 0, 2, LARGE_BYTES).await, Ok(()), "without a limit");
+    assert_eq!(follower.log.bounds().last_log_id.map(|last| last.index), Some(2));
+    end(context, follower).await;
 }

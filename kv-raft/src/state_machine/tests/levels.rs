@@ -76,6 +76,23 @@ async fn a_directory_of_the_first_format_is_fully_migrated_and_stays_usable() {
 }
 
 #[tokio::test]
+async fn a_corrupt_row_fails_the_migration_and_leaves_the_first_format() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let store = engine.store();
+    let mut batch = WriteBatch::default();
+    batch.put_cf(store.raw_table(Table::Meta), keys::meta_applied(SHARD), b"");
+    batch.put_cf(store.raw_table(Table::Meta), keys::META_FORMAT, 1_u32.to_be_bytes());
+    store.write(batch).unwrap();
+    store.flush().unwrap();
+    drop(engine);
+
+    let refused = DataEngine::open(dir.path(), &options()).map(drop);
+    assert!(matches!(&refused, Err(OpenError::Damaged { what, .. }) if what.contains("applied state")), "{refused:?}");
+    assert_eq!(DataEngine::check_on(&crate::storage::Storage::default(), dir.path(), &options()).unwrap().format, 1);
+}
+
+#[tokio::test]
 async fn a_directory_is_refused_by_builds_that_do_not_support_its_feature_level() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());

@@ -146,6 +146,23 @@ async fn the_same_header_resumes_a_broken_transfer_and_any_other_restarts_it() {
     to.stop().await;
 }
 
+/// An address may pass to another node, which may hold a replica with the same ids.
+#[tokio::test]
+async fn a_snapshot_for_another_node_or_cluster_is_refused() {
+    let to = Node::start(2, LONG).await;
+    let misdirected = [
+        SnapshotHeader { to_node_id: 4, ..header(SHARD, 5) },
+        SnapshotHeader { cluster_id: "other".to_owned(), ..header(SHARD, 5) },
+    ];
+    for header in misdirected {
+        let Err(status) = Hand::open_as(&to, header.clone()).await else { panic!("accepted: {header:?}") };
+        assert_eq!(status.code(), Code::FailedPrecondition);
+        assert!(status.message().contains("this is node 2"), "{status}");
+    }
+    assert_eq!(to.lying(), 0);
+    to.stop().await;
+}
+
 fn header_of_entry(index: u64) -> Bytes {
     let mut meta = bytes::BytesMut::new();
     codec::encode_optional_log_id(Some(&log_id(index)), &mut meta);
