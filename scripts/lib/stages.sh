@@ -22,13 +22,14 @@ has_word() {
     [[ " $1 " == *" $2 "* ]]
 }
 
-# begin_run DIRECTORY: starts an empty list of skipped tests, and keeps the logs of the stages in DIRECTORY.
+# begin_run DIRECTORY [SKIPS]: keeps the logs of the stages in DIRECTORY. Skipped tests are listed in a new file, or are
+# added to SKIPS, the list of an enclosing run.
 begin_run() {
     LOGS="$1"
     rm -rf -- "$LOGS"
     mkdir -p "$LOGS"
-    export TEST_SKIPS="$LOGS/skipped"
-    : >"$TEST_SKIPS"
+    export TEST_SKIPS="${2:-$LOGS/skipped}"
+    touch "$TEST_SKIPS"
     RESULTS=()
     FAILED_STAGES=()
     PLAN=()

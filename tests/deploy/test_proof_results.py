@@ -26,6 +26,21 @@ run_part disks 1 step:a step:b step:c
 publish_results
 """
 
+# Replaces the builds, tests and tools of scripts/coverage. The stage `cluster` skips the check that SKIP names.
+COVERAGE_STAND_INS = """
+for name in stage_{install,tools,build,unit,redis,web} copy_dependencies install_cargo_tool llvm_tool cargo python3; do
+    eval "$name() { :; }"
+done
+stage_cluster() { [[ -z "${SKIP:-}" ]] || skip "$SKIP"; }
+"""
+COVERAGE_PART = """
+set -euo pipefail
+for library in common suites results; do source "scripts/lib/$library.sh"; done
+stage_coverage() { scripts/coverage; }
+run_part coverage 1 coverage
+publish_results
+"""
+
 
 class ProofResults(unittest.TestCase):
     """Several attempts at one part of three stages."""
@@ -56,8 +71,8 @@ class ProofResults(unittest.TestCase):
         """Runs the part, and returns the stages that ran."""
         return self.bash(SCRIPT, **variables).split()[1::2]
 
-    def field(self, name: str) -> str:
-        return str(json.loads((self.root / "tests/proof/disks.json").read_text())[name])
+    def field(self, name: str, part: str = "disks") -> str:
+        return str(json.loads((self.root / f"tests/proof/{part}.json").read_text())[name])
 
     def runs(self) -> list[tuple[str, int, bool]]:
         runs = map(json.loads, (self.root / "tests/proof/disks.jsonl").read_text().splitlines())
@@ -137,3 +152,11 @@ class ProofResults(unittest.TestCase):
         self.assertEqual(self.attempt(), ["b", "c"])
         self.assertRegex(self.field("earlier"), "^unfinished")
         self.assertEqual(self.runs(), [("a", 0, False), ("b", 0, False), ("c", 0, False)])
+
+    def test_a_check_that_the_coverage_run_skips_makes_the_part_incomplete(self) -> None:
+        shutil.copy(LIBRARY.parent / "coverage", self.root / "scripts")
+        # The last library that the script reads.
+        (self.root / "scripts/lib/llvm.sh").write_text(COVERAGE_STAND_INS)
+        for skipped, result in (("", "passed"), ("a power cut", "incomplete")):
+            self.bash(COVERAGE_PART, SKIP=skipped)
+            self.assertEqual((self.field("result", "coverage"), self.field("not_run", "coverage")), (result, skipped))
