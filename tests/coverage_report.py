@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from itertools import groupby
 from pathlib import Path
 
-GAPS_SHOWN = 40
+GAPS_PER_CRATE = 10
 TEST_MODULE = r'^#\[cfg\((?:all\()?test\b.*\n(?:#\[path = "(?P<path>.*)"\]\n)?(?:pub\S* )?mod (?P<name>\w+)'
 # As rustfmt lays it out, an item ends with the first line of its own indentation that ends in one of ; , }
 TEST_ITEM = r"^( *)#\[cfg\((?:all\()?test\b.*\n(?:.*\n)*?\1(?:\S.*)?[;,}]$"
@@ -80,20 +80,23 @@ def gaps(files: dict[Path, Lines]) -> Iterator[tuple[int, str]]:
 
 def main(lcov_file: str, records_file: str | None = None) -> None:
     files = product_lines(read_lcov(Path(lcov_file).read_text()))
-    crates: dict[str, list[bool]] = defaultdict(list)
+    crates: dict[str, dict[Path, Lines]] = defaultdict(dict)
     for source, lines in files.items():
-        crates[crate_of(source)] += lines.values()
+        crates[crate_of(source)][source] = lines
     if not crates:
         sys.exit(f"{lcov_file} names no source file below {Path.cwd()}")
 
     records = []
     print(f"{'crate':<12}{'lines':>8}{'covered':>9}")
-    for name, results in sorted(crates.items()):
+    for name, sources in sorted(crates.items()):
+        results = [has_run for lines in sources.values() for has_run in lines.values()]
         print(f"{name:<12}{len(results):>8,}{sum(results) / len(results):>9.1%}")
         records.append({"kind": "coverage", "name": name, "lines": len(results), "lines_covered": sum(results)})
-    print("\nThe longest stretches of lines that no test ran:")
-    for length, location in sorted(gaps(files), reverse=True)[:GAPS_SHOWN]:
-        print(f"{length:>4}  {location}")
+    for name, sources in sorted(crates.items()):
+        if longest := sorted(gaps(sources), reverse=True)[:GAPS_PER_CRATE]:
+            print(f"\nThe longest stretches of {name} that no test ran:")
+            for length, location in longest:
+                print(f"{length:>4}  {location}")
     if records_file:
         Path(records_file).write_text("".join(json.dumps(record) + "\n" for record in records))
 
