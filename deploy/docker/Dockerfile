@@ -19,13 +19,15 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
         && rocksdb="$(scripts/rocksdb --production)" \
         && eval "$rocksdb" \
         && cargo build --profile dist --locked -p kv-node -p kvctl \
-        && install -D -t /out target/dist/kv-node target/dist/kvctl \
+        && python3 -B scripts/notices.py >THIRD-PARTY-NOTICES.txt \
+        && install -D -t /out/bin target/dist/kv-node target/dist/kvctl \
         && rm -r target; \
     elif [ -f bin/kv-node ]; then \
-        install -D -t /out bin/kv-node bin/kvctl; \
+        install -D -t /out/bin bin/kv-node bin/kvctl; \
     else \
-        install -D -t /out kv-node kvctl; \
-    fi
+        install -D -t /out/bin kv-node kvctl; \
+    fi \
+    && install -D -m 0644 -t /out/doc LICENSE THIRD-PARTY-NOTICES.txt
 
 FROM debian:12-slim
 
@@ -38,7 +40,8 @@ RUN apt-get update \
     && useradd --uid 10001 --user-group --home-dir /var/lib/kv --shell /usr/sbin/nologin kv \
     && install -d -o kv -g kv -m 0700 /var/lib/kv
 
-COPY --from=build /out/ /usr/local/bin/
+COPY --from=build /out/bin/ /usr/local/bin/
+COPY --from=build /out/doc/ /usr/share/doc/kv/
 
 ENV KV_DATA_DIR=/var/lib/kv/node
 # IPv6 and IPv4, or IPv4 alone on a host without IPv6.

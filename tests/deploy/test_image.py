@@ -17,6 +17,34 @@ from nodes import BINARIES, ROOT, Node, get, run, until
 from ports import spare_port
 from tiers import long_tier
 
+NOTICES = "THIRD-PARTY-NOTICES.txt"
+# The files of each kind of build context, with stand-ins for the programs that compile the source.
+CONTEXTS = {
+    "source": {
+        **dict.fromkeys(("Cargo.toml", "target/dist/kv-node", "target/dist/kvctl"), ""),
+        **dict.fromkeys(("scripts/install", "scripts/rocksdb", "tools/cargo"), "#!/bin/sh\n"),
+        "scripts/notices.py": "print('notices')",
+    },
+    "archive": {"bin/kv-node": "", "bin/kvctl": "", NOTICES: "notices\n"},
+    "production": {"kv-node": "", "kvctl": "", NOTICES: "notices\n"},
+}
+
+
+def copied_files(context: dict[str, str]) -> dict[str, str]:
+    """Runs the build stage's command in a context. Returns the files that the image copies, by their paths there."""
+    dockerfile = (DEPLOY / "docker/Dockerfile").read_text().replace("\\\n", "")
+    (command,) = re.findall(r"^RUN (?:--mount=\S+ +)+(.*)", dockerfile, re.MULTILINE)
+    with tempfile.TemporaryDirectory(prefix="kv-test-") as directory:
+        for name, text in context.items():
+            file = Path(directory, name)
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(text)
+            file.chmod(0o755)
+        env = {"PATH": f"{directory}/tools:{os.environ['PATH']}"}
+        run("sh", "-c", f'cd "$0" && {command.replace(" /out", " out")}', directory, env=env)
+        copies = re.findall(r"^COPY --from=build /(\S+) (\S+)", dockerfile, re.MULTILINE)
+        return {to + file.name: file.read_text() for source, to in copies for file in Path(directory, source).iterdir()}
+
 
 class Ready(BaseHTTPRequestHandler):
     """Stands in for a ready node."""
@@ -37,6 +65,13 @@ class Image(unittest.TestCase):
         (check,) = re.findall(r"^HEALTHCHECK .* CMD (.*)", (DEPLOY / "docker/Dockerfile").read_text(), re.MULTILINE)
         proxies = dict.fromkeys(("http_proxy", "ALL_PROXY"), f"http://127.0.0.1:{spare_port()}")
         run(*json.loads(check.replace(":7101", f":{server.server_port}")), env=proxies | {"PATH": os.environ["PATH"]})
+
+    def test_every_build_context_gives_the_image_its_programs_licence_and_notices(self) -> None:
+        expected = {"/usr/local/bin/kv-node": "", "/usr/local/bin/kvctl": ""}
+        expected |= {"/usr/share/doc/kv/LICENSE": "licence", f"/usr/share/doc/kv/{NOTICES}": "notices\n"}
+        for kind, context in CONTEXTS.items():
+            with self.subTest(kind):
+                self.assertEqual(copied_files(context | {"LICENSE": "licence"}), expected)
 
     def test_every_build_for_arm64_allows_pages_of_64_kib(self) -> None:
         variables = tomllib.loads((ROOT / ".cargo/config.toml").read_text())["env"]
