@@ -74,7 +74,7 @@ impl Executor {
         job_batch: Arc<JobBatch>,
         until: Instant,
     ) -> JobResponses {
-        Ok(self.round(queue_id, [job_batch].into(), until, || false).boxed().await?.pop().unwrap_or_default())
+        self.round_of_one(queue_id, job_batch, until, || false).boxed().await
     }
 
     /// Like [`Self::evaluate_unqueued`], but dropping the future only withdraws the batch. The running attempt
@@ -88,10 +88,21 @@ impl Executor {
         let (answers, answered) = oneshot::channel::<JobResponses>();
         let executor = Arc::clone(self);
         self.tasks.spawn(async move {
-            let all = executor.round(queue_id, [job_batch].into(), until, || answers.is_closed()).await;
-            drop(answers.send(all.map(|mut all| all.pop().unwrap_or_default())));
+            let responses = executor.round_of_one(queue_id, job_batch, until, || answers.is_closed()).await;
+            drop(answers.send(responses));
         });
         answered.await.unwrap_or_else(|_| Err(self.unanswered()))
+    }
+
+    /// Runs [`Self::round`] for a single job batch. A withdrawn batch gets no responses.
+    async fn round_of_one(
+        &self,
+        queue_id: ShardQueueId,
+        job_batch: Arc<JobBatch>,
+        until: Instant,
+        is_withdrawn: impl Fn() -> bool,
+    ) -> JobResponses {
+        Ok(self.round(queue_id, [job_batch].into(), until, is_withdrawn).await?.pop().unwrap_or_default())
     }
 
     /// Returns the error for a round whose task was cancelled or panicked.
