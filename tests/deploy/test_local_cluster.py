@@ -10,10 +10,9 @@ import unittest
 from pathlib import Path
 
 from nodes import BINARIES, GATE_SETTINGS, ROOT, run, until
-from ports import first_port
+from ports import base_port_variables
 
 SCRIPTS = ("scripts/cluster", "scripts/lib/common.sh", "scripts/lib/nodes.sh")
-BASE_PORTS = ("KV_BASE_PORT", "KV_BASE_HTTP_PORT", "KV_BASE_REDIS_PORT", "KV_BASE_REDIS_CLUSTER_PORT")
 SPECIAL_NAME = "a b 'c' \"d\" $e `f` !g \\"
 
 
@@ -22,7 +21,7 @@ class LocalCluster(unittest.TestCase):
 
     def setUp(self) -> None:
         self.directory = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-"))).resolve()
-        self.env = {name: str(first_port() + 10 * index) for index, name in enumerate(BASE_PORTS, 1)}
+        self.env = base_port_variables()
         self.env |= GATE_SETTINGS | {"PATH": os.environ["PATH"], "HOME": str(self.directory)}
         self.env |= {"KV_HOME": str(self.directory / "home"), "KV_DEFAULT_SHARDS": "1"}
         self.addCleanup(self.cluster, ROOT, "wipe")

@@ -81,3 +81,18 @@ def spare_ports() -> Iterator[int]:
 def spare_port() -> int:
     """A port for a server that runs during one test. It is reused after all other spare ports of the block."""
     return next(spare_ports())
+
+
+def base_ports() -> dict[int, tuple[str, int]]:
+    """The default base ports of scripts/cluster, each with its variable and its replacement in this process's block."""
+    return {
+        7000: ("KV_BASE_PORT", first_port() + 10),
+        7100: ("KV_BASE_HTTP_PORT", first_port() + 20),
+        7200: ("KV_BASE_REDIS_PORT", first_port() + 30),
+        7300: ("KV_BASE_REDIS_CLUSTER_PORT", first_port() + 40),
+    }
+
+
+def base_port_variables() -> dict[str, str]:
+    """The variables that make scripts/cluster use this process's block."""
+    return {variable: str(port) for variable, port in base_ports().values()}

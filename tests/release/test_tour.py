@@ -11,17 +11,10 @@ from pathlib import Path
 
 from new_user import VERSION, NewUser, code_block, package
 from nodes import ROOT
-from ports import first_port
+from ports import base_port_variables, base_ports
 from sandbox import sandbox
 
 README = ROOT / "README.md"
-# The README's base ports, each with its variable and its replacement in this process's block of ports.
-BASE_PORTS = {
-    7000: ("KV_BASE_PORT", first_port() + 10),
-    7100: ("KV_BASE_HTTP_PORT", first_port() + 20),
-    7200: ("KV_BASE_REDIS_PORT", first_port() + 30),
-    7300: ("KV_BASE_REDIS_CLUSTER_PORT", first_port() + 40),
-}
 # Patterns for the commands whose output depends on the machine. All other output must equal the README's.
 VARYING_OUTPUTS = {
     "scripts/cluster up": "The cluster is up",
@@ -47,7 +40,7 @@ def without_timestamps(output: str) -> str:
 def with_own_ports(text: str) -> str:
     def own_port(port: re.Match[str]) -> str:
         node = int(port[0]) % 100
-        _, base = BASE_PORTS[int(port[0]) - node]
+        _, base = base_ports()[int(port[0]) - node]
         return str(base + node)
 
     return re.sub(r"\b7[0-3]0\d\b", own_port, text)
@@ -122,7 +115,7 @@ class Tour(NewUser):
     def take_tour(self, programs: Path) -> None:
         self.assertEqual(self.shell("command -v kvctl"), f"{programs}/kvctl\n")
         self.assertEqual(self.shell("kvctl --version").strip().split("+")[0], f"kvctl {VERSION}")
-        self.env |= {variable: str(base) for variable, base in BASE_PORTS.values()}
+        self.env |= base_port_variables()
         self.env |= {"KV_HOME": f"{self.home}/cluster", "HOME": str(self.home), "no_proxy": "127.0.0.1"}
         try:
             self.run_steps()
