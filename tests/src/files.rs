@@ -1,15 +1,9 @@
-//! Finds the files of the workspace, and copies and corrupts those of data directories.
+//! Lists, copies and corrupts files, such as those of data directories.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-
-/// The root directory of the Cargo workspace.
-#[must_use]
-pub fn workspace() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
 
 /// Copies a directory recursively. No process may write to it during the copy.
 pub fn copy_directory(from: &Path, to: &Path) -> Result<()> {

@@ -23,5 +23,6 @@ pub mod open_metrics;
 pub mod command_output;
 pub mod ports;
 pub mod files;
+pub mod source_tree;
 pub mod gate;
 pub mod wait;

@@ -11,7 +11,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::command_output::CommandOutput;
-use crate::files::workspace;
+use crate::source_tree::workspace;
 
 /// A Python interpreter, and a directory with the stubs generated from the schema.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::files::workspace;
+use crate::source_tree::workspace;
 
 const CUTS: &str = r#"{"kind":"power-cut","faults":{"power":20},"operations":12,"acknowledged":9,"violations":0}"#;
 

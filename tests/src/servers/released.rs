@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::files::workspace;
+use crate::source_tree::workspace;
 
 /// The first release, 0.1.0, which predates feature levels.
 pub const FIRST: &str = "583d185";

@@ -4,7 +4,7 @@
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::files::workspace;
+use kv_tests::source_tree::workspace;
 
 use crate::repository::guarantees::Tests;
 

@@ -6,7 +6,8 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_tests::campaign::setting;
-use kv_tests::files::{files_below, workspace};
+use kv_tests::files::files_below;
+use kv_tests::source_tree::workspace;
 
 /// The activity that makes a node reach a failpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -22,8 +22,8 @@ use kv_tests::clients::python::Python;
 use kv_tests::clients::raw::{self, header, refusal};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::files::workspace;
 use kv_tests::servers::node::NodeProcess;
+use kv_tests::source_tree::workspace;
 use tonic::transport::Channel;
 
 /// A client with the default limits of its library.

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::files::{files_below, workspace};
+use kv_tests::files::files_below;
+use kv_tests::source_tree::workspace;
 
 /// The tests and checkers that a row of a page can name.
 #[derive(Debug, Default)]

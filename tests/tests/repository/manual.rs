@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::files::workspace;
+use kv_tests::source_tree::workspace;
 
 /// Lines outside of code blocks.
 fn prose(text: &str) -> impl Iterator<Item = &str> {

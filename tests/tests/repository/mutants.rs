@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kv_tests::files::workspace;
+use kv_tests::source_tree::workspace;
 
 /// Mutants of the core guarantees, which must never be removed.
 const MUTANTS: [&str; 12] = [

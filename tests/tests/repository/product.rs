@@ -3,7 +3,7 @@
 //! Not here: the tests that use failpoints (`failpoints`).
 
 use anyhow::{Result, ensure};
-use kv_tests::files::workspace;
+use kv_tests::source_tree::workspace;
 
 #[test]
 fn a_product_build_has_no_failpoints() -> Result<()> {

@@ -10,7 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use kv_tests::files::{files_below, workspace};
+use kv_tests::files::files_below;
+use kv_tests::source_tree::workspace;
 
 /// Lines of code in one file, without comments, blank lines and tests: around 400. A longer file has more than one job.
 const PRODUCTION_LINES_MAX: usize = 430;

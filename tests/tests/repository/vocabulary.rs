@@ -8,8 +8,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use kv_tests::files::workspace;
 use kv_tests::servers::node::binary;
+use kv_tests::source_tree::workspace;
 
 use super::guarantees::Tests;
 
