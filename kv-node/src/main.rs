@@ -6,7 +6,7 @@
 
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::Context as _;
@@ -105,11 +105,24 @@ fn write_documentation(matches: &ArgMatches) -> Option<anyhow::Result<()>> {
         }
         ("man", arguments) => {
             let directory = arguments.get_one::<PathBuf>("directory")?;
-            let written = clap_mangen::generate_to(config::command(), directory);
+            let written = write_man_pages(config::command(), directory);
             Some(written.with_context(|| format!("cannot write man pages into {}", directory.display())))
         }
         _ => None,
     }
+}
+
+/// Writes a man page for each command. A synopsis is the usage of `--help`, because the one that `clap_mangen` derives
+/// shows options without their values.
+fn write_man_pages(root: clap::Command, directory: &Path) -> io::Result<()> {
+    fn with_usage(mut command: clap::Command) -> clap::Command {
+        let usage = command.render_usage().to_string();
+        command.override_usage(usage.trim_start_matches("Usage: ").to_owned()).mut_subcommands(with_usage)
+    }
+    let mut root = root.disable_help_subcommand(true);
+    // Gives the subcommands their full names and the global options.
+    root.build();
+    clap_mangen::generate_to(with_usage(root), directory)
 }
 
 /// Only the node's user can read what the node creates. The umask also covers RocksDB's files; existing files keep

@@ -9,3 +9,4 @@ mod completion;
 mod suggestions;
 mod args;
 mod help;
+mod man;

@@ -4,6 +4,7 @@ use clap::CommandFactory as _;
 use kv_client::latest::{as_maintenance, waiting_for_disk_space};
 
 use crate::cli::args::{Cli, Command};
+use crate::cli::man::write_man_pages;
 use crate::commands::backup::BackupCommand;
 use crate::commands::data::consumer::ConsumerCommand;
 use crate::commands::transfer::replicate::ReplicateCommand;
@@ -113,7 +114,7 @@ impl Context {
                 Ok(Exit::Ok)
             }
             Command::Man { directory } => {
-                let written = clap_mangen::generate_to(Cli::command(), directory);
+                let written = write_man_pages(Cli::command(), directory);
                 written.map(|()| Exit::Ok).map_err(|error| Failure::local("write man pages into", directory, &error))
             }
             Command::Shell => Err(Failure::usage("already in the interactive shell")),
