@@ -353,6 +353,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_refusal_by_an_overloaded_node_shrinks_the_window() {
+        let limiter = Limiter::new(TIMEOUT);
+        limiter.run(WINDOW_BYTES_MIN, |_| async { Ok(()) }).await.unwrap();
+        assert!(limiter.batch_bytes() > WINDOW_BYTES_MIN);
+        let is_overloaded = Cell::new(true);
+        let request = |_| {
+            let result = if is_overloaded.replace(false) { Err(overloaded(Outcome::NotApplied)) } else { Ok(()) };
+            async move { result }
+        };
+        limiter.run(1, request).await.unwrap();
+        assert_eq!(limiter.batch_bytes(), WINDOW_BYTES_MIN);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn waiting_for_disk_space_does_not_count_as_a_stall() {
         for (overload_seconds, succeeds) in [(50, true), (70, false)] {
             let freed = Instant::now() + Duration::from_secs(600);
