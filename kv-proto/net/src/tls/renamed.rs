@@ -19,3 +19,17 @@ impl Acceptor {
         self.still_allows(is_secured, peer)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn closing_an_acceptor_by_the_released_names_ends_only_plaintext_connections() {
+        let acceptor = Acceptor::default();
+        let state = || (acceptor.is_closed(), acceptor.goes_on(false, None), acceptor.goes_on(true, None));
+        assert_eq!(state(), (false, true, true));
+        acceptor.set_closed(true);
+        assert_eq!(state(), (true, false, true));
+    }
+}

@@ -184,3 +184,6 @@ impl ClientCertVerifier for ClusterTrust {
         self.algorithms.supported_schemes()
     }
 }
+
+#[cfg(test)]
+mod tests;
