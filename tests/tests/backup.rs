@@ -2,8 +2,10 @@
 
 mod encrypted;
 mod internal_rows;
+mod library;
 mod point_in_time;
 mod restore;
+mod resumed_backups;
 mod resumed_restores;
 mod runbook;
 mod s3_credentials;

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
-use kv_client::Client;
 use kv_client::latest::admin::{ListKeyspacesRequest, ListShardsRequest};
 use kv_client::latest::bulk::Limiter;
+use kv_client::{Client, Keyspace, ServiceError};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::keyspace_range;
@@ -163,6 +163,7 @@ async fn copy(
             Some(tenant) => &WriteKeys::create(&client.admin().latest(), Some(tenant)).await?,
             None => cluster_keys,
         };
+        check_not_recreated(&keyspace, planned).await?;
         let limiter = Limiter::for_keyspace(&keyspace);
         let user_keys = Cell::new(Some(0));
         let copier = KeyspaceCopier { target, plan, planned, keyspace, limiter, keys, progress, user_keys };
@@ -176,10 +177,26 @@ async fn copy(
             Some(changes) => changes,
             None => copier.all().await?,
         };
+        check_not_recreated(&copier.keyspace, planned).await?;
         keyspaces.insert(planned.name.clone(), listed(plan, planned, is_incremental, copied)?);
         counts.keys.extend(copier.user_keys.get().map(|keys| (planned.name.clone(), keys)));
     }
     Ok((keyspaces, counts))
+}
+
+/// Refuses a keyspace that has replaced the planned one. The planned ranges hold none of its keys, so a scan would
+/// succeed and find nothing.
+async fn check_not_recreated(keyspace: &Keyspace, planned: &PlannedKeyspace) -> Result<()> {
+    let routes = match keyspace.routes().await {
+        // The copy of a deleted keyspace is either complete or fails by itself.
+        Err(error) if matches!(error.service(), Some(ServiceError::KeyspaceNotFound { .. })) => return Ok(()),
+        routes => routes.doing(|| format!("read keyspace {}", planned.name))?,
+    };
+    if routes.keyspace().0 != planned.keyspace_id {
+        let why = format!("keyspace {} was deleted and created again since the backup began", planned.name);
+        return Err(BackupError::refused(why, "create a new backup, without --resume"));
+    }
+    Ok(())
 }
 
 fn listed(
@@ -220,21 +237,23 @@ async fn resumed(client: &Client, target: &Target, keys: &WriteKeys) -> Result<P
         BackupError::refused(format!("backup {id} has no plan to resume from"), "create a new backup")
     })?;
     client.admin().latest().list_keyspaces(ListKeyspacesRequest {}).await.doing(|| "reach the cluster".to_owned())?;
-    if client.cluster_id() != Some(&plan.cluster_id) {
-        return Err(BackupError::refused(
-            format!("backup {id} belongs to another cluster"),
-            "omit --resume to create a new backup",
-        ));
-    }
-    if plan.backup_key_id != keys.backup_key_id {
-        let why = format!("encrypt_at_rest or the cluster secret has changed since backup {id} began");
-        return Err(BackupError::refused(why, "omit --resume to create a new backup"));
-    }
-    if plan.until_ms <= now_ms() {
-        let why = format!("backup {id} is too old to resume: its snapshot has expired");
-        return Err(BackupError::refused(why, "omit --resume to create a new backup"));
-    }
+    check_resumable(&plan, client.cluster_id(), keys.backup_key_id, now_ms())?;
     Ok(plan)
+}
+
+/// Checks that the cluster still has the snapshot and the backup key with which a backup began.
+fn check_resumable(plan: &Plan, cluster_id: Option<&str>, backup_key_id: Option<u32>, now_ms: u64) -> Result<()> {
+    let id = &plan.id;
+    let why = if cluster_id != Some(plan.cluster_id.as_str()) {
+        format!("backup {id} belongs to another cluster")
+    } else if plan.backup_key_id != backup_key_id {
+        format!("encrypt_at_rest or the cluster secret has changed since backup {id} began")
+    } else if plan.until_ms <= now_ms {
+        format!("backup {id} is too old to resume: its snapshot has expired")
+    } else {
+        return Ok(());
+    };
+    Err(BackupError::refused(why, "omit --resume to create a new backup"))
 }
 
 /// Returns the cluster's latest backup whose chain of base backups is complete.
@@ -358,5 +377,16 @@ mod tests {
         assert_eq!(cut(&[]), [range("b", "y")]);
         assert_eq!(cut(&["b", "m"]), [range("b", "m"), range("m", "y")]);
         assert_eq!(cut(&["m", "d", "m", "a", "y", "z"]), [range("b", "d"), range("d", "m"), range("m", "y")]);
+    }
+
+    #[test]
+    fn a_backup_is_not_resumed_with_another_key_or_an_expired_snapshot() {
+        for (then, now) in [(None, Some(1)), (Some(1), None), (Some(1), Some(2))] {
+            let plan = Plan { backup_key_id: then, ..Plan::empty("b", 100) };
+            let refusal = |key, now_ms| check_resumable(&plan, Some("c"), key, now_ms).unwrap_err().to_string();
+            check_resumable(&plan, Some("c"), then, 99).unwrap();
+            assert!(refusal(now, 99).starts_with("encrypt_at_rest or the cluster secret has changed"));
+            assert!(refusal(then, 100).ends_with("its snapshot has expired"));
+        }
     }
 }

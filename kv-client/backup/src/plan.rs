@@ -113,6 +113,25 @@ pub(crate) fn is_id(name: &str) -> bool {
 }
 
 #[cfg(test)]
+impl Plan {
+    /// A plan of cluster `c` without keyspaces.
+    pub(crate) fn empty(id: &str, until_ms: u64) -> Self {
+        Self {
+            format: crate::manifest::FORMAT,
+            id: id.to_owned(),
+            cluster_id: "c".to_owned(),
+            at: 0,
+            until_ms,
+            base: None,
+            has_all: true,
+            has_users: false,
+            backup_key_id: None,
+            keyspaces: Vec::new(),
+        }
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use kv_proto::timestamp::now_ms;
 

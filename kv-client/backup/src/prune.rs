@@ -209,7 +209,9 @@ async fn run(target: &Target, from: Timestamp, of: Option<&str>) -> Result<Prune
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::manifest::KeyspaceBackup;
+    use crate::listing::{MANIFEST, PLAN, file};
+    use crate::manifest::{KeyspaceBackup, to_file};
+    use crate::plan::Plan;
 
     fn backup(id: &str, at: u64, base: Option<&str>, keyspaces: &[&str]) -> Manifest {
         let keyspaces = keyspaces.iter().map(|name| ((*name).to_owned(), KeyspaceBackup::default())).collect();
@@ -297,5 +299,30 @@ mod tests {
         let all: Vec<_> = all.iter().collect();
         let pruned = |from| surplus(&all, &[], Timestamp(from)).join("");
         assert_eq!([25, 35, 45].map(pruned), ["", "b", "abc"], "users were deleted before the last one");
+    }
+
+    #[tokio::test]
+    async fn pruning_deletes_abandoned_backups_and_keeps_unfinished_ones_with_their_bases() {
+        let directory = tempfile::tempdir().unwrap();
+        let target = Target::open(directory.path().to_str().unwrap(), true).unwrap();
+        let now = now_ms();
+        let hours_ago = |hours: u64| now - hours * 3_600_000;
+        let [unneeded, base, latest, abandoned, running, paused, remnant, starting] =
+            [99, 98, 97, 96, 95, 94, 25, 23].map(|hours| name_at(hours_ago(hours)));
+        for (id, at) in [(&unneeded, 10), (&base, 20), (&latest, 30)] {
+            target.write(&file(id, MANIFEST), to_file(&backup(id, at, None, &["k"]))).await.unwrap();
+        }
+        let incremental = Plan { base: Some(base.clone()), ..Plan::empty(&running, now + 60_000) };
+        for plan in [Plan::empty(&abandoned, hours_ago(25)), incremental, Plan::empty(&paused, hours_ago(23))] {
+            target.write(&file(&plan.id, PLAN), to_file(&plan)).await.unwrap();
+        }
+        for id in [&abandoned, &running, &paused, &remnant, &starting] {
+            target.write(&file(id, "parts/2/00000-000000"), "entries".into()).await.unwrap();
+        }
+
+        let previewed = preview(&target, Timestamp(40)).await.unwrap();
+        assert_eq!(previewed, [unneeded]);
+        assert_eq!(prune(&target, Timestamp(40), None).await.unwrap().backups, previewed);
+        assert_eq!(target.directories("backups").await.unwrap(), [base, latest, running, paused, starting]);
     }
 }

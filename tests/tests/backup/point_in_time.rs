@@ -239,6 +239,38 @@ async fn a_merge_while_the_archiver_and_a_watcher_are_down_leaves_no_gap() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_larger_than_one_archive_file_is_restored_completely() -> Result<()> {
+    let fixture = Fixture::start().await?;
+    let large = fixture.create("large", "1").await?;
+    fixture.run(&["backup", "create", &fixture.target]).await?;
+    // A file is full at 16 MiB. This value cannot be compressed, and is longer than a compression block.
+    let mut value = vec![0_u8; 500_000];
+    rand::fill(value.as_mut_slice());
+    for key in 0..36 {
+        large.put(format!("k{key}"), value.clone()).await?;
+    }
+    large.delete("k0").await?;
+    // The archive starts at the backup's position, so its first segment has all of these changes.
+    let mut archive = fixture.archive(&[])?;
+    wait::until("the segment's second file", HANG_TIMEOUT, || async {
+        let files = files_below(&Path::new(&fixture.target).join("archive"))?;
+        ensure!(files.iter().any(|file| file.display().to_string().ends_with("-0002")), "{files:?}");
+        Ok(())
+    })
+    .await?;
+    archive.kill().await?;
+    let options = ["--at", "latest", "--only", "large", "--rename", "large=copy"];
+    let restored = fixture.restore(&fixture.target, &options).await?;
+    ensure!(restored.keys.get("large") == Some(&35), "{restored:?}");
+    let copy = fixture.client.keyspace("copy");
+    ensure!(copy.get("k0").await?.is_none(), "the deleted key is restored");
+    for key in ["k1", "k35"] {
+        ensure!(copy.get(key).await?.is_some_and(|entry| entry.value == value), "{key} differs");
+    }
+    fixture.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn writes_around_a_merge_that_the_archiver_missed_are_restored() -> Result<()> {
     // This merge carries no journal, so the archive gets a gap and a baseline.
     let mut fixture = Fixture::start_at_level(MERGED_JOURNALS - 1).await?;
