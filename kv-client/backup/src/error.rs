@@ -1,5 +1,7 @@
 //! The errors of creating, reading and restoring backups.
 
+use std::io::{self, ErrorKind};
+
 use kv_client::{Outcome, ServiceError, Timestamp};
 
 /// Why a backup operation failed.
@@ -14,7 +16,7 @@ pub enum BackupError {
         error: Box<kv_client::Error>,
     },
     /// A request to the directory or object store failed.
-    #[error("{doing}: {error}")]
+    #[error("{doing}: {}", store_cause(error))]
     Store {
         /// The operation that failed.
         doing: String,
@@ -46,7 +48,20 @@ pub enum BackupError {
 /// The result of a backup operation.
 pub type Result<T> = std::result::Result<T, BackupError>;
 
+/// Describes a store's error without the name of the library's type that reported it.
+fn store_cause(error: &object_store::Error) -> String {
+    if let object_store::Error::Generic { source, .. } = error { source.to_string() } else { error.to_string() }
+}
+
 impl BackupError {
+    /// Returns whether a write to a directory failed because its disk is full or a disk quota is used up.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        let Self::Store { error: object_store::Error::Generic { source, .. }, .. } = self else { return false };
+        let kind = source.downcast_ref::<io::Error>().map(io::Error::kind);
+        matches!(kind, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded))
+    }
+
     pub(crate) fn refused(why: impl Into<String>, advice: impl Into<String>) -> Self {
         Self::Refused { why: why.into(), advice: advice.into() }
     }

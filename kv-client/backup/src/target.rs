@@ -191,13 +191,7 @@ impl Target {
         };
         let path = directory.path_to_filesystem(&location)?;
         let written = spawn_blocking(move || local::write(&path, &bytes, &mode)).await;
-        written.unwrap_or_else(|stopped| Err(io::Error::other(stopped))).map_err(|error| {
-            if error.kind() == ErrorKind::AlreadyExists {
-                object_store::Error::AlreadyExists { path: location.to_string(), source: error.into() }
-            } else {
-                object_store::Error::Generic { store: "LocalFileSystem", source: error.into() }
-            }
-        })
+        written.unwrap_or_else(|stopped| Err(io::Error::other(stopped))).map_err(|error| write_error(&location, error))
     }
 
     /// Writes a file, replacing any file of that name.
@@ -313,9 +307,31 @@ impl Target {
     }
 }
 
+/// Converts the error of a write to a directory.
+fn write_error(location: &Path, error: io::Error) -> object_store::Error {
+    if error.kind() == ErrorKind::AlreadyExists {
+        object_store::Error::AlreadyExists { path: location.to_string(), source: error.into() }
+    } else {
+        object_store::Error::Generic { store: "LocalFileSystem", source: error.into() }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_full_disk_is_recognised_and_reported_in_the_words_of_the_system() {
+        let failed = |cause: io::Error| BackupError::Store {
+            doing: "write a".to_owned(),
+            error: write_error(&Path::from("a"), cause),
+        };
+        // ENOSPC has this number on Linux and macOS.
+        let full = failed(io::Error::from_raw_os_error(28));
+        assert_eq!(full.to_string(), "write a: No space left on device (os error 28)");
+        assert!(full.is_disk_full() && failed(ErrorKind::QuotaExceeded.into()).is_disk_full());
+        assert!(!failed(ErrorKind::PermissionDenied.into()).is_disk_full());
+    }
 
     #[tokio::test]
     async fn a_directory_is_created_on_the_first_write_and_its_files_are_read_back() {

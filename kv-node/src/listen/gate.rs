@@ -107,7 +107,9 @@ fn authorize(shared: &NodeShared, request: &Request) -> Result<(Caller, Option<P
         (Some(AccessRule::Public | AccessRule::Authenticated | AccessRule::PerMessage | AccessRule::Node), _)
         | (_, CallerPermissions::Free) => Ok((caller, None)),
         (Some(AccessRule::Cluster(verb)), CallerPermissions::Bound(principal)) => {
-            permissions.may(verb, &format!("{}: it requires the permission to {}", call(path), word(verb)))?;
+            let (action, call) = (word(verb), call(path));
+            let denial = format!("{action} the cluster: its roles lack the permission to {action} (call {call})");
+            permissions.may(verb, &denial)?;
             // An external identity stays valid for as long as its issuer says, whatever the catalog holds by then.
             let user_id = principal.user.user_id;
             Ok((caller, access.user(user_id).map(|_| PermissionGuard { user_id, verb })))

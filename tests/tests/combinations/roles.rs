@@ -63,6 +63,10 @@ async fn backups_are_complete_or_refused(site: &Site) -> Result<()> {
     let reader = site.user("reader", "default", &["observe", "read"]).await?;
     let target = site.path("backups");
     site.refuses(Some(&partial), &format!("backup create {target}"), "may not read").await?;
+    let unobserving = site.user("unobserving", "default", &["read"]).await?;
+    for part in ["may not observe the cluster", "a backup needs the permission to observe"] {
+        site.refuses(Some(&unobserving), &format!("backup create {target}"), part).await?;
+    }
     let listed = site.run(&format!("backup list {target}")).await?;
     ensure!(!listed.contains("done"), "a part of the keys counts as a backup: {listed}");
 

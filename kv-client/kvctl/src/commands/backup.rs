@@ -23,6 +23,7 @@ use kv_backup::listing::{Listed, elsewhere, restorable};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
 use kv_backup::target::{Startup, Target};
+use kv_client::ServiceError;
 use kv_client::latest::admin::{Catalog, GetCatalogRequest};
 use kv_view::encryption::backup_key;
 use kv_view::human;
@@ -33,7 +34,7 @@ use crate::commands::backup::archive::ArchiveArgs;
 use crate::commands::backup::delete::{DeleteArgs, PruneArgs, finished, name};
 use crate::commands::backup::restore::RestoreArgs;
 use crate::commands::backup::schedule::ScheduleCommand;
-use crate::commands::backup::target::{TARGETS, TargetArg, failed, rate};
+use crate::commands::backup::target::{TARGETS, TargetArg, failed, quoted, rate};
 use crate::commands::backup::verify::VerifyArgs;
 use crate::commands::diagnose::doctor::restores;
 use crate::context::Context;
@@ -159,13 +160,12 @@ impl Context {
         let resume = args.resume;
         let users = args.users;
         let options = create::Options { keyspaces, is_incremental, resume, users, ..create::Options::default() };
-        self.if_stopped(Failure::interrupted("interrupted").advise(RESUME_HINT));
+        self.if_stopped(Failure::interrupted("interrupted").advise(resume_hint(&args.target.target)));
         let creation = create_with_pins(&self.client, &target, &options, progress, pins);
-        let manifest = self.with_progress(progress, "copied", creation).await.map_err(|error| {
-            let is_resumable = matches!(error, BackupError::Cluster { .. } | BackupError::Store { .. });
-            let failure = failed(error);
-            if is_resumable && !progress.is_new() { failure.advise(RESUME_HINT) } else { failure }
-        })?;
+        let manifest = self
+            .with_progress(progress, "copied", creation)
+            .await
+            .map_err(|error| creation_failed(error, &args.target.target, !progress.is_new()))?;
         let counts = key_counts(&target, &manifest.id).await;
         self.output.show(json!({ "backup": manifest_json(&manifest, &counts) }), |_| {
             let noun = if counts.total(&manifest) == Some(1) { "key" } else { "keys" };
@@ -217,8 +217,34 @@ impl Context {
     }
 }
 
-const RESUME_HINT: &str =
-    "kvctl backup create TARGET --resume continues the backup while the cluster retains its snapshot";
+const PERMISSIONS_HINT: &str = "a backup needs the permission to observe, to read its keyspaces and, with --users, to \
+                                manage; kvctl whoami shows your permissions, and kvctl role grant adds more";
+
+fn resume_hint(target: &str) -> String {
+    let target = quoted(target);
+    format!("kvctl backup create {target} --resume continues the backup while the cluster retains its snapshot")
+}
+
+fn full_disk_hint(target: &str, has_begun: bool) -> String {
+    let next = if has_begun { resume_hint(target) } else { "create the backup again".to_owned() };
+    format!("free space on the disk of {}, for example with kvctl backup prune; then {next}", quoted(target))
+}
+
+/// Converts the error of `backup create`. A backup that `has_begun` to copy keys can be resumed.
+fn creation_failed(error: BackupError, target: &str, has_begun: bool) -> Failure {
+    let hint = if error.is_disk_full() {
+        full_disk_hint(target, has_begun)
+    } else if let BackupError::Cluster { error: cause, .. } = &error
+        && matches!(cause.service(), Some(ServiceError::PermissionDenied { .. }))
+    {
+        PERMISSIONS_HINT.to_owned()
+    } else if has_begun && matches!(error, BackupError::Cluster { .. } | BackupError::Store { .. }) {
+        resume_hint(target)
+    } else {
+        return failed(error);
+    };
+    failed(error).advise(hint)
+}
 
 /// Returns the ID of the cluster that a backup was taken from.
 fn cluster(listed: &Listed) -> Option<&str> {
@@ -321,5 +347,15 @@ mod tests {
     fn a_rate_has_its_unit() {
         assert_eq!((rate("20MiB"), rate("1 MB")), (Ok(20 << 20), Ok(1_000_000)));
         assert!(["5", "5B", "x", ""].into_iter().all(|text| rate(text).is_err()));
+    }
+
+    #[test]
+    fn the_hint_for_a_full_disk_names_the_target_and_the_next_step() {
+        assert_eq!(
+            full_disk_hint("/mnt/my backups", true),
+            "free space on the disk of '/mnt/my backups', for example with kvctl backup prune; then kvctl backup \
+             create '/mnt/my backups' --resume continues the backup while the cluster retains its snapshot"
+        );
+        assert!(full_disk_hint("/mnt/backups", false).ends_with("then create the backup again"));
     }
 }

@@ -15,7 +15,7 @@ use kv_proto::timestamp::Timestamp;
 use serde_json::json;
 
 use crate::commands::backup::restore_report::{restored_json, restored_table, statement};
-use crate::commands::backup::target::{TargetArg, failed, rate};
+use crate::commands::backup::target::{TargetArg, failed, quoted, rate};
 use crate::context::Context;
 use crate::io::duration;
 use crate::io::exit::{Exit, Failure};
@@ -67,12 +67,6 @@ impl RestoreArgs {
         words.extend(self.rename.iter().map(|(old, new)| format!("--rename {old}={new}")));
         words.join(" ")
     }
-}
-
-/// Quotes a word for a shell, if it needs that.
-fn quoted(word: &str) -> String {
-    let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/:._-+".contains(letter));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 /// The value of `--at`, with its text: `10m` means another time in each run of the same command.

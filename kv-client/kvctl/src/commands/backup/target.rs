@@ -30,6 +30,12 @@ pub(crate) fn rate(text: &str) -> Result<u64, String> {
     size.map(|size| size.as_u64()).ok_or_else(|| "expected a size with a unit, such as 20MiB".to_owned())
 }
 
+/// Quotes a word for a shell, if it needs that.
+pub(crate) fn quoted(word: &str) -> String {
+    let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/:._-+".contains(letter));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
 impl Context {
     pub(crate) fn open_target(&self, target: &TargetArg, is_written: bool) -> Result<Target, Failure> {
         self.open_target_with(target, is_written, job_startup(), Output::alert)
@@ -58,6 +64,11 @@ pub(crate) fn failed(error: BackupError) -> Failure {
     let text = error.to_string();
     match error {
         BackupError::Cluster { doing, error } => error.read(&doing),
+        BackupError::Store { .. } if error.is_disk_full() => {
+            let cause = std::io::Error::other(format!("its disk is full ({text})"));
+            Failure::local("write to", Path::new("the target"), &cause)
+                .advise("free space on the target's disk; kvctl backup prune deletes old backups")
+        }
         BackupError::Store { .. } => Failure::local("use", Path::new("the target"), &std::io::Error::other(text)),
         BackupError::Target(why) => Failure::usage(why),
         BackupError::Damaged { .. } => Failure::no("DAMAGED", text).ending(Exit::Problems),
