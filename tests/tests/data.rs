@@ -4,6 +4,7 @@ mod calls;
 mod cross_shard;
 mod expiry;
 mod phantoms;
+mod recreated_keyspaces;
 mod redis_values;
 mod retention;
 mod routing;

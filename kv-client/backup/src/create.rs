@@ -184,8 +184,8 @@ async fn copy(
     Ok((keyspaces, counts))
 }
 
-/// Refuses a keyspace that has replaced the planned one. The planned ranges hold none of its keys, so a scan would
-/// succeed and find nothing.
+/// Refuses a keyspace that has replaced the planned one. A read of changed keys would succeed in it, and record them
+/// as deleted.
 async fn check_not_recreated(keyspace: &Keyspace, planned: &PlannedKeyspace) -> Result<()> {
     let routes = match keyspace.routes().await {
         // The copy of a deleted keyspace is either complete or fails by itself.

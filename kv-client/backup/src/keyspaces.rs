@@ -18,6 +18,20 @@ pub async fn serving(client: &Client) -> Result<Vec<Keyspace>> {
     Ok(found.filter(serves).collect())
 }
 
+/// Returns the ID of the keyspace that serves requests under a name, if the responding node knows one.
+pub(crate) async fn current_id(client: &Client, name: &str) -> Result<Option<u32>> {
+    Ok(serving(client).await?.iter().find(|keyspace| keyspace.name == name).map(|keyspace| keyspace.keyspace_id))
+}
+
+/// Refuses a keyspace that has replaced the one with which a restore began. Writes go by name, so they succeed in both.
+pub(crate) async fn check_restored(client: &Client, name: &str, first_id: Option<u32>) -> Result<()> {
+    if first_id.zip(current_id(client, name).await?).is_some_and(|(first, current)| first != current) {
+        let why = format!("keyspace {name} was deleted and created again during the restore, and may lack keys");
+        return Err(BackupError::refused(why, "restore it again with --overwrite"));
+    }
+    Ok(())
+}
+
 /// Returns whether a keyspace serves requests. A new one accepts writes before the catalog marks it ready, and a node
 /// may learn of that later still.
 pub(crate) fn serves(keyspace: &Keyspace) -> bool {

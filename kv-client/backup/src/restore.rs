@@ -25,6 +25,7 @@ use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::fill::{Fill, may_ingest};
 use crate::forward::ArchivedChanges;
 use crate::inventory;
+use crate::keyspaces::{check_restored, current_id};
 use crate::listing::{BackupSelector, baselines, chain, file, find};
 use crate::manifest::{KeyspaceBackup, Manifest, Settings};
 use crate::missing_keys::KeyCheck;
@@ -355,7 +356,9 @@ async fn write_all(
         } else {
             progress.write();
             markers.enter(source.to).await?;
+            let keyspace_id = current_id(client, source.to).await?;
             let written = write(client, job, progress).await?;
+            check_restored(client, source.to, keyspace_id).await?;
             markers.leave(source.to).await?;
             written
         };

@@ -151,7 +151,7 @@ impl Scan {
     }
 
     /// Restricts the scan to a range of encoded keys, such as [`ShardRoute::range`](crate::ShardRoute::range), for
-    /// parallel scans.
+    /// parallel scans. The scan fails if the range belongs to another keyspace, such as a deleted one of this name.
     pub fn within(mut self, range: KeyRange) -> Self {
         self.within = range;
         self
@@ -226,7 +226,7 @@ impl Scan {
         }
         scan.check()?;
         let routes = scan.scope.known_routes(scan.scope.deadline(scan.timeout)).await?;
-        if scan.range(&routes).is_none() {
+        if scan.range(&routes)?.is_none() {
             return Ok(0);
         }
         let limit = scan.limit.map_or(u64::MAX, |limit| limit as u64);
@@ -246,8 +246,13 @@ impl Scan {
     }
 
     /// Returns the range of encoded keys that the scan covers.
-    fn range(&self, routes: &Routes) -> Option<KeyRange> {
-        encoded_range(routes, &self.bounds)?.intersection(&self.within)
+    fn range(&self, routes: &Routes) -> Result<Option<KeyRange>> {
+        // An empty result would pass for the end of the keys.
+        if self.within != KeyRange::all() && self.within.intersection(&keyspace_range(routes.keyspace())).is_none() {
+            let why = "is a range of another keyspace, or of a deleted one of this name";
+            return Err(Error::foreseen(ServiceError::invalid("within", why)));
+        }
+        Ok(encoded_range(routes, &self.bounds).and_then(|range| range.intersection(&self.within)))
     }
 
     /// Entries of one page; never more than the limit asks for.
@@ -277,7 +282,7 @@ impl Scan {
             vec![]
         } else {
             let routes = scope.known_routes(scope.deadline(self.timeout)).await?;
-            self.range(&routes)
+            self.range(&routes)?
                 .map_or_else(Vec::new, |range| if self.reverse { vec![range] } else { parts(&routes, &range) })
         };
         // A limit that one page may fill is not worth reading further shards for.
@@ -504,7 +509,7 @@ impl ScanPageRequest {
         if scan.limit == Some(0) {
             return Ok(end);
         }
-        let Some(range) = scan.range(&routes) else { return Ok(end) };
+        let Some(range) = scan.range(&routes)? else { return Ok(end) };
         let resume_at = match &self.cursor {
             None => ScanPosition { position: range.start().clone(), resume: Bytes::new() },
             Some(cursor) => {

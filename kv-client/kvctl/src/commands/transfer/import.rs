@@ -248,11 +248,12 @@ impl Context {
     ) -> Result<Exit, Failure> {
         let SourceInfo { locator, text_bytes, file_bytes, skips_invalid, can_resume } = origin;
         // A dry run works without a cluster, but a reachable cluster must have the keyspace.
-        if let Err(error) = self.here().routes().await
-            && matches!(error.service(), Some(ServiceError::KeyspaceNotFound { .. }))
-        {
-            return Err(error.read("import"));
-        }
+        let keyspace_id = match self.here().routes().await {
+            Err(error) if matches!(error.service(), Some(ServiceError::KeyspaceNotFound { .. })) => {
+                return Err(error.read("import"));
+            }
+            routes => routes.ok().map(|routes| routes.keyspace()),
+        };
         let mut prefix = args.prefix.as_deref().map(|prefix| self.key(prefix)).transpose()?.unwrap_or_default();
         // In a Redis database the prefix belongs before the Redis key, not before the key of each row.
         let mut collections = database(&self.global.keyspace)
@@ -381,6 +382,13 @@ impl Context {
             }
         }
         drop(progress);
+        // Writes go by name, so they succeed in a keyspace that has replaced the first one.
+        if let Some(first) = keyspace_id.filter(|_| !args.dry_run)
+            && self.here().routes().await.is_ok_and(|routes| routes.keyspace() != first)
+        {
+            let why = "the keyspace was deleted and created again during the import, and may lack entries";
+            return Err(Failure::no("REFUSED", why).advise("import the whole source again"));
+        }
         stats.left_out.descriptions.iter().for_each(|what| self.output.note(&format!("not imported: {what}")));
         if stats.left_out.needs_typed_import {
             self.output.note("--typed imports a whole Redis dump with its types, for Redis clients");

@@ -1,0 +1,109 @@
+//! A long operation fails if its keyspace is deleted and created again, instead of reporting success with keys missing.
+//!
+//! Not here: watches (`watch_lineage`), and resumed backups (`backup::resumed_backups`).
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::process::Stdio;
+use std::task::Poll;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::TryStreamExt as _;
+use kv_backup::create::{self, create};
+use kv_backup::progress::Progress;
+use kv_backup::restore::{self, restore};
+use kv_backup::target::Target;
+use kv_tests::clients::kvctl;
+use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::wait;
+use kv_tier::HANG_TIMEOUT;
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::timeout;
+
+const CREATE_ORDERS: [&str; 5] = ["keyspace", "create", "orders", "--shards", "1"];
+
+async fn single_node() -> Result<Cluster> {
+    Cluster::start(Settings::default().nodes(1).shards(1)).await
+}
+
+async fn recreate_orders(cluster: &Cluster) -> Result<()> {
+    let endpoints = cluster.endpoints();
+    kvctl::expect(&endpoints, &["keyspace", "delete", "orders", "--yes"], 0).await?;
+    wait::until("the name to be free", HANG_TIMEOUT, || kvctl::expect(&endpoints, &CREATE_ORDERS, 0)).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scan_within_a_range_of_the_deleted_keyspace_fails() -> Result<()> {
+    let cluster = single_node().await?;
+    kvctl::expect(&cluster.endpoints(), &CREATE_ORDERS, 0).await?;
+    let orders = cluster.client().await?.keyspace("orders");
+    let range = orders.routes().await?.shards().first().context("no shard")?.range().clone();
+    let scan = orders.scan().within(range);
+    orders.put("old", "v").await?;
+    ensure!(scan.clone().count().await? == 1);
+    recreate_orders(&cluster).await?;
+    // With the deleted shard still in the cache, a scan would wait for its timeout.
+    orders.routes().await?;
+
+    let paged = scan.clone().page(None).await.err();
+    let streamed = scan.clone().stream().try_next().await.err();
+    for error in [paged, streamed, scan.count().await.err()] {
+        let error = error.context("the scan has succeeded")?;
+        ensure!(error.to_string().contains("a deleted one of this name"), "{error}");
+    }
+    cluster.finish().await
+}
+
+/// The runtime has one thread, so no response can arrive while the restore is being polled.
+#[tokio::test]
+async fn a_restore_fails_if_its_keyspace_is_recreated_meanwhile() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let target = Target::open(&directory.path().display().to_string(), true)?;
+    let cluster = single_node().await?;
+    let client = cluster.client().await?;
+    client.put("a", "v").await?;
+    let manifest = create(&client, &target, &create::Options::default(), &Progress::default()).await?;
+    let renamed = [("default".to_owned(), "orders".to_owned())].into();
+    let options = restore::Options { renamed, ..restore::Options::default() };
+    let progress = Progress::default();
+    let mut restoring = pin!(restore(&client, &target, manifest, &options, &progress));
+
+    // The restore is suspended after it has written the key, while it restores the keyspace's settings.
+    let written = poll_fn(|context| match restoring.as_mut().poll(context) {
+        Poll::Ready(ended) => Poll::Ready(Some(ended)),
+        Poll::Pending if progress.has_written() && progress.entries() > 0 => Poll::Ready(None),
+        Poll::Pending => Poll::Pending,
+    });
+    let ended = timeout(HANG_TIMEOUT, written).await?;
+    ensure!(ended.is_none(), "the restore has ended early: {ended:?}");
+    recreate_orders(&cluster).await?;
+
+    let error = restoring.await.err().context("the restore has succeeded without its key")?.to_string();
+    // On a slow machine, the suspended request may fail by itself.
+    ensure!(error.contains("deleted and created again") || error.starts_with("restore the settings"), "{error}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_fails_if_its_keyspace_is_recreated_meanwhile() -> Result<()> {
+    let cluster = single_node().await?;
+    let endpoints = cluster.endpoints();
+    kvctl::expect(&endpoints, &CREATE_ORDERS, 0).await?;
+    let mut command = kvctl::command(&endpoints, &[])?;
+    command.args(["-k", "orders", "import", "-", "--format", "jsonl"]);
+    let mut running = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut input = running.stdin.take().context("the standard input of kvctl")?;
+    // A pipe holds less than this, so the import has begun. The line is incomplete, so no write is in flight.
+    let unfinished = format!(r#"{{"key":"a","value":"{}"#, "v".repeat(900_000));
+    timeout(HANG_TIMEOUT, input.write_all(unfinished.as_bytes())).await??;
+    recreate_orders(&cluster).await?;
+    input.write_all(b"\"}\n").await?;
+    drop(input);
+
+    let output = timeout(HANG_TIMEOUT, running.wait_with_output()).await??;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.code() == Some(1) && stderr.contains("deleted and created again"), "{stderr}");
+    cluster.finish().await
+}
