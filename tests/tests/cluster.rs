@@ -1,5 +1,6 @@
 //! Membership, replication, placement, clocks, restarts and upgrades.
 
+mod automatic_splits;
 mod balance;
 mod catch_up;
 mod clock_steps;
@@ -7,6 +8,7 @@ mod clocks;
 mod corrupt_replica;
 mod dead_nodes;
 mod idle_shards;
+mod joining;
 mod lost_quorum;
 mod membership;
 mod memory_node;

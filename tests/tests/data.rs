@@ -1,6 +1,7 @@
 //! Reads, writes, transactions, TTLs and watches.
 
 mod calls;
+mod conditional_writes;
 mod cross_shard;
 mod expiry;
 mod phantoms;

@@ -139,3 +139,19 @@ fn propose_error(error: ProposeError) -> StoreError {
         ProposeError::Fatal(_) => StoreError::OutcomeUnknown,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_change_that_may_be_in_the_log_has_an_unknown_outcome() {
+        let unknown = propose_error(ProposeError::OutcomeUnknown).into_service();
+        assert_eq!(unknown.outcome(), Outcome::Unknown);
+        for error in [propose_error(ProposeError::NoQuorum), read_error(ReadError::Stopped), StoreError::Changed] {
+            let error = error.into_service();
+            assert_eq!((error.outcome(), error.retry_after()), (Outcome::NotApplied, Some(RETRY_AFTER)), "{error}");
+        }
+        assert_eq!(StoreError::Refused("a damaged record".into()).into_service().outcome(), Outcome::NotApplied);
+    }
+}

@@ -269,3 +269,25 @@ async fn nodes_that_swap_addresses_keep_their_identities() -> Result<()> {
     ensure!(cluster.states().await? == [NodeState::Active; 3], "a node is no longer active");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_refuses_to_start_with_the_catalog_file_of_another_cluster() -> Result<()> {
+    let start = || kv_tests::cluster::Cluster::start(Settings::default().nodes(1).shards(1));
+    let (mut ours, mut theirs) = (start().await?, start().await?);
+    ours.client().await?.put("key", "value").await?;
+    ours.node_mut(1).stop().await?;
+    theirs.node_mut(1).stop().await?;
+    let file = ours.node(1).data_dir().join("catalog.bin");
+    let original = std::fs::read(&file)?;
+    std::fs::copy(theirs.node(1).data_dir().join("catalog.bin"), &file)?;
+
+    let (status, output) = ours.node_mut(1).start_refused().await?;
+    ensure!(!status.success() && output.contains("belongs to another node or cluster"), "{status}: {output}");
+    ensure!(output.contains("catalog.bin"), "{output}");
+
+    std::fs::write(&file, original)?;
+    ours.restart(1).await?;
+    ensure!(ours.client().await?.get("key").await?.is_some(), "the refused start lost a key");
+    theirs.discard().await?;
+    ours.discard().await
+}

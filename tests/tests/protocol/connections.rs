@@ -71,3 +71,30 @@ async fn hundreds_of_clients_log_in_at_once_over_tls() -> Result<()> {
     timeout(HANG_TIMEOUT, try_join_all((0..300).map(|_| ClientKind::Redis.open(&address)))).await??;
     cluster.finish().await
 }
+
+#[tokio::test]
+async fn a_redis_client_above_the_connection_limit_is_refused_until_others_leave() -> Result<()> {
+    const CONNECTIONS_MAX: usize = 16;
+
+    let (cluster, address) = start(Settings::default().line(format!("connections_max = {CONNECTIONS_MAX}"))).await?;
+    let mut clients = Vec::new();
+    // The test's earlier gRPC connections may still hold permits, so a client can be refused at first.
+    for _ in 0..CONNECTIONS_MAX {
+        clients.push(wait::until("a client to be served", HANG_TIMEOUT, || ping(&address, "+PONG")).await?);
+    }
+    let refusal = || ping(&address, "-ERR max number of clients reached");
+    wait::until("a further client to be refused", HANG_TIMEOUT, refusal).await?;
+    for client in &mut clients {
+        timeout(HANG_TIMEOUT, expect_reply(client, "PING", "+PONG")).await??;
+    }
+    clients.clear();
+    wait::until("a client to be served again", HANG_TIMEOUT, || ping(&address, "+PONG")).await?;
+    cluster.finish().await
+}
+
+/// Connects, and requires this reply to a `PING`.
+async fn ping(address: &str, expected: &str) -> Result<TcpStream> {
+    let mut client = TcpStream::connect(address).await?;
+    expect_reply(&mut client, "PING", expected).await?;
+    Ok(client)
+}
