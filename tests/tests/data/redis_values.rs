@@ -102,7 +102,32 @@ async fn restore_export_and_import_copy_whole_redis_values() -> Result<()> {
     restores_replace_whole_values(&Database::open(&cluster, 0).await?).await.context("restore")?;
     exports_hold_whole_values(&Database::open(&cluster, 1).await?).await.context("export")?;
     files_of_rows_still_work(&Database::open(&cluster, 2).await?).await.context("files of earlier versions")?;
+    let address = cluster.node(1).http_address();
+    scripts_are_copied_but_are_not_keys(&Database::open(&cluster, 3).await?, &address).await.context("scripts")?;
     cluster.finish().await
+}
+
+async fn scripts_are_copied_but_are_not_keys(db: &Database, address: &str) -> Result<()> {
+    db.run("SET only key").await?;
+    db.run("SCRIPT LOAD return(1)").await?;
+    db.run("EVAL return(2) 0").await?;
+    let ran = db.kvctl("scan", 0).await?;
+    ensure!(ran.stdout.contains("only") && !ran.stdout.contains("return"), "{ran:?}");
+    ensure!(db.kvctl("scan --count", 0).await?.stdout.trim() == "1");
+    let (status, body) = http::get(address, &format!("/v1/keyspaces/{}/keys", db.name)).await?;
+    ensure!(status == 200 && body.contains("only") && !body.contains("return"), "{status} {body}");
+
+    let file = db.path("scripts.jsonl");
+    let ran = db.kvctl(&format!("export {file}"), 0).await?;
+    ensure!(ran.stdout.starts_with("1 entry"), "scripts are counted as keys: {ran:?}");
+    db.run("SCRIPT FLUSH").await?;
+    db.kvctl(&format!("import {file}"), 0).await?;
+    ensure!(db.rows(Sort::Script.prefix()).await?.len() == 2, "the export lacks the scripts");
+
+    // In another keyspace, a key with the prefix of a script is a user's key.
+    db.kvctl_in("default", "--key-encoding hex put ff7300 binary", 0).await?;
+    ensure!(db.kvctl_in("default", "scan", 0).await?.stdout.contains("binary"));
+    Ok(())
 }
 
 async fn restores_replace_whole_values(db: &Database) -> Result<()> {

@@ -2,8 +2,8 @@
 //! or deleted whole.
 
 use kv_proto::pb::v1::KeyValue;
-use kv_proto::redis_rows::{collection_type, database, is_internal, write_refusal};
-use kv_view::entries::EntryView;
+use kv_proto::redis_rows::{collection_type, database, write_refusal};
+use kv_view::entries::{EntryView, is_redis_internal};
 use kv_view::text::show;
 
 use super::route::RestResult;
@@ -28,6 +28,6 @@ pub(super) fn check_read(keyspace: &str, entry: &KeyValue) -> RestResult<()> {
 pub(super) fn views(keyspace: &str, entries: &[KeyValue], with_values: bool) -> Vec<EntryView> {
     let is_database = database(keyspace).is_some();
     let has_value = |entry: &KeyValue| with_values && !(is_database && collection_type(&entry.value).is_some());
-    let shown = entries.iter().filter(|entry| !(is_database && is_internal(&entry.key)));
+    let shown = entries.iter().filter(|entry| !(is_database && is_redis_internal(keyspace, &entry.key)));
     shown.map(|entry| EntryView::of(entry, has_value(entry))).collect()
 }

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::Reply;
-use kv_proto::redis_rows::{collection_type, database, is_internal, write_refusal};
+use kv_proto::redis_rows::{collection_type, database, write_refusal};
+use kv_view::entries::is_redis_internal;
 use kv_view::redis_commands;
 
 use self::kind::RedisType;
@@ -63,10 +64,10 @@ impl Context {
         );
     }
 
-    /// Returns whether tables hide this internal row: a page of a collection, or a cached reply. A database restored
-    /// under another name has such rows too.
+    /// Returns whether tables hide this internal row: a page of a collection, a cached reply or a script. A database
+    /// restored under another name has such rows too.
     pub(crate) fn is_hidden_row(&self, key: &[u8]) -> bool {
-        self.hides_internals() && is_internal(key)
+        self.hides_internals() && is_redis_internal(&self.global.keyspace, key)
     }
 
     /// Refuses a write that could damage a Redis value. `value` is None for a delete or a change of expiry.

@@ -16,10 +16,10 @@ use kv_backup::bookmark::is_bookmark;
 use kv_client::latest::bulk::Limiter;
 use kv_client::{Consistency, Scan};
 use kv_proto::limits::PAGE_ENTRIES_MAX;
-use kv_proto::redis_rows::is_internal;
 use kv_proto::timestamp;
 use kv_proto::timestamp::Timestamp;
 use kv_view::doctor::redis_values::key_list;
+use kv_view::entries::is_redis_internal;
 use kv_view::human;
 use serde_json::json;
 use tempfile::NamedTempFile;
@@ -92,7 +92,7 @@ impl ExportArgs {
 /// Counts of the exported data.
 #[derive(Clone, Copy, Debug, Default)]
 struct ExportCounts {
-    /// The number of entries, without the internal rows of Redis values.
+    /// The number of entries, without Redis scripts and the internal rows of Redis values.
     entries: u64,
     /// The total size of keys and values.
     bytes: u64,
@@ -142,7 +142,8 @@ impl Context {
                 entries.map(|(expires_ms, entry)| ExportEntry::new(entry, expires_ms)).collect();
             collections.sift(&mut exported);
             // A Redis database that was restored under another name still has its internal rows here.
-            counts.entries += exported.iter().filter(|entry| !is_internal(&entry.key)).count() as u64;
+            let keys = exported.iter().filter(|entry| !is_redis_internal(&self.global.keyspace, &entry.key));
+            counts.entries += keys.count() as u64;
             let mut next = Some(exported);
             while let Some(rows) = next {
                 counts.bytes += rows.iter().map(ExportEntry::len).sum::<u64>();
