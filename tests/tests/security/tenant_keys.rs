@@ -184,6 +184,46 @@ async fn only_erasing_destroys_the_keys_of_a_deleted_tenant() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_unwritable_key_file_prevents_new_keys_and_delays_erasure() -> Result<()> {
+    let shop = Shop::start(Settings::default().expect("the keys of an erased tenant are not destroyed yet")).await?;
+    let tenants = async || {
+        let listed: Value = serde_json::from_str(&shop.run("tenant list -o json", 0).await?)?;
+        let listed = listed["tenants"].as_array().context("tenants are not listed")?;
+        anyhow::Ok(listed.iter().map(|tenant| json!([tenant["name"], tenant["keys"]])).collect::<Vec<_>>())
+    };
+    let before = tenants().await?;
+    // A directory in place of the temporary file makes every write of the key file fail.
+    let obstacle = shop.cluster.node(2).data_dir().join("tenant-keys.tmp");
+    fs::create_dir(&obstacle)?;
+
+    let healthy = [shop.cluster.node(1).address()];
+    for arguments in [&["tenant", "create", "bank", "--encrypted"][..], &["tenant", "rotate", "acme"][..]] {
+        let refusal = expect(&healthy, arguments, 1).await?.stderr;
+        // If node 2 leads the catalog, it may generate the key itself and report its own error.
+        ensure!(refusal.contains("did not store the new key") || refusal.contains("tenant-keys.tmp"), "{refusal}");
+    }
+    wait::until("the tenants and their keys to be as before", HANG_TIMEOUT, async || {
+        ensure!(tenants().await? == before);
+        Ok(())
+    })
+    .await?;
+    shop.run("-k orders put order/2 sent", 0).await?;
+    ensure!(shop.run("-k orders get order/1", 0).await?.trim() == "paid");
+
+    ensure!(shop.run("tenant erase acme --confirm acme", 5).await?.contains("Not final"));
+    ensure!(shop.key_file_size(2)? > 0);
+    fs::remove_dir(&obstacle)?;
+    wait::until("the node to destroy the key without another command", HANG_TIMEOUT, async || {
+        ensure!(shop.key_file_size(2)? == 0);
+        Ok(())
+    })
+    .await?;
+    ensure!(shop.run("tenant erase acme --confirm acme", 0).await?.contains("No node has them"));
+    shop.run("tenant create bank --encrypted", 0).await?;
+    shop.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_encrypted_tenant_is_not_deleted_before_the_upgrade_is_finished() -> Result<()> {
     let mut shop = Shop::start(Settings::default().nodes(1)).await?;
     shop.cluster.node_mut(1).kill().await?;
