@@ -181,6 +181,33 @@ mod tests {
     }
 
     #[test]
+    fn a_node_starts_on_a_full_disk_without_reporting_the_unrecorded_start() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = DataPath::from(directory.path()).join("starts.json");
+        let first = start(&path, 1);
+        give_up(&path, &[NodeId(3)], &[]).unwrap();
+        let temporary = directory.path().join("starts.tmp");
+        std::os::unix::fs::symlink("/dev/full", &temporary).unwrap();
+
+        let unrecorded = start(&path, 2);
+        assert!(unrecorded.starts.is_empty(), "peers would reject the next process, whose history lacks this start");
+        assert_eq!(unrecorded.known, BTreeMap::from([(NodeId(3), GIVEN_UP)]));
+
+        std::fs::remove_file(&temporary).unwrap();
+        let next = start(&path, 3);
+        assert_eq!((next.starts.len(), next.starts[0]), (2, first.starts[0]));
+    }
+
+    #[test]
+    fn a_write_error_other_than_a_full_disk_prevents_the_start() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::create_dir(directory.path().join("starts.tmp")).unwrap();
+        let path = DataPath::from(directory.path()).join("starts.json");
+        let error = begin(path, Arc::default()).unwrap_err().to_string();
+        assert!(error.contains("starts.tmp"), "{error}");
+    }
+
+    #[test]
     fn a_damaged_file_is_refused_by_name_and_left_alone() {
         let folder = tempfile::tempdir().unwrap();
         let path = DataPath::from(folder.path()).join("starts.json");

@@ -272,3 +272,19 @@ fn a_refused_write_reports_the_ttl_by_the_given_clock_and_not_by_the_wall_clock(
     let ttl_ms = refusal.current.unwrap().ttl_ms.unwrap();
     assert!((HOUR_MS / 2..=HOUR_MS).contains(&ttl_ms), "{ttl_ms}");
 }
+
+#[test]
+fn a_refusal_of_a_write_without_conditions_is_an_error_and_not_a_success() {
+    use kv_proto::errors::Outcome;
+    use kv_proto::pb::v1::ResponseHeader;
+    use kv_raft::clock::Clock;
+    use kv_raft::command::Reply;
+
+    let clock = Clock::new(Duration::ZERO);
+    for request in [Request::Put(PutRequest::default()), Request::Delete(DeleteRequest::default())] {
+        let reply = Reply::Refused { condition: 0, current: None };
+        let error = super::response(&request, ResponseHeader::default(), reply, &clock).unwrap_err();
+        assert!(matches!(error, ServiceError::Internal { outcome: Outcome::Unknown, .. }), "{error}");
+        assert!(error.to_string().contains("a write without conditions was refused"), "{error}");
+    }
+}
