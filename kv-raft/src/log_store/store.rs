@@ -306,15 +306,3 @@ impl RaftLogStorage<ShardRaft> for LogStore {
         Ok(self.purge_upto(log_id).await?)
     }
 }
-
-impl Debug for LogStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LogStore").field("log", &self.log).finish_non_exhaustive()
-    }
-}
-
-impl Debug for LogReader {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("LogReader").field(&self.0.log.shard).finish()
-    }
-}
