@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
+use kv_client::Client;
 use kv_client::latest::admin::{ListKeyspacesRequest, ListShardsRequest};
 use kv_client::latest::bulk::Limiter;
-use kv_client::{Client, Keyspace, ServiceError};
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::keyspace_range;
@@ -163,7 +163,7 @@ async fn copy(
             Some(tenant) => &WriteKeys::create(&client.admin().latest(), Some(tenant)).await?,
             None => cluster_keys,
         };
-        check_not_recreated(&keyspace, planned).await?;
+        check_not_recreated(client, planned).await?;
         let limiter = Limiter::for_keyspace(&keyspace);
         let user_keys = Cell::new(Some(0));
         let copier = KeyspaceCopier { target, plan, planned, keyspace, limiter, keys, progress, user_keys };
@@ -177,7 +177,7 @@ async fn copy(
             Some(changes) => changes,
             None => copier.all().await?,
         };
-        check_not_recreated(&copier.keyspace, planned).await?;
+        check_not_recreated(client, planned).await?;
         keyspaces.insert(planned.name.clone(), listed(plan, planned, is_incremental, copied)?);
         counts.keys.extend(copier.user_keys.get().map(|keys| (planned.name.clone(), keys)));
     }
@@ -185,14 +185,9 @@ async fn copy(
 }
 
 /// Refuses a keyspace that has replaced the planned one. A read of changed keys would succeed in it, and record them
-/// as deleted.
-async fn check_not_recreated(keyspace: &Keyspace, planned: &PlannedKeyspace) -> Result<()> {
-    let routes = match keyspace.routes().await {
-        // The copy of a deleted keyspace is either complete or fails by itself.
-        Err(error) if matches!(error.service(), Some(ServiceError::KeyspaceNotFound { .. })) => return Ok(()),
-        routes => routes.doing(|| format!("read keyspace {}", planned.name))?,
-    };
-    if routes.keyspace().0 != planned.keyspace_id {
+/// as deleted. The copy of a keyspace that was only deleted is either complete or fails by itself.
+async fn check_not_recreated(client: &Client, planned: &PlannedKeyspace) -> Result<()> {
+    if keyspaces::is_recreated(client, &planned.name, planned.keyspace_id).await? {
         let why = format!("keyspace {} was deleted and created again since the backup began", planned.name);
         return Err(BackupError::refused(why, "create a new backup, without --resume"));
     }

@@ -20,12 +20,24 @@ pub async fn serving(client: &Client) -> Result<Vec<Keyspace>> {
 
 /// Returns the ID of the keyspace that serves requests under a name, if the responding node knows one.
 pub(crate) async fn current_id(client: &Client, name: &str) -> Result<Option<u32>> {
+    // Routes cover only this keyspace, but their fetch is not retried. The list of all keyspaces is.
+    if let Ok(routes) = client.keyspace(name).routes().await {
+        return Ok(Some(routes.keyspace().0));
+    }
     Ok(serving(client).await?.iter().find(|keyspace| keyspace.name == name).map(|keyspace| keyspace.keyspace_id))
+}
+
+/// Returns whether a newer keyspace has taken the name of keyspace `id`. IDs only grow, so a lower one comes from a
+/// node that lags.
+pub(crate) async fn is_recreated(client: &Client, name: &str, id: u32) -> Result<bool> {
+    Ok(current_id(client, name).await?.is_some_and(|current| current > id))
 }
 
 /// Refuses a keyspace that has replaced the one with which a restore began. Writes go by name, so they succeed in both.
 pub(crate) async fn check_restored(client: &Client, name: &str, first_id: Option<u32>) -> Result<()> {
-    if first_id.zip(current_id(client, name).await?).is_some_and(|(first, current)| first != current) {
+    if let Some(first_id) = first_id
+        && is_recreated(client, name, first_id).await?
+    {
         let why = format!("keyspace {name} was deleted and created again during the restore, and may lack keys");
         return Err(BackupError::refused(why, "restore it again with --overwrite"));
     }

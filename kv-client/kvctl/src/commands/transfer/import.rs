@@ -382,9 +382,10 @@ impl Context {
             }
         }
         drop(progress);
-        // Writes go by name, so they succeed in a keyspace that has replaced the first one.
+        // Writes go by name, so they succeed in a keyspace that has replaced the first one. IDs only grow, so a lower
+        // one comes from a node that lags.
         if let Some(first) = keyspace_id.filter(|_| !args.dry_run)
-            && self.here().routes().await.is_ok_and(|routes| routes.keyspace() != first)
+            && self.here().routes().await.is_ok_and(|routes| routes.keyspace() > first)
         {
             let why = "the keyspace was deleted and created again during the import, and may lack entries";
             return Err(Failure::no("REFUSED", why).advise("import the whole source again"));
