@@ -101,7 +101,8 @@ use_long_tier() {
     export TEST_TIER=long TEST_BINARIES="$LONG_BINARIES"
 }
 
-# Optimises the load generators of later test builds, so that they can saturate the nodes. This compiles the workspace again.
+# Optimises the load generators of later test builds, so that they can saturate the nodes. This compiles the
+# workspace again.
 optimise_load_generators() {
     TEST_BUILD=("${TEST_PACKAGES[@]}" --config profile.dev.package.kv-client.opt-level=2 --config profile.dev.package.kv-tests.opt-level=1
         --config profile.dev.package.kv-workloads.opt-level=1)
