@@ -23,6 +23,8 @@ from tiers import choose
 
 # More keys than one log entry holds.
 KEYS = [f"key:{key}" for key in range(5000)]
+# The most keys in one part of a staged transaction.
+PART_KEYS_MAX = 4096
 
 
 def create(nodes: list[Node], server: Connection, *options: str) -> None:
@@ -117,6 +119,22 @@ class Atomicity(unittest.TestCase):
         self.assertIn("staged.response", seen.read_text())
         self.assertEqual(increments(self.server), 1)
         split_first_shard(self.nodes)
+
+    def test_a_read_waits_for_a_slow_transaction_and_sees_all_of_it_or_none(self) -> None:
+        # The locks outlast one attempt of a request, which takes two seconds.
+        seconds = 3
+        keys = [f"key:{key}" for key in range((seconds + 1) * PART_KEYS_MAX)]
+        seen = self.nodes[1].directory / "failpoints-seen"
+        self.nodes[1].env["FAILPOINTS_SEEN"] = str(seen)
+        leader = self.leader_with(f"transact.part={seconds}*sleep(1000)")
+        with connect(leader) as slow, connect(leader) as reader, ThreadPoolExecutor() as pool:
+            written = pool.submit(slow.call, "MSET", *(word for key in keys for word in (key, "1")))
+            until(lambda: self.assertIn("transact.part", seen.read_text()))
+            # Some of these keys are in the first part, which is already locked. A write would wait in the job queue.
+            sample = keys[::100]
+            self.assertIn(reader.call("EXISTS", *sample), [number(0), number(len(sample))])
+            self.assertEqual(written.result(), OK)
+        self.assertEqual(self.server.call("EXISTS", *sample), number(len(sample)))
 
     def test_a_crash_at_each_step_applies_all_or_nothing_and_leaves_no_part_behind(self) -> None:
         for failpoint, applied in [("part", 0), ("prepared", 1), ("decided", 2), ("finished", 3)]:
