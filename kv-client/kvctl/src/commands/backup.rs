@@ -23,7 +23,7 @@ use kv_backup::listing::{Listed, elsewhere, restorable};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
 use kv_backup::target::{Startup, Target};
-use kv_client::ServiceError;
+use kv_client::latest::ServiceError;
 use kv_client::latest::admin::{Catalog, GetCatalogRequest};
 use kv_view::encryption::backup_key;
 use kv_view::human;
@@ -235,7 +235,7 @@ fn creation_failed(error: BackupError, target: &str, has_begun: bool) -> Failure
     let hint = if error.is_disk_full() {
         full_disk_hint(target, has_begun)
     } else if let BackupError::Cluster { error: cause, .. } = &error
-        && matches!(cause.service(), Some(ServiceError::PermissionDenied { .. }))
+        && cause.service().is_some_and(|error| matches!(error.latest().error, ServiceError::PermissionDenied { .. }))
     {
         PERMISSIONS_HINT.to_owned()
     } else if has_begun && matches!(error, BackupError::Cluster { .. } | BackupError::Store { .. }) {
