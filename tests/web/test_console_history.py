@@ -31,9 +31,15 @@ class History(InBrowser):
             ok(node, f"GET {KEYS}/greeting")
         until(lambda: self.assertGreaterEqual(sum(reads(nodes[0]).values()), 3 * READS_PER_NODE))
         past = reads(nodes[0])
+        last_step = max(past)
+
+        def past_of(node: Node) -> dict[int, int]:
+            """Leaves out later steps, in which the console and the nodes make reads of their own."""
+            return {end: count for end, count in reads(node).items() if end <= last_step}
+
         for node in nodes[1:]:
             node.kill()
-            self.assertEqual(reads(nodes[0]), past)
+            self.assertEqual(past_of(nodes[0]), past)
 
         self.open("overview")
         self.assert_shows(".totals", "Unavailable shards 5 of 5 Under-replicated shards 0")
@@ -64,6 +70,6 @@ class History(InBrowser):
         shown = chart.get_attribute("data-until")
         until(lambda: self.assertGreater(ok(nodes[1], "GET /v1/activity")["until_ms"], int(shown or 0) + 10_000))
         nodes[0].kill()
-        self.assertEqual(reads(nodes[1]), past)
+        self.assertEqual(past_of(nodes[1]), past)
         kinds = [event["kind"] for event in ok(nodes[1], "GET /v1/events?limit=100")["events"]]
         self.assertEqual(kinds.count("start"), 4)
