@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_values::args::{Args, integer, quoted};
+use kv_values::args::{Args, integer, quoted, short_text};
 
 use crate::client::{Client, DATABASES};
 use crate::failure::{Result, SYNTAX, error};
@@ -55,7 +55,7 @@ impl<'a> ClientFilter<'a> {
     pub(super) fn parse(mut args: Args<'a>, purpose: Purpose) -> Result<Self> {
         let mut filter = Self { criteria: BTreeMap::new(), skips_caller: purpose == Purpose::Kill };
         while !args.is_empty() {
-            let option = quoted(args.take()?).to_ascii_uppercase();
+            let option = short_text(args.take()?).to_ascii_uppercase();
             let value = args.take()?;
             match option.as_str() {
                 "SKIPME" if value.eq_ignore_ascii_case(b"YES") => filter.skips_caller = true,
@@ -143,7 +143,7 @@ fn parse_ids(first: &[u8], args: &mut Args<'_>, purpose: Purpose) -> Result<Vec<
 }
 
 fn parse_type(name: &[u8]) -> Result<Option<bool>> {
-    match quoted(name).to_lowercase().as_str() {
+    match short_text(name).to_lowercase().as_str() {
         "normal" => Ok(Some(false)),
         "pubsub" => Ok(Some(true)),
         "master" | "primary" | "replica" | "slave" => Ok(None),

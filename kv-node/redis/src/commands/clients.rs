@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kv_resp::{Protocol, Reply};
-use kv_values::args::{Args, quoted};
+use kv_values::args::{Args, quoted, short_text};
 
 use super::Handler::Now;
 use super::client_filter::{ClientFilter, Purpose};
@@ -60,12 +60,12 @@ fn get_name(session: &Session, _: Args<'_>) -> Result<Reply> {
 }
 
 fn set_info(session: &Session, mut args: Args<'_>) -> Result<Reply> {
-    let option = quoted(args.take()?);
+    let option = short_text(args.take()?);
     let mut state = session.client.state.lock();
     let field = match option.to_lowercase().as_str() {
         "lib-name" => &mut state.library,
         "lib-ver" => &mut state.library_version,
-        _ => return Err(format!("ERR Unrecognized option '{option}'").into()),
+        _ => return Err(format!("ERR Unrecognized option '{}'", quoted(option.as_bytes())).into()),
     };
     *field = label(&option, args.take()?)?;
     Ok(Reply::OK)

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use kv_resp::Reply;
-use kv_values::args::{Args, quoted};
+use kv_values::args::{Args, quoted, short_text};
 use kv_values::spec::{Effect, Flag, Keys};
 
 use super::Handler::Now;
@@ -60,7 +60,7 @@ fn tops() -> impl Iterator<Item = &'static str> {
 }
 
 fn known(name: &Bytes) -> Option<&'static str> {
-    ENTRIES.get_key_value(quoted(name).to_lowercase().as_str()).map(|(name, _)| *name)
+    ENTRIES.get_key_value(short_text(name).to_lowercase().as_str()).map(|(name, _)| *name)
 }
 
 /// Returns the given names that are known commands.

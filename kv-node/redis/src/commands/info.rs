@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use futures::FutureExt as _;
 use kv_resp::Reply;
-use kv_values::args::{Args, integer, quoted};
+use kv_values::args::{Args, integer, short_text};
 
 use super::Handler::Now;
 use super::session::mode;
@@ -64,7 +64,7 @@ const SECTIONS: [(&str, bool, Section); 11] = [
 ];
 
 async fn info(session: &Session, args: Args<'_>) -> Result<Reply> {
-    let names: Vec<String> = args.rest().iter().map(|name| quoted(name).to_lowercase()).collect();
+    let names: Vec<String> = args.rest().iter().map(|name| short_text(name).to_lowercase()).collect();
     let has = |name: &str| names.iter().any(|asked| asked.eq_ignore_ascii_case(name));
     let is_asked = |name, is_usual| {
         has(name) || has("all") || has("everything") || (is_usual && (names.is_empty() || has("default")))

@@ -126,10 +126,18 @@ pub fn positions(first: i64, last: i64, length: u64) -> std::ops::Range<u64> {
     start..within(from_start(last) + 1).max(start)
 }
 
-/// Truncates client input for use in an error message.
+/// Converts the first 128 bytes of client input to text, for example to look up a name.
+#[must_use]
+pub fn short_text(word: &[u8]) -> String {
+    String::from_utf8_lossy(word.get(..128).unwrap_or(word)).into_owned()
+}
+
+/// Truncates client input for use in an error message. As in Redis, the text ends before the first NUL byte.
 #[must_use]
 pub fn quoted(word: &[u8]) -> String {
-    String::from_utf8_lossy(word.get(..128).unwrap_or(word)).into_owned()
+    let mut text = short_text(word);
+    text.truncate(text.find('\0').unwrap_or(text.len()));
+    text
 }
 
 #[cfg(test)]
@@ -142,6 +150,14 @@ mod tests {
         assert_eq!(whole, [Some(0), Some(-1), None, None, None, None, None, None]);
         let any = ["+inf", ".5", "0e9", "nan", "1e999", "1e-999", "1 "].map(|text| float(text.as_bytes()));
         assert_eq!(any, [Some(f64::INFINITY), Some(0.5), Some(0.0), None, None, None, None]);
+    }
+
+    #[test]
+    fn errors_quote_an_argument_up_to_its_first_nul_byte() {
+        assert_eq!(quoted(b"\xff\0"), "\u{fffd}");
+        assert_eq!(quoted(b"get\0a\0b"), "get");
+        assert_eq!(quoted(&[b'x'; 200]), "x".repeat(128));
+        assert_eq!(short_text(b"get\0a"), "get\0a");
     }
 
     #[test]

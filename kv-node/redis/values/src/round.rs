@@ -24,7 +24,7 @@ use kv_resp::Reply;
 
 pub use self::deduplication::{is_job_batch_name, job_batch_name};
 pub use self::reads::{CurrentRows, evaluate_reads};
-use crate::args::quoted;
+use crate::args::short_text;
 use crate::commands::{call, find};
 use crate::db::Db;
 pub use crate::db::{Context, Lookups};
@@ -340,7 +340,7 @@ fn refused(why: String) -> JobResult {
 /// The error for a value whose pages are missing.
 fn damage(mismatch: &Mismatch) -> String {
     let (code, cause) = if mismatch.is_foreign { ("WRONGTYPE", " (they belong to another key)") } else { ("ERR", "") };
-    let key = quoted(&mismatch.key);
+    let key = short_text(&mismatch.key);
     format!(
         "{code} the value of key '{key}' is damaged: its pages are missing{cause}. Restore the key from a backup, or remove it with DEL"
     )

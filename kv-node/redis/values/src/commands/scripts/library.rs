@@ -12,7 +12,7 @@ use prost::Message as _;
 use super::native::LIBRARY_SOURCE;
 use super::sandbox::{self, Sandbox, registration_error};
 use super::{FLAGS, sha1};
-use crate::args::quoted;
+use crate::args::{quoted, short_text};
 use crate::db::{Db, FunctionEntry, LibraryEntry};
 use crate::errors::{Result, error};
 
@@ -105,7 +105,7 @@ fn function(named: &Table) -> std::result::Result<FunctionEntry, String> {
     let mut has_callback = false;
     for pair in named.pairs::<Value, Value>() {
         let (argument, value) = pair.map_err(|error| error.to_string())?;
-        let argument = argument.as_string().map(|text| quoted(&text.as_bytes())).unwrap_or_default();
+        let argument = argument.as_string().map(|text| short_text(&text.as_bytes())).unwrap_or_default();
         match (argument.as_str(), value) {
             ("function_name", Value::String(name)) => {
                 function.name = valid_name(&name.as_bytes()).ok_or_else(|| format!("Function {NAME_RULE}"))?;
