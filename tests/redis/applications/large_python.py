@@ -1,4 +1,4 @@
-"""Celery, RQ, django-redis and redis-py with large values and pipelines. Only their timeouts are not the defaults."""
+"""Celery, RQ, django-redis and redis-py with their default settings, and with large values and pipelines."""
 
 import os
 
@@ -11,7 +11,6 @@ from rq import Queue, SimpleWorker
 from events import TIMEOUT_SECONDS, URL, numbers, report_event
 
 app = Celery("large_python", broker=URL, backend=URL)
-app.conf.update(broker_transport_options={"socket_timeout": TIMEOUT_SECONDS}, redis_socket_timeout=TIMEOUT_SECONDS)
 
 
 @app.task(name="repeat")
@@ -27,7 +26,7 @@ def celery_task() -> None:
 
 
 def rq_jobs() -> None:
-    queue = Queue(connection=Redis.from_url(URL, socket_timeout=TIMEOUT_SECONDS))
+    queue = Queue(connection=Redis.from_url(URL))
     jobs = queue.enqueue_many([Queue.prepare_data("os.urandom", (20_000_000,)) for _ in range(20_000)])
     assert queue.count == len(jobs)
     SimpleWorker([queue], connection=queue.connection).work(max_jobs=1)
@@ -43,7 +42,7 @@ def django_pages() -> None:
 
 
 def default_pipeline() -> None:
-    redis = Redis.from_url(URL, socket_timeout=TIMEOUT_SECONDS)
+    redis = Redis.from_url(URL)
     runs = redis.incr("runs")
     pipeline = redis.pipeline()
     for key in range(50_000):
@@ -52,9 +51,7 @@ def default_pipeline() -> None:
 
 
 def main() -> None:
-    options = {"SOCKET_TIMEOUT": TIMEOUT_SECONDS}
-    backend = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": URL, "OPTIONS": options}
-    settings.configure(CACHES={"default": backend})
+    settings.configure(CACHES={"default": {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": URL}})
     for number in numbers():
         for step in (celery_task, rq_jobs, django_pages, default_pipeline):
             step()
