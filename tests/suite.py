@@ -26,14 +26,14 @@ import tiers
 
 
 class Report(unittest.TestResult):
-    """Prints one line for each test when it ends."""
+    """Prints one line for each test when it ends, with its failures, so that an interrupted run shows them too."""
 
     def __init__(self, suite: str) -> None:
         """Starts the clock."""
         super().__init__()
         self.suite = suite
         self.counts = Counter[str]()
-        self.reported_problems = 0
+        self.reported_problems: list[tuple[unittest.TestCase, str]] = []
         self.reported_skips = 0
         self.last_report = time.monotonic()
 
@@ -58,11 +58,13 @@ class Report(unittest.TestResult):
             self.print_line(outcome or "", "(setup and cleanup)")
 
     def take_outcome(self) -> str | None:
-        """Whether something failed or was skipped since the last call."""
-        problems, skips = len(self.problems()), len(self.skipped)
-        has_failed, was_skipped = problems > self.reported_problems, skips > self.reported_skips
-        self.reported_problems, self.reported_skips = problems, skips
-        if has_failed:
+        """Prints the failures since the last call, and returns whether something failed or was skipped."""
+        failures = [problem for problem in self.problems() if problem not in self.reported_problems]
+        was_skipped = len(self.skipped) > self.reported_skips
+        self.reported_problems, self.reported_skips = self.problems(), len(self.skipped)
+        for test, traceback in failures:
+            print(f"\n== FAILED {self.suite} {test.id()}\n{traceback}", flush=True)
+        if failures:
             self.counts["failed"] += 1
             return "FAILED"
         return "SKIPPED" if was_skipped else None
@@ -73,10 +75,10 @@ class Report(unittest.TestResult):
         self.last_report = now
 
     def finish(self) -> Counter[str]:
-        """Prints all failures, and records the skipped tests."""
+        """Lists the failed tests, and records the skipped ones."""
         self.report_fixtures()
-        for test, traceback in self.problems():
-            print(f"\n== FAILED {self.suite} {test.id()}\n{traceback}", flush=True)
+        for test, _ in self.problems():
+            print(f"failed: {self.suite} {test.id()}", flush=True)
         for test, missing in self.skipped:
             self.counts["skipped"] += 1
             record_skip(f"{self.suite} {test.id()}: {missing}".replace("\n", " "))
