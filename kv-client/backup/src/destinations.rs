@@ -25,7 +25,7 @@ pub(crate) enum Destination {
     Absent,
     /// It exists with default settings, or as a restore creates it. The backup's settings replace them.
     Unconfigured,
-    /// It exists with its own settings, which are kept.
+    /// It exists with its own settings, or with those of the backup. They are kept.
     Configured,
 }
 
@@ -89,10 +89,12 @@ impl Destinations {
         Ok(Self { listed, existing })
     }
 
-    /// Returns any ready keyspace, from which the cluster's time can be read.
+    /// Returns a ready keyspace, from which the cluster's time can be read. It prefers a destination, because the user
+    /// may have no access to the others.
     pub(crate) fn any(&self) -> Option<&str> {
         let is_usable = |one: &&Keyspace| one.keyspace_id != SYSTEM_KEYSPACE.0 && one.state() == KeyspaceState::Ready;
-        self.listed.iter().find(is_usable).map(|keyspace| keyspace.name.as_str())
+        let names = self.listed.iter().filter(is_usable).map(|keyspace| keyspace.name.as_str());
+        names.min_by_key(|name| !self.existing.contains_key(*name))
     }
 
     pub(crate) fn keyspace_id(&self, name: &str) -> Option<u32> {
@@ -101,6 +103,10 @@ impl Destinations {
 
     pub(crate) fn destination(&self, name: &str, backed_up: &Settings) -> Destination {
         let Some(Existing { settings, .. }) = self.existing.get(name) else { return Destination::Absent };
+        // An update that changes nothing would still need the permission to manage.
+        if settings.are_default() && backed_up.are_default() {
+            return Destination::Configured;
+        }
         // A restore sets the audit level when it creates a keyspace, and the other settings at its end.
         let audit = if settings.audit == backed_up.audit { 0 } else { settings.audit };
         if (Settings { audit, ..settings.clone() }).are_default() {

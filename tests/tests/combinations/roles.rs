@@ -76,6 +76,12 @@ async fn backups_are_complete_or_refused(site: &Site) -> Result<()> {
     site.run(&format!("backup restore {target} --rename default=restored")).await?;
     let (restored, original) = (site.client.keyspace("restored"), site.client.keyspace("default"));
     ensure!(content(&restored, "").await? == content(&original, "").await?, "the backup is incomplete");
+
+    // A restore into an existing keyspace needs no access to another one, and no permission to manage.
+    site.run("keyspace create own").await?;
+    let owner = site.user("owner", "own", &["observe", "read,write:own"]).await?;
+    site.run_as(Some(&owner), &format!("backup restore {target} --only default --rename default=own")).await?;
+    ensure!(content(&site.client.keyspace("own"), "").await? == content(&original, "").await?, "keys are missing");
     Ok(())
 }
 
