@@ -262,6 +262,10 @@ async fn a_scan_resumes_from_its_cursor() {
     assert_eq!(table.text().lines().filter(|line| line.starts_with("KEY")).count(), 1);
     assert_eq!(table.text().lines().count(), 2501);
     assert_eq!(run(&fake, &["scan", "--cursor", "!"]).await.code, 2);
+    let refused = run(&fake, &["scan", "--cursor", "AAAA", "-o", "json"]).await;
+    assert!(refused.code != 0 && !refused.text().contains("entries"), "{refused:?}");
+    let none = run(&fake, &["scan", "--prefix", "other", "-o", "json"]).await.json();
+    assert_eq!(none["entries"], Value::Array(Vec::new()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -97,6 +97,11 @@ async fn read_page(
     limiter.read(read).await
 }
 
+/// The start of the JSON document. It is printed with the first entries, so a scan that fails at once prints nothing.
+fn json_opening() -> String {
+    format!("{{\"format\":{JSON_FORMAT},\"entries\":[")
+}
+
 impl Context {
     /// Runs `scan`.
     pub(crate) async fn scan(&self, args: &ScanArgs) -> Result<Exit, Failure> {
@@ -114,9 +119,6 @@ impl Context {
         let consistency = self.consistency().await?;
         let scan = scan.consistency(consistency);
         let mut buffer = RowBuffer::default();
-        if self.output.is_json() {
-            self.output.raw(format!("{{\"format\":{JSON_FORMAT},\"entries\":[").as_bytes())?;
-        }
         let limiter = Limiter::new(self.global.timeout);
         loop {
             let scan = scan.clone().page_size(left.min(PAGE_ENTRIES));
@@ -149,7 +151,8 @@ impl Context {
         if self.output.is_json() {
             let cursor = cursor.map_or(Value::Null, Value::from);
             let snapshot = snapshot.map_or_else(String::new, |at| format!(",\"snapshot\":\"{at}\""));
-            self.output.raw(format!("],\"cursor\":{cursor}{snapshot}}}\n").as_bytes())?;
+            let opening = if buffer.printed == 0 { json_opening() } else { String::new() };
+            self.output.raw(format!("{opening}],\"cursor\":{cursor}{snapshot}}}\n").as_bytes())?;
         } else {
             self.output.note(&human::count(buffer.printed, "key"));
             if buffer.hidden > 0 {
@@ -227,7 +230,7 @@ impl Context {
                 Value::Object(timed_json(entry, *ttl, !args.keys_only)).to_string()
             };
             let text = entries.iter().map(document).collect::<Vec<_>>().join(",\n");
-            let separator = if printed > 0 { ",\n" } else { "" };
+            let separator = if printed > 0 { ",\n".to_owned() } else { json_opening() };
             return self.output.raw(format!("{separator}{text}").as_bytes());
         }
         let had_ttl = buffer.has_ttl;
