@@ -218,7 +218,7 @@ impl Context {
 }
 
 const PERMISSIONS_HINT: &str = "a backup needs the permission to observe, to read its keyspaces and, with --users, to \
-                                manage; kvctl whoami shows your permissions, and kvctl role grant adds more";
+                                manage; --only selects keyspaces, and kvctl whoami shows your permissions";
 
 fn resume_hint(target: &str) -> String {
     let target = quoted(target);
@@ -227,7 +227,10 @@ fn resume_hint(target: &str) -> String {
 
 fn full_disk_hint(target: &str, has_begun: bool) -> String {
     let next = if has_begun { resume_hint(target) } else { "create the backup again".to_owned() };
-    format!("free space on the disk of {}, for example with kvctl backup prune; then {next}", quoted(target))
+    format!(
+        "free space on the disk, for example with kvctl backup prune {} --keep DURATION; then {next}",
+        quoted(target)
+    )
 }
 
 /// Converts the error of `backup create`. A backup that `has_begun` to copy keys can be resumed.
@@ -353,8 +356,8 @@ mod tests {
     fn the_hint_for_a_full_disk_names_the_target_and_the_next_step() {
         assert_eq!(
             full_disk_hint("/mnt/my backups", true),
-            "free space on the disk of '/mnt/my backups', for example with kvctl backup prune; then kvctl backup \
-             create '/mnt/my backups' --resume continues the backup while the cluster retains its snapshot"
+            "free space on the disk, for example with kvctl backup prune '/mnt/my backups' --keep DURATION; then kvctl \
+             backup create '/mnt/my backups' --resume continues the backup while the cluster retains its snapshot"
         );
         assert!(full_disk_hint("/mnt/backups", false).ends_with("then create the backup again"));
     }
