@@ -173,16 +173,18 @@ impl FollowerProgress {
         let mut needed: Vec<u64> = replica.needed.keys().into_iter().map(|last| last + 1).collect();
         needed.extend(std::mem::replace(&mut self.sent, needed.clone()));
         for (follower, matched) in metrics.replication.iter().flatten() {
-            let next = end(*matched);
-            let reached = self.followers.entry(*follower).or_insert((next, now));
-            if reached.0 != next {
-                *reached = (next, now);
-            }
-            if now.saturating_duration_since(reached.1) < STUCK_AFTER {
-                needed.push(next);
-            }
+            needed.extend(self.needed_by(*follower, end(*matched), now));
         }
         needed
+    }
+
+    /// Records a follower's next index, and returns it unless the follower has stalled there.
+    fn needed_by(&mut self, follower: u64, next: u64, now: Instant) -> Option<u64> {
+        let reached = self.followers.entry(follower).or_insert((next, now));
+        if reached.0 != next {
+            *reached = (next, now);
+        }
+        (now.saturating_duration_since(reached.1) < STUCK_AFTER).then_some(next)
     }
 }
 
@@ -224,6 +226,17 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_log_is_retained_for_a_follower_until_it_stalls() {
+        let (mut progress, start) = (FollowerProgress::default(), Instant::now());
+        let mut needed =
+            |follower, next, halves: u32| progress.needed_by(follower, next, start + STUCK_AFTER / 2 * halves);
+        assert_eq!([needed(2, 5, 0), needed(3, 5, 0)], [Some(5), Some(5)]);
+        assert_eq!([needed(2, 5, 1), needed(3, 6, 1)], [Some(5), Some(6)]);
+        assert_eq!([needed(2, 5, 2), needed(3, 6, 2)], [None, Some(6)]);
+        assert_eq!([needed(2, 6, 3), needed(3, 6, 3)], [Some(6), None]);
+    }
 
     #[test]
     fn logs_in_memory_together_keep_a_share_of_their_budget() {
