@@ -86,6 +86,12 @@ async fn one_snapshot_is_enough_however_much_is_written_during_the_transfer() {
     eventually("the log to be purged past the follower", || (purged(&leader) > behind).then_some(())).await;
     cluster.restart(away, ReplicaId(away.0)).await;
     let installed = &cluster.nodes[&away].metrics.snapshots_installed;
+    // A few of these are worth a purge, also on a machine that is too busy for many small writes.
+    let large = random(128 << 10, 0);
+    for _ in (0..50).take_while(|_| installed.get() == 0) {
+        cluster.put("large", &large).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     eventually("a snapshot", || (installed.get() >= 1).then_some(())).await;
     eventually("the follower to catch up", || (lag(&leader, ReplicaId(away.0)) < 200).then_some(())).await;
     load.await_more_writes().await;
