@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
+use kv_proto::keys::keyspace_range;
 use kv_proto::pb::v1::{self as pb, pipeline_call, pipeline_reply};
 use tokio::time::{Instant, sleep_until};
 
@@ -368,6 +369,11 @@ impl Scope {
             return Ok(route);
         }
         let routes = self.routes.refresh(deadline).await.map_err(AttemptError::from)?;
+        // Keyspace IDs only grow, so no later routes will cover a position that precedes the keyspace.
+        if matches!(target, Target::Position(position) if position < keyspace_range(routes.keyspace()).start()) {
+            let why = format!("keyspace {:?} was deleted and created again during the scan", self.name);
+            return Err(CallFailure::from(ServiceError::Refused { why, force: String::new() }).into());
+        }
         locate(&routes, target)?.ok_or_else(|| {
             let why = format!("keyspace {:?} has no shard for the key yet", self.name);
             AttemptError::from(CallFailure::from(ServiceError::NotReady {

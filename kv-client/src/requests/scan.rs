@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use kv_proto::errors::ServiceError;
+use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::glob::Glob;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, keyspace_range};
@@ -205,7 +205,7 @@ impl Scan {
     #[must_use]
     pub fn stream(self) -> ScanStream {
         let limit = self.limit.unwrap_or(usize::MAX);
-        let entries = stream::once(Arc::new(self).begin()).try_flatten().take(limit);
+        let entries = stream::once(Arc::new(self).entries()).try_flatten().take(limit);
         ScanStream(entries.boxed())
     }
 
@@ -245,10 +245,33 @@ impl Scan {
         Ok(count.min(limit))
     }
 
+    /// Returns the cached routes, or new ones if the range of [`Scan::within`] may belong to a newer keyspace.
+    async fn routes(&self) -> Result<Arc<Routes>> {
+        let deadline = self.scope.deadline(self.timeout);
+        let routes = self.scope.known_routes(deadline).await?;
+        if !self.is_foreign_to(&routes) {
+            return Ok(routes);
+        }
+        self.scope.routes.refresh(deadline.at).await.map_err(|error| Error::from_call(error, Outcome::NotApplied, 1))
+    }
+
+    /// Returns whether the range of [`Scan::within`] lies outside the keyspace of these routes.
+    fn is_foreign_to(&self, routes: &Routes) -> bool {
+        self.within != KeyRange::all() && self.within.intersection(&keyspace_range(routes.keyspace())).is_none()
+    }
+
+    /// Returns whether a failed first read is repeated, because the routes that were `cached` before it belong to a
+    /// deleted keyspace. A snapshot scan is not repeated: its timestamp could show the new keyspace as empty.
+    fn must_replan(&self, cached: Option<&Routes>) -> bool {
+        let current = self.scope.routes.known();
+        let is_recreated = cached.zip(current).is_some_and(|(cached, current)| cached.keyspace() < current.keyspace());
+        is_recreated && !matches!(self.consistency, Consistency::Snapshot { .. })
+    }
+
     /// Returns the range of encoded keys that the scan covers.
     fn range(&self, routes: &Routes) -> Result<Option<KeyRange>> {
         // An empty result would pass for the end of the keys.
-        if self.within != KeyRange::all() && self.within.intersection(&keyspace_range(routes.keyspace())).is_none() {
+        if self.is_foreign_to(routes) {
             let why = "is a range of another keyspace, or of a deleted one of this name";
             return Err(Error::foreseen(ServiceError::invalid("within", why)));
         }
@@ -275,13 +298,22 @@ impl Scan {
         Ok(())
     }
 
+    async fn entries(self: Arc<Self>) -> Result<BoxStream<'static, Result<Entry>>> {
+        let cached = self.scope.routes.known();
+        let mut entries = self.clone().begin().await?.boxed().fuse();
+        let first = entries.next().await;
+        if matches!(first, Some(Err(_))) && self.must_replan(cached.as_deref()) {
+            return Ok(self.begin().await?.boxed());
+        }
+        Ok(stream::iter(first).chain(entries).boxed())
+    }
+
     async fn begin(self: Arc<Self>) -> Result<impl Stream<Item = Result<Entry>> + Send + use<>> {
         self.check()?;
-        let scope = &self.scope;
         let parts = if self.limit == Some(0) {
             vec![]
         } else {
-            let routes = scope.known_routes(scope.deadline(self.timeout)).await?;
+            let routes = self.routes().await?;
             self.range(&routes)?
                 .map_or_else(Vec::new, |range| if self.reverse { vec![range] } else { parts(&routes, &range) })
         };
@@ -501,10 +533,15 @@ impl ScanPageRequest {
     }
 
     async fn read(self) -> Result<Read> {
-        let scan = self.scan;
+        let cached = self.scan.scope.routes.known();
+        let read = self.read_once().await;
+        if read.is_err() && self.scan.must_replan(cached.as_deref()) { self.read_once().await } else { read }
+    }
+
+    async fn read_once(&self) -> Result<Read> {
+        let scan = &self.scan;
         scan.check()?;
-        let scope = &scan.scope;
-        let routes = scope.known_routes(scope.deadline(scan.timeout)).await?;
+        let routes = scan.routes().await?;
         let end = Read { entries: vec![], next: None };
         if scan.limit == Some(0) {
             return Ok(end);

@@ -13,6 +13,7 @@ use kv_backup::create::{self, create};
 use kv_backup::progress::Progress;
 use kv_backup::restore::{self, restore};
 use kv_backup::target::Target;
+use kv_client::Keyspace;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -34,25 +35,53 @@ async fn recreate_orders(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Returns a handle of a new client, so that no other handle refreshes its routes.
+async fn orders_with_cached_routes(cluster: &Cluster) -> Result<Keyspace> {
+    let orders = cluster.client().await?.keyspace("orders");
+    orders.routes().await?;
+    Ok(orders)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_scan_within_a_range_of_the_deleted_keyspace_fails() -> Result<()> {
     let cluster = single_node().await?;
     kvctl::expect(&cluster.endpoints(), &CREATE_ORDERS, 0).await?;
     let orders = cluster.client().await?.keyspace("orders");
     let range = orders.routes().await?.shards().first().context("no shard")?.range().clone();
-    let scan = orders.scan().within(range);
+    let scan = orders.scan().within(range.clone());
     orders.put("old", "v").await?;
     ensure!(scan.clone().count().await? == 1);
+    let other = orders_with_cached_routes(&cluster).await?;
     recreate_orders(&cluster).await?;
-    // With the deleted shard still in the cache, a scan would wait for its timeout.
-    orders.routes().await?;
 
+    // The first scan of each client begins with the routes of the deleted keyspace.
     let paged = scan.clone().page(None).await.err();
-    let streamed = scan.clone().stream().try_next().await.err();
-    for error in [paged, streamed, scan.count().await.err()] {
+    let streamed = other.scan().within(range).stream().try_next().await.err();
+    for error in [paged, streamed, scan.clone().page(None).await.err(), scan.count().await.err()] {
         let error = error.context("the scan has succeeded")?;
         ensure!(error.to_string().contains("a deleted one of this name"), "{error}");
     }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scan_with_stale_routes_reads_the_new_keyspace_unless_it_reads_a_snapshot() -> Result<()> {
+    let cluster = single_node().await?;
+    kvctl::expect(&cluster.endpoints(), &CREATE_ORDERS, 0).await?;
+    let paged = orders_with_cached_routes(&cluster).await?;
+    let streamed = orders_with_cached_routes(&cluster).await?;
+    let ranged = orders_with_cached_routes(&cluster).await?;
+    let snapshot = orders_with_cached_routes(&cluster).await?.snapshot().await?;
+    recreate_orders(&cluster).await?;
+    let orders = orders_with_cached_routes(&cluster).await?;
+    orders.put("new", "v").await?;
+    let range = orders.routes().await?.shards().first().context("no shard")?.range().clone();
+
+    ensure!(paged.scan().page(None).await?.entries.len() == 1);
+    ensure!(streamed.scan().stream().try_collect::<Vec<_>>().await?.len() == 1);
+    ensure!(ranged.scan().within(range).count().await? == 1);
+    let error = snapshot.scan().page(None).await.err().context("the snapshot scan has succeeded")?;
+    ensure!(error.to_string().contains("deleted and created again during the scan"), "{error}");
     cluster.finish().await
 }
 
