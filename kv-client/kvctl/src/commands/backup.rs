@@ -37,7 +37,7 @@ use crate::commands::backup::schedule::ScheduleCommand;
 use crate::commands::backup::target::{TARGETS, TargetArg, failed, quoted, rate};
 use crate::commands::backup::verify::VerifyArgs;
 use crate::commands::diagnose::doctor::restores;
-use crate::context::Context;
+use crate::context::{Context, signals};
 use crate::io::duration;
 use crate::io::exit::{Exit, Failure};
 use crate::io::output::{Grid, Output, Text, toned};
@@ -140,7 +140,12 @@ impl Context {
     /// Handles signals itself, because a backup that is stopped or has failed needs a longer pin to be resumed.
     async fn create_backup(&self, args: &CreateArgs) -> Result<Exit, Failure> {
         let (progress, mut pins) = (Progress::new(args.rate), SnapshotPins::at_least(args.pin));
-        let done = self.unless_stopped(self.create_and_show(args, &progress, &mut pins)).await;
+        let stop = signals::requested(self.session).inspect(|_| {
+            if args.resume || !progress.is_new() {
+                self.if_stopped(Failure::interrupted("interrupted").advise(resume_hint(&args.target.target)));
+            }
+        });
+        let done = self.unless(stop, self.create_and_show(args, &progress, &mut pins)).await;
         if done.is_err() {
             // A second signal ends the wait.
             let _ = self.unless_stopped(pins.keep_for_resumption().map(Ok)).await;
@@ -160,7 +165,6 @@ impl Context {
         let resume = args.resume;
         let users = args.users;
         let options = create::Options { keyspaces, is_incremental, resume, users, ..create::Options::default() };
-        self.if_stopped(Failure::interrupted("interrupted").advise(resume_hint(&args.target.target)));
         let creation = create_with_pins(&self.client, &target, &options, progress, pins);
         let manifest = self
             .with_progress(progress, "copied", creation)

@@ -5,6 +5,7 @@ use std::time::Duration;
 use kv_tier::HANG_TIMEOUT;
 use pty_process::{Command, Pty};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
 use tokio::process::Child;
 use tokio::time::timeout;
 
@@ -175,6 +176,23 @@ async fn ctrl_c_during_a_write_says_that_its_outcome_is_unknown() {
     let (code, shown) = terminal.ends().await;
     assert_eq!(code, 130, "{shown}");
     assert!(shown.contains("the outcome is UNKNOWN"), "{shown}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ctrl_c_before_a_backup_has_begun_suggests_resuming_only_a_resumed_one() {
+    let directory = tempfile::tempdir().unwrap();
+    let target = directory.path().display().to_string();
+    for resumes in [false, true] {
+        // This node accepts a connection and never responds.
+        let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut arguments = vec!["backup", "create", &target, "--timeout", "1m"];
+        arguments.extend(resumes.then_some("--resume"));
+        let mut terminal = Terminal::start(&node.local_addr().unwrap().to_string(), &arguments);
+        let _connection = timeout(HANG_TIMEOUT, node.accept()).await.expect("kvctl connects").unwrap();
+        terminal.press(CTRL_C).await;
+        let (code, shown) = terminal.ends().await;
+        assert_eq!((code, shown.contains("--resume")), (130, resumes), "{shown}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
