@@ -134,6 +134,9 @@ impl Keyspace {
     }
 
     /// Reads the keyspace at a past timestamp, which must be covered by its retention or by an earlier snapshot.
+    ///
+    /// A keyspace with retention is empty before its creation, even if a deleted one of this name had keys then.
+    /// [`Routes::keyspace`] distinguishes the two.
     #[must_use]
     pub fn as_of(&self, at: Timestamp) -> Snapshot {
         Snapshot::new(&self.0, at)
