@@ -29,7 +29,10 @@ pub(crate) async fn current_id(client: &Client, name: &str) -> Result<Option<u32
 
 /// Returns whether a newer keyspace has taken the name of keyspace `id`. IDs only grow, so a lower one comes from a
 /// node that lags.
-pub(crate) async fn is_recreated(client: &Client, name: &str, id: u32) -> Result<bool> {
+///
+/// # Errors
+/// If the cluster does not respond.
+pub async fn is_recreated(client: &Client, name: &str, id: u32) -> Result<bool> {
     Ok(current_id(client, name).await?.is_some_and(|current| current > id))
 }
 

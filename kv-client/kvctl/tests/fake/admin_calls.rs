@@ -60,7 +60,11 @@ admin! {
     };
     list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse = |fake, _input| {
         let names = std::iter::once("default".to_owned()).chain(fake.keyspaces());
-        let listing = |name: String| admin::KeyspaceListing { keyspace: Some(fake.keyspace(&name)), shards: 1 };
+        let listing = |name: String| {
+            let mut keyspace = fake.keyspace(&name);
+            keyspace.keyspace_id += u32::from(fake.is_recreated());
+            admin::KeyspaceListing { keyspace: Some(keyspace), shards: 1 }
+        };
         Ok(admin::ListKeyspacesResponse { keyspaces: names.map(listing).collect() })
     };
     update_keyspace(UpdateKeyspaceRequest) -> UpdateKeyspaceResponse = |fake, input| {

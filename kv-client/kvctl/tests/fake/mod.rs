@@ -31,6 +31,8 @@ const KEYSPACE: KeyspaceId = KeyspaceId(2);
 const SHARD: u64 = 4;
 /// A write of this key is never answered, nor is the second step of deleting this prefix.
 pub(crate) const UNANSWERED: &str = "unanswered";
+/// Once this key is written, fetches of routes fail and keyspaces are listed with a newer ID.
+pub(crate) const RECREATING: &str = "recreating";
 /// 2023-11-14T22:13:20Z.
 const FIRST_VERSION: u64 = 1_700_000_000_000 << 16;
 
@@ -108,6 +110,10 @@ impl Fake {
     /// Adds a keyspace.
     pub(crate) fn add_keyspace(&self, name: &str) {
         self.state.lock().unwrap().keyspaces.insert(name.to_owned());
+    }
+
+    fn is_recreated(&self) -> bool {
+        self.state.lock().unwrap().data.contains_key(RECREATING.as_bytes())
     }
 
     fn answer(&self, call: Call) -> Result<Reply, ServiceError> {
@@ -345,6 +351,9 @@ impl KvService for Fake {
         let name = request.into_inner().header.unwrap_or_default().keyspace;
         if !matches!(name.as_str(), "" | "default") && !self.keyspaces().contains(&name) {
             return Err(ServiceError::KeyspaceNotFound { name }.into());
+        }
+        if self.is_recreated() {
+            return Err(Status::unavailable("the routes are unavailable"));
         }
         let shard = self.shard();
         let route = pb::ShardRoute {

@@ -11,6 +11,7 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use kv_backup::keyspaces::is_recreated;
 use kv_backup::redis_values::Mode;
 use kv_client::ServiceError;
 use kv_proto::limits::EXPIRES_MS_MAX;
@@ -28,6 +29,7 @@ use self::selection::ColumnArgs;
 use self::sorting::SortArgs;
 use self::source::SourceFormat;
 use self::table::{CsvLayout, CsvOptions};
+use crate::commands::backup::target::failed;
 use crate::commands::transfer::redis::address::is_url;
 use crate::commands::transfer::redis::import::TypedArgs;
 use crate::context::Context;
@@ -382,10 +384,9 @@ impl Context {
             }
         }
         drop(progress);
-        // Writes go by name, so they succeed in a keyspace that has replaced the first one. IDs only grow, so a lower
-        // one comes from a node that lags.
+        // Writes go by name, so they succeed in a keyspace that has replaced the first one.
         if let Some(first) = keyspace_id.filter(|_| !args.dry_run)
-            && self.here().routes().await.is_ok_and(|routes| routes.keyspace() > first)
+            && is_recreated(&self.client, &self.global.keyspace, first.0).await.map_err(failed)?
         {
             let why = "the keyspace was deleted and created again during the import, and may lack entries";
             return Err(Failure::no("REFUSED", why).advise("import the whole source again"));
