@@ -34,7 +34,7 @@ use crate::commands::backup::archive::ArchiveArgs;
 use crate::commands::backup::delete::{DeleteArgs, PruneArgs, finished, name};
 use crate::commands::backup::restore::RestoreArgs;
 use crate::commands::backup::schedule::ScheduleCommand;
-use crate::commands::backup::target::{TARGETS, TargetArg, failed, quoted, rate};
+use crate::commands::backup::target::{TARGETS, TargetArg, failed, full_disk_hint, quoted, rate};
 use crate::commands::backup::verify::VerifyArgs;
 use crate::commands::diagnose::doctor::restores;
 use crate::context::{Context, signals};
@@ -229,18 +229,15 @@ fn resume_hint(target: &str) -> String {
     format!("kvctl backup create {target} --resume continues the backup while the cluster retains its snapshot")
 }
 
-fn full_disk_hint(target: &str, has_begun: bool) -> String {
-    let next = if has_begun { resume_hint(target) } else { "create the backup again".to_owned() };
-    format!(
-        "free space on the disk, for example with kvctl backup prune {} --keep DURATION; then {next}",
-        quoted(target)
-    )
+/// Returns how to continue once the cause of a failed backup is removed.
+fn next_step(target: &str, has_begun: bool) -> String {
+    if has_begun { resume_hint(target) } else { "create the backup again".to_owned() }
 }
 
 /// Converts the error of `backup create`. A backup that `has_begun` to copy keys can be resumed.
 fn creation_failed(error: BackupError, target: &str, has_begun: bool) -> Failure {
     let hint = if error.is_disk_full() {
-        full_disk_hint(target, has_begun)
+        full_disk_hint(target, &next_step(target, has_begun))
     } else if let BackupError::Cluster { error: cause, .. } = &error
         && cause.service().is_some_and(|error| matches!(error.latest().error, ServiceError::PermissionDenied { .. }))
     {
@@ -358,11 +355,12 @@ mod tests {
 
     #[test]
     fn the_hint_for_a_full_disk_names_the_target_and_the_next_step() {
+        let hint = |target: &str, has_begun| full_disk_hint(target, &next_step(target, has_begun));
         assert_eq!(
-            full_disk_hint("/mnt/my backups", true),
+            hint("/mnt/my backups", true),
             "free space on the disk, for example with kvctl backup prune '/mnt/my backups' --keep DURATION; then kvctl \
              backup create '/mnt/my backups' --resume continues the backup while the cluster retains its snapshot"
         );
-        assert!(full_disk_hint("/mnt/backups", false).ends_with("then create the backup again"));
+        assert!(hint("/mnt/backups", false).ends_with("then create the backup again"));
     }
 }

@@ -60,6 +60,12 @@ pub(crate) fn job_startup() -> Startup {
     if std::io::stderr().is_terminal() { Startup::FailFast } else { Startup::Wait }
 }
 
+/// Returns the hint for a target whose disk is full. `next` is the step that follows once space is free.
+pub(super) fn full_disk_hint(target: &str, next: &str) -> String {
+    let target = quoted(target);
+    format!("free space on the disk, for example with kvctl backup prune {target} --keep DURATION; then {next}")
+}
+
 pub(crate) fn failed(error: BackupError) -> Failure {
     let text = error.to_string();
     match error {
@@ -67,7 +73,7 @@ pub(crate) fn failed(error: BackupError) -> Failure {
         BackupError::Store { .. } if error.is_disk_full() => {
             let cause = std::io::Error::other(format!("its disk is full ({text})"));
             Failure::local("write to", Path::new("the target"), &cause)
-                .advise("free space on the target's disk; kvctl backup prune deletes old backups")
+                .advise(full_disk_hint("TARGET", "repeat the command"))
         }
         BackupError::Store { .. } => Failure::local("use", Path::new("the target"), &std::io::Error::other(text)),
         BackupError::Target(why) => Failure::usage(why),
