@@ -10,6 +10,7 @@ use tokio::process::{Child, Command};
 use crate::clients::secured;
 use crate::command_output::CommandOutput;
 use crate::servers::node::{binary, without_aws_settings};
+use crate::wait;
 
 /// The command with its endpoints, the tier's timeout unless `arguments` has one, and no identity. The caller adds
 /// `arguments`.
@@ -74,4 +75,12 @@ pub async fn expect(endpoints: &[String], arguments: &[&str], code: i32) -> Resu
     let CommandOutput { code: ended, stdout, stderr } = &ran;
     ensure!(*ended == Some(code), "kvctl {arguments:?} ended with {ended:?}, not {code}:\n{stdout}\n{stderr}");
     Ok(ran)
+}
+
+/// Deletes a keyspace, and creates an empty one of the same name with one shard.
+pub async fn recreate_keyspace(endpoints: &[String], name: &str) -> Result<()> {
+    expect(endpoints, &["keyspace", "delete", name, "--yes"], 0).await?;
+    let create = ["keyspace", "create", name, "--shards", "1"];
+    wait::until("the name to be free", kv_tier::HANG_TIMEOUT, || expect(endpoints, &create, 0)).await?;
+    Ok(())
 }

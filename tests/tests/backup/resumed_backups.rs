@@ -69,11 +69,9 @@ async fn a_backup_of_a_recreated_keyspace_is_not_resumed_as_an_empty_one() -> Re
     let target = directory.path().display().to_string();
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
     let endpoints = cluster.endpoints();
-    let create = ["keyspace", "create", "orders", "--shards", "1"];
-    kvctl::expect(&endpoints, &create, 0).await?;
+    kvctl::expect(&endpoints, &["keyspace", "create", "orders", "--shards", "1"], 0).await?;
     let plan = interrupt_backup(&cluster, directory.path(), "orders").await?;
-    kvctl::expect(&endpoints, &["keyspace", "delete", "orders", "--yes"], 0).await?;
-    wait::until("the name to be free", HANG_TIMEOUT, || kvctl::expect(&endpoints, &create, 0)).await?;
+    kvctl::recreate_keyspace(&endpoints, "orders").await?;
 
     let refused = kvctl::expect(&endpoints, &["backup", "create", &target, "--resume"], 1).await?;
     ensure!(refused.stderr.contains("keyspace orders was deleted and created again"), "{refused:?}");

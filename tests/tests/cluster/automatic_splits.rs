@@ -13,9 +13,11 @@ use kv_tier::HANG_TIMEOUT;
 
 const VALUE_BYTES: usize = 100_000;
 
-/// Returns a value that compression cannot shrink. The length must be a multiple of 16.
+/// Returns a value that compression cannot shrink.
 fn random_value(bytes: usize) -> Vec<u8> {
-    (0..bytes / 16).flat_map(|_| rand::random::<u128>().to_be_bytes()).collect()
+    let mut value = vec![0_u8; bytes];
+    rand::fill(value.as_mut_slice());
+    value
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,7 +17,6 @@ use kv_client::Keyspace;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
-use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
@@ -26,13 +25,6 @@ const CREATE_ORDERS: [&str; 5] = ["keyspace", "create", "orders", "--shards", "1
 
 async fn single_node() -> Result<Cluster> {
     Cluster::start(Settings::default().nodes(1).shards(1)).await
-}
-
-async fn recreate_orders(cluster: &Cluster) -> Result<()> {
-    let endpoints = cluster.endpoints();
-    kvctl::expect(&endpoints, &["keyspace", "delete", "orders", "--yes"], 0).await?;
-    wait::until("the name to be free", HANG_TIMEOUT, || kvctl::expect(&endpoints, &CREATE_ORDERS, 0)).await?;
-    Ok(())
 }
 
 /// Returns a handle of a new client, so that no other handle refreshes its routes.
@@ -52,7 +44,7 @@ async fn a_scan_within_a_range_of_the_deleted_keyspace_fails() -> Result<()> {
     orders.put("old", "v").await?;
     ensure!(scan.clone().count().await? == 1);
     let other = orders_with_cached_routes(&cluster).await?;
-    recreate_orders(&cluster).await?;
+    kvctl::recreate_keyspace(&cluster.endpoints(), "orders").await?;
 
     // The first scan of each client begins with the routes of the deleted keyspace.
     let paged = scan.clone().page(None).await.err();
@@ -72,7 +64,7 @@ async fn a_scan_with_stale_routes_reads_the_new_keyspace_unless_it_reads_a_snaps
     let streamed = orders_with_cached_routes(&cluster).await?;
     let ranged = orders_with_cached_routes(&cluster).await?;
     let snapshot = orders_with_cached_routes(&cluster).await?.snapshot().await?;
-    recreate_orders(&cluster).await?;
+    kvctl::recreate_keyspace(&cluster.endpoints(), "orders").await?;
     let orders = orders_with_cached_routes(&cluster).await?;
     orders.put("new", "v").await?;
     let range = orders.routes().await?.shards().first().context("no shard")?.range().clone();
@@ -107,7 +99,7 @@ async fn a_restore_fails_if_its_keyspace_is_recreated_meanwhile() -> Result<()> 
     });
     let ended = timeout(HANG_TIMEOUT, written).await?;
     ensure!(ended.is_none(), "the restore has ended early: {ended:?}");
-    recreate_orders(&cluster).await?;
+    kvctl::recreate_keyspace(&cluster.endpoints(), "orders").await?;
 
     let error = restoring.await.err().context("the restore has succeeded without its key")?.to_string();
     // On a slow machine, the suspended request may fail by itself.
@@ -127,7 +119,7 @@ async fn an_import_fails_if_its_keyspace_is_recreated_meanwhile() -> Result<()> 
     // A pipe holds less than this, so the import has begun. The line is incomplete, so no write is in flight.
     let unfinished = format!(r#"{{"key":"a","value":"{}"#, "v".repeat(900_000));
     timeout(HANG_TIMEOUT, input.write_all(unfinished.as_bytes())).await??;
-    recreate_orders(&cluster).await?;
+    kvctl::recreate_keyspace(&endpoints, "orders").await?;
     input.write_all(b"\"}\n").await?;
     drop(input);
 
