@@ -71,12 +71,19 @@ impl ReadView {
         row.ok().flatten().flatten().is_some_and(|row| row.ends.at() == Some(expires))
     }
 
-    /// Returns up to `most` keys that have expired by `now`, with their expiry times. Blocking.
-    pub(crate) fn expired(&self, now: Timestamp, most: usize) -> Result<Vec<(Timestamp, Bytes)>, DataError> {
+    /// Returns up to `most` keys that have expired by `now`, with their expiry times. It stops after the key with which
+    /// their size reaches `bytes_max`. Blocking.
+    pub(crate) fn expired(
+        &self,
+        now: Timestamp,
+        most: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<(Timestamp, Bytes)>, DataError> {
         let expiries = &self.replica_state().expiries;
         let (since, from) = expiries.begin();
         let snapshot = self.snapshot()?;
         let mut expired = Vec::new();
+        let mut bytes = 0;
         let mut first: Option<(Timestamp, Bytes)> = None;
         for extent in self.areas().extents() {
             let start = keys::meta_expiry(extent, since, &from);
@@ -88,9 +95,10 @@ impl ReadView {
                 if self.range().contains(&key) && self.areas().of(&key) == extent {
                     // The next scan must find the entry again unless it has been removed.
                     first = first.into_iter().chain([(expires, key.clone())]).min();
-                    if expires > now || expired.len() >= most {
+                    if expires > now || expired.len() >= most || bytes >= bytes_max {
                         break;
                     }
+                    bytes += key.len();
                     expired.push((expires, key));
                 }
                 marks.advance();

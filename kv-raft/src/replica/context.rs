@@ -40,6 +40,9 @@ use crate::transport::{Inbound, Transport};
 /// The number of batches of expired keys by which a subscriber may lag.
 const EXPIRED_UNREAD: usize = 64;
 
+/// The number of shards that may hold a large scan of expired keys in memory at once.
+const LARGE_EXPIRY_SCANS_MAX: usize = 2;
+
 /// Selects shards by their ids.
 type ShardFilter = Box<dyn Fn(ShardId) -> bool + Send + Sync>;
 
@@ -83,6 +86,7 @@ pub(super) struct Shared {
     expiry_filter: OnceLock<ShardFilter>,
     /// Whether clients wait for the notifications about expired keys.
     pub(super) hurries_expiry: AtomicBool,
+    pub(super) large_expiry_scans: tokio::sync::Semaphore,
     pub(super) replicas: ReplicaSet<Replica>,
     pub(super) surplus: PurgeCandidates,
     /// The groups in which leaders confirm their reads.
@@ -134,6 +138,7 @@ impl RaftContext {
             expired_keys: broadcast::Sender::new(EXPIRED_UNREAD),
             expiry_filter: OnceLock::new(),
             hurries_expiry: AtomicBool::new(false),
+            large_expiry_scans: tokio::sync::Semaphore::new(LARGE_EXPIRY_SCANS_MAX),
             timing,
             started: Instant::now(),
             cancel: CancellationToken::new(),

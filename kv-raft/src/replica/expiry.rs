@@ -7,6 +7,10 @@
 //! Other writes wait while a deletion command is applied. Commands are therefore small, and grow only as deletion falls
 //! behind, until their size matches the rate at which keys expire.
 //!
+//! Every replica reads each key that it deletes, and keys that expire together lie in different blocks. A backlog is
+//! therefore deleted in key order, in large sweeps of alternating direction (the elevator algorithm). Neighbouring keys
+//! then share a block, and a sweep starts with the blocks that the previous one left in the cache.
+//!
 //! Invariants: each shard has one deletion command in flight at most; no scan runs before a key is due.
 //!
 //! Not here: how commands treat expired keys (`state_machine::decide`); the expiry index (`data_engine::expired`).
@@ -15,7 +19,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kv_proto::limits::VALUE_BYTES_MAX;
+use bytes::Bytes;
+use kv_proto::keys::SLOT_PREFIX_BYTES;
+use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use kv_proto::timestamp::Timestamp;
 use tokio::time::{Instant, sleep};
 
@@ -39,8 +45,14 @@ const LAG_MS_MAX: usize = 5000;
 /// Shorter pauses are skipped, because tokio's timers would round them up.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
-/// The maximum keys per scan. Each scan first drains the write buffer.
-const KEYS_FOUND: usize = 4096;
+/// The maximum keys of an ordinary scan. More are a backlog. Each scan first drains the write buffer.
+const SCAN_KEYS_MAX: usize = 4096;
+
+/// The maximum keys of a large scan, which only a few shards of a node may hold at once.
+const LARGE_SCAN_KEYS_MAX: usize = 65_536;
+
+/// The size of the keys of any scan. Only a large scan can reach it early.
+const SCAN_BYTES_MAX: usize = SCAN_KEYS_MAX * (SLOT_PREFIX_BYTES + KEY_BYTES_MAX);
 
 impl Replica {
     /// Begins to remove keys that have expired, if this replica leads and there may be any.
@@ -71,24 +83,34 @@ impl Replica {
     }
 
     async fn remove_expired(self: Arc<Self>) {
-        while let Some(Ok(true)) = self.stopping.run_until_cancelled(self.remove_some()).await {}
+        let mut is_descending = false;
+        while let Some(Ok(true)) = self.stopping.run_until_cancelled(self.remove_some(is_descending)).await {
+            is_descending = !is_descending;
+        }
         self.removes_expired.store(false, Ordering::Release);
     }
 
     /// Removes one batch, and returns whether there may be more. After a failure, the leader retries at its next poll.
-    async fn remove_some(&self) -> Result<bool, ProposeError> {
+    async fn remove_some(&self, is_descending: bool) -> Result<bool, ProposeError> {
         let view = self.view().map_err(|_| ProposeError::Stopped)?;
+        let range = view.range().clone();
         let now = self.stamp()?;
         let is_reported = self.context.reports_expiry(self.shard);
+        // Subscribers are notified after the last command, so a large scan would delay them.
+        let large_scan = self.context.large_expiry_scans.try_acquire().ok().filter(|_| !is_reported);
+        let keys_max = if large_scan.is_some() { LARGE_SCAN_KEYS_MAX } else { SCAN_KEYS_MAX };
         let found = spawn_blocking(move || {
-            let expired = view.expired(now, KEYS_FOUND).ok()?;
+            let mut expired = view.expired(now, keys_max, SCAN_BYTES_MAX).ok()?;
             let ended = expired.iter().filter(|(at, key)| is_reported && view.is_marked(key, *at));
             let ended: Arc<[_]> = ended.map(|(_, key)| key.clone()).collect();
-            Some((expired, ended))
+            // The lag is measured in the order of expiry, so that it does not grow during a sweep.
+            let expiries: Vec<_> = expired.iter().map(|(at, _)| *at).collect();
+            sort_backlog(&mut expired, is_descending);
+            Some((expired, expiries, ended))
         });
-        let Ok(Some((expired, ended))) = found.await else { return Err(ProposeError::Stopped) };
-        let mut remaining = expired.iter().peekable();
-        while let Some((oldest, _)) = remaining.peek() {
+        let Ok(Some((expired, expiries, ended))) = found.await else { return Err(ProposeError::Stopped) };
+        let mut remaining = expired.into_iter();
+        while let Some(oldest) = expiries.get(expiries.len() - remaining.len()) {
             let lag_ms = self.stamp()?.millis().saturating_sub(oldest.millis());
             // Subscribers are notified after the last command, so small commands would delay them.
             let count = if is_reported && self.context.hurries_expiry.load(Ordering::Relaxed) {
@@ -96,15 +118,19 @@ impl Replica {
             } else {
                 command_keys(lag_ms)
             };
-            let operations: Vec<_> =
-                remaining.by_ref().take(count).map(|(at, key)| Operation::Collect { key, expired: *at }).collect();
+            let keys: Vec<_> = remaining.by_ref().take(count).collect();
+            let operations: Vec<_> = keys.iter().map(|(at, key)| Operation::Collect { key, expired: *at }).collect();
             self.collect(&operations, count).await?;
+            // After a split, the shard would refuse the commands with keys that have moved.
+            if !is_reported && self.view().is_ok_and(|view| *view.range() != range) {
+                return Ok(true);
+            }
         }
         if !ended.is_empty() {
             let _ = self.context.expired_keys.send(ended);
         }
         // Keys that a transaction has locked stay until it is resolved.
-        Ok(expired.len() == KEYS_FOUND && self.is_unlocked())
+        Ok(expiries.len() >= SCAN_KEYS_MAX && self.is_unlocked())
     }
 
     /// Proposes the deletions in commands of at most `per_command` operations.
@@ -155,6 +181,13 @@ impl Replica {
     }
 }
 
+/// Sorts a backlog by key. Fewer keys rarely share blocks, and keep the order of their expiry.
+fn sort_backlog(expired: &mut [(Timestamp, Bytes)], is_descending: bool) {
+    if expired.len() > SCAN_KEYS_MAX {
+        expired.sort_unstable_by(|(_, key), (_, other)| if is_descending { other.cmp(key) } else { key.cmp(other) });
+    }
+}
+
 /// Returns the size of a deletion command whose first key expired `lag_ms` ago. The growth is quadratic, so that the lag
 /// of one poll interval has little effect.
 fn command_keys(lag_ms: u64) -> usize {
@@ -165,6 +198,22 @@ fn command_keys(lag_ms: u64) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_backlog_is_sorted_by_key_in_either_direction() {
+        // Returns the expiry times in deletion order. The key that expires first sorts last.
+        let order = |count: u64, is_descending| {
+            let key = |at: u64| Bytes::copy_from_slice(&(count - at).to_be_bytes());
+            let mut expired: Vec<_> = (0..count).map(|at| (Timestamp(at), key(at))).collect();
+            sort_backlog(&mut expired, is_descending);
+            expired.into_iter().map(|(at, _)| at.0)
+        };
+        let ordinary = SCAN_KEYS_MAX as u64;
+        let backlog = ordinary + 1;
+        assert!(order(ordinary, false).eq(0..ordinary));
+        assert!(order(backlog, false).eq((0..backlog).rev()));
+        assert!(order(backlog, true).eq(0..backlog));
+    }
 
     #[test]
     fn deletion_commands_grow_with_the_lag_up_to_a_limit() {

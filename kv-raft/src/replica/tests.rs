@@ -1,6 +1,7 @@
 //! Tests that need a replica's internals: voting after a restart, and logs that do not match the data.
 
 mod dormancy;
+mod expiry;
 mod flow_control;
 mod interruptions;
 

@@ -49,11 +49,12 @@ async fn expired_keys_are_unreadable_and_listed_for_removal_also_after_a_restart
     drop((view, engine));
     let engine = open(dir.path());
     assert_eq!(seen(&engine), (2, 1, false));
-    let expired = |now, most| engine.view(SHARD).unwrap().expired(now, most).unwrap();
+    let expired = |now, most| engine.view(SHARD).unwrap().expired(now, most, usize::MAX).unwrap();
     assert_eq!(expired(at(1000 + TTL - 1), 9), []);
     let found = expired(at(1000 + TTL), 9);
     assert_eq!(found.iter().map(|(_, key)| key.as_ref()).collect::<Vec<_>>(), [b"a", b"b"]);
     assert_eq!(expired(at(5000), 1).len(), 1, "no more than asked");
+    assert_eq!(engine.view(SHARD).unwrap().expired(at(5000), 9, 1).unwrap().len(), 1, "one key reaches the size limit");
 
     let machine = self::machine(&engine, SHARD);
     let collect = found.iter().map(|(expired, key)| Operation::Collect { key, expired: *expired }).collect();
