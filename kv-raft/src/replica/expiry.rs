@@ -40,7 +40,7 @@ const COMMAND_KEYS_MAX: usize = 512;
 const COMMAND_VALUE_BYTES_MAX: usize = COMMAND_KEYS_MIN * VALUE_BYTES_MAX;
 
 /// The time since a key's expiry at which deletion commands reach their full size.
-const LAG_MS_MAX: usize = 5000;
+const LAG_MS_MAX: usize = 8000;
 
 /// Shorter pauses are skipped, because tokio's timers would round them up.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
@@ -217,6 +217,6 @@ mod tests {
 
     #[test]
     fn deletion_commands_grow_with_the_lag_up_to_a_limit() {
-        assert_eq!([0, 500, 2500, 5000, u64::MAX].map(command_keys), [16, 20, 140, 512, 512]);
+        assert_eq!([0, 500, 4000, 8000, u64::MAX].map(command_keys), [16, 17, 140, 512, 512]);
     }
 }
