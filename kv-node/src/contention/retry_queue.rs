@@ -1,10 +1,13 @@
-//! FIFO queue that keeps transactions from starving when they retry after a conflict.
+//! The queue that keeps transactions from starving when they retry after a conflict.
 //!
 //! A transaction gets a *turn* for all its keys at once, so waits cannot form a cycle. One node holds the queue for a
 //! keyspace. The queue is advisory: losing it costs only time.
 //!
-//! Invariants: transactions that share a key never have a turn at the same time, and never overtake each other; a turn
-//! lasts at most [`TURN_DURATION_MAX`].
+//! A waiter that is first in line for all its keys claims them. Any other waiter could not use a free key yet, so a
+//! later transaction may take it (backfilling). In strict arrival order, chains of waiters would keep most keys idle.
+//!
+//! Invariants: transactions that share a key never have a turn at the same time; a waiter that is first in line is
+//! never overtaken, so every waiter gets a turn; a turn lasts at most [`TURN_DURATION_MAX`].
 //!
 //! Not here: reserving keys against other writers (`reservations`).
 
@@ -36,21 +39,26 @@ struct State {
     waiting: VecDeque<QueuedRetry>,
 }
 
-/// Grants turns to retrying transactions in arrival order.
+/// Grants turns to retrying transactions.
 #[derive(Default)]
 pub struct RetryQueue(Mutex<State>);
 
 impl State {
-    /// Grants a turn to every waiter that shares no key with an active turn or an earlier waiter.
+    /// Grants a turn to every waiter that shares no key with an active turn or with a waiter that is first in line.
     fn grant(&mut self, now: Instant) {
         self.turns.retain(|_, (_, until)| *until > now);
-        let mut wanted: HashSet<Bytes> = self.turns.values().flat_map(|(keys, _)| keys.iter().cloned()).collect();
+        let mut claimed: HashSet<Bytes> = self.turns.values().flat_map(|(keys, _)| keys.iter().cloned()).collect();
+        let mut queued: HashSet<Bytes> = HashSet::new();
         let mut left = VecDeque::with_capacity(self.waiting.len());
         // Drop cancelled waiters.
         for waiting in self.waiting.drain(..).filter(|waiting| !waiting.granted.is_closed()) {
-            let is_free = !waiting.keys.iter().any(|key| wanted.contains(key));
-            wanted.extend(waiting.keys.iter().cloned());
+            let is_free = !waiting.keys.iter().any(|key| claimed.contains(key));
+            let is_first_in_line = !waiting.keys.iter().any(|key| queued.contains(key));
+            if is_free || is_first_in_line {
+                claimed.extend(waiting.keys.iter().cloned());
+            }
             if !is_free {
+                queued.extend(waiting.keys.iter().cloned());
                 left.push_back(waiting);
             } else if waiting.granted.send(()).is_ok() {
                 self.turns.insert(waiting.owner, (waiting.keys, now + TURN_DURATION_MAX));
@@ -128,6 +136,26 @@ mod tests {
         assert!(poll!(&mut third).is_ready() && poll!(&mut fourth).is_pending());
         turns.end(3);
         assert!(poll!(&mut fourth).is_ready());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiter_keeps_a_free_key_idle_only_once_it_is_first_in_line() {
+        let turns = RetryQueue::default();
+        let soon = Instant::now() + Duration::from_secs(10);
+        assert!(turns.take(1, keys(&["a"]), soon).await);
+        let mut second = pin!(turns.take(2, keys(&["a"]), soon));
+        let mut third = pin!(turns.take(3, keys(&["a", "b"]), soon));
+        assert!(poll!(&mut second).is_pending() && poll!(&mut third).is_pending());
+        let mut fourth = pin!(turns.take(4, keys(&["b"]), soon));
+        assert!(poll!(&mut fourth).is_ready(), "the third is still behind the second");
+        let mut fifth = pin!(turns.take(5, keys(&["b"]), soon));
+        assert!(poll!(&mut fifth).is_pending());
+        turns.end(1);
+        turns.end(4);
+        assert!(poll!(&mut second).is_ready());
+        assert!(poll!(&mut fifth).is_pending(), "the third is now first in line");
+        turns.end(2);
+        assert!(poll!(&mut third).is_ready() && poll!(&mut fifth).is_pending());
     }
 
     #[tokio::test(start_paused = true)]

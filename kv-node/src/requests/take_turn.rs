@@ -1,5 +1,5 @@
-//! The `TakeTurn` request: a transaction that lost a conflict waits in the keyspace's FIFO retry queue, so that it does
-//! not starve. A request without keys ends its turn.
+//! The `TakeTurn` request: a transaction that lost a conflict waits in the keyspace's retry queue, so that it does not
+//! starve. A request without keys ends its turn.
 
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
