@@ -30,7 +30,7 @@ use crate::data_engine::{
     Areas, ChunkChanges, ChunkWrites, Copies, DataEngine, DataError, LatestRow, LocalReplicaState, Progress, RowKind,
     Store, Table, TransactionRecord, keys, rows,
 };
-use crate::transaction::{Step, is_staged};
+use crate::transaction::{Step, TransactionId, is_staged};
 use crate::types::{Entry, LogId, StoredMembership};
 
 /// A chunk ends early, after the entry with which it has written values of this size. Small entries get there by
@@ -52,7 +52,9 @@ pub(crate) struct Chunk<'a> {
     /// Whether any command must read before it writes.
     reads: bool,
     /// Whether any command may do much more work than its size suggests.
-    pub(crate) may_be_slow: bool,
+    may_be_slow: bool,
+    /// The transactions that its commands commit. Their prepared commands determine the work.
+    commits: Vec<TransactionId>,
     /// Whether any command is not a part of a sorted bulk load.
     has_ordinary_commands: bool,
     /// How many of the first entries no proposer waits for. Their refusals omit the current value, which may be large.
@@ -91,6 +93,7 @@ impl<'a> Chunk<'a> {
                     chunk.operations += commands.iter().map(|command| command.operations.len()).sum::<usize>();
                     chunk.reads |= commands.iter().any(reads);
                     chunk.may_be_slow |= commands.iter().any(may_be_slow);
+                    chunk.commits.extend(commands.iter().filter_map(committed_transaction));
                     chunk.has_ordinary_commands |= commands.iter().any(|command| !is_bulk_load(command));
                     Content::Commands(stamp, commands, batch.rewrite_mib_max())
                 }
@@ -109,12 +112,22 @@ fn is_bulk_load(command: &Command<'_>) -> bool {
     matches!(command.operations.first(), Some(Operation::Ingest))
 }
 
-/// Returns false if the command reads at most the header of each key that it names.
+fn committed_transaction(command: &Command<'_>) -> Option<TransactionId> {
+    let is_commit = matches!(command.step(), Some(Step::Finish { commit: Some(_) }));
+    command.session.filter(|_| is_commit).map(|tag| tag.transaction())
+}
+
+/// Returns false if the command reads at most the header of each key that it names. The commit of a transaction names
+/// no keys, and costs as much as its prepared command.
 fn may_be_slow(command: &Command<'_>) -> bool {
     let is_plain = |operation: &Operation<'_>| {
         matches!(
             operation,
-            Operation::Put { .. } | Operation::PutUntil { .. } | Operation::Delete { .. } | Operation::Ingest
+            Operation::Put { .. }
+                | Operation::PutUntil { .. }
+                | Operation::Delete { .. }
+                | Operation::Ingest
+                | Operation::Step(_)
         )
     };
     !command
@@ -143,6 +156,20 @@ impl Core {
     pub(crate) fn keeps_history(&self) -> bool {
         let progress = self.replica_state.progress();
         self.replica_state.keeps_history(&progress.pins, progress.last_commit)
+    }
+
+    /// Returns whether a chunk may read values, or commits prepared commands of more than `bytes_max` in total.
+    pub(crate) fn may_be_slow(&self, chunk: &Chunk<'_>, bytes_max: usize) -> bool {
+        let mut bytes = 0;
+        // A transaction that the same chunk prepares has no record yet, and counts as one of the chunk's commands.
+        let is_slow = |id: &TransactionId| {
+            let Some(TransactionRecord::Prepared { command, .. }) = self.transactions.txn_record(*id) else {
+                return false;
+            };
+            bytes += command.len();
+            bytes > bytes_max || Command::decode(command).is_ok_and(|prepared| may_be_slow(&prepared))
+        };
+        chunk.may_be_slow || chunk.commits.iter().any(is_slow)
     }
 
     pub(crate) fn engine(&self) -> &DataEngine {

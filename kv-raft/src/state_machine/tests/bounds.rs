@@ -7,6 +7,8 @@ use super::reads::{rest, spec};
 use super::*;
 use crate::command::Reply;
 use crate::data_engine::{DataError, ReadView, ScanAction, ScanSpec, ScanWork, Table};
+use crate::state_machine::{Chunk, INLINE_BYTES};
+use crate::transaction::{Commit, Step, encode_participants};
 
 const MIB: usize = 1 << 20;
 const LARGE_KEYS: usize = 24;
@@ -44,6 +46,40 @@ async fn with_large_values(dir: &Path) -> (DataEngine, StateMachine, Vec<Vec<u8>
 fn value_sizes(view: &ReadView, at: Option<Timestamp>) -> Vec<usize> {
     let page = view.scan(&ScanSpec { limit_bytes: usize::MAX, ..spec(at, false) }).unwrap();
     page.entries.iter().map(|entry| entry.versioned.value.len()).collect()
+}
+
+#[tokio::test]
+async fn a_transaction_step_leaves_the_async_threads_only_if_its_part_is_large_or_reads_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_engine, machine) = newest_replica(dir.path(), Duration::ZERO);
+    let participants = encode_participants(&[SHARD, ShardId(8)]);
+    let large = vec![7; INLINE_BYTES];
+    let parts = [
+        (Operation::Put { key: b"k", value: b"v" }, [false, false, false]),
+        (Operation::Put { key: b"k", value: &large }, [false, true, false]),
+        (Operation::Expire { key: b"k", expiry: None }, [true, true, false]),
+    ];
+    let mut indexes = 1..;
+    for ((operation, expected), sequence) in parts.into_iter().zip(1..) {
+        let tag = SessionTag { client: ClientId(1), sequence: Sequence(sequence), lowest_unfinished: Sequence(1) };
+        let at = Timestamp::from_millis(sequence * 1000);
+        let prepare = Step::Prepare { participants: &participants, began: at, latest: Timestamp(u64::MAX) };
+        let finish = Step::Finish { commit: Some(Commit { at, otherwise: false }) };
+        let steps = [
+            vec![Operation::Step(prepare), operation],
+            vec![Operation::Step(finish)],
+            vec![Operation::Step(Step::Forget)],
+        ];
+        let found = steps.map(|operations| {
+            let step = Command { session: Some(tag), conditions: Vec::new(), operations };
+            let logged = batch(indexes.next().unwrap(), at, &[step]);
+            let chunk = Chunk::decode(SHARD, [&logged].into_iter()).unwrap();
+            let is_slow = machine.core.lock().may_be_slow(&chunk, INLINE_BYTES);
+            reply_to(&machine, &logged);
+            is_slow
+        });
+        assert_eq!(found, expected, "transaction {sequence}");
+    }
 }
 
 #[tokio::test]
