@@ -57,6 +57,8 @@ pub(super) struct QueuedCommand {
     pub(super) command: EncodedCommand,
     pub(super) caller: Caller,
     pub(super) since: Instant,
+    /// Until this time, the command only joins the entries of other commands.
+    pub(super) held_until: Option<Deadline>,
 }
 
 /// What the queue holds for an entry until it lands.
@@ -178,6 +180,11 @@ impl Queue {
         late
     }
 
+    /// Returns whether a queued command needs an entry now.
+    pub(super) fn has_due(&self) -> bool {
+        self.waiting.iter().any(|waiting| waiting.held_until.is_none_or(|until| until <= Deadline::now()))
+    }
+
     /// Whether an entry may be proposed beside `others` in flight.
     fn may_propose(&self, others: usize) -> bool {
         let may_pipeline =
@@ -238,7 +245,8 @@ impl Queue {
 
     /// Returns the next entry's commands, for a task with no entry in flight. On `None` the task must end.
     pub(super) fn next_entry(&mut self) -> Option<(Vec<QueuedCommand>, InFlight)> {
-        let (taken, bytes) = if self.may_propose(self.in_flight - 1) { self.take() } else { Default::default() };
+        let is_ready = self.may_propose(self.in_flight - 1) && self.has_due();
+        let (taken, bytes) = if is_ready { self.take() } else { Default::default() };
         if taken.is_empty() {
             self.in_flight -= 1;
             return None;
@@ -255,7 +263,7 @@ impl Queue {
 
     /// Returns whether the caller must start another proposing task, and counts that task.
     pub(super) fn begin_another(&mut self) -> bool {
-        let begin = !self.waiting.is_empty() && self.may_propose(self.in_flight);
+        let begin = self.may_propose(self.in_flight) && self.has_due();
         self.in_flight += usize::from(begin);
         begin
     }
@@ -296,7 +304,7 @@ mod tests {
         let value = vec![0; bytes];
         let operations = vec![Operation::Put { key: b"k", value: &value }];
         let command = EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations });
-        QueuedCommand { command, caller, since: Instant::now() }
+        QueuedCommand { command, caller, since: Instant::now(), held_until: None }
     }
 
     #[test]
@@ -310,6 +318,24 @@ mod tests {
         assert_eq!(queue.take().0.len(), 1);
         assert!(queue.take().0.is_empty());
         assert_eq!(queue.bytes, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_held_command_joins_other_entries_and_gets_its_own_only_when_it_is_due() {
+        let (mut queue, answers) = (Queue::default(), ProposeResults::default());
+        let hold = Duration::from_millis(100);
+        let held = || QueuedCommand { held_until: Some(Deadline::now() + hold), ..waiting(0, answers.caller(0, None)) };
+        queue.push(held());
+        assert!(!queue.begin_another());
+        queue.push(waiting(10, answers.caller(0, None)));
+        assert!(queue.begin_another());
+        let (taken, entry) = queue.next_entry().unwrap();
+        assert_eq!(taken.len(), 2);
+        queue.push(held());
+        queue.land(entry, None);
+        assert!(queue.next_entry().is_none(), "the end of an entry does not end the hold");
+        tokio::time::sleep(hold).await;
+        assert!(queue.begin_another() && queue.next_entry().is_some());
     }
 
     #[test]
@@ -385,7 +411,7 @@ mod tests {
             let session = Some(SessionTag { client: ClientId(1), sequence, lowest_unfinished: Sequence(1) });
             let operations = vec![Operation::Put { key: b"k", value: &value }];
             let command = EncodedCommand::new(&Command { session, conditions: Vec::new(), operations });
-            queue.push(QueuedCommand { command, caller: answers.caller(0, None), since: Instant::now() });
+            queue.push(QueuedCommand { command, ..waiting(0, answers.caller(0, None)) });
         };
         push(&mut queue, 1, LARGE_BYTES);
         assert!(queue.begin_another());

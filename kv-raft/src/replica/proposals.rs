@@ -7,7 +7,7 @@
 //! - every dequeued command gets exactly one result; one that its entry skipped is queued again, or fails as not applied;
 //! - a command that is cancelled or times out in the queue is never proposed, so its caller knows whether it may still
 //!   apply;
-//! - while commands are queued, a task is proposing, and enforces all their deadlines with one timer;
+//! - while commands are due, a task is proposing, and enforces all their deadlines with one timer;
 //! - while the entries in flight cannot reach a quorum, queued commands fail instead of waiting.
 //!
 //! Not here: which commands form an entry (`proposal_queue`); proposing one entry (`entry`); applying commands
@@ -32,6 +32,7 @@ use super::{ProposeError, Replica};
 use crate::command::{Command, EncodedCommand, Reply};
 use crate::grouping::Grouping;
 use crate::metrics::Stage;
+use crate::transaction::Step;
 
 /// The queue of one replica.
 #[derive(Default)]
@@ -56,7 +57,7 @@ impl Proposals {
     /// Returns whether there is an entry to propose that gains from a commit group. A large one would only delay it.
     fn is_next_entry_small(&self) -> bool {
         let queue = self.queue.lock();
-        !queue.paused && !queue.waiting.is_empty() && queue.bytes < LARGE_BYTES
+        !queue.paused && queue.has_due() && queue.bytes < LARGE_BYTES
     }
 
     /// Fails all queued commands.
@@ -175,7 +176,7 @@ impl Replica {
     }
 
     /// Like [`Replica::propose_into`], for a command that is not urgent. It waits up to `max_wait` to share an entry
-    /// with others.
+    /// with others. A request that waits for locks ends the delay, except that of a forget step, which releases none.
     pub fn propose_patiently(
         &self,
         command: EncodedCommand,
@@ -183,11 +184,14 @@ impl Replica {
         slot: ResultSlot<'_>,
         max_wait: Duration,
     ) -> Result<(), ProposeError> {
-        if max_wait.is_zero() || self.locks.has_waiting() {
+        let is_held = !max_wait.is_zero()
+            && Command::decode(command.as_bytes()).is_ok_and(|command| command.step() == Some(Step::Forget));
+        if max_wait.is_zero() || (self.locks.has_waiting() && !is_held) {
             return self.propose_into(command, deadline, slot);
         }
         let caller = || slot.results.caller(slot.number, deadline);
-        let (is_first, ..) = self.enter(command, Instant::now(), deadline, caller, false)?;
+        let held_until = is_held.then(|| Deadline::now() + max_wait);
+        let (is_first, ..) = self.enter(command, Instant::now(), deadline, held_until, caller, false)?;
         if is_first {
             self.proposals.earlier_deadline.notify_one();
         }
@@ -200,7 +204,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Proposes the queued commands without waiting for more.
+    /// Proposes the queued commands without waiting for more, unless all are held.
     pub(super) fn hurry(&self) {
         if self.proposals.queue.lock().begin_another()
             && let Some(replica) = self.arc()
@@ -219,7 +223,7 @@ impl Replica {
     ) -> Result<(), ProposeError> {
         let since = Instant::now();
         let caller = || slot.results.caller(slot.number, deadline);
-        let (is_first, start, waiting) = self.enter(command, since, deadline, caller, true)?;
+        let (is_first, start, waiting) = self.enter(command, since, deadline, None, caller, true)?;
         self.proposals.batching_delay.came(waiting);
         if start && let Some(replica) = self.arc() {
             self.tasks.spawn(replica.proposer());
@@ -236,6 +240,7 @@ impl Replica {
         command: EncodedCommand,
         since: Instant,
         deadline: Option<Deadline>,
+        held_until: Option<Deadline>,
         caller: impl FnOnce() -> Caller,
         begins: bool,
     ) -> Result<(bool, bool, usize), ProposeError> {
@@ -256,7 +261,7 @@ impl Replica {
         if queue.is_full() || (queue.is_too_long_for(deadline, since) && !ends_transaction()) {
             return Err(self.count_overload(ProposeError::Overloaded { queue: "the shard's queue of proposals" }));
         }
-        let is_first = queue.push(QueuedCommand { command, caller: caller(), since });
+        let is_first = queue.push(QueuedCommand { command, caller: caller(), since, held_until });
         Ok((is_first, begins && queue.begin_another(), queue.waiting.len()))
     }
 
@@ -289,7 +294,7 @@ impl Replica {
         Box::pin(self.propose_waiting())
     }
 
-    /// Proposes entries until the queue is empty.
+    /// Proposes entries until no queued command is due.
     async fn propose_waiting(self: Arc<Self>) {
         let groups = self.commit_groups();
         loop {
@@ -384,7 +389,8 @@ impl Replica {
         {
             caller.answer(Err(ProposeError::RewritesTooMuch { mib_max: self.context.data.rewrite_mib_max() }));
         }
-        let skipped = skipped.filter_map(|(command, caller)| Some(QueuedCommand { command, caller: caller?, since }));
+        let skipped = skipped
+            .filter_map(|(command, caller)| Some(QueuedCommand { command, caller: caller?, since, held_until: None }));
         let skipped = skipped.collect();
         let overtaken = self.proposals.queue.lock().put_back(entry, applied, skipped);
         for command in overtaken {
