@@ -122,12 +122,14 @@ impl Kind for ParticipateRequest {
     }
 
     /// The client already has its response. Without a delay, its next write would queue behind a log entry that holds
-    /// only this step.
+    /// only this step. A transaction that reserved its keys is not delayed, because others probably wait for them.
     fn batch_delay(&self) -> Duration {
+        let is_contended = self.header.as_ref().is_some_and(|header| header.reserve != 0);
         match self.step() {
-            TransactionStep::Finish => FINISH_BATCH_DELAY,
+            TransactionStep::Finish if !is_contended => FINISH_BATCH_DELAY,
             TransactionStep::Forget => FORGET_BATCH_DELAY,
             TransactionStep::Prepare
+            | TransactionStep::Finish
             | TransactionStep::Inquire
             | TransactionStep::Heartbeat
             | TransactionStep::Unspecified => Duration::ZERO,
@@ -238,5 +240,21 @@ fn committed(header: ResponseHeader, Commit { at, otherwise }: Commit, deleted: 
 impl KindResponse for ParticipateResponse {
     fn bytes(&self) -> usize {
         self.current.as_ref().map_or(0, entry_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::pb::v1::RequestHeader;
+
+    use super::*;
+
+    #[test]
+    fn the_finish_step_of_a_contended_transaction_is_not_delayed() {
+        let delay = |reserve| {
+            let header = Some(RequestHeader { reserve, ..RequestHeader::default() });
+            ParticipateRequest { header, step: TransactionStep::Finish.into(), ..Default::default() }.batch_delay()
+        };
+        assert_eq!([delay(0), delay(7)], [FINISH_BATCH_DELAY, Duration::ZERO]);
     }
 }

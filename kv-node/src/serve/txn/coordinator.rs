@@ -173,7 +173,8 @@ impl Server {
         let own = header.session.is_none().then(|| self.coordinator.sequencer.begin());
         let session = header.session.clone().or_else(|| own.as_ref().map(|write| write.session()));
         let session = session.ok_or_else(|| internal("a transaction has no session", Outcome::NotApplied))?;
-        let transaction = TransactionRef::new(session, parts.iter().map(|(shard, _)| *shard).collect());
+        let mut transaction = TransactionRef::new(session, parts.iter().map(|(shard, _)| *shard).collect());
+        transaction.reserve = header.reserve;
         // A retried transaction keeps its age, and thus its wound-wait priority.
         let now = self.shared.clock.stamp().ok_or_else(no_time)?;
         let began = Some(Timestamp(header.began)).filter(|began| began.0 != 0 && *began < now).unwrap_or(now);

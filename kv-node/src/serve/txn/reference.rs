@@ -12,18 +12,21 @@ pub(super) struct TransactionRef {
     pub(super) session: Session,
     /// The shard of each part, with the primary shard first. The parts of one shard are adjacent.
     pub(super) participants: Vec<ShardId>,
+    /// The id under which the transaction reserved its keys after a conflict, or 0.
+    pub(super) reserve: u64,
     is_staged: bool,
 }
 
 impl TransactionRef {
     /// Names a transaction that has one part in each of these shards.
     pub(super) fn new(session: Session, participants: Vec<ShardId>) -> Self {
-        Self { session, participants, is_staged: false }
+        Self { session, participants, reserve: 0, is_staged: false }
     }
 
     /// Names the staged transaction that uses this client id.
     pub(super) fn staged(client: ClientId, participants: Vec<ShardId>) -> Self {
-        Self { session: session_of(TransactionId { client, sequence: PRIMARY_PART }), participants, is_staged: true }
+        let session = session_of(TransactionId { client, sequence: PRIMARY_PART });
+        Self { session, participants, reserve: 0, is_staged: true }
     }
 
     /// Builds the request for one step of each part.

@@ -195,7 +195,9 @@ impl Server {
             return Ok(false);
         }
         let Some(primary) = transaction.participants.first() else { return Ok(false) };
-        let decision = with_decision(transaction.step(*primary, TransactionStep::Finish), commit);
+        let mut decision = with_decision(transaction.step(*primary, TransactionStep::Finish), commit);
+        // The primary does not see the waiters in other shards. The reservation shows that the keys are contended.
+        decision.header.get_or_insert_default().reserve = transaction.reserve;
         let reported = self.send_with_retries(decision).await?;
         failpoint!("transact.decided");
         let commit = match reported.state() {
