@@ -8,24 +8,30 @@
 //! Not here: the locks (kv-raft); resolving a transaction that holds locks too long (`serve::txn`).
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kv_raft::transaction::TransactionId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use tokio::time::timeout;
 
 /// A transaction's priority: the timestamp of its first attempt, then its id. Lower is older.
 pub type TransactionAge = (u64, Option<TransactionId>);
+
+/// The transactions that wait to change one key, with the signal of each of their tickets. A resent request adds a
+/// ticket.
+type Line = BTreeMap<TransactionAge, Vec<Arc<Notify>>>;
 
 /// The transactions that wait for locks on this node, by key and age.
 #[derive(Default)]
 pub struct LockQueue {
     /// Number of tickets.
     count: AtomicUsize,
-    /// The transactions that wait to change each key, with their ticket counts. A resent request adds a ticket.
-    by_key: Mutex<HashMap<Bytes, BTreeMap<TransactionAge, usize>>>,
+    by_key: Mutex<HashMap<Bytes, Line>>,
     left: Notify,
 }
 
@@ -34,18 +40,21 @@ pub struct LockTicket<'q> {
     queue: &'q LockQueue,
     age: TransactionAge,
     keys: Vec<Bytes>,
+    /// Signals that the ticket has become the first for one of its keys.
+    advanced: Arc<Notify>,
 }
 
 impl LockQueue {
     /// Queues a transaction for the keys that it will change.
     pub fn enter<'k>(&self, age: TransactionAge, keys: impl Iterator<Item = &'k [u8]>) -> LockTicket<'_> {
         let keys: Vec<_> = keys.map(Bytes::copy_from_slice).collect();
+        let advanced = Arc::new(Notify::new());
         let mut by_key = self.by_key.lock();
         for key in &keys {
-            *by_key.entry(key.clone()).or_default().entry(age).or_default() += 1;
+            by_key.entry(key.clone()).or_default().entry(age).or_default().push(Arc::clone(&advanced));
         }
         self.count.fetch_add(1, Ordering::AcqRel);
-        LockTicket { queue: self, age, keys }
+        LockTicket { queue: self, age, keys, advanced }
     }
 
     /// Returns the oldest transaction queued for any of `keys`, if it is older than `age`.
@@ -64,6 +73,21 @@ impl LockTicket<'_> {
     pub fn left(&self) -> Notified<'_> {
         self.queue.left.notified()
     }
+
+    /// Returns the oldest transaction that is ahead of this ticket for any of its keys.
+    #[must_use]
+    pub fn ahead(&self) -> Option<TransactionAge> {
+        self.queue.older(self.age, self.keys.iter().map(|key| &**key))
+    }
+
+    /// Waits until the ticket is the first for all its keys, or until the same transaction has been the first for
+    /// `stall_timeout`. A departure wakes only the next ticket, so a long queue costs no more than a short one.
+    pub async fn await_front(&self, stall_timeout: Duration) {
+        let mut stalled = None;
+        while let Some(first) = self.ahead().filter(|first| Some(*first) != stalled) {
+            stalled = timeout(stall_timeout, self.advanced.notified()).await.is_err().then_some(first);
+        }
+    }
 }
 
 impl Drop for LockTicket<'_> {
@@ -71,11 +95,14 @@ impl Drop for LockTicket<'_> {
         let mut by_key = self.queue.by_key.lock();
         for key in &self.keys {
             if let Some(waiting) = by_key.get_mut(key) {
-                if let Some(times) = waiting.get_mut(&self.age) {
-                    *times -= 1;
-                    if *times == 0 {
+                if let Some(tickets) = waiting.get_mut(&self.age) {
+                    tickets.retain(|advanced| !Arc::ptr_eq(advanced, &self.advanced));
+                    if tickets.is_empty() {
                         waiting.remove(&self.age);
                     }
+                }
+                for advanced in waiting.values().next().into_iter().flatten() {
+                    advanced.notify_one();
                 }
                 if waiting.is_empty() {
                     by_key.remove(key);
@@ -90,7 +117,39 @@ impl Drop for LockTicket<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::iter::once;
+    use std::pin::pin;
+
+    use futures::{FutureExt as _, poll};
+    use tokio::time::sleep;
+
     use super::*;
+
+    const STALL_TIMEOUT: Duration = Duration::from_millis(20);
+
+    #[tokio::test(start_paused = true)]
+    async fn a_departure_wakes_only_the_next_waiter() {
+        let queue = LockQueue::default();
+        let [first, second, third] = [1, 2, 3].map(|began| queue.enter((began, None), once(b"k".as_slice())));
+        let mut front = pin!(second.await_front(STALL_TIMEOUT));
+        assert!(poll!(&mut front).is_pending());
+        drop(first);
+        assert!(poll!(front).is_ready());
+        assert!(third.advanced.notified().now_or_never().is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiter_stops_waiting_for_the_front_only_if_the_queue_stalls() {
+        let queue = LockQueue::default();
+        let [first, _second, third] = [1, 2, 3].map(|began| queue.enter((began, None), once(b"k".as_slice())));
+        let mut front = pin!(third.await_front(STALL_TIMEOUT));
+        assert!(poll!(&mut front).is_pending());
+        drop(first);
+        sleep(STALL_TIMEOUT * 2).await;
+        assert!(poll!(&mut front).is_pending(), "the queue has advanced");
+        sleep(STALL_TIMEOUT * 2).await;
+        assert!(poll!(front).is_ready());
+    }
 
     #[test]
     fn the_oldest_waiter_for_a_key_is_first() {

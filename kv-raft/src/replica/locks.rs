@@ -80,6 +80,12 @@ impl Replica {
         self.locks.read_first()
     }
 
+    /// Marks the locks as contended until the guard is dropped, so that the entries which release them are not delayed.
+    #[must_use]
+    pub fn count_lock_waiter(&self) -> WaiterGuard<'_> {
+        self.locks.count_waiter()
+    }
+
     /// Starts to time a request's wait for locks.
     pub fn time_lock_wait(&self, waiter: LockWaiter) -> WaitTimer<'_> {
         self.context.metrics.time_lock_wait(waiter)

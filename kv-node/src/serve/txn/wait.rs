@@ -178,6 +178,16 @@ impl Server {
         let mut ahead: Option<(TransactionAge, Instant)> = None;
         let start_timer = || target.replica.time_lock_wait(LockWaiter::Write);
         let mut timer = None;
+        if ticket.is_none() {
+            *ticket = self.enter_queue(target, request, keys);
+        }
+        // Only the first transaction of an advancing queue watches the locks. Snapshots do not wait for each other.
+        if let Some(queued) = ticket.as_ref().filter(|queued| !is_snapshot(request) && queued.ahead().is_some()) {
+            timer = Some(start_timer());
+            let _waiter = target.replica.count_lock_waiter();
+            let _ = timeout_at(deadline, queued.await_front(WAIT_FOR_YOUNGER + round_trip * ROUND_TRIPS)).await;
+            since = Instant::now();
+        }
         loop {
             if is_blocked_snapshot {
                 *ticket = None;

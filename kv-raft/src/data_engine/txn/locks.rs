@@ -163,6 +163,11 @@ impl Locks {
         WaiterGuard::new(&self.readers)
     }
 
+    /// Counts a task as waiting for a transaction until the guard is dropped.
+    pub(crate) fn count_waiter(&self) -> WaiterGuard<'_> {
+        WaiterGuard::new(&self.waiting)
+    }
+
     /// Returns whether a task is waiting for a transaction.
     pub(crate) fn has_waiting(&self) -> bool {
         self.waiting.load(Ordering::Acquire) > 0
@@ -233,7 +238,7 @@ impl Locks {
 
     /// Waits until these transactions hold no locks.
     pub(crate) async fn released(&self, ids: &[TransactionId]) {
-        let _waits = WaiterGuard::new(&self.waiting);
+        let _waits = self.count_waiter();
         loop {
             // Subscribe before checking, so that no notification is missed.
             let released = self.released.notified();
