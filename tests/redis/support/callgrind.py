@@ -1,6 +1,7 @@
 """Runs processes under Valgrind's callgrind, and reads their instructions, allocations and system calls."""
 
 import re
+import shutil
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +12,8 @@ from nodes import run
 ALLOCATES = re.compile(r"(je_)?(malloc|calloc|realloc|mallocx|rallocx|posix_memalign|aligned_alloc)(_with_usize)?('\d+)?")
 # Outside Valgrind, reading a clock is no system call.
 READS_CLOCK = re.compile(r"clock_gettime|gettimeofday|^time\b|getcpu")
+# Callgrind counts one instruction for each byte that `rep movsb` or `rep stosb` handles, so glibc must use its loops.
+VARIABLES = {"GLIBC_TUNABLES": ":".join(f"glibc.cpu.x86_rep_{name}_threshold={1 << 30}" for name in ("movsb", "stosb"))}
 
 
 @dataclass
@@ -22,10 +25,15 @@ class Counts:
     system_calls: int = 0
 
 
-def command(directory: Path) -> list[str]:
-    """The words that run a program under callgrind. It counts nothing until `start_counting`."""
-    options = ["--instr-atstart=no", "--collect-systime=yes", "--compress-strings=no", "--dump-line=no"]
-    return ["valgrind", "-q", "--tool=callgrind", "--fair-sched=yes", *options, f"--callgrind-out-file={directory}/%p"]
+def command(directory: Path, toggled: Sequence[str] = ()) -> list[str]:
+    """The words that run a program under callgrind. It counts nothing until `start_counting`.
+
+    `toggled` has patterns of functions during which counting is off, or on again if it was off.
+    """
+    toggles = [f"--toggle-collect={pattern}" for pattern in toggled]
+    options = ["--collect-atstart=yes", "--instr-atstart=no", "--collect-systime=yes", "--compress-strings=no"]
+    files = [f"--callgrind-out-file={directory}/%p", f"--log-file={directory}/valgrind-%p.log"]
+    return [shutil.which("valgrind") or "valgrind", "--tool=callgrind", "--fair-sched=yes", *toggles, *options, *files]
 
 
 def start_counting(pids: Sequence[int]) -> None:
