@@ -11,7 +11,7 @@ mod links;
 
 use std::sync::LazyLock;
 
-use bytes::{BufMut as _, Bytes};
+use bytes::Bytes;
 
 pub use self::links::{Coverage, Link, PagedHead};
 use crate::pb::admin::v1::{Keyspace, KeyspaceKind};
@@ -97,8 +97,9 @@ impl Sort {
     #[must_use]
     pub fn key(self, slot: Slot, rest: &[&[u8]]) -> Bytes {
         let [first, second] = TAGS.get(usize::from(slot.get())).copied().expect("there is one for each slot");
-        let mut key = vec![RESERVED, self as u8, b'{', first, second, b'}'];
-        rest.iter().for_each(|part| key.put_slice(part));
+        let mut key = Vec::with_capacity(PREFIX_BYTES + rest.iter().map(|part| part.len()).sum::<usize>());
+        key.extend_from_slice(&[RESERVED, self as u8, b'{', first, second, b'}']);
+        rest.iter().for_each(|part| key.extend_from_slice(part));
         key.into()
     }
 

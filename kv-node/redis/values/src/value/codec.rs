@@ -20,13 +20,28 @@ pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 /// Removes a varint from the start of `rest`.
 #[inline]
 pub(super) fn take_number(rest: &mut &[u8]) -> Option<u64> {
-    let (number, tail) = match *rest {
-        [low @ ..0x80, tail @ ..] => (u64::from(*low), tail),
-        [low, high @ ..0x80, tail @ ..] => (u64::from(low & 0x7f) | u64::from(*high) << 7, tail),
-        _ => return prost::encoding::decode_varint(rest).ok(),
-    };
-    *rest = tail;
-    Some(number)
+    if let [number @ ..0x80, tail @ ..] = *rest {
+        *rest = tail;
+        return Some(u64::from(*number));
+    }
+    take_long_number(rest)
+}
+
+/// Not inlined, so that the common case of one byte is.
+#[inline(never)]
+fn take_long_number(rest: &mut &[u8]) -> Option<u64> {
+    if let [low, high @ ..0x80, tail @ ..] = *rest {
+        *rest = tail;
+        return Some(u64::from(low & 0x7f) | u64::from(*high) << 7);
+    }
+    prost::encoding::decode_varint(rest).ok()
+}
+
+/// Removes a varint from the start of `rest`, without checking that it fits 64 bits.
+#[inline]
+pub(super) fn skip_number(rest: &mut &[u8]) -> Option<()> {
+    while *rest.split_off_first()? >= 0x80 {}
+    Some(())
 }
 
 /// Removes a length-prefixed byte string from the start of `rest`.

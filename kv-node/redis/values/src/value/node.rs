@@ -5,19 +5,20 @@
 //! - A child's `count` is the number of entries in its subtree.
 //! - Every key in a child's subtree is at least its `from`, except in the first child.
 //! - All ancestors of a changed node are marked as changed.
+//!
+//! Not here: the contents of a leaf (`leaf`) and of an inner node (`children`).
+
+mod children;
 
 use std::ops::Range;
 
-use bytes::{Buf as _, Bytes};
-use smallvec::SmallVec;
+use bytes::Bytes;
 
-use super::codec::{Reader, put_bytes, put_number, take_bytes, take_number};
+pub(super) use self::children::{Child, Children, Separator};
+use super::codec::{Reader, put_number};
 use super::leaf::{Entry, ITEM_MEMORY_BYTES, Leaf};
-use super::pages::{PagePointer, Pages, RowSource, Writer};
+use super::pages::{Pages, RowSource, Writer};
 use crate::errors::{CommandError, Result, damaged};
-
-/// A separator key. Most are a few bytes of a hash or score.
-pub(super) type Separator = SmallVec<[u8; 16]>;
 
 /// A node is split above this size. Pages are small because a change rewrites one page per level, which then costs
 /// little more than writing the element alone.
@@ -42,79 +43,7 @@ pub(super) enum Seek<'k> {
 pub(super) enum Node {
     Leaf(Leaf),
     /// The node's height and its children.
-    Inner(u64, Vec<Child>),
-}
-
-pub(super) struct Child {
-    from: Separator,
-    count: u64,
-    stored: Option<PagePointer>,
-    /// `None` until the page is loaded.
-    node: Option<Box<Node>>,
-    is_changed: bool,
-}
-
-impl Child {
-    pub(super) fn new(from: Separator, node: Node) -> Self {
-        Self { from, count: node.count(), stored: None, node: Some(Box::new(node)), is_changed: true }
-    }
-
-    fn decode(rest: &mut &[u8]) -> Option<Self> {
-        let from = Separator::from_slice(take_bytes(rest)?);
-        let count = take_number(rest)?.min(COUNT_MAX);
-        let stored = Some(PagePointer { page: take_number(rest)?, stamp: take_number(rest)? });
-        Some(Self { from, count, stored, node: None, is_changed: false })
-    }
-
-    /// Returns whether the child is an unchanged leaf with one very large element, which is costly to load or move.
-    pub(super) fn has_overflow(&self) -> bool {
-        !self.is_changed && self.stored.is_some_and(PagePointer::has_overflow)
-    }
-
-    /// Loads the node for the sake of one element, if necessary. `above` is the parent's height.
-    fn load(&mut self, above: u64, pages: &Pages) -> Result<&mut Node> {
-        self.load_and_charge(
-            above,
-            pages,
-            if self.has_overflow() { Node::charge_as_data } else { Node::charge_as_lookup },
-        )
-    }
-
-    fn load_and_charge(
-        &mut self,
-        above: u64,
-        pages: &Pages,
-        charge: fn(&Node, &RowSource) -> Result<()>,
-    ) -> Result<&mut Node> {
-        if let (None, Some(stored)) = (&self.node, self.stored) {
-            let node = self.read(stored, above, pages)?;
-            charge(&node, &pages.source)?;
-            self.node = Some(Box::new(node));
-        }
-        self.node.as_deref_mut().ok_or_else(damaged)
-    }
-
-    fn read(&self, stored: PagePointer, above: u64, pages: &Pages) -> Result<Node> {
-        let node = Node::decode(&mut pages.read(stored)?)?;
-        if node.height() + 1 == above && node.count() == self.count { Ok(node) } else { Err(damaged()) }
-    }
-
-    /// Frees the child's page, and returns its node for use elsewhere in the tree.
-    pub(super) fn dissolve(mut self, above: u64, pages: &Pages) -> Result<Node> {
-        self.load(above, pages)?;
-        pages.free(self.stored);
-        self.node.map(|node| *node).ok_or_else(damaged)
-    }
-
-    /// Frees all pages of the subtree without reading its leaves.
-    fn free(self, above: u64, pages: &Pages) -> Result<()> {
-        if above == 1 {
-            pages.free(self.stored);
-        } else if let Node::Inner(height, children) = self.dissolve(above, pages)? {
-            children.into_iter().try_for_each(|child| child.free(height, pages))?;
-        }
-        Ok(())
-    }
+    Inner(u64, Children),
 }
 
 impl Node {
@@ -125,7 +54,7 @@ impl Node {
     pub(super) fn count(&self) -> u64 {
         match self {
             Self::Leaf(entries) => entries.len() as u64,
-            Self::Inner(_, children) => children.iter().map(|child| child.count).sum(),
+            Self::Inner(_, children) => children.count(),
         }
     }
 
@@ -139,7 +68,7 @@ impl Node {
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Leaf(entries) => ITEM_BYTES * entries.len() + entries.content_bytes(),
-            Self::Inner(_, children) => children.iter().map(|child| ITEM_BYTES + child.from.len()).sum(),
+            Self::Inner(_, children) => ITEM_BYTES * children.len() + children.separator_bytes(),
         }
     }
 
@@ -152,18 +81,25 @@ impl Node {
         source.hold_for_lookup(self.bytes(), self.items() * item_bytes)
     }
 
-    /// Returns the rank of the sought entry, and the entry if it exists.
-    pub(super) fn find(&mut self, seek: Seek<'_>, pages: &Pages) -> Result<(u64, Option<Entry>)> {
+    /// Returns the sought entry, if it exists.
+    pub(super) fn find(&mut self, seek: Seek<'_>, pages: &Pages) -> Result<Option<Entry>> {
         match self {
-            Self::Leaf(entries) => Ok(match locate(entries, seek) {
-                Ok(at) => (at as u64, entries.get(at)),
-                Err(at) => (at as u64, None),
-            }),
+            Self::Leaf(entries) => Ok(locate(entries, seek).ok().and_then(|at| entries.get(at))),
             Self::Inner(height, children) => {
-                let (at, before, seek) = descend(children, seek);
-                let (rank, found) =
-                    children.get_mut(at).ok_or_else(damaged)?.load(*height, pages)?.find(seek, pages)?;
-                Ok((before + rank, found))
+                let (at, seek) = descend(children, seek);
+                children.get(at)?.load(*height, pages)?.find(seek, pages)
+            }
+        }
+    }
+
+    /// Returns the number of keys less than `key`.
+    pub(super) fn rank(&mut self, key: &[u8], pages: &Pages) -> Result<u64> {
+        match self {
+            Self::Leaf(entries) => Ok(entries.binary_search(key).unwrap_or_else(|at| at) as u64),
+            Self::Inner(height, children) => {
+                let at = children.index_of(key);
+                let before: u64 = children.counts().take(at).sum();
+                Ok(before + children.get(at)?.load(*height, pages)?.rank(key, pages)?)
             }
         }
     }
@@ -175,11 +111,12 @@ impl Node {
             }
             Self::Inner(height, children) => {
                 let mut before = 0;
-                for child in children {
+                for index in 0..children.len() {
+                    let child = children.get(index)?;
                     if let Some((at, value)) = child.load(*height, pages)?.search(key, pages)? {
                         return Ok(Some((before + at, value)));
                     }
-                    before += child.count;
+                    before += child.count();
                 }
                 Ok(None)
             }
@@ -199,8 +136,8 @@ impl Node {
                 Ok(edit(entries, at))
             }
             Self::Inner(height, children) => {
-                let (at, _, seek) = descend(children, seek);
-                let done = children.get_mut(at).ok_or_else(damaged)?.load(*height, pages)?.change(seek, pages, edit)?;
+                let (at, seek) = descend(children, seek);
+                let done = children.get(at)?.load(*height, pages)?.change(seek, pages, edit)?;
                 rebalance(children, at, *height, pages)?;
                 Ok(done)
             }
@@ -212,7 +149,7 @@ impl Node {
             Self::Leaf(entries) => found.extend(entries.entries(within(wanted, entries.len()))),
             Self::Inner(height, children) => {
                 for (at, part) in parts(children, wanted) {
-                    let child = children.get_mut(at).ok_or_else(damaged)?;
+                    let child = children.get(at)?;
                     child.load_and_charge(*height, pages, Self::charge_as_data)?.collect(&part, pages, found)?;
                 }
             }
@@ -228,13 +165,9 @@ impl Node {
     ) -> Result<()> {
         match self {
             Self::Leaf(entries) => entries.entries(within(wanted, entries.len())).try_for_each(visitor),
-            Self::Inner(height, children) => parts(children, wanted).into_iter().try_for_each(|(at, part)| {
-                let child = children.get(at).ok_or_else(damaged)?;
-                match &child.node {
-                    Some(loaded) => loaded.visit(&part, pages, visitor),
-                    None => child.read(child.stored.ok_or_else(damaged)?, *height, pages)?.visit(&part, pages, visitor),
-                }
-            }),
+            Self::Inner(height, children) => parts(children, wanted)
+                .into_iter()
+                .try_for_each(|(at, part)| children.peek(at, *height, pages, |node| node.visit(&part, pages, visitor))),
         }
     }
 
@@ -245,9 +178,9 @@ impl Node {
                 let mut cut = Vec::new();
                 // Go backwards, so that earlier indexes stay valid.
                 for (at, part) in parts(children, unwanted).into_iter().rev() {
-                    let child = children.get_mut(at).ok_or_else(damaged)?;
-                    if part == (0..child.count) {
-                        children.remove(at).free(*height, pages)?;
+                    let child = children.get(at)?;
+                    if part == (0..child.count()) {
+                        children.remove(at)?.free(*height, pages)?;
                         cut.iter_mut().for_each(|later| *later -= 1);
                     } else {
                         child.load(*height, pages)?.remove(&part, pages)?;
@@ -273,10 +206,7 @@ impl Node {
             }
             Self::Inner(height, children) if children.len() >= 4 => {
                 let mut right = children.split_off(children.len() / 2);
-                (
-                    right.first_mut().map(|first| std::mem::take(&mut first.from)).unwrap_or_default(),
-                    Self::Inner(*height, right),
-                )
+                (right.replace_first_separator(Separator::new())?, Self::Inner(*height, right))
             }
             Self::Leaf(_) | Self::Inner(..) => return Ok(Vec::new()),
         };
@@ -287,17 +217,18 @@ impl Node {
         Ok(following)
     }
 
-    fn append(&mut self, from: Separator, right: Self) {
+    fn append(&mut self, from: Separator, right: Self) -> Result<()> {
         match (self, right) {
             (Self::Leaf(entries), Self::Leaf(more)) => entries.append(&more),
             (Self::Inner(_, children), Self::Inner(_, mut more)) => {
-                more.iter_mut().take(1).for_each(|first| first.from = from.clone());
-                children.extend(more);
+                more.replace_first_separator(from)?;
+                children.append(more)?;
             }
             (Self::Leaf(_), Self::Inner(..)) | (Self::Inner(..), Self::Leaf(_)) => {
                 unreachable!("siblings are equally high")
             }
         }
+        Ok(())
     }
 
     pub(super) fn decode(reader: &mut Reader) -> Result<Self> {
@@ -309,14 +240,7 @@ impl Node {
         if height == 0 {
             return Leaf::decode(reader, items as usize).map(Self::Leaf).ok_or_else(damaged);
         }
-        let mut rest = reader.0.as_ref();
-        let mut children = Vec::with_capacity(items as usize + 1);
-        for _ in 0..items {
-            children.push(Child::decode(&mut rest).ok_or_else(damaged)?);
-        }
-        let consumed = reader.0.len() - rest.len();
-        reader.0.advance(consumed);
-        Ok(Self::Inner(height, children))
+        Children::decode(reader, items as usize).map(|children| Self::Inner(height, children)).ok_or_else(damaged)
     }
 
     /// Encodes the node and writes its changed descendants. It frees each of them at once, so that a large tree and its
@@ -327,18 +251,7 @@ impl Node {
         put_number(out, self.items() as u64);
         match self {
             Self::Leaf(entries) => entries.encode(out),
-            Self::Inner(_, children) => {
-                for child in children {
-                    let stored = match child.node.take() {
-                        Some(mut node) if child.is_changed => {
-                            writer.write(child.stored, |out, writer| node.encode(out, writer))
-                        }
-                        Some(_) | None => child.stored.expect("an unchanged child has a stored page"),
-                    };
-                    put_bytes(out, &child.from);
-                    [child.count, stored.page, stored.stamp].into_iter().for_each(|number| put_number(out, number));
-                }
-            }
+            Self::Inner(_, children) => children.encode(out, writer),
         }
     }
 }
@@ -351,21 +264,17 @@ fn locate(entries: &Leaf, seek: Seek<'_>) -> std::result::Result<usize, usize> {
     }
 }
 
-/// Returns the child to descend into, the number of entries before it, and the seek relative to it.
-fn descend<'k>(children: &[Child], seek: Seek<'k>) -> (usize, u64, Seek<'k>) {
-    let later = children.get(1..).unwrap_or_default();
+/// Returns the child to descend into, and the seek relative to it.
+fn descend<'k>(children: &Children, seek: Seek<'k>) -> (usize, Seek<'k>) {
     match seek {
-        Seek::Key(key) => {
-            let at = later.partition_point(|child| child.from.as_slice() <= key);
-            (at, children.iter().take(at).map(|child| child.count).sum(), seek)
-        }
-        Seek::Index(index) => {
+        Seek::Key(key) => (children.index_of(key), seek),
+        Seek::Index(mut index) => {
             let mut at = 0;
-            let mut before = 0;
-            while let Some(child) = children.get(at).filter(|child| at < later.len() && before + child.count <= index) {
-                (at, before) = (at + 1, before + child.count);
+            for count in children.counts().take(children.len().saturating_sub(1)) {
+                let Some(later) = index.checked_sub(count) else { break };
+                (at, index) = (at + 1, later);
             }
-            (at, before, Seek::Index(index - before))
+            (at, Seek::Index(index))
         }
     }
 }
@@ -376,14 +285,18 @@ fn within(range: &Range<u64>, length: usize) -> Range<usize> {
 }
 
 /// Returns the children that overlap `range`, each with the overlap in its own positions.
-fn parts(children: &[Child], range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
+fn parts(children: &Children, range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
     let mut before = 0;
-    let part = |(at, child): (usize, &Child)| {
-        let part = range.start.saturating_sub(before)..range.end.saturating_sub(before).min(child.count);
-        before += child.count;
-        (!part.is_empty()).then_some((at, part))
-    };
-    children.iter().enumerate().filter_map(part).collect()
+    let mut parts = Vec::new();
+    for (at, count) in children.counts().enumerate() {
+        if before >= range.end {
+            break;
+        }
+        let part = range.start.saturating_sub(before)..(range.end - before).min(count);
+        parts.extend((!part.is_empty()).then_some((at, part)));
+        before += count;
+    }
+    parts
 }
 
 /// Returns the separator key: the shortest prefix of `right` that is greater than `left`.
@@ -400,33 +313,42 @@ fn bound(left: &[u8], right: &[u8]) -> Result<Separator> {
 
 /// Rebalances a changed child: removes it if empty, splits it if too large, or merges it with a sibling if both are
 /// small.
-fn rebalance(children: &mut Vec<Child>, at: usize, height: u64, pages: &Pages) -> Result<()> {
-    let Some(child) = children.get_mut(at) else { return Ok(()) };
-    let node = child.load(height, pages)?;
+fn rebalance(children: &mut Children, at: usize, height: u64, pages: &Pages) -> Result<()> {
+    if at >= children.len() {
+        return Ok(());
+    }
+    let node = children.get(at)?.load(height, pages)?;
     let following = node.split()?;
     let count = node.count();
     let bytes = node.bytes();
-    (child.count, child.is_changed) = (count, true);
+    children.note_change(at, count)?;
     if count == 0 {
-        return children.remove(at).free(height, pages);
+        return children.remove(at)?.free(height, pages);
     }
-    if !following.is_empty() || bytes >= PAGE_BYTES / 4 {
-        children.splice(at + 1..at + 1, following);
-        return Ok(());
-    }
-    let first = at.min(children.len().saturating_sub(2));
-    let Some([left, right]) = children.get_mut(first..first + 2) else { return Ok(()) };
-    if left.has_overflow() || right.has_overflow() {
-        return Ok(());
-    }
-    if left.load(height, pages)?.bytes() + right.load(height, pages)?.bytes() + right.from.len() <= PAGE_BYTES * 3 / 4 {
-        let right = children.remove(first + 1);
-        let from = right.from.clone();
-        let right = right.dissolve(height, pages)?;
-        let left = children.get_mut(first).ok_or_else(damaged)?;
-        let joined = left.load(height, pages)?;
-        joined.append(from, right);
-        (left.count, left.is_changed) = (joined.count(), true);
+    if !following.is_empty() {
+        children.insert(at + 1, following);
+    } else if bytes < PAGE_BYTES / 4 && children.len() >= 2 {
+        merge_if_small(children, at.min(children.len() - 2), height, pages)?;
     }
     Ok(())
+}
+
+/// Merges a child with the next one, if that leaves room in their page.
+fn merge_if_small(children: &mut Children, left: usize, height: u64, pages: &Pages) -> Result<()> {
+    let right = left + 1;
+    if children.get(left)?.has_overflow() || children.get(right)?.has_overflow() {
+        return Ok(());
+    }
+    let left_bytes = children.get(left)?.load(height, pages)?.bytes();
+    let right_bytes = children.get(right)?.load(height, pages)?.bytes();
+    if left_bytes + right_bytes + children.get(right)?.separator().len() > PAGE_BYTES * 3 / 4 {
+        return Ok(());
+    }
+    let right = children.remove(right)?;
+    let from = right.separator().clone();
+    let right = right.dissolve(height, pages)?;
+    let joined = children.get(left)?.load(height, pages)?;
+    joined.append(from, right)?;
+    let count = joined.count();
+    children.note_change(left, count)
 }

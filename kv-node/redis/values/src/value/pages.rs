@@ -22,6 +22,9 @@ use crate::rows::{Edit, Rows, Sort, ValueId, head_key};
 /// The part of a leaf that one overflow page holds.
 const OVERFLOW_BYTES: usize = 512 << 10;
 
+/// Enough for a page without a large element, so that encoding it needs one allocation.
+const ROW_CAPACITY_BYTES: usize = 2560;
+
 /// The position of the byte in a page number that counts the overflow pages. They have the numbers that follow.
 const OVERFLOW_SHIFT: u32 = 48;
 
@@ -251,7 +254,7 @@ impl Writer<'_> {
         if overflows || reused.is_none() {
             self.pages.free(before);
         }
-        if overflows { self.write_overflow(row.get(stamp_bytes..).unwrap_or_default()) } else { self.put(page, row) }
+        if overflows { self.write_overflow(row.get(stamp_bytes..).unwrap_or_default()) } else { self.put(page, &row) }
     }
 
     /// Writes an encoded leaf as overflow pages, each of which looks like a leaf with one entry.
@@ -266,11 +269,11 @@ impl Writer<'_> {
             // The height, the number of entries, and an empty key.
             row.extend([0, 1, 0]);
             put_bytes(&mut row, part);
-            self.put(page, row);
+            self.put(page, &row);
             // An empty separator, the number of entries, and the pointer.
             [0, 1, page, self.stamp].into_iter().for_each(|number| put_number(&mut links, number));
         }
-        self.put(pointer.page, links)
+        self.put(pointer.page, &links)
     }
 
     /// Returns the first of `count` new page numbers.
@@ -281,14 +284,14 @@ impl Writer<'_> {
     }
 
     fn new_row(&self) -> Vec<u8> {
-        let mut row = Vec::new();
+        let mut row = Vec::with_capacity(ROW_CAPACITY_BYTES);
         put_number(&mut row, self.stamp);
         row
     }
 
-    fn put(&mut self, page: u64, row: Vec<u8>) -> PagePointer {
-        // The row stays in memory until the commit, and up to half of its capacity is unused.
-        self.edits.push(Edit::put(self.pages.id.get().key(Sort::Page, Some(page)), row.into_boxed_slice()));
+    fn put(&mut self, page: u64, row: &[u8]) -> PagePointer {
+        // The row stays in memory until the commit, and about half of its capacity is unused.
+        self.edits.push(Edit::put(self.pages.id.get().key(Sort::Page, Some(page)), Bytes::copy_from_slice(row)));
         PagePointer { page, stamp: self.stamp }
     }
 }

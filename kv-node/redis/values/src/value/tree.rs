@@ -15,7 +15,7 @@ use kv_proto::limits::VALUE_BYTES_MAX;
 use super::codec::{Reader, put_number};
 pub use super::leaf::Entry;
 use super::leaf::Leaf;
-use super::node::{Child, ENTRY_MEMORY_BYTES, Node, PAGE_BYTES, Seek, Separator};
+use super::node::{Child, Children, ENTRY_MEMORY_BYTES, Node, PAGE_BYTES, Seek, Separator};
 use super::pages::{Pages, Writer};
 use crate::errors::{CommandError, Result, needs_upgrade};
 use crate::limits::{ENTRY_BYTES_MAX, LARGE_ROUND_BYTES};
@@ -55,17 +55,17 @@ impl Tree {
 
     /// Returns the value of a key.
     pub fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.root.find(Seek::Key(key), &self.pages)?.1.map(|(_, value)| value))
+        Ok(self.root.find(Seek::Key(key), &self.pages)?.map(|(_, value)| value))
     }
 
     /// Returns the number of keys less than `key`, which need not exist.
     pub fn rank(&mut self, key: &[u8]) -> Result<u64> {
-        Ok(self.root.find(Seek::Key(key), &self.pages)?.0)
+        self.root.rank(key, &self.pages)
     }
 
     /// Returns the entry at a position.
     pub fn at(&mut self, index: u64) -> Result<Option<Entry>> {
-        Ok(self.root.find(Seek::Index(index), &self.pages)?.1)
+        self.root.find(Seek::Index(index), &self.pages)
     }
 
     /// Returns the entries in a range of positions, clamped to the tree's length.
@@ -91,8 +91,11 @@ impl Tree {
 
     /// Removes a key, and returns its value.
     pub fn remove(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
-        let (index, Some((_, value))) = self.root.find(Seek::Key(key), &self.pages)? else { return Ok(None) };
-        self.remove_range(index..index + 1)?;
+        let Some(value) = self.get(key)? else { return Ok(None) };
+        self.is_changed = true;
+        self.root
+            .change(Seek::Key(key), &self.pages, |leaf, position| position.ok().map(|at| leaf.remove(at..at + 1)))?;
+        self.reshape()?;
         Ok(Some(value))
     }
 
@@ -158,9 +161,14 @@ impl Tree {
         let empty = || Node::Leaf(Leaf::default());
         while let Node::Inner(height, children) = &mut self.root
             && children.len() <= 1
-            && !children.iter().any(Child::has_overflow)
         {
-            self.root = children.pop().map_or_else(|| Ok(empty()), |only| only.dissolve(*height, &self.pages))?;
+            if children.len() == 0 {
+                self.root = empty();
+            } else if children.get(0)?.has_overflow() {
+                break;
+            } else {
+                self.root = children.remove(0)?.dissolve(*height, &self.pages)?;
+            }
         }
         loop {
             let following = self.root.split()?;
@@ -170,8 +178,9 @@ impl Tree {
             }
             let first = std::mem::replace(&mut self.root, empty());
             let height = first.height() + 1;
-            self.root =
-                Node::Inner(height, [Child::new(Separator::new(), first)].into_iter().chain(following).collect());
+            let mut children = Children::default();
+            children.insert(0, [Child::new(Separator::new(), first)].into_iter().chain(following).collect());
+            self.root = Node::Inner(height, children);
         }
     }
 
