@@ -93,8 +93,15 @@ pub fn wrong_number(name: &str) -> CommandError {
 /// Parses an integer in canonical form: no plus sign, spaces or leading zeros.
 #[must_use]
 pub fn integer(text: &[u8]) -> Option<i64> {
-    let is_plain = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    std::str::from_utf8(text).ok().filter(|_| is_plain)?.parse().ok()
+    let (digits, sign) = match text {
+        [b'0'] => return Some(0),
+        [b'1'..=b'9', ..] => (text, 1),
+        [b'-', digits @ ..] if matches!(digits, [b'1'..=b'9', ..]) => (digits, -1),
+        _ => return None,
+    };
+    digits.iter().try_fold(0_i64, |number, digit| {
+        number.checked_mul(10)?.checked_add(sign * i64::from(digit.is_ascii_digit().then(|| digit - b'0')?))
+    })
 }
 
 /// Parses a decimal number or `inf`. Returns `None` for `nan`, and on overflow or underflow.
@@ -148,6 +155,9 @@ mod tests {
     fn numbers_are_parsed_as_strictly_as_in_redis() {
         let whole = ["0", "-1", "-0", "+1", "01", " 1", "", "9223372036854775808"].map(|text| integer(text.as_bytes()));
         assert_eq!(whole, [Some(0), Some(-1), None, None, None, None, None, None]);
+        let edges = ["9223372036854775807", "-9223372036854775808", "-9223372036854775809", "-", "1a", "1\u{e9}", "1/"];
+        let edges = edges.map(|text| integer(text.as_bytes()));
+        assert_eq!(edges, [Some(i64::MAX), Some(i64::MIN), None, None, None, None, None]);
         let any = ["+inf", ".5", "0e9", "nan", "1e999", "1e-999", "1 "].map(|text| float(text.as_bytes()));
         assert_eq!(any, [Some(f64::INFINITY), Some(0.5), Some(0.0), None, None, None, None]);
     }

@@ -142,6 +142,20 @@ mod tests {
     use crate::spec::{Effect, Flag};
 
     #[test]
+    fn every_command_is_found_in_any_case_and_under_no_other_name() {
+        for (_, spec) in specs() {
+            let call = |name: &str, separator| {
+                let mut words: Vec<Bytes> = name.split(separator).map(|word| word.to_owned().into()).collect();
+                words.resize(words.len().max(spec.arity.unsigned_abs() as usize), "0".into());
+                find(&words).ok().map(|found| found.name)
+            };
+            assert_eq!([call(spec.name, '|'), call(&spec.name.to_uppercase(), '|')], [Some(spec.name); 2]);
+            assert_eq!(call(&format!("{}\0", spec.name), '|'), None, "{}", spec.name);
+            assert_eq!(call(spec.name, ' ').is_some(), spec.name_words() == 1, "{}", spec.name);
+        }
+    }
+
+    #[test]
     fn a_command_that_may_store_its_result_needs_storage_only_if_it_does() {
         for query in ["SORT a GET store", "GEORADIUS a 0 0 1 km", "GEORADIUSBYMEMBER a store 1 km"] {
             let commands = crate::memory::job(&[query, &format!("{query} STORE a")]).commands;

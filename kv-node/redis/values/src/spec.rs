@@ -2,8 +2,6 @@
 //!
 //! Not here: the implementations (`commands`, and kv-redis for connection and server commands).
 
-use std::collections::HashMap;
-
 use bytes::Bytes;
 
 use crate::args::{integer, quoted, wrong_number};
@@ -151,25 +149,48 @@ impl Spec {
     }
 }
 
-/// An upper bound on the length of a name, including its subcommand.
-const NAME_BYTES_MAX: usize = 48;
+/// More than there are commands, so that most have a bucket to themselves.
+const BUCKETS: usize = 1024;
 
-/// A case-insensitive command lookup table.
+/// A case-insensitive command lookup table. Each command is looked up several times, so a name is hashed by its length
+/// and three of its letters, and is not copied.
 pub struct Table<T> {
-    /// A container command, such as XINFO, maps to `None`.
-    by_name: HashMap<&'static [u8], Option<(Spec, T)>, foldhash::fast::RandomState>,
+    buckets: Vec<Vec<(&'static str, Named<T>)>>,
 }
 
+/// What the first word of a command names.
+enum Named<T> {
+    Command((Spec, T)),
+    /// A container command, such as XINFO, with its subcommands.
+    Container(Vec<(&'static str, (Spec, T))>),
+}
+
+fn bucket_of(name: &[u8]) -> usize {
+    let letter = |at: usize| name.get(at).map_or(0, |letter| usize::from(letter & 0x1f));
+    let letters = [0, name.len() / 2, name.len().saturating_sub(1)].map(letter);
+    letters.into_iter().fold(name.len() % BUCKETS, |hash, letter| hash * 31 + letter) % BUCKETS
+}
+
+/// Returns the value of the last entry with this name, in any case.
+fn named<'e, V>(entries: &'e [(&str, V)], name: &[u8]) -> Option<&'e V> {
+    entries.iter().rfind(|(own, _)| own.as_bytes().eq_ignore_ascii_case(name)).map(|(_, value)| value)
+}
+
+/// Of two commands with the same name, the later one counts.
 impl<T> FromIterator<(Spec, T)> for Table<T> {
     fn from_iter<I: IntoIterator<Item = (Spec, T)>>(commands: I) -> Self {
-        let mut by_name = HashMap::default();
-        for (spec, with) in commands {
-            if let Some((container, _)) = spec.name.split_once('|') {
-                by_name.entry(container.as_bytes()).or_insert(None);
+        let mut buckets: Vec<Vec<_>> = std::iter::repeat_with(Vec::new).take(BUCKETS).collect();
+        for command in commands {
+            let full_name = command.0.name;
+            let (name, sub) = full_name.split_once('|').map_or((full_name, None), |(name, sub)| (name, Some(sub)));
+            let bucket = buckets.get_mut(bucket_of(name.as_bytes())).expect("the index is below BUCKETS");
+            match (sub, bucket.iter_mut().rfind(|(own, _)| *own == name)) {
+                (Some(sub), Some((_, Named::Container(subs)))) => subs.push((sub, command)),
+                (Some(sub), _) => bucket.push((name, Named::Container(vec![(sub, command)]))),
+                (None, _) => bucket.push((name, Named::Command(command))),
             }
-            by_name.insert(spec.name.as_bytes(), Some((spec, with)));
         }
-        Self { by_name }
+        Self { buckets }
     }
 }
 
@@ -177,13 +198,13 @@ impl<T> Table<T> {
     /// Looks up a command and checks its arity. Errors match those of Redis.
     pub fn find(&self, words: &[Bytes]) -> Result<&(Spec, T)> {
         let (name, rest) = words.split_first().map_or((&[][..], &[][..]), |(name, rest)| (name, rest));
-        let found = match (self.get(&[name]), rest.first()) {
+        let found = match (self.get(name), rest.first()) {
             (None, _) => return Err(unknown(name, rest).into()),
-            (Some(None), None) => return Err(wrong_number(&quoted(name).to_lowercase())),
-            (Some(None), Some(sub)) => self.get(&[name, b"|", sub]).flatten().ok_or_else(|| {
+            (Some(Named::Container(_)), None) => return Err(wrong_number(&quoted(name).to_lowercase())),
+            (Some(Named::Container(subs)), Some(sub)) => named(subs, sub).ok_or_else(|| {
                 format!("ERR unknown subcommand '{}'. Try {} HELP.", quoted(sub), quoted(name).to_uppercase())
             })?,
-            (Some(Some(found)), _) => found,
+            (Some(Named::Command(found)), _) => found,
         };
         let arity = found.0.arity;
         let count = i32::try_from(words.len()).unwrap_or(i32::MAX);
@@ -195,25 +216,14 @@ impl<T> Table<T> {
     #[must_use]
     pub fn contains(&self, words: &[Bytes]) -> bool {
         let Some((name, rest)) = words.split_first() else { return false };
-        match (self.get(&[name]), rest.first()) {
-            (None, _) => false,
-            (Some(None), Some(sub)) => self.get(&[name, b"|", sub]).flatten().is_some(),
-            (Some(None), None) | (Some(Some(_)), _) => true,
+        match (self.get(name), rest.first()) {
+            (Some(Named::Container(subs)), Some(sub)) => named(subs, sub).is_some(),
+            (found, _) => found.is_some(),
         }
     }
 
-    fn get(&self, parts: &[&[u8]]) -> Option<Option<&(Spec, T)>> {
-        if parts.first()?.contains(&b'|') {
-            return None;
-        }
-        let mut name = [0; NAME_BYTES_MAX];
-        let mut length = 0;
-        for part in parts {
-            let to = name.get_mut(length..length + part.len())?;
-            to.iter_mut().zip(*part).for_each(|(to, from)| *to = from.to_ascii_lowercase());
-            length += part.len();
-        }
-        self.by_name.get(name.get(..length)?).map(Option::as_ref)
+    fn get(&self, name: &[u8]) -> Option<&Named<T>> {
+        named(self.buckets.get(bucket_of(name))?, name)
     }
 }
 
