@@ -153,9 +153,13 @@ impl Executor {
         let now = Cell::new(self.round_time(Some(&local))?);
         let large_round = Arc::clone(&database.large_round);
         let rows = LeaderRows { reader: RowReader::new(database, Some(local.clone())), local, now };
+        let is_fast = job_batch.jobs.iter().all(is_fast);
+        if !is_fast {
+            rows.reader.expect_blocking_thread();
+        }
         let jobs = Arc::clone(job_batch);
         let evaluation = move || evaluate_reads(&jobs.jobs, Rc::new(rows), context, &guard);
-        let evaluated = self.read_threads.run(job_batch.jobs.iter().all(is_fast), evaluation).await;
+        let evaluated = self.read_threads.run(is_fast, evaluation).await;
         // After a split, a merge or a snapshot, later writes to these keys may have gone elsewhere.
         let is_same = replica.is_leader() && current_view().await.is_ok_and(|now| now.range() == view.range());
         let (Ok(answers), true) = (evaluated, is_same && !large_round.take_refusal()) else { return defer_all() };

@@ -253,6 +253,9 @@ impl Executor {
         let jobs = || job_batches.iter().flat_map(|job_batch| &job_batch.jobs);
         let is_scan = jobs().all(round::only_scans);
         let is_fast = local.is_some() && jobs().all(round::is_fast);
+        if !is_fast {
+            reader.expect_blocking_thread();
+        }
         let job_batches = Arc::clone(job_batches);
         let evaluation_began = Instant::now();
         let evaluation = move || {

@@ -66,8 +66,8 @@ pub(in crate::redis) struct RowReader {
     local: Option<LocalReplica>,
     fetched: RefCell<HashMap<Bytes, Result<Option<Row>>>>,
     fetched_bytes: Cell<usize>,
-    /// The size of the rows that were read from local replicas.
-    read_bytes: Cell<usize>,
+    /// How much more may be read from local replicas without leaving the async threads.
+    inline_bytes_left: Cell<usize>,
     examined_keys: Cell<u64>,
     has_remote_reads: Cell<bool>,
     requests: Cell<usize>,
@@ -88,7 +88,7 @@ impl RowReader {
             local,
             fetched,
             fetched_bytes,
-            read_bytes: Cell::new(0),
+            inline_bytes_left: Cell::new(CACHED_BYTES_MAX),
             examined_keys: Cell::new(0),
             has_remote_reads,
             requests,
@@ -101,6 +101,12 @@ impl RowReader {
     /// Allows follower reads although the round has no replica of its own. Its reads must be validated.
     pub(super) fn allow_follower_reads(&mut self) {
         self.allows_follower_reads = true;
+    }
+
+    /// Declares that the reader runs on a blocking thread. It then skips the attempt to read a row without the disk,
+    /// which a cache miss would have to repeat.
+    pub(super) fn expect_blocking_thread(&self) {
+        self.inline_bytes_left.set(0);
     }
 
     /// Makes scans start and end with these slots.
@@ -162,10 +168,10 @@ impl RowReader {
 
     /// Reads and decrypts a row of a local replica.
     pub(super) fn read(&self, view: &ReadView, key: &Bytes, encoded: &Bytes) -> Result<Option<Row>> {
-        let cached = if self.read_bytes.get() < CACHED_BYTES_MAX { view.get_cached(encoded).transpose() } else { None };
+        let cached = if self.inline_bytes_left.get() > 0 { view.get_cached(encoded).transpose() } else { None };
         let found = cached.unwrap_or_else(|| off_async_threads(|| view.get(encoded)));
         let Some(found) = found.map_err(|_| CommandError::Unreadable)? else { return Ok(None) };
-        self.read_bytes.update(|bytes| bytes + found.value.len());
+        self.inline_bytes_left.update(|bytes| bytes.saturating_sub(found.value.len()));
         let value = match &self.database.cipher {
             None => Some(found.value),
             Some(cipher) => cipher.decrypt(key, &found.value),
