@@ -243,6 +243,7 @@ impl Connection {
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.session.client.waker.register(context.waker());
+        self.wire.begin_poll();
         loop {
             // Read first, so that a disconnect is noticed before a blocked command retries.
             let backlog = self.backlog();

@@ -70,6 +70,8 @@ pub(super) struct Wire {
     /// The client had no valid credentials when `output` last grew beyond [`UNAUTHENTICATED_BYTES_MAX`].
     is_unauthenticated: bool,
     is_reading: bool,
+    /// The socket had no input during the current poll of the task, and will wake the task when it has.
+    awaits_input: bool,
     is_flushed: bool,
     is_broken: bool,
     linger: Option<Pin<Box<Sleep>>>,
@@ -91,10 +93,16 @@ impl Wire {
             expected_reply_bytes: 0,
             is_unauthenticated: false,
             is_reading: true,
+            awaits_input: false,
             is_flushed: true,
             is_broken: false,
             linger: None,
         }
+    }
+
+    /// Must be called at the start of each poll of the connection's task.
+    pub(super) fn begin_poll(&mut self) {
+        self.awaits_input = false;
     }
 
     /// Reads once if the memory budget allows it, and returns whether that made progress.
@@ -129,8 +137,13 @@ impl Wire {
             return false;
         }
         let read_bytes_max = (input_bytes - self.input.bytes()).max(STEP_BYTES);
-        let mut buffer = self.input.read_buffer().limit(read_bytes_max);
-        let Poll::Ready(read) = pin!(self.stream.read_buf(&mut buffer)).poll(context) else {
+        let read = if self.awaits_input {
+            Poll::Pending
+        } else {
+            pin!(self.stream.read_buf(&mut self.input.read_buffer().limit(read_bytes_max))).poll(context)
+        };
+        let Poll::Ready(read) = read else {
+            self.awaits_input = true;
             self.is_broken |= running_bytes == 0 && !is_stalled && memory.poll_stalled(budget, context);
             return false;
         };
@@ -233,8 +246,16 @@ impl Wire {
         self.is_broken
     }
 
-    /// Writes once, and returns whether that made progress.
+    /// Writes once, flushes if that emptied the buffer, and returns whether it made progress.
     pub(super) fn write(&mut self, context: &mut Context<'_>) -> bool {
+        let has_moved = self.write_or_flush(context);
+        if has_moved && self.output.is_empty() {
+            self.write_or_flush(context);
+        }
+        has_moved
+    }
+
+    fn write_or_flush(&mut self, context: &mut Context<'_>) -> bool {
         if self.is_written() {
             return false;
         }
