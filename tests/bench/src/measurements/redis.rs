@@ -148,7 +148,7 @@ impl<'o> Systems<'o> {
             Served::Resp if load.spread => Some(ours(self.redis_addresses.clone())),
             Served::Resp => Some(ours(vec![self.leader().await?])),
             Served::Single if !load.spread => self.single.as_ref().map(theirs),
-            Served::Replicated if !load.spread && load.command == Command::Set => self.replicated.as_ref().map(theirs),
+            Served::Replicated if !load.spread && load.command != Command::Get => self.replicated.as_ref().map(theirs),
             Served::Kvrocks if !load.spread => self.kvrocks.as_ref().map(theirs),
             Served::Grpc | Served::Single | Served::Kvrocks | Served::Replicated => None,
         })
