@@ -117,16 +117,8 @@ impl Replica {
         let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
         let membership = membership.membership();
         let sync_time = |voter| transport.sync_time(node_of(membership, voter)?);
-        let own = self.replica.0;
-        let majority = majority_sync_time(membership, own, sync_time);
-        let awaited = match vote.leader_id.node_id {
-            candidate if candidate == own => majority,
-            // Wait no longer for a slow candidate than an election without it would take.
-            candidate => {
-                sync_time(candidate).min(majority.map(|majority| majority.max(sync_time(own).unwrap_or_default())))
-            }
-        };
-        awaited.is_some_and(|sync| age < self.votes_within() + sync_allowance(sync))
+        let wait = sync_wait(membership, self.replica.0, vote.leader_id.node_id, sync_time);
+        wait.is_some_and(|wait| age < self.votes_within() + wait)
     }
 
     /// Returns whether the leader's heartbeats to this replica or to the `candidate` wait behind bulk data.
@@ -193,6 +185,24 @@ fn timeouts_after_restart(
     Some(before.fold(FOR_FORMER_LEADER, |timeouts, _| timeouts + 1))
 }
 
+/// Returns how long the replica `own` allows for the syncs of other nodes after it has voted for `candidate`. Returns
+/// `None` if the election cannot succeed, because nodes are down.
+fn sync_wait(
+    membership: &Membership,
+    own: u64,
+    candidate: u64,
+    sync_time: impl Fn(u64) -> Option<Duration>,
+) -> Option<Duration> {
+    let majority = majority_sync_time(membership, own, &sync_time);
+    let awaited = if candidate == own {
+        majority
+    } else {
+        // Wait no longer for a slow candidate than an election without it would take.
+        sync_time(candidate).min(majority.map(|majority| majority.max(sync_time(own).unwrap_or_default())))
+    };
+    awaited.map(sync_allowance)
+}
+
 /// Returns the sync time within which enough other voters respond to give `own` a majority. Returns `None` if too few
 /// voters have a `sync_time`, because their nodes are down.
 fn majority_sync_time(
@@ -224,6 +234,22 @@ mod tests {
         assert_eq!(timeouts(&[2]), [None; 3]);
         assert_eq!(timeouts_after_restart(&voters(1), 1, Some(2), |_| true), Some(0), "the only voter");
         assert_eq!(timeouts_after_restart(&Membership::default(), 1, None, |_| true), None, "no membership yet");
+    }
+
+    #[test]
+    fn a_vote_is_protected_while_slow_disks_complete_its_election() {
+        let membership = Membership::from((1..=3).map(|id| (id, Member { node: id })).collect::<BTreeMap<_, _>>());
+        let wait = |candidate, seconds: [Option<u64>; 3]| {
+            let sync_time = |voter| seconds[usize::try_from(voter).unwrap() - 1].map(Duration::from_secs);
+            sync_wait(&membership, 1, candidate, sync_time).map(|time| time.as_secs())
+        };
+        for candidate in [1, 2] {
+            // The other node may have a sync in progress, and then needs two of its own.
+            assert!(wait(candidate, [Some(2), Some(2), None]) >= Some(3 * 2), "candidate {candidate}");
+            assert_eq!(wait(candidate, [Some(0); 3]), Some(0), "fast disks delay no election");
+            assert_eq!(wait(candidate, [Some(2), None, None]), None);
+        }
+        assert_eq!(wait(2, [Some(1), Some(9), Some(1)]), wait(1, [Some(1); 3]), "one slow candidate is not awaited");
     }
 
     #[test]
