@@ -28,7 +28,10 @@ FILL_KEYS = 500
 WARM_UP_ROUNDS = 2
 REPLY_SECONDS = 300
 # Nodes run fifty times slower under callgrind. That must cause no election, and leave heartbeats a small share.
-SLOW_SETTINGS = {
+# The data fits the caches, so that the loads do not affect each other.
+SETTINGS = {
+    "KV_MEMORY_BUDGET": "2GiB",
+    "KV_FLUSH_INTERVAL": "1h",
     "KV_HEARTBEAT_INTERVAL": "1s",
     "KV_ELECTION_TIMEOUT_MIN": "8s",
     "KV_ELECTION_TIMEOUT_MAX": "9s",
@@ -105,9 +108,7 @@ class Server:
 def kv_cluster(binaries: Path, directory: Path) -> Iterator[Server]:
     hosts = [f"{NET}.4{number}" for number in range(3)]
     flags = ["--bootstrap", "--default-shards=1", "--join=" + ",".join(f"{host}:{grpc_port()}" for host in hosts)]
-    nodes = [
-        plain_node(host, directory, [*flags, f"--redis-listen={host}:{redis_port()}"], SLOW_SETTINGS) for host in hosts
-    ]
+    nodes = [plain_node(host, directory, [*flags, f"--redis-listen={host}:{redis_port()}"], SETTINGS) for host in hosts]
     with ExitStack() as cleanup:
         pids = []
         for node in nodes:
@@ -133,7 +134,9 @@ def valkey(program: str, directory: Path) -> Iterator[Server]:
     address = ("127.0.0.1", spare_port())
     words = [program, "--bind", address[0], "--port", str(address[1]), "--dir", str(directory), *VALKEY_SETTINGS]
     with ExitStack() as cleanup:
-        process = subprocess.Popen([*callgrind.command(directory), *words], env=callgrind.VARIABLES, stdout=subprocess.DEVNULL)
+        process = subprocess.Popen(
+            [*callgrind.command(directory), *words], env=callgrind.VARIABLES, stdout=subprocess.DEVNULL
+        )
         cleanup.enter_context(process)
         cleanup.callback(process.kill)
         until(lambda: Connection(address).close())

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,7 +10,7 @@ from pathlib import Path
 from nodes import run
 
 # The entry points of malloc and jemalloc, which Valkey links with a prefix.
-ALLOCATES = re.compile(r"(je_)?(malloc|calloc|realloc|mallocx|rallocx|posix_memalign|aligned_alloc)(_with_usize)?('\d+)?")
+ALLOCATES = re.compile(r"(je_)?(malloc|calloc|realloc|mallocx|rallocx|posix_memalign|aligned_alloc)(_with_usize)?")
 # Outside Valgrind, reading a clock is no system call.
 READS_CLOCK = re.compile(r"clock_gettime|gettimeofday|^time\b|getcpu")
 # Callgrind counts one instruction for each byte that `rep movsb` or `rep stosb` handles, so glibc must use its loops.
@@ -31,7 +32,8 @@ def command(directory: Path, toggled: Sequence[str] = ()) -> list[str]:
     `toggled` has patterns of functions during which counting is off, or on again if it was off.
     """
     toggles = [f"--toggle-collect={pattern}" for pattern in toggled]
-    options = ["--collect-atstart=yes", "--instr-atstart=no", "--collect-systime=yes", "--compress-strings=no"]
+    options = ["--collect-atstart=yes", "--instr-atstart=no", "--collect-systime=yes"]
+    options += ["--dump-instr=yes", "--dump-line=no", "--compress-strings=no", "--compress-pos=no"]
     files = [f"--callgrind-out-file={directory}/%p", f"--log-file={directory}/valgrind-%p.log"]
     return [shutil.which("valgrind") or "valgrind", "--tool=callgrind", "--fair-sched=yes", *toggles, *options, *files]
 
@@ -51,25 +53,26 @@ def dump(pids: Sequence[int], directory: Path) -> list[Path]:
 
 
 def parse(lines: Iterable[str]) -> Counts:
-    """Sums the lines of dumps. A line of costs has a position, then instructions, then system calls."""
+    """Sums the lines of the dumps of one program. A line of costs has an address, then instructions, then system calls.
+
+    The allocations are the executions of each allocating function's first instruction. Callgrind's own count of calls
+    continues while counting is off.
+    """
     counts = Counts()
-    function = callee = ""
-    is_call = False
+    executions: defaultdict[str, Counter[int]] = defaultdict(Counter)
+    function = ""
+    is_call = allocates = reads_clock = False
     for line in lines:
-        name, _, value = line.rstrip("\n").partition("=")
-        if name == "fn":
-            function = value
-        elif name == "cfn":
-            callee = value
-        elif name == "calls":
-            is_call = True
-            if ALLOCATES.fullmatch(callee) and not ALLOCATES.fullmatch(function):
-                counts.allocations += int(value.split()[0])
-        elif line[:1] in "0123456789+-*" and line.strip():
-            # The line after a call repeats the costs of the callee.
-            if not is_call:
-                instructions, system_calls = [*map(int, line.split()[1:3]), 0, 0][:2]
-                counts.instructions += instructions
-                counts.system_calls += 0 if READS_CLOCK.search(function) else system_calls
-            is_call = False
+        if line.startswith("fn="):
+            function = line[3:].rstrip()
+            allocates, reads_clock = bool(ALLOCATES.fullmatch(function)), bool(READS_CLOCK.search(function))
+        # The line after a call repeats the costs of the callee.
+        elif line.startswith("0x") and not is_call:
+            address, instructions, system_calls = [*(int(word, 0) for word in line.split()), 0, 0][:3]
+            counts.instructions += instructions
+            counts.system_calls += 0 if reads_clock else system_calls
+            if allocates:
+                executions[function][address] += instructions
+        is_call = line.startswith("calls=")
+    counts.allocations = sum(by_address[min(by_address)] for by_address in executions.values())
     return counts
