@@ -40,7 +40,7 @@ SETTINGS = {
     "KV_LOG": "error",
 }
 # Work that comes in rare, large bursts, which a run would include by chance: writing to RocksDB, its flushes and
-# compactions, and the scans of periodic searches. A scan calls `drain` through `snapshot`, which must toggle in between.
+# compactions, and the scans of periodic searches. A scan calls `drain` through `snapshot`, so that toggles too.
 BURSTS = ["*LocalReplicaState>::drain", "rocksdb::DBImpl::BGWork*", "*ReadView>::scan_some", "*ReadView::snapshot"]
 VALKEY_SETTINGS = ["--save", "", "--appendonly", "yes", "--appendfsync", "always", "--auto-aof-rewrite-percentage", "0"]
 
@@ -193,7 +193,7 @@ def measure(server: Server, name: str, directory: Path) -> tuple[str, list[Path]
     return f"{instructions:,.0f} | {allocations} | {system_calls:.2f} | {logged / commands:,.0f}", dumps
 
 
-def main() -> None:
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/bench --counts", description=__doc__.splitlines()[0])
     parser.add_argument("--only", type=lambda names: names.split(","), default=list(LOADS), help=",".join(LOADS))
     parser.add_argument("--against", type=Path, metavar="DIR", help="also count the kv-node in this directory")
@@ -208,6 +208,11 @@ def main() -> None:
         parser.error(f"--against: there is no kv-node in {options.against}")
     if options.redis != "none" and not shutil.which(options.redis):
         parser.error(f"--redis: {options.redis} is not a program")
+    return options
+
+
+def main() -> None:
+    options = parse_options()
     if options.profiles:
         options.profiles.mkdir(parents=True, exist_ok=True)
     names = [name for name in LOADS if name in options.only]
