@@ -197,8 +197,11 @@ impl Replica {
         }
         if let Some(replica) = self.arc() {
             self.tasks.spawn(async move {
-                let _ = replica.stopping.run_until_cancelled(tokio::time::sleep(max_wait)).await;
-                replica.hurry();
+                match replica.stopping.run_until_cancelled(tokio::time::sleep(max_wait)).await {
+                    Some(()) => replica.hurry(),
+                    // The command may have entered after the stop drained the queue, and nothing proposes a held one.
+                    None => replica.proposals.fail_waiting(&ProposeError::Stopped),
+                }
             });
         }
         Ok(())
