@@ -181,14 +181,19 @@ impl Server {
         if ticket.is_none() {
             *ticket = self.enter_queue(target, request, keys);
         }
+        // The time spent behind a stalled queue, which counts towards the next wait.
+        let mut stalled_for = Duration::ZERO;
         // Only the first transaction of an advancing queue watches the locks. Snapshots do not wait for each other.
         if let Some(queued) = ticket.as_ref().filter(|queued| !is_snapshot(request) && queued.ahead().is_some()) {
             timer = Some(start_timer());
             let _waiter = target.replica.count_lock_waiter();
-            let _ = timeout_at(deadline, queued.await_front(WAIT_FOR_YOUNGER + round_trip * ROUND_TRIPS)).await;
+            let _ = timeout_at(deadline, queued.await_front(WAIT_FOR_YOUNGER)).await;
+            stalled_for = queued.ahead().map_or(Duration::ZERO, |_| WAIT_FOR_YOUNGER);
             since = Instant::now();
         }
         loop {
+            let waited_before = std::mem::take(&mut stalled_for);
+            let after = |wait: Duration| Instant::now() + wait.saturating_sub(waited_before);
             if is_blocked_snapshot {
                 *ticket = None;
             } else if ticket.is_none() {
@@ -202,7 +207,7 @@ impl Server {
                 let Some((left, (older, wait))) = left.zip(self.older(target, request, keys)) else { return Ok(()) };
                 timer.get_or_insert_with(start_timer);
                 let known = ahead.filter(|(known, _)| *known == older);
-                let (_, until) = *ahead.insert(known.unwrap_or_else(|| (older, Instant::now() + wait)));
+                let (_, until) = *ahead.insert(known.unwrap_or_else(|| (older, after(wait))));
                 if timeout_at(deadline.min(until), left).await.is_err() {
                     return Ok(());
                 }
@@ -213,7 +218,7 @@ impl Server {
             is_blocked_snapshot = is_snapshot(request)
                 && (holders.iter().any(|holder| holder.is_staged)
                     || !self.have_quorum(holders.iter().flat_map(|holder| holder.participants.iter().copied())));
-            let until = deadline.min(Instant::now() + WAIT_FOR_YOUNGER + round_trip * ROUND_TRIPS);
+            let until = deadline.min(after(WAIT_FOR_YOUNGER + round_trip * ROUND_TRIPS));
             if timeout_at(until, target.replica.released(&ids)).await.is_ok() {
                 since = Instant::now();
                 continue;
