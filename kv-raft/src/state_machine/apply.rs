@@ -53,8 +53,8 @@ pub(crate) struct Chunk<'a> {
     reads: bool,
     /// Whether any command may do much more work than its size suggests.
     may_be_slow: bool,
-    /// The transactions that its commands commit. Their prepared commands determine the work.
-    commits: Vec<TransactionId>,
+    /// The transactions that its commands commit or abort. Their prepared commands determine the work.
+    finished: Vec<TransactionId>,
     /// Whether any command is not a part of a sorted bulk load.
     has_ordinary_commands: bool,
     /// How many of the first entries no proposer waits for. Their refusals omit the current value, which may be large.
@@ -93,7 +93,7 @@ impl<'a> Chunk<'a> {
                     chunk.operations += commands.iter().map(|command| command.operations.len()).sum::<usize>();
                     chunk.reads |= commands.iter().any(reads);
                     chunk.may_be_slow |= commands.iter().any(may_be_slow);
-                    chunk.commits.extend(commands.iter().filter_map(committed_transaction));
+                    chunk.finished.extend(commands.iter().filter_map(finished_transaction));
                     chunk.has_ordinary_commands |= commands.iter().any(|command| !is_bulk_load(command));
                     Content::Commands(stamp, commands, batch.rewrite_mib_max())
                 }
@@ -112,13 +112,13 @@ fn is_bulk_load(command: &Command<'_>) -> bool {
     matches!(command.operations.first(), Some(Operation::Ingest))
 }
 
-fn committed_transaction(command: &Command<'_>) -> Option<TransactionId> {
-    let is_commit = matches!(command.step(), Some(Step::Finish { commit: Some(_) }));
-    command.session.filter(|_| is_commit).map(|tag| tag.transaction())
+fn finished_transaction(command: &Command<'_>) -> Option<TransactionId> {
+    let is_finish = matches!(command.step(), Some(Step::Finish { .. }));
+    command.session.filter(|_| is_finish).map(|tag| tag.transaction())
 }
 
-/// Returns false if the command reads at most the header of each key that it names. The commit of a transaction names
-/// no keys, and costs as much as its prepared command.
+/// Returns false if the command reads at most the header of each key that it names. The finish step of a transaction
+/// names no keys, and costs as much as its prepared command.
 fn may_be_slow(command: &Command<'_>) -> bool {
     let is_plain = |operation: &Operation<'_>| {
         matches!(
@@ -158,7 +158,7 @@ impl Core {
         self.replica_state.keeps_history(&progress.pins, progress.last_commit)
     }
 
-    /// Returns whether a chunk may read values, or commits prepared commands of more than `bytes_max` in total.
+    /// Returns whether a chunk may read values, or finishes prepared commands of more than `bytes_max` in total.
     pub(crate) fn may_be_slow(&self, chunk: &Chunk<'_>, bytes_max: usize) -> bool {
         let mut bytes = 0;
         // A transaction that the same chunk prepares has no record yet, and counts as one of the chunk's commands.
@@ -169,7 +169,7 @@ impl Core {
             bytes += command.len();
             bytes > bytes_max || Command::decode(command).is_ok_and(|prepared| may_be_slow(&prepared))
         };
-        chunk.may_be_slow || chunk.commits.iter().any(is_slow)
+        chunk.may_be_slow || chunk.finished.iter().any(is_slow)
     }
 
     pub(crate) fn engine(&self) -> &DataEngine {

@@ -55,16 +55,17 @@ async fn a_transaction_step_leaves_the_async_threads_only_if_its_part_is_large_o
     let participants = encode_participants(&[SHARD, ShardId(8)]);
     let large = vec![7; INLINE_BYTES];
     let parts = [
-        (Operation::Put { key: b"k", value: b"v" }, [false, false, false]),
-        (Operation::Put { key: b"k", value: &large }, [false, true, false]),
-        (Operation::Expire { key: b"k", expiry: None }, [true, true, false]),
+        (Operation::Put { key: b"k", value: b"v" }, true, [false, false, false]),
+        (Operation::Put { key: b"k", value: &large }, true, [false, true, false]),
+        (Operation::Put { key: b"k", value: &large }, false, [false, true, false]),
+        (Operation::Expire { key: b"k", expiry: None }, true, [true, true, false]),
     ];
     let mut indexes = 1..;
-    for ((operation, expected), sequence) in parts.into_iter().zip(1..) {
+    for ((operation, commits, expected), sequence) in parts.into_iter().zip(1..) {
         let tag = SessionTag { client: ClientId(1), sequence: Sequence(sequence), lowest_unfinished: Sequence(1) };
         let at = Timestamp::from_millis(sequence * 1000);
         let prepare = Step::Prepare { participants: &participants, began: at, latest: Timestamp(u64::MAX) };
-        let finish = Step::Finish { commit: Some(Commit { at, otherwise: false }) };
+        let finish = Step::Finish { commit: commits.then_some(Commit { at, otherwise: false }) };
         let steps = [
             vec![Operation::Step(prepare), operation],
             vec![Operation::Step(finish)],
