@@ -109,6 +109,7 @@ impl Replica {
             Some((expired, expiries, ended))
         });
         let Ok(Some((expired, expiries, ended))) = found.await else { return Err(ProposeError::Stopped) };
+        let _large_scan = large_scan.filter(|_| expired.len() > SCAN_KEYS_MAX);
         let mut remaining = expired.into_iter();
         while let Some(oldest) = expiries.get(expiries.len() - remaining.len()) {
             let lag_ms = self.stamp()?.millis().saturating_sub(oldest.millis());
