@@ -468,11 +468,3 @@ async fn cluster_secret_runs_before_the_files_that_variables_name_exist() {
         }
     }
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_import_detects_a_recreated_keyspace_without_its_routes() {
-    let fake = Fake::start().await;
-    let line = format!("{}\n", serde_json::json!({ "key": fake::RECREATING, "value": "v" }));
-    let ran = run_with(&fake, &["import", "-", "--format", "jsonl"], line.as_bytes()).await;
-    assert!(ran.code == 1 && ran.err.contains("deleted and created again"), "{ran:?}");
-}

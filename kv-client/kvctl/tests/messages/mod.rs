@@ -1,7 +1,7 @@
 //! Messages that keep a user from misreading what a command did.
 
-use crate::fake::Fake;
-use crate::run;
+use crate::fake::{Fake, RECREATING};
+use crate::{run, run_with};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_redis_read_is_not_reported_as_a_possible_write() {
@@ -47,4 +47,12 @@ async fn a_node_without_webhooks_or_rate_limits_gets_the_advice_to_upgrade() {
         let advice = "require feature level 17: upgrade every node, and run `kvctl upgrade finish`";
         assert!(ran.code == 1 && ran.err.contains(advice), "{command}: {ran:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_detects_a_recreated_keyspace_without_its_routes() {
+    let fake = Fake::start().await;
+    let line = format!("{}\n", serde_json::json!({ "key": RECREATING, "value": "v" }));
+    let ran = run_with(&fake, &["import", "-", "--format", "jsonl"], line.as_bytes()).await;
+    assert!(ran.code == 1 && ran.err.contains("deleted and created again"), "{ran:?}");
 }
