@@ -126,6 +126,7 @@ fn may_be_slow(command: &Command<'_>) -> bool {
             Operation::Put { .. }
                 | Operation::PutUntil { .. }
                 | Operation::Delete { .. }
+                | Operation::Collect { .. }
                 | Operation::Ingest
                 | Operation::Step(_)
         )
@@ -153,7 +154,7 @@ impl Core {
     }
 
     /// Returns whether the next commands may have to keep the versions that they replace.
-    pub(crate) fn keeps_history(&self) -> bool {
+    fn keeps_history(&self) -> bool {
         let progress = self.replica_state.progress();
         self.replica_state.keeps_history(&progress.pins, progress.last_commit)
     }

@@ -15,6 +15,7 @@ use kv_proto::timestamp::Timestamp;
 
 use super::decide::{Edit, Version, View as _};
 use super::overlay::Overlay;
+use crate::blocking::off_async_threads;
 use crate::data_engine::{Areas, Batch, ChunkWrites, Copies, DataError, LocalReplicaState, Store, Table, keys, rows};
 
 /// The size of old versions at which a chunk writes them ahead.
@@ -35,7 +36,7 @@ impl<'s> HistoryWriter<'s> {
     }
 
     /// Carries out the [`Edit::Keep`] edits of a command that writes at `commit`. Call it before `overlay` records the
-    /// command's other edits. Blocking.
+    /// command's other edits. An async thread may call it: its tasks move away for disk reads and for large copies.
     pub(super) fn keep(
         &mut self,
         overlay: &Overlay<'_, '_>,
@@ -56,7 +57,7 @@ impl<'s> HistoryWriter<'s> {
             self.collected_bytes += key.len() + row.len();
             changed.once.push((Table::History, key, Some(row)));
             if self.collected_bytes >= COLLECTED_BYTES_MAX {
-                self.write_ahead(changed)?;
+                off_async_threads(|| self.write_ahead(changed))?;
             }
         }
         Ok(())

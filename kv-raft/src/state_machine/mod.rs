@@ -249,7 +249,7 @@ impl StateMachine {
         chunk.unawaited = entries.iter().take_while(|(_, responder)| !cfg!(kv_sim) && responder.is_none()).count();
         let mut core = self.core.lock();
         let is_full = core.engine().store().write_buffer().is_full();
-        let blocks = bytes > INLINE_BYTES || core.may_be_slow(&chunk, INLINE_BYTES) || core.keeps_history() || is_full;
+        let blocks = bytes > INLINE_BYTES || core.may_be_slow(&chunk, INLINE_BYTES) || is_full;
         let mut apply = || {
             if is_full {
                 core.make_room()?;
