@@ -223,7 +223,7 @@ impl ReadView {
         }
         if let Some(row) = self.store.rows().get(&key) {
             self.store.rows().counters.hit();
-            return Ok(Some(Some(row)));
+            return Ok(Some(Some(to_shared(row)?)));
         }
         // Take the ticket before checking the range, so that a key that has moved to another replica is never cached
         // from here.
@@ -237,11 +237,9 @@ impl ReadView {
         stored: &StoredKey,
         row: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>,
     ) -> Result<Option<Versioned>, DataError> {
-        let row = self.store.checked(row)?.map(|row| to_versioned(&row)).transpose()?;
-        if let Some(row) = &row {
-            self.store.rows().remember(&self.replica_state.gate, stored.ticket, &stored.key, row);
-        }
-        Ok(row)
+        let Some(row) = self.store.checked(row)? else { return Ok(None) };
+        self.store.rows().remember(&self.replica_state.gate, stored.ticket, &stored.key, &row);
+        to_versioned(&row).map(Some)
     }
 
     /// Returns the version of a key at a timestamp.

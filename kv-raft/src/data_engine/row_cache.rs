@@ -8,18 +8,21 @@
 //! Not here: the block cache (`options`); the read path (`read`); changes that have not reached RocksDB
 //! (`write_buffer`).
 
+use std::hash::BuildHasher as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::{Buf as _, Bytes};
 use foldhash::quality::RandomState;
 use parking_lot::RwLock;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
 use super::cache_stats::CacheCounters;
-use crate::command::Versioned;
 
-/// The bytes per row besides its key and value: its cache slot, and the slot of a recently evicted row.
-const ROW_OVERHEAD: u64 = 256;
+/// The bytes per row besides its key and content: its cache slot, its share of the slots of recently evicted rows, its
+/// reference counts and allocator rounding.
+const ROW_OVERHEAD: u64 = 128;
 
 /// Larger rows are not cached, because copying them costs as much as finding them.
 const ROW_BYTES_MAX: usize = 16 << 10;
@@ -34,21 +37,27 @@ const PARTS_MIN: usize = 16;
 /// The maximum size of a partition, because eviction may scan all its rows under its lock.
 const PART_BYTES_MAX: usize = 2 << 20;
 
-/// A key with its extent prefix.
-type TableKey = Box<[u8]>;
+/// The seeded hash of a key with its extent prefix. Keys with the same hash evict each other.
+type KeyHash = u64;
+
+/// The length of the key (2 bytes), the key and the stored row. With one allocation, a hit touches little memory.
+type CachedRow = Arc<[u8]>;
+
+const _: () = assert!(ROW_BYTES_MAX <= u16::MAX as usize);
 
 #[derive(Clone, Debug)]
 struct Weight;
 
-impl Weighter<TableKey, Versioned> for Weight {
-    fn weight(&self, key: &TableKey, row: &Versioned) -> u64 {
-        ROW_OVERHEAD + (key.len() + row.value.len()) as u64
+impl Weighter<KeyHash, CachedRow> for Weight {
+    fn weight(&self, _: &KeyHash, row: &CachedRow) -> u64 {
+        ROW_OVERHEAD + row.len() as u64
     }
 }
 
 /// The row cache that all replicas of a node share.
 pub(crate) struct RowCache {
-    rows: Cache<TableKey, Versioned, Weight, RandomState>,
+    rows: Cache<KeyHash, CachedRow, Weight, RandomState>,
+    hasher: RandomState,
     /// Updated by the read path, which may look up a row twice for one read.
     pub(super) counters: CacheCounters,
 }
@@ -100,12 +109,19 @@ impl RowCache {
             .build()
             .expect("all required options are set");
         let rows = Cache::with_options(options, Weight, RandomState::default(), DefaultLifecycle::default());
-        Self { rows, counters: CacheCounters::default() }
+        Self { rows, hasher: RandomState::default(), counters: CacheCounters::default() }
     }
 
     /// Returns the cached row for a key of the `latest` table.
-    pub(crate) fn get(&self, key: &[u8]) -> Option<Versioned> {
-        self.rows.get(key)
+    pub(crate) fn get(&self, key: &[u8]) -> Option<Bytes> {
+        let cached = self.rows.get(&self.hasher.hash_one(key))?;
+        let (key_bytes, rest) = cached.split_first_chunk()?;
+        if rest.get(..usize::from(u16::from_ne_bytes(*key_bytes)))? != key {
+            return None;
+        }
+        let mut row = Bytes::from_owner(cached);
+        row.advance(size_of::<u16>() + key.len());
+        Some(row)
     }
 
     /// Returns whether the rows take up at most half of the capacity.
@@ -115,15 +131,16 @@ impl RowCache {
     }
 
     /// Caches a row that was read after the ticket was taken, unless a write has started since.
-    pub(crate) fn remember(&self, gate: &CacheGate, ticket: Option<CacheTicket>, key: &[u8], row: &Versioned) {
-        if key.len() + row.value.len() > ROW_BYTES_MAX {
+    pub(crate) fn remember(&self, gate: &CacheGate, ticket: Option<CacheTicket>, key: &[u8], row: &[u8]) {
+        if key.len() + row.len() > ROW_BYTES_MAX {
             return;
         }
+        let cached = [&(key.len() as u16).to_ne_bytes(), key, row].concat().into();
         // Hold the lock until the row is inserted, so that the next write invalidates it.
         let writes = gate.0.read();
         if ticket.is_some_and(|CacheTicket(sequence)| sequence == writes.sequence) {
             writes.remembers.store(true, Ordering::Relaxed);
-            self.rows.insert(key.into(), row.clone());
+            self.rows.insert(self.hasher.hash_one(key), cached);
         }
     }
 
@@ -141,7 +158,7 @@ impl CacheWriteGuard<'_> {
     /// Invalidates a row. Call it for each changed row before the write.
     pub(crate) fn forget(&self, key: &[u8]) {
         if self.forgets {
-            self.cache.rows.remove(key);
+            self.cache.rows.remove(&self.cache.hasher.hash_one(key));
         }
     }
 }
@@ -154,18 +171,26 @@ impl Drop for CacheWriteGuard<'_> {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use kv_proto::timestamp::Timestamp;
-
     use super::*;
-    use crate::command::Lifetime;
 
-    fn row(commit: u64, bytes: usize) -> Versioned {
-        Versioned { commit: Timestamp(commit), value: Bytes::from(vec![b'v'; bytes]), ends: Lifetime::Never }
+    fn row(commit: u64, bytes: usize) -> Vec<u8> {
+        [commit.to_be_bytes().to_vec(), vec![b'v'; bytes]].concat()
     }
 
     fn commit(cache: &RowCache, key: &[u8]) -> Option<u64> {
-        cache.get(key).map(|row| row.commit.0)
+        cache.get(key).map(|mut row| row.get_u64())
+    }
+
+    #[test]
+    fn a_row_is_not_returned_for_another_key_with_the_same_hash() {
+        let (cache, gate) = (RowCache::new(1 << 20), CacheGate::default());
+        cache.remember(&gate, gate.ticket(), b"ab", b"cd");
+        let cached = cache.rows.get(&cache.hasher.hash_one(b"ab".as_slice())).unwrap();
+        for other in [b"a".as_slice(), b"ax", b"abc"] {
+            cache.rows.insert(cache.hasher.hash_one(other), Arc::clone(&cached));
+            assert_eq!(cache.get(other), None);
+        }
+        assert_eq!(cache.get(b"ab").unwrap(), "cd");
     }
 
     #[test]

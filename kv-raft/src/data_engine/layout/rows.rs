@@ -24,7 +24,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use kv_proto::ids::{LeaseId, ReplicaId, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
@@ -129,10 +129,10 @@ pub(crate) fn to_versioned(bytes: &[u8]) -> Result<Versioned, DataError> {
 }
 
 /// As [`to_versioned`], without a copy of the value.
-pub(crate) fn to_shared(row: Bytes) -> Result<Versioned, DataError> {
+pub(crate) fn to_shared(mut row: Bytes) -> Result<Versioned, DataError> {
     let (VersionHeader { commit, ends }, value) = read_version(&row)?;
-    let value = row.slice_ref(value);
-    Ok(Versioned { commit, value, ends })
+    row.advance(row.len() - value.len());
+    Ok(Versioned { commit, value: row, ends })
 }
 
 /// Appends a key to the keys of one commit.
