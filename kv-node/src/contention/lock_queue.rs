@@ -101,8 +101,9 @@ impl Drop for LockTicket<'_> {
                         waiting.remove(&self.age);
                     }
                 }
-                for advanced in waiting.values().next().into_iter().flatten() {
-                    advanced.notify_one();
+                // Any other signal would restart the stall timeout of a ticket that was the first already.
+                if let Some((_, tickets)) = waiting.first_key_value().filter(|(age, _)| **age > self.age) {
+                    tickets.iter().for_each(|advanced| advanced.notify_one());
                 }
                 if waiting.is_empty() {
                     by_key.remove(key);
@@ -147,6 +148,18 @@ mod tests {
         drop(first);
         sleep(STALL_TIMEOUT * 2).await;
         assert!(poll!(&mut front).is_pending(), "the queue has advanced");
+        sleep(STALL_TIMEOUT * 2).await;
+        assert!(poll!(front).is_ready());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_departure_of_a_younger_waiter_does_not_prolong_a_stall() {
+        let queue = LockQueue::default();
+        let _stuck = queue.enter((1, None), once(b"a".as_slice()));
+        let waiter = queue.enter((2, None), [b"a".as_slice(), b"b"].into_iter());
+        let mut front = pin!(waiter.await_front(STALL_TIMEOUT));
+        assert!(poll!(&mut front).is_pending());
+        drop(queue.enter((3, None), once(b"b".as_slice())));
         sleep(STALL_TIMEOUT * 2).await;
         assert!(poll!(front).is_ready());
     }
