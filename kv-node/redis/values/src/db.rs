@@ -349,7 +349,7 @@ impl Db {
         if let Some(index) = self.head_indexes.get(key) {
             return Ok(*index);
         }
-        let row = self.source.rows.get(&checked(key)?)?;
+        let row = self.source.rows.get(&checked_head_key(key)?)?;
         let is_over = row.as_ref().and_then(|row| row.expires).is_some_and(|at| at <= self.context.now);
         self.saw_expired |= is_over;
         let mut head = KeyState { read: Some(0), ..KeyState::default() };
@@ -373,7 +373,7 @@ impl Db {
     }
 
     fn add(&mut self, key: &Bytes, head: KeyState) -> Result<usize> {
-        checked(key)?;
+        checked_head_key(key)?;
         if self.heads.len() >= KEYS_ACCESSED_MAX {
             return Err(too_many_keys("access", KEYS_ACCESSED_MAX));
         }
@@ -421,7 +421,7 @@ pub(crate) fn denied(key: &[u8]) -> CommandError {
 }
 
 /// Returns the row key of a key's head, or an error if it is too long.
-fn checked(key: &Bytes) -> Result<Bytes> {
+pub(crate) fn checked_head_key(key: &Bytes) -> Result<Bytes> {
     let head = head_key(key);
     if head.len() > KEY_BYTES_MAX {
         let most = KEY_BYTES_MAX - (head.len() - key.len());

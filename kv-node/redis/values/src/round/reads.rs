@@ -10,12 +10,14 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Instant;
 
-use kv_proto::pb::redis::v1::Job;
+use bytes::Bytes;
+use kv_proto::pb::redis::v1::{Command, Job};
+use kv_proto::redis_rows::TYPED;
 use kv_resp::Reply;
 
 use super::{Context, Guard, JobResponse, PANICKED, ROUND_BYTES_MAX, ROUND_TIME_MAX, run};
-use crate::db::Db;
-use crate::errors::CommandError;
+use crate::db::{Db, Lookups, allows, checked_head_key};
+use crate::errors::{CommandError, Result};
 use crate::rows::Rows;
 
 /// How often a job is evaluated before it is deferred. The first attempt may use the keys of earlier jobs.
@@ -58,6 +60,26 @@ pub fn evaluate_reads(
     answers
 }
 
+/// Returns the key of a job that is a single permitted GET.
+fn key_of_get(job: &Job) -> Option<&Bytes> {
+    let [Command { words }] = job.commands.as_slice() else { return None };
+    let [name, key] = words.as_slice() else { return None };
+    let is_get = name.eq_ignore_ascii_case(b"get") && !job.is_transaction && job.watched.is_empty();
+    (is_get && job.rights.as_ref().is_none_or(|rights| allows(&rights.read, key))).then_some(key)
+}
+
+/// Answers GET from the key's row, which takes half as many instructions as with a [`Db`]. Fails unless the key is
+/// missing or holds a plain, unexpired string.
+fn get_plain_string(rows: &dyn CurrentRows, key: &Bytes) -> Result<JobResponse> {
+    let Some(row) = rows.get(&checked_head_key(key)?)? else {
+        return Ok(JobResponse { lookups: Lookups { hits: 0, misses: 1 }, ..Reply::Null.into() });
+    };
+    if row.value.starts_with(TYPED) || row.expires.is_some_and(|at| at <= rows.advance_time()) {
+        return Err(CommandError::Defer);
+    }
+    Ok(JobResponse { lookups: Lookups { hits: 1, misses: 0 }, ..Reply::Bulk(row.value).into() })
+}
+
 struct Reader {
     /// Keeps decoded collections for later jobs.
     db: Db,
@@ -68,6 +90,13 @@ struct Reader {
 
 impl Reader {
     fn evaluate(&mut self, job: &Job, guard: Guard<'_>) -> Option<JobResponse> {
+        if let Some(key) = key_of_get(job) {
+            match guard(job, &mut || (get_plain_string(&*self.rows, key), false)) {
+                Some((Ok(answer), _)) => return Some(answer),
+                Some((Err(_), _)) => {}
+                None => return Some(Reply::error(PANICKED).into()),
+            }
+        }
         for _ in 0..ATTEMPTS_MAX {
             let was_empty = self.db.weight().0 == 0;
             if was_empty {

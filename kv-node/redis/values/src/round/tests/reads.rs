@@ -82,4 +82,31 @@ fn a_job_that_sees_a_write_does_not_see_a_key_that_expired_before_it() {
     memory.run("SET lock 1 PXAT 5500");
     let jobs = job_batch(&["EXISTS lock", "EXISTS lock taken"]).jobs;
     assert_eq!(read(&memory, &jobs, &["SET taken 1"], 1..2), numbers([Some(1), None]));
+    let jobs = job_batch(&["GET lock", "GET taken", "GET lock"]).jobs;
+    let bulk = |text: &'static str| Some(Reply::Bulk(text.into()));
+    assert_eq!(read(&memory, &jobs, &["SET taken 2"], 1..2), [bulk("1"), bulk("2"), None]);
+}
+
+#[test]
+fn get_has_the_same_response_as_in_an_execution_round() {
+    let memory = Memory::default();
+    memory.execute(
+        job(&["SET a 1", "SET b 2 PXAT 5001", "RPUSH list 1", "SETRANGE long 2000000 x"]),
+        &Context::default(),
+    );
+    let marked = pb::Command { words: vec!["SET".into(), "marked".into(), kv_proto::redis_rows::TYPED.into()] };
+    memory.execute(Job { commands: vec![marked], ..Job::default() }, &Context::default());
+    let only_a = Rights { read: vec![UserRange { start: "a".into(), end: "b".into() }], ..Rights::default() };
+    let context = Context { now: 5000, ..Context::default() };
+    for key in ["a", "b", "list", "long", "marked", "missing", &"k".repeat(100_000)] {
+        let get = job(&[&format!("gEt {key}")]);
+        for job in
+            [Job { rights: Some(only_a.clone()), ..get.clone() }, Job { is_transaction: true, ..get.clone() }, get]
+        {
+            let rows =
+                Rc::new(Interleaved { memory: memory.clone(), transaction: &[], busy: 0..0, reads: Cell::new(0) });
+            let answers = evaluate_reads(std::slice::from_ref(&job), rows, context.clone(), &|_, run| Some(run()));
+            assert!(answers == [Some(memory.execute(job, &context))], "{key:.9}");
+        }
+    }
 }
