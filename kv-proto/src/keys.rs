@@ -51,9 +51,10 @@ pub fn encode_all<'k>(
 /// Encodes a key with an explicit slot. Used for scan bounds, whose slot does not follow from the key.
 #[must_use]
 pub fn encode_at(keyspace: KeyspaceId, slot: Option<Slot>, key: &[u8]) -> Bytes {
-    let mut encoded = BytesMut::with_capacity(KEYSPACE_BYTES + SLOT_BYTES + key.len());
+    // With the exact capacity, the conversion allocates nothing more.
+    let mut encoded = Vec::with_capacity(KEYSPACE_BYTES + slot.map_or(0, |_| SLOT_BYTES) + key.len());
     put(&mut encoded, keyspace, slot, key);
-    encoded.freeze()
+    encoded.into()
 }
 
 fn slot(layout: Layout, key: &[u8]) -> Option<Slot> {
@@ -63,7 +64,7 @@ fn slot(layout: Layout, key: &[u8]) -> Option<Slot> {
     }
 }
 
-fn put(out: &mut BytesMut, keyspace: KeyspaceId, slot: Option<Slot>, key: &[u8]) {
+fn put(out: &mut impl BufMut, keyspace: KeyspaceId, slot: Option<Slot>, key: &[u8]) {
     out.put_u32(keyspace.0);
     if let Some(slot) = slot {
         out.put_u16(slot.get());

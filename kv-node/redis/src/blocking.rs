@@ -44,7 +44,7 @@ pub(crate) async fn run(session: &Session, group: &'static str, words: Vec<Bytes
     let began = Instant::now();
     let ticket = waits.ticket();
     let JobResponse { reply: nothing, wait, .. } = session.ask(database, words.clone()).await?;
-    let Some(Wait { keys, timeout_ms, retry, consumes }) = wait else { return Ok(nothing) };
+    let Some(Wait { keys, timeout_ms, retry, consumes }) = wait.map(|wait| *wait) else { return Ok(nothing) };
     let mut waiter = waits.join(ticket, database, &keys, consumes.then(|| wait_queue_name(group, &words)))?;
     let mut words = retry.map_or(words, |retry| retry.words);
     let claim = BlockingClaim::of(&words);

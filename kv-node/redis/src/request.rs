@@ -125,13 +125,22 @@ impl Decoder {
 
     /// Parses the next request. `is_authenticated` reports whether the client has authenticated, and is called only for
     /// large requests.
+    #[inline]
     pub fn next(&mut self, is_authenticated: &dyn Fn() -> bool) -> Option<Decoded> {
+        // A connection asks several times for each request.
+        if self.is_empty() {
+            return None;
+        }
         self.request(is_authenticated).unwrap_or_else(|failure| Some(Decoded::Broken(failure)))
     }
 
     fn request(&mut self, is_authenticated: &dyn Fn() -> bool) -> Step<Decoded> {
         while self.missing == 0 {
             let Some(&kind) = self.buffer.first() else { return Ok(None) };
+            if let Some(count) = self.short_header(b'*') {
+                self.missing = count;
+                break;
+            }
             if self.searched > UNAUTHENTICATED_BYTES_MAX && !is_authenticated() {
                 return Err(broken("too big inline request"));
             }
@@ -195,13 +204,7 @@ impl Decoder {
     }
 
     fn length(&mut self, is_authenticated: &dyn Fn() -> bool) -> Step<usize> {
-        let Some(line) = self.line("too big bulk count string")? else { return Ok(None) };
-        if let Some(&kind) = self.buffer.get(line.start).filter(|kind| **kind != b'$') {
-            return Err(broken(&format!("expected '$', got '{}'", char::from(kind))));
-        }
-        let length = self.number(line).and_then(|length| usize::try_from(length).ok());
-        let length = length.filter(|length| *length <= ANNOUNCED_BYTES_MAX);
-        let length = length.ok_or_else(|| broken("invalid bulk length"))?;
+        let Some(length) = self.bulk_header()? else { return Ok(None) };
         let end = self.at + length;
         // Check once per request, at the argument that crosses the limit.
         let began = self.words.last().map_or(0, |word| word.end);
@@ -212,6 +215,32 @@ impl Decoder {
             self.refusal.get_or_insert(if length > BULK_BYTES_MAX { TOO_LONG } else { TOO_LARGE });
         }
         Ok(Some(length))
+    }
+
+    fn bulk_header(&mut self) -> Step<usize> {
+        if let Some(length) = self.short_header(b'$') {
+            return Ok(Some(length));
+        }
+        let Some(line) = self.line("too big bulk count string")? else { return Ok(None) };
+        if let Some(&kind) = self.buffer.get(line.start).filter(|kind| **kind != b'$') {
+            return Err(broken(&format!("expected '$', got '{}'", char::from(kind))));
+        }
+        let length = self.number(line).and_then(|length| usize::try_from(length).ok());
+        length.filter(|length| *length <= ANNOUNCED_BYTES_MAX).map(Some).ok_or_else(|| broken("invalid bulk length"))
+    }
+
+    /// Consumes the next line if it is `kind` and a number from 1 to 999. Nearly all are, and need no search for their end.
+    #[inline]
+    fn short_header(&mut self, kind: u8) -> Option<usize> {
+        let rest = self.buffer.get(self.at..)?.strip_prefix(&[kind])?;
+        let digits = match rest {
+            [b'1'..=b'9', b'\r', b'\n', ..] => 1,
+            [b'1'..=b'9', b'0'..=b'9', b'\r', b'\n', ..] => 2,
+            [b'1'..=b'9', b'0'..=b'9', b'0'..=b'9', b'\r', b'\n', ..] => 3,
+            _ => return None,
+        };
+        self.at += digits + b"$\r\n".len();
+        Some(rest.iter().take(digits).fold(0, |number, digit| number * 10 + usize::from(digit - b'0')))
     }
 
     /// Consumes the next line, and returns its range without the terminator.

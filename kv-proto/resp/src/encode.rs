@@ -1,6 +1,6 @@
 //! Serializes Redis replies and commands as RESP2 or RESP3.
 
-use bytes::{BufMut as _, BytesMut};
+use bytes::BytesMut;
 
 use crate::reply::{Reply, double_text};
 
@@ -19,9 +19,9 @@ impl Reply {
     pub fn encode(&self, protocol: Protocol, out: &mut BytesMut) {
         let is_3 = protocol == Protocol::Resp3;
         match self {
-            Self::Null | Self::NullArray if is_3 => out.put_slice(b"_\r\n"),
-            Self::Null => out.put_slice(b"$-1\r\n"),
-            Self::NullArray => out.put_slice(b"*-1\r\n"),
+            Self::Null | Self::NullArray if is_3 => out.extend_from_slice(b"_\r\n"),
+            Self::Null => out.extend_from_slice(b"$-1\r\n"),
+            Self::NullArray => out.extend_from_slice(b"*-1\r\n"),
             Self::Status(text) => line(b'+', text, out),
             Self::Error(text) => line(b'-', text, out),
             Self::Integer(number) => head(b':', *number, out),
@@ -54,22 +54,24 @@ pub fn encode_command(words: &[impl AsRef<[u8]>], out: &mut BytesMut) {
 }
 
 fn head(kind: u8, number: impl itoa::Integer, out: &mut BytesMut) {
-    out.put_u8(kind);
-    out.put_slice(itoa::Buffer::new().format(number).as_bytes());
-    out.put_slice(b"\r\n");
+    out.extend_from_slice(&[kind]);
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+    out.extend_from_slice(b"\r\n");
 }
 
 /// Appends a single-line reply. Line breaks become spaces, because the text may quote client input.
 fn line(kind: u8, text: &str, out: &mut BytesMut) {
-    out.put_u8(kind);
-    out.extend(text.bytes().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
-    out.put_slice(b"\r\n");
+    out.extend_from_slice(&[kind]);
+    out.extend_from_slice(text.as_bytes());
+    let line_breaks = out.iter_mut().rev().take(text.len()).filter(|byte| matches!(byte, b'\r' | b'\n'));
+    line_breaks.for_each(|byte| *byte = b' ');
+    out.extend_from_slice(b"\r\n");
 }
 
 fn bulk(kind: u8, bytes: &[u8], out: &mut BytesMut) {
     head(kind, bytes.len(), out);
-    out.put_slice(bytes);
-    out.put_slice(b"\r\n");
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
 }
 
 fn list(kind: u8, items: &[Reply], protocol: Protocol, out: &mut BytesMut) {
@@ -80,7 +82,7 @@ fn list(kind: u8, items: &[Reply], protocol: Protocol, out: &mut BytesMut) {
 fn pairs((kind, count, each): (u8, usize, &str), all: &[(Reply, Reply)], protocol: Protocol, out: &mut BytesMut) {
     head(kind, count, out);
     for (key, value) in all {
-        out.put_slice(each.as_bytes());
+        out.extend_from_slice(each.as_bytes());
         key.encode(protocol, out);
         value.encode(protocol, out);
     }

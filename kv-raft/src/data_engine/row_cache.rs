@@ -132,7 +132,7 @@ impl RowCache {
 
     /// Caches a row that was read after the ticket was taken, unless a write has started since.
     pub(crate) fn remember(&self, gate: &CacheGate, ticket: Option<CacheTicket>, key: &[u8], row: &[u8]) {
-        if key.len() + row.len() > ROW_BYTES_MAX {
+        if ticket.is_none() || key.len() + row.len() > ROW_BYTES_MAX {
             return;
         }
         let cached = [&(key.len() as u16).to_ne_bytes(), key, row].concat().into();

@@ -71,8 +71,8 @@ pub struct JobResponse {
     pub reply: Reply,
     /// Messages to publish after the commit.
     pub publications: Vec<Publication>,
-    /// Set if a blocking command found nothing.
-    pub wait: Option<Wait>,
+    /// Set if a blocking command found nothing. Boxed, because each response is moved many times.
+    pub wait: Option<Box<Wait>>,
     /// The cost of the job's scans.
     pub scans: Vec<ScanCost>,
     /// The job's hits and misses. A stored response has none.
@@ -92,7 +92,7 @@ impl JobResponse {
         let sent = |Self { reply, publications, wait, scans, lookups }| pb::Answer {
             reply: Some(reply.into()),
             publications,
-            wait,
+            wait: wait.map(|wait| *wait),
             scans,
             hits: lookups.hits,
             misses: lookups.misses,
@@ -103,6 +103,7 @@ impl JobResponse {
     /// Converts a response from its protobuf form. Returns `None` for a job that was not evaluated.
     #[must_use]
     pub fn from_pb(pb::Answer { reply, publications, wait, scans, hits, misses }: pb::Answer) -> Option<Self> {
+        let wait = wait.map(Box::new);
         Some(Self { reply: reply?.into(), publications, wait, scans, lookups: Lookups { hits, misses } })
     }
 }
@@ -149,11 +150,14 @@ pub fn only_reads(job: &Job) -> bool {
 /// Returns whether the job takes microseconds, apart from the time to read its rows.
 #[must_use]
 pub fn is_fast(job: &Job) -> bool {
-    let words = || job.commands.iter().flat_map(|command| &command.words);
-    words().nth(FAST_WORDS_MAX).is_none()
-        && words().all(|word| word.len() <= FAST_WORD_BYTES_MAX)
-        && job.watched.len() <= FAST_WORDS_MAX
-        && job.commands.iter().all(|command| find(&command.words).is_ok_and(|spec| spec.flags.contains(&Flag::Fast)))
+    let mut word_count = 0;
+    job.watched.len() <= FAST_WORDS_MAX
+        && job.commands.iter().all(|pb::Command { words }| {
+            word_count += words.len();
+            word_count <= FAST_WORDS_MAX
+                && words.iter().all(|word| word.len() <= FAST_WORD_BYTES_MAX)
+                && find(words).is_ok_and(|spec| spec.flags.contains(&Flag::Fast))
+        })
 }
 
 /// Returns whether the job only scans keys, which requires no point-in-time consistency.

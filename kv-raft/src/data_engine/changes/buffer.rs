@@ -15,6 +15,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use foldhash::quality::RandomState;
 use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
@@ -423,7 +424,7 @@ impl ChunkChanges {
                 continue;
             }
             // Keep only the command's last change to each key.
-            let mut seen = HashSet::with_capacity(own.len());
+            let mut seen = HashSet::with_capacity_and_hasher(own.len(), RandomState::default());
             let mut last: Vec<_> = own.iter().rev().filter(|row| !row.is_renewed() && seen.insert(row.key())).collect();
             last.reverse();
             noted.extend(last.into_iter().map(|row| (*position, row.clone())));

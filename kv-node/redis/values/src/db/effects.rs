@@ -14,7 +14,7 @@ const SCANS_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub struct Effects {
     pub(crate) publications: Vec<Publication>,
-    pub(crate) wait: Option<Wait>,
+    pub(crate) wait: Option<Box<Wait>>,
     pub(crate) scans: Vec<ScanCost>,
     pub(crate) lookups: Lookups,
     pub(crate) wrote: bool,
@@ -46,6 +46,9 @@ impl Effects {
 impl Db {
     /// Queues the keyspace notifications for an event, if enabled. `class` is its letter in `notify-keyspace-events`.
     pub fn notify(&mut self, class: char, event: &str, key: &Bytes) {
+        if self.context.notifications.is_empty() {
+            return;
+        }
         let notifications =
             Effects::notifications(&self.context.notifications, self.context.database, (class, event), key);
         self.effects.publications.extend(notifications);
@@ -65,7 +68,7 @@ impl Db {
     /// command must return its timeout reply, which transactions and scripts receive without blocking.
     pub fn wait(&mut self, keys: &[Bytes], timeout_ms: u64, consumes: bool, retry: Option<Vec<Bytes>>) {
         let retry = retry.map(|words| Command { words });
-        self.effects.wait = Some(Wait { keys: keys.to_vec(), timeout_ms, retry, consumes });
+        self.effects.wait = Some(Box::new(Wait { keys: keys.to_vec(), timeout_ms, retry, consumes }));
     }
 
     /// Counts bytes that are read without staying in memory, and aborts the job above [`SCANNED_BYTES_MAX`].

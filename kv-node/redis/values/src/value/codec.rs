@@ -20,21 +20,23 @@ pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 /// Removes a varint from the start of `rest`.
 #[inline]
 pub(super) fn take_number(rest: &mut &[u8]) -> Option<u64> {
-    if let [number @ ..0x80, tail @ ..] = *rest {
-        *rest = tail;
-        return Some(u64::from(*number));
-    }
-    take_long_number(rest)
+    let (number, tail) = match *rest {
+        [number @ ..0x80, tail @ ..] => (u64::from(*number), tail),
+        long => split_long_number(long)?,
+    };
+    *rest = tail;
+    Some(number)
 }
 
-/// Not inlined, so that the common case of one byte is.
+/// Not inlined, so that the common case of one byte is. It takes the slice by value, so that the caller can keep its own
+/// in registers.
+#[cold]
 #[inline(never)]
-fn take_long_number(rest: &mut &[u8]) -> Option<u64> {
-    if let [low, high @ ..0x80, tail @ ..] = *rest {
-        *rest = tail;
-        return Some(u64::from(low & 0x7f) | u64::from(*high) << 7);
+fn split_long_number(mut bytes: &[u8]) -> Option<(u64, &[u8])> {
+    if let [low, high @ ..0x80, tail @ ..] = bytes {
+        return Some((u64::from(low & 0x7f) | u64::from(*high) << 7, tail));
     }
-    prost::encoding::decode_varint(rest).ok()
+    Some((prost::encoding::decode_varint(&mut bytes).ok()?, bytes))
 }
 
 /// Removes a varint from the start of `rest`, without checking that it fits 64 bits.
