@@ -12,6 +12,7 @@ mod compare_and_set;
 mod delete;
 mod get;
 mod key_writes;
+mod page_patches;
 mod participate;
 mod put;
 mod take_snapshot;
@@ -41,7 +42,7 @@ use bytes::Bytes;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{LeaseId, ShardId};
 use kv_proto::keys::Layout;
-use kv_proto::levels::{FIRST, INGESTION, LEASE_OWNERS};
+use kv_proto::levels::{FIRST, INGESTION, LEASE_OWNERS, PATCHES};
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
@@ -53,6 +54,7 @@ use kv_raft::clock::Clock;
 use kv_raft::command::{Command, Condition, EncodedCommand, Operation, Reply, Versioned};
 use kv_raft::transaction::Prepared;
 
+pub use self::page_patches::PageEncoding;
 use crate::catalog::ShardInfo;
 use crate::errors::{self, internal, overloaded};
 use crate::refusals::refused;
@@ -445,15 +447,35 @@ pub fn changes<'k>(request: &'k Request, keys: &'k Keys) -> Result<Changes<'k>, 
     kind(request).write().ok_or_else(kind_mismatch)?.changes(keys)
 }
 
-/// Encodes a write as a Raft command of a cluster at this feature level.
-pub fn command(request: &Request, keys: &Keys, layout: Layout, level: u32) -> Result<EncodedCommand, ServiceError> {
+/// Encodes a write as a Raft command that the cluster's feature level allows.
+pub fn command(
+    call: &Call<'_>,
+    request: &Request,
+    keys: &Keys,
+    pages: PageEncoding,
+) -> Result<EncodedCommand, ServiceError> {
+    let context = call.shared.host.context();
+    let layout = call.space.layout;
+    let is_batch = matches!(request, Request::BatchWrite(_));
+    let mut deltas = Vec::new();
     let session = validate::session_tag(header(request));
     let mut changes = changes(request, keys)?;
     if let Some(caller) = &header(request).lease_caller {
         lease_access::enforce(caller, layout, keys.as_slice(), &mut changes);
     }
-    if header(request).ingest && level >= INGESTION && matches!(request, Request::BatchWrite(_)) {
+    if header(request).ingest && is_batch && context.level() >= INGESTION {
         batch_write::mark_for_ingestion(&mut changes);
+    }
+    if is_batch
+        && pages == PageEncoding::Patches
+        && layout == Layout::Hash
+        && context.level() >= PATCHES
+        && page_patches::is_patchable(&changes)
+        // Two ciphertexts have nothing in common.
+        && matches!(call.shared.cipher(call.space.id.0), Ok(None))
+        && let Ok(view) = context.data().view(call.shard.id())
+    {
+        page_patches::replace_puts(&mut changes.1, |key| view.get_recent(key), &mut deltas);
     }
     let (conditions, operations) = changes;
     Ok(EncodedCommand::new(&Command { session, conditions, operations }))

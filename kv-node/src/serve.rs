@@ -56,7 +56,7 @@ use crate::observe::metrics::EdgeMetrics;
 use crate::refusals::not_ready;
 use crate::requests::lease_access::LeaseCheck;
 use crate::requests::validate::GrpcTimeout;
-use crate::requests::{self, Keys, local};
+use crate::requests::{self, Keys, PageEncoding, local};
 use crate::router::{RoutePlan, Space};
 use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::security::access::denial::AccessError;
@@ -214,7 +214,8 @@ impl Server {
             }
             Err(error) => return ControlFlow::Break(self.failed(&call, error)),
         };
-        match propose(&self.local(&target, call.admission.deadline), &call.request, &keys, slot) {
+        match propose(&self.local(&target, call.admission.deadline), &call.request, &keys, PageEncoding::Patches, slot)
+        {
             Ok(()) => ControlFlow::Continue(PendingCall::Proposed(Write { call, target })),
             Err(error) => self.refused(call, error).map_continue(PendingCall::Runs),
         }
@@ -447,18 +448,22 @@ impl Server {
             Box::pin(self.pace(target, request, deadline)).await?;
         }
         let mut waiter = Waiter::default();
+        let mut pages = PageEncoding::Patches;
         loop {
             self.wait(target, request, keys, deadline, &mut waiter).await?;
             let result = if let (Request::Increment(_), Keys::One(key)) = (request, keys) {
                 Box::pin(self.increment(target, request, key, deadline)).await
             } else {
                 let answers = ProposeResults::default();
-                propose(&call, request, keys, answers.slot(0))?;
+                propose(&call, request, keys, pages, answers.slot(0))?;
                 response(&call, request, answers.only().await)
             };
             match result {
-                // Another transaction locked a key after the wait.
-                Err(ServiceError::Locked { .. }) if Instant::now() < deadline => tokio::task::yield_now().await,
+                // Another transaction locked a key after the wait, or another write outdated a patch.
+                Err(ServiceError::Locked { .. }) if Instant::now() < deadline => {
+                    pages = PageEncoding::Whole;
+                    tokio::task::yield_now().await;
+                }
                 answer => {
                     self.release_reservations(request, keys);
                     return answer;

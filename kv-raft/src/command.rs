@@ -268,6 +268,19 @@ pub enum Operation<'a> {
     /// (`data_engine::sorted_run`). It does not change the command's effect. Must be the first operation. Requires
     /// feature level [`kv_proto::levels::INGESTION`].
     Ingest,
+    /// An [`Operation::Put`] whose value is encoded as its difference from the version that the key had before the
+    /// command. If the key has another version, the command gets [`Reply::Locked`] and leaves no trace. Not for steps of
+    /// cross-shard transactions. Requires feature level [`kv_proto::levels::PATCHES`].
+    Patch {
+        /// Encoded key.
+        key: &'a [u8],
+        /// The commit timestamp of the version that the delta refers to.
+        base: Timestamp,
+        /// The length of the new value, at least 1.
+        value_bytes: u16,
+        /// The output of [`crate::delta::encode`].
+        delta: &'a [u8],
+    },
 }
 
 impl<'a> Operation<'a> {
@@ -277,6 +290,7 @@ impl<'a> Operation<'a> {
             Self::Put { key, .. }
             | Self::Delete { key }
             | Self::PutUntil { key, .. }
+            | Self::Patch { key, .. }
             | Self::Expire { key, .. }
             | Self::Collect { key, .. }
             | Self::SetCounter { key, .. }
@@ -326,6 +340,14 @@ impl<'a> Command<'a> {
         matches!(self.step(), Some(Step::Inquire | Step::Finish { .. } | Step::Forget))
     }
 
+    /// Returns the size of the values that the command's patches yield.
+    pub(crate) fn patched_bytes(&self) -> usize {
+        let of = |operation: &Operation<'_>| {
+            if let Operation::Patch { value_bytes, .. } = operation { usize::from(*value_bytes) } else { 0 }
+        };
+        self.operations.iter().map(of).sum()
+    }
+
     /// Returns whether `range` contains all keys that the command reads or writes.
     pub(crate) fn is_within(&self, range: &KeyRange) -> bool {
         let reaches = |before: &[u8]| range.end().is_empty() || (!before.is_empty() && before <= &range.end()[..]);
@@ -348,6 +370,7 @@ impl<'a> Command<'a> {
 pub struct EncodedCommand {
     bytes: Bytes,
     keys: usize,
+    patched_bytes: usize,
 }
 
 impl EncodedCommand {
@@ -355,7 +378,11 @@ impl EncodedCommand {
     #[must_use]
     pub fn new(command: &Command<'_>) -> Self {
         let bytes = bincode::encode_to_vec(command, bincode_config()).expect("encoding into a Vec cannot fail");
-        Self { bytes: Bytes::from(bytes), keys: command.conditions.len() + command.operations.len() }
+        Self {
+            bytes: Bytes::from(bytes),
+            keys: command.conditions.len() + command.operations.len(),
+            patched_bytes: command.patched_bytes(),
+        }
     }
 
     /// Returns the number of conditions and operations, which approximates the number of keys.
@@ -367,6 +394,11 @@ impl EncodedCommand {
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes.len()
+    }
+
+    /// Returns about the length that the command would have with puts instead of patches, which determines its work.
+    pub(crate) fn expanded_bytes(&self) -> usize {
+        self.bytes.len() + self.patched_bytes
     }
 
     pub(crate) fn as_bytes(&self) -> &Bytes {
@@ -580,8 +612,8 @@ pub enum Reply {
     SessionStale,
     /// The shard's session table is full of recently active clients. Nothing was applied.
     SessionsFull,
-    /// A cross-shard transaction has locked a key that the command uses. Nothing was applied or recorded in the
-    /// session.
+    /// A cross-shard transaction has locked a key that the command uses, or another write has replaced the base of a
+    /// patch. Nothing was applied or recorded in the session.
     Locked,
     /// This shard has prepared its part of the transaction, which commits if all participants prepare.
     Prepared(Prepared),

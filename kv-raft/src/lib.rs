@@ -26,6 +26,7 @@ pub mod timeline;
 pub mod timing;
 pub mod types;
 pub mod command;
+pub mod delta;
 pub mod admin_command;
 pub mod transaction;
 pub mod failpoint;

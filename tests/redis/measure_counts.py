@@ -6,7 +6,6 @@
 import argparse
 import fileinput
 import random
-import re
 import shutil
 import subprocess
 import tempfile
@@ -15,10 +14,10 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from nodes import BINARIES, NET, get, plain_node, until
-from ports import grpc_port, http_port, redis_port, spare_port
+from nodes import BINARIES, NET, plain_node, until
+from ports import grpc_port, redis_port, spare_port
 from support import callgrind
-from support.redis_cluster import connect, control, create_database, info, transfer_leaders
+from support.redis_cluster import connect, control, create_database, info, logged_bytes, transfer_leaders
 from support.wire import Address, Connection, Word
 
 # The sizes of the Redis benchmark in tests/bench.
@@ -121,12 +120,7 @@ def kv_cluster(binaries: Path, directory: Path) -> Iterator[Server]:
         with connect(nodes[0]) as connection:
             create_database(connection)
         transfer_leaders(nodes, nodes[0])
-
-        def logged_bytes() -> float:
-            metrics = get(f"http://{hosts[0]}:{http_port()}/metrics")
-            return float(re.findall(r"(?m)^kv_log_batch_bytes_sum (.*)", metrics)[0])
-
-        yield Server((hosts[0], redis_port()), pids, logged_bytes)
+        yield Server((hosts[0], redis_port()), pids, lambda: logged_bytes(nodes[0]))
 
 
 @contextmanager

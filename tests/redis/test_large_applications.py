@@ -1,25 +1,28 @@
 """Real libraries send large values, pipelines and scripts through a follower, while the leader is killed."""
 
 import os
-import re
 import shutil
 import tempfile
 import unittest
 from collections.abc import Callable
 from pathlib import Path
 
-from nodes import Node, get, run, until
-from ports import http_port
+from nodes import Node, run, until
 from support.programs import APPLICATIONS, LARGE_BULLMQ, LARGE_PYTHON, Application, assert_survives
-from support.redis_cluster import connect, control, create_database, killed, redis_cluster, transfer_leaders, url
+from support.redis_cluster import (
+    connect,
+    control,
+    create_database,
+    killed,
+    logged_bytes,
+    redis_cluster,
+    transfer_leaders,
+    url,
+)
 from tiers import long_tier
 
 # Raft log growth between two polls that indicates a large write.
 BURST_BYTES = 512 << 10
-
-
-def logged_bytes(node: Node) -> float:
-    return float(re.findall(r"(?m)^kv_log_batch_bytes_sum (.*)", get(f"http://{node.host}:{http_port()}/metrics"))[0])
 
 
 def await_large_write(node: Node) -> None:

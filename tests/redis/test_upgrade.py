@@ -1,4 +1,4 @@
-"""A rolling upgrade from the first release with a Redis port, while clients write all types through every node."""
+"""Upgrades of clusters with Redis data, also from the first release with a Redis port while clients write all types."""
 
 import subprocess
 import unittest
@@ -12,9 +12,19 @@ from threading import Event
 from compare import contents
 from nodes import ROOT, Node, await_catalog, until
 from support.large_workloads import MIB, QUICK, expect, noise, number, transaction
-from support.redis_cluster import OK, connect, control, create_database, info, redis_cluster, transfer_leaders
+from support.redis_cluster import (
+    OK,
+    connect,
+    control,
+    create_database,
+    info,
+    killed,
+    logged_bytes,
+    redis_cluster,
+    transfer_leaders,
+)
 from support.wire import Connection, Reply, Word
-from tiers import long_tier
+from tiers import is_long, long_tier
 
 RELEASE = "10bc577"
 WRITES_MAX = 20_000
@@ -74,6 +84,43 @@ class Writer:
         if not reply.text.startswith(b"LOADING"):
             assert reply.kind == "*" and all(item.kind != "-" for item in reply.items), reply
             self.acknowledged.append(write_id)
+
+
+class Patches(unittest.TestCase):
+    """The gate's nodes pretend to be at feature level 18. The long tier's cannot, so it starts with a release."""
+
+    def test_old_pages_are_patched_only_after_the_upgrade_and_followers_rebuild_them(self) -> None:
+        program = str(released_node()) if is_long() else "kv-node"
+        nodes = self.enterContext(redis_cluster(shards=1, program=program, variables={"KNOWN_FEATURE_LEVEL": "18"}))
+        elements = [noise(100 + index % 7) for index in range(400)]
+        with connect(nodes[0]) as server:
+            create_database(server)
+            expect(server, ["RPUSH", "list", *elements], number(len(elements)))
+        for node in nodes:
+            node.stop()
+            node.program = "kv-node"
+            del node.env["KNOWN_FEATURE_LEVEL"]
+            node.start()
+            node.await_probes()
+
+        def change_elements(mark: bytes) -> float:
+            """Changes each element once, in ten transactions, and returns the growth of the log."""
+            transfer_leaders(nodes, nodes[0])
+            before = logged_bytes(nodes[0])
+            with connect(nodes[0]) as server:
+                for first in range(10):
+                    indexes = range(first, len(elements), 10)
+                    for index in indexes:
+                        elements[index] = mark + elements[index][1:]
+                    transaction(server, [["LSET", "list", index, elements[index]] for index in indexes])
+            return logged_bytes(nodes[0]) - before
+
+        whole_bytes = change_elements(b"a")
+        until(lambda: control(nodes, "upgrade", "finish"))
+        await_catalog(nodes)
+        self.assertLess(change_elements(b"b"), whole_bytes / 2)
+        with killed(nodes, nodes[0]), connect(nodes[1]) as server:
+            until(lambda: self.assertEqual([one.text for one in server.call("LRANGE", "list", 0, -1).items], elements))
 
 
 @long_tier("builds a released version")

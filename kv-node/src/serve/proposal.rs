@@ -10,7 +10,7 @@ use kv_proto::pb::v1::{ParticipateRequest, TransactionState};
 use kv_raft::replica::{ProposeResult, ResultSlot};
 
 use crate::errors;
-use crate::requests::{self, Keys, local};
+use crate::requests::{self, Keys, PageEncoding, local};
 
 /// Makes the last checks before a write enters the Raft log.
 pub(super) fn check_write(call: &local::Call<'_>, request: &Request) -> Result<(), ServiceError> {
@@ -26,11 +26,12 @@ pub(super) fn propose(
     call: &local::Call<'_>,
     request: &Request,
     keys: &Keys,
+    pages: PageEncoding,
     slot: ResultSlot<'_>,
 ) -> Result<(), ServiceError> {
     check_write(call, request)?;
     call.follow(requests::header(request));
-    let command = requests::command(request, keys, call.space.layout, call.shared.host.context().level())?;
+    let command = requests::command(call, request, keys, pages)?;
     call.propose(command, slot, requests::batch_delay(request))
 }
 

@@ -1,6 +1,6 @@
-//! Counts the stored values that commands write again, which flow control cannot see in a request or in the log.
+//! Counts the stored values that commands write again, which flow control cannot see in the log.
 //!
-//! A change of the expiry copies a value. So does every overwrite or deletion while old versions are kept.
+//! A patch or a change of the expiry copies a value. So does every overwrite or deletion while old versions are kept.
 //!
 //! Not here: making the copies (`state_machine`); charging for them (`replica::pacing`).
 
@@ -15,9 +15,15 @@ use super::{DataEngine, LocalReplicaState};
 pub(crate) struct Copies {
     values: u64,
     bytes: u64,
+    /// Not a part of the estimate for each copy, because the request of a patch is charged for the whole value.
+    patched_bytes: u64,
 }
 
 impl Copies {
+    pub(crate) fn add_patched(&mut self, bytes: usize) {
+        self.patched_bytes += bytes as u64;
+    }
+
     pub(crate) fn add(&mut self, values: usize, bytes: usize) {
         if values > 0 {
             self.values += values as u64;
@@ -28,8 +34,8 @@ impl Copies {
 
 impl DataEngine {
     pub(crate) fn record_copies(&self, replica_state: &LocalReplicaState, copies: Copies) {
+        self.0.copied_bytes.fetch_add(copies.bytes + copies.patched_bytes, Ordering::Relaxed);
         let Some(mean) = copies.bytes.checked_div(copies.values) else { return };
-        self.0.copied_bytes.fetch_add(copies.bytes, Ordering::Relaxed);
         // The estimate falls gradually, or each lease renewal would reset it.
         let earlier = replica_state.bytes_per_copy.load(Ordering::Relaxed);
         replica_state.bytes_per_copy.store(mean.max(earlier / 2), Ordering::Relaxed);

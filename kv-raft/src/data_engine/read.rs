@@ -182,6 +182,20 @@ impl ReadView {
         Ok(self.latest_row(key, ReadTier::BlockCache)?.map(|row| row.filter(|row| self.is_alive(row))))
     }
 
+    /// Returns the latest version of a key, even if it has expired, provided that it is in memory here and so recent that
+    /// the other replicas probably need no disk read for it either. Never blocks.
+    #[must_use]
+    pub fn get_recent(&self, key: &[u8]) -> Option<Versioned> {
+        self.within(key).ok()?;
+        let key = self.latest_key(key);
+        let buffer = self.replica_state.write_buffer.read();
+        match buffer.get(&key) {
+            Buffered::Row(row) => to_shared(row?).ok(),
+            Buffered::InSortedRun => None,
+            Buffered::Absent => to_shared(self.store.rows().get(&key)?).ok().filter(|row| buffer.is_recent(row.commit)),
+        }
+    }
+
     /// Returns whether a row, which may be newer than the view, is unexpired. It uses the view's time, because in a
     /// later state the key may have been rewritten before it expired.
     pub(super) fn is_alive(&self, row: &Versioned) -> bool {

@@ -38,6 +38,9 @@ use crate::command::{LEASED, Lifetime};
 /// The bytes per row besides its key and value: its hash slot, allocator rounding and its slot during sorting.
 const ROW_OVERHEAD: usize = 144;
 
+/// The rows of this many drains count as recent. A memtable holds at least twice as many.
+const RECENT_DRAINS: usize = 2;
+
 /// A pending change to the `latest` table. It is a single allocation, because one thread creates it and another frees
 /// it.
 #[derive(Clone, Debug)]
@@ -256,6 +259,8 @@ struct Rows {
     usual: usize,
     /// The commit timestamp of the last added chunk.
     last_commit: Timestamp,
+    /// The values of `last_commit` when the latest drains began, newest first.
+    drained_commits: [Timestamp; RECENT_DRAINS + 1],
 }
 
 impl Rows {
@@ -281,6 +286,11 @@ impl WriteBufferGuard<'_> {
     /// Returns an upper bound on the commit timestamps of readable rows, except those installed from a snapshot.
     pub(crate) fn last_commit(&self) -> Timestamp {
         self.0.last_commit
+    }
+
+    /// Returns whether a version was drained so recently that it is probably still in a memtable.
+    pub(super) fn is_recent(&self, commit: Timestamp) -> bool {
+        commit > self.0.drained_commits[RECENT_DRAINS]
     }
 
     /// Looks up a key of the `latest` table.
@@ -319,6 +329,8 @@ impl WriteBuffer {
             rows.usual = rows.gathering.latest.len();
             rows.writing = Some(Arc::new(std::mem::take(&mut rows.gathering)));
             rows.begun += 1;
+            rows.drained_commits.rotate_right(1);
+            rows.drained_commits[0] = rows.last_commit;
         }
         rows.writing.clone()
     }

@@ -85,7 +85,7 @@ impl Replica {
         if !request.entries.is_empty() {
             self.context.check_room(|| self.shard == SYSTEM_SHARD || !self.context.transport.has_room(leader))?;
             if self.shard != SYSTEM_SHARD {
-                self.context.check_backlog(bytes)?;
+                self.context.check_backlog(&request.entries, bytes)?;
             }
             self.context.count_log_bytes(bytes);
             self.count_followed(&request.entries, bytes);

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kv_proto::ids::{ClientId, NodeId, ShardId};
+use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -20,11 +21,12 @@ use tokio::time::{Instant as Deadline, sleep, timeout_at};
 use super::Replica;
 use super::context::Shared;
 use super::quorum::{has_majority, node_of};
+use crate::command::Command;
 use crate::flow::backlog::{Backlog, Pressure, RateController, Urgency};
 use crate::flow::queue::{FairQueue, Ticket};
 use crate::flow::{WriteClass, WriteRates};
 use crate::ticks;
-use crate::types::Membership;
+use crate::types::{Entry, Membership};
 
 /// How often the backlog is measured while it can change quickly.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
@@ -80,7 +82,7 @@ pub(super) struct Pacer {
     lanes: Mutex<BTreeMap<Lane, FairQueue<Writer, oneshot::Sender<()>>>>,
     /// Signals a write that has to wait.
     waiting: Notify,
-    /// The count of log bytes from which large appends are refused, or 0 if they are not.
+    /// The count of logged and copied bytes from which large appends are refused, or 0 if they are not.
     pub(super) refuse_from: AtomicU64,
 }
 
@@ -99,11 +101,22 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
+/// Returns the size of the values that the patches of an entry yield.
+fn patched_bytes(entry: &Entry) -> usize {
+    let EntryPayload::Normal(batch) = &entry.payload else { return 0 };
+    batch.decode().map_or(0, |(_, commands)| commands.iter().map(Command::patched_bytes).sum())
+}
+
 impl Shared {
+    /// Returns the bytes that this node has logged, and those that its commands have copied.
+    fn written_bytes(&self) -> u64 {
+        self.log_bytes() + self.data.copied_bytes()
+    }
+
     /// Fails if this node must not take an append of `bytes` for a data shard. It catches up once it has recovered.
-    pub(super) fn check_backlog(&self, bytes: usize) -> Result<(), String> {
-        if bytes >= REFUSED_APPEND_BYTES
-            && (1..=self.log_bytes()).contains(&self.pacer.refuse_from.load(Ordering::Relaxed))
+    pub(super) fn check_backlog(&self, entries: &[Entry], bytes: usize) -> Result<(), String> {
+        if (1..=self.written_bytes()).contains(&self.pacer.refuse_from.load(Ordering::Relaxed))
+            && bytes + entries.iter().map(patched_bytes).sum::<usize>() >= REFUSED_APPEND_BYTES
         {
             return Err("flushes or compactions are far behind: large entries are rejected until they catch up".into());
         }
@@ -213,8 +226,7 @@ pub(super) async fn measure(shared: Arc<Shared>) {
     let (mut measured_bytes, mut measured_at) = (0, Instant::now());
     let mut ticks = ticks::interval(MEASURE_INTERVAL);
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
-        let log_bytes = shared.log_bytes();
-        let written = log_bytes + shared.data.copied_bytes() - measured_bytes;
+        let written = shared.written_bytes() - measured_bytes;
         let may_have_changed = written > 0 || controller.is_busy() || warning.is_active;
         let is_due = may_have_changed && measured_at.elapsed() >= LIGHT_MEASURE_INTERVAL;
         if !(is_due || written >= MEASURE_BYTES || pressure.urgency != Urgency::None) {
@@ -225,7 +237,7 @@ pub(super) async fn measure(shared: Arc<Shared>) {
         (measured_bytes, measured_at) = (measured_bytes + written, Instant::now());
         pressure = controller.update(backlog, shared.data.flush_bytes(), measured_at);
         shared.transport.set_write_rates(pressure.rates);
-        let refuse_from = pressure.append_bytes_max.map_or(0, |bytes| (log_bytes + bytes).max(1));
+        let refuse_from = pressure.append_bytes_max.map_or(0, |bytes| (measured_bytes + bytes).max(1));
         shared.pacer.refuse_from.store(refuse_from, Ordering::Relaxed);
         shared.data.set_urgent(pressure.urgency);
         if warning.update(pressure.rates.regular.is_some(), measured_at) {

@@ -153,14 +153,14 @@ impl Queue {
         if is_first {
             self.next_deadline_scan = deadline;
         }
-        self.bytes += waiting.command.bytes();
+        self.bytes += waiting.command.expanded_bytes();
         self.waiting.push_back(waiting);
         is_first
     }
 
     fn pop(&mut self) -> Option<QueuedCommand> {
         let waiting = self.waiting.pop_front()?;
-        self.bytes -= waiting.command.bytes();
+        self.bytes -= waiting.command.expanded_bytes();
         if self.waiting.is_empty() {
             self.next_deadline_scan = None;
         }
@@ -173,7 +173,7 @@ impl Queue {
             return VecDeque::new();
         }
         let (late, waiting): (VecDeque<_>, _) = self.waiting.drain(..).partition(|waiting| waiting.caller.is_late(now));
-        self.bytes -= late.iter().map(|waiting| waiting.command.bytes()).sum::<usize>();
+        self.bytes -= late.iter().map(|waiting| waiting.command.expanded_bytes()).sum::<usize>();
         let first = waiting.iter().filter_map(|waiting| waiting.caller.deadline).min();
         self.next_deadline_scan = first.map(|first| first.max(now + DEADLINE_POLL_INTERVAL));
         self.waiting = waiting;
@@ -278,13 +278,13 @@ impl Queue {
         let mut bytes = 0;
         let commands_max = self.commands_max.unwrap_or(ENTRY_COMMANDS_MAX);
         while let Some(next) = self.waiting.front() {
-            let full = bytes + next.command.bytes() > ENTRY_BYTES_TARGET || taken.len() >= commands_max;
+            let full = bytes + next.command.expanded_bytes() > ENTRY_BYTES_TARGET || taken.len() >= commands_max;
             if (full && !taken.is_empty()) || self.is_next_a_retry() {
                 break;
             }
             let Some(next) = self.pop() else { break };
             if !next.caller.has_gone() {
-                bytes += next.command.bytes();
+                bytes += next.command.expanded_bytes();
                 taken.push(next);
             }
         }

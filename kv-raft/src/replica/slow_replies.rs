@@ -93,7 +93,9 @@ impl SlowReplies {
     ) {
         let is_slow = now.saturating_duration_since(since) >= SLOW_ENTRY;
         let bytes_min = if is_slow { 0 } else { LARGE_COMMAND_BYTES };
-        for (command, reply) in commands.iter().zip(replies).filter(|(command, _)| command.bytes() >= bytes_min) {
+        for (command, reply) in
+            commands.iter().zip(replies).filter(|(command, _)| command.expanded_bytes() >= bytes_min)
+        {
             let Some(write) = command.session().map(|tag| (shard, tag.transaction())) else { continue };
             let Some(reply) = KeptReply::of(command, reply, is_slow).filter(|reply| reply.bytes() <= BYTES_MAX) else {
                 continue;
@@ -106,14 +108,14 @@ impl SlowReplies {
             kept.replies.insert(write, reply);
             kept.expiries.push_back((now + KEEP_FOR, write));
             kept.evict(now);
-            // A retry differs only in a few numbers.
-            self.retry_bytes_min.fetch_min(command.bytes() / 2, Ordering::Release);
+            // A retry differs only in a few numbers, and in which of its puts are patches.
+            self.retry_bytes_min.fetch_min(command.expanded_bytes() / 2, Ordering::Release);
         }
     }
 
     /// Returns what replaces a command, if an earlier attempt of it got a reply.
     pub(super) fn find(&self, shard: ShardId, command: &EncodedCommand, now: Instant) -> Option<Retry> {
-        if command.bytes() < self.retry_bytes_min.load(Ordering::Acquire) {
+        if command.expanded_bytes() < self.retry_bytes_min.load(Ordering::Acquire) {
             return None;
         }
         let session = command.session()?;

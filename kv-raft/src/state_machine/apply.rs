@@ -19,6 +19,7 @@ use super::bounds;
 use super::decide::{Decision, Edit, View as _, decide};
 use super::history::HistoryWriter;
 use super::overlay::Overlay;
+use super::patches;
 use super::range_deletion::RangeDeletion;
 use super::session::Sessions;
 use super::steps;
@@ -55,6 +56,8 @@ pub(crate) struct Chunk<'a> {
     may_be_slow: bool,
     /// The transactions that its commands commit or abort. Their prepared commands determine the work.
     finished: Vec<TransactionId>,
+    /// The size of the values that its patches yield.
+    patched_bytes: usize,
     /// Whether any command is not a part of a sorted bulk load.
     has_ordinary_commands: bool,
     /// How many of the first entries no proposer waits for. Their refusals omit the current value, which may be large.
@@ -94,6 +97,7 @@ impl<'a> Chunk<'a> {
                     chunk.reads |= commands.iter().any(reads);
                     chunk.may_be_slow |= commands.iter().any(may_be_slow);
                     chunk.finished.extend(commands.iter().filter_map(finished_transaction));
+                    chunk.patched_bytes += commands.iter().map(Command::patched_bytes).sum::<usize>();
                     chunk.has_ordinary_commands |= commands.iter().any(|command| !is_bulk_load(command));
                     Content::Commands(stamp, commands, batch.rewrite_mib_max())
                 }
@@ -117,8 +121,8 @@ fn finished_transaction(command: &Command<'_>) -> Option<TransactionId> {
     command.session.filter(|_| is_finish).map(|tag| tag.transaction())
 }
 
-/// Returns false if the command reads at most the header of each key that it names. The finish step of a transaction
-/// names no keys, and costs as much as its prepared command.
+/// Returns false if the command reads at most the header of each key that it names. Patches and the finish step of a
+/// transaction are judged by the size of what they write.
 fn may_be_slow(command: &Command<'_>) -> bool {
     let is_plain = |operation: &Operation<'_>| {
         matches!(
@@ -126,6 +130,7 @@ fn may_be_slow(command: &Command<'_>) -> bool {
             Operation::Put { .. }
                 | Operation::PutUntil { .. }
                 | Operation::Delete { .. }
+                | Operation::Patch { .. }
                 | Operation::Collect { .. }
                 | Operation::Ingest
                 | Operation::Step(_)
@@ -159,9 +164,9 @@ impl Core {
         self.replica_state.keeps_history(&progress.pins, progress.last_commit)
     }
 
-    /// Returns whether a chunk may read values, or finishes prepared commands of more than `bytes_max` in total.
+    /// Returns whether a chunk may read values, or writes more than `bytes_max` through patches and prepared commands.
     pub(crate) fn may_be_slow(&self, chunk: &Chunk<'_>, bytes_max: usize) -> bool {
-        let mut bytes = 0;
+        let mut bytes = chunk.patched_bytes;
         // A transaction that the same chunk prepares has no record yet, and counts as one of the chunk's commands.
         let is_slow = |id: &TransactionId| {
             let Some(TransactionRecord::Prepared { command, .. }) = self.transactions.txn_record(*id) else {
@@ -170,7 +175,7 @@ impl Core {
             bytes += command.len();
             bytes > bytes_max || Command::decode(command).is_ok_and(|prepared| may_be_slow(&prepared))
         };
-        chunk.may_be_slow || chunk.finished.iter().any(is_slow)
+        chunk.may_be_slow || chunk.patched_bytes > bytes_max || chunk.finished.iter().any(is_slow)
     }
 
     pub(crate) fn engine(&self) -> &DataEngine {
@@ -232,7 +237,7 @@ impl Core {
         let areas = progress.areas.clone();
         let journal = progress.journal.id();
         let reads = chunk.reads || self.keeps_history();
-        // Holds the prepared commands and the deleted keys that edits borrow from.
+        // Holds the prepared commands, deleted keys and patched values that edits borrow from.
         let arena = Arena::new();
         let mut overlay =
             Overlay::new(&store, &replica_state, &areas, &mut self.sessions, &mut self.transactions, reads);
@@ -278,6 +283,11 @@ impl Core {
                         }
                         let deletion = RangeDeletion::of(command, &mut overlay, &progress.range, commit, &arena)?;
                         let command = deletion.as_ref().map_or(command, RangeDeletion::command);
+                        let patched_bytes = command.patched_bytes();
+                        copies.add_patched(patched_bytes);
+                        let resolved =
+                            if patched_bytes > 0 { patches::resolve(&overlay, command, &arena)? } else { None };
+                        let command = resolved.as_ref().unwrap_or(command);
                         // A transaction's writes use its own commit timestamp, which may be earlier than this
                         // command's.
                         let (Decision { reply, edits }, written) = match overlay.prepared(command) {
@@ -302,7 +312,9 @@ impl Core {
                             CommandLocation { areas: &areas, journal, commit, index: log_id.index, command_index };
                         let before = changed.latest.len();
                         let put_bytes = put(&mut changed, &command_index, written, edits, &mut overlay)?;
-                        written_bytes += put_bytes;
+                        // The values of a refused command's patches stay in memory too.
+                        let held_bytes = put_bytes.max(patched_bytes);
+                        written_bytes += held_bytes;
                         if let Some(deletion) = &deletion {
                             if changed.latest.len() > before {
                                 changed.deleted_ranges.extend(deletion.tombstones(&areas));
@@ -313,7 +325,7 @@ impl Core {
                         if chunk.reads {
                             copies.add(bounds::rewrites(command), put_bytes);
                         }
-                        value_bytes += put_bytes + reply.returned_bytes();
+                        value_bytes += held_bytes + reply.returned_bytes();
                         if let Some(ends) = followed.as_mut().filter(|_| changed.latest.len() > before) {
                             ends.push((commit, changed.latest.len()));
                         }

@@ -1,8 +1,8 @@
 //! Decides where a bounded batch ends, as a pure function of the shard's state.
 //!
-//! A command of a few bytes can rewrite a large value, by changing its expiry, or return one, by failing a condition.
-//! A bounded batch therefore applies only a prefix of its commands. The rest leave no trace, and the leader proposes
-//! them again.
+//! A command of a few bytes can rewrite a large value, by patching it or changing its expiry, or return one, by failing
+//! a condition. A bounded batch therefore applies only a prefix of its commands. The rest leave no trace, and the leader
+//! proposes them again.
 //!
 //! Invariants: all replicas end a batch at the same command, so these rules are a part of the log format; the prefix is
 //! empty only if the first command exceeds the batch's rewrite limit; a retry of a decided write never exceeds it.

@@ -128,6 +128,10 @@ pub(crate) fn decide<'a, V: View>(
         // The client may have seen the refusal, so the retry must not apply even though its conditions now hold.
         return Ok(unchanged(Reply::SessionStale, None));
     }
+    if command.operations.iter().any(|operation| matches!(operation, Operation::Patch { .. })) {
+        // Another write has replaced the base of a patch. The leader repeats the command with whole values.
+        return Ok(Decision { reply: Reply::Locked, edits: Vec::new() });
+    }
     let (mut edits, deleted) = operate(view, commit, if is_refused { otherwise.unwrap_or_default() } else { then })?;
     edits.extend(snapshot_pin(command));
     let written = StoredReply { commit, deleted, otherwise: is_refused };
@@ -223,8 +227,8 @@ pub(super) fn operate<'a, V: View>(
                 if view.transactions().is_locked(key, Access::Write) => {}
             Operation::Collect { key, expired } => changes.collect(key, expired, None)?,
             Operation::Release { key, lease } => changes.collect(key, LEASED, Some(lease))?,
-            // `range_deletion` replaces it with deletions of keys.
-            Operation::DeleteRange { .. } => {}
+            // `range_deletion` and `patches` replace these with deletions and puts.
+            Operation::DeleteRange { .. } | Operation::Patch { .. } => {}
             Operation::Step(_)
             | Operation::PinSnapshot { .. }
             | Operation::Since { .. }

@@ -20,6 +20,7 @@ mod counter;
 mod decide;
 mod history;
 mod overlay;
+mod patches;
 mod range_deletion;
 #[cfg(test)]
 mod scripts;

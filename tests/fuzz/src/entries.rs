@@ -21,6 +21,12 @@ pub(crate) fn log() -> Vec<Entry> {
     let prepare = Step::Prepare { participants: &participants, began: Timestamp(1), latest: Timestamp::MAX };
     let writes = [
         vec![Operation::Put { key: b"a", value: b"1" }],
+        vec![Operation::Patch {
+            key: b"a",
+            base: Timestamp::from_millis(1),
+            value_bytes: 2,
+            delta: b"\0\0\x01\0\x01\0x",
+        }],
         vec![
             Operation::PutUntil { key: b"a", value: b"2", expiry: Expiry::After(9000) },
             Operation::Delete { key: b"b" },

@@ -1,6 +1,7 @@
 """A cluster that serves the Redis ports, a TCP load balancer in front of it, and node outages."""
 
 import json
+import re
 import select
 import socket
 import socketserver
@@ -11,8 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nodes import NET, Node, cluster, kvctl, until
-from ports import grpc_port, redis_port
+from nodes import NET, Node, cluster, get, kvctl, until
+from ports import grpc_port, http_port, redis_port
 from support.wire import Address, Connection, Reply
 
 OK = Reply("+", b"OK")
@@ -40,6 +41,11 @@ def info(server: Connection, *sections: str) -> dict[str, str]:
     """Returns the fields of INFO."""
     lines = server.call("INFO", *sections).text.decode().splitlines()
     return dict(line.split(":", 1) for line in lines if ":" in line)
+
+
+def logged_bytes(node: Node) -> float:
+    """Returns the bytes that the node has written to its Raft log since it started."""
+    return float(re.findall(r"(?m)^kv_log_batch_bytes_sum (.*)", get(f"http://{node.host}:{http_port()}/metrics"))[0])
 
 
 def reset_database(server: Connection) -> None:

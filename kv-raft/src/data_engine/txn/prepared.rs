@@ -131,6 +131,7 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
         Operation::Put { key, .. }
         | Operation::Delete { key }
         | Operation::PutUntil { key, .. }
+        | Operation::Patch { key, .. }
         | Operation::SetCounter { key, .. }
         | Operation::DeleteRange { start: key, .. }
         | Operation::Expire { key, .. } => Some(key),

@@ -41,17 +41,16 @@ async fn a_paced_write_waits_until_its_deadline_or_until_the_rate_admits_it() {
     end(context, replica).await;
 }
 
-/// Sends the follower entry `index`, with a value of `value_bytes`, while its limit on log bytes is `refuse_from`.
+/// Sends the follower entry `index`, with this operation, while its limit on written bytes is `refuse_from`.
 async fn append_at_limit(
     follower: &Arc<Replica>,
     refuse_from: u64,
     index: u64,
-    value_bytes: usize,
+    operation: Operation<'_>,
 ) -> Result<(), String> {
     let vote = Vote::new_committed(5, 2);
     let log_id = |index| LogId::new(vote.leader_id, index);
-    let value = vec![0; value_bytes];
-    let operations = vec![Operation::Put { key: b"k", value: &value }];
+    let operations = vec![operation];
     let command = EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations });
     let payload = EntryPayload::Normal(CommandBatch::new(Timestamp(1), &[command]));
     let (prev_log_id, entries) = (index.checked_sub(1).map(log_id), vec![Entry { log_id: log_id(index), payload }]);
@@ -70,18 +69,22 @@ async fn append_at_limit(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backlogged_follower_refuses_only_large_appends_until_it_has_recovered() {
-    const LARGE_BYTES: usize = 64 << 10;
+    let value = vec![0; 64 << 10];
+    let [small, large] = [&value[..100], &value].map(|value| Operation::Put { key: b"k", value });
+    let large_patch = Operation::Patch { key: b"k", base: Timestamp(1), value_bytes: u16::MAX, delta: b"" };
     let directory = tempfile::tempdir().unwrap();
     let engines = engines(directory.path());
     let context = context(&engines, &Timing::default());
     let follower = Replica::start(&context, spec(1, 0)).await.unwrap();
-    assert_eq!(append_at_limit(&follower, u64::MAX, 0, LARGE_BYTES).await, Ok(()), "below the limit");
+    assert_eq!(append_at_limit(&follower, u64::MAX, 0, large).await, Ok(()), "below the limit");
 
-    let refused = append_at_limit(&follower, 1, 1, LARGE_BYTES).await;
-    assert!(refused.as_ref().is_err_and(|why| why.contains("far behind")), "{refused:?}");
-    assert_eq!(append_at_limit(&follower, 1, 1, 100).await, Ok(()), "quiet shards are still served");
+    for operation in [large, large_patch] {
+        let refused = append_at_limit(&follower, 1, 1, operation).await;
+        assert!(refused.as_ref().is_err_and(|why| why.contains("far behind")), "{refused:?}");
+    }
+    assert_eq!(append_at_limit(&follower, 1, 1, small).await, Ok(()), "quiet shards are still served");
 
-    assert_eq!(append_at_limit(&follower, 0, 2, LARGE_BYTES).await, Ok(()), "without a limit");
+    assert_eq!(append_at_limit(&follower, 0, 2, large).await, Ok(()), "without a limit");
     assert_eq!(follower.log.bounds().last_log_id.map(|last| last.index), Some(2));
     end(context, follower).await;
 }

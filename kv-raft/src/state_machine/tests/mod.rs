@@ -5,6 +5,7 @@
 mod blobs;
 mod bounds;
 mod ingestion;
+mod patches;
 mod range_deletion;
 mod changes;
 mod conformance;
