@@ -150,8 +150,9 @@ def read_many_keys(server: Connection, scale: int) -> Operation:
 
 def count_tagged_keys(server: Connection, scale: int) -> Operation:
     """DBSIZE with 100,000 keys under one hash tag."""
+    other_keys = int(server.call("DBSIZE").text)
     fill(server, ["MSET"], (word for key in range(100_000 * scale) for word in (f"{{tag}}:{key}", "x")))
-    return lambda: expect(server, ["DBSIZE"], number(100_000 * scale))
+    return lambda: expect(server, ["DBSIZE"], number(other_keys + 100_000 * scale))
 
 
 QUICK = [remove_jobs, many_keys, many_pages, long_string, long_element, drain_list, set_bits]
