@@ -100,9 +100,10 @@ stage_web() {
     python_suite tests/web
 }
 
+# stage_redis [NAME]: all of tests/redis, or only test_NAME.py.
 stage_redis() {
     if [[ -f "$NPM_PACKAGES/installed.json" ]]; then export NODE_PATH="$NPM_PACKAGES/node_modules"; fi
-    python_suite tests/redis
+    python_suite tests/redis -k "${1:+test_$1.}"
 }
 
 # Builds and lints the clients of other languages. `KV_CLIENTS=go,java` chooses some.
