@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -210,7 +210,8 @@ def main() -> None:
     if options.profiles:
         options.profiles.mkdir(parents=True, exist_ok=True)
     names = [name for name in LOADS if name in options.only]
-    systems = {"kv": lambda directory: kv_cluster(BINARIES, directory)}
+    systems: dict[str, Callable[[Path], AbstractContextManager[Server]]] = {}
+    systems["kv"] = lambda directory: kv_cluster(BINARIES, directory)
     if options.against:
         systems["earlier"] = lambda directory: kv_cluster(options.against, directory)
     if options.redis != "none":
