@@ -18,6 +18,7 @@ mod changes;
 pub(crate) mod checksum;
 mod compaction;
 mod copies;
+mod roster;
 mod error;
 mod expired;
 mod headers;
@@ -514,11 +515,6 @@ impl DataEngine {
     /// Allocates a journal for a split child, which shares its parent's extents.
     pub(crate) fn allot_journal(&self) -> Result<Journal, DataError> {
         self.0.extents.allot_journal(&self.0.store)
-    }
-
-    /// Registers a replica that a local split created.
-    pub(crate) fn adopt(&self, child: LocalReplicaState) {
-        self.0.replica_states.write().insert(child.shard, Arc::new(child));
     }
 
     /// Notifies the receivers of [`DataEngine::watch_ranges`].

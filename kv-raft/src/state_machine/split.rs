@@ -36,6 +36,8 @@ impl Core {
         let replica_state = Arc::clone(self.replica_state());
         let store = Arc::clone(engine.store());
         store.check_healthy()?;
+        let is_split = matches!(admin, AdminCommand::Split(_) | AdminCommand::SplitWithJournal(_));
+        let roster = is_split.then(|| engine.roster().lock());
         let writer = replica_state.writer();
         if writer.destroyed {
             return Err(DataError::NotHeld(replica_state.shard));
@@ -97,7 +99,7 @@ impl Core {
         replica_state.change_buffer.ranged(store.change_buffer_budget(), &replica_state.progress(), taken);
         replica_state.expiries.came(Timestamp(0));
         replica_state.leased.forget();
-        drop((writing, writer));
+        drop((writing, writer, roster));
         failpoint!("split.written");
         engine.note_ranges();
         Ok(())

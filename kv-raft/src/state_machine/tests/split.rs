@@ -272,3 +272,22 @@ async fn a_series_of_splits_waits_for_no_flush() {
     let files = engine.store().raw_db().live_files().unwrap();
     assert!(files.iter().all(|file| file.column_family_name != Table::Latest.name()), "the row was flushed");
 }
+
+#[tokio::test]
+async fn a_replica_that_is_created_during_a_split_does_not_replace_the_child() {
+    // The split must fall into the flush of the creation.
+    for _ in 0..10 {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, mut parent) = replica(dir.path(), Duration::ZERO);
+        apply(&mut parent, &[membership(1, &[1, 2, 3])]).await;
+        let creator = engine.clone();
+        let creation = std::thread::spawn(move || creator.create(new_replica(CHILD, 1, Duration::ZERO)));
+        while !engine.roster().is_locked() && !creation.is_finished() {
+            std::thread::yield_now();
+        }
+        apply(&mut parent, &[split(2, KEY, 0)]).await;
+        let after_split = engine.replica_state(CHILD).unwrap();
+        creation.join().unwrap().unwrap();
+        assert!(Arc::ptr_eq(&after_split, &engine.replica_state(CHILD).unwrap()));
+    }
+}
