@@ -68,7 +68,7 @@ fn key_of_get(job: &Job) -> Option<&Bytes> {
     (is_get && job.rights.as_ref().is_none_or(|rights| allows(&rights.read, key))).then_some(key)
 }
 
-/// Answers GET from the key's row, which takes half as many instructions as with a [`Db`]. Fails unless the key is
+/// Answers GET from the key's row, without the bookkeeping that a [`Db`] does for a commit. Fails unless the key is
 /// missing or holds a plain, unexpired string.
 fn get_plain_string(rows: &dyn CurrentRows, key: &Bytes) -> Result<JobResponse> {
     let Some(row) = rows.get(&checked_head_key(key)?)? else {
