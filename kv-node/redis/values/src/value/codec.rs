@@ -1,5 +1,7 @@
 //! Varints and length-prefixed byte strings, the building blocks of stored Redis collections.
 
+use std::ops::Range;
+
 use bytes::{Buf as _, Bytes};
 
 use crate::errors::{Result, damaged};
@@ -51,6 +53,38 @@ pub(super) fn skip_number(rest: &mut &[u8]) -> Option<()> {
 pub(super) fn take_bytes<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
     let length = usize::try_from(take_number(rest)?).ok()?;
     rest.split_off(..length)
+}
+
+/// Returns a part of a page, by offsets that were recorded while it was decoded.
+pub(super) fn part<'b>(stored: &'b [u8], range: &Range<u32>) -> &'b [u8] {
+    stored.get(range.start as usize..range.end as usize).expect("the offsets come from decoding these bytes")
+}
+
+/// Copies the unchanged parts of a page to its next version, adjacent parts at once.
+pub(super) struct RunCopier<'b> {
+    stored: &'b [u8],
+    /// The parts that have yet to be copied.
+    run: Range<u32>,
+}
+
+impl<'b> RunCopier<'b> {
+    pub(super) fn new(stored: &'b [u8]) -> Self {
+        Self { stored, run: 0..0 }
+    }
+
+    pub(super) fn copy(&mut self, next: Range<u32>, out: &mut Vec<u8>) {
+        if next.start != self.run.end {
+            self.flush(out);
+            self.run.start = next.start;
+        }
+        self.run.end = next.end;
+    }
+
+    /// Must precede any other write to `out`, and follow the last part.
+    pub(super) fn flush(&mut self, out: &mut Vec<u8>) {
+        out.extend_from_slice(part(self.stored, &self.run));
+        self.run.start = self.run.end;
+    }
 }
 
 /// A cursor over the bytes that remain to be decoded.

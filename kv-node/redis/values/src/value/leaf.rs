@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::codec::{Reader, put_bytes, take_bytes};
+use super::codec::{Reader, RunCopier, part, put_bytes, take_bytes};
 
 /// A key and its value.
 pub type Entry = (Bytes, Bytes);
@@ -42,10 +42,6 @@ enum Item {
         value: Range<u32>,
     },
     New(Box<Entry>),
-}
-
-fn part<'b>(stored: &'b [u8], range: &Range<u32>) -> &'b [u8] {
-    stored.get(range.start as usize..range.end as usize).expect("the offsets come from decoding these bytes")
 }
 
 impl Item {
@@ -172,23 +168,17 @@ impl Leaf {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        // Adjacent stored entries that have yet to be copied.
-        let mut run = 0..0;
+        let mut unchanged = RunCopier::new(&self.stored);
         for item in &self.items {
             match item {
-                Item::Stored { start, value, .. } if *start == run.end => run.end = value.end,
-                Item::Stored { start, value, .. } => {
-                    out.extend_from_slice(part(&self.stored, &run));
-                    run = *start..value.end;
-                }
+                Item::Stored { start, value, .. } => unchanged.copy(*start..value.end, out),
                 Item::New(entry) => {
-                    out.extend_from_slice(part(&self.stored, &run));
-                    run.start = run.end;
+                    unchanged.flush(out);
                     put_bytes(out, &entry.0);
                     put_bytes(out, &entry.1);
                 }
             }
         }
-        out.extend_from_slice(part(&self.stored, &run));
+        unchanged.flush(out);
     }
 }

@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use super::{COUNT_MAX, Node};
 use crate::errors::{Result, damaged};
-use crate::value::codec::{Reader, put_bytes, put_number, skip_number, take_bytes, take_number};
+use crate::value::codec::{Reader, RunCopier, part, put_bytes, put_number, skip_number, take_bytes, take_number};
 use crate::value::pages::{PagePointer, Pages, RowSource, Writer};
 
 /// A separator key. Most are a few bytes of a hash or score.
@@ -47,10 +47,6 @@ enum Item {
         count: u64,
     },
     Decoded(Box<Child>),
-}
-
-fn part<'b>(stored: &'b [u8], range: &Range<u32>) -> &'b [u8] {
-    stored.get(range.start as usize..range.end as usize).expect("the offsets come from decoding these bytes")
 }
 
 impl Child {
@@ -281,22 +277,16 @@ impl Children {
 
     /// Encodes the children, and writes those that have changed.
     pub(super) fn encode(&mut self, out: &mut Vec<u8>, writer: &mut Writer<'_>) {
-        // Adjacent encoded children that have yet to be copied.
-        let mut run = 0..0;
+        let mut unchanged = RunCopier::new(&self.stored);
         for item in &mut self.items {
             match item {
-                Item::Encoded { all, .. } if all.start == run.end => run.end = all.end,
-                Item::Encoded { all, .. } => {
-                    out.extend_from_slice(part(&self.stored, &run));
-                    run = all.clone();
-                }
+                Item::Encoded { all, .. } => unchanged.copy(all.clone(), out),
                 Item::Decoded(child) => {
-                    out.extend_from_slice(part(&self.stored, &run));
-                    run.start = run.end;
+                    unchanged.flush(out);
                     child.encode(out, writer);
                 }
             }
         }
-        out.extend_from_slice(part(&self.stored, &run));
+        unchanged.flush(out);
     }
 }
