@@ -52,20 +52,15 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
 
-use kv_proto::ids::{ReplicaId, ShardId};
-use kv_proto::key_range::KeyRange;
-use kv_proto::timestamp::Timestamp;
+use kv_proto::ids::ShardId;
 use parking_lot::{Mutex, RwLock};
-use rocksdb::{Direction, IteratorMode, WriteBatch};
+use rocksdb::{Direction, IteratorMode};
 use tokio::sync::watch;
 
 use self::checksum::CheckView;
 use self::layout::extents::Extents;
 use self::mvcc::gc::Safepoints;
-use self::rows::damaged;
-use self::session_clock::SessionClock;
 use crate::storage::Storage;
 use crate::timing::FLUSH_BYTES_DEFAULT;
 use crate::{background, failpoint};
@@ -97,6 +92,7 @@ pub use self::read::ReadView;
 pub use self::reclaim::Churn;
 pub use self::replica_state::ReplicaRecord;
 pub(crate) use self::replica_state::{LocalReplicaState, Progress, safepoint};
+pub use self::roster::NewReplica;
 pub use self::scan::{ScanAction, ScanEntry, ScanPage, ScanSpec, ScanWork};
 pub(crate) use self::scratch::ScratchDir;
 pub use self::sorted_run::IngestionStats;
@@ -105,22 +101,7 @@ pub(crate) use self::txn::locks::{Access, Locks};
 pub use self::txn::locks::{ReadKeys, WaiterGuard};
 pub(crate) use self::txn::prepared::{TransactionRecord, accesses, ranges};
 pub(crate) use self::write_buffer::{Buffered, ChunkWrites, LatestRow};
-use crate::types::{LogId, StoredMembership};
-
-/// The parameters of a new replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NewReplica {
-    /// Its shard.
-    pub shard: ShardId,
-    /// Its id.
-    pub replica: ReplicaId,
-    /// The encoded keys it holds.
-    pub range: KeyRange,
-    /// The version of the range.
-    pub range_epoch: u64,
-    /// How long overwritten versions stay readable; zero keeps none.
-    pub retention: Duration,
-}
+use crate::types::LogId;
 
 /// The engine; clones share it.
 #[derive(Clone)]
@@ -259,83 +240,6 @@ impl DataEngine {
     #[must_use]
     pub fn replicas(&self) -> Vec<ReplicaRecord> {
         self.0.replica_states.read().values().map(|replica_state| replica_state.record()).collect()
-    }
-
-    /// Creates an empty replica; it is durable when this returns. Blocking.
-    pub fn create(&self, new: NewReplica) -> Result<ReplicaRecord, CreateError> {
-        let NewReplica { shard, replica, range, range_epoch, retention } = new;
-        failpoint!("data.create");
-        let _roster = self.0.roster.lock();
-        if let Some(present) = self.0.replica_states.read().get(&shard) {
-            return Err(CreateError::Exists { shard, replica: present.replica });
-        }
-        if let Some(destroyed) = self.tombstone(shard)?.filter(|destroyed| replica <= *destroyed) {
-            return Err(CreateError::Destroyed { shard, replica, destroyed });
-        }
-        let (extent, journal) = self.0.extents.allot(&self.0.store)?;
-        let progress = Progress {
-            areas: Areas::one(extent, &range),
-            journal,
-            range,
-            range_epoch,
-            frozen: false,
-            split_origin: None,
-            applied: None,
-            membership: Arc::new(StoredMembership::default()),
-            last_commit: Timestamp(0),
-            safepoint: Timestamp(0),
-            session_clock: SessionClock::default(),
-            pins: PinnedSnapshots::default(),
-            inherited: InheritedChanges::default(),
-            joined_at: Timestamp(0),
-            merges: Arc::default(),
-            idle_periods: IdlePeriods::default(),
-        };
-        let replica_state = Arc::new(LocalReplicaState::new(shard, replica, retention, progress));
-        let mut batch = WriteBatch::default();
-        replica_state.put_rows(&self.0.store, &replica_state.progress(), &mut batch);
-        self.0.store.write(batch)?;
-        self.0.store.flush()?;
-        failpoint!("data.created");
-        let record = replica_state.record();
-        self.0.replica_states.write().insert(shard, replica_state);
-        Ok(record)
-    }
-
-    /// Durably replaces the replica with a tombstone. Its data is deleted after the last reader finishes. Blocking.
-    pub fn destroy(&self, shard: ShardId) -> Result<(), DataError> {
-        let _roster = self.0.roster.lock();
-        let replica_state = self.replica_state(shard)?;
-        let destroyed =
-            self.tombstone(shard)?.map_or(replica_state.replica, |before| before.max(replica_state.replica));
-        let mut writer = replica_state.writer();
-        // Drain the write buffer for remaining readers, and so that it is not written after the tombstone.
-        replica_state.write_out(&self.0.store)?;
-        let meta = self.0.store.table(Table::Meta);
-        let mut batch = WriteBatch::default();
-        batch.put_cf(meta, keys::meta_tombstone(shard), destroyed.0.to_be_bytes());
-        batch.delete_cf(meta, keys::meta_record(shard));
-        batch.delete_cf(meta, keys::meta_applied(shard));
-        batch.delete_cf(meta, keys::meta_membership(shard));
-        batch.delete_cf(meta, keys::meta_quarantine(shard));
-        self.0.store.write(batch)?;
-        failpoint!("data.destroy");
-        writer.destroyed = true;
-        replica_state.change_buffer.end();
-        drop(writer);
-        self.0.store.flush()?;
-        failpoint!("data.destroyed");
-        self.0.replica_states.write().remove(&shard);
-        drop(replica_state);
-        self.collect_extents()
-    }
-
-    /// Returns the highest replica id of the shard that was destroyed on this node.
-    pub(crate) fn tombstone(&self, shard: ShardId) -> Result<Option<ReplicaId>, DataError> {
-        let store = &self.0.store;
-        let row = store.checked(store.db().get_cf(store.table(Table::Meta), keys::meta_tombstone(shard)))?;
-        let decode = |row: Vec<u8>| row.as_slice().try_into().map(u64::from_be_bytes).map_err(|_| damaged("tombstone"));
-        row.map(decode).transpose().map(|id| id.map(ReplicaId))
     }
 
     /// Makes all applied entries durable. Returns the durable log id of each shard that has applied an entry.
