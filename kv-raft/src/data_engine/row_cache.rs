@@ -1,9 +1,10 @@
 //! A cache of recently read latest versions. A hit saves a point read the search of RocksDB's memtables and blocks.
 //!
-//! A writer closes the replica's [`CacheGate`], invalidates the rows that it will change, writes to RocksDB and reopens
-//! the gate. As with a seqlock, a reader caches a row only if the gate stayed open throughout its read.
+//! A writer closes the replica's [`CacheGate`], updates the cached rows that it will change, writes to RocksDB and
+//! reopens the gate. As with a seqlock, a reader caches a row only if the gate stayed open throughout its read.
 //!
-//! Invariants: a cached row always equals the row in RocksDB; the total weight stays within the capacity.
+//! Invariants: a cached row equals the row in RocksDB, or the row that is being written there; the total weight stays
+//! within the capacity.
 //!
 //! Not here: the block cache (`options`); the read path (`read`); changes that have not reached RocksDB
 //! (`write_buffer`).
@@ -12,7 +13,7 @@ use std::hash::BuildHasher as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bytes::{Buf as _, Bytes};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use foldhash::quality::RandomState;
 use parking_lot::RwLock;
 use quick_cache::sync::{Cache, DefaultLifecycle};
@@ -45,6 +46,17 @@ type CachedRow = Arc<[u8]>;
 
 const _: () = assert!(ROW_BYTES_MAX <= u16::MAX as usize);
 
+/// Returns `None` if the row is too large to cache.
+fn cached_row(key: &[u8], row: &[u8]) -> Option<CachedRow> {
+    let bytes = Some(key.len() + row.len()).filter(|bytes| *bytes <= ROW_BYTES_MAX)?;
+    let mut cached: CachedRow = std::iter::repeat_n(0, size_of::<u16>() + bytes).collect();
+    let mut rest = Arc::get_mut(&mut cached)?;
+    rest.put_u16_ne(key.len() as u16);
+    rest.put_slice(key);
+    rest.put_slice(row);
+    Some(cached)
+}
+
 #[derive(Clone, Debug)]
 struct Weight;
 
@@ -70,7 +82,7 @@ pub(crate) struct CacheGate(RwLock<Writes>);
 struct Writes {
     /// Incremented at the start and end of each write, so it is odd during a write.
     sequence: u64,
-    /// Whether any row of the replica was ever cached. If not, writes skip invalidation.
+    /// Whether any row of the replica was ever cached. If not, writes skip the cache.
     remembers: AtomicBool,
 }
 
@@ -79,7 +91,7 @@ struct Writes {
 pub(crate) struct CacheTicket(u64);
 
 impl CacheGate {
-    /// Enables invalidation for a split child, whose rows its parent may have cached.
+    /// Makes the writes of a split child update the cache, because its parent may have cached its rows.
     pub(crate) fn expect_rows(&self) {
         self.0.read().remembers.store(true, Ordering::Relaxed);
     }
@@ -95,7 +107,7 @@ impl CacheGate {
 pub(crate) struct CacheWriteGuard<'a> {
     cache: &'a RowCache,
     gate: &'a CacheGate,
-    forgets: bool,
+    may_have_rows: bool,
 }
 
 impl RowCache {
@@ -132,11 +144,8 @@ impl RowCache {
 
     /// Caches a row that was read after the ticket was taken, unless a write has started since.
     pub(crate) fn remember(&self, gate: &CacheGate, ticket: Option<CacheTicket>, key: &[u8], row: &[u8]) {
-        if ticket.is_none() || key.len() + row.len() > ROW_BYTES_MAX {
-            return;
-        }
-        let cached = [&(key.len() as u16).to_ne_bytes(), key, row].concat().into();
-        // Hold the lock until the row is inserted, so that the next write invalidates it.
+        let Some(cached) = ticket.and_then(|_| cached_row(key, row)) else { return };
+        // Hold the lock until the row is inserted, so that the next write finds it.
         let writes = gate.0.read();
         if ticket.is_some_and(|CacheTicket(sequence)| sequence == writes.sequence) {
             writes.remembers.store(true, Ordering::Relaxed);
@@ -149,16 +158,21 @@ impl RowCache {
         let mut writes = gate.0.write();
         assert!(writes.sequence.is_multiple_of(2), "a replica has one writer at a time");
         writes.sequence += 1;
-        let forgets = *writes.remembers.get_mut();
-        CacheWriteGuard { cache: self, gate, forgets }
+        let may_have_rows = *writes.remembers.get_mut();
+        CacheWriteGuard { cache: self, gate, may_have_rows }
     }
 }
 
 impl CacheWriteGuard<'_> {
-    /// Invalidates a row. Call it for each changed row before the write.
-    pub(crate) fn forget(&self, key: &[u8]) {
-        if self.forgets {
-            self.cache.rows.remove(&self.cache.hasher.hash_one(key));
+    /// Replaces a row if it is cached, or removes it for `None`. Call it for each changed row before the write. This
+    /// does not count as a use, so a row that is no longer read is evicted as usual.
+    pub(crate) fn update(&self, key: &[u8], row: Option<&[u8]>) {
+        let RowCache { rows, hasher, .. } = self.cache;
+        let hash = self.may_have_rows.then(|| hasher.hash_one(key));
+        let Some(hash) = hash.filter(|hash| rows.contains_key(hash)) else { return };
+        let cached = row.and_then(|row| cached_row(key, row));
+        if cached.is_none_or(|cached| rows.replace(hash, cached, true).is_err()) {
+            rows.remove(&hash);
         }
     }
 }
@@ -194,15 +208,31 @@ mod tests {
     }
 
     #[test]
-    fn a_row_is_found_under_its_key_until_it_is_changed() {
+    fn a_row_is_found_under_its_key_until_it_is_deleted() {
         let (cache, gate) = (RowCache::new(1 << 20), CacheGate::default());
         cache.remember(&gate, gate.ticket(), b"a", &row(1, 10));
         cache.remember(&gate, gate.ticket(), b"b", &row(2, 10));
         assert_eq!(commit(&cache, b"a"), Some(1));
         assert_eq!(commit(&cache, b"c"), None);
         let writing = cache.begin_write(&gate);
-        writing.forget(b"a");
+        writing.update(b"a", None);
         assert_eq!((commit(&cache, b"a"), commit(&cache, b"b")), (None, Some(2)));
+    }
+
+    #[test]
+    fn a_write_replaces_only_cached_rows_and_removes_those_that_no_longer_fit() {
+        for (cache_bytes, grown_bytes) in [(1 << 20, ROW_BYTES_MAX), (4 << 10, 8 << 10)] {
+            let (cache, gate) = (RowCache::new(cache_bytes), CacheGate::default());
+            for key in [b"a", b"b"] {
+                cache.remember(&gate, gate.ticket(), key, &row(1, 10));
+                assert_eq!(commit(&cache, key), Some(1));
+            }
+            let writing = cache.begin_write(&gate);
+            writing.update(b"a", Some(&row(2, 20)));
+            writing.update(b"b", Some(&row(2, grown_bytes)));
+            writing.update(b"c", Some(&row(2, 10)));
+            assert_eq!([b"a", b"b", b"c"].map(|key| commit(&cache, key)), [Some(2), None, None]);
+        }
     }
 
     #[test]
@@ -210,7 +240,7 @@ mod tests {
         let (cache, gate) = (RowCache::new(1 << 20), CacheGate::default());
         let before = gate.ticket();
         let writing = cache.begin_write(&gate);
-        writing.forget(b"a");
+        writing.update(b"a", None);
         let during = gate.ticket();
         assert!(before.is_some() && during.is_none());
         cache.remember(&gate, before, b"a", &row(1, 10));

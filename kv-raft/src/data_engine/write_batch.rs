@@ -35,7 +35,10 @@ impl LocalReplicaState {
         }
         rows.iter().for_each(|row| put_or_delete(&mut batch, latest, row.key(), row.row()));
         store.update_headers(&mut batch, &rows)?;
-        for (table, key, row) in &writes.once {
+        // Sorted memtable inserts are faster. The sort is stable, so a key's last change still wins.
+        let mut others: Vec<_> = writes.once.iter().collect();
+        others.sort_by_key(|(table, key, _)| (table, key));
+        for (table, key, row) in others {
             put_or_delete(&mut batch, store.table(*table), key, row.as_deref());
         }
         let meta = store.table(Table::Meta);
@@ -52,7 +55,7 @@ impl LocalReplicaState {
         self.put_applied(store, progress, &mut batch);
         // Keep readers from filling the row cache until RocksDB has the batch.
         let writing = store.rows().begin_write(&self.gate);
-        writes.latest.iter().for_each(|row| writing.forget(row.key()));
+        writes.latest.iter().for_each(|row| writing.update(row.key(), row.row()));
         store.write(batch)
     }
 }

@@ -8,7 +8,7 @@
 //! until RocksDB has ingested it.
 //!
 //! Invariants: a batch holds all buffered changes and their progress, so RocksDB always shows the state at some applied
-//! entry; a row leaves the buffer only after RocksDB has it and the row cache is invalidated; all buffers together
+//! entry; a row leaves the buffer only after RocksDB has it and the row cache is updated; all buffers together
 //! exceed their budget by at most one chunk of entries per replica.
 //!
 //! Not here: producing the rows (`state_machine::apply`); writing them (`write_batch`, `sorted_run`).

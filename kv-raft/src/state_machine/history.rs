@@ -13,7 +13,7 @@
 
 use kv_proto::timestamp::Timestamp;
 
-use super::decide::{Edit, Version, View as _};
+use super::decide::Edit;
 use super::overlay::Overlay;
 use crate::blocking::off_async_threads;
 use crate::data_engine::{Areas, Batch, ChunkWrites, Copies, DataError, LocalReplicaState, Store, Table, keys, rows};
@@ -47,12 +47,12 @@ impl<'s> HistoryWriter<'s> {
     ) -> Result<(), DataError> {
         for edit in edits {
             let Edit::Keep { key } = edit else { continue };
-            let Some(Version { stamp, value }) = overlay.version(key)? else {
+            let Some(row) = overlay.read_value(key, rows::version)? else {
                 // Flow control charges a new key like any other, so it must lower the estimate.
                 copies.add(1, 0);
                 continue;
             };
-            let (key, row) = (keys::history(self.areas.of(key), key, commit), rows::version(stamp, &value));
+            let key = keys::history(self.areas.of(key), key, commit);
             copies.add(1, row.len());
             self.collected_bytes += key.len() + row.len();
             changed.once.push((Table::History, key, Some(row)));

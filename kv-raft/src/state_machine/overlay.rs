@@ -180,21 +180,46 @@ impl<'a, 's> Overlay<'a, 's> {
         }
     }
 
-    /// Reads the row that earlier chunks left, with `buffered` from the write buffer or with `stored` from RocksDB.
+    /// Passes the current version of a key to `read`, without copying its value. A row from RocksDB is cached, because
+    /// a value that one command patches or copies is often the subject of the next.
+    pub(super) fn read_value<T>(
+        &self,
+        key: &[u8],
+        read: impl Fn(VersionHeader, &[u8]) -> T,
+    ) -> Result<Option<T>, DataError> {
+        if let Some(version) = self.earlier(key) {
+            return Ok(version.map(|(stamp, value)| read(*stamp, value)));
+        }
+        let read = |row: &[u8]| read_version(row).map(|(stamp, value)| read(stamp, value));
+        self.stored(key, read, |key| {
+            let gate = &self.replica_state.gate;
+            let ticket = gate.ticket();
+            self.store.get(Table::Latest, key, |row| {
+                self.store.rows().remember(gate, ticket, key, row);
+                read(row)
+            })
+        })
+    }
+
+    /// Reads the row that earlier chunks left: with `in_memory` from the write buffer or the row cache, or with `stored`
+    /// from RocksDB.
     fn stored<T>(
         &self,
         key: &[u8],
-        buffered: impl FnOnce(&[u8]) -> Result<T, DataError>,
+        in_memory: impl FnOnce(&[u8]) -> Result<T, DataError>,
         stored: impl FnOnce(&[u8]) -> Result<Option<T>, DataError>,
     ) -> Result<Option<T>, DataError> {
         let key = keys::latest(self.areas.of(key), key);
         let found = self.replica_state.write_buffer.read().get(&key);
         match found {
-            Buffered::Row(row) => return row.map(|row| buffered(&row)).transpose(),
+            Buffered::Row(row) => return row.map(|row| in_memory(&row)).transpose(),
             Buffered::InSortedRun => off_async_threads(|| self.replica_state.write_out(self.store))?,
             Buffered::Absent => {}
         }
-        stored(&key)
+        match self.store.rows().get(&key) {
+            Some(row) => in_memory(&row).map(Some),
+            None => stored(&key),
+        }
     }
 }
 
@@ -216,11 +241,7 @@ impl View for Overlay<'_, '_> {
         if let Some(version) = self.earlier(key) {
             return Ok(version.map(|(stamp, value)| Version { stamp: *stamp, value: Cow::Borrowed(value) }));
         }
-        let read = |row: &[u8]| {
-            let (stamp, value) = read_version(row)?;
-            Ok(Version { stamp, value: Cow::Owned(value.to_vec()) })
-        };
-        self.stored(key, read, |key| self.store.get(Table::Latest, key, read))
+        self.read_value(key, |stamp, value| Version { stamp, value: Cow::Owned(value.to_vec()) })
     }
 
     fn walk(&self, range: &KeyRange, ends: &mut dyn FnMut(&[u8], VersionHeader) -> bool) -> Result<(), DataError> {

@@ -8,23 +8,24 @@
 use bytes::Bytes;
 use typed_arena::Arena;
 
-use super::decide::View;
+use super::overlay::Overlay;
 use crate::command::{Command, Operation};
+use crate::data_engine::DataError;
 use crate::delta;
 
 /// Returns the command with a put for each patch, or `None` if a patch does not fit its key. `arena` holds the values.
-pub(super) fn resolve<'a, V: View>(
-    view: &V,
+pub(super) fn resolve<'a>(
+    overlay: &Overlay<'_, '_>,
     command: &Command<'a>,
     arena: &'a Arena<Bytes>,
-) -> Result<Option<Command<'a>>, V::Error> {
+) -> Result<Option<Command<'a>>, DataError> {
     let mut resolved = command.clone();
     for operation in &mut resolved.operations {
         let Operation::Patch { key, base, value_bytes, delta } = *operation else { continue };
-        let stored = view.version(key)?.filter(|stored| stored.stamp.commit == base);
-        let Some(value) = stored.and_then(|stored| delta::apply(&stored.value, delta, value_bytes)) else {
-            return Ok(None);
-        };
+        let patched = overlay.read_value(key, |stamp, stored| {
+            if stamp.commit == base { delta::apply(stored, delta, value_bytes) } else { None }
+        })?;
+        let Some(value) = patched.flatten() else { return Ok(None) };
         *operation = Operation::Put { key, value: arena.alloc(value.into()) };
     }
     Ok(Some(resolved))

@@ -75,7 +75,8 @@ pub(crate) fn write_latest(out: &mut Vec<u8>, extent: ExtentId, key: &[u8]) {
 
 /// Returns the boundary between the history of keys below `key` and the history of `key` and higher keys.
 pub(crate) fn history_bound(extent: ExtentId, key: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(ID_BYTES + key.len() + 2 + TIMESTAMP_BYTES);
+    let zeros = key.iter().filter(|byte| **byte == 0).count();
+    let mut out = Vec::with_capacity(ID_BYTES + key.len() + zeros + 2 + TIMESTAMP_BYTES);
     out.extend_from_slice(&extent.0.to_be_bytes());
     for byte in key {
         out.push(*byte);

@@ -138,6 +138,7 @@ pub(crate) fn to_shared(mut row: Bytes) -> Result<Versioned, DataError> {
 /// Appends a key to the keys of one commit.
 pub(crate) fn write_changed_key(out: &mut Vec<u8>, key: &[u8]) {
     let length = u32::try_from(key.len()).expect("a key is bounded far below u32");
+    out.reserve(size_of_val(&length) + key.len());
     out.extend_from_slice(&length.to_be_bytes());
     out.extend_from_slice(key);
 }

@@ -113,3 +113,42 @@ async fn a_cached_version_is_offered_as_a_base_for_two_drains() {
         machine.core.lock().make_room().unwrap();
     }
 }
+
+/// The base of a command is in the chunk, the write buffer, the row cache or RocksDB, depending on the random drains.
+#[tokio::test]
+async fn random_patches_and_deletions_match_a_model_wherever_their_bases_are() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut machine) = newest_replica(dir.path(), HOUR);
+    let mut dice = Dice(1);
+    let mut versions: Vec<Option<Vec<u8>>> = vec![None];
+    let mut chunk = Vec::new();
+    for index in 1..=500 {
+        let before = versions.last().unwrap();
+        let mut value = before.clone().unwrap_or_else(|| value(0));
+        value[usize::try_from(dice.roll(VALUE_BYTES.into())).unwrap()] += 1;
+        let mut delta = Vec::new();
+        let is_deleted = dice.roll(8) == 0;
+        let operation = match before {
+            _ if is_deleted => Operation::Delete { key: KEY },
+            Some(base) => {
+                delta::encode(base, &value, &mut delta).unwrap();
+                patch(index - 1, &delta)
+            }
+            None => Operation::Put { key: KEY, value: &value },
+        };
+        let conditions = vec![Condition { key: KEY, expected: Expected::Exists(before.is_some()) }];
+        chunk.push(batch(index, Timestamp(index), &[Command { conditions, ..command(operation) }]));
+        versions.push((!is_deleted).then_some(value));
+        if dice.roll(3) > 0 {
+            apply(&mut machine, &std::mem::take(&mut chunk)).await;
+        }
+        if dice.roll(2) == 0 {
+            engine.write_out(SHARD).unwrap();
+        }
+    }
+    apply(&mut machine, &chunk).await;
+    let view = engine.view(SHARD).unwrap();
+    for (index, expected) in (0..).zip(versions) {
+        assert_eq!(view.get_at(KEY, Timestamp(index)).unwrap().map(|row| row.value.to_vec()), expected, "at {index}");
+    }
+}
