@@ -1,4 +1,4 @@
-"""Client-side caching, Sentinel discovery, MONITOR and per-node counts, on three nodes."""
+"""Blocked clients, client-side caching, Sentinel discovery, MONITOR and per-node counts, on three nodes."""
 
 import os
 import re
@@ -13,7 +13,17 @@ from redis.sentinel import Sentinel
 from nodes import WAIT_SECONDS, Node, until
 from ports import redis_cluster_port, redis_port
 from support.programs import APPLICATIONS
-from support.redis_cluster import OK, connect, control, create_database, info, killed, redis_cluster, reset_database
+from support.redis_cluster import (
+    OK,
+    connect,
+    control,
+    create_database,
+    info,
+    killed,
+    metric,
+    redis_cluster,
+    reset_database,
+)
 from support.wire import Connection, Reply
 
 TIMEOUTS: dict[str, Any] = {"socket_timeout": WAIT_SECONDS, "socket_connect_timeout": WAIT_SECONDS}
@@ -67,6 +77,16 @@ class EmptyDatabase(unittest.TestCase):
     def setUp(self) -> None:
         self.writer = self.enterContext(connect(nodes[0]))
         reset_database(self.writer)
+
+
+class BlockedClients(EmptyDatabase):
+    def test_the_watches_of_their_keys_end_after_the_last_client_has_left(self) -> None:
+        before = metric(nodes[0], "kv_watches")
+        keys = [f"reply:{number}" for number in range(20)]
+        with connect(nodes[0]) as server:
+            server.send(["BLPOP", *keys, 0])
+            until(lambda: self.assertGreaterEqual(metric(nodes[0], "kv_watches"), len(keys)))
+        until(lambda: self.assertLessEqual(metric(nodes[0], "kv_watches"), before))
 
 
 class Tracking(EmptyDatabase):

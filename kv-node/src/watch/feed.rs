@@ -74,10 +74,14 @@ pub(super) struct Subscription {
 }
 
 impl Subscription {
-    /// Returns the next batch or, once detached, the position from which the watch must catch up.
+    /// Returns all queued batches as one or, once detached, the position from which the watch must catch up.
     pub(super) async fn next(&mut self) -> Result<ChangeBatch, Timestamp> {
         let batch = self.batches.recv().await;
-        let batch = batch.ok_or_else(|| Timestamp(self.left_at.load(Ordering::Acquire)))?;
+        let mut batch = batch.ok_or_else(|| Timestamp(self.left_at.load(Ordering::Acquire)))?;
+        while let Ok(mut next) = self.batches.try_recv() {
+            batch.changes.append(&mut next.changes);
+            batch.reached = batch.reached.max(next.reached);
+        }
         self.queued_bytes.fetch_sub(batch.bytes(), Ordering::Relaxed);
         Ok(batch)
     }
@@ -96,14 +100,24 @@ struct Subscriber {
     range: KeyRange,
     /// The position up to which the watch had all changes when it subscribed.
     joined_at: Timestamp,
+    /// The matching changes of the page that the feed is distributing.
+    matched: Vec<Change>,
     batches: mpsc::Sender<ChangeBatch>,
     left_at: Arc<AtomicU64>,
     queued_bytes: Arc<AtomicUsize>,
 }
 
 impl Subscriber {
-    /// Queues a batch. Returns false if the queue is full.
-    fn give(&self, batch: ChangeBatch) -> bool {
+    /// Returns whether the watch needs a change of a user key that its selector matches.
+    fn needs(&self, change: &Change, key: &[u8]) -> bool {
+        change.position > self.joined_at
+            && self.range.contains(&change.key)
+            && self.slots.is_none_or(|slots| slots.hold(key))
+    }
+
+    /// Queues the matched changes as a batch. Returns false if the queue is full.
+    fn queue_matched(&mut self, reached: Timestamp) -> bool {
+        let batch = ChangeBatch { changes: std::mem::take(&mut self.matched), reached };
         let bytes = batch.bytes();
         let before = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         (before == 0 || before + bytes <= QUEUE_BYTES_MAX) && self.batches.try_send(batch).is_ok()
@@ -144,22 +158,21 @@ impl State {
             gone.into_iter().for_each(|id| self.leave(id));
             self.range = found.range;
         }
-        let mut concerned: BTreeMap<u64, Vec<Change>> = BTreeMap::new();
+        let mut concerned = Vec::new();
         for change in found.changes {
             let Some(key) = keys::decode(layout, &change.key) else { continue };
             self.index.find(&key, |id| {
-                let is_new = |subscriber: &Subscriber| {
-                    change.position > subscriber.joined_at && subscriber.range.contains(&change.key)
-                };
-                let is_own = |subscriber: &Subscriber| subscriber.slots.is_none_or(|slots| slots.hold(&key));
-                if self.subscribers.get(&id).is_some_and(|subscriber| is_new(subscriber) && is_own(subscriber)) {
-                    concerned.entry(id).or_default().push(change.clone());
+                if let Some(subscriber) = self.subscribers.get_mut(&id)
+                    && subscriber.needs(&change, &key)
+                {
+                    concerned.extend(subscriber.matched.is_empty().then_some(id));
+                    subscriber.matched.push(change.clone());
                 }
             });
         }
         let reached = found.reached;
-        for (id, changes) in concerned {
-            if !self.subscribers.get(&id).is_some_and(|subscriber| subscriber.give(ChangeBatch { changes, reached })) {
+        for id in concerned {
+            if !self.subscribers.get_mut(&id).is_some_and(|subscriber| subscriber.queue_matched(reached)) {
                 self.leave(id);
             }
         }
@@ -276,6 +289,7 @@ impl Feed {
             slots,
             range,
             joined_at: position,
+            matched: Vec::new(),
             batches: sender,
             left_at: left,
             queued_bytes: own,

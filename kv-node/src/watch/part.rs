@@ -69,7 +69,7 @@ impl WatchPart {
         let Self { range, position, source } = self;
         match source {
             Source::Local(feed) => follow_local(&feed, range, position, watcher).await,
-            Source::Remote(other) => follow_remote(*other, range, position, watcher).await,
+            Source::Remote(other) => Box::pin(follow_remote(*other, range, position, watcher)).await,
             Source::Pending => Ok(vec![(range, position)]),
         }
     }

@@ -25,7 +25,7 @@ use kv_raft::panics::{Scope, contain, contain_future};
 use kv_raft::tasks::SpawnBoxed as _;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 use tonic::Status;
 
 use super::index::KeySelector;
@@ -39,13 +39,14 @@ use crate::requests::local::check_level;
 use crate::requests::validate::{Violations, header_of};
 use crate::security::access::caller::Caller;
 
-/// Maximum number of watches per stream. Each uses about 1 KiB.
+/// Maximum number of watches per stream.
 const WATCHES_MAX: usize = 16_384;
 
 /// Capacity of the queue to the client: one message is sent while the next is built.
 pub const UNSENT: usize = 2;
 
-/// The active watches of a stream, by id. Removing an entry cancels its watch.
+/// The active watches of a stream, by id. Removing an entry cancels its watch. The watches hold weak references, so they
+/// also end if the stream's future is dropped.
 type ActiveWatches = Arc<Mutex<HashMap<u64, DropGuard>>>;
 
 impl KeySelector {
@@ -120,8 +121,6 @@ pub async fn run(
             feeds.stop.run_until_cancelled(out.send(ended(watch_id, &error))).await;
         }
     }
-    // Each watch also references the map, so dropping it would not cancel them.
-    running.lock().clear();
 }
 
 fn ended(watch_id: u64, error: &Explained) -> WatchResponse {
@@ -251,7 +250,7 @@ fn decode_position(parts: Vec<WatchPosition>) -> Option<Positions> {
 /// Registers a watch on its stream and runs it.
 fn spawn(watcher: Watcher, from: ResumePoints, running: &ActiveWatches) -> Result<(), ServiceError> {
     let id = watcher.id;
-    let stop = CancellationToken::new();
+    let stop = watcher.feeds.stop.child_token();
     {
         let mut running = running.lock();
         if running.len() >= WATCHES_MAX {
@@ -262,23 +261,23 @@ fn spawn(watcher: Watcher, from: ResumePoints, running: &ActiveWatches) -> Resul
         }
         running.insert(id, stop.clone().drop_guard());
     }
-    let running = Arc::clone(running);
+    let running = Arc::downgrade(running);
     let feeds = Arc::clone(&watcher.feeds);
     let tasks = feeds.tasks.clone();
     tasks.spawn_boxed(async move {
         feeds.metrics.watches.inc();
-        let goes_on = async {
-            let run = contain_future(Scope::Request, async {
-                panic_failpoint!("watch.run", watcher.selector.to_pb());
-                watcher.run(from).await
-            });
-            if let Err(error) = run.await.unwrap_or_else(|panicked| Err(panics::error(panicked).into())) {
-                // Keep the guard, because dropping it would cancel this task before the error is sent.
-                let _stop = running.lock().remove(&id);
-                let _ = watcher.out.send(ended(id, &error)).await;
-            }
-        };
-        stop.run_until_cancelled(feeds.stop.run_until_cancelled(goes_on)).await;
+        // Boxed, because each wrapper would hold another copy of the future.
+        let run = Box::pin(async {
+            panic_failpoint!("watch.run", watcher.selector.to_pb());
+            watcher.run(from).await
+        });
+        if let Some(result) = stop.run_until_cancelled(contain_future(Scope::Request, run)).await
+            && let Err(error) = result.unwrap_or_else(|panicked| Err(panics::error(panicked).into()))
+        {
+            // Keep the guard, because dropping it would cancel this task before the error is sent.
+            let _stop = running.upgrade().and_then(|running| running.lock().remove(&id));
+            stop.run_until_cancelled(Box::pin(watcher.out.send(ended(id, &error)))).await;
+        }
         feeds.metrics.watches.dec();
     });
     Ok(())

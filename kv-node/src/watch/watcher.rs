@@ -179,7 +179,7 @@ impl Watcher {
         let mut checks = interval(ACCESS_CHECK_INTERVAL);
         let is_new = from.iter().all(|(_, position)| *position == Timestamp(0));
         let after_timestamp = if is_new { self.options.committed_after.0 } else { 0 };
-        let opened = self.open(from).await.map_err(|error| {
+        let opened = Box::pin(self.open(from)).await.map_err(|error| {
             let lacks_history = after_timestamp != 0 && matches!(error, ServiceError::PositionCollected { .. });
             if lacks_history { error.because(NO_HISTORY) } else { Explained::from(error) }
         })?;
@@ -204,7 +204,8 @@ impl Watcher {
     /// Follows a part until it ends, then opens the parts that replace it.
     async fn follow_part(&self, part: WatchPart) -> Result<Vec<WatchPart>, ServiceError> {
         let left = part.follow(self).await?;
-        self.open(left).await
+        // Boxed, because every idle watch pays for the size of this future.
+        Box::pin(self.open(left)).await
     }
 
     /// Opens one part per shard of each range, after the range's position. Position 0 starts a new watch.
@@ -389,7 +390,9 @@ impl Watcher {
     }
 
     pub(super) async fn send(&self, response: Response) {
-        // A closed channel means that the client has ended the watch.
-        let _ = self.out.send(WatchResponse { watch_id: self.id, response: Some(response) }).await;
+        if self.out.send(WatchResponse { watch_id: self.id, response: Some(response) }).await.is_err() {
+            // The stream has ended, and is about to cancel this watch. Until then, it would read its whole backlog.
+            std::future::pending::<()>().await;
+        }
     }
 }

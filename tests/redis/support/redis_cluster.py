@@ -43,9 +43,14 @@ def info(server: Connection, *sections: str) -> dict[str, str]:
     return dict(line.split(":", 1) for line in lines if ":" in line)
 
 
+def metric(node: Node, name: str) -> float:
+    """Returns the value of a metric without labels."""
+    return float(re.findall(rf"(?m)^{name} (.*)", get(f"http://{node.host}:{http_port()}/metrics"))[0])
+
+
 def logged_bytes(node: Node) -> float:
     """Returns the bytes that the node has written to its Raft log since it started."""
-    return float(re.findall(r"(?m)^kv_log_batch_bytes_sum (.*)", get(f"http://{node.host}:{http_port()}/metrics"))[0])
+    return metric(node, "kv_log_batch_bytes_sum")
 
 
 def reset_database(server: Connection) -> None:
