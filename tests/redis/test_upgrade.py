@@ -1,4 +1,4 @@
-"""Upgrades of clusters with Redis data, also from the first release with a Redis port while clients write all types."""
+"""Upgrades of clusters with Redis data, also from each release with a Redis port while clients write all types."""
 
 import subprocess
 import unittest
@@ -26,15 +26,14 @@ from support.redis_cluster import (
 from support.wire import Connection, Reply, Word
 from tiers import is_long, long_tier
 
-RELEASE = "10bc577"
 WRITES_MAX = 20_000
 WRITE_INTERVAL_SECONDS = 0.01
 # How many writes each client has acknowledged between two steps of the upgrade.
 WRITES_PER_STEP = 20
 
 
-def released_node() -> Path:
-    built = subprocess.run([ROOT / "scripts/released", RELEASE], capture_output=True, text=True, check=False)
+def released_node(release: str) -> Path:
+    built = subprocess.run([ROOT / "scripts/released", release], capture_output=True, text=True, check=False)
     if "does not hold commit" in built.stderr:
         raise unittest.SkipTest(built.stderr.strip())
     assert built.returncode == 0, built.stderr
@@ -90,7 +89,7 @@ class Patches(unittest.TestCase):
     """The gate's nodes pretend to be at feature level 18. The long tier's cannot, so it starts with a release."""
 
     def test_old_pages_are_patched_only_after_the_upgrade_and_followers_rebuild_them(self) -> None:
-        program = str(released_node()) if is_long() else "kv-node"
+        program = str(released_node("07e7b54f")) if is_long() else "kv-node"
         nodes = self.enterContext(redis_cluster(shards=1, program=program, variables={"KNOWN_FEATURE_LEVEL": "18"}))
         elements = [noise(100 + index % 7) for index in range(400)]
         with connect(nodes[0]) as server:
@@ -128,22 +127,61 @@ class RollingUpgrade(unittest.TestCase):
     """Old nodes forward to a new leader, and new nodes to an old one."""
 
     def test_no_acknowledged_write_is_lost_and_large_values_work_afterwards(self) -> None:
-        nodes = self.enterContext(redis_cluster(program=str(released_node())))
+        def has_old_limits(server: Connection) -> None:
+            self.assertIn(b"feature level", server.call("SET", "early", noise(2 * MIB)).text)
+            self.assertEqual(info(server, "server")["redis_version"], "7.2.4")
+
+        server = self.upgrade(self.start_release("10bc577"), has_old_limits)
+        for workload in QUICK:
+            workload(server, 1)()
+
+    def test_large_values_and_expiring_fields_of_a_release_can_be_changed(self) -> None:
+        nodes = self.start_release("07e7b54f")
+        large = noise(3 * MIB)
+        string = bytearray(large)
+        fields = {b"%d" % index: noise(100) for index in range(2000)} | {b"large": large}
+        expires_ms = 4_000_000_000_000
+        with connect(nodes[0]) as server:
+            expect(server, ["SELECT", 2], OK)
+            create_database(server)
+            expect(server, ["SET", "string", large], OK)
+            expect(server, ["HSET", "hash", *(word for pair in fields.items() for word in pair)], number(len(fields)))
+            server.call("HPEXPIREAT", "hash", expires_ms, "FIELDS", 1, "1")
+
+        def change_values(server: Connection) -> None:
+            expect(server, ["SELECT", 2], OK)
+            for index in range(0, 2000, 10):
+                fields[b"%d" % index] = b"+" + fields[b"%d" % index]
+                expect(server, ["HSET", "hash", index, fields[b"%d" % index]], number(0))
+            string[2 * MIB] = (string[2 * MIB] + 1) % 256
+            expect(server, ["SETRANGE", "string", 2 * MIB, bytes([string[2 * MIB]])], number(len(string)))
+            expect(server, ["GET", "string"], Reply("$", bytes(string)))
+            found = [item.text for item in server.call("HMGET", "hash", *fields).items]
+            self.assertTrue(found == list(fields.values()))
+            self.assertEqual(list(server.call("HPEXPIRETIME", "hash", "FIELDS", 1, "1").items), [number(expires_ms)])
+
+        change_values(self.upgrade(nodes, change_values))
+
+    def start_release(self, release: str) -> list[Node]:
+        nodes = self.enterContext(redis_cluster(program=str(released_node(release))))
         with connect(nodes[0]) as server:
             create_database(server)
+        return nodes
+
+    def upgrade(self, nodes: list[Node], after_restart: Callable[[Connection], None]) -> Connection:
+        """Upgrades under load, checks the writes, and returns a connection to the upgraded cluster."""
         # On each node, one writer across shards and one in a single slot.
         writers = [Writer(node, prefix) for node in nodes for prefix in (f"{node.host}:", f"{{{node.host}}}")]
-        self.under_load(writers, self.upgrade_steps(nodes))
+        self.under_load(writers, self.upgrade_steps(nodes, after_restart))
 
         server = self.enterContext(connect(nodes[0]))
         self.check_writes(server, writers)
         self.assertEqual(info(server, "server")["redis_version"], "7.4.0")
         transfer_leaders(nodes, nodes[1])
         self.grow_old_values(server, writers[0].prefix)
-        for workload in QUICK:
-            workload(server, 1)()
+        return server
 
-    def upgrade_steps(self, nodes: list[Node]) -> Iterator[str]:
+    def upgrade_steps(self, nodes: list[Node], after_restart: Callable[[Connection], None]) -> Iterator[str]:
         yield "the start"
         for node in nodes:
             node.stop()
@@ -155,8 +193,7 @@ class RollingUpgrade(unittest.TestCase):
                 transfer_leaders(nodes, leader)
                 yield f"a leader transfer to {leader.host}"
             with connect(node) as server:
-                self.assertIn(b"feature level", server.call("SET", "early", noise(2 * MIB)).text)
-                self.assertEqual(info(server, "server")["redis_version"], "7.2.4")
+                after_restart(server)
         until(lambda: control(nodes, "upgrade", "finish"))
         await_catalog(nodes)
         yield "the end of the upgrade"
