@@ -17,7 +17,7 @@
 //! a client id that is used for nothing else, and their sequence numbers count up from [`PRIMARY_PART`].
 //!
 //! Invariants: a participant that has refused, or promised not to prepare, never prepares; the primary shard applies
-//! its part first; a prepared part is valid only for the participant list that it was prepared with.
+//! its writes first; a prepared part is valid only for the participant list that it was prepared with.
 //!
 //! Not here: applying a step (`state_machine::steps`); the coordinator (kv-node, `serve::txn`).
 

@@ -2,6 +2,7 @@
 
 mod calls;
 mod conditional_writes;
+mod contention;
 mod cross_shard;
 mod expiry;
 mod phantoms;

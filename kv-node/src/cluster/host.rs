@@ -141,7 +141,10 @@ impl Host {
                 if let Some(leader) = named {
                     self.leaders.learn(shard, LeaderRecord { term: 0, node: NodeId(leader.node_id) });
                 }
-                if let Err(error) = self.start(spec(&view, record)).await {
+                // A reconciliation may have started the replica meanwhile.
+                if let Err(error) = self.start(spec(&view, record)).await
+                    && !matches!(error, StartError::Running(_))
+                {
                     tracing::error!(%shard, %error, "cannot start the replica of a shard that was split off");
                 }
             }
@@ -208,7 +211,10 @@ impl Host {
                 (shard, self.destroy(held).await)
             }
         };
-        if let Err(error) = &result {
+        // A local split may have started the replica meanwhile.
+        if let Err(error) = &result
+            && !matches!(error, StartError::Running(_))
+        {
             let source = std::error::Error::source(error).map(ToString::to_string);
             tracing::warn!(%shard, %error, source, "cannot create or destroy a replica as the catalog requires");
         }

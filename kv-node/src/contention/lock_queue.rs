@@ -1,7 +1,8 @@
 //! Orders transactions that wait for locks, oldest first.
 //!
 //! All shard leaders use the same order, so two transactions that need the same keys rarely lock one each and deadlock.
-//! The queue is advisory and in one node's memory: correctness does not depend on it.
+//! The queue is advisory and in one node's memory: correctness does not depend on it. An ordinary write that has lost
+//! a lock to a transaction joins it too, with the keys of its conditions and changes.
 //!
 //! Invariants: dropping a ticket leaves the queue; keys that a transaction only reads delay no other transaction.
 //!

@@ -79,7 +79,7 @@ async fn find(
     call: &Call<'_>,
 ) -> Result<(Vec<Option<Versioned>>, Option<Timestamp>), ServiceError> {
     let wanted: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
-    let mut _first = None;
+    let mut priority = None;
     let (found, at) = loop {
         let (view, at) = call.view(batch.read.as_ref(), ReadKeys::Keys(&wanted)).await?;
         let (view, _cancel_on_drop) = view.cancellable();
@@ -89,7 +89,7 @@ async fn find(
             view.get_many(&wanted, at, BATCH_GET_BYTES_MAX)
         };
         match call.blocking(get_many).await? {
-            Err(DataError::Locked(transactions)) => _first = Some(call.released(&transactions).await?),
+            Err(DataError::Locked(transactions)) => call.released(&transactions, &mut priority).await?,
             found => break (found.map_err(|error| call.failed(error, at))?, at),
         }
     };

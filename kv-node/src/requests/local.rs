@@ -16,7 +16,7 @@ use kv_proto::timestamp::Timestamp;
 use kv_raft::command::{EncodedCommand, Lifetime, Reply, Versioned};
 use kv_raft::data_engine::{DataError, PointRead, ReadKeys, ReadView, WaiterGuard};
 use kv_raft::metrics::LockWaiter;
-use kv_raft::replica::{ProposeResult, ReadMode, Replica, ResultSlot};
+use kv_raft::replica::{ProposeResult, ReadError, ReadMode, Replica, ResultSlot};
 use kv_raft::transaction::TransactionId;
 use tokio::time::{Instant, timeout_at};
 
@@ -173,13 +173,20 @@ impl Call<'_> {
         }
     }
 
-    /// Waits for the transactions whose locks blocked a multi-key read. New prepares yield to the read while the
-    /// returned guard lives.
-    pub async fn released(&self, transactions: &[TransactionId]) -> Result<WaiterGuard<'_>, ServiceError> {
-        let first = self.replica.read_first();
+    /// Waits for the transactions whose locks blocked a multi-key read. New prepares yield to the read while
+    /// `priority` lives. A follower cannot delay prepares, so it redirects a read that is blocked for the second time.
+    pub async fn released<'c>(
+        &'c self,
+        transactions: &[TransactionId],
+        priority: &mut Option<WaiterGuard<'c>>,
+    ) -> Result<(), ServiceError> {
+        if priority.replace(self.replica.read_first()).is_some() && !self.replica.is_leader() {
+            let error = ReadError::NotLeader { leader: self.replica.leader() };
+            return Err(errors::read(error, &self.routing(), self.shard, 0));
+        }
         let _timer = self.replica.time_lock_wait(LockWaiter::Read);
         let released = timeout_at(self.deadline, self.replica.released(transactions)).await;
-        released.map(|()| first).map_err(|_| errors::locked(self.shard.id()))
+        released.map_err(|_| errors::locked(self.shard.id()))
     }
 
     /// Returns whether a read must be repeated because an entry has expired by this node's clock but not yet in the

@@ -179,7 +179,7 @@ async fn read_page(
     if let Some(rest) = rest.as_ref().filter(|_| owner != 0) {
         call.shared.reservations.hold_range(rest, owner);
     }
-    let mut _first = None;
+    let mut priority = None;
     loop {
         let (view, at) = call.view(scan.read.as_ref(), among).await?;
         if !view.range().covers(&call.shard.range) {
@@ -204,7 +204,7 @@ async fn read_page(
         let view = if is_bulk_page(scan, at) { view.without_caching() } else { view };
         let (view, _cancel_on_drop) = view.cancellable();
         match call.blocking(move || job.run(&view, &clock)).await? {
-            Err(DataError::Locked(transactions)) => _first = Some(call.released(&transactions).await?),
+            Err(DataError::Locked(transactions)) => call.released(&transactions, &mut priority).await?,
             page => return Ok((page.map_err(|error| call.failed(error, at))?, at)),
         }
     }

@@ -6,11 +6,11 @@ use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::pb::v1::{ParticipateRequest, TransactionState};
+use kv_proto::pb::v1::{ParticipateRequest, TransactionState, TransactionStep};
 use kv_raft::replica::{ProposeResult, ResultSlot};
 
 use crate::errors;
-use crate::requests::{self, Keys, PageEncoding, local};
+use crate::requests::{self, Keys, PageEncoding, local, validate};
 
 /// Makes the last checks before a write enters the Raft log.
 pub(super) fn check_write(call: &local::Call<'_>, request: &Request) -> Result<(), ServiceError> {
@@ -32,7 +32,13 @@ pub(super) fn propose(
     check_write(call, request)?;
     call.follow(requests::header(request));
     let command = requests::command(call, request, keys, pages)?;
-    call.propose(command, slot, requests::batch_delay(request))
+    call.propose(command, slot, requests::batch_delay(request))?;
+    if matches!(request, Request::Participate(part) if part.step() == TransactionStep::Finish)
+        && let Some(tag) = validate::session_tag(requests::header(request))
+    {
+        call.replica.hand_off_locks(tag.transaction());
+    }
+    Ok(())
 }
 
 /// Converts the result of a proposal into the response to its write.

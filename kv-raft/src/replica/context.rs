@@ -22,7 +22,7 @@ use super::errors::StartError;
 use super::load;
 use super::pacing::{self, Pacer};
 use super::purge::{self, PurgeCandidates};
-use super::replica_set::{Listing, ReplicaSet};
+use super::replica_set::{Listing, ReplicaSet, StartLocks};
 use super::slow_replies::SlowReplies;
 use super::{Replica, maintenance, orphan_logs};
 use crate::clock::{Clock, millis};
@@ -88,6 +88,7 @@ pub(super) struct Shared {
     pub(super) hurries_expiry: AtomicBool,
     pub(super) large_expiry_scans: tokio::sync::Semaphore,
     pub(super) replicas: ReplicaSet<Replica>,
+    pub(super) start_locks: StartLocks,
     pub(super) surplus: PurgeCandidates,
     /// The groups in which leaders confirm their reads.
     pub(super) read_groups: Grouping,
@@ -138,6 +139,7 @@ impl RaftContext {
             expired_keys: broadcast::Sender::new(EXPIRED_UNREAD),
             expiry_filter: OnceLock::new(),
             hurries_expiry: AtomicBool::new(false),
+            start_locks: StartLocks::default(),
             large_expiry_scans: tokio::sync::Semaphore::new(LARGE_EXPIRY_SCANS_MAX),
             timing,
             started: Instant::now(),

@@ -6,13 +6,24 @@
 //!
 //! Not here: taking locks (`state_machine::transactions`); resolving abandoned transactions (kv-node, `serve::txn`).
 
+use futures::future::OptionFuture;
 use kv_proto::timestamp::Timestamp;
+use tokio::sync::Notify;
 
 use super::{ReadError, Replica};
 use crate::command::Command;
 use crate::data_engine::{ReadKeys, ReadView, WaiterGuard, accesses, ranges};
 use crate::metrics::{LockWaiter, WaitTimer};
 use crate::transaction::{TransactionId, UnresolvedTransaction};
+
+/// How far the release of a transaction's locks has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockRelease {
+    /// The step that releases them is ahead of any command that is proposed now.
+    Queued,
+    /// The locks are free.
+    Applied,
+}
 
 impl Replica {
     /// Returns whether the shard has no unresolved cross-shard transactions.
@@ -95,5 +106,24 @@ impl Replica {
     pub async fn released(&self, transactions: &[TransactionId]) {
         self.hurry();
         self.locks.released(transactions).await;
+    }
+
+    /// Like [`Replica::released`], but the wait for a single transaction also ends with its next
+    /// [`Replica::hand_off_locks`].
+    pub async fn released_or_handed_off(&self, transactions: &[TransactionId]) -> LockRelease {
+        let signal = if let [only] = transactions { self.locks.finish_queued(*only) } else { None };
+        tokio::select! {
+            biased;
+            () = self.released(transactions) => LockRelease::Applied,
+            Some(()) = OptionFuture::from(signal.as_deref().map(Notify::notified)) => LockRelease::Queued,
+        }
+    }
+
+    /// Lets the writes that wait for a transaction queue behind its finish step, which the caller has just proposed.
+    /// They usually share its log entry. If the step fails, the state machine refuses them, and they wait again.
+    pub fn hand_off_locks(&self, transaction: TransactionId) {
+        if let Some(signal) = self.locks.finish_queued(transaction) {
+            signal.notify_waiters();
+        }
     }
 }

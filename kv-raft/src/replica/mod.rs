@@ -84,6 +84,7 @@ pub use self::checks::CheckOutcome;
 pub use self::completions::{ProposeResult, ProposeResults, ResultSlot};
 pub use self::context::{ContextParts, DiskSpace, RaftContext};
 pub use self::errors::{MembershipError, ProposeError, ReadError, StartError};
+pub use self::locks::LockRelease;
 pub use self::pacing::PacedWrite;
 pub use self::reads::ReadMode;
 pub use self::replica_set::Listing;
@@ -180,6 +181,7 @@ impl Replica {
         let shared = context.shared().clone();
         let shard = spec.shard;
         let replica = spec.replica;
+        let _alone = context.shared().start_locks.lock(shard).await;
         if shared.replica(shard).is_some() {
             return Err(StartError::Running(shard));
         }

@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use kv_proto::ids::ShardId;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 /// The replicas that a caller does not know yet, or that may have changed.
 #[derive(Debug)]
@@ -21,6 +22,21 @@ pub struct Listing<R> {
     pub replicas: Vec<Arc<R>>,
     /// The version to pass to the next call. It is never zero, and differs between processes.
     pub version: u64,
+}
+
+/// Serializes the starts of each shard's replica. Both the catalog and a local split may start a split child, and a
+/// second state machine would clear the locks of the first.
+#[derive(Default)]
+pub(super) struct StartLocks(Mutex<BTreeMap<ShardId, Weak<AsyncMutex<()>>>>);
+
+impl StartLocks {
+    pub(super) fn lock(&self, shard: ShardId) -> impl Future<Output = OwnedMutexGuard<()>> + use<> {
+        let mut locks = self.0.lock();
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks.get(&shard).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(shard, Arc::downgrade(&lock));
+        lock.lock_owned()
+    }
 }
 
 pub(super) struct ReplicaSet<R>(RwLock<Members<R>>);

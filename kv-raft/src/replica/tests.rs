@@ -4,6 +4,7 @@ mod dormancy;
 mod expiry;
 mod flow_control;
 mod interruptions;
+mod locks;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -104,6 +105,16 @@ async fn grants(replica: &Arc<Replica>, kind: FrameKind, term: u64) -> bool {
     let from = Origin { node: NodeId(2), replica: ReplicaId(2) };
     let answer = Arc::clone(replica).handle(from, kind, body).await.unwrap();
     decode_vote_response(&answer).unwrap().vote_granted
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_second_of_two_concurrent_starts_finds_the_replica_running() {
+    let directory = tempfile::tempdir().unwrap();
+    let engines = engines(directory.path());
+    let context = context(&engines, &Timing::default());
+    let (first, second) = tokio::join!(start(&context), Replica::start(&context, spec(1, 3)));
+    assert!(matches!(second, Err(super::StartError::Running(_))), "{:?}", second.err());
+    end(context, first).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

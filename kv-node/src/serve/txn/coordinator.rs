@@ -134,7 +134,7 @@ impl Server {
             return Err(yielded(began));
         };
         // The snapshot is readable only once every shard has reached its timestamp, and none has aborted its part.
-        match timeout_at(deadline, self.resolve(&transaction, Resolution::Commit(commit))).await {
+        match timeout_at(deadline, self.commit_snapshot(&transaction, commit)).await {
             Ok(Ok(true)) => Ok(Response::TakeSnapshot(TakeSnapshotResponse {
                 header: Some(self.header_of(&transaction, seen)),
                 snapshot_timestamp: commit.at.0,

@@ -3,8 +3,8 @@
 //! A node resolves the transactions that it coordinated, those that another coordinator abandoned, and those that block
 //! a waiting write.
 //!
-//! Invariants: a commit is recorded first at the primary shard (the first participant), and all other participants
-//! follow the primary's decision; a transaction is aborted only if some participant will never prepare it.
+//! Invariants: except for a snapshot, a commit is recorded first at the primary shard (the first participant), and all
+//! other participants follow its decision; a transaction is aborted only if some participant will never prepare it.
 //!
 //! Not here: the protocol (`kv_raft::transaction`); the prepare phase (`coordinator`).
 
@@ -169,12 +169,12 @@ impl Server {
         });
     }
 
-    /// Resolves a transaction. Returns whether all participants have committed it.
+    /// Resolves a transaction.
     pub(super) async fn resolve(
         &self,
         transaction: &TransactionRef,
         resolution: Resolution,
-    ) -> Result<bool, ServiceError> {
+    ) -> Result<(), ServiceError> {
         let (commit, is_certain) = match resolution {
             Resolution::Commit(commit) => (Some(commit), false),
             Resolution::Abort => (None, true),
@@ -192,9 +192,9 @@ impl Server {
         };
         if is_certain {
             self.finish_parts(transaction, 0, None).await?;
-            return Ok(false);
+            return Ok(());
         }
-        let Some(primary) = transaction.participants.first() else { return Ok(false) };
+        let Some(primary) = transaction.participants.first() else { return Ok(()) };
         let mut decision = with_decision(transaction.step(*primary, TransactionStep::Finish), commit);
         // The primary does not see the waiters in other shards. The reservation shows that the keys are contended.
         decision.header.get_or_insert_default().reserve = transaction.reserve;
@@ -211,11 +211,24 @@ impl Server {
             | TransactionState::Refused
             | TransactionState::Unspecified => commit,
         };
-        let by_all =
-            self.finish_parts(transaction, 1, commit).await? && reported.state() == TransactionState::Committed;
+        self.finish_parts(transaction, 1, commit).await?;
         failpoint!("transact.finished");
         if commit.is_some() {
             self.spawn_forget(transaction.step(*primary, TransactionStep::Forget));
+        }
+        Ok(())
+    }
+
+    /// Commits a snapshot in all its shards at once, because their writers wait meanwhile. Returns whether all have
+    /// committed it. A snapshot writes nothing, so the shards need not agree with the primary.
+    pub(super) async fn commit_snapshot(
+        &self,
+        snapshot: &TransactionRef,
+        commit: Commit,
+    ) -> Result<bool, ServiceError> {
+        let by_all = self.finish_parts(snapshot, 0, Some(commit)).await?;
+        if let Some(primary) = snapshot.participants.first() {
+            self.spawn_forget(snapshot.step(*primary, TransactionStep::Forget));
         }
         Ok(by_all)
     }

@@ -5,6 +5,8 @@
 //! 2. blocked multi-key reads, if the write prepares a transaction;
 //! 3. the locks of prepared transactions, and older transactions queued for the same keys.
 //!
+//! A write that waits for one transaction is proposed right behind the step that resolves it (lock handoff).
+//!
 //! Wound-wait breaks deadlocks: after a short wait, an older transaction forces the resolution of a younger lock
 //! holder.
 //!
@@ -19,7 +21,9 @@ use kv_proto::pb::v1::TransactionStep;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::Command;
+use kv_raft::data_engine::WaiterGuard;
 use kv_raft::metrics::LockWaiter;
+use kv_raft::replica::LockRelease;
 use kv_raft::transaction::{UnresolvedTransaction, is_staged};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -42,13 +46,22 @@ const RESERVATION_WAIT_MAX: Duration = Duration::from_millis(200);
 const READER_WAIT_MAX: Duration = Duration::from_millis(50);
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// Locks are not handed to transactions at the start of each period. Otherwise a busy key would never be free for work
+/// that has no place in the lock queue, such as conditions on a range and the deletion of expired keys.
+const HANDOFF_PERIOD_MS: u64 = 127;
+const HANDOFF_PAUSE_MS: u64 = 20;
+
 /// The state of one write across its calls to [`Server::wait`].
 ///
 /// Keep it until the write has been applied, so that the next transaction in the lock queue finds the lock taken.
 #[derive(Default)]
 pub(in crate::serve) struct Waiter<'q> {
     is_retry: bool,
+    /// When the write first had to try again for its locks.
+    retried_at: Option<Timestamp>,
     ticket: Option<LockTicket<'q>>,
+    /// Keeps the entry of a lock handoff from waiting for a commit group.
+    handoff: Option<WaiterGuard<'q>>,
 }
 
 impl Server {
@@ -68,7 +81,7 @@ impl Server {
     /// Waits until a write may be proposed. Reservations delay only its first attempt.
     pub(in crate::serve) async fn wait<'q>(
         &'q self,
-        target: &LocalTarget,
+        target: &'q LocalTarget,
         request: &Request,
         keys: &Keys,
         deadline: Instant,
@@ -78,8 +91,11 @@ impl Server {
         if !is_retry && !self.shared.reservations.is_empty() {
             Box::pin(self.await_reservations(request, keys, deadline)).await;
         }
+        if is_retry {
+            waiter.retried_at = waiter.retried_at.or_else(|| self.shared.clock.stamp());
+        }
         if !target.replica.is_unlocked() || self.must_yield(target, request, keys) {
-            Box::pin(self.await_locks(target, request, keys, deadline, &mut waiter.ticket)).await?;
+            Box::pin(self.await_locks(target, request, keys, deadline, waiter)).await?;
         }
         Ok(())
     }
@@ -140,9 +156,29 @@ impl Server {
         }
     }
 
-    /// Queues a request that prepares a transaction for the keys that it changes.
-    fn enter_queue(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> Option<LockTicket<'_>> {
-        let Request::Participate(part) = request else { return None };
+    /// Returns whether a waiting write may be proposed right behind the step that releases its locks.
+    fn accepts_handoff(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> bool {
+        if is_prepare(request) {
+            let is_paused = self.shared.clock.millis_or_wall() % HANDOFF_PERIOD_MS < HANDOFF_PAUSE_MS;
+            !is_paused && !self.must_yield(target, request, keys)
+        } else {
+            // An increment first reads the value that the holder has yet to write.
+            !matches!(request, Request::Increment(_))
+        }
+    }
+
+    /// Queues a request that prepares a transaction for the keys that it changes. An ordinary write is queued for all its
+    /// keys once it has had to try again, or later transactions could starve it.
+    fn enter_queue(
+        &self,
+        target: &LocalTarget,
+        request: &Request,
+        keys: &Keys,
+        retried_at: Option<Timestamp>,
+    ) -> Option<LockTicket<'_>> {
+        let Request::Participate(part) = request else {
+            return retried_at.map(|at| self.shared.lock_queue.enter((at.0, None), keys.iter()));
+        };
         // A snapshot needs the whole shard free of writers, so all younger transactions queue behind it.
         let shard = whole_shard(target.shard.id());
         let wanted = keys.iter().skip(part.conditions.len()).chain(is_snapshot(request).then_some(shard.as_slice()));
@@ -153,11 +189,11 @@ impl Server {
     /// holders that take too long.
     async fn await_locks<'q>(
         &'q self,
-        target: &LocalTarget,
+        target: &'q LocalTarget,
         request: &Request,
         keys: &Keys,
         deadline: Instant,
-        ticket: &mut Option<LockTicket<'q>>,
+        Waiter { ticket, retried_at, handoff, .. }: &mut Waiter<'q>,
     ) -> Result<(), ServiceError> {
         let mut since = Instant::now();
         if is_prepare(request) {
@@ -170,21 +206,23 @@ impl Server {
             }
         }
         let round_trip = self.shared.host.context().transport().farthest();
-        // A snapshot that waits for a transaction which cannot end soon must not hold up the writers of this shard
-        // meanwhile.
-        let mut is_blocked_snapshot = false;
+        // A snapshot or an ordinary write that waits for a transaction which cannot end soon must not hold up other
+        // transactions meanwhile.
+        let mut leaves_queue = false;
         // The older waiter to yield to, and until when. The wait is bounded because that waiter may be blocked on other
         // keys.
         let mut ahead: Option<(TransactionAge, Instant)> = None;
         let start_timer = || target.replica.time_lock_wait(LockWaiter::Write);
         let mut timer = None;
         if ticket.is_none() {
-            *ticket = self.enter_queue(target, request, keys);
+            *ticket = self.enter_queue(target, request, keys, *retried_at);
         }
         // The time spent behind a stalled queue, which counts towards the next wait.
         let mut stalled_for = Duration::ZERO;
-        // Only the first transaction of an advancing queue watches the locks. Snapshots do not wait for each other.
-        if let Some(queued) = ticket.as_ref().filter(|queued| !is_snapshot(request) && queued.ahead().is_some()) {
+        // Only the first transaction of an advancing queue watches the locks. Snapshots and ordinary writes can
+        // proceed together.
+        let takes_turns = is_prepare(request) && !is_snapshot(request);
+        if let Some(queued) = ticket.as_ref().filter(|queued| takes_turns && queued.ahead().is_some()) {
             timer = Some(start_timer());
             let _waiter = target.replica.count_lock_waiter();
             let _ = timeout_at(deadline, queued.await_front(WAIT_FOR_YOUNGER)).await;
@@ -194,10 +232,10 @@ impl Server {
         loop {
             let waited_before = std::mem::take(&mut stalled_for);
             let after = |wait: Duration| Instant::now() + wait.saturating_sub(waited_before);
-            if is_blocked_snapshot {
+            if leaves_queue {
                 *ticket = None;
             } else if ticket.is_none() {
-                *ticket = self.enter_queue(target, request, keys);
+                *ticket = self.enter_queue(target, request, keys, *retried_at);
             }
             // Subscribe before checking, so that no departure from the queue is missed.
             let left = ticket.as_ref().map(LockTicket::left);
@@ -215,11 +253,16 @@ impl Server {
                 continue;
             }
             timer.get_or_insert_with(start_timer);
-            is_blocked_snapshot = is_snapshot(request)
+            leaves_queue = !takes_turns
                 && (holders.iter().any(|holder| holder.is_staged)
                     || !self.have_quorum(holders.iter().flat_map(|holder| holder.participants.iter().copied())));
             let until = deadline.min(after(WAIT_FOR_YOUNGER + round_trip * ROUND_TRIPS));
-            if timeout_at(until, target.replica.released(&ids)).await.is_ok() {
+            if let Ok(release) = timeout_at(until, target.replica.released_or_handed_off(&ids)).await {
+                if release == LockRelease::Queued && self.accepts_handoff(target, request, keys) {
+                    *handoff = Some(target.replica.count_lock_waiter());
+                    return Ok(());
+                }
+                *retried_at = retried_at.or_else(|| self.shared.clock.stamp());
                 since = Instant::now();
                 continue;
             }

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use kv_proto::key_range::KeyRange;
@@ -44,6 +45,8 @@ pub(crate) struct Locked {
     pub(crate) ranges: Vec<KeyRange>,
     /// The transaction's size in memory.
     pub(crate) bytes: usize,
+    /// Signals that this leader has queued the step that releases the locks.
+    pub(crate) finish_queued: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -247,6 +250,11 @@ impl Locks {
             }
             released.await;
         }
+    }
+
+    /// Returns the signal [`Locked::finish_queued`] of an unresolved transaction.
+    pub(crate) fn finish_queued(&self, id: TransactionId) -> Option<Arc<Notify>> {
+        self.table.read().transactions.get(&id).map(|locked| Arc::clone(&locked.finish_queued))
     }
 
     fn have_released(&self, ids: &[TransactionId]) -> bool {

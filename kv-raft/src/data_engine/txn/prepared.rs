@@ -2,6 +2,8 @@
 //!
 //! Not here: state transitions (`state_machine::steps`); waiting for locks (`locks`).
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
@@ -93,11 +95,19 @@ impl TransactionRecord {
     }
 
     pub(crate) fn locked(&self, id: TransactionId) -> Result<Locked, DataError> {
+        let finish_queued = Arc::default();
         match self {
             Self::Committed { participants, began, commit, .. } => {
                 let mut transaction = UnresolvedTransaction::new(id, participants.clone(), *began);
                 transaction.committed = Some(*commit);
-                Ok(Locked { transaction, commit: commit.at, keys: Vec::new(), ranges: Vec::new(), bytes: 0 })
+                Ok(Locked {
+                    transaction,
+                    commit: commit.at,
+                    keys: Vec::new(),
+                    ranges: Vec::new(),
+                    bytes: 0,
+                    finish_queued,
+                })
             }
             Self::Prepared { command, prepared, expiring } => {
                 let damaged = || rows::damaged("prepared transaction");
@@ -117,7 +127,7 @@ impl TransactionRecord {
                 let ranges = ranges(&command).collect();
                 let mut transaction = UnresolvedTransaction::new(id, participants, began);
                 transaction.is_snapshot = pins_snapshot(&command);
-                Ok(Locked { transaction, commit: prepared.commit, keys, ranges, bytes })
+                Ok(Locked { transaction, commit: prepared.commit, keys, ranges, bytes, finish_queued })
             }
         }
     }

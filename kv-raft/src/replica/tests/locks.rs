@@ -1,0 +1,46 @@
+//! Tests of the handoff of a transaction's locks.
+
+use kv_proto::ids::{ClientId, Sequence};
+use kv_proto::timestamp::Timestamp;
+
+use super::*;
+use crate::command::{Reply, SessionTag};
+use crate::replica::LockRelease;
+use crate::transaction::{Commit, Step, encode_participants};
+
+#[tokio::test]
+async fn a_write_that_is_handed_a_lock_shares_the_entry_that_releases_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let context = context(&engines(directory.path()), &Timing::default());
+    context.follow_level(NEWEST, NEWEST).await.unwrap();
+    let replica = lead(&context).await;
+    let tag = SessionTag { client: ClientId(1), sequence: Sequence(1), lowest_unfinished: Sequence(1) };
+    let holders = [tag.transaction()];
+    let participants = encode_participants(&[ShardId(99), replica.shard()]);
+    let propose = |session, operations| {
+        replica.propose(EncodedCommand::new(&Command { session, conditions: Vec::new(), operations }))
+    };
+    let put = |value: &'static [u8]| Operation::Put { key: b"key", value };
+    let prepare = Step::Prepare { participants: &participants, began: Timestamp(1), latest: Timestamp::MAX };
+    let prepared = propose(Some(tag), vec![Operation::Step(prepare), put(b"holder")]).await.unwrap();
+    let Reply::Prepared(prepared) = prepared else { panic!("{prepared:?}") };
+
+    // If the finish step is lost, the lock holds, and later waiters do not see the handoff.
+    replica.hand_off_locks(tag.transaction());
+    assert_eq!(propose(None, vec![put(b"early")]).await.unwrap(), Reply::Locked);
+    let mut waiter = Box::pin(replica.released_or_handed_off(&holders));
+    assert_eq!((&mut waiter).now_or_never(), None);
+
+    let applied = || replica.view().unwrap().applied().unwrap().index;
+    let before = applied();
+    let commit = Some(Commit { at: prepared.commit, otherwise: false });
+    let mut finish = Box::pin(propose(Some(tag), vec![Operation::Step(Step::Finish { commit })]));
+    assert!((&mut finish).now_or_never().is_none());
+    replica.hand_off_locks(tag.transaction());
+    assert_eq!(waiter.now_or_never(), Some(LockRelease::Queued));
+    propose(None, vec![put(b"waiter")]).await.unwrap();
+    finish.await.unwrap();
+    assert_eq!(applied(), before + 1);
+    assert_eq!(replica.view().unwrap().get(b"key").unwrap().unwrap().value, "waiter");
+    end(context, replica).await;
+}
