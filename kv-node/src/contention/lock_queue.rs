@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,9 +23,17 @@ use tokio::time::timeout;
 /// A transaction's priority: the timestamp of its first attempt, then its id. Lower is older.
 pub type TransactionAge = (u64, Option<TransactionId>);
 
-/// The transactions that wait to change one key, with the signal of each of their tickets. A resent request adds a
+/// The transactions that wait to change one key, with the state of each of their tickets. A resent request adds a
 /// ticket.
-type Line = BTreeMap<TransactionAge, Vec<Arc<Notify>>>;
+type Line = BTreeMap<TransactionAge, Vec<Arc<TicketState>>>;
+
+#[derive(Default)]
+struct TicketState {
+    /// Signals that the ticket has become the first for one of its keys.
+    advanced: Notify,
+    /// Whether the write has stopped waiting, and is on its way through the log.
+    is_proposed: AtomicBool,
+}
 
 /// The transactions that wait for locks on this node, by key and age.
 #[derive(Default)]
@@ -41,21 +49,20 @@ pub struct LockTicket<'q> {
     queue: &'q LockQueue,
     age: TransactionAge,
     keys: Vec<Bytes>,
-    /// Signals that the ticket has become the first for one of its keys.
-    advanced: Arc<Notify>,
+    state: Arc<TicketState>,
 }
 
 impl LockQueue {
     /// Queues a transaction for the keys that it will change.
     pub fn enter<'k>(&self, age: TransactionAge, keys: impl Iterator<Item = &'k [u8]>) -> LockTicket<'_> {
         let keys: Vec<_> = keys.map(Bytes::copy_from_slice).collect();
-        let advanced = Arc::new(Notify::new());
+        let state = Arc::default();
         let mut by_key = self.by_key.lock();
         for key in &keys {
-            by_key.entry(key.clone()).or_default().entry(age).or_default().push(Arc::clone(&advanced));
+            by_key.entry(key.clone()).or_default().entry(age).or_default().push(Arc::clone(&state));
         }
         self.count.fetch_add(1, Ordering::AcqRel);
-        LockTicket { queue: self, age, keys, advanced }
+        LockTicket { queue: self, age, keys, state }
     }
 
     /// Returns the oldest transaction queued for any of `keys`, if it is older than `age`.
@@ -81,12 +88,25 @@ impl LockTicket<'_> {
         self.queue.older(self.age, self.keys.iter().map(|key| &**key))
     }
 
+    /// Records whether the ticket's write is on its way through the log.
+    pub fn set_proposed(&self, is_proposed: bool) {
+        self.state.is_proposed.store(is_proposed, Ordering::Release);
+    }
+
+    /// Returns whether an older write of one of the ticket's keys is on its way through the log.
+    #[must_use]
+    pub fn is_behind_proposal(&self) -> bool {
+        let by_key = self.queue.by_key.lock();
+        let older = self.keys.iter().filter_map(|key| by_key.get(key)).flat_map(|line| line.range(..self.age));
+        older.flat_map(|(_, tickets)| tickets).any(|state| state.is_proposed.load(Ordering::Acquire))
+    }
+
     /// Waits until the ticket is the first for all its keys, or until the same transaction has been the first for
     /// `stall_timeout`. A departure wakes only the next ticket, so a long queue costs no more than a short one.
     pub async fn await_front(&self, stall_timeout: Duration) {
         let mut stalled = None;
         while let Some(first) = self.ahead().filter(|first| Some(*first) != stalled) {
-            stalled = timeout(stall_timeout, self.advanced.notified()).await.is_err().then_some(first);
+            stalled = timeout(stall_timeout, self.state.advanced.notified()).await.is_err().then_some(first);
         }
     }
 }
@@ -97,14 +117,14 @@ impl Drop for LockTicket<'_> {
         for key in &self.keys {
             if let Some(waiting) = by_key.get_mut(key) {
                 if let Some(tickets) = waiting.get_mut(&self.age) {
-                    tickets.retain(|advanced| !Arc::ptr_eq(advanced, &self.advanced));
+                    tickets.retain(|state| !Arc::ptr_eq(state, &self.state));
                     if tickets.is_empty() {
                         waiting.remove(&self.age);
                     }
                 }
                 // Any other signal would restart the stall timeout of a ticket that was the first already.
                 if let Some((_, tickets)) = waiting.first_key_value().filter(|(age, _)| **age > self.age) {
-                    tickets.iter().for_each(|advanced| advanced.notify_one());
+                    tickets.iter().for_each(|state| state.advanced.notify_one());
                 }
                 if waiting.is_empty() {
                     by_key.remove(key);
@@ -137,7 +157,7 @@ mod tests {
         assert!(poll!(&mut front).is_pending());
         drop(first);
         assert!(poll!(front).is_ready());
-        assert!(third.advanced.notified().now_or_never().is_none());
+        assert!(third.state.advanced.notified().now_or_never().is_none());
     }
 
     #[tokio::test(start_paused = true)]

@@ -196,6 +196,33 @@ async fn on_slow_disks_a_batch_across_shards_commits_and_releases_its_locks() ->
     nodes.finish().await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn transactions_on_the_same_keys_keep_their_queue_while_commits_are_slow() -> Result<()> {
+    const QUEUED: u64 = 24;
+    const TRANSACTIONS_EACH: u64 = 3;
+    /// An uncontended transaction takes five. The first ones of all writers race, and some of them are aborted.
+    const COMMANDS_EACH_MAX: u64 = 15;
+    let directory = tempfile::tempdir()?;
+    let nodes = SlowCluster::start(Settings::default(), directory.path()).await?;
+    let (_, [first, second]) = nodes.sharded_keyspace().await?;
+    let client = Client::builder().endpoints(nodes.cluster.endpoints()).attempt_timeout(REQUEST_TIMEOUT);
+    let keyspace = client.timeout(REQUEST_TIMEOUT).connect().await?.keyspace("sharded");
+    // Longer than a transaction yields to an older one that makes no progress.
+    nodes.slow_down_all(Duration::from_millis(30))?;
+
+    let before = nodes.cluster.counter_total("kv_commands_total").await?;
+    let write = async |_| {
+        for _ in 0..TRANSACTIONS_EACH {
+            keyspace.batch().put(first, "new").put(second, "new").await?;
+        }
+        anyhow::Ok(())
+    };
+    try_join_all((0..QUEUED).map(&write)).await?;
+    let commands = (nodes.cluster.counter_total("kv_commands_total").await? - before) / (QUEUED * TRANSACTIONS_EACH);
+    ensure!(commands <= COMMANDS_EACH_MAX, "{commands} commands per transaction");
+    nodes.finish().await
+}
+
 #[ignore = "long tier: a snapshot waits for a dozen syncs of two seconds"]
 #[tokio::test(flavor = "multi_thread")]
 async fn on_slow_disks_a_snapshot_of_several_shards_is_taken() -> Result<()> {

@@ -92,11 +92,13 @@ impl Server {
             Box::pin(self.await_reservations(request, keys, deadline)).await;
         }
         if is_retry {
+            waiter.ticket.iter().for_each(|ticket| ticket.set_proposed(false));
             waiter.retried_at = waiter.retried_at.or_else(|| self.shared.clock.stamp());
         }
         if !target.replica.is_unlocked() || self.must_yield(target, request, keys) {
             Box::pin(self.await_locks(target, request, keys, deadline, waiter)).await?;
         }
+        waiter.ticket.iter().for_each(|ticket| ticket.set_proposed(true));
         Ok(())
     }
 
@@ -247,7 +249,15 @@ impl Server {
                 let known = ahead.filter(|(known, _)| *known == older);
                 let (_, until) = *ahead.insert(known.unwrap_or_else(|| (older, after(wait))));
                 if timeout_at(deadline.min(until), left).await.is_err() {
-                    return Ok(());
+                    if Instant::now() >= deadline {
+                        return Err(errors::locked(target.shard.id()));
+                    }
+                    // A slow commit is no stall. All waiters would be proposed behind it, and lock the shards in
+                    // different orders.
+                    if !ticket.as_ref().is_some_and(LockTicket::is_behind_proposal) {
+                        return Ok(());
+                    }
+                    ahead = None;
                 }
                 since = Instant::now();
                 continue;
