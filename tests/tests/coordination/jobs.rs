@@ -247,7 +247,8 @@ async fn start_with_short_lease(fixture: &Fixture, words: &str, script: &str) ->
     .await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Runs on one thread, so that no response can arrive during a single poll of a request.
+#[tokio::test]
 async fn a_waiter_that_is_stopped_withdraws_its_claim() -> Result<()> {
     let fixture = Fixture::start().await?;
     let held = fixture.client.lock("busy").ttl(HOUR).await?;
