@@ -80,6 +80,8 @@ class EmptyDatabase(unittest.TestCase):
 
 
 class BlockedClients(EmptyDatabase):
+    """A node watches the keys on which its clients block."""
+
     def test_the_watches_of_their_keys_end_after_the_last_client_has_left(self) -> None:
         before = metric(nodes[0], "kv_watches")
         keys = [f"reply:{number}" for number in range(20)]
