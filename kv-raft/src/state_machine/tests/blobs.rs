@@ -238,6 +238,8 @@ async fn blobs_count_for_their_own_replica_and_its_split_key_until_it_is_destroy
     const OTHER: ShardId = ShardId(8);
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut large) = newest_replica(dir.path(), Duration::ZERO);
+    // A background drain could still refer to the destroyed replica, and leave its rows to the next flush.
+    let _no_background_drains = engine.hold_write_out().unwrap();
     engine.create(new_replica(OTHER, 1, Duration::ZERO)).unwrap();
     write((&engine, &mut machine(&engine, OTHER)), 1, 0..1000, 100).await;
     // Most keys are small, and most bytes lie in the last keys.
