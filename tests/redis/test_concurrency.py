@@ -1,22 +1,19 @@
 """Commands that run at the same time as slow or large ones, and the order between connections."""
 
-import re
 import select
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 
-from nodes import Node, await_catalog, get, until
-from ports import http_port
+from nodes import Node, await_catalog, until
 from support.large_workloads import MIB, expect, number
-from support.redis_cluster import OK, connect, create_database, redis_cluster, transfer_leaders
+from support.redis_cluster import OK, connect, create_database, metric, redis_cluster, transfer_leaders
 from support.wire import Connection, Reply
 
 
 def repeated_rounds(node: Node) -> int:
-    metrics = get(f"http://{node.host}:{http_port()}/metrics")
-    return int(re.findall(r"(?m)^kv_redis_rounds_repeated_total (.*)", metrics)[0])
+    return int(metric(node, "kv_redis_rounds_repeated_total"))
 
 
 class Concurrency(unittest.TestCase):
