@@ -182,6 +182,7 @@ def cluster(
     shards: int = 3,
     secure: bool = False,
     redis: bool = False,
+    etcd: Mapping[str, int] | None = None,
     balancing: bool = True,
     program: str = "kv-node",
     variables: Mapping[str, str] | None = None,
@@ -189,7 +190,8 @@ def cluster(
     """Runs a cluster whose nodes all get these arguments and environment variables.
 
     A secure cluster has other addresses than an insecure one, so a process can run one of each. With `redis`, the nodes
-    serve both Redis ports. Without `balancing`, leaders and replicas stay where the test puts them.
+    serve both Redis ports. `etcd` maps keyspaces to the ports of their etcd listeners. Without `balancing`, leaders and
+    replicas stay where the test puts them.
     """
 
     def make(directory: Path) -> list[Node]:
@@ -208,6 +210,8 @@ def cluster(
                     f"--redis-listen={host}:{redis_port()}",
                     f"--redis-cluster-listen={host}:{redis_cluster_port()}",
                 ]
+            if etcd:
+                flags.append("--etcd-listen=" + ",".join(f"{host}:{port}={name}" for name, port in etcd.items()))
             nodes.append(replace(plain_node(host, directory, [*flags, *arguments], env), program=program))
         return nodes
 

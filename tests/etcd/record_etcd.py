@@ -1,0 +1,34 @@
+"""Records a real etcd's responses to the scenarios that the gate replays.
+
+ETCD_SERVER=PROGRAM KV_BINARIES=target/debug PYTHONPATH=tests/python python -B tests/etcd/record_etcd.py
+"""
+
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+
+from etcd_scenarios import RECORDED
+from etcd_session import Scenario, play
+from ports import spare_ports
+from stores import real_etcd
+from transcript import Recording, Transcript, save_recordings
+
+# Scenarios mostly wait, so several run at a time, each on its own store.
+CONCURRENT_SCENARIOS = 4
+
+
+def play_on_etcd(scenarios: Mapping[str, Scenario]) -> dict[str, Transcript]:
+    def play_one(scenario: Scenario) -> Transcript:
+        with real_etcd() as store:
+            return play(scenario, store)
+
+    spare_ports()  # Reserves the ports before the threads can race for them.
+    with ThreadPoolExecutor(CONCURRENT_SCENARIOS) as pool:
+        return dict(zip(scenarios, pool.map(play_one, scenarios.values()), strict=True))
+
+
+def record(scenarios: Mapping[str, Scenario]) -> dict[str, Recording]:
+    return {name: transcript.recording() for name, transcript in play_on_etcd(scenarios).items()}
+
+
+if __name__ == "__main__":
+    save_recordings(record(RECORDED))

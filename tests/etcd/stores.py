@@ -1,0 +1,101 @@
+"""The empty stores that scenarios run on: a real etcd, or an etcd keyspace of a kv cluster."""
+
+import os
+import subprocess
+import tempfile
+import unittest
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from etcd_api import Client
+from nodes import NET, Node, await_catalog, cluster, kvctl, run
+from ports import spare_port
+from tiers import HANG_SECONDS
+
+ETCD_VERSION = "3.7.5"
+ETCD_HOST = f"{NET}.60"
+PROGRESS_INTERVAL = "1s"
+
+
+@dataclass
+class Store:
+    """One sequence of revisions, with a client for each of its endpoints."""
+
+    clients: list[Client]
+    restart_servers: Callable[[], None]
+    # Empty for a real etcd.
+    nodes: Sequence[Node] = ()
+
+    def await_ready(self) -> None:
+        for client in self.clients:
+            client.await_ready()
+
+
+def etcd_program() -> str:
+    program = os.environ.get("ETCD_SERVER", "")
+    if not Path(program).is_file():
+        raise unittest.SkipTest(f"ETCD_SERVER does not name the program of etcd {ETCD_VERSION}")
+    assert ETCD_VERSION in run(program, "--version").split(), f"{program} is not etcd {ETCD_VERSION}"
+    return program
+
+
+@contextmanager
+def real_etcd() -> Iterator[Store]:
+    """Runs one member with the default limits."""
+    address = f"{ETCD_HOST}:{spare_port()}"
+    with tempfile.TemporaryDirectory(prefix="kv-test-") as directory, closing(Client(address)) as client:
+        command = [
+            etcd_program(),
+            f"--data-dir={directory}/data",
+            f"--listen-client-urls=http://{address}",
+            f"--advertise-client-urls=http://{address}",
+            f"--listen-peer-urls=http://{ETCD_HOST}:{spare_port()}",
+            f"--watch-progress-notify-interval={PROGRESS_INTERVAL}",
+            "--unsafe-no-fsync",
+            "--log-level=panic",
+        ]
+        process = subprocess.Popen(command, env={})
+
+        def restart() -> None:
+            nonlocal process
+            process.terminate()
+            process.wait(HANG_SECONDS)
+            process = subprocess.Popen(command, env={})
+
+        try:
+            client.await_ready()
+            yield Store([client], restart)
+        finally:
+            process.kill()
+            process.wait()
+
+
+def restart_without_replay(nodes: Sequence[Node]) -> None:
+    """Leaves past events only on disk. A clean stop flushes the data, so no log replay refills the change buffer."""
+    for node in nodes:
+        node.stop()
+        assert "the data was not flushed" not in (node.directory / f"{node.host}.log").read_text()
+    for node in nodes:
+        node.start()
+    for node in nodes:
+        node.await_probes()
+
+
+@contextmanager
+def kv_stores(names: Iterable[str], size: int, replicas: int = 0) -> Iterator[dict[str, Store]]:
+    """Runs a cluster with an etcd keyspace of each name. By default, every node has a replica."""
+    ports = {name: spare_port() for name in names}
+    flag = f"--etcd-progress-interval={PROGRESS_INTERVAL}"
+    with cluster(flag, size=size, shards=1, etcd=ports, balancing=False) as nodes, ExitStack() as cleanup:
+        stores = {}
+        for name, port in ports.items():
+            kvctl(nodes, "keyspace", "create", name, "--etcd", f"--replicas={replicas or size}", "--no-wait")
+            clients = [cleanup.enter_context(closing(Client(f"{node.host}:{port}"))) for node in nodes]
+            stores[name] = Store(clients, partial(restart_without_replay, nodes), nodes)
+        await_catalog(nodes)
+        for store in stores.values():
+            store.await_ready()
+        yield stores

@@ -1,0 +1,132 @@
+"""kv responds to the same requests as a real etcd does: with the same results, errors, revisions and events.
+
+The gate compares with recordings. The long tier also runs ETCD_SEQUENCES fresh sequences on each kind of cluster.
+"""
+
+import itertools
+import os
+import unittest
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+from etcd_api import SCHEMA
+from etcd_scenarios import RECORDED, RESTARTED, generated, restarted
+from etcd_session import Scenario, play
+from record_etcd import CONCURRENT_SCENARIOS, play_on_etcd, record
+from stores import kv_stores
+from tiers import long_tier, seed
+from transcript import Recording, Transcript, load_recordings
+
+FRESH_SEQUENCES = int(os.environ.get("ETCD_SEQUENCES", "16"))
+FRESH_ROUNDS = 12
+# Each sequence takes a port.
+SEQUENCES_PER_CLUSTER = 16
+SHOWN_DIFFERENCES_MAX = 5
+NEEDS_ETCD = "it needs a current etcd, which the gate does not build"
+
+# Each error, with the methods that must have returned it.
+ERRORS = {
+    "etcdserver: key is not provided": "Range RangeStream Put DeleteRange Txn",
+    "etcdserver: key not found": "Put Txn",
+    "etcdserver: value is provided": "Put Txn",
+    "etcdserver: lease is provided": "Put Txn",
+    "etcdserver: too many operations in txn request": "Txn",
+    "etcdserver: duplicate key given in txn request": "Txn",
+    "etcdserver: invalid sort option": "Range RangeStream Txn",
+    "etcdserver: mvcc: required revision has been compacted": "Range RangeStream Txn Compact Watch",
+    "etcdserver: mvcc: required revision is a future revision": "Range RangeStream Txn Compact",
+    "etcdserver: requested lease not found": "Put Txn LeaseRevoke",
+    "etcdserver: lease already exists": "LeaseGrant",
+    "etcdserver: too large lease TTL": "LeaseGrant",
+    "etcdserver: request is too large": "Put Txn",
+    "RangeStream does not support custom sort orders": "RangeStream",
+    "RangeStream does not support revision filters": "RangeStream",
+    "mvcc: watcher range is empty": "Watch",
+    "mvcc: duplicate watch ID provided on the WatchStream": "Watch",
+    "RESOURCE_EXHAUSTED": "Put",
+    "INTERNAL": "Range Txn Watch LeaseKeepAlive",
+}
+# The prefixes of the fields that no transcript has, and why.
+NOT_COVERED = (
+    # These describe the servers: test_etcd_maintenance.py.
+    *("Member", "Alarm", "Status", "DowngradeInfo", "Defragment"),
+    # Transcripts have only the contents of these.
+    *("RangeStreamResponse", "WatchResponse.events", "WatchResponse.fragment"),
+    # etcd never sets it.
+    "LeaseGrantResponse.error",
+)
+
+
+def required_coverage() -> Iterator[str]:
+    """Every error, every field of the schema, and every enum value except the default."""
+    for text, methods in ERRORS.items():
+        yield from (f"{method}: {text}" for method in methods.split())
+    for file in (SCHEMA, *SCHEMA.dependencies):
+        for message in file.message_types_by_name.values():
+            for field in message.fields:
+                if not (name := f"{message.name}.{field.name}").startswith(NOT_COVERED):
+                    yield name
+                    values = field.enum_type.values if field.enum_type else []
+                    yield from (f"{name}={value.number}" for value in values if value.number)
+
+
+def play_on_kv(scenarios: Mapping[str, Scenario], size: int, replicas: int) -> dict[str, Transcript]:
+    with kv_stores(scenarios, size, replicas) as stores, ThreadPoolExecutor(CONCURRENT_SCENARIOS) as pool:
+        running = {name: pool.submit(play, scenarios[name], stores[name]) for name in scenarios if name != RESTARTED}
+        transcripts = {name: future.result() for name, future in running.items()}
+        return transcripts | {RESTARTED: play(scenarios[RESTARTED], stores[RESTARTED])}
+
+
+def fresh_scenarios(seeds: range) -> dict[str, Scenario]:
+    scenarios: dict[str, Scenario] = {f"seed_{one}": partial(generated, one, FRESH_ROUNDS) for one in seeds[1:]}
+    return scenarios | {RESTARTED: partial(restarted, seeds[0])}
+
+
+class Comparison(unittest.TestCase):
+    """Each scenario has its own empty store, and spreads its requests over all nodes."""
+
+    def assert_same(self, transcripts: Mapping[str, Transcript], recordings: Mapping[str, Recording]) -> None:
+        self.assertEqual(transcripts.keys(), recordings.keys())
+        for name, transcript in transcripts.items():
+            with self.subTest(name):
+                if found := list(itertools.islice(transcript.differences(recordings[name]), SHOWN_DIFFERENCES_MAX)):
+                    self.fail("\n".join(found))
+
+    def assert_as_recorded(self, transcripts: Mapping[str, Transcript]) -> None:
+        self.assert_same(transcripts, load_recordings())
+        missing = set(required_coverage()).difference(*(one.covered for one in transcripts.values()))
+        self.assertFalse(missing, "these errors and fields never occurred")
+
+    def test_one_node_responds_as_recorded(self) -> None:
+        self.assert_as_recorded(play_on_kv(RECORDED, size=1, replicas=1))
+
+    def test_three_nodes_respond_as_recorded(self) -> None:
+        self.assert_as_recorded(play_on_kv(RECORDED, size=3, replicas=3))
+
+    @long_tier("it repeats the gate's scenarios on a third cluster")
+    def test_nodes_without_a_replica_respond_as_recorded(self) -> None:
+        self.assert_as_recorded(play_on_kv(RECORDED, size=3, replicas=1))
+
+    @long_tier(NEEDS_ETCD)
+    def test_real_etcd_responds_as_recorded(self) -> None:
+        self.assert_as_recorded(play_on_etcd(RECORDED))
+
+    @long_tier(NEEDS_ETCD)
+    def test_real_etcd_agrees_with_itself(self) -> None:
+        scenarios = fresh_scenarios(range(seed(), seed() + CONCURRENT_SCENARIOS))
+        self.assert_same(play_on_etcd(scenarios), record(scenarios))
+
+    @long_tier(NEEDS_ETCD)
+    def test_no_response_to_fresh_sequences_differs(self) -> None:
+        for kind, (size, replicas) in enumerate([(1, 1), (3, 3), (3, 1)]):
+            seeds = range(seed() + kind * FRESH_SEQUENCES, seed() + (kind + 1) * FRESH_SEQUENCES)
+            for start in range(0, len(seeds), SEQUENCES_PER_CLUSTER):
+                scenarios = fresh_scenarios(seeds[start : start + SEQUENCES_PER_CLUSTER])
+                recordings = record(scenarios)
+                transcripts = play_on_kv(scenarios, size, replicas)
+                with self.subTest(nodes=size, replicas=replicas):
+                    self.assert_same(transcripts, recordings)
+                requests = sum(one.requests for one in transcripts.values())
+                events = sum(one.events for one in transcripts.values())
+                print(f"nodes: {size}, replicas: {replicas}; compared {requests} requests, {events} events", flush=True)
