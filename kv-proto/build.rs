@@ -38,10 +38,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // `bytes` fields are zero-copy slices of the received message. Rarely used fields are boxed to keep requests small.
     let build = tonic_prost_build::configure()
         .bytes(".")
+        .extern_path(".kv.v1.EtcdCall", "crate::pb::etcd::shard::Call")
+        .extern_path(".kv.v1.EtcdReply", "crate::pb::etcd::shard::Reply")
+        .boxed(".kv.v1.EtcdRequest.call")
+        .boxed(".kv.v1.EtcdResponse.reply")
         .boxed(".kv.v1.ParticipateRequest.kept")
         .boxed(".kv.v1.RequestHeader.lease_caller")
         .boxed(".kv.v1.RequestHeader.trace");
     build.compile_fds(descriptors)?;
+    // The etcd API has its own port, so reflection omits it. kv-etcd dispatches its methods.
+    let etcd = protox::compile(["etcd/shard.proto"], ["proto"])?;
+    std::fs::write(out.join("etcd_descriptors.bin"), etcd.encode_to_vec())?;
+    tonic_prost_build::configure().bytes(".").build_client(false).build_server(false).compile_fds(etcd)?;
     Ok(())
 }
 

@@ -17,7 +17,6 @@ mod delivery;
 mod watcher;
 mod part;
 mod feed;
-mod index;
 mod marker;
 mod read_limit;
 

@@ -6,6 +6,8 @@
 
 pub mod errors;
 
+#[doc(hidden)] // Public for the crates of kv-node and kvctl.
+pub mod etcd;
 pub mod reserved_keys;
 pub mod bookmark;
 pub mod redis_copy;
@@ -18,6 +20,8 @@ pub mod keys;
 pub mod slot;
 pub mod positions;
 pub mod key_range;
+#[doc(hidden)] // Public for the crates of kv-node.
+pub mod watch_index;
 
 pub mod address;
 pub mod datetime;
@@ -65,6 +69,19 @@ pub mod pb {
             tonic::include_proto!("kv.redis.v1");
         }
     }
+    /// The messages of the etcd v3 API, and of its implementation.
+    #[doc(hidden)]
+    pub mod etcd {
+        pub mod etcdserverpb {
+            tonic::include_proto!("etcdserverpb");
+        }
+        pub mod mvccpb {
+            tonic::include_proto!("mvccpb");
+        }
+        pub mod shard {
+            tonic::include_proto!("shard");
+        }
+    }
     /// `kv.raft.v1`: between nodes.
     pub mod raft {
         /// Version 1.
@@ -76,3 +93,7 @@ pub mod pb {
 
 /// All schemas as an encoded `FileDescriptorSet`, for gRPC reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// The schemas of the etcd API as an encoded `FileDescriptorSet`.
+#[doc(hidden)] // Public for kv-node.
+pub const ETCD_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd_descriptors.bin"));

@@ -19,6 +19,7 @@ impl Response {
             Self::Participate(response) => &response.header,
             Self::TakeSnapshot(response) => &response.header,
             Self::TakeTurn(response) => &response.header,
+            Self::Etcd(response) => &response.header,
             Self::Transact(response) => &response.header,
             Self::DeleteRange(response) => &response.header,
             Self::Increment(response) => &response.header,

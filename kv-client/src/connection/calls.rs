@@ -86,6 +86,7 @@ pub(super) fn header_mut(request: &mut wire::pipeline_call::Request) -> Option<&
         Request::Participate(request) => request.header.as_mut(),
         Request::TakeSnapshot(request) => request.header.as_mut(),
         Request::TakeTurn(request) => request.header.as_mut(),
+        Request::Etcd(request) => request.header.as_mut(),
         Request::Transact(request) => request.header.as_mut(),
         Request::DeleteRange(request) => request.header.as_mut(),
         Request::Increment(request) => request.header.as_mut(),
@@ -120,6 +121,7 @@ impl From<wire::pipeline_reply::Response> for pipeline_reply::Response {
             wire::pipeline_reply::Response::Participate(_)
             | wire::pipeline_reply::Response::TakeSnapshot(_)
             | wire::pipeline_reply::Response::TakeTurn(_)
+            | wire::pipeline_reply::Response::Etcd(_)
             | wire::pipeline_reply::Response::DeleteRange(_)
             | wire::pipeline_reply::Response::Increment(_)
             | wire::pipeline_reply::Response::Transact(_) => {

@@ -61,6 +61,7 @@ fn unexpected(response: &Response) -> Error {
         Response::Participate(_) => "participate",
         Response::TakeSnapshot(_) => "take_snapshot",
         Response::TakeTurn(_) => "take_turn",
+        Response::Etcd(_) => "etcd",
         Response::Transact(_) => "transact",
         Response::DeleteRange(_) => "delete_range",
         Response::Increment(_) => "increment",

@@ -14,6 +14,7 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
 use kv_proto::slot::Slots;
 use kv_proto::timestamp::Timestamp;
+use kv_proto::watch_index::{Index, KeySelector};
 use kv_raft::data_engine::{Change, ChangeSubscription, Changes, DataEngine, DataError, Gap, ReadView};
 use kv_raft::types::LeaderInfo;
 use parking_lot::Mutex;
@@ -21,7 +22,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::index::{Index, KeySelector};
 use super::read_limit::ReadLimit;
 
 /// Bytes of changes per read.

@@ -20,6 +20,7 @@ use kv_proto::pb::v1::{StartWatch, UserRange, WatchPosition, WatchRequest, Watch
 use kv_proto::positions::Positions;
 use kv_proto::slot::{SLOTS, Slots};
 use kv_proto::timestamp::Timestamp;
+use kv_proto::watch_index::KeySelector;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain, contain_future};
 use kv_raft::tasks::SpawnBoxed as _;
@@ -28,7 +29,6 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::DropGuard;
 use tonic::Status;
 
-use super::index::KeySelector;
 use super::part::ResumePoints;
 use super::watcher::{self, WatchOptions, Watcher, span};
 use super::{Feeds, marker};
@@ -49,44 +49,34 @@ pub const UNSENT: usize = 2;
 /// also end if the stream's future is dropped.
 type ActiveWatches = Arc<Mutex<HashMap<u64, DropGuard>>>;
 
-impl KeySelector {
-    fn of(keys: Option<Keys>) -> Self {
-        match keys {
-            None => Self::Prefix(Bytes::new()),
-            Some(Keys::Key(key)) => Self::Key(key),
-            Some(Keys::Prefix(prefix)) => Self::Prefix(prefix),
-            Some(Keys::Range(UserRange { start, end })) => Self::Range(start, end),
-        }
+fn selector_of(keys: Option<Keys>) -> KeySelector {
+    match keys {
+        None => KeySelector::Prefix(Bytes::new()),
+        Some(Keys::Key(key)) => KeySelector::Key(key),
+        Some(Keys::Prefix(prefix)) => KeySelector::Prefix(prefix),
+        Some(Keys::Range(UserRange { start, end })) => KeySelector::Range(start, end),
     }
+}
 
-    pub(super) fn to_pb(&self) -> Keys {
-        match self {
-            Self::Key(key) => Keys::Key(key.clone()),
-            Self::Prefix(prefix) => Keys::Prefix(prefix.clone()),
-            Self::Range(start, end) => Keys::Range(UserRange { start: start.clone(), end: end.clone() }),
+fn check_selector(selector: &KeySelector, violations: &mut Violations) {
+    let mut bound = |field: &str, bytes: &Bytes| {
+        if bytes.len() > KEY_BYTES_MAX {
+            violations.at_most(field, bytes.len(), KEY_BYTES_MAX);
         }
-    }
-
-    fn check(&self, violations: &mut Violations) {
-        let mut bound = |field: &str, bytes: &Bytes| {
-            if bytes.len() > KEY_BYTES_MAX {
-                violations.at_most(field, bytes.len(), KEY_BYTES_MAX);
-            }
-        };
-        match self {
-            Self::Key(key) => bound("start.key", key),
-            Self::Prefix(prefix) => bound("start.prefix", prefix),
-            Self::Range(start, end) => {
-                bound("start.range.start", start);
-                bound("start.range.end", end);
-                if !end.is_empty() && end <= start {
-                    violations.add("start.range.end", "must come after start");
-                }
+    };
+    match selector {
+        KeySelector::Key(key) => bound("start.key", key),
+        KeySelector::Prefix(prefix) => bound("start.prefix", prefix),
+        KeySelector::Range(start, end) => {
+            bound("start.range.start", start);
+            bound("start.range.end", end);
+            if !end.is_empty() && end <= start {
+                violations.add("start.range.end", "must come after start");
             }
         }
-        if matches!(self, Self::Key(key) if key.is_empty()) {
-            violations.add("start.key", "is empty; name a prefix to watch many keys");
-        }
+    }
+    if matches!(selector, KeySelector::Key(key) if key.is_empty()) {
+        violations.add("start.key", "is empty; name a prefix to watch many keys");
     }
 }
 
@@ -144,9 +134,9 @@ fn begin(
     if *caller != Caller::Node && shared.view.load().access().is_required() {
         header.hops = 0;
     }
-    let selector = KeySelector::of(keys);
+    let selector = selector_of(keys);
     let mut violations = Violations::default();
-    selector.check(&mut violations);
+    check_selector(&selector, &mut violations);
     let known = slots.and_then(Slots::from_pb);
     if slots.is_some() && known.is_none() {
         violations.add("start.slots", format!("must be slots below {SLOTS}, in ascending order"));
@@ -268,7 +258,7 @@ fn spawn(watcher: Watcher, from: ResumePoints, running: &ActiveWatches) -> Resul
         feeds.metrics.watches.inc();
         // Boxed, because each wrapper would hold another copy of the future.
         let run = Box::pin(async {
-            panic_failpoint!("watch.run", watcher.selector.to_pb());
+            panic_failpoint!("watch.run", super::watcher::keys_of(&watcher.selector));
             watcher.run(from).await
         });
         if let Some(result) = stop.run_until_cancelled(contain_future(Scope::Request, run)).await

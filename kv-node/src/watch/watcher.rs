@@ -22,12 +22,16 @@ use kv_proto::levels::LINEAGE;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
+use kv_proto::pb::v1::start_watch::Keys;
 use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
-use kv_proto::pb::v1::{RequestHeader, StartWatch, WatchPosition, WatchRequest, WatchResponse, WatchStarted};
+use kv_proto::pb::v1::{
+    RequestHeader, StartWatch, UserRange, WatchPosition, WatchRequest, WatchResponse, WatchStarted,
+};
 use kv_proto::positions::{Positions, position as encode_position};
 use kv_proto::slot::Slots;
 use kv_proto::timestamp::Timestamp;
+use kv_proto::watch_index::KeySelector;
 use kv_raft::data_engine::{Change, ReadKeys, ReadView};
 use kv_raft::replica::ReadMode;
 use tokio::sync::{Mutex, Semaphore, mpsc};
@@ -35,7 +39,6 @@ use tokio::time::{Instant, interval, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::Feeds;
-use super::index::KeySelector;
 use super::marker::{self, FIRST_POSITION};
 use super::part::{Remote, ResumePoints, Source, WatchPart};
 use crate::catalog::ShardInfo;
@@ -353,7 +356,7 @@ impl Watcher {
         let mut client = KvServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let start = StartWatch {
             header: Some(RequestHeader { hops: 1, cluster_id: shared.cluster_id().to_owned(), ..self.header.clone() }),
-            keys: Some(self.selector.to_pb()),
+            keys: Some(keys_of(&self.selector)),
             after: vec![encode_position(&range, position)],
             keys_only: self.options.keys_only,
             previous: self.options.previous,
@@ -394,5 +397,14 @@ impl Watcher {
             // The stream has ended, and is about to cancel this watch. Until then, it would read its whole backlog.
             std::future::pending::<()>().await;
         }
+    }
+}
+
+/// Converts a selector to its form in a request.
+pub(super) fn keys_of(selector: &KeySelector) -> Keys {
+    match selector {
+        KeySelector::Key(key) => Keys::Key(key.clone()),
+        KeySelector::Prefix(prefix) => Keys::Prefix(prefix.clone()),
+        KeySelector::Range(start, end) => Keys::Range(UserRange { start: start.clone(), end: end.clone() }),
     }
 }

@@ -197,6 +197,7 @@ impl Fake {
                 Reply::TakeSnapshot(pb::TakeSnapshotResponse { header, snapshot_timestamp })
             }
             Call::TakeTurn(_) => Reply::TakeTurn(pb::TakeTurnResponse { header }),
+            Call::Etcd(_) => Reply::Etcd(pb::EtcdResponse { header, reply: None }),
             Call::DeleteRange(delete) => {
                 let deleted = state.data.keys().filter(|key| key.starts_with(&delete.prefix)).count() as u64;
                 state.data.retain(|key, _| delete.dry_run || !key.starts_with(&delete.prefix));

@@ -75,6 +75,7 @@ fn parts(call: &Call) -> (&'static str, pb::RequestHeader) {
         Call::Participate(request) => ("participate", &request.header),
         Call::TakeSnapshot(request) => ("take_snapshot", &request.header),
         Call::TakeTurn(request) => ("take_turn", &request.header),
+        Call::Etcd(request) => ("etcd", &request.header),
         Call::DeleteRange(request) => ("delete_range", &request.header),
         Call::Increment(request) => ("increment", &request.header),
         Call::Transact(request) => ("transact", &request.header),
@@ -102,6 +103,7 @@ fn served(node_id: u64, timestamp: u64, mut reply: Reply) -> Reply {
         | Reply::Participate(_)
         | Reply::TakeSnapshot(_)
         | Reply::TakeTurn(_)
+        | Reply::Etcd(_)
         | Reply::Transact(_)
         | Reply::Failure(_) => {}
     }

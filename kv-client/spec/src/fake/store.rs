@@ -111,6 +111,7 @@ impl Store {
             }
             Call::Transact(_) => unreachable!("no test sends it here"),
             Call::TakeTurn(_) => Reply::TakeTurn(pb::TakeTurnResponse::default()),
+            Call::Etcd(_) => Reply::Etcd(pb::EtcdResponse::default()),
         };
         if let Some(session) = session {
             self.applied += 1;

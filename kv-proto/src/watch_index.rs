@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 /// The user keys that a watch covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum KeySelector {
+pub enum KeySelector {
+    /// One key.
     Key(Bytes),
     /// An empty prefix matches all keys.
     Prefix(Bytes),
@@ -17,7 +18,9 @@ pub(super) enum KeySelector {
 }
 
 impl KeySelector {
-    pub(super) fn takes(&self, key: &[u8]) -> bool {
+    /// Returns whether the watch covers `key`.
+    #[must_use]
+    pub fn takes(&self, key: &[u8]) -> bool {
         match self {
             Self::Key(own) => *own == key,
             Self::Prefix(prefix) => key.starts_with(prefix),
@@ -30,7 +33,7 @@ type Ids = Vec<u64>;
 
 /// Watch ids by key, prefix and range.
 #[derive(Debug, Default)]
-pub(super) struct Index {
+pub struct Index {
     keys: HashMap<Bytes, Ids>,
     /// Grouped by length, so that a key needs one lookup per length.
     prefixes: BTreeMap<usize, HashMap<Bytes, Ids>>,
@@ -47,7 +50,8 @@ fn leave(ids: &mut HashMap<Bytes, Ids>, of: &Bytes, id: u64) {
 }
 
 impl Index {
-    pub(super) fn add(&mut self, id: u64, selector: &KeySelector) {
+    /// Adds a watch.
+    pub fn add(&mut self, id: u64, selector: &KeySelector) {
         match selector {
             KeySelector::Key(key) => self.keys.entry(key.clone()).or_default().push(id),
             KeySelector::Prefix(prefix) => {
@@ -57,7 +61,8 @@ impl Index {
         }
     }
 
-    pub(super) fn remove(&mut self, id: u64, selector: &KeySelector) {
+    /// Removes a watch that was added with this selector.
+    pub fn remove(&mut self, id: u64, selector: &KeySelector) {
         match selector {
             KeySelector::Key(key) => leave(&mut self.keys, key, id),
             KeySelector::Prefix(prefix) => {
@@ -73,7 +78,7 @@ impl Index {
     }
 
     /// Calls `found` with the id of every watch that matches `key`.
-    pub(super) fn find(&self, key: &[u8], mut found: impl FnMut(u64)) {
+    pub fn find(&self, key: &[u8], mut found: impl FnMut(u64)) {
         self.keys.get(key).into_iter().flatten().for_each(|id| found(*id));
         for (length, prefixes) in &self.prefixes {
             let Some(prefix) = key.get(..*length) else { break };

@@ -1,0 +1,140 @@
+//! Definitions that the etcd frontend and the shards of etcd keyspaces share: key selection, limits, and the traversal
+//! of transactions.
+//!
+//! Not here: evaluating a transaction (kv-raft, `state_machine::etcd`); etcd's validation and errors (kv-etcd).
+
+use bytes::Bytes;
+
+use crate::key_range::KeyRange;
+use crate::pb::etcd::etcdserverpb::TxnRequest;
+use crate::pb::etcd::etcdserverpb::request_op::Request;
+use crate::pb::etcd::shard::Call;
+use crate::pb::etcd::shard::call::Kind;
+use crate::reserved_keys::ReservedKey;
+
+/// The keyspace that an etcd listener serves unless its address names another.
+pub const DEFAULT_KEYSPACE: &str = "etcd";
+
+/// The retention of a new etcd keyspace. Kubernetes compacts much earlier, and other clients rarely do.
+pub const DEFAULT_RETENTION_SECONDS: u64 = 3600;
+
+/// The longest value in an etcd keyspace. It is etcd's default limit on a whole request.
+pub const VALUE_BYTES_MAX: usize = 3 << 19;
+
+/// The largest encoded write: the longest value, with space for its key and for conditions.
+pub const WRITE_BYTES_MAX: usize = VALUE_BYTES_MAX + (32 << 10);
+
+/// The most conditions and operations of a transaction, in all branches. etcd's rule for nesting allows about as many
+/// in two levels.
+pub const TXN_ELEMENTS_MAX: usize = 32_768;
+
+/// The longest TTL that etcd grants.
+pub const LEASE_SECONDS_MAX: i64 = 9_000_000_000;
+
+/// Returns whether a user key belongs to a lease or to replication. etcd clients can neither see nor write such a key,
+/// and its changes have no revision.
+#[must_use]
+pub fn is_hidden(key: &[u8]) -> bool {
+    matches!(ReservedKey::of(key), Some(ReservedKey::Lease | ReservedKey::Replication))
+}
+
+/// The user keys that the fields `key` and `range_end` of a request select.
+#[derive(Clone, Copy, Debug)]
+pub struct Selection<'a> {
+    /// The only key, or the first.
+    pub key: &'a [u8],
+    /// Empty for one key, a zero byte for no bound, and otherwise the exclusive end.
+    pub range_end: &'a [u8],
+}
+
+impl<'a> Selection<'a> {
+    /// Wraps the two fields.
+    #[must_use]
+    pub fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
+        Self { key, range_end }
+    }
+
+    /// Returns whether only `key` is selected.
+    #[must_use]
+    pub fn is_single(self) -> bool {
+        self.range_end.is_empty()
+    }
+
+    /// Returns whether a key is selected.
+    #[must_use]
+    pub fn contains(self, key: &[u8]) -> bool {
+        match self.range_end {
+            [] => key == self.key,
+            [0] => key >= self.key,
+            end => key >= self.key && key < end,
+        }
+    }
+
+    /// Returns the selected range, or `None` if it is empty.
+    #[must_use]
+    pub fn range(self) -> Option<KeyRange> {
+        let end = match self.range_end {
+            [] => [self.key, &[0]].concat(),
+            [0] => Vec::new(),
+            end => end.to_vec(),
+        };
+        KeyRange::new(Bytes::copy_from_slice(self.key), end)
+    }
+}
+
+impl TxnRequest {
+    /// Iterates over the operations of both branches, including nested transactions and their operations.
+    pub fn all_operations(&self) -> impl Iterator<Item = &Request> {
+        let mut current = self.success.iter().chain(&self.failure);
+        let mut nested: Vec<&Self> = Vec::new();
+        std::iter::from_fn(move || {
+            loop {
+                if let Some(operation) = current.find_map(|operation| operation.request.as_ref()) {
+                    if let Request::RequestTxn(txn) = operation {
+                        nested.push(txn);
+                    }
+                    return Some(operation);
+                }
+                let txn = nested.pop()?;
+                current = txn.success.iter().chain(&txn.failure);
+            }
+        })
+    }
+
+    /// Iterates over the keys that the transaction and all nested ones compare.
+    pub fn all_compared(&self) -> impl Iterator<Item = Selection<'_>> {
+        let nested = self
+            .all_operations()
+            .filter_map(|operation| if let Request::RequestTxn(txn) = operation { Some(txn) } else { None });
+        let compares = std::iter::once(self).chain(nested).flat_map(|txn| &txn.compare);
+        compares.map(|compare| Selection::new(&compare.key, &compare.range_end))
+    }
+
+    /// Returns whether any branch has a put or a deletion.
+    #[must_use]
+    pub fn is_write(&self) -> bool {
+        self.all_operations()
+            .any(|operation| matches!(operation, Request::RequestPut(_) | Request::RequestDeleteRange(_)))
+    }
+}
+
+impl Call {
+    /// Returns whether the call goes through the Raft log.
+    #[must_use]
+    pub fn is_write(&self) -> bool {
+        match &self.kind {
+            Some(Kind::Txn(txn)) => txn.is_write(),
+            Some(Kind::Compact(_) | Kind::Grant(_) | Kind::Revoke(_) | Kind::Renew(_)) => true,
+            Some(Kind::Page(_) | Kind::Events(_) | Kind::Lease(_) | Kind::Leases(_) | Kind::Status(_)) | None => false,
+        }
+    }
+}
+
+impl From<Kind> for Call {
+    fn from(kind: Kind) -> Self {
+        Self { kind: Some(kind), ..Self::default() }
+    }
+}
+
+// The reply has no floating-point field.
+impl Eq for crate::pb::etcd::shard::Reply {}
