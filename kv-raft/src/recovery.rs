@@ -24,12 +24,13 @@ use std::pin::pin;
 
 use futures::TryStreamExt;
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
+use kv_proto::timestamp::Timestamp;
 use kv_proto::words::list;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, RaftLogReader};
 
-use crate::command::Operation;
+use crate::command::{CommandBatch, EtcdOperation, Operation};
 use crate::data_engine::{DataEngine, DataError};
 use crate::log_store::{LogEngine, LogError, LogStore};
 use crate::transaction::{Step, UnresolvedTransaction, decode_participants};
@@ -123,7 +124,7 @@ pub async fn force_sole_voter(
     let held = data.unfinished(shard)?;
     let mut store = log.store(shard, record.replica)?;
     let unfinished = unfinished(&mut store.get_log_reader().await, record.applied, held).await?;
-    let report = force(store, record.replica, node, record.applied).await?;
+    let report = force(store, record.replica, node, record.applied, record.counts_revisions).await?;
     Ok(RecoveryReport { unfinished, ..report })
 }
 
@@ -173,6 +174,7 @@ async fn force(
     replica: ReplicaId,
     node: NodeId,
     applied: Option<LogId>,
+    counts_revisions: bool,
 ) -> Result<RecoveryReport, RecoveryError> {
     let shard = store.shard();
     let bounds = store.bounds();
@@ -187,7 +189,15 @@ async fn force(
 
     let term = last.leader_id.term.max(vote.map_or(0, |vote| vote.leader_id.term)) + 1;
     let leader_id = LeaderId { term, node_id: replica.0 };
-    let forced = LogId { leader_id, index: last.index + 1 };
+    let mut entries = Vec::new();
+    if counts_revisions {
+        // It precedes the membership, so the shard cannot serve without it. An admin's clock is not trusted for a stamp.
+        let batch = CommandBatch::new(Timestamp(0), &[EtcdOperation::Recovered.command()]);
+        entries
+            .push(Entry { log_id: LogId { leader_id, index: last.index + 1 }, payload: EntryPayload::Normal(batch) });
+    }
+    let forced = LogId { leader_id, index: last.index + 1 + entries.len() as u64 };
+    entries.push(sole_member(forced, replica, node));
     // Save the vote first: after a crash, it is only a term without a leader.
     store.save_vote(&Vote { leader_id, committed: true }).await?;
     if bounds.last_log_id < applied {
@@ -195,7 +205,7 @@ async fn force(
         store.purge(last).await?;
     }
     let (durable, answer) = ShardRaft::oneshot();
-    store.append([sole_member(forced, replica, node)], IOFlushed::signal(durable)).await?;
+    store.append(entries, IOFlushed::signal(durable)).await?;
     answer.await.map_err(|_| LogError::Closed)??;
     let unfinished = Vec::new();
     Ok(RecoveryReport { shard, replica, former, applied, committed, last: Some(last), forced, unfinished })
@@ -329,7 +339,7 @@ mod tests {
         let engine = open(dir.path());
         let mut store = engine.store(SHARD, REPLICA).unwrap();
         survivor(&mut store).await;
-        let report = force(store, REPLICA, NODE, None).await.unwrap();
+        let report = force(store, REPLICA, NODE, None, false).await.unwrap();
         assert_eq!(report.last, Some(log_id(3, 4)));
         assert_eq!(report.committed, Some(log_id(3, 2)));
         assert_eq!(report.former.unwrap().voter_ids().collect::<Vec<_>>(), [1, 2, 3]);
@@ -385,8 +395,8 @@ mod tests {
         let engine = open(dir.path());
         let mut store = engine.store(SHARD, REPLICA).unwrap();
         survivor(&mut store).await;
-        let first = force(store.clone(), REPLICA, NODE, None).await.unwrap();
-        let second = force(store, REPLICA, NODE, None).await.unwrap();
+        let first = force(store.clone(), REPLICA, NODE, None, false).await.unwrap();
+        let second = force(store, REPLICA, NODE, None, false).await.unwrap();
         assert_eq!(second.last, Some(first.forced));
         let raft = start(engine.store(SHARD, REPLICA).unwrap()).await;
         raft.wait(Some(Duration::from_secs(20))).current_leader(REPLICA.0, "leads alone").await.unwrap();
@@ -406,6 +416,7 @@ mod tests {
             range: KeyRange::all(),
             range_epoch: 0,
             retention: Duration::ZERO,
+            counts_revisions: false,
         };
         data.create(new).unwrap();
         let refused = force_sole_voter(&engine, &data, NODE, ShardId(6)).await;

@@ -107,6 +107,7 @@ fn of(
     digest.add(&format1::encode(&format1::MembershipRow::from(&membership)));
     digest.add(progress.range.start());
     digest.add(progress.range.end());
+    progress.revisions.iter().for_each(|revisions| digest.add(&super::rows::encode(revisions)));
     for part in RowKind::ALL.into_iter().filter(|part| *part != RowKind::Headers) {
         if !add_rows(part, store, pinned, progress, &mut digest, pace)? {
             return Ok(None);

@@ -446,11 +446,11 @@ impl ReadView {
         if self.progress.range.contains(key) { Ok(()) } else { Err(outside()) }
     }
 
-    pub(super) fn replica_state(&self) -> &LocalReplicaState {
+    pub(crate) fn replica_state(&self) -> &LocalReplicaState {
         &self.replica_state
     }
 
-    pub(super) fn progress(&self) -> &Progress {
+    pub(crate) fn progress(&self) -> &Progress {
         &self.progress
     }
 

@@ -22,6 +22,7 @@ use super::changes::buffer::ChangeBuffer;
 use super::changes::idle_periods::IdlePeriods;
 use super::changes::inherited::InheritedChanges;
 use super::error::DataError;
+use super::etcd::revisions::Revisions;
 use super::expired::NextExpiry;
 use super::keys;
 use super::layout::areas::Areas;
@@ -57,6 +58,8 @@ pub struct ReplicaRecord {
     pub split_origin: Option<SplitOrigin>,
     /// How long overwritten versions stay readable.
     pub retention: Duration,
+    /// Whether the shard belongs to an etcd keyspace.
+    pub counts_revisions: bool,
     /// The last entry applied.
     pub applied: Option<LogId>,
     /// The timestamp of the last command applied, or of a later merge that carried journal entries over.
@@ -95,6 +98,8 @@ pub(crate) struct Progress {
     /// The timestamps under which merges stored the journal entries that they carried over, in ascending order.
     pub(crate) merges: Arc<[Timestamp]>,
     pub(crate) idle_periods: IdlePeriods,
+    /// Present in an etcd keyspace.
+    pub(crate) revisions: Option<Revisions>,
 }
 
 impl Progress {
@@ -120,6 +125,18 @@ impl Progress {
         is_idle && self.safepoint < self.last_commit && self.pins.first(now).is_none()
     }
 
+    /// Returns the safepoint after the last commit: the start of the retention, the oldest pinned snapshot, or the
+    /// released revision, whichever is first. It never decreases.
+    pub(crate) fn next_safepoint(&self, retention: Duration, pins: &PinnedSnapshots) -> Timestamp {
+        let retained = match retention {
+            Duration::ZERO => self.last_commit,
+            retention => Timestamp::from_millis(self.last_commit.millis().saturating_sub(millis(retention))),
+        };
+        let pinned = pins.first(self.last_commit).unwrap_or(Timestamp::MAX);
+        let released = self.revisions.as_ref().map_or(Timestamp::MAX, |revisions| Timestamp(revisions.released_at));
+        self.safepoint.max(retained.min(pinned).min(released))
+    }
+
     pub(crate) fn applied_row(&self) -> AppliedRow {
         AppliedRow {
             applied: self.applied.map(LogIdRow::from),
@@ -131,6 +148,7 @@ impl Progress {
             joined_at: Some(self.joined_at.0),
             merges: self.merges.iter().filter(|merge| **merge > self.safepoint).map(|merge| merge.0).collect(),
             idle_periods: self.idle_periods.rows(self.safepoint),
+            revisions: self.revisions,
         }
     }
 }
@@ -228,6 +246,7 @@ impl LocalReplicaState {
             joined_at: applied.journal_complete_since(),
             merges: applied.merge_timestamps(),
             idle_periods: IdlePeriods::load(&applied.idle_periods),
+            revisions: applied.revisions,
         };
         let retention = Duration::from_millis(record.retention_ms);
         let replica_state = Self::new(shard, ReplicaId(record.replica), retention, progress);
@@ -299,12 +318,6 @@ impl LocalReplicaState {
         !self.retention().is_zero() || pins.first(commit).is_some()
     }
 
-    /// Returns the safepoint after `commit`: the start of the retention or the oldest pinned snapshot, but never less
-    /// than `before`.
-    pub(crate) fn safepoint_at(&self, pins: &PinnedSnapshots, commit: Timestamp, before: Timestamp) -> Timestamp {
-        safepoint(self.retention(), pins, commit, before)
-    }
-
     /// Returns the oldest timestamp that is safe to read. Older versions may disappear during a read.
     pub(crate) fn floor(&self) -> Timestamp {
         Timestamp(self.floor.load(Ordering::Acquire))
@@ -354,6 +367,7 @@ impl LocalReplicaState {
             frozen: progress.frozen,
             split_origin: progress.split_origin,
             retention: self.retention(),
+            counts_revisions: progress.revisions.is_some(),
             applied: progress.applied,
             last_commit: progress.last_commit,
             safepoint: progress.safepoint,
@@ -392,18 +406,4 @@ impl LocalReplicaState {
         let row = rows::encode(&progress.applied_row());
         batch.put_cf(store.table(Table::Meta), keys::meta_applied(self.shard), row);
     }
-}
-
-/// Returns the safepoint after `commit` for the given retention and pinned snapshots.
-pub(crate) fn safepoint(
-    retention: Duration,
-    pins: &PinnedSnapshots,
-    commit: Timestamp,
-    before: Timestamp,
-) -> Timestamp {
-    let own = match retention {
-        Duration::ZERO => commit,
-        retention => Timestamp::from_millis(commit.millis().saturating_sub(millis(retention))),
-    };
-    before.max(pins.first(commit).map_or(own, |pin| pin.min(own)))
 }

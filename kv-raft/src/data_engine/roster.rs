@@ -36,12 +36,14 @@ pub struct NewReplica {
     pub range_epoch: u64,
     /// How long overwritten versions stay readable; zero keeps none.
     pub retention: Duration,
+    /// Whether the shard belongs to an etcd keyspace, whose retention is never zero.
+    pub counts_revisions: bool,
 }
 
 impl DataEngine {
     /// Creates an empty replica; it is durable when this returns. Blocking.
     pub fn create(&self, new: NewReplica) -> Result<ReplicaRecord, CreateError> {
-        let NewReplica { shard, replica, range, range_epoch, retention } = new;
+        let NewReplica { shard, replica, range, range_epoch, retention, counts_revisions } = new;
         failpoint!("data.create");
         let _roster = self.0.roster.lock();
         if let Some(present) = self.0.replica_states.read().get(&shard) {
@@ -68,6 +70,7 @@ impl DataEngine {
             joined_at: Timestamp(0),
             merges: Arc::default(),
             idle_periods: IdlePeriods::default(),
+            revisions: counts_revisions.then_some(super::Revisions::NEW),
         };
         let replica_state = Arc::new(LocalReplicaState::new(shard, replica, retention, progress));
         let mut batch = WriteBatch::default();

@@ -101,22 +101,34 @@ impl ReadView {
     /// Returns one page of the keys that `turn` accepts. It is called in scan order, also for keys that are not
     /// visible, and for some keys in each long run of deleted ones.
     pub fn scan_some(&self, spec: &ScanSpec, turn: Filter<'_>) -> Result<ScanPage, DataError> {
+        if spec.range.intersection(self.range()).is_none() {
+            return Ok(ScanPage::default());
+        }
+        self.scan_snapshot(&self.snapshot()?, spec, turn)
+    }
+
+    /// Like [`ReadView::scan_some`], so that several scans can see one state.
+    pub(super) fn scan_snapshot(
+        &self,
+        snapshot: &Snapshot<'_>,
+        spec: &ScanSpec,
+        turn: Filter<'_>,
+    ) -> Result<ScanPage, DataError> {
         let Some(range) = spec.range.intersection(self.range()) else { return Ok(ScanPage::default()) };
-        let snapshot = self.snapshot()?;
         let mut page = Page { spec, turn, visited: 0, bytes: 0, page: ScanPage::default() };
         match spec.at {
             None => {
-                self.scan_latest(&snapshot, &range, &mut page)?;
+                self.scan_latest(snapshot, &range, &mut page)?;
                 let seen = match &page.page.next {
                     Some(next) if spec.reverse => KeyRange::new(next.clone(), range.end().clone()),
                     Some(next) => KeyRange::new(range.start().clone(), next.clone()),
                     None => Some(range),
                 };
-                seen.map_or(Ok(()), |seen| self.check_locks(&snapshot, &seen))?;
+                seen.map_or(Ok(()), |seen| self.check_locks(snapshot, &seen))?;
             }
             Some(at) => {
                 self.readable(at)?;
-                self.scan_at(&snapshot, &range, at, &mut page)?;
+                self.scan_at(snapshot, &range, at, &mut page)?;
                 self.readable(at)?;
             }
         }
@@ -223,7 +235,7 @@ impl ReadView {
         }
         old.skip(&if reverse { key.clone() } else { after(key) })?;
         let found = self.old_version_at(snapshot, key, at, &mut old.read_bytes)?;
-        Ok(found.map(|Versioned { commit, value, ends }| (VersionHeader { commit, ends }, value)))
+        Ok(found.map(|found| (VersionHeader::of(&found), found.value)))
     }
 }
 
@@ -287,9 +299,9 @@ impl Page<'_> {
         if self.spec.keys_only { Bytes::new() } else { Bytes::copy_from_slice(value) }
     }
 
-    fn add(&mut self, key: Bytes, VersionHeader { commit, ends }: VersionHeader, value: Bytes) {
+    fn add(&mut self, key: Bytes, stamp: VersionHeader, value: Bytes) {
         let value = if self.spec.keys_only { Bytes::new() } else { value };
         self.bytes += key.len() + value.len();
-        self.page.entries.push(ScanEntry { key, versioned: Versioned { commit, value, ends } });
+        self.page.entries.push(ScanEntry { key, versioned: stamp.with_value(value) });
     }
 }

@@ -85,7 +85,7 @@ impl LatestRow {
         Self { bytes: bytes.into(), key_bytes, kind }
     }
 
-    pub(super) fn is_renewed(&self) -> bool {
+    pub(crate) fn is_renewed(&self) -> bool {
         self.kind == Kind::Renewed
     }
 

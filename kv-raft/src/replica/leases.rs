@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 use kv_proto::ids::LeaseId;
 use kv_proto::levels::LEASES;
 use kv_proto::timestamp::Timestamp;
@@ -34,6 +35,9 @@ const COMMAND_KEYS_MAX: usize = 2048;
 
 /// The most bytes of keys in one command.
 const COMMAND_BYTES_MAX: usize = 512 << 10;
+
+/// The most leases of an etcd keyspace that are ended concurrently.
+const CONCURRENT_LEASE_ENDS: usize = 32;
 
 /// Ended leases whose keys in this shard are still to be deleted. They wait while a command is in flight, and share the
 /// next one.
@@ -122,7 +126,15 @@ impl Replica {
         let ended = self.leased.ended(view()?.session_clock().now().0);
         // The state machine skips leases that were renewed meanwhile or are locked by a transaction.
         let operations: Vec<_> = ended.iter().map(|key| Operation::Collect { key, expired: LEASED }).collect();
-        self.collect(&operations, keys_per_command(ended.iter())).await
+        if view()?.revision().is_none() {
+            return self.collect(&operations, keys_per_command(ended.iter())).await;
+        }
+        // In an etcd keyspace, each lease ends with its keys in a revision of its own.
+        for group in operations.chunks(CONCURRENT_LEASE_ENDS) {
+            let ends: Vec<_> = group.chunks(1).map(|one| self.collect(one, 1)).collect();
+            try_join_all(ends).await?;
+        }
+        Ok(())
     }
 
     /// Returns the leases that have keys in this shard, if this replica leads it.

@@ -122,6 +122,8 @@ pub struct ReplicaSpec {
     pub range_epoch: u64,
     /// How long overwritten versions are kept; used only when it is created.
     pub retention: Duration,
+    /// Whether the shard belongs to an etcd keyspace; used only when the replica is created.
+    pub counts_revisions: bool,
     /// Bootstraps the group with these voters if, and only if, the log is empty.
     pub initialize: Option<BTreeMap<ReplicaId, NodeId>>,
 }
@@ -451,9 +453,10 @@ async fn open_data(data: &DataEngine, spec: &ReplicaSpec) -> Result<(ReplicaReco
         Some(record) if record.replica == spec.replica => Ok((record, false)),
         Some(record) => Err(StartError::OtherReplica { shard: spec.shard, held: record.replica, asked: spec.replica }),
         None => {
-            let ReplicaSpec { shard, replica, range, range_epoch, retention, initialize: _ } = spec.clone();
+            let ReplicaSpec { shard, replica, range, range_epoch, retention, counts_revisions, initialize: _ } =
+                spec.clone();
             let data = data.clone();
-            let new = NewReplica { shard, replica, range, range_epoch, retention };
+            let new = NewReplica { shard, replica, range, range_epoch, retention, counts_revisions };
             let created = spawn_blocking(move || data.create(new)).await;
             let created = created.map_err(|e| CreateError::Data(DataError::Failed(e.to_string())))?;
             Ok((created?, true))

@@ -5,6 +5,9 @@
 //! idle shard therefore commits a final no-op. Otherwise its old versions would stay forever, as would those of a busy
 //! shard that shares its storage after a split.
 //!
+//! In an etcd keyspace, the leader also compacts to the last revision that is older than the retention. The safepoint
+//! never passes that revision, so an idle store can still be watched from its current one.
+//!
 //! Not here: computing the safepoint (`data_engine::replica_state`); the setting itself (kv-node, `catalog`).
 
 use std::sync::Arc;
@@ -17,6 +20,7 @@ use parking_lot::Mutex;
 
 use super::Replica;
 use crate::admin_command::AdminCommand;
+use crate::blocking::spawn_blocking;
 use crate::clock::millis;
 use crate::tasks::SpawnBoxed as _;
 
@@ -26,6 +30,11 @@ const IDLE_MS: u64 = 60_000;
 /// The same on a nearly full disk, where writes wait for the space of old versions.
 const LOW_DISK_IDLE_MS: u64 = 1000;
 
+/// An etcd keyspace is compacted ten times per retention, but at most every second and at least every minute.
+fn compaction_interval_ms(retention_ms: u64) -> u64 {
+    (retention_ms / 10).clamp(1000, 60_000)
+}
+
 /// The retention that the catalog requests.
 #[derive(Debug, Default)]
 pub(super) struct DesiredRetention {
@@ -34,6 +43,8 @@ pub(super) struct DesiredRetention {
     is_changing: AtomicBool,
     /// The commit timestamp of this leader's last no-op for releasing old versions.
     last: AtomicU64,
+    /// When this replica last looked for a revision to compact to, in Unix milliseconds.
+    compacted_ms: AtomicU64,
 }
 
 /// What the leader must commit for the sake of retention.
@@ -42,6 +53,8 @@ pub(super) enum RetentionWork {
     Change(Box<AdminCommand>),
     /// A no-op that releases the old versions of an idle shard.
     Release,
+    /// The compaction of an etcd keyspace to its last revision before this time.
+    Compact(Timestamp),
 }
 
 impl Replica {
@@ -67,6 +80,12 @@ impl Replica {
             return Some(RetentionWork::Change(Box::new(AdminCommand::Retain { before_ms, retention_ms, epoch })));
         }
         let progress = replica_state.progress();
+        let since_compaction_ms = at.millis().abs_diff(self.retention.compacted_ms.load(Ordering::Relaxed));
+        if progress.revisions.is_some_and(|revisions| revisions.has_history())
+            && since_compaction_ms >= compaction_interval_ms(before_ms)
+        {
+            return Some(RetentionWork::Compact(Timestamp::from_millis(at.millis().saturating_sub(before_ms))));
+        }
         let is_done = progress.last_commit.0 == self.retention.last.load(Ordering::Relaxed);
         let transport = &self.context.transport;
         let idle_ms = if transport.has_room(transport.node()) { IDLE_MS } else { LOW_DISK_IDLE_MS };
@@ -83,11 +102,19 @@ impl Replica {
         }
     }
 
-    /// Proposes the change or a no-op. After a failure, the leader retries at its next poll.
+    /// Proposes the work. After a failure, the leader retries at its next poll.
     async fn change_retention(self: Arc<Self>, work: RetentionWork, now: Timestamp) {
         if let RetentionWork::Change(admin) = work {
             let changed = self.stopping.run_until_cancelled(self.commit_admin(&admin)).await;
             tracing::info!(shard = %self.shard, order = ?admin, ?changed, "proposed a retention change");
+        } else if let RetentionWork::Compact(until) = work {
+            self.retention.compacted_ms.store(now.millis(), Ordering::Relaxed);
+            if let Ok(view) = self.view()
+                && let Ok(Ok(Some(release))) = spawn_blocking(move || view.revision_to_release(until)).await
+            {
+                let result = self.stopping.run_until_cancelled(self.propose(release.command())).await;
+                tracing::debug!(shard = %self.shard, ?release, ?result, "proposed a compaction");
+            }
         } else if let Some(Ok(())) = self.stopping.run_until_cancelled(self.reach(now)).await
             && let Ok(view) = self.view()
         {

@@ -189,6 +189,7 @@ impl KeptReply {
             | Reply::Aborted
             | Reply::ClockAhead { .. }
             | Reply::Moved
+            | Reply::Etcd { .. }
             | Reply::NotOwner { .. } => None,
         }
     }

@@ -84,7 +84,15 @@ fn spec(replica: u64, voters: u64) -> ReplicaSpec {
     let voters: BTreeMap<_, _> = (1..=voters).map(|id| (ReplicaId(id), NodeId(id))).collect();
     let (shard, replica, range) = (ShardId(7), ReplicaId(replica), KeyRange::all());
     let initialize = (!voters.is_empty()).then_some(voters);
-    ReplicaSpec { shard, replica, range, range_epoch: 0, retention: Duration::ZERO, initialize }
+    ReplicaSpec {
+        shard,
+        replica,
+        range,
+        range_epoch: 0,
+        retention: Duration::ZERO,
+        counts_revisions: false,
+        initialize,
+    }
 }
 
 /// One of three voters, the others of which are nowhere.
@@ -361,7 +369,16 @@ async fn a_log_is_kept_if_its_data_vanished_and_deleted_if_its_replica_was_destr
 
     let (_, destroyed) = engines(other.path());
     let ReplicaSpec { shard, replica, range, retention, .. } = spec(3, 0);
-    destroyed.create(crate::data_engine::NewReplica { shard, replica, range, range_epoch: 0, retention }).unwrap();
+    destroyed
+        .create(crate::data_engine::NewReplica {
+            shard,
+            replica,
+            range,
+            range_epoch: 0,
+            retention,
+            counts_revisions: false,
+        })
+        .unwrap();
     destroyed.destroy(shard).unwrap();
     let ended = context(&(log.clone(), destroyed), &timing);
     ended.delete_left_over_logs().await.unwrap();

@@ -9,14 +9,15 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use kv_proto::ids::{JournalId, ShardId};
+use kv_proto::ids::ShardId;
 use kv_proto::timestamp::Timestamp;
 use openraft::EntryPayload;
 use typed_arena::Arena;
 
 use super::bounds;
-use super::decide::{Decision, Edit, View as _, decide};
+use super::decide::{Decision, View as _, decide};
+use super::edits::{CommandLocation, put};
+use super::etcd::EtcdWriter;
 use super::history::HistoryWriter;
 use super::overlay::Overlay;
 use super::patches;
@@ -25,11 +26,10 @@ use super::session::Sessions;
 use super::steps;
 use super::transactions::Transactions;
 use crate::admin_command::AdminCommand;
-use crate::command::{Command, Expected, LEASED, Lifetime, Operation, Replies, Reply};
-use crate::data_engine::rows::VersionHeader;
+use crate::command::{Command, EtcdOperation, Expected, LEASED, Operation, Replies, Reply};
 use crate::data_engine::{
-    Areas, ChunkChanges, ChunkWrites, Copies, DataEngine, DataError, LatestRow, LocalReplicaState, Progress, RowKind,
-    Store, Table, TransactionRecord, keys, rows,
+    ChunkChanges, ChunkWrites, Copies, DataEngine, DataError, LocalReplicaState, Progress, RowKind, Store, Table,
+    TransactionRecord, keys, rows,
 };
 use crate::transaction::{Step, TransactionId, is_staged};
 use crate::types::{Entry, LogId, StoredMembership};
@@ -131,10 +131,12 @@ fn may_be_slow(command: &Command<'_>) -> bool {
                 | Operation::PutUntil { .. }
                 | Operation::Delete { .. }
                 | Operation::Patch { .. }
-                | Operation::Collect { .. }
                 | Operation::Ingest
                 | Operation::Step(_)
+                | Operation::Etcd(EtcdOperation::Call { is_small: true, .. })
         )
+            // The end of a lease may delete its keys.
+            || matches!(operation, Operation::Collect { expired, .. } if *expired != LEASED)
     };
     !command
         .conditions
@@ -250,6 +252,7 @@ impl Core {
         // For the change buffer: the position of each command that changed keys, and the end index of its rows.
         let mut followed = replica_state.change_buffer.is_active().then(Vec::new);
         let mut commits_staged = false;
+        let mut etcd = EtcdWriter::new(&progress, &arena, followed.is_some());
         let last_entry = chunk.entries.last().map(|(log_id, _)| log_id);
         for (log_id, content) in &chunk.entries {
             assert!(Some(*log_id) > progress.applied, "entries are applied in log order");
@@ -269,6 +272,10 @@ impl Core {
                     let mut value_bytes = 0;
                     overlay.sessions_mut().advance(*stamp);
                     answers.reserve_exact(commands.len());
+                    let is_awaited = replies.len() >= chunk.unawaited;
+                    if let Some(etcd) = &mut etcd {
+                        etcd.begin_entry(log_id.leader_id.term, is_awaited);
+                    }
                     for (command, command_index) in commands.iter().zip(0..) {
                         if !command.is_within(&progress.range) || progress.frozen && !command.ends() {
                             answers.push(Reply::Moved);
@@ -285,12 +292,15 @@ impl Core {
                         let command = deletion.as_ref().map_or(command, RangeDeletion::command);
                         let patched_bytes = command.patched_bytes();
                         copies.add_patched(patched_bytes);
-                        let resolved =
-                            if patched_bytes > 0 { patches::resolve(&overlay, command, &arena)? } else { None };
+                        let resolved = match &mut etcd {
+                            Some(etcd) => etcd.translate(command, &mut overlay, commit)?,
+                            None if patched_bytes > 0 => patches::resolve(&overlay, command, &arena)?,
+                            None => None,
+                        };
                         let command = resolved.as_ref().unwrap_or(command);
                         // A transaction's writes use its own commit timestamp, which may be earlier than this
                         // command's.
-                        let (Decision { reply, edits }, written) = match overlay.prepared(command) {
+                        let (Decision { mut reply, mut edits }, written) = match overlay.prepared(command) {
                             Some((tag, at, bytes)) => {
                                 let damaged = |_| rows::damaged("prepared transaction");
                                 let part = Command::decode(arena.alloc(bytes)).map_err(damaged)?;
@@ -301,6 +311,10 @@ impl Core {
                             }
                             None => (decide(&overlay, commit, command)?, commit),
                         };
+                        if let Some(etcd) = &mut etcd {
+                            edits = etcd.number(&overlay, edits, written)?;
+                            progress.revisions = Some(etcd.revisions());
+                        }
                         if overlay.keeps_history() {
                             history.keep(&overlay, &edits, written, &mut changed, &mut copies)?;
                         }
@@ -308,12 +322,18 @@ impl Core {
                             overlay.end_reads();
                         }
                         let commit = commit.max(written);
-                        let command_index =
-                            CommandLocation { areas: &areas, journal, commit, index: log_id.index, command_index };
+                        let revision = progress.revisions.as_ref().map(|revisions| revisions.current);
+                        let index = log_id.index;
+                        let location =
+                            CommandLocation { areas: &areas, journal, commit, index, command_index, revision };
                         let before = changed.latest.len();
-                        let put_bytes = put(&mut changed, &command_index, written, edits, &mut overlay)?;
+                        let put_bytes = put(&mut changed, &location, written, edits, &mut overlay)?;
                         // The values of a refused command's patches stay in memory too.
-                        let held_bytes = put_bytes.max(patched_bytes);
+                        let mut held_bytes = put_bytes.max(patched_bytes);
+                        if let Some(etcd) = &mut etcd {
+                            held_bytes += etcd.cost_bytes();
+                            reply = etcd.finish(reply, changed.latest.get(before..).unwrap_or_default(), commit);
+                        }
                         written_bytes += held_bytes;
                         if let Some(deletion) = &deletion {
                             if changed.latest.len() > before {
@@ -331,8 +351,8 @@ impl Core {
                         }
                         progress.idle_periods.record(progress.last_commit, commit, replica_state.retention());
                         progress.last_commit = commit;
-                        progress.safepoint = replica_state.safepoint_at(overlay.pins_mut(), commit, progress.safepoint);
-                        answers.push(if replies.len() < chunk.unawaited { without_value(reply) } else { reply });
+                        progress.safepoint = progress.next_safepoint(replica_state.retention(), overlay.pins_mut());
+                        answers.push(if is_awaited { reply } else { without_value(reply) });
                     }
                 }
             }
@@ -349,7 +369,8 @@ impl Core {
         let leased = std::mem::take(&mut changed.leased);
         let last_commit = progress.last_commit;
         let progress = Arc::new(progress);
-        let followed = followed.map(|ends| ChunkChanges::new(&changed.latest, &ends, commits_staged));
+        let revisions = etcd.map(EtcdWriter::into_buffered).unwrap_or_default();
+        let followed = followed.map(|ends| ChunkChanges::new(&changed.latest, &ends, commits_staged, revisions));
         replica_state.raise_floor(progress.safepoint);
         replica_state.write_buffer.add(&store, changed, Arc::clone(&progress));
         replica_state.publish(progress);
@@ -388,78 +409,4 @@ pub(super) fn load_transactions(
         found.advance();
     }
     Ok(transactions)
-}
-
-/// A command's storage prefixes and its position in the log.
-struct CommandLocation<'p> {
-    areas: &'p Areas,
-    journal: JournalId,
-    commit: Timestamp,
-    index: u64,
-    command_index: u32,
-}
-
-/// Converts the edits of one command to rows, and adds them to `changed`. Returns the size of the written values.
-fn put<'a>(
-    changed: &mut ChunkWrites,
-    at: &CommandLocation<'_>,
-    commit: Timestamp,
-    edits: Vec<Edit<'a>>,
-    overlay: &mut Overlay<'a, '_>,
-) -> Result<usize, DataError> {
-    let mut written_bytes = 0;
-    let mut keys_changed = Vec::new();
-    let records = overlay.keeps_history();
-    let mut note = |key: &[u8]| {
-        if records {
-            rows::write_changed_key(&mut keys_changed, key);
-        }
-    };
-    for edit in edits {
-        match edit {
-            // `HistoryWriter` has copied the version.
-            Edit::Keep { .. } => {}
-            Edit::Put { key, value, ends } => {
-                written_bytes += value.len();
-                let stamp = VersionHeader { commit, ends };
-                changed.latest.push(LatestRow::new(at.areas.of(key), key, stamp, &value));
-                changed.first_expiry = changed.first_expiry.into_iter().chain(ends.at()).min();
-                changed.note_leased(key, ends);
-                overlay.record(key, || Some((stamp, value)));
-                note(key);
-            }
-            Edit::Renew { key, value, stamp } => {
-                written_bytes += value.len();
-                changed.latest.push(LatestRow::renewed(at.areas.of(key), key, stamp, &value));
-                changed.note_leased(key, stamp.ends);
-                overlay.record(key, || Some((stamp, value)));
-            }
-            Edit::Delete { key } => {
-                changed.latest.push(LatestRow::deleted(at.areas.of(key), key, commit));
-                overlay.record(key, || None);
-                note(key);
-            }
-            Edit::Mark { key, expires } => {
-                changed.once.push((Table::Meta, keys::meta_expiry(at.areas.of(key), expires, key), Some(Vec::new())));
-            }
-            Edit::Unmark { key, expires } => {
-                if expires == LEASED {
-                    changed.leased.push((Bytes::copy_from_slice(key), Lifetime::Never));
-                }
-                changed.once.push((Table::Meta, keys::meta_expiry(at.areas.of(key), expires, key), None));
-            }
-            Edit::Settle { tag, outcome } => overlay.sessions_mut().settle(&tag, outcome),
-            Edit::PinSnapshot { keep_ms, since } => overlay.pins_mut().keep_since(since, commit, keep_ms),
-            Edit::SetTransaction { id, txn_record } => {
-                let row = txn_record.as_deref().map(TransactionRecord::encode);
-                changed.once.push((Table::Meta, keys::meta_transaction(at.journal, id), row));
-                overlay.transactions_mut().set(id, txn_record.map(|txn_record| *txn_record))?;
-            }
-        }
-    }
-    if !keys_changed.is_empty() {
-        let change = keys::change(at.journal, at.commit, at.index, at.command_index);
-        changed.once.push((Table::Changes, change, Some(keys_changed)));
-    }
-    Ok(written_bytes)
 }

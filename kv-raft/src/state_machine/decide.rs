@@ -24,8 +24,8 @@ use super::session::{Admission, Outcome, Sessions, StoredReply};
 use super::transactions::Transactions;
 use super::{counter, steps};
 use crate::command::{
-    Command, Condition, Expected, Expiry, FINGERPRINT_BYTES, LEASED, Lifetime, NO_OWNER, Operation, Reply, SessionTag,
-    Versioned, encrypted_fingerprint,
+    Command, Condition, Expected, Expiry, FINGERPRINT_BYTES, KeyRevisions, LEASED, Lifetime, NO_OWNER, Operation,
+    Reply, SessionTag, encrypted_fingerprint,
 };
 use crate::data_engine::rows::VersionHeader;
 use crate::data_engine::{Access, TransactionRecord};
@@ -65,7 +65,7 @@ pub(crate) enum Edit<'a> {
     /// value, because a small command can replace gibibytes.
     Keep { key: &'a [u8] },
     /// Writes a key.
-    Put { key: &'a [u8], value: Cow<'a, [u8]>, ends: Lifetime },
+    Put { key: &'a [u8], value: Cow<'a, [u8]>, ends: Lifetime, revisions: KeyRevisions },
     /// Extends a lease without creating a new version.
     Renew { key: &'a [u8], value: Cow<'a, [u8]>, stamp: VersionHeader },
     /// Deletes a key that exists.
@@ -74,12 +74,21 @@ pub(crate) enum Edit<'a> {
     Mark { key: &'a [u8], expires: Timestamp },
     /// Removes a key from the expiry index.
     Unmark { key: &'a [u8], expires: Timestamp },
+    /// Adds a key to the index of a lease's keys, or removes it.
+    SetAttached { key: &'a [u8], lease: LeaseId, is_attached: bool },
     /// Records the write's outcome in its session. `None` records only a retry.
     Settle { tag: SessionTag, outcome: Option<Outcome> },
     /// Pins a snapshot at this commit, or from `since` on.
     PinSnapshot { keep_ms: u64, since: Option<Timestamp> },
     /// Sets or deletes a transaction's record.
     SetTransaction { id: TransactionId, txn_record: Option<Box<TransactionRecord>> },
+}
+
+impl<'a> Edit<'a> {
+    /// Returns the key of a put or a deletion.
+    pub(super) fn changed_key(&self) -> Option<&'a [u8]> {
+        if let Self::Put { key, .. } | Self::Delete { key } = self { Some(key) } else { None }
+    }
 }
 
 /// A command's reply and edits.
@@ -188,11 +197,7 @@ pub(super) fn refusal<V: View>(
             }
         } else if !holds(view, at, condition)? {
             let current = view.version(condition.key)?.filter(|version| version.stamp.is_alive(at));
-            let current = current.map(|Version { stamp: VersionHeader { commit, ends }, value }| Versioned {
-                commit,
-                value: Bytes::from(value.into_owned()),
-                ends,
-            });
+            let current = current.map(|Version { stamp, value }| stamp.with_value(value.into_owned().into()));
             return Ok(Some(Reply::Refused { condition: position, current }));
         }
     }
@@ -227,8 +232,8 @@ pub(super) fn operate<'a, V: View>(
                 if view.transactions().is_locked(key, Access::Write) => {}
             Operation::Collect { key, expired } => changes.collect(key, expired, None)?,
             Operation::Release { key, lease } => changes.collect(key, LEASED, Some(lease))?,
-            // `range_deletion` and `patches` replace these with deletions and puts.
-            Operation::DeleteRange { .. } | Operation::Patch { .. } => {}
+            // `range_deletion`, `patches` and `etcd` replace these with deletions and puts.
+            Operation::DeleteRange { .. } | Operation::Patch { .. } | Operation::Etcd(_) => {}
             Operation::Step(_)
             | Operation::PinSnapshot { .. }
             | Operation::Since { .. }
@@ -333,9 +338,9 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
 
     fn put(&mut self, key: &'a [u8], value: Cow<'a, [u8]>, ends: Lifetime) {
         self.keep(key);
-        self.touch(key, Some(VersionHeader { commit: self.commit, ends }));
+        self.touch(key, Some(VersionHeader::new(self.commit, ends)));
         self.edits.extend(ends.marked().map(|expires| Edit::Mark { key, expires }));
-        self.edits.push(Edit::Put { key, value, ends });
+        self.edits.push(Edit::Put { key, value, ends, revisions: KeyRevisions::NONE });
     }
 
     /// Writes a key and keeps its expiry. A new key gets `expiry`.

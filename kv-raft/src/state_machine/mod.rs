@@ -18,6 +18,8 @@ mod apply;
 mod bounds;
 mod counter;
 mod decide;
+mod edits;
+mod etcd;
 mod history;
 mod overlay;
 mod patches;

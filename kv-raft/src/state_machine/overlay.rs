@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use kv_proto::ids::{ExtentId, ShardId};
+use kv_proto::ids::{ExtentId, LeaseId, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 
@@ -18,7 +18,7 @@ use super::decide::{Version, View};
 use super::session::Sessions;
 use super::transactions::Transactions;
 use crate::blocking::off_async_threads;
-use crate::command::{Command, SessionTag};
+use crate::command::{Command, Lifetime, SessionTag};
 use crate::data_engine::rows::{VersionHeader, damaged, read_version};
 use crate::data_engine::{
     Areas, Buffered, DataError, LocalReplicaState, PinnedSnapshots, RowHeader, Store, Table, TransactionRecord, keys,
@@ -180,6 +180,38 @@ impl<'a, 's> Overlay<'a, 's> {
         }
     }
 
+    /// Visits the keys of a lease in an etcd keyspace in order, with the sizes of their values, until `ends` returns
+    /// true. `any_key` selects the shard's only extent. Blocking.
+    pub(super) fn walk_attached(
+        &self,
+        any_key: &[u8],
+        lease: LeaseId,
+        ends: &mut dyn FnMut(&[u8], usize) -> bool,
+    ) -> Result<(), DataError> {
+        self.replica_state.write_out(self.store)?;
+        let extent = self.areas.of(any_key);
+        let (start, end) = keys::attachments_from(extent, lease, &[]);
+        let mut stored = self.store.scan(Table::Meta, &start, &end);
+        let written = self.written.iter().flatten().filter_map(|(key, version)| Some((*key, version.as_ref()?)));
+        let mut earlier = written.filter(|(_, (stamp, _))| stamp.ends == Lifetime::With(lease)).peekable();
+        loop {
+            let found = stored.row()?.map(|(key, _)| keys::attached_key(key));
+            while let Some((key, (_, value))) = earlier.next_if(|(key, _)| found.is_none_or(|found| *key < found)) {
+                if ends(key, value.len()) {
+                    return Ok(());
+                }
+            }
+            let Some(key) = found else { return Ok(()) };
+            if self.earlier(key).is_none() {
+                let header = self.store.header(&keys::latest(extent, key))?.ok_or_else(|| damaged("key of a lease"))?;
+                if ends(key, header.value_bytes) {
+                    return Ok(());
+                }
+            }
+            stored.advance();
+        }
+    }
+
     /// Passes the current version of a key to `read`, without copying its value. A row from RocksDB is cached, because
     /// a value that one command patches or copies is often the subject of the next.
     pub(super) fn read_value<T>(
@@ -190,6 +222,15 @@ impl<'a, 's> Overlay<'a, 's> {
         if let Some(version) = self.earlier(key) {
             return Ok(version.map(|(stamp, value)| read(*stamp, value)));
         }
+        self.read_stored_value(key, read)
+    }
+
+    /// Like [`Overlay::read_value`], for a key that the chunk has not written.
+    fn read_stored_value<T>(
+        &self,
+        key: &[u8],
+        read: impl Fn(VersionHeader, &[u8]) -> T,
+    ) -> Result<Option<T>, DataError> {
         let read = |row: &[u8]| read_version(row).map(|(stamp, value)| read(stamp, value));
         self.stored(key, read, |key| {
             let gate = &self.replica_state.gate;
@@ -241,7 +282,7 @@ impl View for Overlay<'_, '_> {
         if let Some(version) = self.earlier(key) {
             return Ok(version.map(|(stamp, value)| Version { stamp: *stamp, value: Cow::Borrowed(value) }));
         }
-        self.read_value(key, |stamp, value| Version { stamp, value: Cow::Owned(value.to_vec()) })
+        self.read_stored_value(key, |stamp, value| Version { stamp, value: Cow::Owned(value.to_vec()) })
     }
 
     fn walk(&self, range: &KeyRange, ends: &mut dyn FnMut(&[u8], VersionHeader) -> bool) -> Result<(), DataError> {

@@ -239,6 +239,7 @@ impl Model {
             }
             Reply::Aborted => writeln!(out, "aborted"),
             Reply::Moved => writeln!(out, "moved"),
+            Reply::Etcd { .. } => unreachable!("`decide` evaluates no etcd call"),
             Reply::NotOwner { key } => writeln!(out, "not the owner of {}", text(&key)),
             Reply::ClockAhead { commit } => writeln!(out, "{} is too late", stamp(commit)),
         };
@@ -248,14 +249,15 @@ impl Model {
                 Edit::Keep { key } => before.get(key).map_or(Ok(()), |(VersionHeader { commit: start, .. }, value)| {
                     writeln!(out, "  keep {}={} of [{}, {})", text(key), text(value), stamp(*start), stamp(commit))
                 }),
-                Edit::Put { key, value, ends } => {
-                    self.keys.insert(key.to_vec(), (VersionHeader { commit, ends }, value.to_vec()));
+                Edit::Put { key, value, ends, .. } => {
+                    self.keys.insert(key.to_vec(), (VersionHeader::new(commit, ends), value.to_vec()));
                     writeln!(out, "  put {}={}{}", text(key), text(&value), until(ends))
                 }
                 Edit::Renew { key, value, stamp: renewed } => {
                     self.keys.insert(key.to_vec(), (renewed, value.to_vec()));
                     writeln!(out, "  renew {}={}{}", text(key), text(&value), until(renewed.ends))
                 }
+                Edit::SetAttached { .. } => unreachable!("`decide` does not index attached keys"),
                 Edit::Mark { key, expires } => writeln!(out, "  mark {} for {}", text(key), mark(expires)),
                 Edit::Unmark { key, expires } => writeln!(out, "  unmark {} for {}", text(key), mark(expires)),
                 Edit::Delete { key } => {
@@ -427,7 +429,7 @@ fn a_cross_shard_transaction_is_not_applied_until_all_participants_have_prepared
 #[test]
 fn a_deletion_reads_its_key_once() {
     let expired = Timestamp::from_millis(2);
-    let header = VersionHeader { commit: Timestamp::from_millis(1), ends: Lifetime::At(expired) };
+    let header = VersionHeader::new(Timestamp::from_millis(1), Lifetime::At(expired));
     for operation in [Operation::Collect { key: b"k", expired }, Operation::Delete { key: b"k" }] {
         let model = Model { keys: [(b"k".to_vec(), (header, Vec::new()))].into(), ..Model::default() };
         let (edits, _) = super::decide::operate(&model, expired, &[operation]).unwrap();

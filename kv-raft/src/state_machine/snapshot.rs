@@ -224,6 +224,7 @@ fn announced(
         joined_at: state.journal_complete_since(),
         merges: state.merge_timestamps(),
         idle_periods: IdlePeriods::load(&state.idle_periods),
+        revisions: state.revisions,
     };
     let epoch = summary.retention_epoch;
     Ok((progress, summary.retention_ms.map(|retention_ms| (retention_ms, epoch))))

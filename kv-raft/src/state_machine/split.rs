@@ -20,7 +20,7 @@ use kv_proto::timestamp::Timestamp;
 use super::apply::Core;
 use crate::admin_command::{AdminCommand, Split};
 use crate::clock::millis;
-use crate::data_engine::{Batch, DataError, InheritedChanges, LocalReplicaState, Progress, Table, keys, safepoint};
+use crate::data_engine::{Batch, DataError, InheritedChanges, LocalReplicaState, Progress, Table, keys};
 use crate::failpoint;
 use crate::types::{BIRTH, LogId, SplitOrigin, StoredMembership};
 
@@ -77,9 +77,7 @@ impl Core {
             }
             AdminCommand::Retain { epoch, .. } if *epoch <= replica_state.retention_epoch() => {}
             AdminCommand::Retain { before_ms, retention_ms, epoch } => {
-                let pins = &progress.pins;
-                let last = progress.last_commit;
-                progress.safepoint = safepoint(Duration::from_millis(*before_ms), pins, last, progress.safepoint);
+                progress.safepoint = progress.next_safepoint(Duration::from_millis(*before_ms), &progress.pins);
                 replica_state.set_retention(*retention_ms, *epoch);
             }
             AdminCommand::Check { .. } | AdminCommand::Verdict { .. } => {}
@@ -107,6 +105,9 @@ impl Core {
 
     /// Returns the ranges of the parent and the child, or `None` if the split does not apply.
     fn halves(&self, before: &Progress, split: &Split) -> Option<(KeyRange, KeyRange)> {
+        if before.revisions.is_some() {
+            return None;
+        }
         let is_settled = before.membership.membership().get_joint_config().len() == 1;
         let is_due = before.range_epoch == split.range_epoch && is_settled && self.is_at_rest(before);
         let range = &before.range;

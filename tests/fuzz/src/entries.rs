@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use kv_proto::ids::{ClientId, LeaseId, Sequence, ShardId};
 use kv_proto::timestamp::Timestamp;
-use kv_raft::command::{Command, CommandBatch, Condition, EncodedCommand, Expected, Expiry, Operation, SessionTag};
+use kv_raft::command::{
+    Command, CommandBatch, Condition, EncodedCommand, EtcdOperation, Expected, Expiry, Operation, SessionTag,
+};
 use kv_raft::transaction::{Step, encode_participants};
 use kv_raft::types::{Entry, LeaderId, LogId, Member, Membership};
 use openraft::EntryPayload;
@@ -34,6 +36,8 @@ pub(crate) fn log() -> Vec<Entry> {
         vec![Operation::PutUntil { key: b"c", value: b"3", expiry: Expiry::With(LeaseId(1)) }],
         vec![Operation::Ingest, Operation::Put { key: b"g", value: b"5" }],
         vec![Operation::DeleteRange { start: b"g", end: b"h" }],
+        // A compaction to revision 0.
+        vec![Operation::Etcd(EtcdOperation::Call { encoded: b"\x10\0", generation: 0, is_small: true })],
         vec![Operation::PinSnapshot { keep_ms: 9000 }],
         vec![Operation::Step(prepare), Operation::Put { key: b"d", value: b"4" }],
     ];

@@ -9,25 +9,28 @@
 //!
 //! Not here: watchers and their key ranges (kv-node, `watch`); older changes (`catch_up`).
 
+mod subscription;
+
 use std::collections::{HashSet, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use foldhash::quality::RandomState;
-use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+pub use self::subscription::ChangeSubscription;
 use crate::command::Versioned;
-use crate::data_engine::error::DataError;
+use crate::data_engine::etcd::events::RevisionChanges;
 use crate::data_engine::keys::ID_BYTES;
-use crate::data_engine::replica_state::{LocalReplicaState, Progress};
+use crate::data_engine::replica_state::Progress;
+use crate::data_engine::rows;
 use crate::data_engine::write_buffer::LatestRow;
-use crate::data_engine::{DataEngine, rows};
 
 /// How long changes stay buffered, memory permitting. It lets a watcher resume after a disconnect, also on another
 /// node.
@@ -169,6 +172,8 @@ struct BufferState {
     /// The buffer holds all changes after this position.
     since: Timestamp,
     chunks: VecDeque<BufferedChunk>,
+    /// In an etcd keyspace: the revisions of those chunks, except for very large ones.
+    revisions: VecDeque<Arc<RevisionChanges>>,
     bytes: usize,
     reached: Timestamp,
     range: KeyRange,
@@ -185,7 +190,17 @@ impl BufferState {
         let chunks = VecDeque::new();
         let taken = Vec::new();
         let left = None;
-        Self { space: Arc::clone(space), since, chunks, bytes: 0, reached: since, range, taken, left }
+        Self {
+            space: Arc::clone(space),
+            since,
+            chunks,
+            revisions: VecDeque::new(),
+            bytes: 0,
+            reached: since,
+            range,
+            taken,
+            left,
+        }
     }
 
     fn push(&mut self, chunk: BufferedChunk) {
@@ -201,6 +216,9 @@ impl BufferState {
     fn forget_oldest(&mut self) {
         let Some(oldest) = self.chunks.pop_front() else { return };
         self.since = oldest.last;
+        while self.revisions.front().is_some_and(|first| first.commit <= oldest.last) {
+            self.revisions.pop_front();
+        }
         self.bytes -= oldest.charged_bytes();
         self.space.used.fetch_sub(oldest.charged_bytes(), Ordering::Relaxed);
         self.taken.retain(|taken| taken.at > oldest.last);
@@ -264,7 +282,8 @@ impl ChangeBuffer {
     pub(crate) fn push(self: &Arc<Self>, rows: ChunkChanges, reached: Timestamp) {
         let mut staged = None;
         if let Some(state) = self.state.lock().as_mut() {
-            if let Some(mut chunk) = rows.0 {
+            if let Some(mut chunk) = rows.chunk {
+                state.revisions.extend(rows.revisions.into_iter().map(Arc::new));
                 // Only a node that serves a watcher spends the additional memory.
                 chunk.is_staged &= self.followers.load(Ordering::Acquire) > 0;
                 if chunk.is_staged {
@@ -320,6 +339,7 @@ impl ChangeBuffer {
                 space: Arc::clone(&state.space),
                 since: state.since,
                 chunks,
+                revisions: VecDeque::new(),
                 bytes,
                 reached: progress.last_commit,
                 range: progress.range.clone(),
@@ -368,6 +388,15 @@ impl ChangeBuffer {
         }
     }
 
+    /// Returns the first of the `wanted` revisions, up to the first one that is not buffered.
+    pub(crate) fn revisions(&self, wanted: RangeInclusive<i64>, count_max: usize) -> Vec<Arc<RevisionChanges>> {
+        let state = self.state.lock();
+        let Some(BufferState { revisions, .. }) = state.as_ref() else { return Vec::new() };
+        let first = revisions.partition_point(|found| found.revision < *wanted.start());
+        let pairs = revisions.range(first..).zip(wanted).take(count_max);
+        pairs.map_while(|(found, wanted)| (found.revision == wanted).then(|| Arc::clone(found))).collect()
+    }
+
     fn after(&self, position: Timestamp, range: Option<&KeyRange>, bytes_max: usize) -> Result<Changes, Gap> {
         let (chunks, reached, range) = {
             let state = self.state.lock();
@@ -408,12 +437,20 @@ impl ChangeBuffer {
 }
 
 /// The changes of one chunk, ready for [`ChangeBuffer::push`].
-pub(crate) struct ChunkChanges(Option<BufferedChunk>);
+pub(crate) struct ChunkChanges {
+    chunk: Option<BufferedChunk>,
+    revisions: Vec<RevisionChanges>,
+}
 
 impl ChunkChanges {
     /// Collects the changes from a chunk's rows. `ends` holds each command's position and the end index of its rows.
     /// `is_staged` says that one of the commands commits a part of a staged transaction.
-    pub(crate) fn new(rows: &[LatestRow], ends: &[(Timestamp, usize)], is_staged: bool) -> Self {
+    pub(crate) fn new(
+        rows: &[LatestRow],
+        ends: &[(Timestamp, usize)],
+        is_staged: bool,
+        revisions: Vec<RevisionChanges>,
+    ) -> Self {
         let mut noted = Vec::with_capacity(rows.len());
         let mut begin = 0;
         for (position, end) in ends {
@@ -429,106 +466,20 @@ impl ChunkChanges {
             last.reverse();
             noted.extend(last.into_iter().map(|row| (*position, row.clone())));
         }
-        let bytes = noted.iter().map(|(_, row)| row.bytes() + CHANGE_OVERHEAD).sum();
+        let replaced = revisions.iter().flat_map(|revision| &revision.changes);
+        let replaced_bytes = replaced.map(|(_, previous)| RevisionChanges::change_bytes(previous.as_ref()));
+        let bytes = noted.iter().map(|(_, row)| row.bytes() + CHANGE_OVERHEAD).chain(replaced_bytes).sum();
         let last = noted.last().map(|(position, _)| *position);
-        Self(last.map(|last| BufferedChunk { last, rows: noted.into(), bytes, made: Instant::now(), is_staged }))
+        let chunk = last.map(|last| BufferedChunk { last, rows: noted.into(), bytes, made: Instant::now(), is_staged });
+        Self { chunk, revisions }
     }
 }
 
 impl LatestRow {
-    fn change(&self, position: Timestamp) -> Change {
+    pub(crate) fn change(&self, position: Timestamp) -> Change {
         let version = self.shared_row().map(rows::to_shared).and_then(Result::ok);
         let commit = version.as_ref().map(|version| version.commit).or_else(|| self.deleted_at()).unwrap_or(position);
         Change { position, key: self.shared_key().slice(ID_BYTES..), version, commit }
-    }
-}
-
-/// A subscription to a replica's changes. They are buffered while it exists, and for a short time afterwards.
-pub struct ChangeSubscription {
-    shard: ShardId,
-    /// Refers only to the buffer, so that a stalled watcher cannot keep the replica's data alive.
-    change_buffer: Arc<ChangeBuffer>,
-    news: watch::Receiver<u64>,
-}
-
-impl ChangeSubscription {
-    /// The replica's shard.
-    #[must_use]
-    pub fn shard(&self) -> ShardId {
-        self.shard
-    }
-
-    /// Returns the position of the last applied command.
-    #[must_use]
-    pub fn reached(&self) -> Timestamp {
-        self.change_buffer.state.lock().as_ref().map_or(Timestamp(0), |state| state.reached)
-    }
-
-    /// Returns about `bytes_max` of changes after a position. With a `range`, it fails only on gaps that affect that
-    /// range.
-    pub fn after(&self, position: Timestamp, range: Option<&KeyRange>, bytes_max: usize) -> Result<Changes, Gap> {
-        self.change_buffer.after(position, range, bytes_max)
-    }
-
-    /// Fails if changes to the range after the position may be missing.
-    pub fn knows(&self, position: Timestamp, range: &KeyRange) -> Result<(), Gap> {
-        self.change_buffer.state.lock().as_ref().ok_or(Gap::Ended)?.check(Some(range), position)
-    }
-
-    /// Waits until the buffer has changed since the last call.
-    pub async fn news(&mut self) {
-        // Cannot fail, because `self` keeps the sender alive.
-        let _ = self.news.changed().await;
-    }
-}
-
-impl Clone for ChangeSubscription {
-    fn clone(&self) -> Self {
-        self.change_buffer.followers.fetch_add(1, Ordering::AcqRel);
-        Self { shard: self.shard, change_buffer: Arc::clone(&self.change_buffer), news: self.news.clone() }
-    }
-}
-
-impl Drop for ChangeSubscription {
-    fn drop(&mut self) {
-        let change_buffer = &self.change_buffer;
-        if change_buffer.followers.fetch_sub(1, Ordering::AcqRel) == 1
-            && let Some(state) = change_buffer.state.lock().as_mut()
-        {
-            state.left = Some(Instant::now());
-        }
-    }
-}
-
-impl DataEngine {
-    /// Subscribes to a replica's future changes. Blocks until the current chunk is applied.
-    pub fn follow(&self, shard: ShardId) -> Result<ChangeSubscription, DataError> {
-        let replica_state = self.replica_state(shard)?;
-        let news = replica_state.change_buffer.news.subscribe();
-        replica_state.change_buffer.followers.fetch_add(1, Ordering::AcqRel);
-        let follower = ChangeSubscription { shard, change_buffer: Arc::clone(&replica_state.change_buffer), news };
-        self.keep_changes(&replica_state)?;
-        Ok(follower)
-    }
-
-    /// Buffers the changes of `shards` for a while, because their watchers on another node may fail over to this one.
-    /// Blocking.
-    pub fn expect_followers(&self, shards: impl IntoIterator<Item = ShardId>) {
-        for shard in shards {
-            // Skip shards without a local replica.
-            if let Ok(replica_state) = self.replica_state(shard) {
-                let _ = self.keep_changes(&replica_state);
-            }
-        }
-    }
-
-    fn keep_changes(&self, replica_state: &LocalReplicaState) -> Result<(), DataError> {
-        let writer = replica_state.writer();
-        if writer.destroyed {
-            return Err(DataError::NotHeld(replica_state.shard));
-        }
-        replica_state.change_buffer.begin(self.store().change_buffer_budget(), &replica_state.progress());
-        Ok(())
     }
 }
 
@@ -539,6 +490,7 @@ mod tests {
     fn watched(space: &Arc<ChangeBufferBudget>) -> Arc<ChangeBuffer> {
         space.buffers.fetch_add(1, Ordering::Relaxed);
         let state = BufferState {
+            revisions: VecDeque::new(),
             space: Arc::clone(space),
             since: Timestamp(0),
             chunks: VecDeque::new(),
@@ -558,7 +510,7 @@ mod tests {
             let last = Timestamp(position);
             let bytes = 500 * STAGED_BUDGET_FACTOR;
             let chunk = BufferedChunk { last, rows: Arc::new([]), bytes, made: Instant::now(), is_staged: true };
-            buffer.push(ChunkChanges(Some(chunk)), last);
+            buffer.push(ChunkChanges { chunk: Some(chunk), revisions: Vec::new() }, last);
         };
         let gap = |buffer: &ChangeBuffer, position| buffer.after(Timestamp(position), None, usize::MAX).err();
         let first = watched(&space);

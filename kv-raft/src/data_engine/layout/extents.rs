@@ -252,6 +252,7 @@ fn delete_unclaimed(store: &Store, id: u64, claims: &[ClaimScope]) -> Result<boo
     let end = RowKind::Expiries.end(id);
     if is_whole {
         delete_range(store, Table::Meta, &start, &end, &mut batch)?;
+        delete_range(store, Table::Meta, &RowKind::Attachments.start(id), &RowKind::Attachments.end(id), &mut batch)?;
         // Delete the summary of a snapshot that was never installed.
         for letter in keys::META_SUMMARIES.into_iter().filter(|_| claims.is_empty()) {
             batch.delete_cf(store.table(Table::Meta), keys::meta_summary(letter, extent));

@@ -108,6 +108,7 @@ impl From<&AppliedRow> for rows::AppliedRow {
             joined_at: None,
             merges: Vec::new(),
             idle_periods: [].into(),
+            revisions: None,
         }
     }
 }

@@ -16,7 +16,7 @@
 //! Not here: the encoding of user keys (`kv_proto::keys`); the values (`rows`).
 
 use bytes::Bytes;
-use kv_proto::ids::{ClientId, ExtentId, JournalId, Sequence, ShardId};
+use kv_proto::ids::{ClientId, ExtentId, JournalId, LeaseId, Sequence, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 
@@ -49,6 +49,8 @@ const META_QUARANTINE: u8 = b'Q';
 pub(crate) const META_SESSION: u8 = b'S';
 /// The expiry index: extent (8), expiry time (8), encoded key.
 pub(crate) const META_EXPIRY: u8 = b'X';
+/// The keys of each lease in an etcd keyspace: extent (8), lease (8), encoded key.
+pub(crate) const META_ATTACHMENT: u8 = b'W';
 /// Unresolved transactions: journal (8), client (16), sequence (8).
 pub(crate) const META_TRANSACTION: u8 = b'U';
 /// A snapshot's metadata: extent (8).
@@ -247,6 +249,22 @@ pub(crate) fn meta_expiry(extent: ExtentId, expires: Timestamp, key: &[u8]) -> V
 pub(crate) fn decode_expiry(mark: &[u8]) -> Option<(Timestamp, &[u8])> {
     let (expires, key) = mark.get(1 + ID_BYTES..)?.split_first_chunk()?;
     Some((Timestamp(u64::from_be_bytes(*expires)), key))
+}
+
+/// Returns the key of the row that attaches an encoded key to a lease.
+pub(crate) fn meta_attachment(extent: ExtentId, lease: LeaseId, key: &[u8]) -> Vec<u8> {
+    [&lettered(META_ATTACHMENT, extent.0)[..], &lease.0.to_be_bytes(), key].concat()
+}
+
+/// Returns the bounds of a lease's attachments, from the encoded key `first` on.
+pub(crate) fn attachments_from(extent: ExtentId, lease: LeaseId, first: &[u8]) -> (Vec<u8>, Vec<u8>) {
+    let end = kv_proto::keys::prefix_end(&meta_attachment(extent, lease, &[])).expect("the letter is below 0xff");
+    (meta_attachment(extent, lease, first), end.to_vec())
+}
+
+/// Returns the encoded key in the output of [`meta_attachment`].
+pub(crate) fn attached_key(attachment: &[u8]) -> &[u8] {
+    attachment.get(1 + ID_BYTES + size_of::<LeaseId>()..).unwrap_or_default()
 }
 
 /// The letter and the number of a meta key; None for those without a number.

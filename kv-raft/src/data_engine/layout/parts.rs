@@ -23,12 +23,22 @@ pub(crate) enum RowKind {
     Transactions,
     /// The headers of large rows. They are an index that replicas may have to different degrees.
     Headers,
+    /// The keys of each lease. Only etcd keyspaces have these rows, so no two shards share them.
+    Attachments,
 }
 
 impl RowKind {
     /// All kinds, in the order that snapshots and checksums use.
-    pub(crate) const ALL: [Self; 7] =
-        [Self::Latest, Self::History, Self::Changes, Self::Sessions, Self::Expiries, Self::Transactions, Self::Headers];
+    pub(crate) const ALL: [Self; 8] = [
+        Self::Latest,
+        Self::History,
+        Self::Changes,
+        Self::Sessions,
+        Self::Expiries,
+        Self::Transactions,
+        Self::Headers,
+        Self::Attachments,
+    ];
 
     pub(crate) fn table(self) -> Table {
         match self {
@@ -36,7 +46,7 @@ impl RowKind {
             Self::History => Table::History,
             Self::Changes => Table::Changes,
             Self::Headers => Table::Headers,
-            Self::Sessions | Self::Expiries | Self::Transactions => Table::Meta,
+            Self::Sessions | Self::Expiries | Self::Transactions | Self::Attachments => Table::Meta,
         }
     }
 
@@ -47,6 +57,7 @@ impl RowKind {
             Self::Sessions => Some(keys::META_SESSION),
             Self::Expiries => Some(keys::META_EXPIRY),
             Self::Transactions => Some(keys::META_TRANSACTION),
+            Self::Attachments => Some(keys::META_ATTACHMENT),
         }
     }
 
@@ -88,7 +99,8 @@ impl RowKind {
             Self::History => stretches.map(|(extent, keys)| keys::history_range(extent, &keys)).collect(),
             Self::Changes => progress.inherited.changes().chain([self.in_journal(progress)]).collect(),
             Self::Sessions | Self::Transactions => vec![self.in_journal(progress)],
-            Self::Expiries => {
+            Self::Attachments if progress.revisions.is_none() => Vec::new(),
+            Self::Expiries | Self::Attachments => {
                 progress.areas.extents().map(|extent| (self.start(extent.0), self.end(extent.0))).collect()
             }
         }
@@ -99,13 +111,15 @@ impl RowKind {
     pub(crate) fn counts(self, key: &[u8], progress: &Progress) -> bool {
         let is_kept = |ended: Option<Timestamp>| ended.is_some_and(|ended| ended > progress.safepoint);
         match self {
-            Self::Latest | Self::Sessions | Self::Transactions | Self::Headers => true,
+            Self::Latest | Self::Sessions | Self::Transactions | Self::Headers | Self::Attachments => true,
             // The key must be in this replica's range and stored in the same extent.
             Self::Expiries => keys::decode_expiry(key).is_some_and(|(_, expiring)| {
                 let is_there = || self.id_of(key) == Some(progress.areas.of(expiring).0);
                 progress.range.contains(expiring) && is_there()
             }),
             Self::History => is_kept(keys::history_end(key)),
+            // An etcd watch may start at the released revision, whose commit can be the safepoint.
+            Self::Changes if progress.revisions.is_some() => is_kept(keys::change_commit(key).map(Timestamp::next)),
             Self::Changes => is_kept(keys::change_commit(key)),
         }
     }
@@ -113,7 +127,7 @@ impl RowKind {
     /// Returns whether checksums include the table's name even without rows. Newer kinds do not, to match builds that
     /// lack them.
     pub(crate) fn is_always_named(self) -> bool {
-        !matches!(self, Self::Expiries | Self::Transactions)
+        !matches!(self, Self::Expiries | Self::Transactions | Self::Attachments)
     }
 
     /// The key without the id, which differs between replicas.
@@ -135,7 +149,13 @@ impl RowKind {
     /// Returns the key in the form that feature level 1 uses.
     pub(crate) fn at_first_level(self, key: &[u8]) -> &[u8] {
         match self {
-            Self::Latest | Self::History | Self::Sessions | Self::Expiries | Self::Transactions | Self::Headers => key,
+            Self::Latest
+            | Self::History
+            | Self::Sessions
+            | Self::Expiries
+            | Self::Transactions
+            | Self::Headers
+            | Self::Attachments => key,
             Self::Changes => key.get(..keys::CHANGE_BYTES_1).unwrap_or(key),
         }
     }

@@ -2,10 +2,11 @@
 //!
 //! - latest and history: the version's commit timestamp (8), flags (1), attributes, value
 //! - headers: like latest, with the length of the value (4) in place of the value
-//! - changes: for each changed key, its length (4) and the key
+//! - changes: for each changed key, its length (4) and the key. In an etcd keyspace, `ff ff ff ff` and the revision (8)
+//!   come first
 //! - meta: the protobuf messages below, to which later feature levels add fields
 //!
-//! Attributes describe how a version expires. If any flag is set, the total length of the attributes (2) comes first,
+//! Attributes hold expiry and revisions. If any flag is set, the total length of the attributes (2) comes first,
 //! so that a reader can skip them. The attributes (8 each) follow in flag order:
 //!
 //! | bit | feature level | attribute |
@@ -14,6 +15,7 @@
 //! | 1 | 7 | deadline of a lease, on the session clock |
 //! | 2 | 7 | id of the lease that the key is attached to |
 //! | 3 | 11 | id of the user that owns a lease; only with bit 1 |
+//! | 4 | 20 | three attributes: etcd's `create_revision`, `mod_revision` and `version` |
 //!
 //! Bits 0 to 2 are mutually exclusive.
 //!
@@ -30,8 +32,9 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 use prost::Message;
 
-use crate::command::{Lifetime, NO_OWNER, Versioned};
+use crate::command::{KeyRevisions, Lifetime, NO_OWNER, Versioned};
 use crate::data_engine::error::DataError;
+use crate::data_engine::etcd::revisions::Revisions;
 use crate::data_engine::session_clock::SessionClock;
 use crate::types::{LeaderId, LogId, Member, Membership, SplitOrigin, StoredMembership};
 
@@ -43,19 +46,45 @@ const LEASE: u8 = 2;
 const WITH: u8 = 4;
 /// The flags of a lease that belongs to a user.
 const OWNED_LEASE: u8 = 8 | LEASE;
+/// The flag of a version in an etcd keyspace.
+const REVISIONS: u8 = 16;
 const VERSION_BYTES: usize = 9;
-/// The size of the length field and the first attribute.
-const ATTRIBUTES_BYTES: usize = 2 + 8;
-const OWNER_BYTES: usize = 8;
+/// Begins a journal row that has a revision. No key has this length.
+const REVISION_MARKER: [u8; 4] = [0xff; 4];
 
-/// A version's commit timestamp and expiry.
+/// A version's commit timestamp and attributes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct VersionHeader {
     pub(crate) commit: Timestamp,
     pub(crate) ends: Lifetime,
+    pub(crate) revisions: KeyRevisions,
 }
 
 impl VersionHeader {
+    /// Returns a header without revisions.
+    pub(crate) fn new(commit: Timestamp, ends: Lifetime) -> Self {
+        Self { commit, ends, revisions: KeyRevisions::NONE }
+    }
+
+    pub(crate) fn of(version: &Versioned) -> Self {
+        Self { commit: version.commit, ends: version.ends, revisions: version.revisions }
+    }
+
+    pub(crate) fn with_value(self, value: Bytes) -> Versioned {
+        Versioned { commit: self.commit, value, ends: self.ends, revisions: self.revisions }
+    }
+
+    fn flags(self) -> u8 {
+        let expiry = match self.ends {
+            Lifetime::Never => 0,
+            Lifetime::At(_) => EXPIRES,
+            Lifetime::Lease { owner: NO_OWNER, .. } => LEASE,
+            Lifetime::Lease { .. } => OWNED_LEASE,
+            Lifetime::With(_) => WITH,
+        };
+        if self.revisions.is_some() { expiry | REVISIONS } else { expiry }
+    }
+
     /// Returns whether the version is unexpired at the commit timestamp `at`.
     pub(crate) fn is_alive(self, at: Timestamp) -> bool {
         self.ends.is_alive(at)
@@ -70,69 +99,88 @@ pub(crate) fn version(stamp: VersionHeader, value: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) fn version_bytes(stamp: VersionHeader, value: &[u8]) -> usize {
-    let attributes = match stamp.ends {
-        Lifetime::Never => 0,
-        Lifetime::At(_) | Lifetime::Lease { owner: NO_OWNER, .. } | Lifetime::With(_) => ATTRIBUTES_BYTES,
-        Lifetime::Lease { .. } => ATTRIBUTES_BYTES + OWNER_BYTES,
+    let attributes = match stamp.flags() {
+        0 => 0,
+        flags => size_of::<u16>() + usize::from(attributes_bytes(flags)),
     };
     VERSION_BYTES + attributes + value.len()
 }
 
-pub(crate) fn write_version(out: &mut Vec<u8>, VersionHeader { commit, ends }: VersionHeader, value: &[u8]) {
-    out.extend_from_slice(&commit.0.to_be_bytes());
-    match ends {
-        Lifetime::Never => out.push(0),
-        Lifetime::At(at) => write_attributes(out, EXPIRES, &[at.0]),
-        Lifetime::Lease { until, owner: NO_OWNER } => write_attributes(out, LEASE, &[until]),
-        Lifetime::Lease { until, owner } => write_attributes(out, OWNED_LEASE, &[until, owner]),
-        Lifetime::With(lease) => write_attributes(out, WITH, &[lease.0]),
+/// Each flag stands for one attribute, except [`REVISIONS`] for three.
+fn attributes_bytes(flags: u8) -> u16 {
+    8 * (flags.count_ones() as u16 + if flags & REVISIONS == 0 { 0 } else { 2 })
+}
+
+pub(crate) fn write_version(out: &mut Vec<u8>, stamp: VersionHeader, value: &[u8]) {
+    let flags = stamp.flags();
+    out.extend_from_slice(&stamp.commit.0.to_be_bytes());
+    out.push(flags);
+    if flags != 0 {
+        out.extend_from_slice(&attributes_bytes(flags).to_be_bytes());
+        let mut write = |attributes: &[u64]| out.extend(attributes.iter().flat_map(|one| one.to_be_bytes()));
+        match stamp.ends {
+            Lifetime::Never => {}
+            Lifetime::At(at) => write(&[at.0]),
+            Lifetime::Lease { until, owner: NO_OWNER } => write(&[until]),
+            Lifetime::Lease { until, owner } => write(&[until, owner]),
+            Lifetime::With(lease) => write(&[lease.0]),
+        }
+        if stamp.revisions.is_some() {
+            let KeyRevisions { created, modified, version } = stamp.revisions;
+            write(&[created, modified, version].map(i64::cast_unsigned));
+        }
     }
     out.extend_from_slice(value);
 }
 
-fn write_attributes(out: &mut Vec<u8>, flags: u8, attributes: &[u64]) {
-    let length = u16::try_from(size_of_val(attributes)).expect("a version has two attributes at most");
-    out.push(flags);
-    out.extend_from_slice(&length.to_be_bytes());
-    for attribute in attributes {
-        out.extend_from_slice(&attribute.to_be_bytes());
-    }
-}
-
 /// Decodes a version into its header and value.
 pub(crate) fn read_version(bytes: &[u8]) -> Result<(VersionHeader, &[u8]), DataError> {
-    let version = || damaged("version");
-    let (commit, rest) = bytes.split_first_chunk::<8>().ok_or_else(version)?;
-    let (flags, rest) = rest.split_first().ok_or_else(version)?;
+    let short = || damaged("version");
+    let (commit, rest) = bytes.split_first_chunk::<8>().ok_or_else(short)?;
+    let (flags, rest) = rest.split_first().ok_or_else(short)?;
     let commit = Timestamp(u64::from_be_bytes(*commit));
     if *flags == 0 {
-        return Ok((VersionHeader { commit, ends: Lifetime::Never }, rest));
+        return Ok((VersionHeader::new(commit, Lifetime::Never), rest));
     }
-    let (attributes, value) = rest.split_at_checked(ATTRIBUTES_BYTES).ok_or_else(version)?;
-    let attribute = attributes.last_chunk().map(|bytes| u64::from_be_bytes(*bytes)).ok_or_else(version)?;
-    let (ends, value) = match *flags {
-        EXPIRES => (Lifetime::At(Timestamp(attribute)), value),
-        LEASE => (Lifetime::Lease { until: attribute, owner: NO_OWNER }, value),
-        OWNED_LEASE => {
-            let (owner, value) = value.split_first_chunk::<OWNER_BYTES>().ok_or_else(version)?;
-            (Lifetime::Lease { until: attribute, owner: u64::from_be_bytes(*owner) }, value)
-        }
-        WITH => (Lifetime::With(LeaseId(attribute)), value),
+    let mut rest = rest.get(size_of::<u16>()..).ok_or_else(short)?;
+    let mut next = || rest.try_get_u64().map_err(|_| short());
+    let ends = match flags & !REVISIONS {
+        0 => Lifetime::Never,
+        EXPIRES => Lifetime::At(Timestamp(next()?)),
+        LEASE => Lifetime::Lease { until: next()?, owner: NO_OWNER },
+        OWNED_LEASE => Lifetime::Lease { until: next()?, owner: next()? },
+        WITH => Lifetime::With(LeaseId(next()?)),
         _ => return Err(damaged("version's flags")),
     };
-    Ok((VersionHeader { commit, ends }, value))
+    let mut stamp = VersionHeader::new(commit, ends);
+    if flags & REVISIONS != 0 {
+        let [created, modified, version] = [next()?, next()?, next()?].map(u64::cast_signed);
+        stamp.revisions = KeyRevisions { created, modified, version };
+    }
+    Ok((stamp, rest))
 }
 
 pub(crate) fn to_versioned(bytes: &[u8]) -> Result<Versioned, DataError> {
-    let (VersionHeader { commit, ends }, value) = read_version(bytes)?;
-    Ok(Versioned { commit, value: Bytes::copy_from_slice(value), ends })
+    let (stamp, value) = read_version(bytes)?;
+    Ok(stamp.with_value(Bytes::copy_from_slice(value)))
 }
 
 /// As [`to_versioned`], without a copy of the value.
 pub(crate) fn to_shared(mut row: Bytes) -> Result<Versioned, DataError> {
-    let (VersionHeader { commit, ends }, value) = read_version(&row)?;
+    let (stamp, value) = read_version(&row)?;
     row.advance(row.len() - value.len());
-    Ok(Versioned { commit, value: row, ends })
+    Ok(stamp.with_value(row))
+}
+
+/// Returns the journal row of an etcd keyspace, given the revision after its command and the changed keys.
+pub(crate) fn with_journal_revision(revision: i64, keys: &[u8]) -> Vec<u8> {
+    [&REVISION_MARKER[..], &revision.to_be_bytes(), keys].concat()
+}
+
+/// The inverse of [`with_journal_revision`]. Returns `None` for the row of any other keyspace.
+pub(crate) fn read_journal_revision(row: &[u8]) -> Option<(i64, &[u8])> {
+    let (revision, keys) = row.strip_prefix(&REVISION_MARKER)?.split_first_chunk()?;
+    Some((i64::from_be_bytes(*revision), keys))
 }
 
 /// Appends a key to the keys of one commit.
@@ -144,7 +192,8 @@ pub(crate) fn write_changed_key(out: &mut Vec<u8>, key: &[u8]) {
 }
 
 /// Decodes the keys that one commit changed.
-pub(crate) fn read_changed_keys(mut row: &[u8]) -> Result<Vec<&[u8]>, DataError> {
+pub(crate) fn read_changed_keys(row: &[u8]) -> Result<Vec<&[u8]>, DataError> {
+    let mut row = read_journal_revision(row).map_or(row, |(_, keys)| keys);
     let mut keys = Vec::new();
     while let Some((length, rest)) = row.split_first_chunk() {
         let key = rest.split_at_checked(u32::from_be_bytes(*length) as usize);
@@ -296,6 +345,9 @@ pub(crate) struct AppliedRow {
     /// The start and end of long periods without a commit. Older builds drop the field.
     #[prost(btree_map = "uint64, uint64", tag = "9")]
     pub(crate) idle_periods: BTreeMap<u64, u64>,
+    /// Present in an etcd keyspace. From feature level 20 on.
+    #[prost(message, optional, tag = "10")]
+    pub(crate) revisions: Option<Revisions>,
 }
 
 /// A pinned snapshot: `at` stays readable until `until`.
@@ -409,7 +461,7 @@ mod tests {
 
     #[test]
     fn only_a_lease_with_an_owner_is_stored_in_a_new_form() {
-        let stamp = |owner| VersionHeader { commit: Timestamp(1), ends: Lifetime::Lease { until: 5, owner } };
+        let stamp = |owner| VersionHeader::new(Timestamp(1), Lifetime::Lease { until: 5, owner });
         assert_eq!(version(stamp(NO_OWNER), b"v"), b"\0\0\0\0\0\0\0\x01\x02\0\x08\0\0\0\0\0\0\0\x05v");
         for owner in [NO_OWNER, 7, u64::MAX] {
             let row = version(stamp(owner), b"v");

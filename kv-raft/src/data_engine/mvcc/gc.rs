@@ -15,7 +15,7 @@ use kv_proto::timestamp::Timestamp;
 use rocksdb::compaction_filter::{CompactionFilter, Decision};
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 
-use crate::data_engine::keys;
+use crate::data_engine::{keys, rows};
 use crate::pins::{PinGuard, PinSet};
 
 /// Safepoints by extent or journal id.
@@ -93,9 +93,13 @@ pub(crate) struct Collector {
 }
 
 impl CompactionFilter for Collector {
-    fn filter(&mut self, _level: u32, key: &[u8], _value: &[u8]) -> Decision {
+    fn filter(&mut self, _level: u32, key: &[u8], row: &[u8]) -> Decision {
         let safepoint = keys::id_of(key).and_then(|id| self.permitted.get(&id));
         match (safepoint, (self.ended)(key)) {
+            // An etcd watch may start at the released revision, whose commit can be the safepoint.
+            (Some(safepoint), Some(end)) if end == *safepoint && rows::read_journal_revision(row).is_some() => {
+                Decision::Keep
+            }
             (Some(safepoint), Some(end)) if end <= *safepoint => Decision::Remove,
             (Some(_) | None, Some(_) | None) => Decision::Keep,
         }

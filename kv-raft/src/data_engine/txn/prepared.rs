@@ -151,6 +151,7 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
         | Operation::PinSnapshot { .. }
         | Operation::Since { .. }
         | Operation::Ingest
+        | Operation::Etcd(_)
         | Operation::Otherwise => None,
     });
     reads.chain(changed.map(|key| (key, Access::Write)))

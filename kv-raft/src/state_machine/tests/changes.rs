@@ -77,7 +77,14 @@ async fn changes_on_disk_match_those_in_memory_also_after_a_split_or_snapshot() 
             node.note_level(LEASES).unwrap();
             node.set_level(LEASES);
         }
-        let spec = NewReplica { shard: SHARD, replica: ReplicaId(1), range, range_epoch: 0, retention: Duration::ZERO };
+        let spec = NewReplica {
+            shard: SHARD,
+            replica: ReplicaId(1),
+            range,
+            range_epoch: 0,
+            retention: Duration::ZERO,
+            counts_revisions: false,
+        };
         receiver.create(spec).unwrap();
         let mut received = machine(&receiver, SHARD);
         let (meta, view) = current(&mut half).await;

@@ -11,6 +11,7 @@ mod changes;
 mod conformance;
 mod crash;
 mod engine;
+mod etcd;
 mod expiry;
 mod fire;
 mod levels;
@@ -72,7 +73,14 @@ fn open(dir: &Path) -> DataEngine {
 }
 
 fn new_replica(shard: ShardId, replica: u64, retention: Duration) -> NewReplica {
-    NewReplica { shard, replica: ReplicaId(replica), range: KeyRange::all(), range_epoch: 0, retention }
+    NewReplica {
+        shard,
+        replica: ReplicaId(replica),
+        range: KeyRange::all(),
+        range_epoch: 0,
+        retention,
+        counts_revisions: false,
+    }
 }
 
 fn machine(engine: &DataEngine, shard: ShardId) -> StateMachine {

@@ -151,7 +151,14 @@ impl Node {
         for shard in (1..=SHARDS).map(ShardId) {
             let retention = Duration::from_secs(3600);
             engine
-                .create(NewReplica { shard, replica: ReplicaId(id), range: KeyRange::all(), range_epoch: 0, retention })
+                .create(NewReplica {
+                    shard,
+                    replica: ReplicaId(id),
+                    range: KeyRange::all(),
+                    range_epoch: 0,
+                    retention,
+                    counts_revisions: false,
+                })
                 .unwrap();
             let machine = engine.state_machine(shard, Arc::new(Durable), Arc::clone(&metrics)).unwrap();
             let replica = Arc::new(Held {

@@ -229,8 +229,15 @@ impl Cluster {
     ) -> Arc<Replica> {
         let node = self.nodes.get_mut(&node).unwrap();
         let range = KeyRange::all();
-        let spec =
-            ReplicaSpec { shard, replica, range, range_epoch: 0, retention: Duration::from_secs(3600), initialize };
+        let spec = ReplicaSpec {
+            shard,
+            replica,
+            range,
+            range_epoch: 0,
+            retention: Duration::from_secs(3600),
+            counts_revisions: false,
+            initialize,
+        };
         let started = Replica::start(&node.context, spec).await.unwrap();
         node.replicas.insert(shard, Arc::clone(&started));
         started

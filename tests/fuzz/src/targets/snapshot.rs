@@ -13,6 +13,8 @@ use futures::future::BoxFuture;
 use kv_proto::ids::ReplicaId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::levels;
+use kv_proto::pb::etcd::shard::call::Kind;
+use kv_proto::pb::etcd::shard::{EventsRequest, PageRequest};
 use kv_proto::pb::raft::v1::send_snapshot_request::Part;
 use kv_proto::pb::raft::v1::{SendSnapshotRequest, SnapshotChunk, SnapshotEnd, SnapshotFile};
 use kv_proto::timestamp::Timestamp;
@@ -37,9 +39,10 @@ pub(super) const TARGET: Target = Target {
 /// A table, a key and a value.
 type Row = (&'static str, Vec<u8>, Vec<u8>);
 
-/// Real snapshots in the current and in the first format.
-static SNAPSHOTS: LazyLock<[(SnapshotMeta, Vec<Row>); 2]> =
-    LazyLock::new(|| [levels::NEWEST, levels::FIRST].map(|level| block_on(take(level))));
+/// Real snapshots in the current and in the first format, and of an etcd keyspace.
+static SNAPSHOTS: LazyLock<[(SnapshotMeta, Vec<Row>); 3]> = LazyLock::new(|| {
+    [take(levels::NEWEST, false), take(levels::FIRST, false), take(levels::NEWEST, true)].map(block_on)
+});
 
 struct DurableLog;
 
@@ -54,20 +57,27 @@ impl LogWait for DurableLog {
 }
 
 /// Opens an engine in memory with one empty replica.
-fn replica() -> (DataEngine, StateMachine) {
+fn replica(counts_revisions: bool) -> (DataEngine, StateMachine) {
     let options = DataOptions { cache_bytes: 12 << 20, write_buffer_bytes: 4 << 20, ..DataOptions::default() };
     let engine = DataEngine::open_on(&Storage::Memory, Path::new("/memory"), &options).unwrap();
     let retention = Duration::from_secs(3600);
     engine
-        .create(NewReplica { shard: SHARD, replica: ReplicaId(1), range: KeyRange::all(), range_epoch: 0, retention })
+        .create(NewReplica {
+            shard: SHARD,
+            replica: ReplicaId(1),
+            range: KeyRange::all(),
+            range_epoch: 0,
+            retention,
+            counts_revisions,
+        })
         .unwrap();
     let metrics = Arc::new(RaftMetrics::new(&mut Default::default()));
     let machine = engine.state_machine(SHARD, Arc::new(DurableLog), metrics).unwrap();
     (engine, machine)
 }
 
-async fn take(level: u32) -> (SnapshotMeta, Vec<Row>) {
-    let (engine, mut machine) = replica();
+async fn take(level: u32, counts_revisions: bool) -> (SnapshotMeta, Vec<Row>) {
+    let (engine, mut machine) = replica(counts_revisions);
     engine.set_level(level);
     machine.apply(futures::stream::iter(log().into_iter().map(|entry| Ok((entry, None))))).await.unwrap();
     let snapshot = machine.get_current_snapshot().await.unwrap().unwrap();
@@ -96,7 +106,7 @@ fn rows(input: &[u8]) -> Option<()> {
     let row = rows.get_mut(usize::from(row))?;
     *row = (row.0, key.into(), value.into());
     block_on(async {
-        let (engine, machine) = replica();
+        let (engine, machine) = replica(false);
         let installed = install(&engine, machine, &meta, &rows).await;
         engine.close().await;
         installed
@@ -122,6 +132,13 @@ async fn install(engine: &DataEngine, mut machine: StateMachine, meta: &Snapshot
             let range = view.range().clone();
             let spec = ScanSpec { range, limit_entries: 100, limit_bytes: 1 << 20, keys_only: false, at, reverse };
             assert!(view.scan(&spec).ok()?.entries.is_sorted_by(|entry, next| (entry.key < next.key) != reverse));
+        }
+    }
+    if view.revision().is_some() {
+        let page = PageRequest { range_end: "z".into(), revision: 2, limit: 1, ..Default::default() };
+        let events = EventsRequest { range_end: "z".into(), prev_kv: true, ..Default::default() };
+        for kind in [Kind::Page(page), Kind::Events(events)] {
+            view.etcd_read(&kind.into(), Timestamp(0)).ok()?;
         }
     }
     view.get(b"a").ok().map(drop)
@@ -175,7 +192,7 @@ fn stream(input: &[u8]) -> Option<()> {
     let parts =
         split(input).into_iter().map(|field| SendSnapshotRequest::decode(field).ok()?.part).collect::<Option<_>>()?;
     block_on(async {
-        let (engine, _) = replica();
+        let (engine, _) = replica(false);
         let received = receive(engine.receive_snapshot(SHARD, SnapshotMeta::default()).unwrap(), parts).await.map(drop);
         engine.close().await;
         received

@@ -1,0 +1,93 @@
+//! The operations and version attributes of etcd keyspaces. All require feature level [`kv_proto::levels::ETCD`].
+//!
+//! Not here: their effect (`state_machine::etcd`).
+
+use bincode::{BorrowDecode, Encode};
+use kv_proto::pb::etcd::etcdserverpb::request_op::Request;
+use kv_proto::pb::etcd::shard::Call;
+use kv_proto::pb::etcd::shard::call::Kind;
+use kv_proto::timestamp::Timestamp;
+use prost::Message as _;
+
+use super::{Command, EncodedCommand, Operation};
+
+/// A transaction is small if it has at most this many conditions and operations, each on one key.
+const SMALL_TXN_ELEMENTS_MAX: usize = 8;
+
+/// An operation on the shard of an etcd keyspace. Other shards ignore it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
+pub enum EtcdOperation<'a> {
+    /// Raises the revisions if that is due, and then carries out a client's write.
+    Call {
+        /// An encoded [`Call`].
+        encoded: &'a [u8],
+        /// The keyspace's generation in the leader's catalog.
+        generation: u64,
+        /// Whether an async thread may apply the call. It does not change the effect.
+        is_small: bool,
+    },
+    /// Compacts to a revision that is older than the retention, and lets the safepoint advance to its commit.
+    Release {
+        /// The revision.
+        revision: i64,
+        /// Its commit timestamp.
+        commit: Timestamp,
+    },
+    /// Records that a forced recovery may have lost revisions, so that a raise is due.
+    Recovered,
+}
+
+impl EtcdOperation<'_> {
+    /// Encodes the command that consists of this operation.
+    #[must_use]
+    pub fn command(self) -> EncodedCommand {
+        EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations: vec![Operation::Etcd(self)] })
+    }
+}
+
+impl EncodedCommand {
+    /// Encodes a validated call. A call without a kind only raises the revisions.
+    #[must_use]
+    pub fn etcd(call: &Call, generation: u64) -> Self {
+        EtcdOperation::Call { encoded: &call.encode_to_vec(), generation, is_small: is_small(call) }.command()
+    }
+}
+
+fn is_small(call: &Call) -> bool {
+    let Some(Kind::Txn(txn)) = &call.kind else { return !matches!(call.kind, Some(Kind::Revoke(_))) };
+    let walks_keys = |operation: &Request| match operation {
+        Request::RequestDeleteRange(delete) => !delete.range_end.is_empty(),
+        Request::RequestTxn(_) => true,
+        Request::RequestRange(_) | Request::RequestPut(_) => false,
+    };
+    txn.compare.len() + txn.success.len() + txn.failure.len() <= SMALL_TXN_ELEMENTS_MAX
+        && txn.compare.iter().all(|compare| compare.range_end.is_empty())
+        && !txn.all_operations().any(walks_keys)
+}
+
+/// The etcd attributes of a version. They are 0 outside etcd keyspaces, and for hidden keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyRevisions {
+    /// The revision of the first put since the key was last absent.
+    pub created: i64,
+    /// The revision that wrote the version.
+    pub modified: i64,
+    /// The number of puts since the key was last absent.
+    pub version: i64,
+}
+
+impl KeyRevisions {
+    /// The attributes of a version that has none.
+    pub const NONE: Self = Self { created: 0, modified: 0, version: 0 };
+
+    /// Returns whether the version has the attributes.
+    pub(crate) fn is_some(self) -> bool {
+        self.version != 0
+    }
+
+    /// Returns the attributes after a put at `revision`. An absent key has [`KeyRevisions::NONE`].
+    pub(crate) fn after_put(self, revision: i64) -> Self {
+        let created = if self.is_some() { self.created } else { revision };
+        Self { created, modified: revision, version: self.version + 1 }
+    }
+}

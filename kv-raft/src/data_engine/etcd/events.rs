@@ -1,0 +1,178 @@
+//! Reads one page of events: recent ones from the change buffer, and older ones from the journal.
+//!
+//! Invariants: both sources list the visible keys of a revision once each, in the order of their operations, so an
+//! offset is valid in either and on any replica; a page has no gap, and ends by the view's revision.
+//!
+//! Not here: distributing events to watches (kv-etcd).
+
+use bytes::Bytes;
+use kv_proto::etcd::Selection;
+use kv_proto::pb::etcd::mvccpb::event::EventType;
+use kv_proto::pb::etcd::mvccpb::{Event, KeyValue};
+use kv_proto::pb::etcd::shard::{EventPosition, Events, EventsRequest, Refusal};
+use kv_proto::timestamp::Timestamp;
+use prost::Message as _;
+
+use super::shard::{CallError, EtcdShard};
+use super::timestamps::{JournalCursor, JournalRow};
+use crate::command::Versioned;
+use crate::data_engine::changes::buffer::Change;
+use crate::data_engine::read::ReadView;
+use crate::data_engine::rows::read_changed_keys;
+
+/// A page ends once its events reach this size.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// A page ends after this many changes, selected or not.
+const SCANNED_CHANGES_MAX: usize = 8192;
+
+/// The most revisions that a page takes from the change buffer, under its lock.
+const BUFFERED_REVISIONS_MAX: usize = 1024;
+
+/// The changes of one revision, as the change buffer keeps them.
+pub(crate) struct RevisionChanges {
+    pub(crate) revision: i64,
+    pub(crate) commit: Timestamp,
+    /// Each change with the version that it replaced.
+    pub(crate) changes: Vec<(Change, Option<Versioned>)>,
+}
+
+impl RevisionChanges {
+    /// Returns the memory that a change needs in addition to its new row, which the buffer already holds.
+    pub(crate) fn change_bytes(previous: Option<&Versioned>) -> usize {
+        size_of::<(Change, Option<Versioned>)>() + previous.map_or(0, |previous| previous.value.len())
+    }
+}
+
+/// A page being filled.
+struct PageBuilder<'a> {
+    shard: &'a EtcdShard,
+    request: &'a EventsRequest,
+    events: Vec<Event>,
+    next: EventPosition,
+    bytes: usize,
+    scanned: usize,
+}
+
+impl<'a> PageBuilder<'a> {
+    fn new(shard: &'a EtcdShard, request: &'a EventsRequest) -> Result<Self, Refusal> {
+        let next = request.start.unwrap_or_default();
+        if next.revision < shard.revisions.oldest(request.is_continuation) {
+            return Err(Refusal::Compacted);
+        }
+        Ok(Self { shard, request, events: Vec::new(), next, bytes: 0, scanned: 0 })
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes >= PAGE_BYTES || self.scanned >= SCANNED_CHANGES_MAX
+    }
+
+    /// Moves to the start of a revision, unless the page is there or further.
+    fn advance_to(&mut self, revision: i64) {
+        if revision > self.next.revision {
+            self.next = EventPosition { revision, offset: 0 };
+        }
+    }
+
+    fn offset(&self) -> usize {
+        usize::try_from(self.next.offset).unwrap_or(usize::MAX)
+    }
+
+    /// Moves past the change of an encoded key, and returns whether the request selects it.
+    fn visit(&mut self, key: &[u8]) -> bool {
+        self.next.offset += 1;
+        self.scanned += 1;
+        Selection::new(&self.request.key, &self.request.range_end).contains(self.shard.decode(key))
+    }
+
+    /// Returns whether events of the current revision get `prev_kv`, which belongs to the revision before.
+    fn has_previous(&self) -> bool {
+        self.request.prev_kv && self.next.revision > self.shard.revisions.oldest(self.request.is_continuation)
+    }
+
+    fn add(&mut self, key: &Bytes, version: Option<Versioned>, previous: Option<Versioned>) {
+        let key = key.slice_ref(self.shard.decode(key));
+        let prev_kv = previous.map(|previous| self.shard.key_value(key.clone(), previous));
+        let (kind, kv) = match version {
+            Some(version) => (EventType::Put, self.shard.key_value(key, version)),
+            None => (EventType::Delete, KeyValue { key, mod_revision: self.next.revision, ..KeyValue::default() }),
+        };
+        let event = Event { r#type: kind.into(), kv: Some(kv), prev_kv };
+        self.bytes += event.encoded_len();
+        self.events.push(event);
+    }
+
+    fn finish(self) -> Events {
+        Events { events: self.events, next: Some(self.next) }
+    }
+}
+
+impl ReadView {
+    /// Reads a page from the change buffer. Returns `None` if that lacks the first revision.
+    pub(crate) fn buffered_events(
+        &self,
+        shard: &EtcdShard,
+        request: &EventsRequest,
+    ) -> Result<Option<Events>, Refusal> {
+        let mut page = PageBuilder::new(shard, request)?;
+        let wanted = page.next.revision..=shard.revisions.current;
+        if wanted.is_empty() {
+            return Ok(Some(page.finish()));
+        }
+        let buffered = self.replica_state().change_buffer.revisions(wanted, BUFFERED_REVISIONS_MAX);
+        for found in &buffered {
+            for (change, previous) in found.changes.iter().skip(page.offset()) {
+                if page.is_full() {
+                    return Ok(Some(page.finish()));
+                }
+                if page.visit(&change.key) {
+                    let previous = previous.as_ref().filter(|_| page.has_previous()).cloned();
+                    page.add(&change.key, change.version.clone(), previous);
+                }
+            }
+            page.advance_to(found.revision + 1);
+        }
+        Ok((!buffered.is_empty()).then(|| page.finish()))
+    }
+
+    /// Reads a page from the journal. Blocking.
+    pub(crate) fn stored_events(&self, shard: &EtcdShard, request: &EventsRequest) -> Result<Events, CallError> {
+        let mut page = PageBuilder::new(shard, request)?;
+        let oldest_read = page.next.revision - i64::from(page.has_previous());
+        self.fill_from_journal(&mut page)?;
+        self.check_still_stored(oldest_read)?;
+        Ok(page.finish())
+    }
+
+    fn fill_from_journal(&self, page: &mut PageBuilder<'_>) -> Result<(), CallError> {
+        let shard = page.shard;
+        let snapshot = self.snapshot()?;
+        let mut journal = JournalCursor::new(self, &snapshot);
+        journal.seek_revision(page.next.revision)?;
+        while let Some(JournalRow { commit, revision, keys }) = journal.row()? {
+            self.check_cancelled()?;
+            page.advance_to(revision);
+            for key in read_changed_keys(keys)?.into_iter().filter(|key| shard.is_visible(key)).skip(page.offset()) {
+                if page.is_full() {
+                    return Ok(());
+                }
+                if page.visit(key) {
+                    let version = self.stored_at(&snapshot, key, commit, &mut 0)?;
+                    let is_created = version.as_ref().is_some_and(|version| version.revisions.version == 1);
+                    let read_previous = || self.old_version_at(&snapshot, key, Timestamp(commit.0 - 1), &mut 0);
+                    let previous = if page.has_previous() && !is_created { read_previous()? } else { None };
+                    page.add(&Bytes::copy_from_slice(key), version, previous);
+                }
+            }
+            page.advance_to(revision + 1);
+            // Rows with only hidden keys are work too.
+            page.scanned += 1;
+            if page.is_full() {
+                return Ok(());
+            }
+            journal.advance();
+        }
+        page.advance_to(shard.revisions.current + 1);
+        Ok(())
+    }
+}

@@ -1,0 +1,110 @@
+//! The revision counters of an etcd keyspace, which are a part of its shard's applied state. No I/O.
+//!
+//! Invariants: `raised <= released <= compacted <= current`, and none decreases; the safepoint is at most
+//! `released_at`, so the state at `released` and all events from it on are stored.
+//!
+//! Not here: choosing the revision to release (`replica::retention`).
+
+use kv_proto::pb::etcd::shard::Refusal;
+use kv_proto::timestamp::Timestamp;
+use prost::Message;
+
+/// A raise assumes that no keyspace has had more revisions than this per millisecond since the start of 2026. Revisions
+/// then stay below 10^14 for 30 years, so clients can keep them in doubles.
+const RAISE_PER_MS: i64 = 100;
+const RAISE_EPOCH_MS: u64 = 1_767_225_600_000;
+
+/// The counters, which are also their stored form.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct Revisions {
+    /// The revision of the last change.
+    #[prost(int64, tag = "1")]
+    pub(crate) current: i64,
+    /// The oldest revision at which a read or watch may begin.
+    #[prost(int64, tag = "2")]
+    pub(crate) compacted: i64,
+    /// The oldest revision at which a read or watch may continue.
+    #[prost(int64, tag = "3")]
+    pub(crate) released: i64,
+    /// The commit timestamp of `released`.
+    #[prost(uint64, tag = "4")]
+    pub(crate) released_at: u64,
+    /// The revision of the last raise. Keys report no lower `mod_revision`.
+    #[prost(int64, tag = "5")]
+    pub(crate) raised: i64,
+    /// The keyspace's generation at the last raise.
+    #[prost(uint64, tag = "6")]
+    generation: u64,
+    /// Whether there was a forced recovery since the last raise.
+    #[prost(bool, tag = "7")]
+    pub(crate) is_recovered: bool,
+}
+
+impl Revisions {
+    /// The counters of a new keyspace. As in etcd, it can still be compacted to revision 0.
+    pub(crate) const NEW: Self = Self {
+        current: 1,
+        compacted: -1,
+        released: -1,
+        released_at: 0,
+        raised: -1,
+        generation: 0,
+        is_recovered: false,
+    };
+
+    /// Returns whether clients may remember revisions that this shard has not reached.
+    pub(crate) fn must_raise(&self, generation: u64) -> bool {
+        self.is_recovered || generation > self.generation
+    }
+
+    /// Skips past every revision that clients may remember, and compacts, just before the command at `commit`.
+    pub(crate) fn raise(&mut self, generation: u64, commit: Timestamp) {
+        let elapsed_ms = commit.millis().saturating_sub(RAISE_EPOCH_MS).cast_signed();
+        // A watcher resumes at the next revision, so that one must be compacted too.
+        self.current = (self.current + 2).max(elapsed_ms * RAISE_PER_MS);
+        self.raised = self.current;
+        self.generation = self.generation.max(generation);
+        self.is_recovered = false;
+        self.release(self.current, Timestamp(commit.0.saturating_sub(1)));
+    }
+
+    /// Hides the revisions before `revision`.
+    pub(crate) fn compact(&mut self, revision: i64) -> Result<(), Refusal> {
+        if revision == self.compacted {
+            return Err(Refusal::Compacted);
+        }
+        self.check_readable(revision, false)?;
+        self.compacted = revision;
+        Ok(())
+    }
+
+    /// Gives up the history before `revision`, which was committed at `commit`.
+    pub(crate) fn release(&mut self, revision: i64, commit: Timestamp) {
+        if self.released < revision && revision <= self.current {
+            self.released = revision;
+            self.released_at = commit.0;
+            self.compacted = self.compacted.max(revision);
+        }
+    }
+
+    /// Returns whether there is a change that has not been released.
+    pub(crate) fn has_history(&self) -> bool {
+        self.current > self.released.max(Self::NEW.current)
+    }
+
+    /// Returns the oldest revision at which a read may begin or continue.
+    pub(crate) fn oldest(&self, is_continuation: bool) -> i64 {
+        if is_continuation { self.released } else { self.compacted }
+    }
+
+    /// Fails unless the state at `revision` may be read.
+    pub(crate) fn check_readable(&self, revision: i64, is_continuation: bool) -> Result<(), Refusal> {
+        if revision > self.current {
+            Err(Refusal::FutureRevision)
+        } else if revision < self.oldest(is_continuation) {
+            Err(Refusal::Compacted)
+        } else {
+            Ok(())
+        }
+    }
+}

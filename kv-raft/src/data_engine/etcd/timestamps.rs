@@ -1,0 +1,88 @@
+//! Converts between revisions and commit timestamps by searching the journal.
+//!
+//! Each journal row holds the revision after its command. A command that changes only hidden keys repeats the previous
+//! revision, so the commit of a revision is its first row.
+
+use kv_proto::timestamp::Timestamp;
+use rocksdb::{DBRawIterator, ReadOptions, Snapshot};
+
+use crate::command::EtcdOperation;
+use crate::data_engine::error::DataError;
+use crate::data_engine::options::Table;
+use crate::data_engine::read::ReadView;
+use crate::data_engine::{keys, rows};
+
+/// One row of the journal.
+pub(super) struct JournalRow<'r> {
+    pub(super) commit: Timestamp,
+    pub(super) revision: i64,
+    /// The input for [`rows::read_changed_keys`].
+    pub(super) keys: &'r [u8],
+}
+
+/// A position among the journal rows from the view's safepoint to its last commit. All calls block.
+pub(super) struct JournalCursor<'s> {
+    view: &'s ReadView,
+    rows: DBRawIterator<'s>,
+}
+
+impl<'s> JournalCursor<'s> {
+    pub(super) fn new(view: &'s ReadView, snapshot: &'s Snapshot<'_>) -> Self {
+        let journal = view.progress().journal.id();
+        let mut options = ReadOptions::default();
+        options.set_iterate_lower_bound(keys::changes_from(journal, view.safepoint()));
+        options.set_iterate_upper_bound(keys::changes_from(journal, view.last_commit().next()));
+        Self { view, rows: snapshot.raw_iterator_cf_opt(view.store().table(Table::Changes), options) }
+    }
+
+    /// Returns the current row, or `None` at the end.
+    pub(super) fn row(&self) -> Result<Option<JournalRow<'_>>, DataError> {
+        let Some((key, row)) = self.rows.item() else {
+            return self.view.store().checked(self.rows.status()).map(|()| None);
+        };
+        let found = keys::change_commit(key).zip(rows::read_journal_revision(row));
+        let (commit, (revision, keys)) = found.ok_or_else(|| rows::damaged("revision in the journal"))?;
+        Ok(Some(JournalRow { commit, revision, keys }))
+    }
+
+    pub(super) fn advance(&mut self) {
+        self.rows.next();
+    }
+
+    fn bound(&self, commit: Timestamp) -> Vec<u8> {
+        keys::changes_from(self.view.progress().journal.id(), commit)
+    }
+
+    /// Moves to the first row of this or a later revision, and returns its commit timestamp.
+    pub(super) fn seek_revision(&mut self, revision: i64) -> Result<Option<Timestamp>, DataError> {
+        // Rows before `low` have earlier revisions, and rows from `high` on do not.
+        let mut low = self.view.safepoint();
+        let mut high = self.view.last_commit().next();
+        loop {
+            self.rows.seek(self.bound(low));
+            match self.row()? {
+                Some(row) if row.revision < revision => low = row.commit.next(),
+                row => return Ok(row.map(|row| row.commit)),
+            }
+            let middle = Timestamp(low.0.midpoint(high.0));
+            self.rows.seek(self.bound(middle));
+            match self.row()? {
+                Some(row) if row.revision < revision => low = row.commit.next(),
+                Some(_) | None => high = middle,
+            }
+        }
+    }
+}
+
+impl ReadView {
+    /// Returns the operation that releases the last revision before `until`, unless that is done. Blocking.
+    pub(crate) fn revision_to_release(&self, until: Timestamp) -> Result<Option<EtcdOperation<'static>>, DataError> {
+        let Some(revisions) = self.progress().revisions else { return Ok(None) };
+        let snapshot = self.snapshot()?;
+        let mut journal = JournalCursor::new(self, &snapshot);
+        journal.rows.seek_for_prev(journal.bound(until));
+        let last = journal.row()?.map(|row| row.revision);
+        let Some(revision) = last.filter(|last| *last > revisions.released) else { return Ok(None) };
+        Ok(journal.seek_revision(revision)?.map(|commit| EtcdOperation::Release { revision, commit }))
+    }
+}

@@ -1,0 +1,239 @@
+//! Accompanies the commands of one chunk through `apply`: translates etcd operations, numbers the edits, and collects
+//! the events for the change buffer.
+
+use bytes::Bytes;
+use kv_proto::ids::LeaseId;
+use kv_proto::key_range::KeyRange;
+use kv_proto::pb::etcd::shard::call::Kind;
+use kv_proto::pb::etcd::shard::{Call, Lease, Refusal, Reply as CallReply};
+use kv_proto::timestamp::Timestamp;
+use prost::Message as _;
+use typed_arena::Arena;
+
+use super::txn::{Evaluator, KeyChange, RETURNED_BYTES, State, Visitor, Work};
+use super::{lease_end, numbering};
+use crate::command::{Command, EtcdOperation, Expiry, Operation, Reply, Versioned};
+use crate::data_engine::rows::{VersionHeader, damaged};
+use crate::data_engine::{
+    CallError, DataError, EtcdShard, LatestRow, Progress, RevisionChanges, Revisions, lease_ttl_ms, lease_value,
+    usable_lease,
+};
+use crate::state_machine::decide::{Edit, View as _};
+use crate::state_machine::overlay::Overlay;
+
+/// A chunk buffers replaced versions up to this size. Watchers read its later revisions from the journal.
+const BUFFERED_BYTES_MAX: usize = 4 << 20;
+
+/// The etcd state of one chunk. For each command, call `translate`, `number` and `finish`, in this order.
+pub(crate) struct EtcdWriter<'a> {
+    shard: EtcdShard,
+    arena: &'a Arena<Bytes>,
+    /// The term of the current entry.
+    term: u64,
+    returnable_bytes: usize,
+    /// The reply to the current command, if it is a call.
+    reply: Option<CallReply>,
+    work: Work,
+    /// The versions that the current command replaces, if its revision is buffered.
+    replaced: Vec<Option<Versioned>>,
+    bufferable_bytes: usize,
+    buffered: Vec<RevisionChanges>,
+}
+
+impl<'a> EtcdWriter<'a> {
+    /// Returns `None` for the shard of any other keyspace. `arena` stores the keys and values of translated commands.
+    pub(crate) fn new(progress: &Progress, arena: &'a Arena<Bytes>, is_watched: bool) -> Option<Self> {
+        Some(Self {
+            shard: EtcdShard::of(progress)?,
+            arena,
+            term: 0,
+            returnable_bytes: 0,
+            reply: None,
+            work: Work::default(),
+            replaced: Vec::new(),
+            bufferable_bytes: if is_watched { BUFFERED_BYTES_MAX } else { 0 },
+            buffered: Vec::new(),
+        })
+    }
+
+    /// Starts a log entry. Its replies have values only if a proposer waits for them.
+    pub(crate) fn begin_entry(&mut self, term: u64, is_awaited: bool) {
+        self.term = term;
+        self.returnable_bytes = if is_awaited { RETURNED_BYTES } else { 0 };
+    }
+
+    pub(crate) fn revisions(&self) -> Revisions {
+        self.shard.revisions
+    }
+
+    /// Returns the command to apply instead of `command`, if any.
+    pub(crate) fn translate(
+        &mut self,
+        command: &Command<'a>,
+        overlay: &mut Overlay<'a, '_>,
+        commit: Timestamp,
+    ) -> Result<Option<Command<'a>>, DataError> {
+        self.work = Work::default();
+        let revisions = &mut self.shard.revisions;
+        let mut operations = Vec::new();
+        match command.operations[..] {
+            [Operation::Etcd(EtcdOperation::Call { encoded, generation, .. })] => {
+                if revisions.must_raise(generation) {
+                    revisions.raise(generation, commit);
+                }
+                let call = Call::decode(encoded).map_err(|_| damaged("etcd call"))?;
+                self.reply = Some(match self.call(&call, overlay, &mut operations) {
+                    Ok(reply) => reply,
+                    Err(CallError::Refused(refusal)) => CallReply { refusal: refusal.into(), ..CallReply::default() },
+                    Err(CallError::Data(error)) => return Err(error),
+                });
+            }
+            [Operation::Etcd(EtcdOperation::Release { revision, commit })] => revisions.release(revision, commit),
+            [Operation::Etcd(EtcdOperation::Recovered)] => revisions.is_recovered = true,
+            // etcd clients choose lease ids, so a lease may exist again by the time that the leader cleans up after it.
+            [Operation::Release { .. }, ..] => {
+                for operation in &command.operations {
+                    if let Operation::Release { lease, .. } = operation
+                        && overlay.stamp(&self.shard.encode(&lease.key()))?.is_none()
+                    {
+                        operations.push(*operation);
+                    }
+                }
+            }
+            _ => return Ok(None),
+        }
+        Ok(Some(Command { session: None, conditions: Vec::new(), operations }))
+    }
+
+    /// Evaluates a call, and adds its operations unless it fails.
+    fn call(
+        &mut self,
+        call: &Call,
+        overlay: &mut Overlay<'a, '_>,
+        operations: &mut Vec<Operation<'a>>,
+    ) -> Result<CallReply, CallError> {
+        let Self { shard, work, returnable_bytes, .. } = self;
+        let arena = self.arena;
+        let keep = |bytes: Bytes| -> &'a [u8] { arena.alloc(bytes) };
+        match &call.kind {
+            Some(Kind::Txn(txn)) => {
+                let (reply, changes) =
+                    Evaluator { state: overlay, shard, call, work, returnable_bytes }.evaluate(txn)?;
+                overlay.preload(changes.deleted.into_iter().map(|(key, header)| (keep(key), header)).collect());
+                operations.extend(changes.in_order.into_iter().map(|change| match change {
+                    KeyChange::Put { key, value, lease: 0 } => Operation::Put { key: keep(key), value: keep(value) },
+                    KeyChange::Put { key, value, lease } => {
+                        let expiry = Expiry::With(LeaseId(lease.cast_unsigned()));
+                        Operation::PutUntil { key: keep(key), value: keep(value), expiry }
+                    }
+                    KeyChange::Delete { key } => Operation::Delete { key: keep(key) },
+                }));
+                Ok(reply)
+            }
+            Some(Kind::Compact(revision)) => {
+                shard.revisions.compact(*revision)?;
+                Ok(CallReply::default())
+            }
+            Some(Kind::Grant(grant)) => {
+                let key = keep(shard.lease_key(grant.id));
+                if overlay.stamp(key)?.is_some() {
+                    return Err(Refusal::LeaseExists.into());
+                }
+                let ms = grant.ttl.cast_unsigned().saturating_mul(1000);
+                let expiry = Expiry::OwnedLease { ms, owner: call.user };
+                operations.push(Operation::PutUntil { key, value: keep(lease_value(ms)), expiry });
+                Ok(lease_reply(ms))
+            }
+            Some(Kind::Renew(id)) => {
+                let key = keep(shard.lease_key(*id));
+                let ms = lease_ttl_ms(&usable_lease(call, overlay.get(key)?)?.value);
+                operations.push(Operation::Expire { key, expiry: Some(Expiry::Lease(ms)) });
+                Ok(lease_reply(ms))
+            }
+            Some(Kind::Revoke(id)) => {
+                let key = keep(shard.lease_key(*id));
+                usable_lease(call, overlay.get(key)?)?;
+                operations.push(Operation::Delete { key });
+                Ok(CallReply::default())
+            }
+            Some(Kind::Page(_) | Kind::Events(_) | Kind::Lease(_) | Kind::Leases(_) | Kind::Status(_)) | None => {
+                Ok(CallReply::default())
+            }
+        }
+    }
+
+    /// Completes the edits of a command. Call it before `overlay` records them.
+    pub(crate) fn number(
+        &mut self,
+        overlay: &Overlay<'a, '_>,
+        mut edits: Vec<Edit<'a>>,
+        commit: Timestamp,
+    ) -> Result<Vec<Edit<'a>>, DataError> {
+        edits.extend(lease_end::delete_attached(overlay, &self.shard, &edits, commit, &mut self.work, self.arena)?);
+        let edits = numbering::number(overlay, &mut self.shard, edits)?;
+        for key in edits.iter().filter_map(Edit::changed_key).filter(|key| self.shard.is_visible(key)) {
+            if self.bufferable_bytes == 0 {
+                self.replaced.clear();
+                break;
+            }
+            let previous = overlay.read_value(key, copy_version)?;
+            self.bufferable_bytes =
+                self.bufferable_bytes.saturating_sub(RevisionChanges::change_bytes(previous.as_ref()));
+            self.replaced.push(previous);
+        }
+        Ok(edits)
+    }
+
+    /// Returns the size of a write that costs about as much as the keys that the current command has visited.
+    pub(crate) fn cost_bytes(&self) -> usize {
+        self.work.cost_bytes()
+    }
+
+    /// Records the rows of a command, and returns the reply to send instead of `reply`.
+    pub(crate) fn finish(&mut self, reply: Reply, rows: &[LatestRow], commit: Timestamp) -> Reply {
+        if !self.replaced.is_empty() {
+            let all = rows.iter().filter(|row| !row.is_renewed()).map(|row| row.change(commit));
+            let mut changes = Vec::with_capacity(self.replaced.len());
+            changes.extend(all.filter(|change| self.shard.is_visible(&change.key)).zip(self.replaced.drain(..)));
+            self.buffered.push(RevisionChanges { revision: self.shard.revisions.current, commit, changes });
+        }
+        match self.reply.take().filter(|_| reply.commit().is_some()) {
+            Some(own) => Reply::Etcd { commit, reply: Box::new(self.shard.complete(own, self.term)) },
+            None => reply,
+        }
+    }
+
+    /// Returns the revisions for the change buffer.
+    pub(crate) fn into_buffered(self) -> Vec<RevisionChanges> {
+        self.buffered
+    }
+}
+
+fn lease_reply(ttl_ms: u64) -> CallReply {
+    let seconds = ttl_ms.div_ceil(1000).cast_signed();
+    let lease = Lease { granted_seconds: seconds, remaining_seconds: seconds, ..Lease::default() };
+    CallReply { lease: Some(lease), ..CallReply::default() }
+}
+
+fn copy_version(header: VersionHeader, value: &[u8]) -> Versioned {
+    header.with_value(Bytes::copy_from_slice(value))
+}
+
+impl State for Overlay<'_, '_> {
+    fn header(&self, key: &[u8]) -> Result<Option<VersionHeader>, CallError> {
+        Ok(self.stamp(key)?)
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Versioned>, CallError> {
+        Ok(self.read_value(key, copy_version)?)
+    }
+
+    fn walk(&self, range: &KeyRange, visit: Visitor<'_>) -> Result<(), CallError> {
+        let mut last = Ok(false);
+        self.walk_headers(range, true, &mut |key, header| {
+            last = visit(key, header);
+            !matches!(last, Ok(false))
+        })?;
+        last.map(drop)
+    }
+}

@@ -1,0 +1,259 @@
+//! The shard of an etcd keyspace: equal replicas, equal sources of events, and the limits of its history.
+//! `tests/etcd` compares the meaning of requests with a real etcd.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kv_proto::ids::LeaseId;
+use kv_proto::pb::etcd::etcdserverpb::request_op::Request;
+use kv_proto::pb::etcd::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
+use kv_proto::pb::etcd::mvccpb::{Event, KeyValue};
+use kv_proto::pb::etcd::shard::call::Kind;
+use kv_proto::pb::etcd::shard::{self, Call, EventPosition, EventsRequest, LeaseRequest, PageRequest, Refusal};
+
+use super::*;
+use crate::command::{EtcdOperation, Reply};
+use crate::state_machine::SnapshotData;
+
+/// 2027-01-01.
+const START_MS: u64 = 1_798_761_600_000;
+const UNBOUNDED: Bytes = Bytes::from_static(&[0]);
+
+struct Shard {
+    engine: DataEngine,
+    machine: StateMachine,
+    entries: Vec<Entry>,
+    now_ms: u64,
+    _directory: tempfile::TempDir,
+}
+
+impl Shard {
+    fn new() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let engine = open(directory.path());
+        raise_level(&engine, kv_proto::levels::NEWEST);
+        engine.create(NewReplica { counts_revisions: true, ..new_replica(SHARD, 1, HOUR) }).unwrap();
+        Self { machine: machine(&engine, SHARD), engine, entries: Vec::new(), now_ms: START_MS, _directory: directory }
+    }
+
+    fn apply(&mut self, command: EncodedCommand) -> Reply {
+        self.now_ms += 1;
+        let payload = EntryPayload::Normal(CommandBatch::new(Timestamp::from_millis(self.now_ms), &[command]));
+        self.entries.push(Entry { log_id: log_id(self.entries.len() as u64 + 1), payload });
+        reply_to(&self.machine, self.entries.last().unwrap()).0.remove(0)
+    }
+
+    fn native(&mut self, operations: Vec<Operation<'_>>) {
+        self.apply(EncodedCommand::new(&Command { session: None, conditions: Vec::new(), operations }));
+    }
+
+    fn write(&mut self, kind: Kind) -> shard::Reply {
+        let Reply::Etcd { reply, .. } = self.apply(EncodedCommand::etcd(&kind.into(), 0)) else { panic!("no reply") };
+        *reply
+    }
+
+    fn read(&self, kind: Kind) -> shard::Reply {
+        self.engine.view(SHARD).unwrap().etcd_read(&kind.into(), Timestamp(0)).unwrap()
+    }
+
+    /// Returns the first `limit` keys at a revision, and the number of all.
+    fn range(&self, revision: i64, limit: u64) -> Result<(Vec<KeyValue>, i64), Refusal> {
+        let mut request = PageRequest { key: UNBOUNDED, range_end: UNBOUNDED, revision, limit, ..Default::default() };
+        let (mut kvs, mut count) = (Vec::new(), 0);
+        while !request.key.is_empty() {
+            let reply = self.read(Kind::Page(request.clone()));
+            let page = reply.page.clone().ok_or(reply.refusal())?;
+            request.limit -= page.kvs.len() as u64;
+            request.key = page.next_key;
+            count += page.count;
+            kvs.extend(page.kvs);
+        }
+        Ok((kvs, count))
+    }
+
+    fn events(&self, revision: i64, is_buffered: bool) -> Result<Vec<Event>, Refusal> {
+        let view = self.engine.view(SHARD).unwrap();
+        let mut start = Some(EventPosition { revision, offset: 0 });
+        let mut all = Vec::new();
+        while start.map(|start| start.revision) <= view.revision() {
+            let kind = Kind::Events(EventsRequest { range_end: UNBOUNDED, start, prev_kv: true, ..Default::default() });
+            let reply =
+                if is_buffered { view.etcd_read_cached(&kind.into()).unwrap().unwrap() } else { self.read(kind) };
+            let page = reply.events.clone().ok_or(reply.refusal())?;
+            all.extend(page.events);
+            start = page.next;
+        }
+        Ok(all)
+    }
+
+    async fn copy_by_snapshot(&mut self) -> Self {
+        let (meta, view) = snapshots::current(&mut self.machine).await;
+        let mut copy = Self::new();
+        copy.machine.install_snapshot(&meta, SnapshotData::View(view)).await.unwrap();
+        assert_eq!(copy.engine.checksum(SHARD).unwrap(), self.engine.checksum(SHARD).unwrap());
+        copy
+    }
+}
+
+fn txn(operations: impl IntoIterator<Item = Request>) -> Kind {
+    let success = operations.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
+    Kind::Txn(TxnRequest { success, ..Default::default() })
+}
+
+fn put_key(key: impl Into<Bytes>, lease: i64) -> Request {
+    Request::RequestPut(PutRequest { key: key.into(), value: "v".into(), lease, prev_kv: true, ..Default::default() })
+}
+
+fn delete_keys(key: impl Into<Bytes>, range_end: impl Into<Bytes>) -> Request {
+    Request::RequestDeleteRange(DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: true })
+}
+
+fn grant(id: i64) -> Kind {
+    Kind::Grant(LeaseGrantRequest { id, ttl: 60 })
+}
+
+/// Mixes etcd calls with native batches that change a key several times.
+fn random_history(seed: u64) -> Shard {
+    let dice = &mut Dice(seed);
+    let mut shard = Shard::new();
+    for _ in 0..400 {
+        let lease = dice.roll(3) as i64 + 1;
+        let keys = [random_key(dice), random_key(dice), LeaseId(lease as u64).key().to_vec()];
+        let [one, other, _] = keys.clone();
+        let kind = match dice.roll(12) {
+            0 | 1 => grant(lease),
+            2 => Kind::Revoke(lease),
+            3 => txn([delete_keys(one, other), put_key(random_key(dice), 0)]),
+            4..8 => txn([put_key(one, lease), put_key(other, lease - 1)]),
+            _ => {
+                let operation = |_| {
+                    let key = &keys[dice.roll(5) as usize / 2][..];
+                    match dice.roll(5) {
+                        0 => Operation::Put { key, value: b"native" },
+                        1 => Operation::PutUntil { key, value: b"leased", expiry: Expiry::With(LeaseId(1)) },
+                        2 => Operation::Delete { key },
+                        _ => Operation::Expire { key, expiry: Some(Expiry::Lease(9000)) },
+                    }
+                };
+                shard.native((0..4).map(operation).collect());
+                continue;
+            }
+        };
+        shard.write(kind);
+    }
+    shard
+}
+
+#[tokio::test]
+async fn replicas_are_equal_whatever_their_chunks_and_after_a_snapshot() {
+    for seed in 0..4 {
+        let mut leader = random_history(seed);
+        let events = leader.events(2, true).unwrap();
+        assert_eq!(leader.copy_by_snapshot().await.events(1, false).unwrap(), events, "seed {seed}");
+        for chunk_entries in [7, 400] {
+            let mut follower = Shard::new();
+            for chunk in leader.entries.chunks(chunk_entries) {
+                apply(&mut follower.machine, chunk).await;
+            }
+            assert_eq!(follower.engine.checksum(SHARD).unwrap(), leader.engine.checksum(SHARD).unwrap(), "seed {seed}");
+            assert_eq!(follower.events(2, true).unwrap(), events, "seed {seed}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn events_lead_through_every_revision_and_agree_with_ranges_and_leases() {
+    for seed in 0..4 {
+        let shard = random_history(seed);
+        let events = shard.events(1, false).unwrap();
+        let revision_of = |event: &Event| event.kv.as_ref().unwrap().mod_revision;
+        let mut model = BTreeMap::new();
+        for (events, revision) in events.chunk_by(|one, next| revision_of(one) == revision_of(next)).zip(2..) {
+            for event in events {
+                let kv = event.kv.clone().unwrap();
+                assert_eq!((kv.mod_revision, &event.prev_kv), (revision, &model.remove(&kv.key)), "seed {seed}");
+                let before = event.prev_kv.as_ref().map_or((revision, 0), |old| (old.create_revision, old.version));
+                if kv.version > 0 {
+                    assert_eq!((kv.create_revision, kv.version - 1), before, "seed {seed}");
+                    model.insert(kv.key.clone(), kv);
+                }
+            }
+            let expected = (model.values().take(9).cloned().collect(), model.len() as i64);
+            assert_eq!(shard.range(revision, 9), Ok(expected), "seed {seed}, revision {revision}");
+        }
+        assert!(events.len() > 200);
+        for id in 1..=3 {
+            let lease = shard.read(Kind::Lease(LeaseRequest { id, keys_from: Some(Bytes::new()) })).lease;
+            let attached: Vec<_> = model.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect();
+            assert!(lease.is_none_or(|lease| lease.keys == attached), "seed {seed}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_idle_store_frees_deleted_values_and_can_still_be_watched_from_its_revision() {
+    let mut shard = Shard::new();
+    shard.write(txn([put_key("a", 0)]));
+    shard.write(txn([put_key("b", 0), delete_keys("a", "")]));
+    let deleted_at = shard.engine.view(SHARD).unwrap().last_commit();
+    shard.now_ms += 86_400_000;
+    shard.write(grant(1));
+    shard.engine.compact(SHARD).unwrap();
+    assert_eq!(shard.range(2, 1).unwrap().0[0].key, "a", "the retention alone frees no revision");
+
+    let release = shard.engine.view(SHARD).unwrap().revision_to_release(Timestamp::MAX).unwrap().unwrap();
+    assert_eq!(release, EtcdOperation::Release { revision: 3, commit: deleted_at });
+    shard.apply(release.command());
+    shard.engine.flush().await.unwrap();
+    shard.engine.compact(SHARD).unwrap();
+    assert_eq!(shard.engine.store().scan(crate::data_engine::Table::History, &[0], &[0xff]).row().unwrap(), None);
+    for shard in [shard.copy_by_snapshot().await, shard] {
+        let seen = shard.events(3, false).unwrap().into_iter().map(|event| (event.kv.unwrap().key, event.prev_kv));
+        assert_eq!(seen.collect::<Vec<_>>(), [("b".into(), None), ("a".into(), None)]);
+        assert_eq!((shard.events(2, false), shard.range(2, 1)), (Err(Refusal::Compacted), Err(Refusal::Compacted)));
+    }
+}
+
+#[tokio::test]
+async fn a_new_generation_or_a_recovery_raises_the_store_and_its_keys_once() {
+    let mut shard = Shard::new();
+    shard.write(txn([put_key("a", 0)]));
+    let raised = 365 * 86_400_000 * 100 + 200;
+    for _ in 0..2 {
+        shard.apply(EncodedCommand::etcd(&Call::default(), 1));
+        assert_eq!(shard.range(0, 1).unwrap().0[0].mod_revision, raised);
+    }
+    assert_eq!((shard.events(3, false), shard.events(raised, false)), (Err(Refusal::Compacted), Ok(Vec::new())));
+
+    shard.apply(EtcdOperation::Recovered.command());
+    assert!(shard.engine.view(SHARD).unwrap().must_raise(0));
+    let reply = shard.write(txn([put_key("b", 0)]));
+    assert_eq!((reply.compacted, reply.revision), (raised + 300, raised + 301));
+    assert_eq!(shard.range(reply.compacted, 0), Ok((Vec::new(), 1)));
+}
+
+#[tokio::test]
+async fn too_many_keys_refuse_a_deletion_and_outlive_the_command_that_ends_their_lease() {
+    let mut shard = Shard::new();
+    shard.write(grant(1));
+    for group in 0..11 {
+        shard.write(txn((group * 9091..(group + 1) * 9091).map(|number| put_key(format!("{number:06}"), 1))));
+    }
+    assert_eq!(shard.write(txn([put_key("x", 0), delete_keys("0", "2")])).refusal(), Refusal::TooLarge);
+    assert_eq!(shard.range(0, 0), Ok((Vec::new(), 100_001)));
+
+    let revision = shard.write(Kind::Revoke(1)).revision;
+    assert_eq!(shard.events(revision, false).unwrap().len(), 100_000);
+    shard.native(vec![Operation::Release { key: b"100000", lease: LeaseId(1) }]);
+    assert_eq!((shard.range(revision, 0).unwrap().1, shard.range(revision + 1, 0).unwrap().1), (1, 0));
+}
+
+#[tokio::test]
+async fn a_late_cleanup_spares_the_keys_of_a_lease_that_was_granted_again() {
+    let mut shard = Shard::new();
+    for kind in [grant(1), Kind::Revoke(1), grant(1), txn([put_key("a", 1)])] {
+        shard.write(kind);
+    }
+    shard.native(vec![Operation::Release { key: b"a", lease: LeaseId(1) }]);
+    assert_eq!(shard.range(0, 0), Ok((Vec::new(), 1)));
+}
