@@ -20,6 +20,7 @@ mod take_turn;
 mod transact;
 mod writes;
 pub mod delete_range;
+pub mod etcd;
 pub mod increment;
 pub mod scan;
 
@@ -47,7 +48,7 @@ use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{
-    Consistency, Expiry as WireExpiry, ReadOptions, RequestHeader, ResponseHeader, ScanStreamRequest,
+    Consistency, EtcdResponse, Expiry as WireExpiry, ReadOptions, RequestHeader, ResponseHeader, ScanStreamRequest,
 };
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
@@ -258,6 +259,7 @@ kinds! {
     TakeTurn "take_turn",
     DeleteRange "delete_range",
     Increment "increment",
+    Etcd "etcd",
 }
 
 /// The encoded keys of a request.
@@ -329,7 +331,16 @@ impl<'s> RouteInput<'s, '_> {
 
 /// Validates a request and returns its timeout.
 pub fn check(request: &Request, cluster_id: &str, grpc: GrpcTimeout) -> Result<Duration, ServiceError> {
-    let mut violations = Violations::default();
+    check_with(Violations::default(), request, cluster_id, grpc)
+}
+
+/// Like [`check`], with the limits of `violations`.
+pub fn check_with(
+    mut violations: Violations,
+    request: &Request,
+    cluster_id: &str,
+    grpc: GrpcTimeout,
+) -> Result<Duration, ServiceError> {
     kind(request).check(&mut violations);
     violations.finish(header(request), cluster_id, grpc)
 }
@@ -386,6 +397,16 @@ pub fn changes_keys(request: &Request) -> bool {
 #[must_use]
 pub fn adds_data(request: &Request, keyspace: &str) -> bool {
     !header(request).uses_disk_reserve && kind(request).write().is_some_and(|write| write.adds_data(keyspace))
+}
+
+/// Returns the request's name in the audit log.
+#[must_use]
+pub fn audit_name(request: &Request) -> &'static str {
+    if let Request::Etcd(etcd) = request {
+        etcd::audit_name(etcd)
+    } else {
+        LABELS.get(position(request)).unwrap_or(&"")
+    }
 }
 
 /// Returns the user keys to record in the audit log.
@@ -454,6 +475,9 @@ pub fn command(
     keys: &Keys,
     pages: PageEncoding,
 ) -> Result<EncodedCommand, ServiceError> {
+    if let Request::Etcd(etcd) = request {
+        return etcd::command(etcd, call);
+    }
     let context = call.shared.host.context();
     let layout = call.space.layout;
     let is_batch = matches!(request, Request::BatchWrite(_));
@@ -505,6 +529,7 @@ pub fn response(
             let session = validate::session_tag(self::header(request));
             ServiceError::SessionStale { sequence: session.map_or(0, |session| session.sequence.0) }
         }),
+        Reply::Etcd { reply, .. } => Ok(Response::Etcd(EtcdResponse { header: Some(header), reply: Some(reply) })),
         Reply::Counted { .. } => Err(internal("a plain write received the reply to an increment", Outcome::Unknown)),
         Reply::SessionsFull => Err(overloaded("the shard's table of sessions")),
         Reply::Locked => Err(errors::locked(shard)),
@@ -529,6 +554,7 @@ pub async fn read(request: &Request, keys: &Keys, call: &Call<'_>) -> Result<Res
         (Request::BatchGet(batch), Keys::Many(keys)) => {
             Box::pin(batch_get::read(batch, keys, call)).await.map(Response::BatchGet)
         }
+        (Request::Etcd(etcd), _) => Box::pin(etcd::read::read(etcd, call)).await.map(Response::Etcd),
         (Request::TakeTurn(turn), Keys::One(_)) => Box::pin(take_turn::read(turn, call)).await.map(Response::TakeTurn),
         (Request::Scan(scan), Keys::Scan { bounds, from }) => {
             Box::pin(scan::read(scan, bounds, from, call)).await.map(Response::Scan)

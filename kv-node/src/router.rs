@@ -36,6 +36,8 @@ pub struct Space {
     pub layout: Layout,
     /// Whether overwritten versions are kept.
     pub keeps_history: bool,
+    /// Whether it is an etcd keyspace.
+    pub is_etcd: bool,
 }
 
 impl Space {
@@ -137,7 +139,12 @@ impl RoutingState<'_> {
             let why = format!("{} is not a shard of keyspace {:?}", shard.id(), keyspace.name);
             return Err(ServiceError::invalid("header.shard_id", why));
         }
-        Ok(Space { id, layout: layout(keyspace), keeps_history: keyspace.retention_seconds > 0 })
+        Ok(Space {
+            id,
+            layout: layout(keyspace),
+            keeps_history: keyspace.retention_seconds > 0,
+            is_etcd: keyspace.etcd.is_some(),
+        })
     }
 
     fn named_shard(&self, header: &RequestHeader) -> Result<Option<&Arc<ShardInfo>>, ServiceError> {

@@ -12,6 +12,7 @@
 
 mod counters;
 mod delete_range;
+mod etcd;
 mod forward;
 mod lag;
 mod lease_access;
@@ -286,7 +287,7 @@ impl Server {
         grpc: GrpcTimeout,
         arrived: Instant,
     ) -> Result<Admission, AccessError> {
-        let timeout = requests::check(request, self.shared.cluster_id(), grpc)?;
+        let timeout = self.validate(request, grpc)?;
         let view = self.shared.view.load();
         if *caller != Caller::Node && view.access().is_required() {
             // Forwarded requests skip the keyspace policy, so only nodes may mark a request as forwarded.

@@ -99,6 +99,7 @@ pub async fn apply(replica: &Replica, base: &Records, change: &Change) -> Result
         | Reply::Prepared(_)
         | Reply::Aborted
         | Reply::Moved
+        | Reply::Etcd { .. }
         | Reply::NotOwner { .. }
         | Reply::ClockAhead { .. } => Err(StoreError::Refused("the catalog's commands carry no session".into())),
     }

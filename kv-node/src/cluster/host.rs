@@ -356,8 +356,8 @@ impl Host {
 /// Returns the parameters for reopening a stored replica.
 fn spec(view: &CatalogView, record: ReplicaRecord) -> ReplicaSpec {
     let initialize = view.shard(record.shard).and_then(|info| initial_voters(info, record.replica));
-    let ReplicaRecord { shard, replica, range, range_epoch, retention, .. } = record;
-    ReplicaSpec { shard, replica, range, range_epoch, retention, initialize }
+    let ReplicaRecord { shard, replica, range, range_epoch, retention, counts_revisions, .. } = record;
+    ReplicaSpec { shard, replica, range, range_epoch, retention, counts_revisions, initialize }
 }
 
 /// Runs `act` on each item, [`CONCURRENCY_MAX`] at a time, for at most `within`. Returns the number of unfinished

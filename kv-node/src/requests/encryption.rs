@@ -36,6 +36,7 @@ pub fn encrypt(request: &mut Request, cipher: &TenantCipher) -> Result<(), Servi
         | Request::BatchGet(_)
         | Request::Scan(_)
         | Request::TakeSnapshot(_)
+        | Request::Etcd(_)
         | Request::TakeTurn(_) => {}
         // The leader computes and encrypts the new value.
         Request::Increment(_) => {}
@@ -98,6 +99,7 @@ pub fn decrypt(response: &mut Response, cipher: &TenantCipher) -> Result<(), Ser
         | Response::Participate(_)
         | Response::TakeSnapshot(_)
         | Response::TakeTurn(_)
+        | Response::Etcd(_)
         | Response::Failure(_) => return Ok(()),
     };
     // A keys-only scan returns empty values.

@@ -33,6 +33,7 @@ pub fn is_noteworthy(response: &Response) -> bool {
         | Response::Participate(_)
         | Response::TakeSnapshot(_)
         | Response::TakeTurn(_)
+        | Response::Etcd(_)
         | Response::Failure(_) => false,
     }
 }

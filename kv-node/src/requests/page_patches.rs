@@ -79,7 +79,12 @@ mod tests {
         assert!(is_patchable(&(vec![condition], puts.into())));
         assert!(!is_patchable(&(vec![], puts.into())) && !is_patchable(&(vec![condition], vec![puts[3]])));
 
-        let base = Versioned { commit: Timestamp(5), value: vec![1; 512].into(), ends: Lifetime::Never };
+        let base = Versioned {
+            commit: Timestamp(5),
+            value: vec![1; 512].into(),
+            ends: Lifetime::Never,
+            revisions: kv_raft::command::KeyRevisions::NONE,
+        };
         let (mut operations, mut deltas) = (puts, Vec::new());
         replace_puts(&mut operations, |key| (key != cold_page).then(|| base.clone()), &mut deltas);
         let patch = Operation::Patch { key: &page, base: Timestamp(5), value_bytes: 512, delta: &[0, 0, 0, 2, 0, 0] };

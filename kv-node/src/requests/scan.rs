@@ -13,7 +13,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::Layout;
 use kv_proto::levels::{FIRST, RANGE_CALLS};
-use kv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PATTERN_BYTES_MAX};
+use kv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PATTERN_BYTES_MAX, VALUE_BYTES_MAX};
 use kv_proto::pb::v1::{ReadOptions, ScanRequest, ScanResponse};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::{DataError, ReadKeys};
@@ -95,9 +95,11 @@ pub fn entries_max(scan: &ScanRequest) -> usize {
 }
 
 /// Returns the size at which a page ends.
-fn bytes_max(scan: &ScanRequest) -> usize {
+fn bytes_max(scan: &ScanRequest, is_etcd: bool) -> usize {
+    // The last entry of a page may exceed this size, and an etcd keyspace has longer values.
+    let most = PAGE_BYTES_MAX - if is_etcd { kv_proto::etcd::VALUE_BYTES_MAX - VALUE_BYTES_MAX } else { 0 };
     let asked = scan.page_bytes.filter(|bytes| *bytes > 0).and_then(|bytes| usize::try_from(bytes).ok());
-    asked.map_or(PAGE_BYTES_MAX, |bytes| bytes.min(PAGE_BYTES_MAX))
+    asked.map_or(most, |bytes| bytes.min(most))
 }
 
 /// Returns whether a page belongs to a single pass over a snapshot, as in a fast backup or an export.
@@ -195,7 +197,7 @@ async fn read_page(
             within: call.shard.range.clone(),
             layout: call.space.layout,
             entries_max: entries_max(scan),
-            bytes_max: bytes_max(scan),
+            bytes_max: bytes_max(scan, call.space.is_etcd),
             keys_only: scan.keys_only || scan.count_only,
             at,
             deadline: (now + page_time).into_std(),

@@ -262,7 +262,12 @@ fn a_refused_write_reports_the_ttl_by_the_given_clock_and_not_by_the_wall_clock(
     let clock = Clock::new(Duration::ZERO);
     clock.set_basis(TimeBasis::Monotonic(0));
     let ends = Lifetime::At(Timestamp::from_millis(clock.millis().unwrap() + HOUR_MS));
-    let current = Some(Versioned { commit: Timestamp(1), value: Bytes::new(), ends });
+    let current = Some(Versioned {
+        commit: Timestamp(1),
+        value: Bytes::new(),
+        ends,
+        revisions: kv_raft::command::KeyRevisions::NONE,
+    });
     let request = Request::CompareAndSet(kv_proto::pb::v1::CompareAndSetRequest::default());
     let reply = Reply::Refused { condition: 0, current };
     let Ok(Response::CompareAndSet(refusal)) = super::response(&request, ResponseHeader::default(), reply, &clock)

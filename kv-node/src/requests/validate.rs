@@ -121,6 +121,7 @@ pub fn due(given: Duration) -> Duration {
 pub struct Violations {
     violations: Vec<Violation>,
     more: usize,
+    is_etcd_keyspace: bool,
 }
 
 /// Rejects a request for another cluster. Its other violations are irrelevant.
@@ -133,6 +134,12 @@ fn check_cluster(header: &RequestHeader, cluster_id: &str) -> Result<(), Service
 }
 
 impl Violations {
+    /// Returns an empty collection for a request to an etcd keyspace, whose values may be longer.
+    #[must_use]
+    pub fn for_etcd_keyspace() -> Self {
+        Self { is_etcd_keyspace: true, ..Self::default() }
+    }
+
     /// Records a violation of `field`.
     pub fn add(&mut self, field: impl Into<String>, description: impl Into<String>) {
         if self.violations.len() < VIOLATIONS_MAX {
@@ -226,7 +233,8 @@ impl Violations {
 
     /// Checks that a value is not too long.
     pub fn value(&mut self, field: &str, value: &[u8]) {
-        self.at_most(field, value.len(), VALUE_BYTES_MAX);
+        let most = if self.is_etcd_keyspace { kv_proto::etcd::VALUE_BYTES_MAX } else { VALUE_BYTES_MAX };
+        self.at_most(field, value.len(), most);
     }
 
     /// Checks a size limit in bytes.

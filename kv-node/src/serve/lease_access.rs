@@ -77,7 +77,7 @@ impl Server {
         self.shared.audit.refused(Event {
             time_ms: now_ms(),
             who,
-            does: requests::LABELS.get(requests::position(request)).copied().unwrap_or_default().to_owned(),
+            does: requests::audit_name(request).to_owned(),
             keys: key.into_iter().map(|key| keyed(self.shared.keyring.secrets().first(), key)).collect(),
             outcome: error.to_string(),
             ..Event::default()

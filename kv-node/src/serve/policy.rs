@@ -17,6 +17,7 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use super::Server;
 use crate::catalog::CatalogView;
 use crate::catalog::policies::Policy;
+use crate::requests::validate::{GrpcTimeout, Violations};
 use crate::requests::{self, encryption, max_age};
 use crate::security::access::caller::Caller;
 use crate::security::audit::chain::Event;
@@ -41,6 +42,17 @@ pub struct RequestUsage<'r> {
 }
 
 impl Server {
+    /// Validates a request by the limits of its keyspace, and returns its timeout. The keyspace is looked up only for a
+    /// request that fails the usual limits.
+    pub(super) fn validate(&self, request: &Request, grpc: GrpcTimeout) -> Result<Duration, ServiceError> {
+        let cluster_id = self.shared.cluster_id();
+        requests::check(request, cluster_id, grpc).or_else(|error| {
+            let space = self.shared.routing(&self.shared.view.load()).space(requests::header(request));
+            space.ok().filter(|space| space.is_etcd).ok_or(error)?;
+            requests::check_with(Violations::for_etcd_keyspace(), request, cluster_id, grpc)
+        })
+    }
+
     /// Applies the policy of the request's keyspace. Returns the cipher for the response if the keyspace is encrypted.
     pub(super) fn apply_policy(
         &self,
@@ -53,7 +65,7 @@ impl Server {
         };
         let is_write = requests::is_write(request);
         let adds = requests::adds_data(request, &policy.keyspace);
-        let does = requests::LABELS.get(requests::position(request)).copied().unwrap_or_default();
+        let does = requests::audit_name(request);
         let keys = || requests::audit_keys(request);
         self.account(caller, view, policy, &RequestUsage { does, is_write, adds, keys: &keys })?;
         // Keys replicated from a primary cluster keep their original expiry.

@@ -17,6 +17,9 @@ pub(super) fn check_write(call: &local::Call<'_>, request: &Request) -> Result<(
     if requests::needs_disk_space(request) {
         requests::reserve::check_disk_space(call, request)?;
     }
+    if call.space.is_etcd {
+        requests::etcd::refuse_ttls(request)?;
+    }
     call.check_level(requests::level(request))?;
     call.check_link(request)
 }

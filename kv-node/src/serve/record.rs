@@ -41,6 +41,9 @@ impl Server {
 
     /// Counts a completed request in the metrics and the activity series. Returns its record if it needs details.
     fn count_end(&self, request: &Request, arrived: Instant, served: &Served) -> Option<(Record, DetailReasons)> {
+        if requests::etcd::is_long_poll(request) {
+            return None;
+        }
         let took = arrived.elapsed();
         let kind = requests::position(request);
         let header = requests::header(request);

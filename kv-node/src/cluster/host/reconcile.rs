@@ -56,6 +56,7 @@ pub fn plan(
             range,
             range_epoch,
             retention: Duration::from_secs(retention),
+            counts_revisions: view.keyspace_by_id(info.keyspace()).is_some_and(|keyspace| keyspace.etcd.is_some()),
             initialize: initial_voters(info, replica),
         })
     });
@@ -182,6 +183,7 @@ mod tests {
     #[test]
     fn a_replica_that_a_pending_split_creates_is_neither_created_nor_destroyed() {
         let record = |shard: u64, range: KeyRange| ReplicaRecord {
+            counts_revisions: false,
             shard: ShardId(shard),
             replica: ReplicaId(1),
             extent: ExtentId(1),

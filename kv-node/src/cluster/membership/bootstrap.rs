@@ -89,6 +89,7 @@ pub fn first_replica() -> ReplicaSpec {
         range: keys::keyspace_range(SYSTEM_KEYSPACE),
         range_epoch: 0,
         retention: Duration::ZERO,
+        counts_revisions: false,
         initialize: Some(BTreeMap::from([(FIRST_REPLICA, FIRST_NODE)])),
     }
 }

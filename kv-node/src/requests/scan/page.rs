@@ -240,7 +240,12 @@ mod tests {
                 return ScanPage { next: Some(key.clone()), ..page };
             }
             bytes += key.len() + value.len();
-            let versioned = Versioned { commit: Timestamp(1), value: value.clone(), ends: Lifetime::Never };
+            let versioned = Versioned {
+                commit: Timestamp(1),
+                value: value.clone(),
+                ends: Lifetime::Never,
+                revisions: kv_raft::command::KeyRevisions::NONE,
+            };
             page.entries.push(ScanEntry { key: key.clone(), versioned });
         }
         page

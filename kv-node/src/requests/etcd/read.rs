@@ -1,0 +1,91 @@
+//! Serves an etcd call that only reads, from the local replica.
+//!
+//! Invariants: no reply shows revisions that are due to be raised.
+
+use std::time::Duration;
+
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::etcd::shard::call::Kind as CallKind;
+use kv_proto::pb::etcd::shard::{self, EventsRequest, Status};
+use kv_proto::pb::v1::{EtcdRequest, EtcdResponse, ReadOptions};
+use kv_proto::timestamp::Timestamp;
+use kv_raft::command::EncodedCommand;
+use kv_raft::data_engine::{ReadKeys, ReadView};
+use kv_raft::replica::ProposeResults;
+use tokio::time::{Instant, timeout_at};
+
+use super::{ANY_REPLICA, NO_CALL, call_of, serving_generation};
+use crate::admission::DiskUse;
+use crate::requests::Kind as _;
+use crate::requests::local::Call;
+
+/// A replica that has no events to report is at most this far behind its leader.
+const IDLE_STALENESS_MS: u64 = 1000;
+
+pub(in crate::requests) async fn read(request: &EtcdRequest, call: &Call<'_>) -> Result<EtcdResponse, ServiceError> {
+    let asked = call_of(request);
+    let view = match &asked.kind {
+        Some(CallKind::Events(events)) if events.wait_ms > 0 => await_events(events, call).await?,
+        _ => raised_view(request.options(), call).await?,
+    };
+    let applied_index = view.applied().map_or(0, |applied| applied.index);
+    let mut reply = match view.etcd_read_cached(asked).map_err(|error| call.failed(error, None))? {
+        Some(reply) => reply,
+        None => read_from_disk(view, asked.clone(), call).await?,
+    };
+    if let Some(CallKind::Status(with_size)) = asked.kind {
+        reply.status = Some(Status {
+            leader: call.replica.leader().map_or(0, |leader| leader.node.0),
+            applied_index,
+            bytes: if with_size { call.shared.host.context().data().estimated_bytes(call.shard.id()) } else { 0 },
+            is_disk_full: call.shared.admission.admit_write(|| DiskUse::Adds).is_err(),
+        });
+    }
+    Ok(EtcdResponse { header: Some(call.header()), reply: Some(Box::new(reply)) })
+}
+
+async fn read_from_disk(view: ReadView, asked: shard::Call, call: &Call<'_>) -> Result<shard::Reply, ServiceError> {
+    let (view, _cancel_on_drop) = view.cancellable();
+    let now = Timestamp::from_millis(call.shared.clock.millis().unwrap_or(0));
+    call.blocking(move || view.etcd_read(&asked, now)).await?.map_err(|error| call.failed(error, None))
+}
+
+/// Returns a view, after raising the revisions if that is due. A follower then redirects the call to the leader.
+async fn raised_view(options: Option<&ReadOptions>, call: &Call<'_>) -> Result<ReadView, ServiceError> {
+    loop {
+        let generation = serving_generation(call)?;
+        let (view, _) = call.view(options, ReadKeys::Keys(&[])).await?;
+        if !view.must_raise(generation) {
+            return Ok(view);
+        }
+        let results = ProposeResults::default();
+        call.propose(EncodedCommand::etcd(&NO_CALL, generation), results.slot(0), Duration::ZERO)?;
+        call.reply(results.only().await)?;
+    }
+}
+
+/// Returns a view that has the first requested revision or, after the request's wait, one that is known to be recent.
+async fn await_events(request: &EventsRequest, call: &Call<'_>) -> Result<ReadView, ServiceError> {
+    let data = call.shared.host.context().data();
+    let shard = call.shard.id();
+    let mut changes = match data.try_follow(shard) {
+        Some(changes) => changes,
+        None => {
+            let data = data.clone();
+            call.blocking(move || data.follow(shard)).await?.map_err(|error| call.failed(error, None))?
+        }
+    };
+    let now = Instant::now();
+    let until =
+        now + Duration::from_millis(request.wait_ms.into()).min(call.deadline.saturating_duration_since(now) / 2);
+    loop {
+        let view = raised_view(Some(&ANY_REPLICA), call).await?;
+        if view.revision() >= request.start.map(|start| start.revision) {
+            return Ok(view);
+        }
+        drop(view);
+        if timeout_at(until, changes.news()).await.is_err() {
+            return raised_view(Some(&ReadOptions { max_staleness_ms: IDLE_STALENESS_MS, ..ANY_REPLICA }), call).await;
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! The entry points of the etcd frontend into the request path.
+//!
+//! Not here: the calls themselves (`requests::etcd`); retries (kv-etcd).
+
+use std::time::Duration;
+
+use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::limits::TIMEOUT_MS_MAX;
+use kv_proto::pb::etcd::shard::{Call, Reply};
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::pipeline_reply::Response;
+use kv_proto::pb::v1::{EtcdRequest, EtcdResponse, RequestHeader};
+use tokio::time::Instant;
+
+use super::Server;
+use crate::errors::internal;
+use crate::requests::validate::GrpcTimeout;
+use crate::security::access::caller::Caller;
+
+impl Server {
+    /// Serves the first call of a client's request, with authorization, quotas, auditing and admission.
+    pub async fn etcd_call(
+        &self,
+        caller: &Caller,
+        keyspace: &str,
+        call: Call,
+        timeout: Duration,
+    ) -> Result<Reply, ServiceError> {
+        let served = self.call(caller, request(keyspace, call, timeout), GrpcTimeout::Absent).await;
+        reply(served.map_err(|explained| explained.error)?.0)
+    }
+
+    /// Serves a read that continues a request which [`Server::etcd_call`] has authorized, or polls for events.
+    pub async fn etcd_follow_up(&self, keyspace: &str, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
+        let deadline = Instant::now() + Duration::from_millis(timeout_ms(timeout).into());
+        reply(self.execute(&request(keyspace, call, timeout), deadline, Vec::new()).await?)
+    }
+}
+
+fn timeout_ms(timeout: Duration) -> u32 {
+    u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).clamp(1, TIMEOUT_MS_MAX)
+}
+
+fn request(keyspace: &str, call: Call, timeout: Duration) -> Request {
+    let header = RequestHeader { keyspace: keyspace.to_owned(), timeout_ms: timeout_ms(timeout), ..Default::default() };
+    Request::Etcd(EtcdRequest { header: Some(header), call: Some(Box::new(call)) })
+}
+
+fn reply(response: Response) -> Result<Reply, ServiceError> {
+    let Response::Etcd(EtcdResponse { reply: Some(reply), .. }) = response else {
+        return Err(internal("an etcd call had a response of another kind", Outcome::Unknown));
+    };
+    Ok(*reply)
+}
