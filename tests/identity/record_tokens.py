@@ -157,22 +157,30 @@ def keycloak(directory: Path, program: str) -> Json:
 
 
 @contextmanager
-def api_server(directory: Path, program: str, etcd: str, *flags: str) -> Iterator[tuple[int, Path]]:
+def etcd_server(directory: Path, program: str) -> Iterator[str]:
+    """Runs one member of etcd, and yields its URL."""
+    url = f"http://127.0.0.1:{free_port()}"
+    command = [
+        program,
+        f"--data-dir={directory / 'etcd'}",
+        f"--listen-client-urls={url}",
+        f"--advertise-client-urls={url}",
+        f"--listen-peer-urls=http://127.0.0.1:{free_port()}",
+    ]
+    with running(command, directory / "etcd.log"):
+        yield url
+
+
+@contextmanager
+def api_server(directory: Path, program: str, etcd_urls: str, *flags: str) -> Iterator[tuple[int, Path]]:
     """Runs a Kubernetes API server whose administrator has the token SECRET. Yields its port and its CA."""
     key, users, ca = directory / "signing.key", directory / "users.csv", directory / "apiserver.crt"
     subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
     users.write_text(f"{SECRET},admin,1,system:masters\n")
-    store, port = f"http://127.0.0.1:{free_port()}", free_port()
-    store_command = [
-        etcd,
-        f"--data-dir={directory / 'etcd'}",
-        f"--listen-client-urls={store}",
-        f"--advertise-client-urls={store}",
-        f"--listen-peer-urls=http://127.0.0.1:{free_port()}",
-    ]
+    port = free_port()
     command = [
         program,
-        f"--etcd-servers={store}",
+        f"--etcd-servers={etcd_urls}",
         "--bind-address=127.0.0.1",
         "--advertise-address=127.0.0.1",
         "--endpoint-reconciler-type=none",
@@ -186,7 +194,7 @@ def api_server(directory: Path, program: str, etcd: str, *flags: str) -> Iterato
         "--service-cluster-ip-range=10.96.0.0/24",
         *flags,
     ]
-    with running(store_command, directory / "etcd.log"), running(command, directory / "apiserver.log") as check:
+    with running(command, directory / "apiserver.log") as check:
         when_ready(check, lambda: call(f"https://127.0.0.1:{port}/api/v1/namespaces/default", SECRET, ca=ca))
         yield port, ca
 
@@ -199,7 +207,7 @@ def kubernetes(directory: Path, program: str, etcd: str) -> Json:
         request = {"spec": spec | {"expirationSeconds": TOKEN_SECONDS}}
         return str(api("/api/v1/namespaces/shop/serviceaccounts/web/token", request)["status"]["token"])
 
-    with api_server(directory, program, etcd) as (port, ca):
+    with etcd_server(directory, etcd) as url, api_server(directory, program, url) as (port, ca):
         api("/api/v1/namespaces", {"metadata": {"name": "shop"}})
         api("/api/v1/namespaces/shop/serviceaccounts", {"metadata": {"name": "web"}})
         pod = {"serviceAccountName": "web", "containers": [{"name": "web", "image": "web"}]}

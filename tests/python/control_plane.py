@@ -7,8 +7,8 @@ import os
 import re
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from nodes import BINARIES, NET, ROOT, Json, Node, run, until
 
 sys.path.append(str(ROOT / "tests/identity"))
 
-from record_tokens import SECRET, api_server, running
+from record_tokens import SECRET, api_server, etcd_server, running
 
 CRDS = Path(os.environ.get("KUBERNETES_CRDS", "/nonexistent"))
 CLONE_NEWNET = 0x4000_0000
@@ -52,6 +52,7 @@ class ControlPlane:
     directory: Path
     port: int
     ca: Path
+    token: str = SECRET
 
     @property
     def kubeconfig(self) -> Path:
@@ -72,13 +73,15 @@ class ControlPlane:
     def secret(self, name: str) -> dict[str, str]:
         return {key: base64.b64decode(text).decode() for key, text in self.get("secret", name).get("data", {}).items()}
 
-    @contextmanager
-    def controllers(self) -> Iterator[None]:
+    def component(self, program: str, *flags: str) -> AbstractContextManager[Callable[[], None]]:
+        """Runs the controller manager or the scheduler. Yields a function that raises once the program has ended."""
+        command = [program, f"--kubeconfig={self.kubeconfig}", "--secure-port=0", *flags]
+        return running(command, self.directory / f"{program}.log")
+
+    def controllers(self) -> AbstractContextManager[object]:
         """Runs the controllers that create and replace a StatefulSet's pods."""
-        flags = ["--controllers=statefulset,serviceaccount", "--leader-elect=false", "--secure-port=0"]
-        command = ["kube-controller-manager", f"--kubeconfig={self.kubeconfig}", *flags]
-        with running(command, self.directory / "controllers.log"):
-            yield
+        flags = ["--controllers=statefulset,serviceaccount", "--leader-elect=false"]
+        return self.component("kube-controller-manager", *flags)
 
     def schedule(self, workload: Json, name: str, machine: int) -> Json:
         """Creates a pod of a StatefulSet or Job, and binds it to a machine as the scheduler does."""
@@ -95,29 +98,34 @@ class ControlPlane:
 
 
 @contextmanager
-def control_plane() -> Iterator[ControlPlane]:
-    """Has three machines in three zones and the chart's custom resources, and admits only restricted pods."""
-    with (
-        tempfile.TemporaryDirectory(prefix="kv-test-") as name,
-        # The default from Kubernetes 1.35 on.
-        api_server(Path(name), "kube-apiserver", "etcd", "--feature-gates=PodTopologyLabelsAdmission=true") as (
-            port,
-            ca,
-        ),
-    ):
-        plane = ControlPlane(Path(name), port, ca)
+def empty_control_plane(directory: Path, etcd_urls: str, *flags: str) -> Iterator[ControlPlane]:
+    """Runs an API server with these flags, and waits until it is ready."""
+    with api_server(directory, "kube-apiserver", etcd_urls, *flags) as (port, ca):
+        plane = ControlPlane(directory, port, ca)
         server = {"server": f"https://127.0.0.1:{port}", "certificate-authority": str(ca)}
         config = {
             "clusters": [{"name": "test", "cluster": server}],
-            "users": [{"name": "test", "user": {"token": SECRET}}],
+            "users": [{"name": "test", "user": {"token": plane.token}}],
             "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test", "namespace": "test"}}],
             "current-context": "test",
         }
         plane.kubeconfig.write_text(json.dumps(config))
         until(lambda: plane.call("kubectl", "get", "--raw=/readyz"))
+        yield plane
+
+
+@contextmanager
+def control_plane() -> Iterator[ControlPlane]:
+    """Has three machines in three zones and the chart's custom resources, and admits only restricted pods."""
+    with (
+        tempfile.TemporaryDirectory(prefix="kv-test-") as name,
+        etcd_server(Path(name), "etcd") as url,
+        # The default from Kubernetes 1.35 on.
+        empty_control_plane(Path(name), url, "--feature-gates=PodTopologyLabelsAdmission=true") as plane,
+    ):
         restricted = {"pod-security.kubernetes.io/enforce": "restricted"}
         plane.create({"kind": "Namespace", "metadata": {"name": "test", "labels": restricted}})
-        plane.call("kubectl", "create", "configmap", "kube-root-ca.crt", f"--from-file=ca.crt={ca}")
+        plane.call("kubectl", "create", "configmap", "kube-root-ca.crt", f"--from-file=ca.crt={plane.ca}")
         for number in range(3):
             metadata = {"name": f"machine-{number}", "labels": {ZONE_LABEL: f"zone-{number}"}}
             plane.create({"kind": "Node", "metadata": metadata})
