@@ -240,6 +240,18 @@ impl Connected for Connection {
 }
 
 impl Connection {
+    /// Returns whether the client speaks HTTP/2, by ALPN or by the start of its preface. The first bytes have arrived,
+    /// so this does not wait.
+    pub async fn is_http2(&mut self) -> bool {
+        match &mut self.stream {
+            Either::Left(plain) => {
+                let mut start = *b"PRI";
+                plain.peek(&mut start).await.is_ok() && start == *b"PRI"
+            }
+            Either::Right(secured) => secured.get_ref().1.alpn_protocol() == Some(b"h2"),
+        }
+    }
+
     /// A connection that must end does not wait for a peer that has stopped reading.
     fn abort_if_over<T>(&mut self, poll: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         if poll.is_pending() && self.is_over(cx) {

@@ -1,4 +1,4 @@
-//! The server: one node of a cluster, which hosts shard replicas and serves gRPC, REST and Redis clients.
+//! The server: one node of a cluster, which hosts shard replicas and serves gRPC, REST, Redis and etcd clients.
 //!
 //! Modules are declared in the order in which a request passes through them. Each imports only modules declared after
 //! it.
@@ -8,6 +8,7 @@
 #[cfg(not(kv_sim))]
 pub mod run;
 pub mod listen;
+mod etcd;
 pub mod redis;
 pub mod services;
 pub mod serve;

@@ -1,9 +1,10 @@
-//! A node's network listeners (gRPC, HTTP and Redis), and the order of its graceful shutdown.
+//! A node's network listeners (gRPC, HTTP, Redis and etcd), and the order of its graceful shutdown.
 //!
 //! Not here: accepting and limiting connections (`connections`); request handlers (`services`).
 
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod etcd;
 pub mod grpc;
 mod compress;
 mod gate;
@@ -37,7 +38,7 @@ pub trait Listener: Send + Sync {
 }
 
 /// Returns whether a remote client of an insecure cluster must be rejected. The HTTP port may be exposed more widely
-/// than gRPC just for metrics, and operators do not expect an unauthenticated Redis port on the network.
+/// than gRPC just for metrics, and operators do not expect an unauthenticated Redis or etcd port on the network.
 fn is_kept_out(caller: IpAddr, is_secure: bool, config: &Config) -> bool {
     !(is_secure || config.open_to_the_network || caller.to_canonical().is_loopback())
 }

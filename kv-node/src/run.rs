@@ -32,6 +32,7 @@ use crate::admission::Admission;
 use crate::config::Config;
 use crate::connections::port::Port;
 use crate::listen;
+use crate::listen::etcd::EtcdPorts;
 use crate::listen::grpc::{Grpc, Services};
 use crate::listen::http::{Http, Status};
 use crate::listen::redis::RedisPorts;
@@ -181,7 +182,7 @@ async fn reload_on_hangup(mut hangups: Signal, keyring: Arc<Keyring>, config: Ar
 }
 
 async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Result<Ended, RunError> {
-    let Ports { grpc, http: http_listener, redis: redis_ports } = Ports::bind(&mut config).await?;
+    let Ports { grpc, http: http_listener, redis: redis_ports, etcd: etcd_ports } = Ports::bind(&mut config).await?;
     let config = Arc::new(config);
     let (grpc_listener, early_listener) = share(grpc, config.listen)?;
     let mut telemetry = Telemetry::new(&requests::LABELS);
@@ -232,9 +233,11 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     watchers.spawn_boxed(catch_up::check(Arc::clone(&shared), serving.clone()));
     let server = Server::new(Arc::clone(&shared), Arc::clone(&telemetry.edge));
     let redis = RedisPorts::new(server.clone());
-    let services = Services { server, others: redis.add_services(services::node_routes(&node)) };
+    let services = Services { server: server.clone(), others: redis.add_services(services::node_routes(&node)) };
     let grpc = Grpc::start(port(grpc_listener), services, &config).await;
     redis.start(&grpc, redis_ports, port);
+    let etcd = EtcdPorts::start(&server, &grpc, etcd_ports, port);
+    drop(server);
     status.started(Arc::clone(&shared), &grpc);
     watchers.spawn_boxed(supervise("disk forecast", Arc::clone(&shared), serving.clone(), forecast::follow));
     watchers.spawn_boxed(supervise("trace export", Arc::clone(&shared), serving.clone(), spans::export));
@@ -286,7 +289,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     readiness.set("node", Check::Failed("it is stopping".to_owned()));
     let stopping = async {
         serving.cancel();
-        listen::stop(node, &[&redis, &grpc, &http]).await;
+        listen::stop(node, &[&redis, &etcd, &grpc, &http]).await;
         cancel.cancel();
         watchers.close();
         watchers.wait().await;

@@ -34,16 +34,16 @@ addresses() {
     printf 'grpc %s  http://%s%s' "$(grpc_address "$1")" "$(http_address "$1")" "${redis:+  redis://$redis}"
 }
 
-# redis_address N VARIABLE DEFAULT: prints node N's Redis address, with the base port from VARIABLE or else DEFAULT. A
-# default port that is in use, for example by another local cluster, is skipped.
-redis_address() {
+# client_address N VARIABLE DEFAULT PROTOCOL: prints node N's address for Redis or etcd, with the base port from VARIABLE
+# or else DEFAULT. A default port that is in use, for example by another local cluster, is skipped.
+client_address() {
     local port=$((${!2:-$3} + $1))
     if ! port_taken "$port"; then
         printf '127.0.0.1:%d' "$port"
     elif [[ -n "${!2:-}" ]]; then
         die "node $1: port $port is taken$(port_holder "$port"); choose others with $2"
     else
-        note "node $1 serves no Redis clients on port $port, which is taken$(port_holder "$port"); choose others with $2"
+        note "node $1 serves no $4 clients on port $port, which is taken$(port_holder "$port"); choose others with $2"
     fi
 }
 
@@ -138,18 +138,22 @@ require_free_ports() {
 
 # Starts node N with the arguments that `prepare` saved.
 launch() {
-    local dir pid arguments redis cluster budget=512MiB
+    local dir pid arguments redis cluster etcd='' budget=512MiB
     dir="$(node_dir "$1")"
     require_free_ports "$1"
     mapfile -t arguments <"$dir/arguments"
-    redis="$(redis_address "$1" KV_BASE_REDIS_PORT 7200)" || exit
-    cluster="$(redis_address "$1" KV_BASE_REDIS_CLUSTER_PORT 7300)" || exit
+    redis="$(client_address "$1" KV_BASE_REDIS_PORT 7200 Redis)" || exit
+    cluster="$(client_address "$1" KV_BASE_REDIS_CLUSTER_PORT 7300 Redis)" || exit
+    # A cluster on other ports may run beside the default one, and must not compete for its etcd ports.
+    if [[ -n "${KV_BASE_ETCD_PORT:-}" || "$(grpc_address 0)" == *:7000 ]]; then
+        etcd="$(client_address "$1" KV_BASE_ETCD_PORT 7400 etcd)" || exit
+    fi
     printf '%s' "$redis" >"$dir/redis"
     # The nodes share this machine, so their budget is fixed. The variable must not override a configuration file.
     if grep -Eqs '^[^#=]*memory_budget' -- "${KV_CONFIG:-}"; then budget=; fi
     # Use variables rather than flags, since older builds ignore them. The node must not inherit this script's lock.
     KV_REDIS_LISTEN="$redis" KV_REDIS_CLUSTER_LISTEN="$cluster" KV_MEMORY_BUDGET="${KV_MEMORY_BUDGET:-$budget}" \
-        setsid "$NODE_BINARY" "${arguments[@]}" >>"$dir/log" 2>&1 </dev/null 9>&- &
+        KV_ETCD_LISTEN="$etcd" setsid "$NODE_BINARY" "${arguments[@]}" >>"$dir/log" 2>&1 </dev/null 9>&- &
     pid=$!
     disown "$pid"
     printf '%d\n' "$pid" >"$dir/pid"

@@ -39,18 +39,24 @@ pub(super) fn check(config: &Config) -> Vec<SettingError> {
     );
     address(&mut need, "advertise", &config.advertise, PORT);
     address(&mut need, "http_advertise", &config.http_advertise, HTTP_PORT);
-    let ports = [
+    let mut ports = vec![
         ("listen", Some(config.listen)),
         ("http_listen", Some(config.http_listen)),
         ("redis_listen", config.redis_listen),
         ("redis_cluster_listen", config.redis_cluster_listen),
     ];
-    for (at, (key, address)) in ports.into_iter().enumerate() {
+    ports.extend(config.etcd_listen.iter().map(|etcd| ("etcd_listen", Some(etcd.address))));
+    for (at, (key, address)) in ports.iter().copied().enumerate() {
         let Some(address) = address.filter(|address| address.port() != 0) else { continue };
         if let Some((other, _)) = ports.iter().take(at).find(|(_, other)| *other == Some(address)) {
             need(false, key, format!("is {address}, the same as {other}: choose another port"));
         }
     }
+    need(
+        (100..=3_600_000).contains(&config.etcd_progress_interval.as_millis()),
+        "etcd_progress_interval",
+        "must be from 100ms to 1h".to_owned(),
+    );
     need(
         config.redis_notifications.chars().all(|letter| "KEAg$lshzxetmdn".contains(letter)),
         "redis_notifications",

@@ -53,6 +53,12 @@ impl Config {
         if self.memory_budget == 0 { (budget / 4).max(budget.min(FALLBACK_BUDGET_BYTES)) } else { budget }
     }
 
+    /// Returns the memory for the responses and watches of etcd clients. Like a large Redis command, an unpaged list is
+    /// a short peak. Most responses exist twice while they are encoded.
+    pub(crate) fn etcd_budget(&self) -> u64 {
+        self.large_command_budget() / 2
+    }
+
     /// Returns the part of the budget that replaces the disk of a memory node.
     pub(crate) fn memory_file_bytes(&self) -> u64 {
         self.memory_budget() / 2

@@ -24,6 +24,7 @@ mod memory_limit;
 mod cpu_quota;
 mod cgroups;
 mod settings;
+pub mod etcd_address;
 mod units;
 
 use kv_proto::limits::KEYSPACE_SHARDS_MAX;

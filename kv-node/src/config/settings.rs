@@ -11,6 +11,7 @@ use kv_net::compression::Compression;
 use kv_proto::duration::months_warning;
 use kv_proto::levels::NEWEST;
 
+use super::etcd_address::{self, EtcdAddress};
 use super::units::{
     compression, duration, list, log_format, optional_socket, path, plain, size, socket, storage, weight,
 };
@@ -139,6 +140,13 @@ settings! {
         "Redis version to announce, by which client libraries choose their commands [default: 7.4.0, or 7.2.4 below \
          feature level 13]";
 
+    ["etcd"]
+    etcd_listen: Vec<EtcdAddress> = Vec::new(), etcd_address "ADDRESSES", OnRestart,
+        "Addresses to listen on for etcd clients, comma-separated, each as ADDRESS or ADDRESS=KEYSPACE; the default \
+         keyspace is `etcd`; disabled unless set";
+    etcd_progress_interval: Duration = Duration::from_secs(5), duration "DURATION", OnRestart,
+        "Interval of progress notifications for idle etcd watches that request them";
+
     ["Bootstrap and placement"]
     bootstrap: bool = false, plain "BOOL", OnRestart,
         "Create a new cluster if the data directory is empty; with join, only if this node is listed first and all \
@@ -183,8 +191,8 @@ settings! {
     jwt_roles: String = "roles".to_owned(), plain "CLAIM", OnRestart,
         "JWT claim that lists roles, such as realm_access.roles; a token without roles acts as the user it names";
     open_to_the_network: bool = false, plain "BOOL", OnRestart,
-        "Allow creating or joining a cluster without a secret on a non-loopback address, and serve REST, the console \
-         and Redis there: every client has full access";
+        "Allow creating or joining a cluster without a secret on a non-loopback address, and serve REST, the console, \
+         Redis and etcd there: every client has full access";
 
     ["Logging and tracing"]
     log: String = "info".to_owned(), plain "FILTER", Live,

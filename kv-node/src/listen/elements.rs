@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use kv_proto::errors::ServiceError;
+use kv_proto::etcd::TXN_ELEMENTS_MAX;
 use kv_proto::limits::{BATCH_OPERATIONS_MAX, MESSAGE_BYTES_MAX};
 use prost::Message as _;
 use prost_types::field_descriptor_proto::Label;
@@ -18,6 +19,8 @@ use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 const LIST_MESSAGES_MAX: usize = 4 * BATCH_OPERATIONS_MAX;
 /// The most messages in all lists of a request. A valid operation takes more than six bytes.
 const MESSAGES_MAX: usize = MESSAGE_BYTES_MAX / 6;
+/// The same for a request of the etcd API. Up to this limit, the etcd frontend refuses a request with etcd's error.
+const ETCD_MESSAGES_MAX: usize = 2 * TXN_ELEMENTS_MAX;
 /// The most strings in all lists of a request, as for a command on the Redis port.
 const STRINGS_MAX: usize = 4 << 20;
 /// The size of an empty element.
@@ -47,7 +50,8 @@ struct Field {
 
 impl Schema {
     fn load() -> Self {
-        let files = FileDescriptorSet::decode(kv_proto::FILE_DESCRIPTOR_SET).expect("the build wrote it").file;
+        let files = [kv_proto::FILE_DESCRIPTOR_SET, kv_proto::ETCD_DESCRIPTOR_SET].concat();
+        let files = FileDescriptorSet::decode(&*files).expect("the build wrote it").file;
         let mut types: Vec<(String, &DescriptorProto)> = Vec::new();
         let mut scopes: Vec<_> =
             files.iter().map(|file| (format!(".{}", file.package()), &file.message_type)).collect();
@@ -62,7 +66,8 @@ impl Schema {
         let field = |field: &FieldDescriptorProto| Field {
             number: field.number().unsigned_abs().into(),
             is_list: field.label() == Label::Repeated,
-            message: index_of(field.type_name()),
+            // kv.proto has only a placeholder for the type that is really decoded.
+            message: index_of(if field.type_name() == ".kv.v1.EtcdCall" { ".shard.Call" } else { field.type_name() }),
         };
         let messages = types.iter().map(|(_, message)| message.field.iter().map(field).collect()).collect();
         let mut requests = BTreeMap::new();
@@ -104,6 +109,7 @@ pub(super) struct ElementCounter {
     varint: u64,
     varint_bits: u32,
     messages: usize,
+    messages_max: usize,
     strings: usize,
 }
 
@@ -127,15 +133,17 @@ impl ElementCounter {
             return None;
         }
         let fields = SCHEMA.messages.get(*SCHEMA.requests.get(path)?)?;
+        let messages_max = if path.starts_with("/etcdserverpb.") { ETCD_MESSAGES_MAX } else { MESSAGES_MAX };
         Some(Self {
             open: vec![OpenMessage { fields, end: bytes, listed_messages: 0 }],
-            is_deep: bytes > MESSAGES_MAX * ELEMENT_BYTES_MIN,
+            is_deep: bytes > messages_max * ELEMENT_BYTES_MIN,
             offset: 0,
             skip_until: 0,
             expected: Expected::Tag,
             varint: 0,
             varint_bits: 0,
             messages: 0,
+            messages_max,
             strings: 0,
         })
     }
@@ -183,7 +191,7 @@ impl ElementCounter {
                 let end = at + length.ok_or_else(malformed)?;
                 if field.is_list && field.message.is_some() {
                     count(&mut message.listed_messages, LIST_MESSAGES_MAX, "elements in a list")?;
-                    count(&mut self.messages, MESSAGES_MAX, "elements")?;
+                    count(&mut self.messages, self.messages_max, "elements")?;
                 } else if field.is_list {
                     count(&mut self.strings, STRINGS_MAX, "strings")?;
                 }
@@ -216,6 +224,23 @@ mod tests {
     fn batches(count: usize, operations: usize, operation: &WriteOperation) -> Vec<PipelineCall> {
         let batch = BatchWriteRequest { operations: vec![operation.clone(); operations], ..Default::default() };
         vec![PipelineCall { id: 300, request: Some(Request::BatchWrite(batch)) }; count]
+    }
+
+    #[test]
+    fn nested_etcd_transactions_are_counted_on_both_ports() {
+        use kv_proto::pb::etcd::etcdserverpb::{RequestOp, TxnRequest, request_op};
+        use kv_proto::pb::etcd::shard::call::Kind;
+        use kv_proto::pb::v1::EtcdRequest;
+
+        let txn = |operation, count| TxnRequest { success: vec![operation; count], ..Default::default() };
+        let nested = RequestOp { request: Some(request_op::Request::RequestTxn(txn(RequestOp::default(), 1000))) };
+        let large = txn(nested, 70);
+        let feed = |path, message: Vec<u8>| ElementCounter::new(path, message.len()).unwrap().feed(&message);
+        assert!(feed("/etcdserverpb.KV/Txn", large.encode_to_vec()).is_err());
+        let request = Request::Etcd(EtcdRequest { header: None, call: Some(Box::new(Kind::Txn(large).into())) });
+        let one = PipelineRequest { calls: vec![PipelineCall { id: 1, request: Some(request) }] }.encode_to_vec();
+        assert!(feed("/kv.v1.KvService/Pipeline", one.repeat(19)).is_ok());
+        assert!(feed("/kv.v1.KvService/Pipeline", one.repeat(21)).is_err());
     }
 
     #[test]

@@ -42,19 +42,45 @@ pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Re
         }
         Err(error) if is_login_check(&request) => Status::from(error).into_http(),
         Err(error) => {
-            let who = caller(&shared, request.extensions().get(), &request).unwrap_or_default();
-            shared.audit.refused(Event {
-                time_ms: now_ms(),
-                who: who.name(shared.view.load().access()),
-                from: Peer::origin(request.extensions().get()),
-                // Omit unknown method names, so that a client cannot fill the log with invented ones.
-                does: access_rule(request.uri().path())
-                    .map_or_else(|| "an unknown call".to_owned(), |_| call(request.uri().path()).to_owned()),
-                outcome: error.to_string(),
-                ..Event::default()
-            });
+            let path = request.uri().path();
+            // Omit unknown method names, so that a client cannot fill the log with invented ones.
+            audit_refusal(&shared, &request, access_rule(path).map_or("an unknown call", |_| call(path)), &error);
             Status::from(error).into_http()
         }
+    }
+}
+
+/// Identifies the caller of a request that is not for one of kv's services. A refusal is audited as the action `does`.
+pub(super) fn authenticate(shared: &NodeShared, request: &Request, does: &str) -> Result<Caller, ServiceError> {
+    let peer = request.extensions().get::<Peer>();
+    let verified = caller(shared, peer, request).and_then(|caller| {
+        let view = shared.view.load();
+        shared.authenticate(&caller, &view)?;
+        note_if_anonymous(shared, &caller, peer, view.access().mode);
+        Ok(caller)
+    });
+    verified.inspect_err(|error| audit_refusal(shared, request, does, error))
+}
+
+fn audit_refusal(shared: &NodeShared, request: &Request, does: &str, error: &ServiceError) {
+    let who = caller(shared, request.extensions().get(), request).unwrap_or_default();
+    shared.audit.refused(Event {
+        time_ms: now_ms(),
+        who: who.name(shared.view.load().access()),
+        from: Peer::origin(request.extensions().get()),
+        does: does.to_owned(),
+        outcome: error.to_string(),
+        ..Event::default()
+    });
+}
+
+/// Records a client that would be refused once the cluster requires authentication.
+fn note_if_anonymous(shared: &NodeShared, caller: &Caller, peer: Option<&Peer>, mode: SecurityMode) {
+    if *caller == Caller::Anonymous
+        && mode == SecurityMode::Started
+        && let Some(peer) = peer
+    {
+        shared.anonymous_clients.note(peer.address.ip());
     }
 }
 
@@ -65,9 +91,12 @@ fn is_login_check(request: &Request) -> bool {
     if request.extensions().get::<kv_web::ActionAttempt>().is_some() {
         return false;
     }
-    request.uri().path() == GetCallerRequest::PATH
-        && !request.headers().contains_key(AUTHORIZATION)
-        && request.extensions().get::<Peer>().and_then(proven).is_none()
+    request.uri().path() == GetCallerRequest::PATH && is_anonymous(request)
+}
+
+/// Whether a request has neither a token nor a client certificate.
+pub(super) fn is_anonymous(request: &Request) -> bool {
+    !request.headers().contains_key(AUTHORIZATION) && request.extensions().get::<Peer>().and_then(proven).is_none()
 }
 
 /// Whether the cluster accepts the caller's credentials, or needs none. [`admit`] also passes calls for which this is
@@ -95,12 +124,7 @@ fn authorize(shared: &NodeShared, request: &Request) -> Result<(Caller, Option<P
         Err(_) if access_rule == Some(AccessRule::PerMessage) => return Ok((caller, None)),
         permissions => permissions?,
     };
-    if caller == Caller::Anonymous
-        && access.mode == SecurityMode::Started
-        && let Some(peer) = peer
-    {
-        shared.anonymous_clients.note(peer.address.ip());
-    }
+    note_if_anonymous(shared, &caller, peer, access.mode);
     let denied = |what: &str| ServiceError::PermissionDenied { who: permissions.name(), what: what.to_owned() };
     match (access_rule, &permissions) {
         (Some(AccessRule::Node), _) if access.is_required() && caller != Caller::Node => Err(denied("act as a node")),

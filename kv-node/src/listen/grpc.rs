@@ -5,7 +5,7 @@
 //!
 //! Not here: request handlers (`services`); node-wide request budgets (`admission`).
 
-mod http2;
+pub(super) mod http2;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,6 +53,7 @@ pub struct Grpc {
     streams: TaskTracker,
     stop_streams: CancellationToken,
     health: HealthReporter,
+    pub(super) message_budgets: http2::MessageBudgets,
     /// All services behind the authentication middleware, for in-process calls from other protocols.
     pub routes: axum::Router,
     /// The connection limiter that all protocols share.
@@ -81,7 +82,8 @@ impl Grpc {
         let api = KvApi::new(services.server.clone(), streams.clone(), stop_streams.clone());
         let routes = axum::Router::new();
         let feeds = Arc::clone(api.feeds());
-        let mut grpc = Self { serving, limits, routes, feeds, streams, stop_streams, health };
+        let message_budgets = http2::MessageBudgets::new(config);
+        let mut grpc = Self { serving, limits, routes, feeds, streams, stop_streams, health, message_budgets };
         let shared = Arc::clone(services.server.shared());
         shared.connection_limiter.get_or_init(|| Arc::clone(&grpc.limits)).set_clients_max(shared.connection_limit());
         let admission = Arc::clone(&shared.admission);
@@ -100,7 +102,9 @@ impl Grpc {
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let routes = with_reflection(services.others.add_service(api).add_service(health_service));
         let unsent = UnsentResponses::default();
-        grpc.serving.tasks().spawn_boxed(unsent.clone().run(admission, grpc.serving.stop().clone()));
+        grpc.serving
+            .tasks()
+            .spawn_boxed(unsent.clone().run(move || admission.answers_need_room(), grpc.serving.stop().clone()));
         let state =
             Arc::new(CallState { shared, unsent, compression, unauthenticated_messages: PartialMessages::new(0) });
         grpc.routes = routes
@@ -109,8 +113,8 @@ impl Grpc {
             .layer(axum::middleware::from_fn(overdue::answer))
             .layer(axum::middleware::from_fn_with_state(state, admit_contained));
         let routes = grpc.routes.clone().layer(axum::middleware::from_fn(limits::admit));
-        let server = http2::Http2Server::new(Routes::from(routes), config).serve(connections);
-        grpc.serving.run("the gRPC listener", SHUTDOWN_TIMEOUT, server);
+        let server = http2::Http2Server::new(Routes::from(routes), config, grpc.message_budgets.clone());
+        grpc.serving.run("the gRPC listener", SHUTDOWN_TIMEOUT, server.serve(Box::pin(connections)));
         grpc.follow(readiness).await;
         grpc
     }

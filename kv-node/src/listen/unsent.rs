@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::admission::{Admission, Permit};
+use crate::admission::Permit;
 use crate::panics;
 
 /// Size of the chunks passed to the transport: one HTTP/2 frame.
@@ -96,9 +96,9 @@ impl UnsentResponses {
     }
 
     /// Drops stalled responses whenever the response budget is low, until `stop` is cancelled.
-    pub(super) async fn run(self, admission: Arc<Admission>, stop: CancellationToken) {
+    pub(super) async fn run(self, is_budget_low: impl Fn() -> bool, stop: CancellationToken) {
         while stop.run_until_cancelled(tokio::time::sleep(STALL_POLL_INTERVAL)).await.is_some() {
-            let dropped = self.drop_stalled(admission.answers_need_room());
+            let dropped = self.drop_stalled(is_budget_low());
             if dropped > 0 {
                 tracing::warn!(answers = dropped, "dropped unread responses to free memory");
             }
@@ -208,6 +208,7 @@ mod tests {
     use futures::{FutureExt as _, StreamExt as _};
 
     use super::*;
+    use crate::admission::Admission;
 
     const LONG: usize = 3 * CHUNK_BYTES + 1;
 

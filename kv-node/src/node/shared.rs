@@ -22,6 +22,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use super::backup_runs::BackupRuns;
 use crate::admission::Admission;
 use crate::catalog::current::CurrentCatalog;
+use crate::catalog::edits::keyspaces::default_replicas;
 use crate::catalog::{CatalogView, Leaders};
 use crate::cluster::controller::observed::SharedObservation;
 use crate::cluster::editor::Editor;
@@ -192,6 +193,15 @@ impl NodeShared {
             }
             AccessError::Unchecked
         })
+    }
+
+    /// Returns the replica count for a keyspace that is created on first use, or `None` until the initial nodes have
+    /// joined. The count is explicit, because the default of earlier releases is 1 while one of three nodes is down.
+    pub(crate) fn first_use_replicas(&self) -> Option<u32> {
+        let view = self.view.load();
+        let replicas = default_replicas(view.members().count());
+        // The keyspace `default` is created once the initial nodes have joined.
+        (replicas > 1 || view.catalog().keyspaces.len() > 1).then_some(replicas)
     }
 
     /// Counts a connection towards the limit of its user's tenant, if any. Fails if the limit is reached.

@@ -65,6 +65,37 @@ pub struct EdgeMetrics {
     pub named_locks: NamedLockWaits,
     /// Metrics of Redis command execution.
     pub redis: RedisMetrics,
+    /// Metrics of the etcd ports.
+    pub etcd: EtcdMetrics,
+}
+
+/// Metrics of the etcd ports. The calls that they make to shards also count as requests of the node.
+#[derive(Debug, Default)]
+pub struct EtcdMetrics {
+    requests: Family<FailureLabels, Counter>,
+    /// Open watches.
+    pub watches: Gauge,
+    /// Watches that fell behind the node's feed.
+    pub slow_watches: Counter,
+}
+
+impl EtcdMetrics {
+    fn new(registry: &mut Registry) -> Self {
+        let own = Self::default();
+        let help = "Requests and streams of etcd clients, by method and result";
+        registry.register("kv_etcd_requests", help, own.requests.clone());
+        registry.register("kv_etcd_watches", "Open watches of etcd clients", own.watches.clone());
+        let help = "Times that an etcd watch fell behind and had to catch up";
+        registry.register("kv_etcd_slow_watches", help, own.slow_watches.clone());
+        // A family without a series is not exported.
+        own.requests.get_or_create(&[("method", "Range"), ("result", "ok")]).inc_by(0);
+        own
+    }
+
+    /// Counts a request, or the start of a stream.
+    pub fn count(&self, method: &'static str, is_ok: bool) {
+        self.requests.get_or_create(&[("method", method), ("result", if is_ok { "ok" } else { "error" })]).inc();
+    }
 }
 
 /// Metrics of the Redis commands that this node executes.
@@ -133,6 +164,7 @@ impl EdgeMetrics {
             compression: CompressionMetrics::new(registry, "kv_response", "responses that clients asked to compress"),
             named_locks: NamedLockWaits::new(registry),
             redis: RedisMetrics::new(registry),
+            etcd: EtcdMetrics::new(registry),
         };
         let help = "Requests that a rate limit rejected, by the kind and name of the limit's owner";
         registry.register("kv_requests_rate_limited", help, metrics.rate_limited.clone());
@@ -140,7 +172,7 @@ impl EdgeMetrics {
         registry.register("kv_transactions", help, metrics.transactions.clone());
         let help = "Abandoned or blocking transactions that this node resolved";
         registry.register("kv_transactions_recovered", help, metrics.transactions_ended.clone());
-        registry.register("kv_connections", "Open gRPC and Redis connections", metrics.connections.clone());
+        registry.register("kv_connections", "Open gRPC, Redis and etcd connections", metrics.connections.clone());
         let help = "Connections closed because of the connection limit or a handshake timeout";
         registry.register("kv_connections_refused", help, metrics.connections_refused.clone());
         registry.register("kv_streams", "Open pipelined streams", metrics.streams.clone());

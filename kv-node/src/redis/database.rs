@@ -32,7 +32,6 @@ use tokio::time::{Instant, sleep};
 use super::large_rounds::{LargeRoundClaim, LargeRounds};
 use super::tasks::Tasks;
 use super::{LARGE_JOB_TIMEOUT, unknown};
-use crate::catalog::edits::keyspaces::default_replicas;
 use crate::errors::internal;
 use crate::node::NodeShared;
 use crate::refusals::refused;
@@ -137,7 +136,10 @@ impl Databases {
     }
 
     async fn create(&self, name: &str) -> Result<Space, ServiceError> {
-        let replicas = self.replicas().ok_or_else(|| creating("the cluster is waiting for its initial nodes"))?;
+        let replicas = self
+            .shared()
+            .first_use_replicas()
+            .ok_or_else(|| creating("the cluster is waiting for its initial nodes"))?;
         let mut request =
             tonic::Request::new(CreateKeyspaceRequest { name: name.to_owned(), replicas, ..Default::default() });
         request.extensions_mut().insert(Caller::Node);
@@ -146,15 +148,6 @@ impl Databases {
             .err()
             .map_or_else(|| "its shards are electing leaders".to_owned(), |status| status.message().to_owned());
         self.space(name.to_owned()).map_err(|_| creating(&format!("keyspace {name:?} is being created: {why}")))
-    }
-
-    /// Returns the replica count for a new database, or `None` until the initial nodes have joined. The count is explicit,
-    /// because the default of earlier releases is 1 while one of three nodes is down.
-    pub(super) fn replicas(&self) -> Option<u32> {
-        let view = self.shared().view.load();
-        let replicas = default_replicas(view.members().count());
-        // The keyspace `default` is created once the initial nodes have joined.
-        (replicas > 1 || view.catalog().keyspaces.len() > 1).then_some(replicas)
     }
 
     fn shared(&self) -> &Arc<NodeShared> {

@@ -216,7 +216,7 @@ impl Node for NodeAdapter {
             replicas: view
                 .keyspace(&keyspace(0))
                 .map(|keyspace| keyspace.replicas)
-                .or(self.redis.databases.replicas())
+                .or(shared.first_use_replicas())
                 .unwrap_or(1),
             memory_budget: shared.config.memory_budget(),
             system_memory: shared.config.memory_limit.as_ref().map(|limit| limit.bytes),

@@ -13,12 +13,14 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use kv_net::listen::{BindError, TcpListener, bind, bind_socket};
+use kv_proto::etcd::DEFAULT_KEYSPACE;
 use kv_redis::Port as Clients;
 use socket2::SockRef;
 use tokio::net::TcpSocket;
 
 use super::RunError;
 use crate::config::Config;
+use crate::config::etcd_address::EtcdAddress;
 use crate::node::shared::NodeShared;
 
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -28,6 +30,8 @@ pub(super) struct Ports {
     pub(super) grpc: TcpListener,
     pub(super) http: TcpListener,
     pub(super) redis: Vec<(Clients, SocketAddr, TcpListener)>,
+    /// Each with the name of its keyspace.
+    pub(super) etcd: Vec<(String, TcpListener)>,
 }
 
 impl Ports {
@@ -45,6 +49,10 @@ impl Ports {
                 redis.push((clients, *address, listener));
             }
         }
+        let mut etcd = Vec::new();
+        for EtcdAddress { address, keyspace } in &mut config.etcd_listen {
+            etcd.push((keyspace.clone(), bind_setting("etcd-listen", address).await?));
+        }
         for (advertised, bound) in
             [(&mut config.advertise, config.listen), (&mut config.http_advertise, config.http_listen)]
         {
@@ -52,7 +60,7 @@ impl Ports {
                 *advertised = format!("{host}:{}", bound.port());
             }
         }
-        Ok(Self { grpc, http, redis })
+        Ok(Self { grpc, http, redis, etcd })
     }
 }
 
@@ -95,8 +103,12 @@ pub(super) async fn print_when_ready(shared: Arc<NodeShared>) {
         ("Redis", config.redis_listen),
         ("Redis Cluster", config.redis_cluster_listen),
     ];
-    let lines: String =
+    let mut lines: String =
         ports.into_iter().filter_map(|(name, address)| Some(format!("{name}: {}\n", address?))).collect();
+    for EtcdAddress { address, keyspace } in &config.etcd_listen {
+        let name = if keyspace == DEFAULT_KEYSPACE { String::new() } else { format!(" {keyspace}") };
+        lines += &format!("etcd{name}: {address}\n");
+    }
     let room = ByteSize(config.memory_file_bytes().saturating_sub(config.disk_free_min));
     // The node serves even if standard output is closed.
     let _ = writeln!(

@@ -11,6 +11,8 @@ redis_cluster_listen: { type: list }
 redis_sentinel_names: { type: list }
 redis_notifications: { type: list, live: true }
 redis_version: { type: list, live: true }
+etcd_listen: { type: list }
+etcd_progress_interval: { type: duration }
 bootstrap: { type: flag }
 bootstrap_nodes: { type: count }
 default_shards: { type: count }

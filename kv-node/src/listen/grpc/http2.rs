@@ -1,4 +1,4 @@
-//! Runs HTTP/2 on the connections of the gRPC port. Unlike tonic's server, it sets the ping interval per connection and
+//! Runs HTTP/2 on the connections of a gRPC port. Unlike tonic's server, it sets the ping interval per connection and
 //! paces new connections and the GOAWAY frames of a shutdown.
 //!
 //! Not here: accepting connections (`connections`); the `grpc-timeout` header (`overdue`).
@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
 use futures::StreamExt as _;
+use futures::stream::BoxStream;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http2::Builder;
@@ -21,7 +22,6 @@ use kv_net::watchdog::{Watchdog, ping_timeout};
 use kv_raft::transport::ArrivalProgress;
 use kv_raft::transport::STREAM_WINDOW_BYTES;
 use tokio::task::JoinSet;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
@@ -57,22 +57,35 @@ const PENDING_RESETS_MAX: usize = 64;
 /// The number of connections that start or get a GOAWAY per scheduler round.
 const CONNECTIONS_PER_ROUND: usize = 16;
 
-/// The HTTP/2 server of the gRPC port. Dropping it closes its connections.
-pub(super) struct Http2Server {
+/// The HTTP/2 server of the gRPC port or an etcd port. Dropping it closes its connections.
+pub(in crate::listen) struct Http2Server {
     routes: Routes,
     builder: Builder<TokioExecutor>,
     keepalive: Keepalive,
     connections: JoinSet<()>,
     closing: CancellationToken,
     pacer: Arc<Pacer>,
+    budgets: MessageBudgets,
+}
+
+/// The budgets for partly received messages, which all ports of a node share.
+#[derive(Clone)]
+pub(in crate::listen) struct MessageBudgets {
     client_messages: Arc<PartialMessages>,
     /// The budget for nodes without a certificate. It is separate, because a refusal ends the stream that carries all
     /// requests which a node forwards. It is limited, because a client can claim to be such a node.
     node_messages: Arc<PartialMessages>,
 }
 
+impl MessageBudgets {
+    pub(super) fn new(config: &Config) -> Self {
+        let bytes = config.memory().requests;
+        Self { client_messages: PartialMessages::new(bytes), node_messages: PartialMessages::new(bytes) }
+    }
+}
+
 impl Http2Server {
-    pub(super) fn new(routes: Routes, config: &Config) -> Self {
+    pub(in crate::listen) fn new(routes: Routes, config: &Config, budgets: MessageBudgets) -> Self {
         let keepalive = Keepalive::new(config);
         let mut builder = Builder::new(TokioExecutor::new());
         builder
@@ -93,13 +106,15 @@ impl Http2Server {
             connections: JoinSet::new(),
             closing: CancellationToken::new(),
             pacer: Arc::new(Pacer::new(CONNECTIONS_PER_ROUND)),
-            client_messages: PartialMessages::new(config.memory().requests),
-            node_messages: PartialMessages::new(config.memory().requests),
+            budgets,
         }
     }
 
     /// Serves connections until `incoming` ends. Then sends GOAWAY, and waits for the connections to close.
-    pub(super) async fn serve(mut self, mut incoming: ReceiverStream<io::Result<Connection>>) -> io::Result<()> {
+    pub(in crate::listen) async fn serve(
+        mut self,
+        mut incoming: BoxStream<'static, io::Result<Connection>>,
+    ) -> io::Result<()> {
         loop {
             tokio::select! {
                 biased;
@@ -123,8 +138,7 @@ impl Http2Server {
         let ping_interval =
             if is_node { self.keepalive.interval } else { self.keepalive.ping_interval(self.connections.len() as u64) };
         let routes = self.routes.clone();
-        let client_messages = Arc::clone(&self.client_messages);
-        let node_messages = Arc::clone(&self.node_messages);
+        let MessageBudgets { client_messages, node_messages } = self.budgets.clone();
         let is_starting = Arc::new(AtomicBool::new(is_paced));
         let awaits_request = Arc::clone(&is_starting);
         let receipts = Arc::new(Receipts::default());

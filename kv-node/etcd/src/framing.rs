@@ -1,0 +1,114 @@
+//! gRPC's length-prefixed messages. Unlike tonic's codec, this keeps no buffers for an idle stream, and lets a large
+//! response be encoded piece by piece while it is sent.
+//!
+//! Not here: compression and trailers (kv-node, `listen`).
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
+use prost::Message;
+use tonic::Code;
+
+use crate::budget::Charge;
+use crate::error::Error;
+
+/// etcd's default limit on a received message. It is also the size of a watch's fragments.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 2 << 20;
+
+/// A compression flag, and the length as 32 bits.
+const PREFIX_BYTES: usize = 5;
+
+/// The body of a request or response, in pieces that need not end where messages do. It ends at its first error.
+pub type Body = BoxStream<'static, Result<Bytes, Error>>;
+
+/// Starts a message of `length` bytes, of which the returned buffer has space for `capacity`.
+pub(crate) fn prefix(length: usize, capacity: usize) -> Vec<u8> {
+    let mut buffer = Vec::with_capacity(PREFIX_BYTES + capacity);
+    buffer.put_u8(0);
+    buffer.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+    buffer
+}
+
+/// Encodes a message with its prefix.
+pub(crate) fn frame(message: &impl Message) -> Bytes {
+    let length = message.encoded_len();
+    let mut buffer = prefix(length, length);
+    message.encode_raw(&mut buffer);
+    buffer.into()
+}
+
+/// Returns a body that keeps `charge` until it is dropped.
+pub(crate) fn charged(pieces: impl Iterator<Item = Bytes> + Send + 'static, charge: Charge) -> Body {
+    let pieces = pieces.map(move |piece| {
+        let _held = &charge;
+        Ok(piece)
+    });
+    stream::iter(pieces).boxed()
+}
+
+/// Reads the messages of a body.
+pub(crate) struct MessageReader {
+    body: Body,
+    unread: Bytes,
+}
+
+impl MessageReader {
+    pub(crate) fn new(body: Body) -> Self {
+        Self { body, unread: Bytes::new() }
+    }
+
+    /// Returns the only message of a unary call.
+    pub(crate) async fn single(mut self) -> Result<Bytes, Error> {
+        self.next().await?.ok_or_else(truncated)
+    }
+
+    /// Returns the messages in batches of those that have arrived together.
+    pub(crate) fn batches(self, messages_max: usize) -> BoxStream<'static, Vec<Result<Bytes, Error>>> {
+        let next = |mut reader: Self| async move { Ok(reader.next().await?.map(|message| (message, reader))) };
+        stream::try_unfold(self, next).ready_chunks(messages_max).boxed()
+    }
+
+    async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        if !self.fill().await? {
+            return Ok(None);
+        }
+        let mut prefix = self.read(PREFIX_BYTES).await?;
+        if prefix.get_u8() != 0 {
+            return Err(Error::Other(
+                Code::Internal,
+                "a message is compressed, but grpc-encoding is not set".to_owned(),
+            ));
+        }
+        let length = prefix.get_u32() as usize;
+        if length > MESSAGE_BYTES_MAX {
+            let text = format!("grpc: received message larger than max ({length} vs. {MESSAGE_BYTES_MAX})");
+            return Err(Error::Other(Code::ResourceExhausted, text));
+        }
+        self.read(length).await.map(Some)
+    }
+
+    /// Returns a copy, because a slice would keep the connection's buffer alive.
+    async fn read(&mut self, length: usize) -> Result<Bytes, Error> {
+        let mut bytes = Vec::new();
+        while bytes.len() < length {
+            if !self.fill().await? {
+                return Err(truncated());
+            }
+            bytes.extend_from_slice(&self.unread.split_to(self.unread.len().min(length - bytes.len())));
+        }
+        Ok(bytes.into_boxed_slice().into())
+    }
+
+    /// Waits for unread bytes. Returns false at the end of the body.
+    async fn fill(&mut self) -> Result<bool, Error> {
+        while self.unread.is_empty() {
+            let Some(piece) = self.body.try_next().await? else { return Ok(false) };
+            self.unread = piece;
+        }
+        Ok(true)
+    }
+}
+
+fn truncated() -> Error {
+    Error::Other(Code::Internal, "the request ends before its message is complete".to_owned())
+}

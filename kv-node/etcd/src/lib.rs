@@ -1,0 +1,32 @@
+//! The etcd v3 API: validates etcd's requests, turns them into bounded calls to the shard of an etcd keyspace, and
+//! combines the replies into etcd's responses (docs/etcd.md).
+//!
+//! The crate sees the node only through the traits of [`node`]. Modules are declared in the order in which a request
+//! passes through them.
+//!
+//! Not here: connections and authentication (kv-node, `listen::etcd`); evaluating transactions and counting revisions
+//! (kv-raft, `state_machine::etcd`).
+
+mod frontend;
+mod method;
+mod watch;
+mod lease;
+mod maintenance;
+mod txn;
+mod range;
+mod validate;
+mod shard;
+pub mod node;
+mod framing;
+mod budget;
+mod error;
+
+pub use budget::Budget;
+pub use error::Error;
+pub use framing::Body;
+pub use frontend::{Frontend, Request, Settings};
+pub use maintenance::VERSION;
+pub use method::Method;
+
+#[cfg(test)]
+mod tests;

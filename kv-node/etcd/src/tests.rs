@@ -1,0 +1,5 @@
+//! Tests of the frontend against a scripted node.
+
+mod requests;
+mod watches;
+mod node;

@@ -1,0 +1,315 @@
+//! The watch protocol, in simulated time.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::channel::mpsc;
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::etcd::etcdserverpb::watch_request::RequestUnion;
+use kv_proto::pb::etcd::etcdserverpb::*;
+use kv_proto::pb::etcd::shard::Reply;
+use prost::Message as _;
+use tokio::time::{sleep, timeout};
+
+use super::node::{CALL_LATENCY, Fixture, PROGRESS_INTERVAL};
+use crate::framing::frame;
+use crate::{Body, Error, Method};
+
+/// A stream that is silent for this long has nothing more to send.
+const SILENCE: Duration = Duration::from_millis(500);
+
+struct Client {
+    requests: mpsc::Sender<Result<Bytes, Error>>,
+    responses: Body,
+}
+
+fn from(start_revision: i64) -> WatchCreateRequest {
+    WatchCreateRequest { key: "a".into(), range_end: "z".into(), start_revision, ..Default::default() }
+}
+
+/// Formats a response as `ID: content`. An event is its key and revision, with `'` if it has `prev_kv`.
+fn describe(response: &WatchResponse) -> String {
+    let revision = response.header.unwrap().revision;
+    let events = response.events.iter().map(|event| {
+        let kv = event.kv.as_ref().unwrap();
+        format!("{}{}{}", kv.key.escape_ascii(), kv.mod_revision, if event.prev_kv.is_some() { "'" } else { "" })
+    });
+    let content = match response {
+        WatchResponse { compact_revision: oldest @ 1.., .. } => format!("compacted {oldest}"),
+        WatchResponse { canceled: true, cancel_reason, .. } => format!("canceled {cancel_reason}"),
+        WatchResponse { created: true, .. } => format!("created {revision}"),
+        _ if response.events.is_empty() => format!("progress {revision}"),
+        _ => events.chain(response.fragment.then(|| "...".to_owned())).collect::<Vec<_>>().join(" "),
+    };
+    format!("{}: {}", response.watch_id, content.trim())
+}
+
+impl Client {
+    async fn open(fixture: &Fixture) -> Self {
+        let (requests, body) = mpsc::channel(100);
+        Self { requests, responses: fixture.open(Method::Watch, body.boxed()).await.unwrap() }
+    }
+
+    async fn watch(fixture: &Fixture, request: WatchCreateRequest) -> Self {
+        let mut client = Self::open(fixture).await;
+        client.create(request);
+        assert!(client.next().await.unwrap().unwrap().created);
+        client
+    }
+
+    fn send(&mut self, request: RequestUnion) {
+        self.requests.try_send(Ok(frame(&WatchRequest { request_union: Some(request) }))).unwrap();
+    }
+
+    fn create(&mut self, request: WatchCreateRequest) {
+        self.send(RequestUnion::CreateRequest(request));
+    }
+
+    fn cancel(&mut self, watch_id: i64) {
+        self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
+    }
+
+    fn request_progress(&mut self) {
+        self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+    }
+
+    async fn next(&mut self) -> Option<Result<WatchResponse, Error>> {
+        let message = timeout(SILENCE, self.responses.next()).await.ok()??;
+        Some(message.map(|message| WatchResponse::decode(message.slice(5..)).unwrap()))
+    }
+
+    /// Describes all responses until the stream is silent or fails.
+    async fn read(&mut self) -> String {
+        let mut lines = Vec::new();
+        while let Some(response) = self.next().await {
+            lines.push(response.map_or_else(|error| format!("{error:?}"), |response| describe(&response)));
+        }
+        lines.join(", ")
+    }
+
+    /// Requests progress, and checks that it follows exactly one event for each revision from 2 on.
+    async fn read_until_progress(&mut self) -> i64 {
+        self.request_progress();
+        let mut last = 1;
+        loop {
+            let response = self.next().await.unwrap().unwrap();
+            if response.events.is_empty() {
+                assert_eq!(describe(&response), format!("-1: progress {last}"));
+                return last;
+            }
+            for event in response.events {
+                last += 1;
+                assert_eq!(event.kv.unwrap().mod_revision, last);
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_watch_gets_its_own_keys_and_the_feed_ends_with_the_last() {
+    let fixture = Fixture::new();
+    let mut client = Client::watch(&fixture, WatchCreateRequest { range_end: "b".into(), ..from(0) }).await;
+    client.create(WatchCreateRequest { watch_id: 1, range_end: Bytes::new(), prev_kv: true, ..from(0) });
+    client.create(WatchCreateRequest { filters: vec![watch_create_request::FilterType::Noput.into()], ..from(0) });
+    assert_eq!(client.read().await, "1: created 1, 2: created 1");
+    fixture.state().write(&[("ab", "1"), ("b", "1"), ("a", "1")]);
+    assert_eq!(client.read().await, "0: ab2 a2, 1: a2");
+    fixture.state().write(&[("a", "")]);
+    assert_eq!(client.read().await, "0: a3, 1: a3', 2: a3");
+    assert_eq!((fixture.node.tasks.len(), fixture.state().watches), (1, 3));
+    drop(client);
+    sleep(SILENCE).await;
+    assert_eq!((fixture.node.tasks.len(), fixture.state().watches), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reused_id_gets_no_event_of_the_canceled_watch() {
+    let fixture = Fixture::new();
+    let mut client = Client::watch(&fixture, WatchCreateRequest { watch_id: 5, ..from(0) }).await;
+    fixture.state().write(&[("a", "1")]);
+    sleep(SILENCE).await;
+    client.create(from(0));
+    client.cancel(5);
+    client.create(WatchCreateRequest { watch_id: 5, ..from(0) });
+    assert_eq!(client.read().await, "0: created 2, 5: canceled, 5: created 2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lagging_replica_neither_repeats_old_writes_nor_reports_progress_early() {
+    let fixture = Fixture::new();
+    let mut early = Client::watch(&fixture, from(0)).await;
+    fixture.state().stalled_at = Some(1);
+    fixture.state().write(&[("a", "1")]);
+    let mut late = Client::watch(&fixture, from(0)).await;
+    for client in [&mut early, &mut late] {
+        client.request_progress();
+        client.request_progress();
+        assert_eq!(client.read().await, "");
+    }
+    fixture.state().stalled_at = None;
+    assert_eq!(late.read().await, "-1: progress 2");
+    assert_eq!(early.read().await, "0: a2, -1: progress 2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn progress_is_only_for_quiet_watches_that_have_started() {
+    let fixture = Fixture::new();
+    let mut client = Client::watch(&fixture, WatchCreateRequest { progress_notify: true, ..from(0) }).await;
+    client.create(WatchCreateRequest { progress_notify: true, ..from(9) });
+    client.request_progress();
+    fixture.state().write(&[("a", "1")]);
+    assert_eq!(client.read().await, "1: created 2, 0: a2");
+    for expected in ["", "0: progress 2"] {
+        sleep(PROGRESS_INTERVAL).await;
+        assert_eq!(client.read().await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_fragments_divide_a_revision() {
+    let fixture = Fixture::new();
+    let mut live = Client::watch(&fixture, from(0)).await;
+    let value = "v".repeat(900 << 10);
+    fixture.state().write(&[("a", "1")]);
+    fixture.state().write(&["f", "e", "d", "c", "b"].map(|key| (key, &*value)));
+    assert_eq!(live.read().await, "0: a2, 0: f3 e3 d3 c3 b3");
+    assert_eq!(Client::watch(&fixture, from(2)).await.read().await, "0: a2, 0: f3 e3 d3 c3 b3");
+    let mut fragmented = Client::watch(&fixture, WatchCreateRequest { fragment: true, ..from(3) }).await;
+    assert_eq!(fragmented.read().await, "0: f3 e3 ..., 0: d3 c3 ..., 0: b3");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_client_delays_no_other_and_misses_nothing() {
+    let fixture = Fixture::with_budget(16 << 20);
+    let mut stalled = Client::watch(&fixture, from(0)).await;
+    let mut other = Client::watch(&fixture, from(0)).await;
+    let value = "v".repeat(200 << 10);
+    (0..60).for_each(|_| fixture.state().write(&[("a", &value)]));
+    assert_eq!(other.read_until_progress().await, 61);
+    assert!(!fixture.settings.budget.is_low());
+    assert_eq!(stalled.read_until_progress().await, 61);
+    assert_eq!(fixture.state().slow_watches, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_catches_up_while_writes_continue() {
+    let fixture = Fixture::new();
+    (0..30).for_each(|_| fixture.state().write(&[("a", "1")]));
+    let mut client = Client::watch(&fixture, from(1)).await;
+    let writes = async {
+        for _ in 0..200 {
+            fixture.state().write(&[("a", "1")]);
+            sleep(CALL_LATENCY / 2).await;
+        }
+    };
+    tokio::select! {
+        revision = client.read_until_progress() => assert!(revision > 31),
+        () = writes => panic!("the watch never joined the feed"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn compaction_hides_the_feeds_recent_events_and_a_raise_ends_open_watches() {
+    let fixture = Fixture::new();
+    let mut open = Client::watch(&fixture, from(0)).await;
+    (0..3).for_each(|_| fixture.state().write(&[("a", "1")]));
+    fixture.state().compacted = 3;
+    assert_eq!(open.read().await, "0: a2 a3 a4");
+    for (start, expected) in [(2, "0: compacted 3"), (3, "0: a3 a4'")] {
+        let mut client = Client::watch(&fixture, WatchCreateRequest { prev_kv: true, ..from(start) }).await;
+        assert_eq!(client.read().await, expected);
+    }
+    fixture.state().revision = 1000;
+    fixture.state().compacted = 1000;
+    fixture.state().retained = 1000;
+    assert_eq!(open.read().await, "0: compacted 1000");
+    let mut new = Client::watch(&fixture, from(0)).await;
+    fixture.state().write(&[("a", "1")]);
+    assert_eq!(new.read().await, "0: a1001");
+    assert_eq!(open.read().await, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_long_loss_of_the_leader_ends_the_streams_that_require_one() {
+    let mut fixture = Fixture::new();
+    let mut patient = Client::watch(&fixture, from(0)).await;
+    fixture.requires_leader = true;
+    let mut strict = Client::watch(&fixture, from(0)).await;
+    for (seconds, expected) in [(2, ""), (20, "NoLeader")] {
+        fixture.state().is_leaderless = true;
+        sleep(Duration::from_secs(seconds)).await;
+        fixture.state().is_leaderless = false;
+        assert_eq!(strict.read().await, expected);
+    }
+    fixture.state().write(&[("a", "1")]);
+    assert_eq!(patient.read().await, "0: a2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revoked_permission_ends_and_refuses_watches() {
+    let fixture = Fixture::new();
+    let mut client = Client::watch(&fixture, from(0)).await;
+    fixture.state().is_revoked = true;
+    fixture.state().write(&[("a", "1")]);
+    let denied = "canceled rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+    assert_eq!(client.read().await, format!("0: {denied}"));
+    client.create(from(1));
+    assert_eq!(client.read().await, "", "the refusal is delayed");
+    sleep(SILENCE).await;
+    assert_eq!(client.read().await, format!("-1: {denied}"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_end_with_their_keyspace_and_with_the_node() {
+    let fixture = Fixture::new();
+    let mut old = Client::watch(&fixture, from(0)).await;
+    fixture.state().keyspace_id += 1;
+    let mut new = Client::watch(&fixture, from(0)).await;
+    fixture.state().write(&[("a", "1")]);
+    assert_eq!(old.read().await, "", "the error is delayed");
+    sleep(SILENCE).await;
+    assert_eq!(old.read().await, "KeyspaceDeleted");
+    assert_eq!(new.read().await, "0: a2");
+    fixture.settings.stop.cancel();
+    assert_eq!(new.read().await, "Stopped");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revision_beyond_the_budget_ends_only_the_watches_that_need_all_of_it() {
+    let fixture = Fixture::with_budget(1 << 20);
+    let mut client = Client::watch(&fixture, from(0)).await;
+    client.create(WatchCreateRequest { range_end: "b".into(), ..from(0) });
+    assert_eq!(client.read().await, "1: created 1");
+    let value = "v".repeat(300 << 10);
+    fixture.state().write(&["a", "b", "c", "d"].map(|key| (key, &*value)));
+    assert_eq!(client.read().await, "0: compacted 3, 1: a2");
+    fixture.state().write(&[("a", "1")]);
+    assert_eq!(client.read().await, "1: a3");
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_watches_are_limited_and_take_nothing_from_responses() {
+    for (budget, key_bytes, expected) in [(1 << 20, 5000, 0), (1 << 20, 3583, 64), (64 << 20, 1, 16_384)] {
+        let fixture = Fixture::with_budget(budget);
+        let mut client = Client::open(&fixture).await;
+        for count in 0..=expected {
+            client.create(WatchCreateRequest { key: "a".repeat(key_bytes).into(), ..from(0) });
+            assert_eq!(client.next().await.unwrap().unwrap().canceled, count == expected);
+        }
+        assert_eq!(fixture.settings.budget.charge().grow(budget), Ok(()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overload_delays_a_new_watch_or_lets_the_client_resume() {
+    for (refusals, expected) in [(5, None), (1000, Some(tonic::Code::Unavailable))] {
+        let fixture = Fixture::new();
+        fixture.state().script.push_back(Ok(Reply { revision: 1, ..Reply::default() }));
+        fixture.state().script.extend(vec![Err(ServiceError::quota_exceeded("a limit", Duration::ZERO)); refusals]);
+        let mut client = Client::open(&fixture).await;
+        client.create(from(0));
+        assert_eq!(client.responses.next().await.unwrap().err().map(|error| error.code()), expected);
+        assert_eq!(fixture.state().watches, i64::from(expected.is_none()));
+    }
+}

@@ -1,0 +1,60 @@
+//! The Watch service.
+//!
+//! While a keyspace has watches on a node, one `feed` reads all its events and queues them for the matching streams.
+//! A watch that starts in the past, or whose stream's queue is full, is *behind*: its `stream` reads its events from the
+//! shard, until it is near enough to join the feed.
+//!
+//! Invariants:
+//! - a watch gets every matching event from its start on, once and in order, until it is canceled;
+//! - a response holds whole revisions, unless the watch allows fragments;
+//! - a progress notification follows all events up to its revision, and precedes all later ones.
+
+mod stream;
+mod feed;
+mod events;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use tonic::Code;
+
+use self::feed::SharedFeed;
+use self::stream::WatchStream;
+use crate::budget::Budget;
+use crate::error::Error;
+use crate::framing::{Body, MessageReader};
+use crate::node::Caller;
+use crate::shard::Shard;
+
+/// The delay of a refusal that will last. Kubernetes opens a failed watch again at once, hundreds of times a second.
+const REFUSAL_DELAY: Duration = Duration::from_secs(1);
+
+/// Delays the error of a stream whose keyspace is deleted, being restored or a standby.
+pub(crate) async fn pause_if_closed(error: Error) -> Error {
+    if error.code() == Code::FailedPrecondition {
+        tokio::time::sleep(REFUSAL_DELAY).await;
+    }
+    error
+}
+
+/// The state that the watch streams of a keyspace share.
+pub(crate) struct WatchService {
+    feed: SharedFeed,
+    budget: Budget,
+    watch_budget: Budget,
+    progress_interval: Duration,
+}
+
+impl WatchService {
+    pub(crate) fn new(budget: Budget, watch_budget: Budget, progress_interval: Duration) -> Arc<Self> {
+        Arc::new(Self { feed: SharedFeed::default(), budget, watch_budget, progress_interval })
+    }
+
+    /// Serves one stream. As in etcd, its watches continue after the client's last request.
+    pub(crate) fn serve(self: &Arc<Self>, shard: Shard, caller: Arc<dyn Caller>, requests: MessageReader) -> Body {
+        let stream = Box::new(WatchStream::new(Arc::clone(self), shard, caller, requests));
+        let next = |mut stream: Box<WatchStream>| async move { Ok(Some((stream.next().await?, stream))) };
+        futures::stream::try_unfold(stream, next).boxed()
+    }
+}

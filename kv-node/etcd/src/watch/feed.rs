@@ -1,0 +1,310 @@
+//! The feed: one task that reads all events of a keyspace, and queues them for the streams whose watches match.
+//!
+//! Invariants:
+//! - the feed never waits for a stream. It detaches a watch whose events do not fit, and says where it must resume;
+//! - one lock covers the feed's revision and all queues, so a stream takes its events with the revision they reach.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use kv_proto::pb::etcd::shard::EventsRequest;
+use kv_proto::watch_index::Index;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::events::{Batch, EncodedEvent, Read, WatchSpec, memory, read};
+use crate::budget::{Budget, Charge};
+use crate::error::Error;
+use crate::shard::{BACKOFF_MAX, RetryLimits, Shard};
+
+/// A queue of this size takes no further events.
+const QUEUE_BYTES_MAX: usize = 2 << 20;
+
+/// The memory for the latest events. Without them, a watch could never join a busy feed, which advances during each of
+/// the watch's reads.
+const RECENT_BYTES_MAX: usize = 4 << 20;
+
+/// Identifies a watch from when it joins the feed until it leaves.
+pub(super) type AttachmentId = u64;
+
+/// An item of a stream's queue.
+pub(super) struct Delivery {
+    pub(super) watch_id: i64,
+    pub(super) attachment: AttachmentId,
+    pub(super) content: Content,
+}
+
+pub(super) enum Content {
+    Events(Vec<Arc<EncodedEvent>>),
+    /// The watch has left the feed, and must read from this revision on.
+    Detached(i64),
+}
+
+/// The contents of a stream's queue.
+pub(super) struct Deliveries {
+    pub(super) items: Vec<Delivery>,
+    pub(super) charge: Charge,
+    /// Watches that are still attached have now received all events up to this revision.
+    pub(super) revision: i64,
+    pub(super) term: u64,
+    /// The error that ends the stream after these items.
+    pub(super) failure: Option<Error>,
+}
+
+struct Queue {
+    items: Vec<Delivery>,
+    charge: Charge,
+    wake: Arc<Notify>,
+    requires_leader: bool,
+    has_lost_leader: bool,
+}
+
+struct Attachment {
+    spec: Arc<WatchSpec>,
+    stream: u64,
+    start: i64,
+}
+
+#[derive(Default)]
+struct FeedState {
+    /// The first revision that has not been distributed.
+    next: i64,
+    term: u64,
+    /// Has all events from the revision `recent_start` on.
+    recent: VecDeque<Arc<EncodedEvent>>,
+    recent_start: i64,
+    recent_bytes: usize,
+    index: Index,
+    attachments: BTreeMap<AttachmentId, Attachment>,
+    queues: BTreeMap<u64, Queue>,
+    /// The streams to wake at the next batch, even if it has no events for them.
+    waiting: BTreeSet<u64>,
+    last_id: u64,
+    /// Why the task has ended.
+    failure: Option<Error>,
+}
+
+impl FeedState {
+    fn new_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    fn distribute(&mut self, batch: Batch) {
+        let mut matches: BTreeMap<AttachmentId, Vec<Arc<EncodedEvent>>> = BTreeMap::new();
+        for event in &batch.events {
+            self.index.find(&event.key, |id| {
+                let wants = |watch: &Attachment| event.revision >= watch.start && watch.spec.passes_filters(event);
+                if self.attachments.get(&id).is_some_and(wants) {
+                    matches.entry(id).or_default().push(Arc::clone(event));
+                }
+            });
+        }
+        for (id, events) in matches {
+            let Some(watch) = self.attachments.get(&id) else { continue };
+            let Some(queue) = self.queues.get_mut(&watch.stream) else { continue };
+            if queue.charge.bytes() < QUEUE_BYTES_MAX && queue.charge.grow(memory(&events)).is_ok() {
+                queue.items.push(Delivery {
+                    watch_id: watch.spec.id,
+                    attachment: id,
+                    content: Content::Events(events),
+                });
+                queue.wake.notify_one();
+            } else {
+                self.detach(id);
+            }
+        }
+        self.next = batch.next;
+        self.term = batch.term;
+        self.remember(batch.events);
+        for queue in std::mem::take(&mut self.waiting).iter().filter_map(|stream| self.queues.get(stream)) {
+            queue.wake.notify_one();
+        }
+    }
+
+    fn remember(&mut self, events: Vec<Arc<EncodedEvent>>) {
+        self.recent_bytes += memory(&events);
+        self.recent.extend(events);
+        while self.recent_bytes > RECENT_BYTES_MAX
+            && let Some(oldest) = self.recent.pop_front()
+        {
+            self.recent_start = oldest.revision + 1;
+            self.recent_bytes -= memory(&[oldest]);
+        }
+    }
+
+    fn remove(&mut self, id: AttachmentId) -> Option<Attachment> {
+        let watch = self.attachments.remove(&id)?;
+        self.index.remove(id, &watch.spec.selector());
+        Some(watch)
+    }
+
+    fn detach(&mut self, id: AttachmentId) {
+        let Some(watch) = self.remove(id) else { return };
+        let Some(queue) = self.queues.get_mut(&watch.stream) else { return };
+        let content = Content::Detached(watch.start.max(self.next));
+        queue.items.push(Delivery { watch_id: watch.spec.id, attachment: id, content });
+        queue.wake.notify_one();
+    }
+
+    /// Continues after a gap. Each watch reads its own part of the gap, or finds that it is compacted.
+    fn skip_to(&mut self, next: i64) {
+        while let Some(id) = self.attachments.keys().next().copied() {
+            self.detach(id);
+        }
+        self.next = next;
+        self.recent.clear();
+        self.recent_start = next;
+        self.recent_bytes = 0;
+    }
+
+    fn report_no_leader(&mut self) {
+        for queue in self.queues.values_mut().filter(|queue| queue.requires_leader) {
+            queue.has_lost_leader = true;
+            queue.wake.notify_one();
+        }
+    }
+}
+
+/// The feed's task. However it ends, its streams end too.
+struct FeedTask {
+    state: Arc<Mutex<FeedState>>,
+    shard: Shard,
+    /// Bounds one batch. It is the feed's own, or a large list would stall all watches.
+    budget: Budget,
+}
+
+impl FeedTask {
+    async fn run(self) {
+        let all_keys = Bytes::from_static(&[0]);
+        let request = EventsRequest {
+            key: all_keys.clone(),
+            range_end: all_keys,
+            prev_kv: true,
+            is_continuation: true,
+            ..EventsRequest::default()
+        };
+        let failure = loop {
+            let start = self.state.lock().next;
+            match read(&self.shard, request.clone(), start, &mut self.budget.charge()).await {
+                Ok(Read::Events(batch)) => self.state.lock().distribute(batch),
+                Ok(Read::Compacted { current, .. }) => self.state.lock().skip_to(current + 1),
+                Err(Error::ResponseTooLarge) => self.state.lock().skip_to(start + 1),
+                Err(Error::NoLeader) => self.state.lock().report_no_leader(),
+                Err(error) if error.is_transient() => tokio::time::sleep(BACKOFF_MAX).await,
+                Err(error) => break error,
+            }
+        };
+        self.state.lock().failure = Some(failure);
+    }
+}
+
+impl Drop for FeedTask {
+    fn drop(&mut self) {
+        let mut state = self.state.lock();
+        state.failure.get_or_insert(Error::FeedFailed);
+        state.queues.values().for_each(|queue| queue.wake.notify_one());
+    }
+}
+
+/// A feed, whose task stops when the last subscription drops it.
+struct Feed {
+    state: Arc<Mutex<FeedState>>,
+    keyspace_id: u32,
+    _stop: DropGuard,
+}
+
+impl Feed {
+    fn start(shard: &Shard, next: i64, budget: Budget) -> Arc<Self> {
+        let state = Arc::new(Mutex::new(FeedState { next, recent_start: next, ..FeedState::default() }));
+        let limits = RetryLimits { deadline: None, requires_leader: true };
+        let task = FeedTask { state: Arc::clone(&state), shard: Shard { limits, ..shard.clone() }, budget };
+        let stop = CancellationToken::new();
+        shard.node.spawn(stop.clone().run_until_cancelled_owned(task.run()).map(drop).boxed());
+        Arc::new(Self { state, keyspace_id: shard.identity.keyspace_id, _stop: stop.drop_guard() })
+    }
+}
+
+/// The feed of a keyspace, if it has one.
+#[derive(Default)]
+pub(super) struct SharedFeed(Mutex<Weak<Feed>>);
+
+impl SharedFeed {
+    /// Gives a stream a queue. If no feed runs, one starts after the revision `current`.
+    pub(super) fn subscribe(&self, shard: &Shard, current: i64, budget: &Budget, wake: Arc<Notify>) -> Subscription {
+        let mut shared = self.0.lock();
+        let is_usable =
+            |feed: &Arc<Feed>| feed.keyspace_id == shard.identity.keyspace_id && feed.state.lock().failure.is_none();
+        let feed = shared
+            .upgrade()
+            .filter(is_usable)
+            .unwrap_or_else(|| Feed::start(shard, current + 1, budget.separate_quarter()));
+        *shared = Arc::downgrade(&feed);
+        let requires_leader = shard.limits.requires_leader;
+        let queue = Queue { items: Vec::new(), charge: budget.charge(), wake, requires_leader, has_lost_leader: false };
+        let mut state = feed.state.lock();
+        let stream = state.new_id();
+        state.queues.insert(stream, queue);
+        drop(state);
+        Subscription { feed, stream }
+    }
+}
+
+/// A stream's queue in the feed. The stream's watches must leave before this is dropped.
+pub(super) struct Subscription {
+    feed: Arc<Feed>,
+    stream: u64,
+}
+
+impl Subscription {
+    /// Attaches a watch that needs the revisions from `start` on, and returns those of its events that the feed has
+    /// already passed. Returns `None` if the feed no longer has them, or if they cannot be charged.
+    pub(super) fn join(
+        &self,
+        spec: &Arc<WatchSpec>,
+        start: i64,
+        charge: &mut Charge,
+    ) -> Option<(AttachmentId, Vec<Arc<EncodedEvent>>)> {
+        let mut state = self.feed.state.lock();
+        if start < state.recent_start {
+            return None;
+        }
+        let passed = state.recent.range(state.recent.partition_point(|event| event.revision < start)..);
+        let events: Vec<_> = passed.filter(|event| spec.keys().contains(&event.key)).cloned().collect();
+        charge.grow(memory(&events)).ok()?;
+        let id = state.new_id();
+        state.index.add(id, &spec.selector());
+        state.attachments.insert(id, Attachment { spec: Arc::clone(spec), stream: self.stream, start });
+        Some((id, events))
+    }
+
+    /// Removes a watch. Its queued items remain.
+    pub(super) fn leave(&self, id: AttachmentId) {
+        self.feed.state.lock().remove(id);
+    }
+
+    /// Empties the queue. If the feed has not reached the revision `awaited`, it wakes the stream when it advances.
+    pub(super) fn take(&self, awaited: i64) -> Option<Deliveries> {
+        let state = &mut *self.feed.state.lock();
+        if state.next <= awaited {
+            state.waiting.insert(self.stream);
+        }
+        let queue = state.queues.get_mut(&self.stream)?;
+        Some(Deliveries {
+            items: std::mem::take(&mut queue.items),
+            charge: queue.charge.take(),
+            revision: state.next - 1,
+            term: state.term,
+            failure: state.failure.clone().or(queue.has_lost_leader.then_some(Error::NoLeader)),
+        })
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.feed.state.lock().queues.remove(&self.stream);
+    }
+}

@@ -1,0 +1,387 @@
+//! One watch stream: creates and cancels its watches, reads for those that are behind, and decides on progress
+//! notifications.
+//!
+//! The stream works in rounds, and begins a round only when the transport has taken all responses of the previous one.
+//! The local replica may lag behind an acknowledged write, so requests are answered at the leader's revision.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use kv_proto::encoded::decode;
+use kv_proto::limits::KEY_BYTES_MAX;
+use kv_proto::pb::etcd::etcdserverpb::watch_request::RequestUnion;
+use kv_proto::pb::etcd::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
+use kv_proto::pb::etcd::shard::call::Kind;
+use kv_proto::pb::etcd::shard::{EventPosition, EventsRequest, Reply};
+use tokio::sync::Notify;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
+
+use super::events::{EncodedEvent, Read, WatchSpec, read};
+use super::feed::{AttachmentId, Content, Subscription};
+use super::{REFUSAL_DELAY, WatchService, pause_if_closed};
+use crate::budget::Charge;
+use crate::error::Error;
+use crate::framing::{MessageReader, frame};
+use crate::node::Caller;
+use crate::shard::{BACKOFF_MAX, Shard, accepted};
+
+/// The `watch_id` of a response that concerns no single watch.
+const NO_WATCH: i64 = -1;
+
+/// The most requests that share one read of the leader's revision.
+const REQUEST_BATCH_MAX: usize = 64;
+
+/// The most watches of one stream, as for kv's own clients.
+const WATCHES_MAX: usize = 16_384;
+
+/// The memory that is charged for a watch beside its keys.
+const WATCH_BYTES: usize = 512;
+
+const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The watch is listed in [`WatchStream::behind`].
+    Behind,
+    Attached(AttachmentId),
+    /// The watch has ended. As in etcd, it keeps its id until the client cancels it.
+    Compacted,
+}
+
+struct Watch {
+    spec: Arc<WatchSpec>,
+    phase: Phase,
+    /// Whether the watch has had no event in this progress interval.
+    is_quiet: bool,
+}
+
+impl Watch {
+    fn may_report(&self, revision: i64) -> bool {
+        matches!(self.phase, Phase::Attached(_)) && self.spec.start_revision <= revision
+    }
+}
+
+fn watch_memory(spec: &WatchSpec) -> usize {
+    WATCH_BYTES + spec.keys().key.len() + spec.keys().range_end.len()
+}
+
+pub(super) struct WatchStream {
+    service: Arc<WatchService>,
+    shard: Shard,
+    caller: Arc<dyn Caller>,
+    requests: BoxStream<'static, Vec<Result<Bytes, Error>>>,
+    /// Present while the stream has watches.
+    subscription: Option<Subscription>,
+    wake: Arc<Notify>,
+    ticks: Interval,
+    watches: BTreeMap<i64, Box<Watch>>,
+    watches_charge: Charge,
+    next_id: i64,
+    /// The id and the next revision of each watch that is behind. The watches take turns.
+    behind: VecDeque<(i64, i64)>,
+    /// The header from the latest read of the leader's revision.
+    header: ResponseHeader,
+    /// The revisions that the feed must reach to answer the oldest and the newest open progress request.
+    awaited: Option<(i64, i64)>,
+    /// The latest revision of a sent event or a created watch. No progress notification may have an earlier one.
+    reported: i64,
+    responses: VecDeque<Bytes>,
+    response_charges: Vec<Charge>,
+    /// The error that follows the responses.
+    failure: Option<Error>,
+}
+
+impl WatchStream {
+    pub(super) fn new(
+        service: Arc<WatchService>,
+        shard: Shard,
+        caller: Arc<dyn Caller>,
+        requests: MessageReader,
+    ) -> Self {
+        let mut ticks = interval_at(Instant::now() + service.progress_interval, service.progress_interval);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            caller,
+            requests: requests.batches(REQUEST_BATCH_MAX).chain(futures::stream::pending()).boxed(),
+            subscription: None,
+            wake: Arc::default(),
+            ticks,
+            watches: BTreeMap::new(),
+            watches_charge: service.watch_budget.charge(),
+            next_id: 0,
+            behind: VecDeque::new(),
+            header: ResponseHeader::default(),
+            awaited: None,
+            reported: 0,
+            responses: VecDeque::new(),
+            response_charges: Vec::new(),
+            failure: None,
+            service,
+            shard,
+        }
+    }
+
+    /// Returns the next encoded response.
+    pub(super) async fn next(&mut self) -> Result<Bytes, Error> {
+        loop {
+            if let Some(response) = self.responses.pop_front() {
+                return Ok(response);
+            }
+            if let Some(failure) = self.failure.take() {
+                return Err(pause_if_closed(failure).await);
+            }
+            self.response_charges.clear();
+            self.failure = self.round().await.err();
+        }
+    }
+
+    /// The futures of calls are boxed, which keeps an idle stream small.
+    async fn round(&mut self) -> Result<(), Error> {
+        let mut is_tick = false;
+        tokio::select! {
+            biased;
+            _ = self.ticks.tick() => is_tick = true,
+            Some(requests) = self.requests.next() => Box::pin(self.handle(requests)).await?,
+            () = std::future::ready(()), if !self.behind.is_empty() => {}
+            () = self.wake.notified() => {}
+        }
+        if let Some((id, start)) = self.behind.pop_front() {
+            Box::pin(self.catch_up(id, start)).await?;
+        }
+        let Some(revision) = self.take_deliveries()? else { return Ok(()) };
+        if is_tick {
+            self.tick(revision);
+        }
+        self.answer_progress_requests(revision);
+        Ok(())
+    }
+
+    async fn handle(&mut self, messages: Vec<Result<Bytes, Error>>) -> Result<(), Error> {
+        let mut charge = self.service.budget.charge();
+        charge.grow(messages.iter().flatten().map(Bytes::len).sum())?;
+        let status = accepted(self.shard.follow_up(&Kind::Status(false).into()).await?)?;
+        self.header = self.shard.header(&status);
+        for message in messages {
+            match decode::<WatchRequest>(message?)?.request_union {
+                Some(RequestUnion::CreateRequest(request)) => {
+                    if let Some(cancel_reason) = self.create(WatchSpec::new(&request, &status), &status).await? {
+                        let refusal =
+                            WatchResponse { created: true, canceled: true, cancel_reason, ..Default::default() };
+                        self.send(NO_WATCH, status.revision, refusal);
+                    }
+                }
+                Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id, String::new()),
+                Some(RequestUnion::ProgressRequest(_)) if !self.watches.is_empty() => {
+                    self.awaited = Some((self.awaited.map_or(status.revision, |(oldest, _)| oldest), status.revision));
+                }
+                Some(RequestUnion::ProgressRequest(_)) | None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates a watch, or returns the reason to refuse it.
+    async fn create(&mut self, mut spec: WatchSpec, status: &Reply) -> Result<Option<String>, Error> {
+        if spec.start_revision < 0 {
+            return Ok(Some(Error::Compacted.text().to_owned()));
+        }
+        if spec.keys().range().is_none() {
+            return Ok(Some(EMPTY_RANGE.to_owned()));
+        }
+        // A bound may be the successor of the longest key.
+        if spec.keys().key.len().max(spec.keys().range_end.len()) > KEY_BYTES_MAX + 1 {
+            return Ok(Some(Error::TooLarge.cancel_reason()));
+        }
+        // A read that finds nothing authorizes, rate limits and audits the watch.
+        let start = Some(EventPosition { revision: i64::MAX, offset: 0 });
+        let probe = Kind::Events(EventsRequest { start, ..spec.events_request() }).into();
+        match self.shard.call(&*self.caller, &probe).await {
+            Ok(_) => {}
+            Err(error) if error.is_transient() => return Err(error),
+            Err(error) => {
+                if self.watches.is_empty() {
+                    sleep(REFUSAL_DELAY).await;
+                }
+                return Ok(Some(error.cancel_reason()));
+            }
+        }
+        if spec.id != 0 && self.watches.contains_key(&spec.id) {
+            return Ok(Some(DUPLICATE_ID.to_owned()));
+        }
+        if self.watches.len() >= WATCHES_MAX || self.watches_charge.grow(watch_memory(&spec)).is_err() {
+            return Ok(Some(Error::TooManyRequests.cancel_reason()));
+        }
+        if spec.id == 0 {
+            spec.id = (self.next_id..i64::MAX).find(|id| !self.watches.contains_key(id)).unwrap_or_default();
+            self.next_id = spec.id + 1;
+        }
+        let id = spec.id;
+        let start = if spec.start_revision == 0 { status.revision + 1 } else { spec.start_revision };
+        self.subscription.get_or_insert_with(|| {
+            self.service.feed.subscribe(&self.shard, status.revision, &self.service.budget, Arc::clone(&self.wake))
+        });
+        self.watches.insert(id, Box::new(Watch { spec: Arc::new(spec), phase: Phase::Behind, is_quiet: true }));
+        self.shard.node.count_watches(1);
+        self.reported = self.reported.max(status.revision);
+        self.send(id, status.revision, WatchResponse { created: true, ..WatchResponse::default() });
+        if start < status.compacted {
+            self.end_compacted(id, status.compacted);
+        } else if start <= status.revision || !self.join(id, start) {
+            self.behind.push_back((id, start));
+        }
+        Ok(None)
+    }
+
+    fn cancel(&mut self, id: i64, cancel_reason: String) {
+        if self.remove(id) {
+            let response = WatchResponse { canceled: true, cancel_reason, ..WatchResponse::default() };
+            self.send(id, self.header.revision.max(self.reported), response);
+        }
+    }
+
+    /// Returns whether the watch existed.
+    fn remove(&mut self, id: i64) -> bool {
+        let Some(watch) = self.watches.remove(&id) else { return false };
+        match watch.phase {
+            Phase::Behind => self.behind.retain(|(other, _)| *other != id),
+            Phase::Attached(attachment) => self.subscription.iter().for_each(|feed| feed.leave(attachment)),
+            Phase::Compacted => {}
+        }
+        self.watches_charge.shrink(watch_memory(&watch.spec));
+        self.shard.node.count_watches(-1);
+        if self.watches.is_empty() {
+            self.subscription = None;
+            self.awaited = None;
+        }
+        true
+    }
+
+    fn end_compacted(&mut self, id: i64, compact_revision: i64) {
+        let Some(watch) = self.watches.get_mut(&id) else { return };
+        watch.phase = Phase::Compacted;
+        // etcd sets no revision in this header.
+        self.send(id, 0, WatchResponse { canceled: true, compact_revision, ..WatchResponse::default() });
+    }
+
+    /// Attaches a watch to the feed. Returns false if it is too far behind.
+    fn join(&mut self, id: i64, start: i64) -> bool {
+        let Some((watch, feed)) = self.watches.get_mut(&id).zip(self.subscription.as_ref()) else { return false };
+        let mut charge = self.service.budget.charge();
+        let Some((attachment, events)) = feed.join(&watch.spec, start, &mut charge) else { return false };
+        watch.phase = Phase::Attached(attachment);
+        self.response_charges.push(charge);
+        self.send_events(id, events);
+        true
+    }
+
+    /// Advances a watch that is behind by one step.
+    async fn catch_up(&mut self, id: i64, start: i64) -> Result<(), Error> {
+        if self.join(id, start) {
+            return Ok(());
+        }
+        let Some(request) = self.watches.get(&id).map(|watch| watch.spec.events_request()) else { return Ok(()) };
+        let mut charge = self.service.budget.charge();
+        match read(&self.shard, request, start, &mut charge).await {
+            Ok(Read::Events(batch)) => {
+                self.behind.push_back((id, batch.next));
+                self.response_charges.push(charge);
+                self.send_events(id, batch.events);
+            }
+            Ok(Read::Compacted { oldest, .. }) => self.end_compacted(id, oldest),
+            // After any other cancellation, the client would resume at the same revision, and fail again.
+            Err(Error::ResponseTooLarge) => {
+                tracing::warn!(revision = start, "an etcd watch ends as compacted: a revision does not fit in memory");
+                self.end_compacted(id, start + 1);
+            }
+            Err(Error::TooManyRequests) => {
+                drop(charge);
+                self.behind.push_back((id, start));
+                sleep(BACKOFF_MAX).await;
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Sends the events that the feed has queued. Returns the revision that the attached watches have reached.
+    fn take_deliveries(&mut self) -> Result<Option<i64>, Error> {
+        let awaited = self.awaited.map_or(0, |(_, newest)| newest.max(self.reported));
+        let Some(taken) = self.subscription.as_ref().and_then(|feed| feed.take(awaited)) else { return Ok(None) };
+        self.header.raft_term = self.header.raft_term.max(taken.term);
+        self.response_charges.push(taken.charge);
+        for item in taken.items {
+            // The client may have canceled the watch, and given its id to another.
+            let watch = self.watches.get_mut(&item.watch_id);
+            let Some(watch) = watch.filter(|watch| watch.phase == Phase::Attached(item.attachment)) else { continue };
+            match item.content {
+                Content::Events(events) => self.send_events(item.watch_id, events),
+                Content::Detached(start) => {
+                    watch.phase = Phase::Behind;
+                    self.behind.push_back((item.watch_id, start));
+                    self.shard.node.count_slow_watch();
+                }
+            }
+        }
+        taken.failure.map_or(Ok(Some(taken.revision)), Err)
+    }
+
+    /// Sends the periodic progress notifications, and ends idle watches whose permission was revoked.
+    fn tick(&mut self, revision: i64) {
+        for id in self.watches.keys().copied().collect::<Vec<_>>() {
+            self.cancel_if_revoked(id);
+            let Some(watch) = self.watches.get_mut(&id) else { continue };
+            let was_quiet = std::mem::replace(&mut watch.is_quiet, true);
+            if was_quiet && watch.spec.progress_notify && watch.may_report(revision) && revision >= self.reported {
+                self.send(id, revision, WatchResponse::default());
+            }
+        }
+    }
+
+    /// A request waits while a watch is behind. As in etcd, it gets no response if a watch starts in the future or is
+    /// compacted.
+    fn answer_progress_requests(&mut self, revision: i64) {
+        let Some((oldest, newest)) = self.awaited else { return };
+        if revision < oldest.max(self.reported) || !self.behind.is_empty() {
+            return;
+        }
+        // If only the newest request counted, frequent requests could keep a lagging feed from ever answering.
+        self.awaited = (revision < newest).then_some((newest, newest));
+        if self.watches.values().all(|watch| watch.may_report(revision)) {
+            self.send(NO_WATCH, revision, WatchResponse::default());
+        }
+    }
+
+    fn cancel_if_revoked(&mut self, id: i64) {
+        if self.watches.get(&id).is_some_and(|watch| self.caller.is_revoked(watch.spec.keys())) {
+            self.cancel(id, Error::PermissionDenied.cancel_reason());
+        }
+    }
+
+    fn send_events(&mut self, id: i64, mut events: Vec<Arc<EncodedEvent>>) {
+        self.cancel_if_revoked(id);
+        let Some(watch) = self.watches.get_mut(&id) else { return };
+        events.retain(|event| watch.spec.passes_filters(event));
+        let Some(last) = events.last() else { return };
+        watch.is_quiet = false;
+        self.reported = self.reported.max(last.revision);
+        self.responses.extend(watch.spec.responses(self.header, &events));
+    }
+
+    fn send(&mut self, watch_id: i64, revision: i64, response: WatchResponse) {
+        let header = Some(ResponseHeader { revision, ..self.header });
+        self.responses.push_back(frame(&WatchResponse { header, watch_id, ..response }));
+    }
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        self.behind.clear();
+        while let Some(id) = self.watches.keys().next().copied() {
+            self.remove(id);
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! Implements the traits through which the etcd frontend (kv-etcd) reaches this node.
+//!
+//! Invariants: a keyspace is created on first use only in an insecure cluster, and only if this process has never seen
+//! it. Running clients would otherwise find an empty store in place of a deleted one, and block its restore.
+//!
+//! Not here: the ports (`listen::etcd`); the calls to the shard (`requests::etcd`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use bytes::Buf as _;
+use futures::future::{BoxFuture, join_all};
+use kv_etcd::node::{Identity, Quota};
+use kv_proto::errors::ServiceError;
+use kv_proto::etcd::Selection;
+use kv_proto::ids::NodeId;
+use kv_proto::levels::ETCD;
+use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::admin::v1::admin_service_server::AdminService as _;
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, ListSettingsRequest, Node};
+use kv_proto::pb::etcd::etcdserverpb::Member;
+use kv_proto::pb::etcd::shard::{Call, Reply};
+use kv_raft::panics::{Scope, contain_future};
+use kv_raft::tasks::SpawnBoxed as _;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Code;
+
+use crate::config::etcd_address::{self, EtcdAddress};
+use crate::connections::port::Serving;
+use crate::node::shared::TenantConnection;
+use crate::refusals::refused;
+use crate::requests::etcd::scope;
+use crate::requests::local::check_level;
+use crate::router::creating;
+use crate::security::access::caller::{Caller, CallerPermissions};
+use crate::serve::Server;
+use crate::services::admin::AdminApi;
+use crate::time::now_ms;
+
+/// How long MemberList waits for another node's addresses.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often a node without clients looks whether the keyspace has been created.
+const KEYSPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A keyspace that this node serves to etcd clients. It is looked up by name for every request.
+pub(crate) struct ServedKeyspace {
+    pub(crate) server: Server,
+    name: String,
+    /// A hash of the cluster's id.
+    cluster_hash: u64,
+    has_existed: AtomicBool,
+    /// Lets one of the many first requests create the keyspace.
+    creation: tokio::sync::Mutex<()>,
+    /// The last known `etcd_listen` of each node.
+    addresses: Mutex<BTreeMap<u64, Vec<EtcdAddress>>>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+impl ServedKeyspace {
+    pub(crate) fn new(server: Server, name: String, serving: &Serving) -> Arc<Self> {
+        let shared = server.shared();
+        let keyspace = Arc::new(Self {
+            name,
+            cluster_hash: digest(&SHA256, shared.cluster_id().as_bytes()).as_ref().get_u64(),
+            has_existed: AtomicBool::new(false),
+            creation: tokio::sync::Mutex::default(),
+            addresses: Mutex::new([(shared.node().0, shared.config.etcd_listen.clone())].into()),
+            tasks: serving.tasks().clone(),
+            stop: serving.stop().clone(),
+            server,
+        });
+        let awaited = Arc::clone(&keyspace);
+        serving.tasks().spawn_boxed(serving.stop().clone().run_until_cancelled_owned(async move {
+            while kv_etcd::node::Node::identity(&*awaited).is_err() {
+                tokio::time::sleep(KEYSPACE_POLL_INTERVAL).await;
+            }
+        }));
+        keyspace
+    }
+
+    /// Returns `None` for a node that does not serve the keyspace. A node that has never answered has no client URL.
+    async fn member(&self, node: &Node, scheme: &str) -> Option<Member> {
+        let shared = self.server.shared();
+        let id = NodeId(node.node_id);
+        if id != shared.node()
+            && let Some(listed) = shared.peers.call(id, ListSettingsRequest {}, MEMBER_TIMEOUT).await
+        {
+            let setting = listed.settings.iter().find(|setting| setting.name == "etcd_listen");
+            let addresses = setting.and_then(|setting| etcd_address::parse(&setting.value).ok());
+            self.addresses.lock().insert(id.0, addresses.unwrap_or_default());
+        }
+        let known = self.addresses.lock().get(&id.0).cloned();
+        let served = known.iter().flatten().filter(|address| address.keyspace == self.name);
+        let urls: Vec<_> = served.map(|address| format!("{scheme}://{}", address.advertised(&node.address))).collect();
+        (known.is_none() || !urls.is_empty()).then(|| Member {
+            id: id.0,
+            name: format!("node-{}", id.0),
+            peer_ur_ls: vec![format!("{scheme}://{}", node.address)],
+            client_ur_ls: urls,
+            is_learner: false,
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl kv_etcd::node::Node for ServedKeyspace {
+    fn identity(&self) -> Result<Identity, ServiceError> {
+        let shared = self.server.shared();
+        let view = shared.view.load();
+        let name = &self.name;
+        let Some(keyspace) = view.keyspace(name) else {
+            if self.has_existed.load(Ordering::Relaxed) || view.access().is_required() {
+                return Err(refused(format!(
+                    "keyspace {name:?} does not exist: restore it, or run `kvctl keyspace create {name} --etcd`"
+                )));
+            }
+            return Err(ServiceError::KeyspaceNotFound { name: name.clone() });
+        };
+        if keyspace.etcd.is_none() {
+            return Err(refused(format!(
+                "keyspace {name:?} is not an etcd keyspace: name another one in etcd_listen, as ADDRESS=KEYSPACE"
+            )));
+        }
+        self.has_existed.store(true, Ordering::Relaxed);
+        // Clients expect the Raft term to grow under one cluster id, and a new lineage may start at a lower term.
+        let lineage = keyspace.lineage.as_ref().map_or(0, |lineage| lineage.generation);
+        let cluster_id = self.cluster_hash ^ u64::from(keyspace.keyspace_id).reverse_bits() ^ lineage;
+        Ok(Identity { keyspace_id: keyspace.keyspace_id, cluster_id, member_id: shared.node().0 })
+    }
+
+    async fn create_keyspace(&self) -> Result<Identity, ServiceError> {
+        let _creating = self.creation.lock().await;
+        let found =
+            || Some(self.identity()).filter(|found| !matches!(found, Err(ServiceError::KeyspaceNotFound { .. })));
+        if let Some(found) = found() {
+            return found;
+        }
+        let shared = self.server.shared();
+        check_level(shared, &shared.view.load(), ETCD)?;
+        let replicas =
+            shared.first_use_replicas().ok_or_else(|| creating("the cluster is waiting for its initial nodes"))?;
+        let request = CreateKeyspaceRequest { name: self.name.clone(), replicas, etcd: true, ..Default::default() };
+        let mut request = tonic::Request::new(request);
+        request.extensions_mut().insert(Caller::Node);
+        let why = match AdminApi::new(Arc::clone(shared)).create_keyspace(request).await {
+            Err(status) if status.code() == Code::InvalidArgument => {
+                return Err(refused(format!("keyspace {:?} cannot be created: {}", self.name, status.message())));
+            }
+            Err(status) => status.message().to_owned(),
+            Ok(_) => "its shard is electing a leader".to_owned(),
+        };
+        found().unwrap_or_else(|| Err(creating(&format!("keyspace {:?} is being created: {why}", self.name))))
+    }
+
+    async fn follow_up(&self, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
+        self.server.etcd_follow_up(&self.name, call, timeout).await
+    }
+
+    fn quota(&self) -> Quota {
+        let shared = self.server.shared();
+        let view = shared.view.load();
+        let tenant = view.keyspace(&self.name).and_then(|keyspace| view.policies().tenant(keyspace.tenant_id));
+        tenant.map_or_else(Quota::default, |tenant| Quota {
+            bytes: tenant.bytes,
+            is_exceeded: shared.quotas.is_full(tenant, Instant::now()),
+        })
+    }
+
+    async fn members(&self, uses_tls: bool) -> Vec<Member> {
+        let view = self.server.shared().view.load_full();
+        let scheme = if uses_tls { "https" } else { "http" };
+        let members: Vec<_> = view.members().map(|node| self.member(node, scheme)).collect();
+        join_all(members).await.into_iter().flatten().collect()
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        let stop = self.stop.clone();
+        self.tasks.spawn_boxed(stop.run_until_cancelled_owned(contain_future(Scope::Job, task)));
+    }
+
+    fn count_watches(&self, change: i64) {
+        self.server.metrics().etcd.watches.inc_by(change);
+    }
+
+    fn count_slow_watch(&self) {
+        self.server.metrics().etcd.slow_watches.inc();
+    }
+}
+
+/// The authenticated client of one etcd request or stream.
+pub(crate) struct EtcdCaller {
+    pub(crate) keyspace: Arc<ServedKeyspace>,
+    pub(crate) caller: Caller,
+    /// Counts a long-lived stream towards the limit of the caller's tenant.
+    pub(crate) _stream: Option<TenantConnection>,
+}
+
+#[tonic::async_trait]
+impl kv_etcd::node::Caller for EtcdCaller {
+    async fn call(&self, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
+        self.keyspace.server.etcd_call(&self.caller, &self.keyspace.name, call, timeout).await
+    }
+
+    fn is_revoked(&self, keys: Selection<'_>) -> bool {
+        let view = self.keyspace.server.shared().view.load();
+        let principal = match self.caller.permissions(view.access(), now_ms) {
+            Ok(CallerPermissions::Free) => return false,
+            Ok(CallerPermissions::Bound(principal)) => principal,
+            Err(_) => return true,
+        };
+        // The feed ends the watches of a deleted keyspace, with a better error.
+        let keyspace = view.keyspace(&self.keyspace.name);
+        keyspace.is_some_and(|keyspace| !scope(keys).is_granted(&principal.rights, Verb::Read, keyspace.keyspace_id))
+    }
+}
