@@ -43,7 +43,7 @@ const FILES_MIN: u64 = 256;
 const FLOOR_BYTES_MAX: u64 = 32 << 20;
 
 const RETENTION_ADVICE: &str = "Old versions keep their space until snapshots have expired and the retention has \
-     passed: `kvctl keyspace update NAME --retention 0s` drops them";
+     passed: `kvctl keyspace update NAME --retention 0s` drops them (1s for an etcd keyspace)";
 
 /// One reading of the disk.
 #[derive(Clone, Copy, Debug)]

@@ -122,8 +122,7 @@ impl AdminApi {
         request: Request<CreateKeyspaceRequest>,
     ) -> Result<Response<CreateKeyspaceResponse>, Status> {
         if needs_settings_check(&request) {
-            let checked =
-                keyspaces::check_create(self.shared.view.load().keyspace(&request.get_ref().name), request.get_ref());
+            let checked = keyspaces::check_request(&self.shared.view.load(), request.get_ref());
             self.audit_refusal(&request, checked).await?;
         }
         let decide = |records: &Records, message: &CreateKeyspaceRequest| {

@@ -1,5 +1,8 @@
 //! Catalog edits that create, update and delete keyspaces (named sets of keys, each with its own shards and policy).
 
+mod settings_check;
+mod etcd;
+
 use bytes::Bytes;
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::ids::KeyspaceId;
@@ -7,14 +10,13 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::keys;
 use kv_proto::levels::{LEASES, SCHEDULES, SPLITS};
 use kv_proto::limits::{KEY_BYTES_MAX, KEYSPACE_SHARDS_MAX, NAME_BYTES_MAX};
-use kv_proto::pb::access::v1::AuditLevel;
 use kv_proto::pb::admin::v1::{
-    Cluster, CreateKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceState, Replica, ReplicaRole, Shard, SplitMode,
-    UpdateKeyspaceRequest,
+    Cluster, CreateKeyspaceRequest, EtcdKeyspace, Keyspace, KeyspaceKind, KeyspaceState, Replica, ReplicaRole, Shard,
+    SplitMode, UpdateKeyspaceRequest,
 };
 use kv_proto::placement;
-use kv_proto::redis_rows::BlockingSetting;
 
+pub use self::settings_check::{check_create, check_request, check_update};
 use super::access::ready;
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
 use super::{REPLICAS_DEFAULT, REPLICAS_MAX, cluster, require_level, tenants};
@@ -40,47 +42,6 @@ const IDENTICAL: &str = "keyspace with these settings";
 /// The `what` of [`ServiceError::AlreadyExists`] if the existing keyspace differs or is being deleted.
 const OTHER: &str = "keyspace with other settings";
 
-/// Refuses to create a keyspace whose settings would not work. `existing` is the keyspace of that name, for which
-/// [`create`] has its own error. A copy of a keyspace, as in a restore, skips this check.
-pub fn check_create(existing: Option<&Keyspace>, request: &CreateKeyspaceRequest) -> Result<(), ServiceError> {
-    if existing.is_some_and(|keyspace| keyspace.state() != KeyspaceState::Deleting) {
-        return Ok(());
-    }
-    check_audit(request.audit)?;
-    let CreateKeyspaceRequest { kind, max_age_seconds, .. } = *request;
-    check_redis(&Keyspace { name: request.name.clone(), kind, max_age_seconds, ..Keyspace::default() })
-}
-
-/// Refuses an update after which the keyspace's settings would not work. A Redis database that is blocked already
-/// accepts every update. A copy of a keyspace, as in a restore, skips this check.
-pub fn check_update(existing: Option<&Keyspace>, request: &UpdateKeyspaceRequest) -> Result<(), ServiceError> {
-    check_audit(request.audit)?;
-    if existing.and_then(BlockingSetting::of).is_some() {
-        return Ok(());
-    }
-    let max_age_seconds = request.max_age_seconds.unwrap_or(0);
-    check_redis(&Keyspace { name: request.name.clone(), max_age_seconds, ..Keyspace::default() })
-}
-
-/// An unknown level would turn the audit off.
-fn check_audit(level: i32) -> Result<(), ServiceError> {
-    AuditLevel::try_from(level).map(drop).map_err(|_| ServiceError::invalid("audit", "must be off, writes or all"))
-}
-
-fn check_redis(keyspace: &Keyspace) -> Result<(), ServiceError> {
-    let (field, rule, remedy) = match BlockingSetting::of(keyspace) {
-        None => return Ok(()),
-        Some(BlockingSetting::RangeKind) => ("kind", "must be hash", "create a hash keyspace"),
-        Some(BlockingSetting::MaxAge) => ("max_age_seconds", "must not be set", "give its keys a TTL with EXPIRE"),
-    };
-    let name = &keyspace.name;
-    let why = format!(
-        "{rule} for {name}, because this Redis database would refuse all commands: {remedy}, or use a keyspace with \
-         another name"
-    );
-    Err(ServiceError::invalid(field, why))
-}
-
 /// Creates a keyspace, spreading its replicas and preferred leaders evenly over the `usable` nodes. If those are too
 /// few for all replicas but enough for a majority, the remaining replicas are assigned to unreachable nodes.
 pub fn create(
@@ -90,6 +51,7 @@ pub fn create(
     now_ms: u64,
 ) -> Result<(Change, Keyspace), ServiceError> {
     let mut cluster = cluster(records)?;
+    let request = &etcd::resolve(records, request)?;
     let replicas = replicas(records, request);
     let loads = PlacementCounts::of(records).enough_for(replicas as usize, usable);
     let violations = violations(request, loads.iter().count());
@@ -158,6 +120,7 @@ pub fn update(
         require_level(records, SCHEDULES, "standby keyspaces")?;
         keyspace.link = links::update_link(&keyspace, link)?;
     }
+    etcd::update(&mut keyspace, known, request, now_ms)?;
     let restored_from = request.restored_from_cluster_id.as_str();
     if restored_from.len() > NAME_BYTES_MAX {
         let why = format!("must be at most {NAME_BYTES_MAX} bytes");
@@ -238,6 +201,7 @@ fn matches_request(records: &Records, keyspace: &Keyspace, request: &CreateKeysp
     let has_same_ranges = shards.len() == ranges.len()
         && shards.iter().zip(&ranges).all(|(shard, range)| shard.start == *range.start() && shard.end == *range.end());
     keyspace.kind() == plan.kind()
+        && keyspace.etcd.is_some() == request.etcd
         && keyspace.retention_seconds == request.retention_seconds
         && (request.replicas == 0 || keyspace.replicas == request.replicas)
         && (has_default_ranges || has_same_ranges)
@@ -275,6 +239,8 @@ impl Plan<'_> {
             retention_seconds: self.request.retention_seconds,
             state: KeyspaceState::Creating.into(),
             epoch: 1,
+            split: if self.request.etcd { SplitMode::Off } else { SplitMode::Unspecified }.into(),
+            etcd: self.request.etcd.then_some(EtcdKeyspace { generation: 0, is_restoring: self.request.is_restoring }),
             ..Keyspace::default()
         };
         change.put(Record::Cluster(cluster));

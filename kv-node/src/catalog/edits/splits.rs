@@ -33,6 +33,13 @@ pub fn split(
     let id = shard.shard_id;
     let keyspace = records.keyspaces.get(&shard.keyspace_id).filter(|_| shard.keyspace_id != SYSTEM_KEYSPACE.0);
     let keyspace = keyspace.ok_or_else(|| refused(format!("shard {id} holds the catalog and cannot be split")))?;
+    if keyspace.etcd.is_some() {
+        return Err(refused(format!(
+            "shard {id} holds the etcd keyspace {:?} and cannot be split: create further etcd keyspaces to spread the \
+             load",
+            keyspace.name
+        )));
+    }
     if request.at.is_empty() {
         return Err(refused(format!("shard {id} has too few keys to choose a split point: pass `--at KEY`")));
     }

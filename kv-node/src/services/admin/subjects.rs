@@ -62,9 +62,9 @@ subjects! {
     DrainNodeRequest "DrainNode": node_id force;
     UndrainNodeRequest "UndrainNode": node_id;
     RemoveNodeRequest "RemoveNode": node_id force;
-    CreateKeyspaceRequest "CreateKeyspace": name replicas retention_seconds shards tenant audit() max_age_seconds;
+    CreateKeyspaceRequest "CreateKeyspace": name replicas retention_seconds shards tenant audit() max_age_seconds etcd;
     UpdateKeyspaceRequest "UpdateKeyspace": name audit() max_age_seconds split() split_bytes leader_zones
-        retention_seconds;
+        retention_seconds is_restoring;
     DeleteKeyspaceRequest "DeleteKeyspace": name;
     AddLearnerRequest "AddLearner": shard_id node_id;
     PromoteLearnerRequest "PromoteLearner": shard_id node_id;
