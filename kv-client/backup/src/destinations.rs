@@ -15,6 +15,7 @@ use kv_proto::redis_rows::BlockingSetting;
 
 use crate::encryption::tenants::DestinationTenants;
 use crate::error::{BackupError, ErrorContext as _, Result};
+use crate::etcd;
 use crate::manifest::{Manifest, Settings};
 use crate::redis_values::user_keys;
 use crate::resume::{Marker, Markers, Origin, SourceState};
@@ -170,6 +171,16 @@ impl Destinations {
                 return Err(BackupError::refused(why, elsewhere(from)));
             }
             let both = manifest.keyspaces.get(from).zip(self.existing.get(to));
+            if let Some((backup, existing)) = both
+                && backup.settings.is_etcd != existing.settings.is_etcd
+            {
+                let place = if backup.settings.is_etcd { "the backup" } else { "the cluster" };
+                let why = format!("keyspace {to} is an etcd keyspace only in {place}");
+                return Err(BackupError::refused(why, elsewhere(from)));
+            }
+            if manifest.keyspaces.get(from).is_some_and(|backup| backup.settings.is_etcd) {
+                etcd::check_level(client, to).await?;
+            }
             if both.is_some_and(|(backup, existing)| backup.settings.is_range != existing.settings.is_range) {
                 let why = format!("keyspace {to} is of a different kind (hash or range) than in the backup");
                 return Err(BackupError::refused(why, elsewhere(from)));

@@ -10,6 +10,7 @@ use kv_client::latest::access::AuditLevel;
 use kv_client::latest::admin::{
     CreateKeyspaceRequest, Keyspace, KeyspaceKind, LeaderZones, SplitMode, UpdateKeyspaceRequest,
 };
+use kv_proto::etcd::DEFAULT_RETENTION_SECONDS;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -113,6 +114,9 @@ pub struct Settings {
     pub split_bytes: u64,
     /// The preferred zones for leaders.
     pub leader_zones: Vec<String>,
+    /// Whether the keyspace serves the etcd API. Earlier releases restore it as an ordinary range keyspace.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_etcd: bool,
 }
 
 impl Settings {
@@ -128,12 +132,21 @@ impl Settings {
             never_splits: keyspace.split() == SplitMode::Off,
             split_bytes: keyspace.split_bytes,
             leader_zones: keyspace.leader_zones.clone(),
+            is_etcd: keyspace.etcd.is_some(),
         }
     }
 
     /// Returns whether all settings except the kind and the replica count have their defaults.
     pub(crate) fn are_default(&self) -> bool {
-        let usual = Self { is_range: self.is_range, replicas: self.replicas, audit: self.audit, ..Self::default() };
+        let usual = Self {
+            is_range: self.is_range,
+            replicas: self.replicas,
+            audit: self.audit,
+            is_etcd: self.is_etcd,
+            never_splits: self.is_etcd,
+            retention_seconds: if self.is_etcd { DEFAULT_RETENTION_SECONDS } else { 0 },
+            ..Self::default()
+        };
         *self == usual && self.audit <= i32::from(AuditLevel::Off)
     }
 
@@ -144,6 +157,7 @@ impl Settings {
             name: name.to_owned(),
             kind: if self.is_range { KeyspaceKind::Range } else { KeyspaceKind::Hash }.into(),
             audit: self.audit,
+            etcd: self.is_etcd,
             ..CreateKeyspaceRequest::default()
         }
     }

@@ -13,26 +13,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest, UpdateKeyspaceRequest};
+use kv_client::latest::admin::{CreateKeyspaceRequest, UpdateKeyspaceRequest};
 use kv_client::latest::bulk::is_worth_sorting;
 use kv_client::latest::changefeed::barrier_timestamp;
-use kv_client::{Client, Keyspace, Outcome, Routes, ServiceError, Timestamp};
-use tokio::time::{Instant, sleep};
+use kv_client::{Client, Keyspace, Timestamp};
 
 use crate::destinations::{Destination, Destinations, Work};
 use crate::encryption::{Decryptor, KeyspaceFiles};
 use crate::error::{BackupError, ErrorContext as _, Result};
+use crate::etcd;
 use crate::fill::{Fill, may_ingest};
 use crate::forward::ArchivedChanges;
 use crate::inventory;
 use crate::keyspaces::{check_restored, current_id};
 use crate::listing::{BackupSelector, baselines, chain, file, find};
-use crate::manifest::{KeyspaceBackup, Manifest, Settings};
+use crate::manifest::{KeyspaceBackup, Manifest};
 use crate::missing_keys::KeyCheck;
+use crate::new_keyspace::create_and_wait;
+pub use crate::new_keyspace::{create, create_copy};
 use crate::progress::Progress;
 use crate::resume::{Marker, Markers, Origin, SourceState};
 use crate::selection::{Inventory, Request, Selected, Selection};
-use crate::shards::{with_shards, with_shards_at};
+use crate::shards::with_shards;
 use crate::target::Target;
 use crate::users::Users;
 use crate::verify::{KeySpans, read_listed, verify_decrypting};
@@ -40,13 +42,6 @@ use crate::write::{Writer, Written};
 
 /// The number of files that are restored concurrently.
 const CONCURRENT_PARTS: usize = 2;
-
-/// How long a request to create a keyspace is repeated while its outcome is unknown.
-const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How long the shards of a new keyspace may take to elect leaders. A node creates its replicas one after another, and
-/// each needs several disk syncs.
-const READY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The options of [`restore`].
 #[derive(Clone, Debug, Default)]
@@ -287,6 +282,9 @@ pub async fn restore_keyspaces<'c>(
         let timestamp = if let At::Timestamp(at) = options.at { Some(at.0) } else { None };
         let origin = Origin { command: command.to_owned(), backup_id: start.id.clone(), timestamp };
         mark(&mut markers, &jobs, &origin, &existing).await?;
+        for job in jobs.iter().filter(|job| job.source.last.settings.is_etcd && job.work != Work::Skip) {
+            etcd::begin_restore(client, job.source.to).await?;
+        }
     }
     let restored = write_all(client, &jobs, options.is_dry_run, &mut markers, progress).await?;
     warnings.extend(jobs.iter().filter_map(|job| mixture_warning(job, &existing)));
@@ -321,7 +319,9 @@ async fn create_missing(client: &Client, jobs: &[Job<'_>], options: &Options) ->
         let tenant = options.users.as_ref().and_then(|users| users.tenant_of(source.last.keyspace_id));
         let tenant = source.last.sealed_for.as_deref().or(tenant).unwrap_or_default();
         let mut request = CreateKeyspaceRequest { tenant: tenant.to_owned(), ..source.last.settings.create(source.to) };
-        if let Some((manifest, full)) = source.levels.first() {
+        if request.etcd {
+            request.is_restoring = true;
+        } else if let Some((manifest, full)) = source.levels.first() {
             request = with_shards(request, full, |part| source.spans.get(&file(&manifest.id, &part.file)));
         }
         create_and_wait(client, &request).await?;
@@ -359,6 +359,11 @@ async fn write_all(
             let keyspace_id = current_id(client, source.to).await?;
             let written = write(client, job, progress).await?;
             check_restored(client, source.to, keyspace_id).await?;
+            if source.last.settings.is_etcd {
+                // If another restore has taken the keyspace over, it must stay closed.
+                markers.enter(source.to).await?;
+                etcd::end_restore(client, source.to).await?;
+            }
             markers.leave(source.to).await?;
             written
         };
@@ -477,62 +482,6 @@ fn choose(manifest: &Manifest, options: &Options) -> Result<BTreeMap<String, Str
         ));
     }
     Ok(chosen)
-}
-
-/// Creates a keyspace and waits until its shards have leaders. An empty tenant name means none. Apply
-/// [`Settings::complete`] after writing the keys.
-///
-/// # Errors
-/// If the cluster refuses the keyspace, or its shards are not ready in time.
-pub async fn create(client: &Client, (name, tenant): (&str, &str), settings: &Settings) -> Result<()> {
-    create_and_wait(client, &CreateKeyspaceRequest { tenant: tenant.to_owned(), ..settings.create(name) }).await
-}
-
-/// Like [`create`], for the copy of a range keyspace. The copy has no tenant, and gets the split keys of `original`,
-/// for at most `shards_max` shards.
-///
-/// # Errors
-/// If the cluster refuses the keyspace, or its shards are not ready in time.
-pub async fn create_copy(
-    client: &Client,
-    name: &str,
-    settings: &Settings,
-    original: &Routes,
-    shards_max: usize,
-) -> Result<()> {
-    let starts: Vec<_> = original.shards().iter().map(|shard| shard.range().start().clone()).collect();
-    create_and_wait(client, &with_shards_at(settings.create(name), &starts, shards_max)).await
-}
-
-async fn create_and_wait(client: &Client, request: &CreateKeyspaceRequest) -> Result<()> {
-    let admin = client.admin().latest().copying();
-    let name = request.name.as_str();
-    let until = Instant::now() + CREATE_TIMEOUT;
-    let mut may_exist = false;
-    // If a node fails before it responds, the next attempt shows whether it created the keyspace.
-    while let Err(error) = admin.create_keyspace(request.clone()).await {
-        if may_exist && matches!(error.service(), Some(ServiceError::AlreadyExists { .. })) {
-            break;
-        }
-        may_exist = error.outcome() == Outcome::Unknown;
-        if !may_exist || Instant::now() > until {
-            return Err(error).doing(|| format!("create keyspace {name}"));
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
-    let until = Instant::now() + READY_TIMEOUT;
-    loop {
-        let listed = admin.list_keyspaces(ListKeyspacesRequest {}).await.doing(|| "list keyspaces".to_owned())?;
-        let mut keyspaces = listed.keyspaces.into_iter().filter_map(|listing| listing.keyspace);
-        if keyspaces.any(|keyspace| keyspace.name == name && keyspace.state() == KeyspaceState::Ready) {
-            return Ok(());
-        }
-        if Instant::now() > until {
-            let why = format!("the shards of keyspace {name} are not ready after {READY_TIMEOUT:?}");
-            return Err(BackupError::refused(why, "run kvctl doctor to find the cause"));
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
 }
 
 /// Checks that the cluster's time is after `at`. Otherwise versions would go backwards, and clients would take new

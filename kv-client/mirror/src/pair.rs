@@ -29,6 +29,13 @@ use crate::state;
 pub const NO_MERGED_DATABASE: &str =
     "it is a Redis database, and writes in both clusters would mix the pages of its values";
 
+/// Returns why [`LinkOptions::merges`] does not apply to a keyspace, whose standby is then read-only.
+#[must_use]
+pub fn merge_obstacle(keyspace: &Keyspace) -> Option<&'static str> {
+    let etcd = keyspace.etcd.map(|_| "it is an etcd keyspace, and two clusters cannot share its revisions");
+    etcd.or(database(&keyspace.name).map(|_| NO_MERGED_DATABASE))
+}
+
 /// One of the two clusters.
 #[derive(Clone, Debug)]
 pub struct Site {
@@ -50,7 +57,7 @@ pub struct Pair {
 /// The options for linking a standby keyspace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkOptions {
-    /// The standby also accepts local writes, unless it is a Redis database.
+    /// The standby also accepts local writes, unless it is a Redis database or an etcd keyspace.
     pub merges: bool,
     /// Also links a keyspace that has keys of its own, which are lost.
     pub overwrites: bool,
@@ -172,10 +179,16 @@ impl Pair {
                 format!("keyspace {name} of the source is a standby of this cluster: a switchover must come first");
             return Err(MirrorError::NotYet(why));
         }
-        let role = if options.merges && database(name).is_none() { LinkRole::Merges } else { LinkRole::Follows };
+        let role =
+            if options.merges && merge_obstacle(source).is_none() { LinkRole::Merges } else { LinkRole::Follows };
         let link = self.source.link(role).await?;
         let found = keyspaces(client).await?.into_iter().find(|keyspace| keyspace.name == name);
         let linked = match found {
+            Some(found) if found.etcd.is_some() != source.etcd.is_some() => {
+                let place = if source.etcd.is_some() { "the primary" } else { "the standby" };
+                let why = format!("keyspace {name} is an etcd keyspace only on {place}");
+                return Err(MirrorError::refused(why, format!("kvctl keyspace delete {name} deletes it here")));
+            }
             Some(found) if standby_link(&found).is_some_and(|known| is_same_link(known, &link)) => found,
             Some(found) => {
                 self.check(source, &found, options).await?;

@@ -12,11 +12,10 @@ use kv_backup::bookmark::{UNDO_PREFIX, is_bookmark};
 use kv_backup::redis_values::user_keys;
 use kv_client::latest::admin::{Keyspace, KeyspaceLink, LinkRole};
 use kv_client::{Client, Timestamp};
-use kv_proto::redis_rows::database;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{ErrorContext as _, MirrorError, Result};
-use crate::pair::{LinkOptions, Pair, STANDBY_ROLES, is_linked, keyspaces, set_link};
+use crate::pair::{LinkOptions, Pair, STANDBY_ROLES, is_linked, keyspaces, merge_obstacle, set_link};
 use crate::state::{KEY, Phase, State};
 use crate::writer::{FencedWriter, read};
 
@@ -104,7 +103,7 @@ pub async fn standbys(client: &Client, only: &[String]) -> Result<Vec<Standby>> 
 /// If the standby has such keys and `options` would delete them unasked, or a cluster does not respond.
 pub async fn check_recreated(pair: &Pair, source: &Keyspace, options: LinkOptions) -> Result<()> {
     let name = &source.name;
-    if options.overwrites || (options.merges && database(name).is_none()) {
+    if options.overwrites || (options.merges && merge_obstacle(source).is_none()) {
         return Ok(());
     }
     let id = pair.source.id().await?;

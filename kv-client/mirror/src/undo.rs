@@ -12,7 +12,7 @@
 use bytes::Bytes;
 use kv_backup::bookmark::{MAGIC, UNDO_PREFIX};
 use kv_client::latest::data::{KeyChange, KeyValue};
-use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use kv_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use prost::Message;
 use tokio::time::Instant;
 
@@ -25,7 +25,13 @@ pub(crate) const LOG_BYTES_MAX: u64 = 1 << 30;
 const SEGMENT_BYTES: usize = 3 << 19;
 const SEGMENT_ROWS: u8 = 3;
 
-const _: () = assert!(SEGMENT_BYTES + VALUE_BYTES_MAX + 2 * KEY_BYTES_MAX < SEGMENT_ROWS as usize * VALUE_BYTES_MAX);
+/// Returns whether the largest segment fits its rows and one batch, in a keyspace with this limit on values.
+const fn fits(value_bytes_max: usize) -> bool {
+    let largest = SEGMENT_BYTES + value_bytes_max + 2 * KEY_BYTES_MAX;
+    largest < SEGMENT_ROWS as usize * value_bytes_max && largest < BATCH_BYTES_MAX
+}
+
+const _: () = assert!(fits(VALUE_BYTES_MAX) && fits(kv_proto::etcd::VALUE_BYTES_MAX));
 
 /// A segment under construction: length-delimited changes, each of which restores one key.
 #[derive(Debug, Default)]

@@ -296,7 +296,7 @@ async fn ordinary_tables_are_read_by_their_columns(
         CREATE TABLE shop."Users" (id int, "Full ""name""" text, photo bytea, source bool, seen timestamptz);
         INSERT INTO shop."Users" VALUES
             (1, 'Ann', '\xff00', true, '2024-03-01 13:00+01'), (2, NULL, '', NULL, NULL), (NULL, 'no key', '', NULL, NULL),
-            (4, repeat('x', 3000000), '', NULL, NULL);
+            (4, repeat('x', 4000000), '', NULL, NULL);
         ALTER ROLE kv SET TimeZone = 'Asia/Tokyo';
         CREATE VIEW copy AS SELECT n AS "Key", n * n AS value, NULL::int8 AS expires_ms FROM generate_series(1, 3000) AS n"#;
     postgres.rows(create).await?;
@@ -314,7 +314,7 @@ async fn ordinary_tables_are_read_by_their_columns(
     let ran = users(&["--prefix", "name/", "--value-column", "full name"], 5).await?;
     ensure!(entries(client, "copy", "name/").await? == entries_of(&[(b"1", b"Ann")]), "{ran:?}");
     for part in
-        ["key 2: there is no full name", "row 3: there is no id", "key 4: column Full \"name\" is 3000000 bytes"]
+        ["key 2: there is no full name", "row 3: there is no id", "key 4: column Full \"name\" is 4000000 bytes"]
     {
         ensure!(ran.stderr.contains(part), "{part}: {ran:?}");
     }

@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
-use kv_proto::limits::VALUE_BYTES_MAX;
+use kv_proto::etcd::VALUE_BYTES_MAX;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 

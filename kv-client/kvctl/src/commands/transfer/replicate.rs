@@ -19,7 +19,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use kv_client::latest::admin::LinkRole;
 use kv_mirror::error::MirrorError;
 use kv_mirror::follower::{Follower, FollowerEvent};
-use kv_mirror::pair::{LinkOptions, NO_MERGED_DATABASE, Pair, PrimaryKeyspaces, Site};
+use kv_mirror::pair::{LinkOptions, Pair, PrimaryKeyspaces, Site, merge_obstacle};
 use kv_mirror::standby::{PromoteOptions, Standby, check_recreated, promote_with, standbys, tidy_up};
 use kv_mirror::state::{Phase, State};
 use kv_mirror::switch::switch;
@@ -264,9 +264,8 @@ impl Context {
             }
             match check_recreated(pair, &keyspace, terms).and_then(|()| pair.follow(&keyspace, terms)).await {
                 Ok(follower) => {
-                    if terms.merges && kv_proto::redis_rows::database(&keyspace.name).is_some() {
-                        self.output
-                            .note(&format!("keyspace {} refuses other writes: {NO_MERGED_DATABASE}", keyspace.name));
+                    if let Some(why) = merge_obstacle(&keyspace).filter(|_| terms.merges) {
+                        self.output.note(&format!("keyspace {} refuses other writes: {why}", keyspace.name));
                     }
                     followers.push(follower);
                 }

@@ -1,0 +1,80 @@
+//! Creates the keyspace of a restore or of a standby, and waits until it is ready.
+//!
+//! Not here: choosing its shards (`shards`).
+
+use std::time::Duration;
+
+use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest};
+use kv_client::{Client, Outcome, Routes, ServiceError};
+use tokio::time::{Instant, sleep};
+
+use crate::error::{BackupError, ErrorContext as _, Result};
+use crate::etcd;
+use crate::manifest::Settings;
+use crate::shards::with_shards_at;
+
+/// How long a request to create a keyspace is repeated while its outcome is unknown.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long the shards of a new keyspace may take to elect leaders. A node creates its replicas one after another, and
+/// each needs several disk syncs.
+const READY_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Creates a keyspace and waits until its shards have leaders. An empty tenant name means none. Apply
+/// [`Settings::complete`] after writing the keys.
+///
+/// # Errors
+/// If the cluster refuses the keyspace, or its shards are not ready in time.
+pub async fn create(client: &Client, (name, tenant): (&str, &str), settings: &Settings) -> Result<()> {
+    create_and_wait(client, &CreateKeyspaceRequest { tenant: tenant.to_owned(), ..settings.create(name) }).await
+}
+
+/// Like [`create`], for the copy of a range keyspace. The copy has no tenant, and gets the split keys of `original`,
+/// for at most `shards_max` shards.
+///
+/// # Errors
+/// If the cluster refuses the keyspace, or its shards are not ready in time.
+pub async fn create_copy(
+    client: &Client,
+    name: &str,
+    settings: &Settings,
+    original: &Routes,
+    shards_max: usize,
+) -> Result<()> {
+    let starts: Vec<_> = original.shards().iter().map(|shard| shard.range().start().clone()).collect();
+    create_and_wait(client, &with_shards_at(settings.create(name), &starts, shards_max)).await
+}
+
+pub(crate) async fn create_and_wait(client: &Client, request: &CreateKeyspaceRequest) -> Result<()> {
+    let admin = client.admin().latest().copying();
+    let name = request.name.as_str();
+    if request.etcd {
+        etcd::check_level(client, name).await?;
+    }
+    let until = Instant::now() + CREATE_TIMEOUT;
+    let mut may_exist = false;
+    // If a node fails before it responds, the next attempt shows whether it created the keyspace.
+    while let Err(error) = admin.create_keyspace(request.clone()).await {
+        if may_exist && matches!(error.service(), Some(ServiceError::AlreadyExists { .. })) {
+            break;
+        }
+        may_exist = error.outcome() == Outcome::Unknown;
+        if !may_exist || Instant::now() > until {
+            return Err(error).doing(|| format!("create keyspace {name}"));
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+    let until = Instant::now() + READY_TIMEOUT;
+    loop {
+        let listed = admin.list_keyspaces(ListKeyspacesRequest {}).await.doing(|| "list keyspaces".to_owned())?;
+        let mut keyspaces = listed.keyspaces.into_iter().filter_map(|listing| listing.keyspace);
+        if keyspaces.any(|keyspace| keyspace.name == name && keyspace.state() == KeyspaceState::Ready) {
+            return Ok(());
+        }
+        if Instant::now() > until {
+            let why = format!("the shards of keyspace {name} are not ready after {READY_TIMEOUT:?}");
+            return Err(BackupError::refused(why, "run kvctl doctor to find the cause"));
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
