@@ -9,3 +9,4 @@ pub(crate) mod backup;
 pub(crate) mod security;
 pub(crate) mod diagnose;
 pub(crate) mod cluster;
+mod write_rules;

@@ -1,7 +1,7 @@
 //! The JSON document for a keyspace and its settings.
 
 use kv_proto::pb::access::v1::AuditLevel;
-use kv_proto::pb::admin::v1::{KeyspaceKind, KeyspaceListing, KeyspaceState, SplitMode};
+use kv_proto::pb::admin::v1::{Keyspace, KeyspaceKind, KeyspaceListing, KeyspaceState, SplitMode};
 
 use crate::document::document;
 
@@ -22,6 +22,26 @@ pub fn state_word(state: KeyspaceState) -> &'static str {
         KeyspaceState::Deleting => "deleting",
         KeyspaceState::Unspecified => "unknown",
     }
+}
+
+/// Returns the kind for a table, which has no separate column for etcd keyspaces.
+pub fn shown_kind(keyspace: &Keyspace) -> &'static str {
+    if keyspace.etcd.is_some() { "etcd" } else { kind_name(keyspace.kind()) }
+}
+
+/// Returns the state for a table, and whether it means that the keyspace serves its clients.
+pub fn shown_state(keyspace: &Keyspace) -> (&'static str, bool) {
+    let is_ready = keyspace.state() == KeyspaceState::Ready;
+    if is_ready && is_restoring_etcd(keyspace) {
+        ("restoring", false)
+    } else {
+        (state_word(keyspace.state()), is_ready)
+    }
+}
+
+/// Returns whether an unfinished restore has closed the keyspace to etcd clients.
+pub fn is_restoring_etcd(keyspace: &Keyspace) -> bool {
+    keyspace.etcd.is_some_and(|etcd| etcd.is_restoring)
 }
 
 document! {
@@ -47,5 +67,9 @@ document! {
             AuditLevel::All => "all",
         },
         split: &'static str = if keyspace.split() == SplitMode::Off { "off" } else { "auto" },
+        /// Whether the keyspace serves the etcd API.
+        etcd: bool = keyspace.etcd.is_some(),
+        /// Whether etcd clients are refused because a restore is unfinished.
+        etcd_restoring: bool = is_restoring_etcd(&keyspace),
     }
 }

@@ -42,7 +42,7 @@ pub(crate) struct Details {
     retry_after_ms: Option<u64>,
     /// For INVALID_REQUEST: the invalid fields.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    fields: Vec<String>,
+    pub(crate) fields: Vec<String>,
     /// For CONDITION_FAILED: the index of the first condition that failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) failed_condition: Option<u32>,

@@ -18,6 +18,7 @@ use kv_proto::pb::v1::{GetRequest, RequestHeader};
 use kv_view::access::may_read_all;
 use kv_view::doctor::Finding;
 use kv_view::doctor::restores::unfinished_without_command;
+use kv_view::keyspaces::is_restoring_etcd;
 use tokio::time::{Instant, timeout};
 
 use crate::call::Call;
@@ -77,9 +78,10 @@ impl RestoreChecks {
         self.0.get(&keyspace.keyspace_id).is_some_and(|check| check.is_unfinished)
     }
 
-    /// Returns the finding about those of `keyspaces` that had a marker.
+    /// Returns the finding about those of `keyspaces` that had a marker, or that a restore has closed.
     pub(crate) fn finding(&self, keyspaces: &[Keyspace]) -> Option<Finding> {
-        let unfinished = keyspaces.iter().filter(|keyspace| self.is_unfinished(keyspace));
+        let unfinished =
+            keyspaces.iter().filter(|keyspace| self.is_unfinished(keyspace) || is_restoring_etcd(keyspace));
         let names: Vec<String> = unfinished.map(|keyspace| keyspace.name.clone()).collect();
         (!names.is_empty()).then(|| unfinished_without_command(&names))
     }

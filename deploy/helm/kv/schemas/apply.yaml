@@ -6,6 +6,7 @@ tenants:
   encrypted: { type: flag, words: ["yes", "no", "on", "off"] }
 keyspaces:
   kind: { type: choice, words: ["hash", "range"] }
+  etcd: { type: flag, words: ["yes", "no", "on", "off"] }
   replicas: { type: choice, words: ["1", "3", "5", "7"] }
   tenant: { type: text }
   shards: { type: count }

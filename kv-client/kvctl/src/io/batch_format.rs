@@ -105,16 +105,22 @@ pub(crate) fn usable_key(key: Bytes) -> Result<Bytes, String> {
     if key.is_empty() {
         return Err("the key is empty".to_owned());
     }
-    within(KEY_BYTES_MAX, "key", key)
+    within(KEY_BYTES_MAX, "key", &key).map(|()| key)
 }
 
-/// Checks a value's length locally, so that the error can name the line.
+/// Refuses a value that no keyspace accepts, so that the error can name the line.
 pub(crate) fn usable_value(value: Bytes) -> Result<Bytes, String> {
-    within(VALUE_BYTES_MAX, "value", value)
+    let most = kv_proto::etcd::VALUE_BYTES_MAX;
+    if value.len() > most {
+        let length = value.len();
+        return Err(format!("the value is {length} bytes; at most {VALUE_BYTES_MAX}, or {most} in an etcd keyspace"));
+    }
+    Ok(value)
 }
 
-fn within(most: usize, what: &str, bytes: Bytes) -> Result<Bytes, String> {
-    if bytes.len() > most { Err(format!("the {what} is {} bytes; at most {most}", bytes.len())) } else { Ok(bytes) }
+/// Checks the length of a key or value.
+pub(crate) fn within(most: usize, what: &str, bytes: &[u8]) -> Result<(), String> {
+    if bytes.len() > most { Err(format!("the {what} is {} bytes; at most {most}", bytes.len())) } else { Ok(()) }
 }
 
 /// Parses a TTL, quoting the word in any error.
@@ -278,12 +284,13 @@ mod tests {
     #[test]
     fn an_operation_that_the_cluster_would_refuse_is_refused_with_its_line() {
         let key = "k".repeat(KEY_BYTES_MAX + 1);
-        let value = "v".repeat(VALUE_BYTES_MAX + 1);
+        let value = "v".repeat(kv_proto::etcd::VALUE_BYTES_MAX + 1);
         for line in [format!("del {key}"), format!(r#"{{"op":"del","key":"{key}"}}"#)] {
             assert_eq!(read(&line), Err("the key is 4097 bytes; at most 4096".to_owned()));
         }
         for line in [format!("put k {value}"), format!(r#"{{"key":"k","value":"{value}"}}"#)] {
-            assert_eq!(read(&line), Err("the value is 1048577 bytes; at most 1048576".to_owned()));
+            let why = "the value is 1572865 bytes; at most 1048576, or 1572864 in an etcd keyspace";
+            assert_eq!(read(&line), Err(why.to_owned()));
         }
     }
 

@@ -8,7 +8,8 @@
 
 use std::path::Path;
 
-use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use kv_proto::etcd::VALUE_BYTES_MAX;
+use kv_proto::limits::KEY_BYTES_MAX;
 use kv_syntax::encoding::{BYTE_ORDER_MARK, Encoding};
 use kv_view::human;
 

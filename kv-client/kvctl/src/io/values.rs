@@ -81,13 +81,16 @@ impl ValueSource {
 
 /// Reads a whole file or standard input as a raw value.
 async fn read(file: &Path) -> Result<Bytes, Failure> {
-    let limit = kv_proto::limits::VALUE_BYTES_MAX;
+    // The node checks the lower limit of other keyspaces.
+    let limit = kv_proto::etcd::VALUE_BYTES_MAX;
     let name = Input::name(file);
     let unreadable = |error| Failure::local("read", Path::new(&name), &error);
     let input = Input::open(file).await.map_err(unreadable)?;
     let bytes = input.take(None, limit + 1).await.map_err(unreadable)?;
     if bytes.len() > limit {
-        return Err(Failure::usage(format!("{name} exceeds the maximum value size of {limit} bytes")));
+        let usual = kv_proto::limits::VALUE_BYTES_MAX;
+        let why = format!("{name} exceeds the maximum value size of {usual} bytes, or {limit} in an etcd keyspace");
+        return Err(Failure::usage(why));
     }
     Ok(bytes.into())
 }

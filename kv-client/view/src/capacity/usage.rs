@@ -153,7 +153,12 @@ impl ShardUsage {
         let hot_key = seen.loads.iter().find(|load| load.shard_id == id && !load.advice.is_empty());
         let keyspace = seen.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == shard.keyspace_id);
         let unsplit = keyspace.filter(|keyspace| keyspace.split() == SplitMode::Off).map(|keyspace| {
-            format!("keyspace {:?} has automatic splits off: run kvctl shard split {id}", keyspace.name)
+            let name = &keyspace.name;
+            if keyspace.etcd.is_some() {
+                format!("the etcd keyspace {name:?} has one shard: move some of its keys to further etcd keyspaces")
+            } else {
+                format!("keyspace {name:?} has automatic splits off: run kvctl shard split {id}")
+            }
         });
         Some(Self {
             id,

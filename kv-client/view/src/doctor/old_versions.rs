@@ -37,9 +37,10 @@ pub(super) fn explain(cluster: &ClusterState<'_>, nodes: &[u64], mut found: Find
         }
         let retention = human::duration(Duration::from_secs(keyspace.retention_seconds));
         causes.push(format!("keyspace {name} has a retention of {retention}"));
+        let shortest = if keyspace.etcd.is_some() { "1s" } else { "0s" };
         found = found.help(
             format!("or drop the old versions of keyspace {name}, which ends reads of its past"),
-            format!("kvctl keyspace update {name} --retention 0s"),
+            format!("kvctl keyspace update {name} --retention {shortest}"),
         );
     }
     if causes.is_empty() {

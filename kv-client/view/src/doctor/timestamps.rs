@@ -43,8 +43,8 @@ fn finding_of(keyspace: &Keyspace, shards: &[ShardListing]) -> Option<Finding> {
     let found = finding(Severity::Critical, "timestamps-ahead", subject, what)
         .help("first check on each machine that the clocks are not behind", "timedatectl timesync-status")
         .help(wait, "kvctl doctor");
-    // The cluster would refuse to create the keyspace again after its deletion.
-    if blocks_redis(keyspace) {
+    // The cluster would refuse to create the keyspace again after its deletion, or its revisions would go back.
+    if blocks_redis(keyspace) || keyspace.etcd.is_some() {
         return Some(found);
     }
     let recreate = "or stop the keyspace's writers and recreate it";

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::pb::access::v1::Verb;
-use kv_proto::pb::admin::v1::KeyspaceState;
 use kv_view::human;
-use kv_view::keyspaces::{kind_name, state_word};
+use kv_view::keyspaces::{shown_kind, shown_state};
 use kv_view::shards::leader_of;
 use maud::html;
 
@@ -30,18 +29,18 @@ pub(super) fn page(context: &PageContext) -> PageResult {
         Table::new("keyspaces", summary.facts.keyspaces.iter().filter(|one| one.keyspace_id != SYSTEM_KEYSPACE.0))
             .text("Name", |one| html! { a href={ "keys?keyspace=" (url::encode(&one.name)) } { (one.name) } })
             .text("State", |one| {
-                state(
-                    if one.state() == KeyspaceState::Ready { Tone::Good } else { Tone::Warn },
-                    state_word(one.state()),
-                )
+                let (word, is_ready) = shown_state(one);
+                state(if is_ready { Tone::Good } else { Tone::Warn }, word)
             })
-            .text("Kind", |one| kind_name(one.kind()))
+            .text("Kind", |one| shown_kind(one))
             .number("Shards", human::grouped, |one| Some(sums.get(one.name.as_str())?.0))
             .right("Replicas", |one| one.replicas)
             .number("Size", human::size, |one| Some(sums.get(one.name.as_str())?.1))
             .right("Retention", |one| seconds(one.retention_seconds))
             .buttons(may, |one| button("Delete", "keyspace/delete", &one.name));
-    let new = html! { @if may { (button("New keyspace", "keyspace/new", "")) } };
+    let new = html! {
+        @if may { (button("New keyspace", "keyspace/new", "")) (button("New etcd keyspace", "keyspace/etcd", "")) }
+    };
     Ok(card(human::count(context.keyspaces().count(), "keyspace"), new, table.render(context, "No keyspaces yet.")))
 }
 
@@ -58,6 +57,14 @@ pub(super) fn form(verb: &str, context: &PageContext) -> Option<Form> {
                     "retention_seconds",
                     [(0, "off"), (3600, "an hour"), (86_400, "a day")],
                 )
+        }
+        "etcd" => {
+            let effect = html! { "The etcd keyspace " (chosen("name")) " will be created, with one shard." };
+            Form::new("New etcd keyspace", "POST /v1/keyspaces", effect)
+                .required("Name", "name")
+                .fixed("etcd", true)
+                .number("Replicas", "replicas", "the cluster's default")
+                .choice("Keep overwritten versions", "retention_seconds", [(3600, "an hour"), (86_400, "a day")])
         }
         "delete" => Form::new(
             format!("Delete keyspace {name}"),

@@ -53,10 +53,13 @@ pub(super) fn health(listing: &ShardListing, summary: &Summary) -> &'static str 
     }
 }
 
-fn buttons(shard: &Shard) -> Markup {
+fn buttons(context: &PageContext, shard: &Shard) -> Markup {
+    let is_etcd = context.summary().is_ok_and(|summary| {
+        summary.facts.keyspaces.iter().any(|one| one.keyspace_id == shard.keyspace_id && one.etcd.is_some())
+    });
     let id = shard.shard_id;
     html! {
-        @if id != SYSTEM_SHARD.0 { (button("Split", "shard/split", id)) }
+        @if id != SYSTEM_SHARD.0 && !is_etcd { (button("Split", "shard/split", id)) }
         (button("Move", "shard/move", id))
         (button("Transfer", "shard/transfer", id))
     }
@@ -96,7 +99,7 @@ pub(super) fn page(context: &PageContext) -> PageResult {
         })
         .number("Lag", human::grouped, |(listing, _)| worst_lag(listing))
         .number("Size", human::size, |(listing, _)| Some(leader_of(listing)?.data_bytes))
-        .buttons(context.may(Verb::Operate), |(_, shard)| buttons(shard));
+        .buttons(context.may(Verb::Operate), |(_, shard)| buttons(context, shard));
     Ok(html! {
         (card(title, filter(context, "ID, keyspace or state"), table.render(context, "No shard matches.")))
         (actions(summary.facts.actions.iter().collect(), context))
@@ -120,8 +123,9 @@ fn one(listing: &ShardListing, shard: &Shard, summary: &Summary, context: &PageC
         .number("Applied index", human::grouped, |replica| replica.applied_index)
         .number("Lag", human::grouped, |replica| lag_of(listing, replica.replica))
         .number("Size", human::size, |replica| replica.data_bytes);
+    let controls = html! { @if context.may(Verb::Operate) { (buttons(context, shard)) } };
     html! {
-        (card(format!("Shard {}", view.shard), html! { @if context.may(Verb::Operate) { (buttons(shard)) } }, about))
+        (card(format!("Shard {}", view.shard), controls, about))
         (card("Replicas", html! {}, replicas.render(context, "")))
         (actions(summary.facts.actions.iter().filter(|action| action.shard_id == view.shard).collect(), context))
     }

@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
+use kv_proto::etcd;
 use kv_proto::limits::VALUE_BYTES_MAX;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::condition::Expected;
@@ -239,20 +240,28 @@ async fn put_key(call: Arc<Call>, input: Put) -> RestResult<Tagged<Written>> {
     let value = value.ok_or_else(|| {
         invalid("value", format!("is required exactly once: as a JSON field, or as a body of type {OCTET_STREAM}"))
     })?;
-    if value.len() > VALUE_BYTES_MAX {
-        return Err(
-            Reason::TooLarge.with(format!("the value is {} bytes; the limit is {VALUE_BYTES_MAX}", value.len()))
-        );
+    let length = value.len();
+    let too_large = || {
+        let limits = format!("{VALUE_BYTES_MAX}, or {} in an etcd keyspace", etcd::VALUE_BYTES_MAX);
+        Reason::TooLarge.with(format!("the value is {length} bytes; the limit is {limits}"))
+    };
+    if length > etcd::VALUE_BYTES_MAX {
+        return Err(too_large());
     }
     redis::check_write("key", &input.keyspace, &key, Some(&value))?;
     let expiry = fields::expiry("", input.ttl, input.ttl_ms, input.expires_ms, input.lease, None)?;
-    let version = match condition(&call, &key)? {
-        Some(condition) => swap(&call, &input.keyspace, condition, Some(value), expiry).await?,
+    let written = match condition(&call, &key)? {
+        Some(condition) => swap(&call, &input.keyspace, condition, Some(value), expiry).await,
         None => {
             let request = |header| pb::PutRequest { header, key: key.clone(), value: value.clone(), expiry };
-            call.write(&input.keyspace, request).await?.commit_timestamp
+            call.write(&input.keyspace, request).await.map(|response| response.commit_timestamp)
         }
     };
+    // The node knows which limit the keyspace has.
+    let version = written.map_err(|problem| {
+        let is_about_value = problem.0.fields.iter().any(|field| field.ends_with("value"));
+        if length > VALUE_BYTES_MAX && is_about_value { too_large() } else { problem }
+    })?;
     Ok(Tagged(version, Written { key: KeyView::of(&key), version: version.to_string() }))
 }
 

@@ -28,6 +28,9 @@ inputs! {
         name: String,
         /// hash, the default, spreads keys evenly; range keeps them in order.
         kind: Option<Layout>,
+        /// Serves the etcd API. Implies the kind range, one shard, and by default a retention of one hour.
+        #[serde(default)]
+        etcd: bool,
         /// The replication factor: 1, 3, 5 or 7. 0 uses the cluster's default.
         #[serde(default)]
         replicas: u32,
@@ -107,11 +110,22 @@ async fn get_keyspace(call: Arc<Call>, Named { name }: Named) -> RestResult<OneK
 }
 
 async fn create_keyspace(call: Arc<Call>, input: Create) -> RestResult<OneKeyspace> {
-    let Create { name, kind, replicas, shards, mut split_keys, retention_seconds, max_age_seconds, tenant, audit } =
-        input;
+    let Create {
+        name,
+        kind,
+        etcd,
+        replicas,
+        shards,
+        mut split_keys,
+        retention_seconds,
+        max_age_seconds,
+        tenant,
+        audit,
+    } = input;
     split_keys.sort();
+    let is_range = kind.map_or(etcd, |kind| matches!(kind, Layout::Range));
     let request = pb::CreateKeyspaceRequest {
-        kind: if matches!(kind, Some(Layout::Range)) { pb::KeyspaceKind::Range } else { pb::KeyspaceKind::Hash }.into(),
+        kind: if is_range { pb::KeyspaceKind::Range } else { pb::KeyspaceKind::Hash }.into(),
         shards: if shards == 0 && !split_keys.is_empty() { split_keys.len() as u32 + 1 } else { shards },
         split_keys: split_keys.into_iter().map(Into::into).collect(),
         audit: level(audit).into(),
@@ -120,6 +134,8 @@ async fn create_keyspace(call: Arc<Call>, input: Create) -> RestResult<OneKeyspa
         retention_seconds,
         max_age_seconds,
         tenant,
+        etcd,
+        is_restoring: false,
     };
     one(&call, call.change(request).await?.keyspace).await
 }
@@ -144,6 +160,7 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
         leader_zones,
         link: None,
         restored_from_cluster_id: String::new(),
+        is_restoring: None,
     };
     one(&call, call.change(request).await?.keyspace).await
 }

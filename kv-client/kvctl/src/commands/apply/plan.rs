@@ -67,8 +67,27 @@ impl Planner<'_> {
             let why = "encryption needs a cluster secret: see `kvctl cluster-secret`";
             self.problems.push(self.manifest.problem(id, "encrypted", why));
         }
+        if change.changed.flag("etcd") {
+            self.check_new_etcd_keyspace(id, declared);
+        }
         self.after.insert(id.clone(), change.after());
         Some(change)
+    }
+
+    /// Checks the fields that the dry run of the creation does not see.
+    fn check_new_etcd_keyspace(&mut self, id: &ObjectId, declared: &Fields) {
+        let tenant = (Kind::Tenant, declared.text("tenant").unwrap_or_default().to_owned());
+        let is_encrypted = self.after.get(&tenant).is_some_and(|tenant| tenant.flag("encrypted"));
+        let one_shard = "an etcd keyspace has one shard: remove this field";
+        let rules = [
+            (declared.number("retention") == Some(0), "retention", "an etcd keyspace needs history: set at least 1s"),
+            (declared.text("split") == Some("auto"), "split", one_shard),
+            (declared.number("split_size").unwrap_or(0) > 0, "split_size", one_shard),
+            (is_encrypted, "tenant", "an etcd keyspace cannot have an encrypted tenant: use encryption at rest"),
+        ];
+        for (_, field, why) in rules.into_iter().filter(|(is_broken, ..)| *is_broken) {
+            self.problems.push(self.manifest.problem(id, field, why));
+        }
     }
 
     fn update(&mut self, id: &ObjectId, before: &Fields, declared: &Fields) -> Option<Change> {

@@ -30,7 +30,12 @@ pub(super) fn create_keyspace(change: &Change) -> CreateKeyspaceRequest {
     let fields = &change.changed;
     CreateKeyspaceRequest {
         name: change.id.1.clone(),
-        kind: if fields.text("kind") == Some("range") { KeyspaceKind::Range } else { KeyspaceKind::Hash }.into(),
+        kind: if fields.text("kind").map_or(fields.flag("etcd"), |kind| kind == "range") {
+            KeyspaceKind::Range
+        } else {
+            KeyspaceKind::Hash
+        }
+        .into(),
         replicas: fields.text("replicas").and_then(|count| count.parse().ok()).unwrap_or(0),
         retention_seconds: fields.number("retention").unwrap_or(0),
         shards: fields.number("shards").map_or(0, |count| u32::try_from(count).unwrap_or(u32::MAX)),
@@ -38,6 +43,8 @@ pub(super) fn create_keyspace(change: &Change) -> CreateKeyspaceRequest {
         tenant: fields.text("tenant").unwrap_or_default().to_owned(),
         audit: audit(fields).into(),
         max_age_seconds: fields.number("max_age").unwrap_or(0),
+        etcd: fields.flag("etcd"),
+        is_restoring: false,
     }
 }
 

@@ -94,6 +94,7 @@ impl Kind {
             ],
             Self::Keyspace => &[
                 ("kind", Choice(&["hash", "range"]), Fixed),
+                ("etcd", Flag, Fixed),
                 ("replicas", Choice(&["1", "3", "5", "7"]), Fixed),
                 ("tenant", Text, Fixed),
                 ("shards", Count, Initial),

@@ -82,7 +82,8 @@ impl ClusterState {
                 continue;
             }
             let id = (Kind::Keyspace, keyspace.name.clone());
-            if keyspace.name == "default" || redis_rows::database(&keyspace.name).is_some() || keyspace.link.is_some() {
+            let is_created_on_use = redis_rows::database(&keyspace.name).is_some() || keyspace.etcd.is_some();
+            if keyspace.name == "default" || is_created_on_use || keyspace.link.is_some() {
                 protected.insert(id.clone());
             }
             keyspaces.insert(keyspace.keyspace_id, keyspace.name.clone());
@@ -129,6 +130,7 @@ fn keyspace_fields(keyspace: &Keyspace, tenant: &str) -> Fields {
     let view = KeyspaceView::of(&KeyspaceListing { keyspace: Some(keyspace.clone()), shards: 0 });
     Fields(BTreeMap::from([
         ("kind", text(view.kind)),
+        ("etcd", Value::Flag(view.etcd)),
         ("replicas", Value::Text(view.replicas.to_string())),
         ("tenant", text(tenant)),
         ("retention", Value::Seconds(view.retention_seconds)),

@@ -4,7 +4,7 @@
 
 use kv_client::Admin;
 use kv_client::latest::{Latest, ServiceError};
-use kv_proto::levels::CALLER_RATE_LIMITS;
+use kv_proto::levels::{CALLER_RATE_LIMITS, ETCD};
 use kv_proto::pb::admin::v1::{BackupSchedule, CreateBackupScheduleRequest};
 use kv_proto::timestamp::now_ms;
 
@@ -56,7 +56,13 @@ pub(super) async fn rehearse(
                 if !state.objects.contains_key(&(Kind::Tenant, request.tenant.clone())) {
                     request.tenant.clear();
                 }
-                dry_run.create_keyspace(request).await.err()
+                let created = dry_run.create_keyspace(request).await;
+                // A node of an earlier release ignores the flag.
+                let keyspace = created.as_ref().ok().and_then(|created| created.keyspace.as_ref());
+                if change.changed.flag("etcd") && keyspace.is_some_and(|keyspace| keyspace.etcd.is_none()) {
+                    problems.push(manifest.problem(&change.id, "etcd", upgrade_needed("etcd keyspaces", ETCD)));
+                }
+                created.err()
             }
             (Kind::Keyspace, Action::Update) => dry_run.update_keyspace(requests::update_keyspace(change)).await.err(),
             (Kind::Schedule, Action::Create | Action::Update) => {

@@ -11,18 +11,19 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::Subcommand;
 use kv_client::latest::access::AuditLevel;
+use kv_proto::levels::ETCD;
 use kv_proto::pb::admin::v1::{
     CreateKeyspaceRequest, DeleteKeyspaceRequest, GetCatalogRequest, Keyspace, KeyspaceKind, KeyspaceListing,
     KeyspaceState, LeaderZones, ListSettingsRequest, SplitMode, UpdateKeyspaceRequest,
 };
 use kv_view::doctor::redis_keyspaces::{blocks_redis, has_redis_port};
 use kv_view::human;
-use kv_view::keyspaces::{KeyspaceView, kind_name, state_word};
+use kv_view::keyspaces::{KeyspaceView, shown_kind, shown_state};
 use serde_json::json;
 
 use crate::context::Context;
 use crate::io::duration;
-use crate::io::exit::{Exit, Failure};
+use crate::io::exit::{Exit, Failure, upgrade_needed};
 use crate::io::output::{Grid, Text, toned};
 use crate::io::style::Tone;
 use crate::io::values;
@@ -136,6 +137,9 @@ pub(crate) struct CreateArgs {
     /// Keep keys sorted; scans return key order
     #[arg(long)]
     range: bool,
+    /// Serve the etcd API: sorted keys, one shard, and a retention of 1h in place of 0s
+    #[arg(long, conflicts_with = "hash")]
+    etcd: bool,
     /// Voters per shard: 1, 3, 5 or 7; 0 for the cluster's default
     #[arg(long, default_value_t = 0, value_name = "N")]
     replicas: u32,
@@ -231,7 +235,9 @@ impl Context {
         let mut keyspaces = listings.into_iter().filter_map(|listing| listing.keyspace);
         let Some(current) = keyspaces.find(|keyspace| keyspace.name == request.name) else { return Ok(Vec::new()) };
         let updated = Keyspace { max_age_seconds: request.max_age_seconds.unwrap_or(0), ..current.clone() };
-        if blocks_redis(&updated) && !blocks_redis(&current) {
+        let breaks_etcd =
+            current.etcd.is_some() && (request.retention_seconds == Some(0) || updated.max_age_seconds > 0);
+        if breaks_etcd || (blocks_redis(&updated) && !blocks_redis(&current)) {
             return Ok(Vec::new());
         }
         Ok(effects::update_losses(current.retention_seconds, current.max_age_seconds, request))
@@ -279,7 +285,7 @@ impl Context {
         let shards = if split_keys.is_empty() { args.shards } else { u32::try_from(split_keys.len() + 1).unwrap_or(0) };
         let request = CreateKeyspaceRequest {
             name: args.name.clone(),
-            kind: if args.range { KeyspaceKind::Range } else { KeyspaceKind::Hash }.into(),
+            kind: if args.range || args.etcd { KeyspaceKind::Range } else { KeyspaceKind::Hash }.into(),
             replicas: args.replicas,
             retention_seconds: args.retention.as_secs(),
             shards,
@@ -287,10 +293,20 @@ impl Context {
             tenant: args.tenant.clone().unwrap_or_default(),
             audit: args.audit.map_or(0, |level| AuditLevel::from(level).into()),
             max_age_seconds: args.max_age.as_secs(),
+            etcd: args.etcd,
+            is_restoring: false,
         };
         let name = values::show(args.name.as_bytes());
         let doing = format!("create keyspace {name}");
+        // A node of an earlier release ignores the flag. The level is hidden from a user who may not observe.
+        let too_old = || Failure::no("REFUSED", upgrade_needed("etcd keyspaces", ETCD));
+        if args.etcd && self.feature_levels().await.is_ok_and(|(level, _)| level < ETCD) {
+            return Err(too_old());
+        }
         let response = self.write(&doing, self.admin().create_keyspace(request)).await?;
+        if args.etcd && response.keyspace.as_ref().is_some_and(|keyspace| keyspace.etcd.is_none()) {
+            return Err(too_old().advise(format!("an ordinary keyspace was created: kvctl keyspace delete {name}")));
+        }
         self.note_blocked_database(response.keyspace.as_ref());
         let mut listing = KeyspaceListing { keyspace: response.keyspace, shards };
         if !args.no_wait {
@@ -364,15 +380,16 @@ fn table(keyspaces: &[KeyspaceListing]) -> Grid {
             0 => "none".to_owned(),
             seconds => human::duration(Duration::from_secs(seconds)),
         };
-        let tone = if keyspace.state() == KeyspaceState::Ready { Tone::Good } else { Tone::Warn };
+        let (state, is_ready) = shown_state(&keyspace);
+        let tone = if is_ready { Tone::Good } else { Tone::Warn };
         let zones: Vec<String> = keyspace.leader_zones.iter().map(|zone| values::show(zone.as_bytes())).collect();
         grid.row(vec![
             Text::from(values::show(keyspace.name.as_bytes())),
-            kind_name(keyspace.kind()).into(),
+            shown_kind(&keyspace).into(),
             listing.shards.into(),
             keyspace.replicas.into(),
             retention.into(),
-            toned(state_word(keyspace.state()), tone),
+            toned(state, tone),
             splitting(&keyspace).into(),
             if zones.is_empty() { human::NOTHING.into() } else { zones.join(", ").into() },
             keyspace.keyspace_id.into(),

@@ -15,6 +15,7 @@ use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 use kv_view::human;
 use serde_json::json;
 
+use crate::commands::write_rules::WriteRules;
 use crate::context::Context;
 use crate::io::batch_format::{Encodings, Operation, parse};
 use crate::io::exit::{Exit, Explain as _, Failure};
@@ -83,6 +84,7 @@ impl Context {
         let limiter = Limiter::new(self.global.timeout);
         let mut ignored = IgnoredNames::default();
         let mut warnings = Vec::new();
+        let mut rules = WriteRules::default();
         lines.skip_to(args.from_line).await?;
         loop {
             let next = lines.next().await;
@@ -94,7 +96,8 @@ impl Context {
             warnings.extend(self.report_ignored_fields(&mut ignored, &lines));
             let Some(operation) = operation else { continue };
             let (key, value) = operation.row();
-            self.check_row_write(key, value).map_err(|why| invalid_line(lines.error(&why), &counts, not_applied))?;
+            let checked = rules.check_value(self, value).await.and_then(|()| self.check_row_write(key, value));
+            checked.map_err(|why| invalid_line(lines.error(&why), &counts, not_applied))?;
             let bytes = operation.len();
             group.push((lines.number, operation), bytes);
             if args.atomic {

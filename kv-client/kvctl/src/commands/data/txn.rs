@@ -15,6 +15,7 @@ use kv_view::human;
 use serde_json::{Map, Value, json};
 
 use crate::commands::data::put_get_del::entry_json;
+use crate::commands::write_rules::WriteRules;
 use crate::context::Context;
 use crate::io::batch_format::{Encodings, Operation, parse, read_ttl};
 use crate::io::exit::{Exit, Explain as _, Failure};
@@ -120,10 +121,12 @@ impl Context {
         let mut steps = Vec::new();
         let mut ignored = IgnoredNames::default();
         let mut warnings = Vec::new();
+        let mut rules = WriteRules::default();
         while let Some(line) = lines.next().await? {
             let step = read_step(&line, encodings, &mut ignored).map_err(|why| lines.error(&why))?;
             warnings.extend(self.report_ignored_fields(&mut ignored, &lines));
             if let Some((key, value)) = step.as_ref().and_then(Step::written_row) {
+                rules.check_value(self, value).await.map_err(|why| lines.error(&why))?;
                 self.check_row_write(key, value).map_err(|why| lines.error(&why))?;
             }
             steps.extend(step.map(|step| (lines.number, step)));

@@ -60,7 +60,7 @@ impl Context {
         let readable = self.readable_keyspaces(&facts).await;
         findings.extend(redis_values::findings(&self.client, &facts, &readable, limit).await);
         if !args.quick {
-            findings.extend(restores::of_keyspaces(&self.client, &readable).await);
+            findings.extend(restores::of_cluster(&self.client, &readable, &facts.keyspaces).await);
         }
         findings.sort_by_key(|finding| finding.severity);
         let problems = has_problems(&findings);

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use kv_backup::keyspaces::is_recreated;
 use kv_backup::redis_values::Mode;
 use kv_client::ServiceError;
-use kv_proto::limits::EXPIRES_MS_MAX;
 use kv_proto::redis_rows::{collection_type, database};
 use kv_proto::timestamp;
 use kv_view::human;
@@ -29,11 +28,13 @@ use self::selection::ColumnArgs;
 use self::sorting::SortArgs;
 use self::source::SourceFormat;
 use self::table::{CsvLayout, CsvOptions};
+use self::transform::RecordTransform;
 use crate::commands::backup::target::failed;
 use crate::commands::transfer::redis::address::is_url;
 use crate::commands::transfer::redis::import::TypedArgs;
+use crate::commands::write_rules::WriteRules;
 use crate::context::Context;
-use crate::io::batch_format::{Encodings, usable_key, usable_value};
+use crate::io::batch_format::Encodings;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::progress::Progress;
 
@@ -43,6 +44,7 @@ mod report;
 mod sorting;
 mod external_sort;
 mod load;
+mod transform;
 mod collections;
 
 mod json;
@@ -175,35 +177,6 @@ struct SourceInfo {
     can_resume: bool,
 }
 
-/// Prepares each entry for writing.
-struct RecordTransform<'a> {
-    prefix: &'a Bytes,
-    now_ms: u64,
-    /// Whether `--no-expiry` is set.
-    drops_expiry: bool,
-}
-
-impl RecordTransform<'_> {
-    /// Adds the prefix and validates the entry. Returns `None` if it has expired.
-    fn apply(&self, mut record: Record) -> Result<Option<Record>, String> {
-        record.expires_ms = record.expires_ms.filter(|_| !self.drops_expiry);
-        if record.expires_ms.is_some_and(|end| end <= self.now_ms) {
-            return Ok(None);
-        }
-        if !self.prefix.is_empty() {
-            record.key = [self.prefix.as_ref(), &record.key].concat().into();
-        }
-        record.key = usable_key(record.key)?;
-        record.value = usable_value(record.value)?;
-        match record.expires_ms {
-            Some(end) if end > EXPIRES_MS_MAX => {
-                Err("the entry expires after the year 9999: remove its expiry time".to_owned())
-            }
-            Some(_) | None => Ok(Some(record)),
-        }
-    }
-}
-
 impl Context {
     /// Runs `import`.
     pub(crate) async fn import(&self, args: &ImportArgs) -> Result<Exit, Failure> {
@@ -273,6 +246,8 @@ impl Context {
         let (mut chunks, reader) = begin_reading(locator.clone(), args.from_line, read);
         let mut loader = Loader::new(self, args.if_absent);
         let mut stats = InputStats::default();
+        let mut rules =
+            if keyspace_id.is_none() && args.dry_run { WriteRules::Ordinary } else { WriteRules::NotFetched };
         loader.can_resume = can_resume;
         while let Some(chunk) = loader.drive_until(chunks.recv()).await? {
             if let Some(file_bytes) = sortable_bytes.take() {
@@ -281,8 +256,15 @@ impl Context {
                     loader.expect_sorted();
                 }
             }
-            let transform =
-                RecordTransform { prefix: &prefix, now_ms: timestamp::now_ms(), drops_expiry: args.chosen.no_expiry };
+            for record in chunk.found.iter().flatten() {
+                rules.prepare(self, &record.value, record.expires_ms.is_some()).await;
+            }
+            let transform = RecordTransform {
+                prefix: &prefix,
+                now_ms: timestamp::now_ms(),
+                drops_expiry: args.chosen.no_expiry,
+                rules,
+            };
             loader.shares_positions = chunk.shares_lines;
             chunk.warnings.iter().for_each(|warning| self.output.note(warning));
             stats.warnings.extend(chunk.warnings);

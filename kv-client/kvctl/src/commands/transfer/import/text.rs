@@ -8,7 +8,8 @@ use std::collections::VecDeque;
 use std::io::{self, Read};
 
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_16BE, UTF_16LE};
-use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use kv_proto::etcd::VALUE_BYTES_MAX;
+use kv_proto::limits::KEY_BYTES_MAX;
 use kv_syntax::encoding;
 
 /// The size of each read, and of the sample from which the file's layout is detected.
