@@ -1086,6 +1086,8 @@ type CreateKeyspaceRequest struct {
 	Tenant           string                 `protobuf:"bytes,7,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	Audit            AuditLevel             `protobuf:"varint,8,opt,name=audit,proto3,enum=example.kv.internal.AuditLevel" json:"audit,omitempty"`
 	MaxAgeSeconds    uint64                 `protobuf:"varint,9,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
+	Etcd             bool                   `protobuf:"varint,10,opt,name=etcd,proto3" json:"etcd,omitempty"`
+	IsRestoring      bool                   `protobuf:"varint,11,opt,name=is_restoring,json=isRestoring,proto3" json:"is_restoring,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1181,6 +1183,20 @@ func (x *CreateKeyspaceRequest) GetMaxAgeSeconds() uint64 {
 		return x.MaxAgeSeconds
 	}
 	return 0
+}
+
+func (x *CreateKeyspaceRequest) GetEtcd() bool {
+	if x != nil {
+		return x.Etcd
+	}
+	return false
+}
+
+func (x *CreateKeyspaceRequest) GetIsRestoring() bool {
+	if x != nil {
+		return x.IsRestoring
+	}
+	return false
 }
 
 type CreateKeyspaceResponse struct {
@@ -1413,6 +1429,7 @@ type PipelineCall struct {
 	//	*PipelineCall_Transact
 	//	*PipelineCall_DeleteRange
 	//	*PipelineCall_Increment
+	//	*PipelineCall_Etcd
 	Request       isPipelineCall_Request `protobuf_oneof:"request"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1579,6 +1596,15 @@ func (x *PipelineCall) GetIncrement() *IncrementRequest {
 	return nil
 }
 
+func (x *PipelineCall) GetEtcd() *EtcdRequest {
+	if x != nil {
+		if x, ok := x.Request.(*PipelineCall_Etcd); ok {
+			return x.Etcd
+		}
+	}
+	return nil
+}
+
 type isPipelineCall_Request interface {
 	isPipelineCall_Request()
 }
@@ -1635,6 +1661,10 @@ type PipelineCall_Increment struct {
 	Increment *IncrementRequest `protobuf:"bytes,14,opt,name=increment,proto3,oneof"`
 }
 
+type PipelineCall_Etcd struct {
+	Etcd *EtcdRequest `protobuf:"bytes,15,opt,name=etcd,proto3,oneof"`
+}
+
 func (*PipelineCall_Get) isPipelineCall_Request() {}
 
 func (*PipelineCall_Put) isPipelineCall_Request() {}
@@ -1661,6 +1691,8 @@ func (*PipelineCall_DeleteRange) isPipelineCall_Request() {}
 
 func (*PipelineCall_Increment) isPipelineCall_Request() {}
 
+func (*PipelineCall_Etcd) isPipelineCall_Request() {}
+
 type PipelineReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1680,6 +1712,7 @@ type PipelineReply struct {
 	//	*PipelineReply_Transact
 	//	*PipelineReply_DeleteRange
 	//	*PipelineReply_Increment
+	//	*PipelineReply_Etcd
 	Response      isPipelineReply_Response `protobuf_oneof:"response"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1855,6 +1888,15 @@ func (x *PipelineReply) GetIncrement() *IncrementResponse {
 	return nil
 }
 
+func (x *PipelineReply) GetEtcd() *EtcdResponse {
+	if x != nil {
+		if x, ok := x.Response.(*PipelineReply_Etcd); ok {
+			return x.Etcd
+		}
+	}
+	return nil
+}
+
 type isPipelineReply_Response interface {
 	isPipelineReply_Response()
 }
@@ -1915,6 +1957,10 @@ type PipelineReply_Increment struct {
 	Increment *IncrementResponse `protobuf:"bytes,15,opt,name=increment,proto3,oneof"`
 }
 
+type PipelineReply_Etcd struct {
+	Etcd *EtcdResponse `protobuf:"bytes,16,opt,name=etcd,proto3,oneof"`
+}
+
 func (*PipelineReply_Get) isPipelineReply_Response() {}
 
 func (*PipelineReply_Put) isPipelineReply_Response() {}
@@ -1942,6 +1988,8 @@ func (*PipelineReply_Transact) isPipelineReply_Response() {}
 func (*PipelineReply_DeleteRange) isPipelineReply_Response() {}
 
 func (*PipelineReply_Increment) isPipelineReply_Response() {}
+
+func (*PipelineReply_Etcd) isPipelineReply_Response() {}
 
 type RequestHeader struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -2603,6 +2651,7 @@ type Keyspace struct {
 	FirstRetentionSeconds *uint64                `protobuf:"varint,14,opt,name=first_retention_seconds,json=firstRetentionSeconds,proto3,oneof" json:"first_retention_seconds,omitempty"`
 	Link                  *KeyspaceLink          `protobuf:"bytes,15,opt,name=link,proto3" json:"link,omitempty"`
 	Lineage               *KeyspaceLineage       `protobuf:"bytes,16,opt,name=lineage,proto3" json:"lineage,omitempty"`
+	Etcd                  *EtcdKeyspace          `protobuf:"bytes,17,opt,name=etcd,proto3" json:"etcd,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -2745,6 +2794,13 @@ func (x *Keyspace) GetLink() *KeyspaceLink {
 func (x *Keyspace) GetLineage() *KeyspaceLineage {
 	if x != nil {
 		return x.Lineage
+	}
+	return nil
+}
+
+func (x *Keyspace) GetEtcd() *EtcdKeyspace {
+	if x != nil {
+		return x.Etcd
 	}
 	return nil
 }
@@ -3789,6 +3845,58 @@ func (x *IncrementRequest) GetExpiry() *Expiry {
 	return nil
 }
 
+type EtcdRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Header        *RequestHeader         `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Call          *EtcdCall              `protobuf:"bytes,2,opt,name=call,proto3" json:"call,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EtcdRequest) Reset() {
+	*x = EtcdRequest{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdRequest) ProtoMessage() {}
+
+func (x *EtcdRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdRequest.ProtoReflect.Descriptor instead.
+func (*EtcdRequest) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{39}
+}
+
+func (x *EtcdRequest) GetHeader() *RequestHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *EtcdRequest) GetCall() *EtcdCall {
+	if x != nil {
+		return x.Call
+	}
+	return nil
+}
+
 type GetResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Header        *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -3799,7 +3907,7 @@ type GetResponse struct {
 
 func (x *GetResponse) Reset() {
 	*x = GetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3811,7 +3919,7 @@ func (x *GetResponse) String() string {
 func (*GetResponse) ProtoMessage() {}
 
 func (x *GetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[39]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3824,7 +3932,7 @@ func (x *GetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResponse.ProtoReflect.Descriptor instead.
 func (*GetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{39}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GetResponse) GetHeader() *ResponseHeader {
@@ -3851,7 +3959,7 @@ type PutResponse struct {
 
 func (x *PutResponse) Reset() {
 	*x = PutResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3863,7 +3971,7 @@ func (x *PutResponse) String() string {
 func (*PutResponse) ProtoMessage() {}
 
 func (x *PutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3876,7 +3984,7 @@ func (x *PutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutResponse.ProtoReflect.Descriptor instead.
 func (*PutResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{40}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PutResponse) GetHeader() *ResponseHeader {
@@ -3904,7 +4012,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3916,7 +4024,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3929,7 +4037,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{41}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DeleteResponse) GetHeader() *ResponseHeader {
@@ -3965,7 +4073,7 @@ type CompareAndSetResponse struct {
 
 func (x *CompareAndSetResponse) Reset() {
 	*x = CompareAndSetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3977,7 +4085,7 @@ func (x *CompareAndSetResponse) String() string {
 func (*CompareAndSetResponse) ProtoMessage() {}
 
 func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3990,7 +4098,7 @@ func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareAndSetResponse.ProtoReflect.Descriptor instead.
 func (*CompareAndSetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{42}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *CompareAndSetResponse) GetHeader() *ResponseHeader {
@@ -4031,7 +4139,7 @@ type BatchGetResponse struct {
 
 func (x *BatchGetResponse) Reset() {
 	*x = BatchGetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4043,7 +4151,7 @@ func (x *BatchGetResponse) String() string {
 func (*BatchGetResponse) ProtoMessage() {}
 
 func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4056,7 +4164,7 @@ func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{43}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *BatchGetResponse) GetHeader() *ResponseHeader {
@@ -4087,7 +4195,7 @@ type BatchWriteResponse struct {
 
 func (x *BatchWriteResponse) Reset() {
 	*x = BatchWriteResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4099,7 +4207,7 @@ func (x *BatchWriteResponse) String() string {
 func (*BatchWriteResponse) ProtoMessage() {}
 
 func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4112,7 +4220,7 @@ func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteResponse.ProtoReflect.Descriptor instead.
 func (*BatchWriteResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{44}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *BatchWriteResponse) GetHeader() *ResponseHeader {
@@ -4171,7 +4279,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4183,7 +4291,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4196,7 +4304,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{45}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ScanResponse) GetHeader() *ResponseHeader {
@@ -4257,7 +4365,7 @@ type ParticipateResponse struct {
 
 func (x *ParticipateResponse) Reset() {
 	*x = ParticipateResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4269,7 +4377,7 @@ func (x *ParticipateResponse) String() string {
 func (*ParticipateResponse) ProtoMessage() {}
 
 func (x *ParticipateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4282,7 +4390,7 @@ func (x *ParticipateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParticipateResponse.ProtoReflect.Descriptor instead.
 func (*ParticipateResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{46}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ParticipateResponse) GetHeader() *ResponseHeader {
@@ -4351,7 +4459,7 @@ type TakeSnapshotResponse struct {
 
 func (x *TakeSnapshotResponse) Reset() {
 	*x = TakeSnapshotResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4363,7 +4471,7 @@ func (x *TakeSnapshotResponse) String() string {
 func (*TakeSnapshotResponse) ProtoMessage() {}
 
 func (x *TakeSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4376,7 +4484,7 @@ func (x *TakeSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*TakeSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{47}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *TakeSnapshotResponse) GetHeader() *ResponseHeader {
@@ -4402,7 +4510,7 @@ type TakeTurnResponse struct {
 
 func (x *TakeTurnResponse) Reset() {
 	*x = TakeTurnResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4414,7 +4522,7 @@ func (x *TakeTurnResponse) String() string {
 func (*TakeTurnResponse) ProtoMessage() {}
 
 func (x *TakeTurnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4427,7 +4535,7 @@ func (x *TakeTurnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeTurnResponse.ProtoReflect.Descriptor instead.
 func (*TakeTurnResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{48}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *TakeTurnResponse) GetHeader() *ResponseHeader {
@@ -4449,7 +4557,7 @@ type TransactResponse struct {
 
 func (x *TransactResponse) Reset() {
 	*x = TransactResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4461,7 +4569,7 @@ func (x *TransactResponse) String() string {
 func (*TransactResponse) ProtoMessage() {}
 
 func (x *TransactResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4474,7 +4582,7 @@ func (x *TransactResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactResponse.ProtoReflect.Descriptor instead.
 func (*TransactResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{49}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *TransactResponse) GetHeader() *ResponseHeader {
@@ -4518,7 +4626,7 @@ type DeleteRangeResponse struct {
 
 func (x *DeleteRangeResponse) Reset() {
 	*x = DeleteRangeResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4530,7 +4638,7 @@ func (x *DeleteRangeResponse) String() string {
 func (*DeleteRangeResponse) ProtoMessage() {}
 
 func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4543,7 +4651,7 @@ func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRangeResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{50}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *DeleteRangeResponse) GetHeader() *ResponseHeader {
@@ -4592,7 +4700,7 @@ type IncrementResponse struct {
 
 func (x *IncrementResponse) Reset() {
 	*x = IncrementResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4604,7 +4712,7 @@ func (x *IncrementResponse) String() string {
 func (*IncrementResponse) ProtoMessage() {}
 
 func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4617,7 +4725,7 @@ func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementResponse.ProtoReflect.Descriptor instead.
 func (*IncrementResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{51}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *IncrementResponse) GetHeader() *ResponseHeader {
@@ -4641,6 +4749,58 @@ func (x *IncrementResponse) GetValue() int64 {
 	return 0
 }
 
+type EtcdResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Header        *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Reply         *EtcdReply             `protobuf:"bytes,2,opt,name=reply,proto3" json:"reply,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EtcdResponse) Reset() {
+	*x = EtcdResponse{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdResponse) ProtoMessage() {}
+
+func (x *EtcdResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdResponse.ProtoReflect.Descriptor instead.
+func (*EtcdResponse) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{53}
+}
+
+func (x *EtcdResponse) GetHeader() *ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *EtcdResponse) GetReply() *EtcdReply {
+	if x != nil {
+		return x.Reply
+	}
+	return nil
+}
+
 type Session struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	ClientId         []byte                 `protobuf:"bytes,1,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
@@ -4652,7 +4812,7 @@ type Session struct {
 
 func (x *Session) Reset() {
 	*x = Session{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4664,7 +4824,7 @@ func (x *Session) String() string {
 func (*Session) ProtoMessage() {}
 
 func (x *Session) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4677,7 +4837,7 @@ func (x *Session) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Session.ProtoReflect.Descriptor instead.
 func (*Session) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{52}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *Session) GetClientId() []byte {
@@ -4713,7 +4873,7 @@ type TraceContext struct {
 
 func (x *TraceContext) Reset() {
 	*x = TraceContext{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4725,7 +4885,7 @@ func (x *TraceContext) String() string {
 func (*TraceContext) ProtoMessage() {}
 
 func (x *TraceContext) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4738,7 +4898,7 @@ func (x *TraceContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceContext.ProtoReflect.Descriptor instead.
 func (*TraceContext) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{53}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *TraceContext) GetTraceHigh() uint64 {
@@ -4781,7 +4941,7 @@ type LeaseCaller struct {
 
 func (x *LeaseCaller) Reset() {
 	*x = LeaseCaller{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4793,7 +4953,7 @@ func (x *LeaseCaller) String() string {
 func (*LeaseCaller) ProtoMessage() {}
 
 func (x *LeaseCaller) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4806,7 +4966,7 @@ func (x *LeaseCaller) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseCaller.ProtoReflect.Descriptor instead.
 func (*LeaseCaller) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{54}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *LeaseCaller) GetUser() uint64 {
@@ -4848,7 +5008,7 @@ type RouteReplica struct {
 
 func (x *RouteReplica) Reset() {
 	*x = RouteReplica{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4860,7 +5020,7 @@ func (x *RouteReplica) String() string {
 func (*RouteReplica) ProtoMessage() {}
 
 func (x *RouteReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4873,7 +5033,7 @@ func (x *RouteReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteReplica.ProtoReflect.Descriptor instead.
 func (*RouteReplica) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{55}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *RouteReplica) GetNodeId() uint64 {
@@ -4907,7 +5067,7 @@ type UserRange struct {
 
 func (x *UserRange) Reset() {
 	*x = UserRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4919,7 +5079,7 @@ func (x *UserRange) String() string {
 func (*UserRange) ProtoMessage() {}
 
 func (x *UserRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4932,7 +5092,7 @@ func (x *UserRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserRange.ProtoReflect.Descriptor instead.
 func (*UserRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{56}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *UserRange) GetStart() []byte {
@@ -4960,7 +5120,7 @@ type WatchPosition struct {
 
 func (x *WatchPosition) Reset() {
 	*x = WatchPosition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4972,7 +5132,7 @@ func (x *WatchPosition) String() string {
 func (*WatchPosition) ProtoMessage() {}
 
 func (x *WatchPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4985,7 +5145,7 @@ func (x *WatchPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchPosition.ProtoReflect.Descriptor instead.
 func (*WatchPosition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{57}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *WatchPosition) GetStart() []byte {
@@ -5019,7 +5179,7 @@ type SlotRange struct {
 
 func (x *SlotRange) Reset() {
 	*x = SlotRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5031,7 +5191,7 @@ func (x *SlotRange) String() string {
 func (*SlotRange) ProtoMessage() {}
 
 func (x *SlotRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5044,7 +5204,7 @@ func (x *SlotRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRange.ProtoReflect.Descriptor instead.
 func (*SlotRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{58}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *SlotRange) GetFirst() uint32 {
@@ -5073,7 +5233,7 @@ type KeyChange struct {
 
 func (x *KeyChange) Reset() {
 	*x = KeyChange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5085,7 +5245,7 @@ func (x *KeyChange) String() string {
 func (*KeyChange) ProtoMessage() {}
 
 func (x *KeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5098,7 +5258,7 @@ func (x *KeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChange.ProtoReflect.Descriptor instead.
 func (*KeyChange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{59}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *KeyChange) GetEntry() *KeyValue {
@@ -5141,7 +5301,7 @@ type KeyspaceLink struct {
 
 func (x *KeyspaceLink) Reset() {
 	*x = KeyspaceLink{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5153,7 +5313,7 @@ func (x *KeyspaceLink) String() string {
 func (*KeyspaceLink) ProtoMessage() {}
 
 func (x *KeyspaceLink) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5166,7 +5326,7 @@ func (x *KeyspaceLink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceLink.ProtoReflect.Descriptor instead.
 func (*KeyspaceLink) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{60}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *KeyspaceLink) GetRole() LinkRole {
@@ -5208,7 +5368,7 @@ type KeyspaceLineage struct {
 
 func (x *KeyspaceLineage) Reset() {
 	*x = KeyspaceLineage{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5220,7 +5380,7 @@ func (x *KeyspaceLineage) String() string {
 func (*KeyspaceLineage) ProtoMessage() {}
 
 func (x *KeyspaceLineage) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5233,7 +5393,7 @@ func (x *KeyspaceLineage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceLineage.ProtoReflect.Descriptor instead.
 func (*KeyspaceLineage) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{61}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *KeyspaceLineage) GetGeneration() uint64 {
@@ -5257,6 +5417,58 @@ func (x *KeyspaceLineage) GetPredecessorClusterId() string {
 	return ""
 }
 
+type EtcdKeyspace struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Generation    uint64                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
+	IsRestoring   bool                   `protobuf:"varint,2,opt,name=is_restoring,json=isRestoring,proto3" json:"is_restoring,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EtcdKeyspace) Reset() {
+	*x = EtcdKeyspace{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdKeyspace) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdKeyspace) ProtoMessage() {}
+
+func (x *EtcdKeyspace) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdKeyspace.ProtoReflect.Descriptor instead.
+func (*EtcdKeyspace) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{64}
+}
+
+func (x *EtcdKeyspace) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *EtcdKeyspace) GetIsRestoring() bool {
+	if x != nil {
+		return x.IsRestoring
+	}
+	return false
+}
+
 type ReadOptions struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	Consistency       Consistency            `protobuf:"varint,1,opt,name=consistency,proto3,enum=example.kv.internal.Consistency" json:"consistency,omitempty"`
@@ -5268,7 +5480,7 @@ type ReadOptions struct {
 
 func (x *ReadOptions) Reset() {
 	*x = ReadOptions{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5280,7 +5492,7 @@ func (x *ReadOptions) String() string {
 func (*ReadOptions) ProtoMessage() {}
 
 func (x *ReadOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5293,7 +5505,7 @@ func (x *ReadOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadOptions.ProtoReflect.Descriptor instead.
 func (*ReadOptions) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{62}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ReadOptions) GetConsistency() Consistency {
@@ -5332,7 +5544,7 @@ type Expiry struct {
 
 func (x *Expiry) Reset() {
 	*x = Expiry{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5344,7 +5556,7 @@ func (x *Expiry) String() string {
 func (*Expiry) ProtoMessage() {}
 
 func (x *Expiry) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5357,7 +5569,7 @@ func (x *Expiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Expiry.ProtoReflect.Descriptor instead.
 func (*Expiry) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{63}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *Expiry) GetWhen() isExpiry_When {
@@ -5448,7 +5660,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5460,7 +5672,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5473,7 +5685,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{64}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *Condition) GetKey() []byte {
@@ -5583,7 +5795,7 @@ type WriteOperation struct {
 
 func (x *WriteOperation) Reset() {
 	*x = WriteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5595,7 +5807,7 @@ func (x *WriteOperation) String() string {
 func (*WriteOperation) ProtoMessage() {}
 
 func (x *WriteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5608,7 +5820,7 @@ func (x *WriteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOperation.ProtoReflect.Descriptor instead.
 func (*WriteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{65}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *WriteOperation) GetOperation() isWriteOperation_Operation {
@@ -5677,7 +5889,7 @@ type KeptRange struct {
 
 func (x *KeptRange) Reset() {
 	*x = KeptRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5689,7 +5901,7 @@ func (x *KeptRange) String() string {
 func (*KeptRange) ProtoMessage() {}
 
 func (x *KeptRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5702,7 +5914,7 @@ func (x *KeptRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptRange.ProtoReflect.Descriptor instead.
 func (*KeptRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{66}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *KeptRange) GetStart() []byte {
@@ -5719,6 +5931,50 @@ func (x *KeptRange) GetEnd() []byte {
 	return nil
 }
 
+type EtcdCall struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Unused        []*EtcdCall            `protobuf:"bytes,2047,rep,name=unused,proto3" json:"unused,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EtcdCall) Reset() {
+	*x = EtcdCall{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdCall) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdCall) ProtoMessage() {}
+
+func (x *EtcdCall) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdCall.ProtoReflect.Descriptor instead.
+func (*EtcdCall) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{70}
+}
+
+func (x *EtcdCall) GetUnused() []*EtcdCall {
+	if x != nil {
+		return x.Unused
+	}
+	return nil
+}
+
 type ResponseHeader struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ShardId       uint64                 `protobuf:"varint,1,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
@@ -5731,7 +5987,7 @@ type ResponseHeader struct {
 
 func (x *ResponseHeader) Reset() {
 	*x = ResponseHeader{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5743,7 +5999,7 @@ func (x *ResponseHeader) String() string {
 func (*ResponseHeader) ProtoMessage() {}
 
 func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5756,7 +6012,7 @@ func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResponseHeader.ProtoReflect.Descriptor instead.
 func (*ResponseHeader) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{67}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ResponseHeader) GetShardId() uint64 {
@@ -5802,7 +6058,7 @@ type KeyValue struct {
 
 func (x *KeyValue) Reset() {
 	*x = KeyValue{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5814,7 +6070,7 @@ func (x *KeyValue) String() string {
 func (*KeyValue) ProtoMessage() {}
 
 func (x *KeyValue) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5827,7 +6083,7 @@ func (x *KeyValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValue.ProtoReflect.Descriptor instead.
 func (*KeyValue) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{68}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *KeyValue) GetKey() []byte {
@@ -5879,6 +6135,50 @@ func (x *KeyValue) GetLeaseOwner() uint64 {
 	return 0
 }
 
+type EtcdReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Unused        []*EtcdReply           `protobuf:"bytes,2047,rep,name=unused,proto3" json:"unused,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EtcdReply) Reset() {
+	*x = EtcdReply{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdReply) ProtoMessage() {}
+
+func (x *EtcdReply) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdReply.ProtoReflect.Descriptor instead.
+func (*EtcdReply) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{73}
+}
+
+func (x *EtcdReply) GetUnused() []*EtcdReply {
+	if x != nil {
+		return x.Unused
+	}
+	return nil
+}
+
 type PutOperation struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -5890,7 +6190,7 @@ type PutOperation struct {
 
 func (x *PutOperation) Reset() {
 	*x = PutOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5902,7 +6202,7 @@ func (x *PutOperation) String() string {
 func (*PutOperation) ProtoMessage() {}
 
 func (x *PutOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5915,7 +6215,7 @@ func (x *PutOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutOperation.ProtoReflect.Descriptor instead.
 func (*PutOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{69}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *PutOperation) GetKey() []byte {
@@ -5948,7 +6248,7 @@ type DeleteOperation struct {
 
 func (x *DeleteOperation) Reset() {
 	*x = DeleteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5960,7 +6260,7 @@ func (x *DeleteOperation) String() string {
 func (*DeleteOperation) ProtoMessage() {}
 
 func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5973,7 +6273,7 @@ func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteOperation.ProtoReflect.Descriptor instead.
 func (*DeleteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{70}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *DeleteOperation) GetKey() []byte {
@@ -5993,7 +6293,7 @@ type ExpireOperation struct {
 
 func (x *ExpireOperation) Reset() {
 	*x = ExpireOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6005,7 +6305,7 @@ func (x *ExpireOperation) String() string {
 func (*ExpireOperation) ProtoMessage() {}
 
 func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6018,7 +6318,7 @@ func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOperation.ProtoReflect.Descriptor instead.
 func (*ExpireOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{71}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *ExpireOperation) GetKey() []byte {
@@ -6077,7 +6377,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\rLoginResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x1d\n" +
 	"\n" +
-	"expires_ms\x18\x02 \x01(\x04R\texpiresMs\"\xd9\x02\n" +
+	"expires_ms\x18\x02 \x01(\x04R\texpiresMs\"\x90\x03\n" +
 	"\x15CreateKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\x04kind\x18\x02 \x01(\x0e2!.example.kv.internal.KeyspaceKindR\x04kind\x12\x1a\n" +
@@ -6088,7 +6388,10 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"split_keys\x18\x06 \x03(\fR\tsplitKeys\x12\x16\n" +
 	"\x06tenant\x18\a \x01(\tR\x06tenant\x125\n" +
 	"\x05audit\x18\b \x01(\x0e2\x1f.example.kv.internal.AuditLevelR\x05audit\x12&\n" +
-	"\x0fmax_age_seconds\x18\t \x01(\x04R\rmaxAgeSeconds\"S\n" +
+	"\x0fmax_age_seconds\x18\t \x01(\x04R\rmaxAgeSeconds\x12\x12\n" +
+	"\x04etcd\x18\n" +
+	" \x01(\bR\x04etcd\x12!\n" +
+	"\fis_restoring\x18\v \x01(\bR\visRestoring\"S\n" +
 	"\x16CreateKeyspaceResponse\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\"\x16\n" +
 	"\x14ListKeyspacesRequest\"[\n" +
@@ -6097,7 +6400,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x15DeleteKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"S\n" +
 	"\x16DeleteKeyspaceResponse\x129\n" +
-	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\"\xaa\a\n" +
+	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\"\xe2\a\n" +
 	"\fPipelineCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x123\n" +
 	"\x03get\x18\x02 \x01(\v2\x1f.example.kv.internal.GetRequestH\x00R\x03get\x123\n" +
@@ -6114,8 +6417,9 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\ttake_turn\x18\v \x01(\v2$.example.kv.internal.TakeTurnRequestH\x00R\btakeTurn\x12B\n" +
 	"\btransact\x18\f \x01(\v2$.example.kv.internal.TransactRequestH\x00R\btransact\x12L\n" +
 	"\fdelete_range\x18\r \x01(\v2'.example.kv.internal.DeleteRangeRequestH\x00R\vdeleteRange\x12E\n" +
-	"\tincrement\x18\x0e \x01(\v2%.example.kv.internal.IncrementRequestH\x00R\tincrementB\t\n" +
-	"\arequest\"\xf3\a\n" +
+	"\tincrement\x18\x0e \x01(\v2%.example.kv.internal.IncrementRequestH\x00R\tincrement\x126\n" +
+	"\x04etcd\x18\x0f \x01(\v2 .example.kv.internal.EtcdRequestH\x00R\x04etcdB\t\n" +
+	"\arequest\"\xac\b\n" +
 	"\rPipelineReply\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x124\n" +
 	"\x03get\x18\x02 \x01(\v2 .example.kv.internal.GetResponseH\x00R\x03get\x124\n" +
@@ -6133,7 +6437,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\ttake_turn\x18\f \x01(\v2%.example.kv.internal.TakeTurnResponseH\x00R\btakeTurn\x12C\n" +
 	"\btransact\x18\r \x01(\v2%.example.kv.internal.TransactResponseH\x00R\btransact\x12M\n" +
 	"\fdelete_range\x18\x0e \x01(\v2(.example.kv.internal.DeleteRangeResponseH\x00R\vdeleteRange\x12F\n" +
-	"\tincrement\x18\x0f \x01(\v2&.example.kv.internal.IncrementResponseH\x00R\tincrementB\n" +
+	"\tincrement\x18\x0f \x01(\v2&.example.kv.internal.IncrementResponseH\x00R\tincrement\x127\n" +
+	"\x04etcd\x18\x10 \x01(\v2!.example.kv.internal.EtcdResponseH\x00R\x04etcdB\n" +
 	"\n" +
 	"\bresponse\"\xf4\x04\n" +
 	"\rRequestHeader\x12\x1d\n" +
@@ -6195,7 +6500,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\aFailure\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\x05R\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12.\n" +
-	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"\xd5\x05\n" +
+	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"\x8c\x06\n" +
 	"\bKeyspace\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\rR\n" +
 	"keyspaceId\x12\x12\n" +
@@ -6215,7 +6520,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\fleader_zones\x18\r \x03(\tR\vleaderZones\x12;\n" +
 	"\x17first_retention_seconds\x18\x0e \x01(\x04H\x00R\x15firstRetentionSeconds\x88\x01\x01\x125\n" +
 	"\x04link\x18\x0f \x01(\v2!.example.kv.internal.KeyspaceLinkR\x04link\x12>\n" +
-	"\alineage\x18\x10 \x01(\v2$.example.kv.internal.KeyspaceLineageR\alineageB\x1a\n" +
+	"\alineage\x18\x10 \x01(\v2$.example.kv.internal.KeyspaceLineageR\alineage\x125\n" +
+	"\x04etcd\x18\x11 \x01(\v2!.example.kv.internal.EtcdKeyspaceR\x04etcdB\x1a\n" +
 	"\x18_first_retention_seconds\"d\n" +
 	"\x0fKeyspaceListing\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\x12\x16\n" +
@@ -6318,7 +6624,10 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
 	"\x05delta\x18\x03 \x01(\x12R\x05delta\x123\n" +
-	"\x06expiry\x18\x04 \x01(\v2\x1b.example.kv.internal.ExpiryR\x06expiry\"\x7f\n" +
+	"\x06expiry\x18\x04 \x01(\v2\x1b.example.kv.internal.ExpiryR\x06expiry\"|\n" +
+	"\vEtcdRequest\x12:\n" +
+	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x121\n" +
+	"\x04call\x18\x02 \x01(\v2\x1d.example.kv.internal.EtcdCallR\x04call\"\x7f\n" +
 	"\vGetResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x123\n" +
 	"\x05entry\x18\x02 \x01(\v2\x1d.example.kv.internal.KeyValueR\x05entry\"u\n" +
@@ -6380,7 +6689,10 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x11IncrementResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x12)\n" +
 	"\x10commit_timestamp\x18\x02 \x01(\x04R\x0fcommitTimestamp\x12\x14\n" +
-	"\x05value\x18\x03 \x01(\x12R\x05value\"o\n" +
+	"\x05value\x18\x03 \x01(\x12R\x05value\"\x81\x01\n" +
+	"\fEtcdResponse\x12;\n" +
+	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x124\n" +
+	"\x05reply\x18\x02 \x01(\v2\x1e.example.kv.internal.EtcdReplyR\x05reply\"o\n" +
 	"\aSession\x12\x1b\n" +
 	"\tclient_id\x18\x01 \x01(\fR\bclientId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12+\n" +
@@ -6426,7 +6738,12 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"generation\x18\x01 \x01(\x04R\n" +
 	"generation\x12*\n" +
 	"\x11unmarked_since_ms\x18\x02 \x01(\x04R\x0funmarkedSinceMs\x124\n" +
-	"\x16predecessor_cluster_id\x18\x03 \x01(\tR\x14predecessorClusterId\"\xaa\x01\n" +
+	"\x16predecessor_cluster_id\x18\x03 \x01(\tR\x14predecessorClusterId\"Q\n" +
+	"\fEtcdKeyspace\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x01 \x01(\x04R\n" +
+	"generation\x12!\n" +
+	"\fis_restoring\x18\x02 \x01(\bR\visRestoring\"\xaa\x01\n" +
 	"\vReadOptions\x12B\n" +
 	"\vconsistency\x18\x01 \x01(\x0e2 .example.kv.internal.ConsistencyR\vconsistency\x12(\n" +
 	"\x10max_staleness_ms\x18\x02 \x01(\x04R\x0emaxStalenessMs\x12-\n" +
@@ -6453,7 +6770,9 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\toperation\"3\n" +
 	"\tKeptRange\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
-	"\x03end\x18\x02 \x01(\fR\x03end\"x\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\"B\n" +
+	"\bEtcdCall\x126\n" +
+	"\x06unused\x18\xff\x0f \x03(\v2\x1d.example.kv.internal.EtcdCallR\x06unused\"x\n" +
 	"\x0eResponseHeader\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x17\n" +
@@ -6470,7 +6789,9 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\vlease_owner\x18\a \x01(\x04H\x01R\n" +
 	"leaseOwner\x88\x01\x01B\t\n" +
 	"\a_ttl_msB\x0e\n" +
-	"\f_lease_owner\"k\n" +
+	"\f_lease_owner\"D\n" +
+	"\tEtcdReply\x127\n" +
+	"\x06unused\x18\xff\x0f \x03(\v2\x1e.example.kv.internal.EtcdReplyR\x06unused\"k\n" +
 	"\fPutOperation\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x123\n" +
@@ -6543,7 +6864,7 @@ func file_example_com_kv_internal_pb_messages_proto_rawDescGZIP() []byte {
 }
 
 var file_example_com_kv_internal_pb_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
+var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 77)
 var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(KeyspaceKind)(0),              // 0: example.kv.internal.KeyspaceKind
 	(AuditLevel)(0),                // 1: example.kv.internal.AuditLevel
@@ -6593,40 +6914,45 @@ var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(*TransactRequest)(nil),        // 45: example.kv.internal.TransactRequest
 	(*DeleteRangeRequest)(nil),     // 46: example.kv.internal.DeleteRangeRequest
 	(*IncrementRequest)(nil),       // 47: example.kv.internal.IncrementRequest
-	(*GetResponse)(nil),            // 48: example.kv.internal.GetResponse
-	(*PutResponse)(nil),            // 49: example.kv.internal.PutResponse
-	(*DeleteResponse)(nil),         // 50: example.kv.internal.DeleteResponse
-	(*CompareAndSetResponse)(nil),  // 51: example.kv.internal.CompareAndSetResponse
-	(*BatchGetResponse)(nil),       // 52: example.kv.internal.BatchGetResponse
-	(*BatchWriteResponse)(nil),     // 53: example.kv.internal.BatchWriteResponse
-	(*ScanResponse)(nil),           // 54: example.kv.internal.ScanResponse
-	(*ParticipateResponse)(nil),    // 55: example.kv.internal.ParticipateResponse
-	(*TakeSnapshotResponse)(nil),   // 56: example.kv.internal.TakeSnapshotResponse
-	(*TakeTurnResponse)(nil),       // 57: example.kv.internal.TakeTurnResponse
-	(*TransactResponse)(nil),       // 58: example.kv.internal.TransactResponse
-	(*DeleteRangeResponse)(nil),    // 59: example.kv.internal.DeleteRangeResponse
-	(*IncrementResponse)(nil),      // 60: example.kv.internal.IncrementResponse
-	(*Session)(nil),                // 61: example.kv.internal.Session
-	(*TraceContext)(nil),           // 62: example.kv.internal.TraceContext
-	(*LeaseCaller)(nil),            // 63: example.kv.internal.LeaseCaller
-	(*RouteReplica)(nil),           // 64: example.kv.internal.RouteReplica
-	(*UserRange)(nil),              // 65: example.kv.internal.UserRange
-	(*WatchPosition)(nil),          // 66: example.kv.internal.WatchPosition
-	(*SlotRange)(nil),              // 67: example.kv.internal.SlotRange
-	(*KeyChange)(nil),              // 68: example.kv.internal.KeyChange
-	(*KeyspaceLink)(nil),           // 69: example.kv.internal.KeyspaceLink
-	(*KeyspaceLineage)(nil),        // 70: example.kv.internal.KeyspaceLineage
-	(*ReadOptions)(nil),            // 71: example.kv.internal.ReadOptions
-	(*Expiry)(nil),                 // 72: example.kv.internal.Expiry
-	(*Condition)(nil),              // 73: example.kv.internal.Condition
-	(*WriteOperation)(nil),         // 74: example.kv.internal.WriteOperation
-	(*KeptRange)(nil),              // 75: example.kv.internal.KeptRange
-	(*ResponseHeader)(nil),         // 76: example.kv.internal.ResponseHeader
-	(*KeyValue)(nil),               // 77: example.kv.internal.KeyValue
-	(*PutOperation)(nil),           // 78: example.kv.internal.PutOperation
-	(*DeleteOperation)(nil),        // 79: example.kv.internal.DeleteOperation
-	(*ExpireOperation)(nil),        // 80: example.kv.internal.ExpireOperation
-	(*anypb.Any)(nil),              // 81: google.protobuf.Any
+	(*EtcdRequest)(nil),            // 48: example.kv.internal.EtcdRequest
+	(*GetResponse)(nil),            // 49: example.kv.internal.GetResponse
+	(*PutResponse)(nil),            // 50: example.kv.internal.PutResponse
+	(*DeleteResponse)(nil),         // 51: example.kv.internal.DeleteResponse
+	(*CompareAndSetResponse)(nil),  // 52: example.kv.internal.CompareAndSetResponse
+	(*BatchGetResponse)(nil),       // 53: example.kv.internal.BatchGetResponse
+	(*BatchWriteResponse)(nil),     // 54: example.kv.internal.BatchWriteResponse
+	(*ScanResponse)(nil),           // 55: example.kv.internal.ScanResponse
+	(*ParticipateResponse)(nil),    // 56: example.kv.internal.ParticipateResponse
+	(*TakeSnapshotResponse)(nil),   // 57: example.kv.internal.TakeSnapshotResponse
+	(*TakeTurnResponse)(nil),       // 58: example.kv.internal.TakeTurnResponse
+	(*TransactResponse)(nil),       // 59: example.kv.internal.TransactResponse
+	(*DeleteRangeResponse)(nil),    // 60: example.kv.internal.DeleteRangeResponse
+	(*IncrementResponse)(nil),      // 61: example.kv.internal.IncrementResponse
+	(*EtcdResponse)(nil),           // 62: example.kv.internal.EtcdResponse
+	(*Session)(nil),                // 63: example.kv.internal.Session
+	(*TraceContext)(nil),           // 64: example.kv.internal.TraceContext
+	(*LeaseCaller)(nil),            // 65: example.kv.internal.LeaseCaller
+	(*RouteReplica)(nil),           // 66: example.kv.internal.RouteReplica
+	(*UserRange)(nil),              // 67: example.kv.internal.UserRange
+	(*WatchPosition)(nil),          // 68: example.kv.internal.WatchPosition
+	(*SlotRange)(nil),              // 69: example.kv.internal.SlotRange
+	(*KeyChange)(nil),              // 70: example.kv.internal.KeyChange
+	(*KeyspaceLink)(nil),           // 71: example.kv.internal.KeyspaceLink
+	(*KeyspaceLineage)(nil),        // 72: example.kv.internal.KeyspaceLineage
+	(*EtcdKeyspace)(nil),           // 73: example.kv.internal.EtcdKeyspace
+	(*ReadOptions)(nil),            // 74: example.kv.internal.ReadOptions
+	(*Expiry)(nil),                 // 75: example.kv.internal.Expiry
+	(*Condition)(nil),              // 76: example.kv.internal.Condition
+	(*WriteOperation)(nil),         // 77: example.kv.internal.WriteOperation
+	(*KeptRange)(nil),              // 78: example.kv.internal.KeptRange
+	(*EtcdCall)(nil),               // 79: example.kv.internal.EtcdCall
+	(*ResponseHeader)(nil),         // 80: example.kv.internal.ResponseHeader
+	(*KeyValue)(nil),               // 81: example.kv.internal.KeyValue
+	(*EtcdReply)(nil),              // 82: example.kv.internal.EtcdReply
+	(*PutOperation)(nil),           // 83: example.kv.internal.PutOperation
+	(*DeleteOperation)(nil),        // 84: example.kv.internal.DeleteOperation
+	(*ExpireOperation)(nil),        // 85: example.kv.internal.ExpireOperation
+	(*anypb.Any)(nil),              // 86: google.protobuf.Any
 }
 var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	24,  // 0: example.kv.internal.PipelineRequest.calls:type_name -> example.kv.internal.PipelineCall
@@ -6658,104 +6984,113 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	45,  // 26: example.kv.internal.PipelineCall.transact:type_name -> example.kv.internal.TransactRequest
 	46,  // 27: example.kv.internal.PipelineCall.delete_range:type_name -> example.kv.internal.DeleteRangeRequest
 	47,  // 28: example.kv.internal.PipelineCall.increment:type_name -> example.kv.internal.IncrementRequest
-	48,  // 29: example.kv.internal.PipelineReply.get:type_name -> example.kv.internal.GetResponse
-	49,  // 30: example.kv.internal.PipelineReply.put:type_name -> example.kv.internal.PutResponse
-	50,  // 31: example.kv.internal.PipelineReply.delete:type_name -> example.kv.internal.DeleteResponse
-	51,  // 32: example.kv.internal.PipelineReply.compare_and_set:type_name -> example.kv.internal.CompareAndSetResponse
-	52,  // 33: example.kv.internal.PipelineReply.batch_get:type_name -> example.kv.internal.BatchGetResponse
-	53,  // 34: example.kv.internal.PipelineReply.batch_write:type_name -> example.kv.internal.BatchWriteResponse
-	54,  // 35: example.kv.internal.PipelineReply.scan:type_name -> example.kv.internal.ScanResponse
-	32,  // 36: example.kv.internal.PipelineReply.failure:type_name -> example.kv.internal.Failure
-	55,  // 37: example.kv.internal.PipelineReply.participate:type_name -> example.kv.internal.ParticipateResponse
-	56,  // 38: example.kv.internal.PipelineReply.take_snapshot:type_name -> example.kv.internal.TakeSnapshotResponse
-	57,  // 39: example.kv.internal.PipelineReply.take_turn:type_name -> example.kv.internal.TakeTurnResponse
-	58,  // 40: example.kv.internal.PipelineReply.transact:type_name -> example.kv.internal.TransactResponse
-	59,  // 41: example.kv.internal.PipelineReply.delete_range:type_name -> example.kv.internal.DeleteRangeResponse
-	60,  // 42: example.kv.internal.PipelineReply.increment:type_name -> example.kv.internal.IncrementResponse
-	2,   // 43: example.kv.internal.RequestHeader.wrong_node:type_name -> example.kv.internal.WrongNode
-	61,  // 44: example.kv.internal.RequestHeader.session:type_name -> example.kv.internal.Session
-	62,  // 45: example.kv.internal.RequestHeader.trace:type_name -> example.kv.internal.TraceContext
-	63,  // 46: example.kv.internal.RequestHeader.lease_caller:type_name -> example.kv.internal.LeaseCaller
-	64,  // 47: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
-	26,  // 48: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
-	65,  // 49: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
-	66,  // 50: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
-	67,  // 51: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
-	66,  // 52: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
-	68,  // 53: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
-	66,  // 54: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
-	81,  // 55: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
-	0,   // 56: example.kv.internal.Keyspace.kind:type_name -> example.kv.internal.KeyspaceKind
-	3,   // 57: example.kv.internal.Keyspace.state:type_name -> example.kv.internal.KeyspaceState
-	1,   // 58: example.kv.internal.Keyspace.audit:type_name -> example.kv.internal.AuditLevel
-	4,   // 59: example.kv.internal.Keyspace.split:type_name -> example.kv.internal.SplitMode
-	69,  // 60: example.kv.internal.Keyspace.link:type_name -> example.kv.internal.KeyspaceLink
-	70,  // 61: example.kv.internal.Keyspace.lineage:type_name -> example.kv.internal.KeyspaceLineage
-	33,  // 62: example.kv.internal.KeyspaceListing.keyspace:type_name -> example.kv.internal.Keyspace
-	26,  // 63: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
-	71,  // 64: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 65: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
-	72,  // 66: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 67: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 68: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
-	73,  // 69: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
-	72,  // 70: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 71: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
-	71,  // 72: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 73: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
-	73,  // 74: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
-	74,  // 75: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
-	26,  // 76: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
-	71,  // 77: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 78: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
-	5,   // 79: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
-	73,  // 80: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
-	74,  // 81: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
-	74,  // 82: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	75,  // 83: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
-	26,  // 84: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 85: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 86: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
-	73,  // 87: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
-	74,  // 88: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
-	74,  // 89: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	26,  // 90: example.kv.internal.DeleteRangeRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 91: example.kv.internal.IncrementRequest.header:type_name -> example.kv.internal.RequestHeader
-	72,  // 92: example.kv.internal.IncrementRequest.expiry:type_name -> example.kv.internal.Expiry
-	76,  // 93: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	77,  // 94: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
-	76,  // 95: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
-	76,  // 96: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	76,  // 97: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	77,  // 98: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
-	76,  // 99: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	77,  // 100: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
-	76,  // 101: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	77,  // 102: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
-	76,  // 103: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
-	77,  // 104: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
-	76,  // 105: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
-	6,   // 106: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
-	77,  // 107: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
-	76,  // 108: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	76,  // 109: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
-	76,  // 110: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
-	76,  // 111: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
-	76,  // 112: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
-	77,  // 113: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
-	77,  // 114: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
-	7,   // 115: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
-	8,   // 116: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
-	78,  // 117: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
-	79,  // 118: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
-	80,  // 119: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
-	72,  // 120: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
-	72,  // 121: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
-	122, // [122:122] is the sub-list for method output_type
-	122, // [122:122] is the sub-list for method input_type
-	122, // [122:122] is the sub-list for extension type_name
-	122, // [122:122] is the sub-list for extension extendee
-	0,   // [0:122] is the sub-list for field type_name
+	48,  // 29: example.kv.internal.PipelineCall.etcd:type_name -> example.kv.internal.EtcdRequest
+	49,  // 30: example.kv.internal.PipelineReply.get:type_name -> example.kv.internal.GetResponse
+	50,  // 31: example.kv.internal.PipelineReply.put:type_name -> example.kv.internal.PutResponse
+	51,  // 32: example.kv.internal.PipelineReply.delete:type_name -> example.kv.internal.DeleteResponse
+	52,  // 33: example.kv.internal.PipelineReply.compare_and_set:type_name -> example.kv.internal.CompareAndSetResponse
+	53,  // 34: example.kv.internal.PipelineReply.batch_get:type_name -> example.kv.internal.BatchGetResponse
+	54,  // 35: example.kv.internal.PipelineReply.batch_write:type_name -> example.kv.internal.BatchWriteResponse
+	55,  // 36: example.kv.internal.PipelineReply.scan:type_name -> example.kv.internal.ScanResponse
+	32,  // 37: example.kv.internal.PipelineReply.failure:type_name -> example.kv.internal.Failure
+	56,  // 38: example.kv.internal.PipelineReply.participate:type_name -> example.kv.internal.ParticipateResponse
+	57,  // 39: example.kv.internal.PipelineReply.take_snapshot:type_name -> example.kv.internal.TakeSnapshotResponse
+	58,  // 40: example.kv.internal.PipelineReply.take_turn:type_name -> example.kv.internal.TakeTurnResponse
+	59,  // 41: example.kv.internal.PipelineReply.transact:type_name -> example.kv.internal.TransactResponse
+	60,  // 42: example.kv.internal.PipelineReply.delete_range:type_name -> example.kv.internal.DeleteRangeResponse
+	61,  // 43: example.kv.internal.PipelineReply.increment:type_name -> example.kv.internal.IncrementResponse
+	62,  // 44: example.kv.internal.PipelineReply.etcd:type_name -> example.kv.internal.EtcdResponse
+	2,   // 45: example.kv.internal.RequestHeader.wrong_node:type_name -> example.kv.internal.WrongNode
+	63,  // 46: example.kv.internal.RequestHeader.session:type_name -> example.kv.internal.Session
+	64,  // 47: example.kv.internal.RequestHeader.trace:type_name -> example.kv.internal.TraceContext
+	65,  // 48: example.kv.internal.RequestHeader.lease_caller:type_name -> example.kv.internal.LeaseCaller
+	66,  // 49: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
+	26,  // 50: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
+	67,  // 51: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
+	68,  // 52: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
+	69,  // 53: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
+	68,  // 54: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
+	70,  // 55: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
+	68,  // 56: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
+	86,  // 57: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
+	0,   // 58: example.kv.internal.Keyspace.kind:type_name -> example.kv.internal.KeyspaceKind
+	3,   // 59: example.kv.internal.Keyspace.state:type_name -> example.kv.internal.KeyspaceState
+	1,   // 60: example.kv.internal.Keyspace.audit:type_name -> example.kv.internal.AuditLevel
+	4,   // 61: example.kv.internal.Keyspace.split:type_name -> example.kv.internal.SplitMode
+	71,  // 62: example.kv.internal.Keyspace.link:type_name -> example.kv.internal.KeyspaceLink
+	72,  // 63: example.kv.internal.Keyspace.lineage:type_name -> example.kv.internal.KeyspaceLineage
+	73,  // 64: example.kv.internal.Keyspace.etcd:type_name -> example.kv.internal.EtcdKeyspace
+	33,  // 65: example.kv.internal.KeyspaceListing.keyspace:type_name -> example.kv.internal.Keyspace
+	26,  // 66: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
+	74,  // 67: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 68: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
+	75,  // 69: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 70: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 71: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
+	76,  // 72: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
+	75,  // 73: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 74: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
+	74,  // 75: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 76: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
+	76,  // 77: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
+	77,  // 78: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
+	26,  // 79: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
+	74,  // 80: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 81: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
+	5,   // 82: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
+	76,  // 83: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
+	77,  // 84: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
+	77,  // 85: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	78,  // 86: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
+	26,  // 87: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 88: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 89: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
+	76,  // 90: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
+	77,  // 91: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
+	77,  // 92: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	26,  // 93: example.kv.internal.DeleteRangeRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 94: example.kv.internal.IncrementRequest.header:type_name -> example.kv.internal.RequestHeader
+	75,  // 95: example.kv.internal.IncrementRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 96: example.kv.internal.EtcdRequest.header:type_name -> example.kv.internal.RequestHeader
+	79,  // 97: example.kv.internal.EtcdRequest.call:type_name -> example.kv.internal.EtcdCall
+	80,  // 98: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	81,  // 99: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
+	80,  // 100: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
+	80,  // 101: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	80,  // 102: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	81,  // 103: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
+	80,  // 104: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	81,  // 105: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
+	80,  // 106: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	81,  // 107: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
+	80,  // 108: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
+	81,  // 109: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
+	80,  // 110: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
+	6,   // 111: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
+	81,  // 112: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
+	80,  // 113: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	80,  // 114: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
+	80,  // 115: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
+	80,  // 116: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
+	80,  // 117: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
+	80,  // 118: example.kv.internal.EtcdResponse.header:type_name -> example.kv.internal.ResponseHeader
+	82,  // 119: example.kv.internal.EtcdResponse.reply:type_name -> example.kv.internal.EtcdReply
+	81,  // 120: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
+	81,  // 121: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
+	7,   // 122: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
+	8,   // 123: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
+	83,  // 124: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
+	84,  // 125: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
+	85,  // 126: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
+	79,  // 127: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
+	82,  // 128: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
+	75,  // 129: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
+	75,  // 130: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
+	131, // [131:131] is the sub-list for method output_type
+	131, // [131:131] is the sub-list for method input_type
+	131, // [131:131] is the sub-list for extension type_name
+	131, // [131:131] is the sub-list for extension extendee
+	0,   // [0:131] is the sub-list for field type_name
 }
 
 func init() { file_example_com_kv_internal_pb_messages_proto_init() }
@@ -6786,6 +7121,7 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*PipelineCall_Transact)(nil),
 		(*PipelineCall_DeleteRange)(nil),
 		(*PipelineCall_Increment)(nil),
+		(*PipelineCall_Etcd)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[16].OneofWrappers = []any{
 		(*PipelineReply_Get)(nil),
@@ -6802,6 +7138,7 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*PipelineReply_Transact)(nil),
 		(*PipelineReply_DeleteRange)(nil),
 		(*PipelineReply_Increment)(nil),
+		(*PipelineReply_Etcd)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[19].OneofWrappers = []any{
 		(*StartWatch_Key)(nil),
@@ -6811,33 +7148,33 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[24].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[29].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[32].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[45].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[63].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[46].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[66].OneofWrappers = []any{
 		(*Expiry_AfterMs)(nil),
 		(*Expiry_AtMs)(nil),
 		(*Expiry_LeaseMs)(nil),
 		(*Expiry_LeaseId)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[64].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[67].OneofWrappers = []any{
 		(*Condition_Value)(nil),
 		(*Condition_CommitTimestamp)(nil),
 		(*Condition_Exists)(nil),
 		(*Condition_NoOthersBefore)(nil),
 		(*Condition_SealedAs)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[65].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[68].OneofWrappers = []any{
 		(*WriteOperation_Put)(nil),
 		(*WriteOperation_Delete)(nil),
 		(*WriteOperation_Expire)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[68].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[72].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_example_com_kv_internal_pb_messages_proto_rawDesc), len(file_example_com_kv_internal_pb_messages_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   72,
+			NumMessages:   77,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -112,6 +112,8 @@ function toRequest(name: string, options: CreateKeyspaceOptions): pb.CreateKeysp
         tenant: "",
         audit: AuditLevel.AUDIT_LEVEL_UNSPECIFIED,
         maxAgeSeconds: 0n,
+        etcd: false,
+        isRestoring: false,
     };
 }
 

@@ -750,7 +750,7 @@ class KeyChange(_message.Message):
     def __init__(self, entry: _Optional[_Union[KeyValue, _Mapping]] = ..., deleted: _Optional[bool] = ..., place: _Optional[int] = ..., previous: _Optional[_Union[KeyValue, _Mapping]] = ...) -> None: ...
 
 class PipelineCall(_message.Message):
-    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "participate", "take_snapshot", "take_turn", "transact", "delete_range", "increment")
+    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "participate", "take_snapshot", "take_turn", "transact", "delete_range", "increment", "etcd")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -765,6 +765,7 @@ class PipelineCall(_message.Message):
     TRANSACT_FIELD_NUMBER: _ClassVar[int]
     DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
+    ETCD_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetRequest
     put: PutRequest
@@ -779,10 +780,11 @@ class PipelineCall(_message.Message):
     transact: TransactRequest
     delete_range: DeleteRangeRequest
     increment: IncrementRequest
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., participate: _Optional[_Union[ParticipateRequest, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotRequest, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnRequest, _Mapping]] = ..., transact: _Optional[_Union[TransactRequest, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeRequest, _Mapping]] = ..., increment: _Optional[_Union[IncrementRequest, _Mapping]] = ...) -> None: ...
+    etcd: EtcdRequest
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., participate: _Optional[_Union[ParticipateRequest, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotRequest, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnRequest, _Mapping]] = ..., transact: _Optional[_Union[TransactRequest, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeRequest, _Mapping]] = ..., increment: _Optional[_Union[IncrementRequest, _Mapping]] = ..., etcd: _Optional[_Union[EtcdRequest, _Mapping]] = ...) -> None: ...
 
 class PipelineReply(_message.Message):
-    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "failure", "participate", "take_snapshot", "take_turn", "transact", "delete_range", "increment")
+    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "failure", "participate", "take_snapshot", "take_turn", "transact", "delete_range", "increment", "etcd")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -798,6 +800,7 @@ class PipelineReply(_message.Message):
     TRANSACT_FIELD_NUMBER: _ClassVar[int]
     DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
+    ETCD_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetResponse
     put: PutResponse
@@ -813,7 +816,8 @@ class PipelineReply(_message.Message):
     transact: TransactResponse
     delete_range: DeleteRangeResponse
     increment: IncrementResponse
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., participate: _Optional[_Union[ParticipateResponse, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotResponse, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnResponse, _Mapping]] = ..., transact: _Optional[_Union[TransactResponse, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeResponse, _Mapping]] = ..., increment: _Optional[_Union[IncrementResponse, _Mapping]] = ...) -> None: ...
+    etcd: EtcdResponse
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., participate: _Optional[_Union[ParticipateResponse, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotResponse, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnResponse, _Mapping]] = ..., transact: _Optional[_Union[TransactResponse, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeResponse, _Mapping]] = ..., increment: _Optional[_Union[IncrementResponse, _Mapping]] = ..., etcd: _Optional[_Union[EtcdResponse, _Mapping]] = ...) -> None: ...
 
 class PipelineRequest(_message.Message):
     __slots__ = ("calls",)
@@ -897,6 +901,34 @@ class RouteHint(_message.Message):
     current: _containers.RepeatedCompositeFieldContainer[ShardRoute]
     def __init__(self, shard: _Optional[_Union[ShardRoute, _Mapping]] = ..., current: _Optional[_Iterable[_Union[ShardRoute, _Mapping]]] = ...) -> None: ...
 
+class EtcdRequest(_message.Message):
+    __slots__ = ("header", "call")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    CALL_FIELD_NUMBER: _ClassVar[int]
+    header: RequestHeader
+    call: EtcdCall
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., call: _Optional[_Union[EtcdCall, _Mapping]] = ...) -> None: ...
+
+class EtcdResponse(_message.Message):
+    __slots__ = ("header", "reply")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    REPLY_FIELD_NUMBER: _ClassVar[int]
+    header: ResponseHeader
+    reply: EtcdReply
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., reply: _Optional[_Union[EtcdReply, _Mapping]] = ...) -> None: ...
+
+class EtcdCall(_message.Message):
+    __slots__ = ("unused",)
+    UNUSED_FIELD_NUMBER: _ClassVar[int]
+    unused: _containers.RepeatedCompositeFieldContainer[EtcdCall]
+    def __init__(self, unused: _Optional[_Iterable[_Union[EtcdCall, _Mapping]]] = ...) -> None: ...
+
+class EtcdReply(_message.Message):
+    __slots__ = ("unused",)
+    UNUSED_FIELD_NUMBER: _ClassVar[int]
+    unused: _containers.RepeatedCompositeFieldContainer[EtcdReply]
+    def __init__(self, unused: _Optional[_Iterable[_Union[EtcdReply, _Mapping]]] = ...) -> None: ...
+
 class Any(_message.Message):
     __slots__ = ("type_url", "value")
     TYPE_URL_FIELD_NUMBER: _ClassVar[int]
@@ -965,7 +997,7 @@ class LoginResponse(_message.Message):
     def __init__(self, token: _Optional[str] = ..., expires_ms: _Optional[int] = ...) -> None: ...
 
 class CreateKeyspaceRequest(_message.Message):
-    __slots__ = ("name", "kind", "replicas", "retention_seconds", "shards", "split_keys", "tenant", "audit", "max_age_seconds")
+    __slots__ = ("name", "kind", "replicas", "retention_seconds", "shards", "split_keys", "tenant", "audit", "max_age_seconds", "etcd", "is_restoring")
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
@@ -975,6 +1007,8 @@ class CreateKeyspaceRequest(_message.Message):
     TENANT_FIELD_NUMBER: _ClassVar[int]
     AUDIT_FIELD_NUMBER: _ClassVar[int]
     MAX_AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    ETCD_FIELD_NUMBER: _ClassVar[int]
+    IS_RESTORING_FIELD_NUMBER: _ClassVar[int]
     name: str
     kind: KeyspaceKind
     replicas: int
@@ -984,7 +1018,9 @@ class CreateKeyspaceRequest(_message.Message):
     tenant: str
     audit: AuditLevel
     max_age_seconds: int
-    def __init__(self, name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., shards: _Optional[int] = ..., split_keys: _Optional[_Iterable[bytes]] = ..., tenant: _Optional[str] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ...) -> None: ...
+    etcd: bool
+    is_restoring: bool
+    def __init__(self, name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., shards: _Optional[int] = ..., split_keys: _Optional[_Iterable[bytes]] = ..., tenant: _Optional[str] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., etcd: _Optional[bool] = ..., is_restoring: _Optional[bool] = ...) -> None: ...
 
 class CreateKeyspaceResponse(_message.Message):
     __slots__ = ("keyspace",)
@@ -1015,7 +1051,7 @@ class DeleteKeyspaceResponse(_message.Message):
     def __init__(self, keyspace: _Optional[_Union[Keyspace, _Mapping]] = ...) -> None: ...
 
 class Keyspace(_message.Message):
-    __slots__ = ("keyspace_id", "name", "kind", "replicas", "retention_seconds", "state", "epoch", "tenant_id", "audit", "max_age_seconds", "split", "split_bytes", "leader_zones", "first_retention_seconds", "link", "lineage")
+    __slots__ = ("keyspace_id", "name", "kind", "replicas", "retention_seconds", "state", "epoch", "tenant_id", "audit", "max_age_seconds", "split", "split_bytes", "leader_zones", "first_retention_seconds", "link", "lineage", "etcd")
     KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -1032,6 +1068,7 @@ class Keyspace(_message.Message):
     FIRST_RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
     LINK_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    ETCD_FIELD_NUMBER: _ClassVar[int]
     keyspace_id: int
     name: str
     kind: KeyspaceKind
@@ -1048,7 +1085,8 @@ class Keyspace(_message.Message):
     first_retention_seconds: int
     link: KeyspaceLink
     lineage: KeyspaceLineage
-    def __init__(self, keyspace_id: _Optional[int] = ..., name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., epoch: _Optional[int] = ..., tenant_id: _Optional[int] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., split: _Optional[_Union[SplitMode, str]] = ..., split_bytes: _Optional[int] = ..., leader_zones: _Optional[_Iterable[str]] = ..., first_retention_seconds: _Optional[int] = ..., link: _Optional[_Union[KeyspaceLink, _Mapping]] = ..., lineage: _Optional[_Union[KeyspaceLineage, _Mapping]] = ...) -> None: ...
+    etcd: EtcdKeyspace
+    def __init__(self, keyspace_id: _Optional[int] = ..., name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., epoch: _Optional[int] = ..., tenant_id: _Optional[int] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., split: _Optional[_Union[SplitMode, str]] = ..., split_bytes: _Optional[int] = ..., leader_zones: _Optional[_Iterable[str]] = ..., first_retention_seconds: _Optional[int] = ..., link: _Optional[_Union[KeyspaceLink, _Mapping]] = ..., lineage: _Optional[_Union[KeyspaceLineage, _Mapping]] = ..., etcd: _Optional[_Union[EtcdKeyspace, _Mapping]] = ...) -> None: ...
 
 class KeyspaceListing(_message.Message):
     __slots__ = ("keyspace", "shards")
@@ -1079,3 +1117,11 @@ class KeyspaceLineage(_message.Message):
     unmarked_since_ms: int
     predecessor_cluster_id: str
     def __init__(self, generation: _Optional[int] = ..., unmarked_since_ms: _Optional[int] = ..., predecessor_cluster_id: _Optional[str] = ...) -> None: ...
+
+class EtcdKeyspace(_message.Message):
+    __slots__ = ("generation", "is_restoring")
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    IS_RESTORING_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    is_restoring: bool
+    def __init__(self, generation: _Optional[int] = ..., is_restoring: _Optional[bool] = ...) -> None: ...

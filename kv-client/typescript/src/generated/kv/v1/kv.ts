@@ -358,6 +358,7 @@ export interface PipelineCall {
     | { $case: "takeTurn"; value: TakeTurnRequest }
     | { $case: "deleteRange"; value: DeleteRangeRequest }
     | { $case: "increment"; value: IncrementRequest }
+    | { $case: "etcd"; value: EtcdRequest }
     | undefined;
 }
 
@@ -376,6 +377,7 @@ export interface PipelineReply {
     | { $case: "takeTurn"; value: TakeTurnResponse }
     | { $case: "deleteRange"; value: DeleteRangeResponse }
     | { $case: "increment"; value: IncrementResponse }
+    | { $case: "etcd"; value: EtcdResponse }
     | undefined;
 }
 
@@ -426,6 +428,24 @@ export interface RouteReplica {
 export interface RouteHint {
   shard: ShardRoute | undefined;
   current: ShardRoute[];
+}
+
+export interface EtcdRequest {
+  header: RequestHeader | undefined;
+  call: EtcdCall | undefined;
+}
+
+export interface EtcdResponse {
+  header: ResponseHeader | undefined;
+  reply: EtcdReply | undefined;
+}
+
+export interface EtcdCall {
+  unused: EtcdCall[];
+}
+
+export interface EtcdReply {
+  unused: EtcdReply[];
 }
 
 function createBaseSession(): Session {
@@ -4144,6 +4164,9 @@ export const PipelineCall: MessageFns<PipelineCall> = {
       case "increment":
         IncrementRequest.encode(message.request.value, writer.uint32(114).fork()).join();
         break;
+      case "etcd":
+        EtcdRequest.encode(message.request.value, writer.uint32(122).fork()).join();
+        break;
     }
     return writer;
   },
@@ -4257,6 +4280,14 @@ export const PipelineCall: MessageFns<PipelineCall> = {
             message.request = { $case: "increment", value: IncrementRequest.decode(reader, reader.uint32()) };
             continue;
           }
+          case 15: {
+            if (tag !== 122) {
+              break;
+            }
+
+            message.request = { $case: "etcd", value: EtcdRequest.decode(reader, reader.uint32()) };
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4318,6 +4349,9 @@ export const PipelineReply: MessageFns<PipelineReply> = {
         break;
       case "increment":
         IncrementResponse.encode(message.response.value, writer.uint32(122).fork()).join();
+        break;
+      case "etcd":
+        EtcdResponse.encode(message.response.value, writer.uint32(130).fork()).join();
         break;
     }
     return writer;
@@ -4438,6 +4472,14 @@ export const PipelineReply: MessageFns<PipelineReply> = {
             }
 
             message.response = { $case: "increment", value: IncrementResponse.decode(reader, reader.uint32()) };
+            continue;
+          }
+          case 16: {
+            if (tag !== 130) {
+              break;
+            }
+
+            message.response = { $case: "etcd", value: EtcdResponse.decode(reader, reader.uint32()) };
             continue;
           }
         }
@@ -5016,6 +5058,212 @@ export const RouteHint: MessageFns<RouteHint> = {
             }
 
             message.current.push(ShardRoute.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseEtcdRequest(): EtcdRequest {
+  return { header: undefined, call: undefined };
+}
+
+export const EtcdRequest: MessageFns<EtcdRequest> = {
+  encode(message: EtcdRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.header !== undefined) {
+      RequestHeader.encode(message.header, writer.uint32(10).fork()).join();
+    }
+    if (message.call !== undefined) {
+      EtcdCall.encode(message.call, writer.uint32(18).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): EtcdRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseEtcdRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.header = RequestHeader.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.call = EtcdCall.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseEtcdResponse(): EtcdResponse {
+  return { header: undefined, reply: undefined };
+}
+
+export const EtcdResponse: MessageFns<EtcdResponse> = {
+  encode(message: EtcdResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.header !== undefined) {
+      ResponseHeader.encode(message.header, writer.uint32(10).fork()).join();
+    }
+    if (message.reply !== undefined) {
+      EtcdReply.encode(message.reply, writer.uint32(18).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): EtcdResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseEtcdResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.header = ResponseHeader.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.reply = EtcdReply.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseEtcdCall(): EtcdCall {
+  return { unused: [] };
+}
+
+export const EtcdCall: MessageFns<EtcdCall> = {
+  encode(message: EtcdCall, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.unused) {
+      EtcdCall.encode(v!, writer.uint32(16378).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): EtcdCall {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseEtcdCall();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 2047: {
+            if (tag !== 16378) {
+              break;
+            }
+
+            message.unused.push(EtcdCall.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseEtcdReply(): EtcdReply {
+  return { unused: [] };
+}
+
+export const EtcdReply: MessageFns<EtcdReply> = {
+  encode(message: EtcdReply, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.unused) {
+      EtcdReply.encode(v!, writer.uint32(16378).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): EtcdReply {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseEtcdReply();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 2047: {
+            if (tag !== 16378) {
+              break;
+            }
+
+            message.unused.push(EtcdReply.decode(reader, reader.uint32()));
             continue;
           }
         }

@@ -76,6 +76,12 @@ export interface Keyspace {
   firstRetentionSeconds?: bigint | undefined;
   link: KeyspaceLink | undefined;
   lineage: KeyspaceLineage | undefined;
+  etcd: EtcdKeyspace | undefined;
+}
+
+export interface EtcdKeyspace {
+  generation: bigint;
+  isRestoring: boolean;
 }
 
 export interface KeyspaceLineage {
@@ -101,6 +107,8 @@ export interface CreateKeyspaceRequest {
   tenant: string;
   audit: AuditLevel;
   maxAgeSeconds: bigint;
+  etcd: boolean;
+  isRestoring: boolean;
 }
 
 export interface CreateKeyspaceResponse {
@@ -145,6 +153,7 @@ function createBaseKeyspace(): Keyspace {
     firstRetentionSeconds: undefined,
     link: undefined,
     lineage: undefined,
+    etcd: undefined,
   };
 }
 
@@ -215,6 +224,9 @@ export const Keyspace: MessageFns<Keyspace> = {
     }
     if (message.lineage !== undefined) {
       KeyspaceLineage.encode(message.lineage, writer.uint32(130).fork()).join();
+    }
+    if (message.etcd !== undefined) {
+      EtcdKeyspace.encode(message.etcd, writer.uint32(138).fork()).join();
     }
     return writer;
   },
@@ -358,6 +370,74 @@ export const Keyspace: MessageFns<Keyspace> = {
             }
 
             message.lineage = KeyspaceLineage.decode(reader, reader.uint32());
+            continue;
+          }
+          case 17: {
+            if (tag !== 138) {
+              break;
+            }
+
+            message.etcd = EtcdKeyspace.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseEtcdKeyspace(): EtcdKeyspace {
+  return { generation: 0n, isRestoring: false };
+}
+
+export const EtcdKeyspace: MessageFns<EtcdKeyspace> = {
+  encode(message: EtcdKeyspace, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.generation !== 0n) {
+      if (BigInt.asUintN(64, message.generation) !== message.generation) {
+        throw new globalThis.Error("value provided for field message.generation of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.generation);
+    }
+    if (message.isRestoring !== false) {
+      writer.uint32(16).bool(message.isRestoring);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): EtcdKeyspace {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseEtcdKeyspace();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.generation = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.isRestoring = reader.bool();
             continue;
           }
         }
@@ -540,6 +620,8 @@ function createBaseCreateKeyspaceRequest(): CreateKeyspaceRequest {
     tenant: "",
     audit: 0,
     maxAgeSeconds: 0n,
+    etcd: false,
+    isRestoring: false,
   };
 }
 
@@ -577,6 +659,12 @@ export const CreateKeyspaceRequest: MessageFns<CreateKeyspaceRequest> = {
         throw new globalThis.Error("value provided for field message.maxAgeSeconds of type uint64 too large");
       }
       writer.uint32(72).uint64(message.maxAgeSeconds);
+    }
+    if (message.etcd !== false) {
+      writer.uint32(80).bool(message.etcd);
+    }
+    if (message.isRestoring !== false) {
+      writer.uint32(88).bool(message.isRestoring);
     }
     return writer;
   },
@@ -664,6 +752,22 @@ export const CreateKeyspaceRequest: MessageFns<CreateKeyspaceRequest> = {
             }
 
             message.maxAgeSeconds = reader.uint64() as bigint;
+            continue;
+          }
+          case 10: {
+            if (tag !== 80) {
+              break;
+            }
+
+            message.etcd = reader.bool();
+            continue;
+          }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.isRestoring = reader.bool();
             continue;
           }
         }
