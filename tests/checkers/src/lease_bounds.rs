@@ -20,12 +20,16 @@ pub fn check(history: &History) -> (usize, Vec<Violation>) {
     (history.leases.len(), violations.collect())
 }
 
+/// Returns the earliest time at which a lease may expire, given the time at which its last renewal was sent.
+pub(crate) fn earliest_expiry(renewed: u64, ttl: u64) -> u64 {
+    renewed + (ttl - ttl / 10).saturating_sub(CLOCK_SKEW_MAX_NANOS)
+}
+
 fn fault(LeasedKey { process, key, ttl, renewed, gone }: &LeasedKey) -> Option<String> {
     let Some(gone) = gone else {
         return Some(format!("key {key} of process {process} still exists, although its lease is no longer renewed"));
     };
-    let least = renewed + (ttl - ttl / 10).saturating_sub(CLOCK_SKEW_MAX_NANOS);
-    (*gone < least).then(|| {
+    (*gone < earliest_expiry(*renewed, *ttl)).then(|| {
         let after = gone.saturating_sub(*renewed) / 1_000_000;
         format!(
             "key {key} of process {process} was gone {after} ms after its lease of {} ms was renewed",

@@ -35,6 +35,7 @@
 pub mod verdict;
 pub mod linearizability;
 pub mod restored_cut;
+pub mod etcd;
 pub mod objects;
 pub mod exactly_once;
 pub mod nothing_lost;
