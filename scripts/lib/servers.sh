@@ -5,7 +5,7 @@ REDIS_8_VERSION=8.8.0
 VALKEY_9_VERSION=9.1.0
 # shellcheck disable=SC2034 # used by scripts/bench
 KVROCKS_VERSION=2.14.0
-# The etcd that the benchmarks compare with.
+# The etcd that the benchmarks and tests/etcd compare with.
 BENCH_ETCD_VERSION=3.7.5
 # The psql that the mirror is compared with.
 PSQL_VERSION=18.6
@@ -58,6 +58,7 @@ install_servers() {
     install_conda prometheus "$KUBERNETES_PROMETHEUS_VERSION" || true
     install_keycloak || true
     install_crds || true
+    install_bench_etcd || true
 }
 
 # Builds etcd from its own Go module into $TOOLS/etcd-VERSION, because Debian and conda-forge have old versions.
@@ -81,6 +82,7 @@ export_servers() {
     done
     export KUBERNETES_CRDS="${KUBERNETES_CRDS:-$CRD_DIRECTORY}"
     export KUBERNETES_PROMETHEUS="${KUBERNETES_PROMETHEUS:-$TOOLS/prometheus-$KUBERNETES_PROMETHEUS_VERSION/bin/prometheus}"
+    export ETCD_SERVER="${ETCD_SERVER:-$TOOLS/etcd-$BENCH_ETCD_VERSION/bin/etcd}"
     export PSQL="${PSQL:-$TOOLS/postgresql-$PSQL_VERSION/bin/psql}"
     export PGBOUNCER="${PGBOUNCER:-$UNPACKED/usr/sbin/pgbouncer}"
     export REDIS_8_SERVER="${REDIS_8_SERVER:-$TOOLS/redis-server-$REDIS_8_VERSION/bin/redis-server}"

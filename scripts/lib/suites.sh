@@ -17,7 +17,7 @@ LANGUAGES=(python:python3 typescript:npm go:go java:mvn)
 CLUSTER_TESTS='binary_id(kv-tests::nodes) - test(/^repository::/)'
 
 NEEDS+=([tools]=install [build]=install [unit]='build tools' [compat]='build tools' [deploy]='build tools' [web]='build tools')
-NEEDS+=([cluster]='build tools' [redis]='build tools' [drivers]=tools [clients]='build drivers')
+NEEDS+=([cluster]='build tools' [redis]='build tools' [etcd]='build tools' [drivers]=tools [clients]='build drivers')
 
 # A failed test shows its message, not forty frames of the test runner. Panics keep their backtraces.
 export RUST_LIB_BACKTRACE="${RUST_LIB_BACKTRACE:-0}"
@@ -104,6 +104,11 @@ stage_web() {
 stage_redis() {
     if [[ -f "$NPM_PACKAGES/installed.json" ]]; then export NODE_PATH="$NPM_PACKAGES/node_modules"; fi
     python_suite tests/redis -k "${1:+test_$1.}"
+}
+
+# stage_etcd [NAME]: all of tests/etcd, or only test_NAME.py.
+stage_etcd() {
+    python_suite tests/etcd -k "${1:+test_$1.}"
 }
 
 # Builds and lints the clients of other languages. `KV_CLIENTS=go,java` chooses some.

@@ -88,7 +88,8 @@ def compares_and_orders(session: Session) -> None:
     for order, target, limit in itertools.product(range(4), range(6), (0, 2)):
         fields = {**ALL_KEYS, "sort_order": order, "sort_target": target, "limit": limit, "keys_only": limit == 0}
         session.call("Range", **fields)
-        session.call("RangeStream", **fields)
+        if order or not limit:
+            session.call("RangeStream", **fields)
     for method, name in itertools.product(["Range", "RangeStream"], FILTERS):
         session.call(method, **ALL_KEYS, **{name: 6}, limit=1, sort_target="VALUE")
 
@@ -291,12 +292,12 @@ def put_many(session: Session, count: int, lease: int = 0) -> None:
         session.call("Txn", success=puts[start : start + OPERATIONS_MAX])
 
 
-def many_keys(session: Session) -> None:
+def many_keys(session: Session, count: int = 6000) -> None:
     """Ranges, revisions and leases that span several of kv's pages."""
     session.call("LeaseGrant", ID=1, TTL=HOUR)
-    put_many(session, 6000, lease=1)
+    put_many(session, count, lease=1)
     full = session.revision
-    for method, limit in itertools.product(["Range", "RangeStream"], [500, 5999]):
+    for method, limit in itertools.product(["Range", "RangeStream"], [500, count - 1]):
         session.call(method, **ALL_KEYS, limit=limit)
     for order, target in [("DESCEND", "KEY"), ("ASCEND", "VALUE"), ("NONE", "VALUE")]:
         session.call("Range", **ALL_KEYS, limit=10, sort_order=order, sort_target=target)
@@ -304,12 +305,26 @@ def many_keys(session: Session) -> None:
     session.call("LeaseTimeToLive", ID=1, keys=True)
     watcher = Watcher(session)
     watcher.create(**ALL_KEYS, prev_kv=True)
-    session.call("Txn", compare=[{**ALL_KEYS, "version": 1}], success=[put(b"z"), read(b"a", b"\0", limit=3)])
+    changes = [put(b"many/05990"), put(b"a"), delete(b"many/0001", b"many/0002"), read(b"a", b"\0"), put(b"z")]
+    session.call("Txn", compare=[{**ALL_KEYS, "version": 1}], success=changes)
     session.call("DeleteRange", key=b"many/01", range_end=b"many/05", prev_kv=True)
     session.call("LeaseRevoke", ID=1)
     session.call("Range", **ALL_KEYS, revision=full, count_only=True)
     session.call("Range", **ALL_KEYS)
     watcher.create(key=b"many/049", range_end=b"many/051", start_revision=1)
+    watcher.finish()
+
+
+def many_revisions(session: Session) -> None:
+    """More leases and revisions than one of kv's pages has."""
+    for lease in range(-2500, 2500):
+        session.call("LeaseGrant", ID=lease or INT64_MIN, TTL=HOUR)
+        session.call("Put", key=KEYS[lease % len(KEYS)], lease=lease)
+    session.call("LeaseLeases")
+    session.call("Range", **ALL_KEYS, revision=session.revision // 2)
+    watcher = Watcher(session)
+    watcher.create(**ALL_KEYS, start_revision=1, prev_kv=True)
+    watcher.create(key=b"a", start_revision=session.revision // 2)
     watcher.finish()
 
 

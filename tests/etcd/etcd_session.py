@@ -230,10 +230,6 @@ class Watcher:
         assert not self.confirmations, f"unexpected responses: {render(self.confirmations)}"
         for watch_id, watch in self.watches.items():
             assert not watch.is_in_fragment, "the last fragment is missing"
-            if not self.session.store.nodes and not watch.request.prev_kv:
-                # etcd shares an event between watches, so one may get the `prev_kv` that another asked for.
-                for event in watch.events:
-                    event.ClearField("prev_kv")
             subject = f"events of watch {watch_id} {render(watch.request)}"
             self.session.transcript.add(subject, render(watch.events), watch.events)
             self.session.transcript.events += len(watch.events)

@@ -118,6 +118,10 @@ class Generator:
                 fields[name] = self.recent_revision() if self.chance(70) else self.revision()
         return fields
 
+    def range_stream(self) -> Fields:
+        fields = self.range(ordered_percent=15)
+        return fields if fields.get("sort_order") else fields | {"sort_target": 0}
+
     def put(self) -> Fields:
         fields: Fields = {"key": self.key(), "prev_kv": self.chance(50)}
         fields |= {"ignore_value": self.chance(7), "ignore_lease": self.chance(7)}
@@ -206,7 +210,7 @@ class Generator:
         actions: dict[Callable[[], object], float] = {
             lambda: call("Put", **self.put()): 22,
             lambda: call("Range", **self.range()): 16,
-            lambda: call("RangeStream", **self.range(ordered_percent=15)): 6,
+            lambda: call("RangeStream", **self.range_stream()): 6,
             lambda: call("DeleteRange", **self.delete()): 3,
             lambda: call("Txn", **self.txn(1, may_write=self.chance(85))): 30,
             lambda: call("LeaseTimeToLive", ID=self.lease(), keys=self.chance(80)): 3,

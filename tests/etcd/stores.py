@@ -1,6 +1,7 @@
 """The empty stores that scenarios run on: a real etcd, or an etcd keyspace of a kv cluster."""
 
 import os
+import re
 import subprocess
 import tempfile
 import unittest
@@ -11,13 +12,14 @@ from functools import partial
 from pathlib import Path
 
 from etcd_api import Client
-from nodes import NET, Node, await_catalog, cluster, kvctl, run
-from ports import spare_port
+from nodes import NET, Node, await_catalog, cluster, get, kvctl, run
+from ports import http_port, spare_port
 from tiers import HANG_SECONDS
 
 ETCD_VERSION = "3.7.5"
 ETCD_HOST = f"{NET}.60"
 PROGRESS_INTERVAL = "1s"
+NEEDS_ETCD = "it needs a current etcd, which the gate does not build"
 
 
 @dataclass
@@ -73,15 +75,22 @@ def real_etcd() -> Iterator[Store]:
             process.wait()
 
 
+def shard_indexes(node: Node, kind: str) -> dict[str, int]:
+    metrics = get(f"http://{node.host}:{http_port()}/metrics")
+    return {shard: int(index) for shard, index in re.findall(rf"(?m)^kv_shard_{kind}_index(\S+) (\d+)", metrics)}
+
+
 def restart_without_replay(nodes: Sequence[Node]) -> None:
     """Leaves past events only on disk. A clean stop flushes the data, so no log replay refills the change buffer."""
+    applied = [shard_indexes(node, "applied") for node in nodes]
     for node in nodes:
         node.stop()
-        assert "the data was not flushed" not in (node.directory / f"{node.host}.log").read_text()
     for node in nodes:
         node.start()
-    for node in nodes:
+    for node, before in zip(nodes, applied, strict=True):
         node.await_probes()
+        durable = shard_indexes(node, "durable")
+        assert before and all(durable[shard] >= index for shard, index in before.items()), (before, durable)
 
 
 @contextmanager

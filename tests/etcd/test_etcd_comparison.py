@@ -11,10 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from etcd_api import SCHEMA
-from etcd_scenarios import RECORDED, RESTARTED, generated, restarted
+from etcd_scenarios import RECORDED, RESTARTED, generated, many_keys, many_revisions, restarted
 from etcd_session import Scenario, play
 from record_etcd import CONCURRENT_SCENARIOS, play_on_etcd, record
-from stores import kv_stores
+from stores import NEEDS_ETCD, kv_stores
 from tiers import long_tier, seed
 from transcript import Recording, Transcript, load_recordings
 
@@ -23,7 +23,6 @@ FRESH_ROUNDS = 12
 # Each sequence takes a port.
 SEQUENCES_PER_CLUSTER = 16
 SHOWN_DIFFERENCES_MAX = 5
-NEEDS_ETCD = "it needs a current etcd, which the gate does not build"
 
 # Each error, with the methods that must have returned it.
 ERRORS = {
@@ -75,7 +74,9 @@ def play_on_kv(scenarios: Mapping[str, Scenario], size: int, replicas: int) -> d
     with kv_stores(scenarios, size, replicas) as stores, ThreadPoolExecutor(CONCURRENT_SCENARIOS) as pool:
         running = {name: pool.submit(play, scenarios[name], stores[name]) for name in scenarios if name != RESTARTED}
         transcripts = {name: future.result() for name, future in running.items()}
-        return transcripts | {RESTARTED: play(scenarios[RESTARTED], stores[RESTARTED])}
+        if RESTARTED in scenarios:
+            transcripts[RESTARTED] = play(scenarios[RESTARTED], stores[RESTARTED])
+        return transcripts
 
 
 def fresh_scenarios(seeds: range) -> dict[str, Scenario]:
@@ -116,6 +117,12 @@ class Comparison(unittest.TestCase):
     def test_real_etcd_agrees_with_itself(self) -> None:
         scenarios = fresh_scenarios(range(seed(), seed() + CONCURRENT_SCENARIOS))
         self.assert_same(play_on_etcd(scenarios), record(scenarios))
+
+    @long_tier(NEEDS_ETCD)
+    def test_no_response_of_a_larger_store_differs(self) -> None:
+        scenarios: dict[str, Scenario] = {"keys": partial(many_keys, count=40_000), "revisions": many_revisions}
+        recordings = record(scenarios)
+        self.assert_same(play_on_kv(scenarios, size=3, replicas=3), recordings)
 
     @long_tier(NEEDS_ETCD)
     def test_no_response_to_fresh_sequences_differs(self) -> None:

@@ -159,8 +159,8 @@ def redis_ping(node: Node, port: int, ca_pem: str, name: str) -> bytes:
 
 
 @contextmanager
-def cluster_of(make: Callable[[Path], list[Node]]) -> Iterator[list[Node]]:
-    """Starts all nodes at once, and waits until doctor finds nothing wrong."""
+def cluster_of(make: Callable[[Path], list[Node]], check: str = "doctor") -> Iterator[list[Node]]:
+    """Starts all nodes at once, and waits until the kvctl command `check` finds nothing wrong."""
     with ExitStack() as cleanup:
         nodes = make(Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))))
         for node in nodes:
@@ -170,7 +170,7 @@ def cluster_of(make: Callable[[Path], list[Node]]) -> Iterator[list[Node]]:
         for node in nodes:
             node.await_probes()
         until(lambda: kvctl(nodes, "put", "greeting", "hello"))
-        until(lambda: kvctl(nodes, "doctor"))
+        until(lambda: kvctl(nodes, check))
         await_catalog(nodes)
         yield nodes
 
@@ -215,7 +215,8 @@ def cluster(
             nodes.append(replace(plain_node(host, directory, [*flags, *arguments], env), program=program))
         return nodes
 
-    with cluster_of(make) as nodes:
+    # doctor warns that a single node has too few replicas.
+    with cluster_of(make, "health" if size == 1 else "doctor") as nodes:
         if not balancing:
             until(lambda: kvctl(nodes, f"--timeout={HANG_SECONDS}s", "balance", "pause"))
         yield nodes
