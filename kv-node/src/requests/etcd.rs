@@ -32,7 +32,10 @@ use crate::requests::validate::{Violations, header_of};
 
 /// The most levels of nested transactions. Protobuf decoders refuse messages that are nested 100 deep, and each level
 /// takes two, so a deeper call could enter the log and then be unreadable.
-const TXN_DEPTH_MAX: usize = 40;
+const TXN_DEPTH_MAX: usize = 32;
+
+/// The most ranges of a transaction, each of which may be a long scan. It is what etcd allows without nesting.
+const TXN_RANGES_MAX: usize = 3 * 128;
 
 static NO_CALL: shard::Call = shard::Call { kind: None, serializable: false, user: 0, own_leases_only: false };
 
@@ -116,7 +119,7 @@ impl Kind for EtcdRequest {
     }
 
     fn asks_for_values(&self) -> bool {
-        matches!(call_of(self).kind, Some(CallKind::Page(_) | CallKind::Events(_) | CallKind::Lease(_)))
+        !call_of(self).is_write()
     }
 }
 
@@ -156,6 +159,16 @@ fn check_txn(txn: &TxnRequest, violations: &mut Violations) {
     let elements = txn.all_operations().count() + txn.all_compared().count();
     if elements > TXN_ELEMENTS_MAX {
         violations.add("txn", format!("has {elements} conditions and operations; at most {TXN_ELEMENTS_MAX}"));
+    }
+    let is_range = |operation: &&TxnOperation| match operation {
+        TxnOperation::RequestRange(range) => !range.range_end.is_empty(),
+        TxnOperation::RequestDeleteRange(delete) => !delete.range_end.is_empty(),
+        TxnOperation::RequestPut(_) | TxnOperation::RequestTxn(_) => false,
+    };
+    let ranges =
+        txn.all_operations().filter(is_range).count() + txn.all_compared().filter(|keys| !keys.is_single()).count();
+    if ranges > TXN_RANGES_MAX {
+        violations.add("txn", format!("has {ranges} key ranges; at most {TXN_RANGES_MAX}"));
     }
     if depth(txn) > TXN_DEPTH_MAX {
         violations.add("txn", format!("has {} levels; at most {TXN_DEPTH_MAX}", depth(txn)));
@@ -202,7 +215,9 @@ fn key_accesses(call: &shard::Call) -> Vec<(Verb, Selection<'_>)> {
     accesses
 }
 
-fn scope(selection: Selection<'_>) -> KeyScope<'_> {
+/// Returns the keys for which a selection needs a grant.
+#[must_use]
+pub fn scope(selection: Selection<'_>) -> KeyScope<'_> {
     // The key of a lease would be authorized by its owner, but this call cannot reach it.
     if selection.is_single() && !is_hidden(selection.key) {
         return KeyScope::Key(selection.key);
@@ -210,11 +225,12 @@ fn scope(selection: Selection<'_>) -> KeyScope<'_> {
     selection.range().map_or(KeyScope::Some, KeyScope::Range)
 }
 
-/// Records the calling user in an etcd call, whatever the client put there.
-pub(super) fn set_user(request: &mut Request, user: u64, own_leases_only: impl FnOnce() -> bool) {
+/// Records the calling user in an etcd call, whatever the client put there. `is_limited` returns whether the user lacks
+/// a permission on some keys.
+pub(super) fn set_user(request: &mut Request, user: u64, is_limited: impl FnOnce(Verb) -> bool) {
     if let Request::Etcd(EtcdRequest { call: Some(call), .. }) = request {
         call.user = user;
-        call.own_leases_only = own_leases_only();
+        call.own_leases_only = is_limited(if call.is_write() { Verb::Write } else { Verb::Read });
     }
 }
 

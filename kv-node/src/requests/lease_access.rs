@@ -142,7 +142,7 @@ pub fn not_owner(who: String, lease: LeaseId) -> ServiceError {
 
 /// Makes the operator the owner of the leases that its request creates.
 pub fn permit_operator(request: &mut Request, check_level: CheckLevel<'_>) {
-    super::etcd::set_user(request, OPERATOR, || false);
+    super::etcd::set_user(request, OPERATOR, |_| false);
     let has_owner = creates_lease(request) && check_level().is_ok();
     header_mut(request).lease_caller =
         has_owner.then(|| Box::new(LeaseCaller { user: OPERATOR, ..LeaseCaller::default() }));
@@ -158,7 +158,7 @@ pub fn permit_user(
 ) -> Result<Option<Box<LeaseCheck>>, AccessError> {
     let CallerPermissions::Bound(principal) = permissions else { return Ok(None) };
     header_mut(request).lease_caller = None;
-    let is_limited = || !principal.rights.allow_range(Verb::Write, keyspace.id, &KeyRange::all());
+    let is_limited = |verb| !principal.rights.allow_range(verb, keyspace.id, &KeyRange::all());
     super::etcd::set_user(request, principal.user.user_id, is_limited);
     let grants = Grants { permissions, principal, keyspace, check_level, is_scan: matches!(request, Request::Scan(_)) };
     let needs = RefCell::new(OwnershipChecks::default());

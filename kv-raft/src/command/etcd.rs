@@ -54,7 +54,7 @@ impl EncodedCommand {
 }
 
 fn is_small(call: &Call) -> bool {
-    let Some(Kind::Txn(txn)) = &call.kind else { return !matches!(call.kind, Some(Kind::Revoke(_))) };
+    let Some(Kind::Txn(txn)) = &call.kind else { return !matches!(call.kind, Some(Kind::Grant(_) | Kind::Revoke(_))) };
     let walks_keys = |operation: &Request| match operation {
         Request::RequestDeleteRange(delete) => !delete.range_end.is_empty(),
         Request::RequestTxn(_) => true,

@@ -133,6 +133,12 @@ impl ReadView {
         self.progress.applied
     }
 
+    /// Returns whether the replica has applied the membership that makes it a voter. Until then it may be empty.
+    #[must_use]
+    pub fn is_voter(&self) -> bool {
+        self.progress.membership.voter_ids().any(|voter| voter == self.replica_state.replica.0)
+    }
+
     pub(super) fn now(&self) -> Timestamp {
         self.now
     }

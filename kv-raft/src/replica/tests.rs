@@ -28,7 +28,7 @@ use prometheus_client::registry::Registry as MetricsRegistry;
 use super::{ContextParts, ProposeError, RaftContext, ReadError, ReadMode, Replica, ReplicaSpec, StartError};
 use crate::clock::{Clock, SystemClock, TimeSource};
 use crate::command::{Command, EncodedCommand, Operation};
-use crate::data_engine::{DataEngine, DataOptions};
+use crate::data_engine::{DataEngine, DataOptions, NewReplica};
 use crate::log_store::{LogEngine, LogMetrics, LogOptions};
 use crate::metrics::RaftMetrics;
 use crate::state_machine::SnapshotData;
@@ -84,15 +84,8 @@ fn spec(replica: u64, voters: u64) -> ReplicaSpec {
     let voters: BTreeMap<_, _> = (1..=voters).map(|id| (ReplicaId(id), NodeId(id))).collect();
     let (shard, replica, range) = (ShardId(7), ReplicaId(replica), KeyRange::all());
     let initialize = (!voters.is_empty()).then_some(voters);
-    ReplicaSpec {
-        shard,
-        replica,
-        range,
-        range_epoch: 0,
-        retention: Duration::ZERO,
-        counts_revisions: false,
-        initialize,
-    }
+    let retention = Duration::ZERO;
+    ReplicaSpec { shard, replica, range, range_epoch: 0, retention, counts_revisions: false, initialize }
 }
 
 /// One of three voters, the others of which are nowhere.
@@ -369,16 +362,8 @@ async fn a_log_is_kept_if_its_data_vanished_and_deleted_if_its_replica_was_destr
 
     let (_, destroyed) = engines(other.path());
     let ReplicaSpec { shard, replica, range, retention, .. } = spec(3, 0);
-    destroyed
-        .create(crate::data_engine::NewReplica {
-            shard,
-            replica,
-            range,
-            range_epoch: 0,
-            retention,
-            counts_revisions: false,
-        })
-        .unwrap();
+    let new = NewReplica { shard, replica, range, range_epoch: 0, retention, counts_revisions: false };
+    destroyed.create(new).unwrap();
     destroyed.destroy(shard).unwrap();
     let ended = context(&(log.clone(), destroyed), &timing);
     ended.delete_left_over_logs().await.unwrap();

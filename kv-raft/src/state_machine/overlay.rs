@@ -21,7 +21,8 @@ use crate::blocking::off_async_threads;
 use crate::command::{Command, Lifetime, SessionTag};
 use crate::data_engine::rows::{VersionHeader, damaged, read_version};
 use crate::data_engine::{
-    Areas, Buffered, DataError, LocalReplicaState, PinnedSnapshots, RowHeader, Store, Table, TransactionRecord, keys,
+    Areas, Buffered, DataError, EtcdShard, LocalReplicaState, PinnedSnapshots, RowHeader, Store, Table,
+    TransactionRecord, keys,
 };
 use crate::transaction::{Commit, Step};
 
@@ -180,20 +181,21 @@ impl<'a, 's> Overlay<'a, 's> {
         }
     }
 
-    /// Visits the keys of a lease in an etcd keyspace in order, with the sizes of their values, until `ends` returns
-    /// true. `any_key` selects the shard's only extent. Blocking.
+    /// Visits the visible keys of a lease in an etcd keyspace in order, with the sizes of their values, until `ends`
+    /// returns true. Blocking.
     pub(super) fn walk_attached(
         &self,
-        any_key: &[u8],
+        shard: &EtcdShard,
         lease: LeaseId,
         ends: &mut dyn FnMut(&[u8], usize) -> bool,
     ) -> Result<(), DataError> {
         self.replica_state.write_out(self.store)?;
-        let extent = self.areas.of(any_key);
+        let extent = self.areas.of(&shard.encode(&[]));
         let (start, end) = keys::attachments_from(extent, lease, &[]);
         let mut stored = self.store.scan(Table::Meta, &start, &end);
         let written = self.written.iter().flatten().filter_map(|(key, version)| Some((*key, version.as_ref()?)));
-        let mut earlier = written.filter(|(_, (stamp, _))| stamp.ends == Lifetime::With(lease)).peekable();
+        let mut earlier =
+            written.filter(|(key, (stamp, _))| stamp.ends == Lifetime::With(lease) && shard.is_visible(key)).peekable();
         loop {
             let found = stored.row()?.map(|(key, _)| keys::attached_key(key));
             while let Some((key, (_, value))) = earlier.next_if(|(key, _)| found.is_none_or(|found| *key < found)) {

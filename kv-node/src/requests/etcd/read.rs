@@ -1,6 +1,6 @@
 //! Serves an etcd call that only reads, from the local replica.
 //!
-//! Invariants: no reply shows revisions that are due to be raised.
+//! Invariants: no reply shows revisions that are due to be raised, or the state of a replica that is still being built.
 
 use std::time::Duration;
 
@@ -11,16 +11,20 @@ use kv_proto::pb::v1::{EtcdRequest, EtcdResponse, ReadOptions};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::EncodedCommand;
 use kv_raft::data_engine::{ReadKeys, ReadView};
-use kv_raft::replica::ProposeResults;
+use kv_raft::replica::{ProposeResults, ReadError};
 use tokio::time::{Instant, timeout_at};
 
 use super::{ANY_REPLICA, NO_CALL, call_of, serving_generation};
 use crate::admission::DiskUse;
+use crate::errors;
 use crate::requests::Kind as _;
 use crate::requests::local::Call;
 
 /// A replica that has no events to report is at most this far behind its leader.
 const IDLE_STALENESS_MS: u64 = 1000;
+
+/// How long a poll waits for a follower that is known to lag. It exceeds the usual delay of commit notifications.
+const LAGGING_WAIT: Duration = Duration::from_millis(25);
 
 pub(in crate::requests) async fn read(request: &EtcdRequest, call: &Call<'_>) -> Result<EtcdResponse, ServiceError> {
     let asked = call_of(request);
@@ -55,6 +59,9 @@ async fn raised_view(options: Option<&ReadOptions>, call: &Call<'_>) -> Result<R
     loop {
         let generation = serving_generation(call)?;
         let (view, _) = call.view(options, ReadKeys::Keys(&[])).await?;
+        if !view.is_voter() && !call.replica.is_leader() {
+            return Err(to_leader(call));
+        }
         if !view.must_raise(generation) {
             return Ok(view);
         }
@@ -80,12 +87,22 @@ async fn await_events(request: &EventsRequest, call: &Call<'_>) -> Result<ReadVi
         now + Duration::from_millis(request.wait_ms.into()).min(call.deadline.saturating_duration_since(now) / 2);
     loop {
         let view = raised_view(Some(&ANY_REPLICA), call).await?;
-        if view.revision() >= request.start.map(|start| start.revision) {
+        let next = view.revision().unwrap_or_default() + 1;
+        let start = request.start.unwrap_or_default().revision;
+        if next > start {
             return Ok(view);
         }
         drop(view);
-        if timeout_at(until, changes.news()).await.is_err() {
+        // The caller has seen a revision that this replica lacks. A whole wait for each page would keep it behind.
+        if next < start && !call.replica.is_leader() {
+            timeout_at(now + LAGGING_WAIT, changes.news()).await.map_err(|_| to_leader(call))?;
+        } else if timeout_at(until, changes.news()).await.is_err() {
             return raised_view(Some(&ReadOptions { max_staleness_ms: IDLE_STALENESS_MS, ..ANY_REPLICA }), call).await;
         }
     }
+}
+
+/// Returns the error that sends a call on to another replica.
+fn to_leader(call: &Call<'_>) -> ServiceError {
+    errors::read(ReadError::NotLeader { leader: call.replica.leader() }, &call.routing(), call.shard, 0)
 }

@@ -40,7 +40,7 @@ pub(super) fn delete_attached<'a>(
     let changed: BTreeSet<&[u8]> = edits.iter().filter_map(Edit::changed_key).collect();
     let mut deletions = Vec::new();
     let mut visit = |key: &[u8], value_bytes: usize| {
-        if !shard.is_visible(key) || changed.contains(key) {
+        if changed.contains(key) {
             return false;
         }
         let is_spent = work.add(key.len() + value_bytes).is_err();
@@ -49,7 +49,6 @@ pub(super) fn delete_attached<'a>(
         }
         is_spent
     };
-    let any_key = shard.encode(&[]);
-    off_async_threads(|| is_ended.keys().try_for_each(|lease| overlay.walk_attached(&any_key, *lease, &mut visit)))?;
+    off_async_threads(|| is_ended.keys().try_for_each(|lease| overlay.walk_attached(shard, *lease, &mut visit)))?;
     Ok(operate(overlay, commit, &deletions)?.0)
 }

@@ -29,6 +29,9 @@ const WORK_BYTES_MAX: usize = 64 << 20;
 /// Approximates the memory of a visited key, besides the key itself.
 const KEY_OVERHEAD: usize = 256;
 
+/// Stands for the deleted rows that a range may have to skip. Their number differs between replicas.
+const RANGE_OVERHEAD: usize = 64 << 10;
+
 /// The transactions of one log entry return values until they have reached this size.
 pub(super) const RETURNED_BYTES: usize = 1 << 20;
 
@@ -48,6 +51,7 @@ pub(super) trait State {
 /// The keys that one command has visited.
 #[derive(Default)]
 pub(super) struct Work {
+    ranges: usize,
     keys: usize,
     bytes: usize,
 }
@@ -62,7 +66,7 @@ impl Work {
 
     /// Returns the size of a write that takes about as much memory and time to apply.
     pub(super) fn cost_bytes(&self) -> usize {
-        self.keys * KEY_OVERHEAD + self.bytes
+        self.ranges * RANGE_OVERHEAD + self.keys * KEY_OVERHEAD + self.bytes
     }
 }
 
@@ -141,17 +145,13 @@ impl Evaluator<'_> {
     fn holds(&mut self, compare: &Compare) -> Result<bool, CallError> {
         let needs_value = compare.target == i32::from(CompareTarget::Value);
         let mut verdict = None;
-        visit_selected(
-            self.state,
-            self.shard,
-            Selection::new(&compare.key, &compare.range_end),
-            &mut |key, header| {
-                let value = if needs_value { self.state.get(key)?.map(|found| found.value) } else { None };
-                let found = self.shard.key_value(Bytes::new(), header.stamp.with_value(value.unwrap_or_default()));
-                self.work.add(key.len() + found.value.len())?;
-                Ok(!*verdict.insert(satisfies(&found, compare)))
-            },
-        )?;
+        let Self { state, shard, .. } = *self;
+        self.visit_selected(Selection::new(&compare.key, &compare.range_end), |key, header, work| {
+            let value = if needs_value { state.get(key)?.map(|found| found.value) } else { None };
+            let found = shard.key_value(Bytes::new(), header.stamp.with_value(value.unwrap_or_default()));
+            work.add(key.len() + found.value.len())?;
+            Ok(!*verdict.insert(satisfies(&found, compare)))
+        })?;
         Ok(verdict.unwrap_or_else(|| !needs_value && satisfies(&KeyValue::default(), compare)))
     }
 
@@ -204,8 +204,8 @@ impl Evaluator<'_> {
             return Err(Refusal::DuplicateKey.into());
         }
         let mut deleted = 0;
-        visit_selected(self.state, self.shard, selection, &mut |key, header| {
-            self.work.add(key.len() + header.value_bytes)?;
+        self.visit_selected(selection, |key, header, work| {
+            work.add(key.len() + header.value_bytes)?;
             let key = Bytes::copy_from_slice(key);
             if changes.deleted.insert(key.clone(), header.stamp).is_none() {
                 changes.in_order.push(KeyChange::Delete { key });
@@ -214,6 +214,31 @@ impl Evaluator<'_> {
             Ok(false)
         })?;
         if delete.prev_kv && deleted > 0 { self.returning(selection, deleted) } else { Ok(counting(deleted)) }
+    }
+
+    /// Visits the visible keys of a selection, and counts the hidden ones as work. As in a native batch, the size of a
+    /// key that is named alone is reported as 0.
+    fn visit_selected(
+        &mut self,
+        selection: Selection<'_>,
+        mut visit: impl FnMut(&[u8], RowHeader, &mut Work) -> Result<bool, CallError>,
+    ) -> Result<(), CallError> {
+        let Self { state, shard, work, .. } = self;
+        work.ranges += usize::from(!selection.is_single());
+        let mut visit = |key: &[u8], header| {
+            if shard.is_visible(key) {
+                return visit(key, header, work);
+            }
+            work.add(key.len())?;
+            Ok(false)
+        };
+        if selection.is_single() {
+            let key = shard.encode(selection.key);
+            state.header(&key)?.map(|stamp| visit(&key, RowHeader { stamp, value_bytes: 0 })).transpose()?;
+        } else if let Some(range) = shard.encode_range(selection) {
+            state.walk(&range, &mut visit)?;
+        }
+        Ok(())
     }
 
     /// Returns the result of an operation that shows the selected keys as they were before the transaction.
@@ -231,23 +256,6 @@ impl Evaluator<'_> {
 
 fn counting(changed: i64) -> OperationResult {
     OperationResult { changed, ..OperationResult::default() }
-}
-
-/// Visits the visible keys of a selection. As in a native batch, the size of a key that is named alone counts as 0.
-fn visit_selected(
-    state: &dyn State,
-    shard: &EtcdShard,
-    selection: Selection<'_>,
-    visit: Visitor<'_>,
-) -> Result<(), CallError> {
-    let mut visit = |key: &[u8], header| if shard.is_visible(key) { visit(key, header) } else { Ok(false) };
-    if selection.is_single() {
-        let key = shard.encode(selection.key);
-        state.header(&key)?.map(|stamp| visit(&key, RowHeader { stamp, value_bytes: 0 })).transpose()?;
-    } else if let Some(range) = shard.encode_range(selection) {
-        state.walk(&range, &mut visit)?;
-    }
-    Ok(())
 }
 
 /// Applies a condition to one key. As in etcd, an unknown target is equal, and an unknown operator holds.

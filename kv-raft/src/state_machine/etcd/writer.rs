@@ -136,7 +136,13 @@ impl<'a> EtcdWriter<'a> {
             }
             Some(Kind::Grant(grant)) => {
                 let key = keep(shard.lease_key(grant.id));
-                if overlay.stamp(key)?.is_some() {
+                // A new lease must not adopt the keys that a large one has left for the leader's cleanup.
+                let mut has_keys = false;
+                overlay.walk_attached(shard, LeaseId(grant.id.cast_unsigned()), &mut |_, _| {
+                    has_keys = true;
+                    true
+                })?;
+                if has_keys || overlay.stamp(key)?.is_some() {
                     return Err(Refusal::LeaseExists.into());
                 }
                 let ms = grant.ttl.cast_unsigned().saturating_mul(1000);

@@ -145,7 +145,7 @@ fn random_history(seed: u64) -> Shard {
 }
 
 #[tokio::test]
-async fn replicas_are_equal_whatever_their_chunks_and_after_a_snapshot() {
+async fn replicas_are_equal_for_all_chunk_sizes_and_after_a_snapshot() {
     for seed in 0..4 {
         let mut leader = random_history(seed);
         let events = leader.events(2, true).unwrap();
@@ -244,6 +244,7 @@ async fn too_many_keys_refuse_a_deletion_and_outlive_the_command_that_ends_their
 
     let revision = shard.write(Kind::Revoke(1)).revision;
     assert_eq!(shard.events(revision, false).unwrap().len(), 100_000);
+    assert_eq!(shard.write(grant(1)).refusal(), Refusal::LeaseExists);
     shard.native(vec![Operation::Release { key: b"100000", lease: LeaseId(1) }]);
     assert_eq!((shard.range(revision, 0).unwrap().1, shard.range(revision + 1, 0).unwrap().1), (1, 0));
 }
