@@ -4,8 +4,9 @@ Each test states the behaviour of both servers, and the long tier also runs it o
 """
 
 import unittest
+from contextlib import closing
 
-from etcd_api import ALL_KEYS, StatusError, pb
+from etcd_api import ALL_KEYS, StatusError, Stream, pb
 from etcd_scenarios import HOUR, MEBIBYTE, OPERATIONS_MAX, REQUEST_BYTES_MAX, delete, put, txn
 from etcd_session import poll
 from nodes import kvctl
@@ -80,6 +81,19 @@ class Differences(unittest.TestCase):
     def test_a_transaction_has_at_most_32768_operations_and_compares(self) -> None:
         inner = txn(compare=[{"key": b"a"}] * 32)
         self.expect(self.outcome("Txn", failure=[txn(*[inner] * 32)] * 32), kv=TOO_MANY)
+
+    def test_a_transaction_has_at_most_384_ranges(self) -> None:
+        branch = [txn(compare=[ALL_KEYS] * 96)] * 4
+        self.assertEqual(self.outcome("Txn", success=branch), ACCEPTED)
+        self.expect(self.outcome("Txn", compare=[ALL_KEYS], success=branch).partition(":")[0], kv="INVALID_ARGUMENT")
+
+    @long_tier("it creates 16,385 watches")
+    def test_a_stream_has_at_most_16384_watches(self) -> None:
+        stream = self.enterContext(closing(Stream(self.client, "Watch")))
+        numbers = range(1, 16_386)
+        for number in numbers:
+            stream.send(create_request={"key": b"watched/%d" % number})
+        self.expect([number for number in numbers if stream.receive().canceled], kv=[16_385], etcd=[])
 
     def test_a_request_deletes_at_most_64_mebibytes(self) -> None:
         self.put_65_mebibytes()
