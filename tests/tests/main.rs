@@ -9,6 +9,7 @@ mod coordination;
 mod data;
 mod disks;
 mod endurance;
+mod etcd;
 mod failpoints;
 mod languages;
 mod operations;

@@ -8,7 +8,7 @@ use kv_tests::source_tree::workspace;
 
 use crate::repository::guarantees::Tests;
 
-const FEATURES: [&str; 12] = [
+const FEATURES: [&str; 13] = [
     "TTLs",
     "Leases",
     "Redis types",
@@ -21,6 +21,7 @@ const FEATURES: [&str; 12] = [
     "Encryption",
     "Limited roles",
     "Quotas",
+    "etcd keyspaces",
 ];
 
 /// The first table row of `text` that begins with these cells.

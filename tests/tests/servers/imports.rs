@@ -238,6 +238,35 @@ async fn an_import_of_a_real_etcd_equals_the_output_of_etcdctl() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_largest_values_of_an_etcd_keyspace_are_mirrored_and_imported_again() -> Result<()> {
+    let Some(postgres) = Postgres::start().await? else { return Ok(()) };
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let client = cluster.client().await?;
+    let endpoints = cluster.endpoints();
+    for name in ["store", "copy"] {
+        expect(&endpoints, &["keyspace", "create", name, "--etcd"], 0).await?;
+    }
+    let value = vec![0xfe; kv_proto::etcd::VALUE_BYTES_MAX];
+    let await_rows = |count: &'static str| {
+        let postgres = &postgres;
+        wait::until("the table's rows", HANG_TIMEOUT, move || async move {
+            ensure!(postgres.value("SELECT count(*) FROM store").await?.as_deref() == Some(count));
+            Ok(())
+        })
+    };
+    let url = postgres.url();
+    client.keyspace("store").put("copied", value.clone()).await?;
+    let mirror = kvctl::start(&endpoints, &["-k", "store", "mirror", &url, "--as", "bytea", "--interval", "100ms"])?;
+    await_rows("1").await?;
+    client.keyspace("store").put("followed", value.clone()).await?;
+    await_rows("2").await?;
+    kvctl::stop(mirror).await?;
+    expect(&endpoints, &["-k", "copy", "import", &url, "--table", "store"], 0).await?;
+    ensure!(entries(&client, "copy", "").await? == entries_of(&[(b"copied", &value), (b"followed", &value)]));
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn tables_of_postgresql_are_imported() -> Result<()> {
     let Some(postgres) = Postgres::start().await? else { return Ok(()) };
     let cluster = Cluster::start(Settings::default().nodes(1)).await?;
