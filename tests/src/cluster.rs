@@ -8,6 +8,7 @@
 
 pub mod rolling;
 pub mod replicas;
+mod etcd_ports;
 pub mod settings;
 pub mod logs;
 
@@ -51,6 +52,8 @@ pub struct Cluster {
     nodes: Vec<NodeProcess>,
     disks: BTreeMap<usize, SmallDisk>,
     images: BTreeMap<usize, ImageDisk>,
+    /// By node number and keyspace.
+    etcd_addresses: BTreeMap<(usize, String), String>,
 }
 
 impl Cluster {
@@ -111,7 +114,7 @@ impl Cluster {
 
     fn empty(directory: TempDir, settings: Settings, network: Option<Network>) -> Self {
         let (nodes, disks, images) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
-        Self { directory: Some(directory), settings, network, nodes, disks, images }
+        Self { directory: Some(directory), settings, network, nodes, disks, images, etcd_addresses: BTreeMap::new() }
     }
 
     /// Starts three nodes with the default settings.
@@ -155,9 +158,10 @@ impl Cluster {
     /// Starts an additional node, waits until it is a member, and returns its number.
     pub async fn join_node(&mut self) -> Result<usize> {
         let number = self.nodes.len() + 1;
-        let directory = self.directory.as_ref().context("the cluster is finished")?.path();
         let mut lines = self.settings.node_lines();
         lines.extend(self.membership_lines(number));
+        lines.extend(self.reserve_etcd_ports(number)?);
+        let directory = self.directory.as_ref().context("the cluster is finished")?.path();
         let secret = directory.join("secret");
         if self.settings.is_secure {
             if number == 1 {

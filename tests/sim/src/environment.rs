@@ -5,11 +5,13 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use futures::future::BoxFuture;
 use kv_client::{Client, Keyspace};
 use kv_workloads::environment::{Environment, KeyspaceKind, Phase};
+use kv_workloads::etcd::EtcdClient;
 use kv_workloads::recorder::Recorder;
 
-use crate::node::{PORT, name};
+use crate::node::{ETCD_PORT, PORT, name};
 use crate::plan::RANGE_KEYSPACE;
 use crate::world::World;
 
@@ -54,6 +56,10 @@ impl Environment for World {
             KeyspaceKind::Hash => self.plan.keyspace(),
             KeyspaceKind::Range => RANGE_KEYSPACE,
         }))
+    }
+
+    fn connect_etcd(&self, node: usize) -> BoxFuture<'_, Result<EtcdClient>> {
+        Box::pin(async move { EtcdClient::connect(&format!("{}:{ETCD_PORT}", name(node)), None).await })
     }
 
     /// The operator splits the range keyspace at the key that was offered last.

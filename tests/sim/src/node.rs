@@ -13,6 +13,7 @@ use kv_net::listen::bind;
 use kv_node::admission::Admission;
 use kv_node::config::Config;
 use kv_node::connections::port::Port;
+use kv_node::listen::etcd::EtcdPorts;
 use kv_node::listen::grpc::{Grpc, Services};
 use kv_node::listen::redis::RedisPorts;
 use kv_node::listen::{self, Listener};
@@ -21,8 +22,10 @@ use kv_node::observe::metrics::Telemetry;
 use kv_node::observe::readiness::Readiness;
 use kv_node::requests::LABELS;
 use kv_node::serve::Server;
+use kv_proto::etcd::DEFAULT_KEYSPACE;
 use kv_proto::levels::NEWEST;
 use kv_raft::log_store::LogMetrics;
+use kv_workloads::registry;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use turmoil::Sim;
@@ -32,13 +35,13 @@ use crate::world::World;
 /// The gRPC port of every node.
 pub(crate) const PORT: u16 = 7001;
 pub(crate) const REDIS_PORT: u16 = 6379;
+pub(crate) const ETCD_PORT: u16 = 2379;
 
 /// The workload for which nodes serve Redis clients.
 pub(crate) const REDIS: &str = "redis";
 pub(crate) const REDIS_SHARE: f64 = 0.3;
-/// Pages and stored replies make the shards of that workload larger, and their snapshots must still arrive within a
-/// run.
-const REDIS_SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
+/// Redis pages and replies, and etcd's history, make shards larger. Their snapshots must still arrive within a run.
+const LARGE_SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 
 /// How often a drifting clock is advanced.
 const DRIFT_INTERVAL: Duration = Duration::from_millis(5);
@@ -180,8 +183,15 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
         readiness: Arc::clone(&readiness),
         tls: Arc::default(),
     };
+    let etcd_server = serves_etcd(world).then(|| server.clone());
     let grpc = Grpc::start(port(listener), Services { server, others }, &config).await;
+    let etcd;
     let mut listeners: Vec<&dyn Listener> = vec![&grpc];
+    if let Some(server) = etcd_server {
+        let listener = bind(([0, 0, 0, 0], ETCD_PORT).into()).await.map_err(|error| error.to_string())?;
+        etcd = EtcdPorts::start(&server, &grpc, vec![(DEFAULT_KEYSPACE.to_owned(), listener)], port);
+        listeners.insert(0, &etcd);
+    }
     if let Some(redis) = &redis {
         let address = ([0, 0, 0, 0], REDIS_PORT).into();
         let listener = bind(address).await.map_err(|error| error.to_string())?;
@@ -205,12 +215,17 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
     Ok(ended)
 }
 
+fn serves_etcd(world: &World) -> bool {
+    world.plan.draws(registry::etcd::NAME, registry::SHARE)
+}
+
 fn config(world: &World, node: usize) -> Config {
     let (plan, begun) = (&world.plan, world.state.lock().begun);
     let address = |node: usize| format!("{}:{PORT}", name(node));
     // The join list lets the nodes find each other after they have swapped addresses.
     let others = (0..plan.nodes).filter(|other| *other != node).map(address);
-    let snapshot_rate_min = if plan.draws(REDIS, REDIS_SHARE) { REDIS_SNAPSHOT_BYTES_PER_SECOND_MIN } else { 0 };
+    let has_large_shards = plan.draws(REDIS, REDIS_SHARE) || serves_etcd(world);
+    let snapshot_rate_min = if has_large_shards { LARGE_SNAPSHOT_BYTES_PER_SECOND_MIN } else { 0 };
     Config {
         data_dir: world.data_directory(node),
         listen: ([0, 0, 0, 0], PORT).into(),
@@ -235,6 +250,7 @@ fn config(world: &World, node: usize) -> Config {
         data_cache: 64 << 20,
         data_write_buffer: 8 << 20,
         shutdown_timeout: Duration::from_secs(15),
+        etcd_progress_interval: Duration::from_millis(300),
         ..Config::default()
     }
 }

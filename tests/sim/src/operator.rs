@@ -69,11 +69,11 @@ fn count_actions(world: &World, view: &CatalogView) {
     completed.merges.extend(done(ActionKind::Merge));
 }
 
-/// Requests a split or a merge in a random keyspace.
+/// Requests a split or a merge in a random keyspace. An etcd keyspace would refuse both.
 async fn change_a_shard(world: &World, client: &Client, view: &CatalogView, rng: &mut StdRng) -> Result<ActionKind> {
     let admin = client.admin().latest();
     let keyspaces = view.catalog().keyspaces.iter().filter(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0);
-    let keyspace = keyspaces.choose(rng).context("no keyspace")?;
+    let keyspace = keyspaces.filter(|keyspace| keyspace.etcd.is_none()).choose(rng).context("no keyspace")?;
     let id = KeyspaceId(keyspace.keyspace_id);
     let shards = view.shards_of(id);
     if let Some(left) = shards.iter().rev().skip(1).choose(rng)

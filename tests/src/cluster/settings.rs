@@ -27,6 +27,8 @@ pub struct Settings {
     pub binaries: Option<PathBuf>,
     /// Whether nodes keep their default election timeouts in the gate too, as they always do in the long tier.
     pub production_timeouts: bool,
+    /// The keyspaces for which each node has an etcd port.
+    pub etcd_keyspaces: Vec<String>,
 }
 
 impl Default for Settings {
@@ -41,6 +43,7 @@ impl Default for Settings {
             is_secure: false,
             binaries: None,
             production_timeouts: kv_tier::is_long(),
+            etcd_keyspaces: Vec::new(),
         }
     }
 }
@@ -85,6 +88,13 @@ impl Settings {
     #[must_use]
     pub fn encrypted(self) -> Self {
         self.secure().line("encrypt_at_rest = true")
+    }
+
+    /// Gives each node an etcd port that serves this keyspace.
+    #[must_use]
+    pub fn etcd_port(mut self, keyspace: &str) -> Self {
+        self.etcd_keyspaces.push(keyspace.to_owned());
+        self
     }
 
     /// Adds a line, such as `flush_interval = "200ms"`, to every node's configuration file.

@@ -10,14 +10,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use futures::future::BoxFuture;
 use kv_client::{Client, Keyspace};
 use kv_proto::levels::NEWEST;
 use kv_workloads::context::{Context, Judgement};
 use kv_workloads::environment::{Environment, KeyspaceKind, Phase};
+use kv_workloads::etcd::EtcdClient;
 use kv_workloads::recorder::Recorder;
 use kv_workloads::registry::{self, leases};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
+use tonic::transport::Endpoint;
 
 use super::lock_holders;
 use super::mixed::{self, ORDERED};
@@ -37,13 +40,28 @@ const LEASES: leases::Settings = leases::Settings {
 /// From the stop signal until every workload of the registry has returned its judgement. The length of the run is
 /// added, because the final reads and the checkers take longer after a long one.
 const JUDGEMENT_TIMEOUT: Duration = Duration::from_secs(180);
+/// The HTTP/2 window of an etcd stream. It is so small that a watcher that stops reading soon blocks the node's sends.
+const ETCD_WINDOW_BYTES: u32 = 16 << 10;
 
 /// The environment of a cluster that runs the current build and has the keyspaces of the mixed load.
-struct RealCluster {
+pub(crate) struct RealCluster {
     seed: u64,
     endpoints: Vec<String>,
     recorder: Arc<Recorder>,
     is_stopped: AtomicBool,
+    /// Empty unless the nodes have etcd ports.
+    pub(crate) etcd_addresses: Vec<String>,
+}
+
+impl RealCluster {
+    pub(crate) fn new(seed: u64, endpoints: Vec<String>, recorder: Arc<Recorder>) -> Self {
+        Self { seed, endpoints, recorder, is_stopped: AtomicBool::new(false), etcd_addresses: Vec::new() }
+    }
+
+    /// Ends the load.
+    pub(crate) fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
+    }
 }
 
 impl Environment for RealCluster {
@@ -75,6 +93,14 @@ impl Environment for RealCluster {
         let name = if kind == KeyspaceKind::Range || is_limited { ORDERED } else { "default" };
         Ok(mixed::client(&self.endpoints).build_lazy()?.keyspace(name))
     }
+
+    fn connect_etcd(&self, node: usize) -> BoxFuture<'_, Result<EtcdClient>> {
+        Box::pin(async move {
+            let address = self.etcd_addresses.get(node).context("the node has no etcd port")?;
+            let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
+            Ok(EtcdClient::new(endpoint.initial_stream_window_size(ETCD_WINDOW_BYTES).connect().await?))
+        })
+    }
 }
 
 /// The running workloads of a storm.
@@ -93,8 +119,7 @@ impl Workloads {
         recorder: &Arc<Recorder>,
         languages: &[Arc<Language>],
     ) -> Self {
-        let is_stopped = AtomicBool::new(false);
-        let environment = Arc::new(RealCluster { seed, endpoints, recorder: Arc::clone(recorder), is_stopped });
+        let environment = Arc::new(RealCluster::new(seed, endpoints, Arc::clone(recorder)));
         let context = |name| Context::new(environment.clone(), name);
         let mut registered = Vec::new();
         for workload in registry::ALL.iter().filter(|workload| workload.in_storms) {
@@ -113,7 +138,7 @@ impl Workloads {
 
     /// Stops the workloads on a healed cluster, and returns the judgement of each workload of the registry.
     pub(crate) async fn finish(mut self) -> Result<BTreeMap<&'static str, Judgement>> {
-        self.stop();
+        self.environment.stop();
         let deadline = Instant::now() + JUDGEMENT_TIMEOUT + Duration::from_nanos(self.environment.recorder.now());
         let mut judgements = BTreeMap::new();
         for (name, task) in &mut self.registered {
@@ -126,16 +151,12 @@ impl Workloads {
         }
         Ok(judgements)
     }
-
-    fn stop(&self) {
-        self.environment.is_stopped.store(true, Ordering::Relaxed);
-    }
 }
 
 impl Drop for Workloads {
     fn drop(&mut self) {
         // Some lock holders have threads, which cannot be aborted and which the runtime waits for.
-        self.stop();
+        self.environment.stop();
     }
 }
 

@@ -55,11 +55,16 @@ pub(super) enum Undo {
 }
 
 /// Injects a fault. Returns `None` if that is impossible now, and otherwise the action that ends it, if it needs one.
-pub(super) async fn begin(cluster: &mut Cluster, step: &Step, random: &mut StdRng) -> Result<Option<Option<Undo>>> {
+pub(super) async fn begin(
+    cluster: &mut Cluster,
+    step: &Step,
+    keyspace: &str,
+    random: &mut StdRng,
+) -> Result<Option<Option<Undo>>> {
     let number = match step.target {
         None => 0,
         Some(Target::Node(number)) => number,
-        Some(Target::Leader) => match busiest_leader(cluster).await {
+        Some(Target::Leader) => match busiest_leader(cluster, keyspace).await {
             Some(leader) => leader,
             None => return Ok(None),
         },
@@ -119,10 +124,10 @@ pub(super) async fn begin(cluster: &mut Cluster, step: &Step, random: &mut StdRn
                 Ok(Some(Some(Undo::Disk(number))))
             }
         },
-        Kind::Transfer => Ok(transfer(cluster, random).await.map(|()| None)),
-        Kind::Move => Ok(move_replica(cluster, random).await.map(|()| None)),
-        Kind::Split => Ok(split(cluster, random).await.map(|()| None)),
-        Kind::Merge => Ok(merge(cluster, random).await.map(|()| None)),
+        Kind::Transfer => Ok(transfer(cluster, keyspace, random).await.map(|()| None)),
+        Kind::Move => Ok(move_replica(cluster, keyspace, random).await.map(|()| None)),
+        Kind::Split => Ok(split(cluster, keyspace, random).await.map(|()| None)),
+        Kind::Merge => Ok(merge(cluster, keyspace, random).await.map(|()| None)),
         Kind::Isolate
         | Kind::Mute
         | Kind::Deafen
@@ -244,10 +249,10 @@ fn links(kind: Kind, number: usize, nodes: usize) -> Vec<Link> {
     }
 }
 
-/// Lists all shards through the first node that responds.
-async fn shards(cluster: &Cluster) -> Option<Vec<ShardListing>> {
+/// Lists the shards of a keyspace, or all shards if the name is empty, through the first node that responds.
+async fn shards(cluster: &Cluster, keyspace: &str) -> Option<Vec<ShardListing>> {
     for node in cluster.nodes().filter(|node| node.is_started()) {
-        let listed = async { Admin::to(&node.address()).await?.shards("").await };
+        let listed = async { Admin::to(&node.address()).await?.shards(keyspace).await };
         if let Ok(Ok(shards)) = timeout(ADMIN_TIMEOUT, listed).await {
             return Some(shards);
         }
@@ -259,10 +264,10 @@ fn leader_of(listing: &ShardListing) -> Option<u64> {
     listing.replicas.iter().find(|replica| replica.role == "leader").map(|replica| replica.node_id)
 }
 
-/// Returns the node that leads the most shards outside the system keyspace.
-pub(super) async fn busiest_leader(cluster: &Cluster) -> Option<usize> {
+/// Returns the node that leads the most shards of a keyspace, or of all user keyspaces if the name is empty.
+pub(super) async fn busiest_leader(cluster: &Cluster, keyspace: &str) -> Option<usize> {
     let mut led: BTreeMap<u64, usize> = BTreeMap::new();
-    for listing in shards(cluster).await? {
+    for listing in shards(cluster, keyspace).await? {
         let is_written = listing.shard.as_ref().is_some_and(|shard| shard.keyspace_id != SYSTEM_KEYSPACE.0);
         if let Some(leader) = leader_of(&listing).filter(|_| is_written) {
             *led.entry(leader).or_default() += 1;
@@ -277,8 +282,8 @@ fn choose<T: Copy>(random: &mut StdRng, candidates: &[T]) -> Option<T> {
     candidates.get(random.random_range(0..candidates.len().max(1))).copied()
 }
 
-async fn transfer(cluster: &Cluster, random: &mut StdRng) -> Option<()> {
-    let shards = shards(cluster).await?;
+async fn transfer(cluster: &Cluster, keyspace: &str, random: &mut StdRng) -> Option<()> {
+    let shards = shards(cluster, keyspace).await?;
     let listing = shards.get(random.random_range(0..shards.len().max(1)))?;
     let leader = leader_of(listing);
     let to: Vec<u64> =
@@ -291,8 +296,8 @@ async fn transfer(cluster: &Cluster, random: &mut StdRng) -> Option<()> {
     request_change(cluster, async |mut admin| admin.service().transfer_leader(request).await.is_ok()).await
 }
 
-async fn move_replica(cluster: &Cluster, random: &mut StdRng) -> Option<()> {
-    let shards = shards(cluster).await?;
+async fn move_replica(cluster: &Cluster, keyspace: &str, random: &mut StdRng) -> Option<()> {
+    let shards = shards(cluster, keyspace).await?;
     let listing = shards.get(random.random_range(0..shards.len().max(1)))?;
     let on: Vec<u64> = listing.replicas.iter().map(|replica| replica.node_id).collect();
     let free: Vec<u64> = (1..=cluster.nodes().count() as u64).filter(|node| !on.contains(node)).collect();
@@ -305,15 +310,15 @@ async fn move_replica(cluster: &Cluster, random: &mut StdRng) -> Option<()> {
     request_change(cluster, async |mut admin| admin.service().move_replica(request).await.is_ok()).await
 }
 
-async fn split(cluster: &Cluster, random: &mut StdRng) -> Option<()> {
-    let shards = shards(cluster).await?;
+async fn split(cluster: &Cluster, keyspace: &str, random: &mut StdRng) -> Option<()> {
+    let shards = shards(cluster, keyspace).await?;
     let listing = shards.get(random.random_range(0..shards.len().max(1)))?;
     let request = SplitShardRequest { shard_id: listing.shard.as_ref()?.shard_id, ..Default::default() };
     request_change(cluster, async |mut admin| admin.service().split_shard(request.clone()).await.is_ok()).await
 }
 
-async fn merge(cluster: &Cluster, random: &mut StdRng) -> Option<()> {
-    let shards = shards(cluster).await?;
+async fn merge(cluster: &Cluster, keyspace: &str, random: &mut StdRng) -> Option<()> {
+    let shards = shards(cluster, keyspace).await?;
     let listing = shards.get(random.random_range(0..shards.len().max(1)))?;
     let request = MergeShardsRequest { shard_id: listing.shard.as_ref()?.shard_id, epoch: 0 };
     request_change(cluster, async |mut admin| admin.service().merge_shards(request).await.is_ok()).await

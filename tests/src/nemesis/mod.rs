@@ -9,6 +9,7 @@ mod secure;
 mod permissions;
 mod standby;
 pub mod data_calls;
+pub mod etcd;
 pub mod storm;
 mod faults;
 mod recovery;

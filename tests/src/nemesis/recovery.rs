@@ -31,7 +31,7 @@ pub(super) async fn after_leader_kill(cluster: &mut Cluster, client: &Client, re
     cluster.ready().await?;
     let idle = cluster.client().await?;
     tokio::try_join!(mixed::every_shard_serves(client), mixed::every_shard_serves(&idle))?;
-    let leader = action::busiest_leader(cluster).await.context("no node leads a shard after the storm")?;
+    let leader = action::busiest_leader(cluster, "").await.context("no node leads a shard after the storm")?;
     recorder.fault(format!("kill {leader}, alone"));
     let killed = Instant::now();
     cluster.node_mut(leader).kill().await?;

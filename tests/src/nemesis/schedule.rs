@@ -41,6 +41,8 @@ pub struct Schedule {
     pub nodes: usize,
     /// How long the load runs.
     pub length: Duration,
+    /// The keyspace whose leaders and shards the faults hit, from the line `keyspace NAME`. Empty for all keyspaces.
+    pub keyspace: String,
     /// Sorted by start time.
     pub steps: Vec<Step>,
 }
@@ -175,7 +177,7 @@ impl Schedule {
             steps.push(Step { at: tenths(at), kind, target, lasts: tenths(lasts) });
             at += random.random_range(0.2..2.0 * MEAN_INTERVAL_SECONDS);
         }
-        Self { seed, nodes, length, steps }
+        Self { seed, nodes, length, keyspace: String::new(), steps }
     }
 
     /// Parses the text format.
@@ -183,7 +185,7 @@ impl Schedule {
     /// # Errors
     /// Names the first invalid line.
     pub fn parse(text: &str) -> Result<Self> {
-        let mut schedule = Self { seed: 0, nodes: 3, length: Duration::ZERO, steps: vec![] };
+        let mut schedule = Self { seed: 0, nodes: 3, length: Duration::ZERO, keyspace: String::new(), steps: vec![] };
         let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
         let mut lines = lines.enumerate().filter(|(_, line)| !line.is_empty());
         let (_, first) = lines.next().context("the schedule is empty")?;
@@ -202,6 +204,7 @@ impl Schedule {
             ["seed", seed] => self.seed = seed.parse()?,
             ["nodes", nodes] => self.nodes = nodes.parse()?,
             ["seconds", seconds] => self.length = Duration::try_from_secs_f64(seconds.parse()?)?,
+            ["keyspace", name] => self.keyspace = (*name).to_owned(),
             [at, kind, rest @ ..] => self.steps.push(step(at, kind, rest)?),
             [_] | [] => bail!("the line has only one word"),
         }
@@ -240,6 +243,9 @@ impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "kv-nemesis {VERSION}\nseed {}\nnodes {}", self.seed, self.nodes)?;
         writeln!(f, "seconds {}", self.length.as_secs_f64())?;
+        if !self.keyspace.is_empty() {
+            writeln!(f, "keyspace {}", self.keyspace)?;
+        }
         self.steps.iter().try_for_each(|step| writeln!(f, "{:.1} {step}", step.at.as_secs_f64()))
     }
 }
@@ -267,6 +273,8 @@ mod tests {
         assert_eq!(schedule, Schedule::random(7, 4, Duration::from_secs(60)));
         assert_ne!(schedule, Schedule::random(8, 4, Duration::from_secs(60)));
         assert_eq!(Schedule::parse(&schedule.to_string()).unwrap(), schedule);
+        let aimed = Schedule { keyspace: "etcd".to_owned(), ..schedule };
+        assert_eq!(Schedule::parse(&aimed.to_string()).unwrap(), aimed);
     }
 
     #[test]

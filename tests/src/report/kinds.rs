@@ -12,6 +12,7 @@ pub(super) const STORMS: &[&str] = &[
     "redis-cluster",
     "redis-large",
     "data-calls",
+    "etcd",
 ];
 
 /// The title of a kind's row.
@@ -27,6 +28,7 @@ pub(super) fn title(kind: &str) -> &str {
         "redis-cluster" => "storm: Redis Cluster port",
         "redis-large" => "storm: large Redis values",
         "data-calls" => "storm: counters and range deletions",
+        "etcd" => "storm: etcd API",
         "disk" => "disk faults",
         "power-cut" => "power cuts",
         "pressure" => "bulk operations under pressure",

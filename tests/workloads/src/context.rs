@@ -15,6 +15,7 @@ use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use crate::environment::{Environment, KeyspaceKind, Phase, named_rng};
+use crate::etcd::EtcdClient;
 use crate::recorder::Recorder;
 
 /// How often a workload that waits checks the state of the run.
@@ -97,6 +98,11 @@ impl Context {
     pub fn any_keyspace(&self) -> Result<Keyspace> {
         let is_range = named_rng(self.environment.seed(), &format!("{}/keyspace", self.name)).random_bool(0.5);
         self.environment.connect(if is_range { KeyspaceKind::Range } else { KeyspaceKind::Hash })
+    }
+
+    /// Connects to the etcd port of the node with this index in [`Context::addresses`].
+    pub async fn connect_etcd(&self, node: usize) -> Result<EtcdClient> {
+        self.environment.connect_etcd(node).await
     }
 
     /// Suggests a key that is in use as the next split point.

@@ -3,10 +3,12 @@
 //! Not here: the helpers that workloads call (context).
 
 use anyhow::Result;
+use futures::future::BoxFuture;
 use kv_client::Keyspace;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
+use crate::etcd::EtcdClient;
 use crate::recorder::Recorder;
 
 /// The stages of a run, in order.
@@ -53,6 +55,9 @@ pub trait Environment: Send + Sync {
 
     /// Creates a client for a keyspace of this kind. Other workloads use the same keyspace.
     fn connect(&self, kind: KeyspaceKind) -> Result<Keyspace>;
+
+    /// Connects to the etcd port of the node with this index in [`Environment::addresses`].
+    fn connect_etcd(&self, node: usize) -> BoxFuture<'_, Result<EtcdClient>>;
 
     /// Suggests a key that is in use as the next split point of its keyspace.
     fn offer_split_key(&self, _keyspace: &str, _key: &str) {}

@@ -16,6 +16,7 @@ pub mod environment;
 
 pub mod transactions;
 pub mod watcher;
+pub mod etcd;
 pub mod resp;
 pub mod calls;
 pub mod recorder;

@@ -12,6 +12,7 @@
 mod consumers;
 pub mod counters;
 mod deletes;
+pub mod etcd;
 pub mod leases;
 pub mod locks;
 pub mod ranges;
@@ -21,6 +22,9 @@ use anyhow::Result;
 use futures::future::BoxFuture;
 
 use crate::context::{Context, Judgement};
+
+/// The share of the simulation's full seeds that run each workload.
+pub const SHARE: f64 = 0.3;
 
 /// Runs a workload to its end.
 pub type Run = fn(Context) -> BoxFuture<'static, Result<Judgement>>;
@@ -40,7 +44,7 @@ pub struct Workload {
 
 impl Workload {
     const fn new(name: &'static str, run: Run) -> Self {
-        Self { name, share: 0.3, in_storms: true, run }
+        Self { name, share: SHARE, in_storms: true, run }
     }
 
     const fn not_in_storms(self) -> Self {
@@ -62,4 +66,6 @@ pub const ALL: &[Workload] = &[
     Workload::new("locks", |context| Box::pin(locks::run(context))).not_in_storms(),
     // The members may need a minute after the heal to catch up, which would lengthen the gate.
     Workload::new("consumers", |context| Box::pin(consumers::run(context))).not_in_storms(),
+    // It has storms of its own, whose faults aim at its one shard.
+    Workload::new(etcd::NAME, |context| Box::pin(etcd::run(context, etcd::SIMULATED_LOAD))).not_in_storms(),
 ];
