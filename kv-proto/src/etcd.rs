@@ -119,6 +119,15 @@ impl TxnRequest {
 }
 
 impl Call {
+    /// Returns whether a full quota or disk refuses the call.
+    #[must_use]
+    pub fn adds_data(&self) -> bool {
+        match &self.kind {
+            Some(Kind::Txn(txn)) => txn.all_operations().any(|operation| matches!(operation, Request::RequestPut(_))),
+            kind => matches!(kind, Some(Kind::Grant(_))),
+        }
+    }
+
     /// Returns whether the call goes through the Raft log.
     #[must_use]
     pub fn is_write(&self) -> bool {

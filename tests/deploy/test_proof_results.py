@@ -28,7 +28,8 @@ publish_results
 
 # Replaces the builds, tests and tools of scripts/coverage. The stage `cluster` skips the check that SKIP names.
 COVERAGE_STAND_INS = """
-for name in stage_{install,tools,build,unit,redis,etcd,web} copy_dependencies install_cargo_tool llvm_tool cargo python3; do
+for name in stage_{install,tools,build,unit,redis,etcd,web} \
+    copy_dependencies install_cargo_tool llvm_tool cargo python3; do
     eval "$name() { :; }"
 done
 stage_cluster() { [[ -z "${SKIP:-}" ]] || skip "$SKIP"; }

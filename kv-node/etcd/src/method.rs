@@ -62,8 +62,8 @@ const REPLACEMENTS: [(&str, &str); 13] = [
     ("/etcdserverpb.Maintenance/Hash", "`kvctl shard check`"),
     ("/etcdserverpb.Maintenance/MoveLeader", "`kvctl shard transfer-leader`"),
     ("/etcdserverpb.Maintenance/Downgrade", "`kvctl upgrade`"),
-    ("/v3lockpb.Lock/", "the lock of an etcd client library, or `kvctl lock`"),
-    ("/v3electionpb.Election/", "the election of an etcd client library, or `kvctl elect`"),
+    ("/v3lockpb.Lock/", "the lock of an etcd client library, or `kvctl lock` in another keyspace"),
+    ("/v3electionpb.Election/", "the election of an etcd client library, or `kvctl elect` in another keyspace"),
 ];
 
 fn not_served(path: &str) -> Error {

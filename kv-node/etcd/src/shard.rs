@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::etcd::etcdserverpb::ResponseHeader;
-use kv_proto::pb::etcd::etcdserverpb::request_op::Request;
 use kv_proto::pb::etcd::shard::call::Kind;
 use kv_proto::pb::etcd::shard::{Call, Reply};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -132,7 +131,7 @@ impl Shard {
             // New work is shed at once, whereas streams and work that has begun wait.
             let is_new = caller.is_some() && !matches!(call.kind, Some(Kind::Events(_) | Kind::Renew(_)));
             if is_new && matches!(error, ServiceError::Overloaded { .. }) {
-                let is_full = !error.is_node_overload() && adds_data(call) && self.node.quota().is_exceeded;
+                let is_full = !error.is_node_overload() && call.adds_data() && self.node.quota().is_exceeded;
                 return Err(if is_full { Error::NoSpace } else { Error::TooManyRequests });
             }
             if matches!(error, ServiceError::KeyspaceNotFound { .. }) {
@@ -161,11 +160,4 @@ impl Shard {
 /// Turns a refusal into an error.
 pub(crate) fn accepted(reply: Reply) -> Result<Reply, Error> {
     Error::of_refusal(reply.refusal()).map_or(Ok(reply), Err)
-}
-
-fn adds_data(call: &Call) -> bool {
-    if let Some(Kind::Txn(txn)) = &call.kind {
-        return txn.all_operations().any(|operation| matches!(operation, Request::RequestPut(_)));
-    }
-    matches!(call.kind, Some(Kind::Grant(_)))
 }

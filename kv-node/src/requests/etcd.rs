@@ -18,6 +18,7 @@ use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{Consistency, EtcdRequest, EtcdResponse, ReadOptions, ResponseHeader};
+use kv_proto::reserved_keys::ReservedKey;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::EncodedCommand;
 use prost::Message as _;
@@ -133,10 +134,7 @@ impl Write for EtcdRequest {
     }
 
     fn adds_data(&self, _keyspace: &str) -> bool {
-        match &call_of(self).kind {
-            Some(CallKind::Txn(txn)) => txn.all_operations().any(|one| matches!(one, TxnOperation::RequestPut(_))),
-            kind => matches!(kind, Some(CallKind::Grant(_))),
-        }
+        call_of(self).adds_data()
     }
 
     /// Only the state machine knows the changes. A keyspace with one shard has no locks to wait for.
@@ -258,10 +256,13 @@ pub fn is_long_poll(request: &Request) -> bool {
 
 /// Refuses a native write to an etcd keyspace that sets a TTL. The key would disappear without a revision.
 pub fn refuse_ttls(request: &Request) -> Result<(), ServiceError> {
-    if key_writes(request).any(|write| matches!(write.when, Some(When::AfterMs(_) | When::AtMs(_)))) {
-        return Err(ServiceError::invalid("expiry", "is a TTL, which an etcd keyspace does not support: use a lease"));
-    }
-    Ok(())
+    let with_ttl = key_writes(request).find(|write| matches!(write.when, Some(When::AfterMs(_) | When::AtMs(_))));
+    let Some(write) = with_ttl else { return Ok(()) };
+    let remedy = match ReservedKey::of(write.key) {
+        Some(ReservedKey::Lock | ReservedKey::Consumer) => "kv's locks, elections and consumers need another keyspace",
+        Some(ReservedKey::Lease | ReservedKey::Replication) | None => "use a lease",
+    };
+    Err(ServiceError::invalid("expiry", format!("is a TTL, which an etcd keyspace does not support: {remedy}")))
 }
 
 /// Encodes a write as a Raft command.

@@ -436,7 +436,11 @@ impl ReadView {
         Ok(count)
     }
 
-    fn latest<'s>(&self, snapshot: &'s Snapshot<'_>, key: &[u8]) -> Result<Option<DBPinnableSlice<'s>>, DataError> {
+    pub(super) fn latest<'s>(
+        &self,
+        snapshot: &'s Snapshot<'_>,
+        key: &[u8],
+    ) -> Result<Option<DBPinnableSlice<'s>>, DataError> {
         self.store.checked(snapshot.get_pinned_cf(self.store.table(Table::Latest), self.latest_key(key)))
     }
 

@@ -37,6 +37,9 @@ pub(super) fn explain(cluster: &ClusterState<'_>, nodes: &[u64], mut found: Find
         }
         let retention = human::duration(Duration::from_secs(keyspace.retention_seconds));
         causes.push(format!("keyspace {name} has a retention of {retention}"));
+        if keyspace.etcd.is_some() && keyspace.retention_seconds == 1 {
+            continue;
+        }
         let shortest = if keyspace.etcd.is_some() { "1s" } else { "0s" };
         found = found.help(
             format!("or drop the old versions of keyspace {name}, which ends reads of its past"),

@@ -62,7 +62,7 @@ impl State {
             let kv =
                 KeyValue { key, value: value.to_string().into(), mod_revision: self.revision, ..Default::default() };
             let event = Event { r#type: kind.into(), kv: Some(kv), prev_kv };
-            self.history.push((EventPosition { revision: self.revision, offset }, event));
+            self.history.push((EventPosition { revision: self.revision, offset, commit: 0 }, event));
         }
     }
 
@@ -94,7 +94,7 @@ impl State {
         let mut events: Vec<_> = due.by_ref().take(REPLY_ITEMS_MAX).map(|(_, event)| event.clone()).collect();
         events
             .retain(|event| Selection::new(&request.key, &request.range_end).contains(&event.kv.as_ref().unwrap().key));
-        let end = EventPosition { revision: start.revision.max(current + 1), offset: 0 };
+        let end = EventPosition { revision: start.revision.max(current + 1), offset: 0, commit: 0 };
         Events { events, next: Some(due.next().map_or(end, |(at, _)| *at)) }
     }
 

@@ -80,7 +80,7 @@ pub(super) async fn read(
     start: i64,
     charge: &mut Charge,
 ) -> Result<Read, Error> {
-    let position = EventPosition { revision: start, offset: 0 };
+    let position = EventPosition { revision: start, offset: 0, commit: 0 };
     let mut request = EventsRequest { start: Some(position), wait_ms: WAIT_MS, ..request };
     let mut events = Vec::new();
     loop {

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -39,6 +40,10 @@ const WATCHES_MAX: usize = 16_384;
 
 /// The memory that is charged for a watch beside its keys.
 const WATCH_BYTES: usize = 512;
+
+/// After a read that ran out of memory, a stream pauses for a random time, up to this multiple of the read's duration.
+const REREAD_PAUSE_FACTOR: u32 = 16;
+const REREAD_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -197,7 +202,7 @@ impl WatchStream {
             return Ok(Some(Error::TooLarge.cancel_reason()));
         }
         // A read that finds nothing authorizes, rate limits and audits the watch.
-        let start = Some(EventPosition { revision: i64::MAX, offset: 0 });
+        let start = Some(EventPosition { revision: i64::MAX, offset: 0, commit: 0 });
         let probe = Kind::Events(EventsRequest { start, ..spec.events_request() }).into();
         match self.shard.call(&*self.caller, &probe).await {
             Ok(_) => {}
@@ -285,6 +290,7 @@ impl WatchStream {
         }
         let Some(request) = self.watches.get(&id).map(|watch| watch.spec.events_request()) else { return Ok(()) };
         let mut charge = self.service.budget.charge();
+        let began = Instant::now();
         match read(&self.shard, request, start, &mut charge).await {
             Ok(Read::Events(batch)) => {
                 self.behind.push_back((id, batch.next));
@@ -300,7 +306,9 @@ impl WatchStream {
             Err(Error::TooManyRequests) => {
                 drop(charge);
                 self.behind.push_back((id, start));
-                sleep(BACKOFF_MAX).await;
+                // Watches that read a large revision together would keep taking the memory from each other.
+                let pause = (began.elapsed() * REREAD_PAUSE_FACTOR).min(REREAD_PAUSE_MAX);
+                sleep(BACKOFF_MAX + pause.mul_f64(rand::random())).await;
             }
             Err(error) => return Err(error),
         }

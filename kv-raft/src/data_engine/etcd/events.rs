@@ -12,16 +12,18 @@ use kv_proto::pb::etcd::mvccpb::{Event, KeyValue};
 use kv_proto::pb::etcd::shard::{EventPosition, Events, EventsRequest, Refusal};
 use kv_proto::timestamp::Timestamp;
 use prost::Message as _;
+use rocksdb::Snapshot;
 
 use super::shard::{CallError, EtcdShard};
 use super::timestamps::{JournalCursor, JournalRow};
 use crate::command::Versioned;
 use crate::data_engine::changes::buffer::Change;
 use crate::data_engine::read::ReadView;
-use crate::data_engine::rows::read_changed_keys;
+use crate::data_engine::rows::{read_changed_keys, read_version, to_versioned};
+use crate::data_engine::{DataError, Table, keys};
 
-/// A page ends once its events reach this size.
-const PAGE_BYTES: usize = 256 << 10;
+/// A page ends once its events reach this size. Each page of a large revision reads its whole journal row.
+const PAGE_BYTES: usize = 1 << 20;
 
 /// A page ends after this many changes, selected or not.
 const SCANNED_CHANGES_MAX: usize = 8192;
@@ -70,7 +72,7 @@ impl<'a> PageBuilder<'a> {
     /// Moves to the start of a revision, unless the page is there or further.
     fn advance_to(&mut self, revision: i64) {
         if revision > self.next.revision {
-            self.next = EventPosition { revision, offset: 0 };
+            self.next = EventPosition { revision, offset: 0, commit: 0 };
         }
     }
 
@@ -148,19 +150,20 @@ impl ReadView {
         let shard = page.shard;
         let snapshot = self.snapshot()?;
         let mut journal = JournalCursor::new(self, &snapshot);
-        journal.seek_revision(page.next.revision)?;
+        journal.seek(Timestamp(page.next.commit));
+        if journal.row()?.is_none_or(|row| row.revision != page.next.revision) {
+            journal.seek_revision(page.next.revision)?;
+        }
         while let Some(JournalRow { commit, revision, keys }) = journal.row()? {
             self.check_cancelled()?;
             page.advance_to(revision);
+            page.next.commit = commit.0;
             for key in read_changed_keys(keys)?.into_iter().filter(|key| shard.is_visible(key)).skip(page.offset()) {
                 if page.is_full() {
                     return Ok(());
                 }
                 if page.visit(key) {
-                    let version = self.stored_at(&snapshot, key, commit, &mut 0)?;
-                    let is_created = version.as_ref().is_some_and(|version| version.revisions.version == 1);
-                    let read_previous = || self.old_version_at(&snapshot, key, Timestamp(commit.0 - 1), &mut 0);
-                    let previous = if page.has_previous() && !is_created { read_previous()? } else { None };
+                    let (version, previous) = self.stored_change(&snapshot, key, commit, page.has_previous())?;
                     page.add(&Bytes::copy_from_slice(key), version, previous);
                 }
             }
@@ -174,5 +177,33 @@ impl ReadView {
         }
         page.advance_to(shard.revisions.current + 1);
         Ok(())
+    }
+
+    /// Returns the version that a commit wrote and, on request, the one that it replaced. They are neighbours in the
+    /// history, so one seek suffices.
+    fn stored_change(
+        &self,
+        snapshot: &Snapshot<'_>,
+        key: &[u8],
+        commit: Timestamp,
+        has_previous: bool,
+    ) -> Result<(Option<Versioned>, Option<Versioned>), DataError> {
+        let if_written = |row: &[u8]| (read_version(row)?.0.commit == commit).then(|| to_versioned(row)).transpose();
+        let mut version = self.latest(snapshot, key)?.map_or(Ok(None), |row| if_written(&row))?;
+        if version.as_ref().is_some_and(|version| !has_previous || version.revisions.version == 1) {
+            return Ok((version, None));
+        }
+        let bound = |end| keys::history(self.areas().of(key), key, end);
+        let start = bound(if has_previous { commit } else { commit.next() });
+        let mut old = self.store().scan_at(snapshot, Table::History, &start, bound(Timestamp::MAX));
+        let mut previous = None;
+        if let Some((_, row)) = old.row()?.filter(|(found, _)| keys::history_end(found) == Some(commit)) {
+            previous = Some(to_versioned(row)?);
+            old.advance();
+        }
+        if version.is_none() {
+            version = old.row()?.map_or(Ok(None), |(_, row)| if_written(row))?;
+        }
+        Ok((version, previous))
     }
 }

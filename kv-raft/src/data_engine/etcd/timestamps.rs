@@ -49,6 +49,11 @@ impl<'s> JournalCursor<'s> {
         self.rows.next();
     }
 
+    /// Moves to the first row at or after a timestamp.
+    pub(super) fn seek(&mut self, commit: Timestamp) {
+        self.rows.seek(self.bound(commit));
+    }
+
     fn bound(&self, commit: Timestamp) -> Vec<u8> {
         keys::changes_from(self.view.progress().journal.id(), commit)
     }
@@ -59,16 +64,23 @@ impl<'s> JournalCursor<'s> {
         let mut low = self.view.safepoint();
         let mut high = self.view.last_commit().next();
         loop {
-            self.rows.seek(self.bound(low));
+            self.seek(low);
             match self.row()? {
                 Some(row) if row.revision < revision => low = row.commit.next(),
                 row => return Ok(row.map(|row| row.commit)),
             }
             let middle = Timestamp(low.0.midpoint(high.0));
-            self.rows.seek(self.bound(middle));
+            self.seek(middle);
             match self.row()? {
                 Some(row) if row.revision < revision => low = row.commit.next(),
-                Some(_) | None => high = middle,
+                Some(_) | None => {
+                    // Skip the time without commits, or each further step could read the same large row.
+                    self.rows.seek_for_prev(self.bound(middle));
+                    match self.row()? {
+                        Some(row) if row.revision >= revision => high = row.commit,
+                        Some(_) | None => low = middle,
+                    }
+                }
             }
         }
     }

@@ -73,7 +73,7 @@ impl Shard {
 
     fn events(&self, revision: i64, is_buffered: bool) -> Result<Vec<Event>, Refusal> {
         let view = self.engine.view(SHARD).unwrap();
-        let mut start = Some(EventPosition { revision, offset: 0 });
+        let mut start = Some(EventPosition { revision, offset: 0, commit: 0 });
         let mut all = Vec::new();
         while start.map(|start| start.revision) <= view.revision() {
             let kind = Kind::Events(EventsRequest { range_end: UNBOUNDED, start, prev_kv: true, ..Default::default() });
