@@ -22,6 +22,7 @@ use super::changes::buffer::ChangeBuffer;
 use super::changes::idle_periods::IdlePeriods;
 use super::changes::inherited::InheritedChanges;
 use super::error::DataError;
+use super::etcd::counts::CountCache;
 use super::etcd::revisions::Revisions;
 use super::expired::NextExpiry;
 use super::keys;
@@ -186,6 +187,8 @@ pub(crate) struct LocalReplicaState {
     pub(super) bytes_per_copy: AtomicU64,
     /// Recent changes, buffered while there are watchers.
     pub(crate) change_buffer: Arc<ChangeBuffer>,
+    /// The key counts of recent etcd lists.
+    pub(super) counts: CountCache,
     writer: Mutex<Writer>,
 }
 
@@ -216,6 +219,7 @@ impl LocalReplicaState {
             deletions: AtomicU64::new(0),
             bytes_per_copy: AtomicU64::new(0),
             change_buffer: Arc::default(),
+            counts: CountCache::default(),
             writer: Mutex::new(Writer { destroyed: false }),
         }
     }

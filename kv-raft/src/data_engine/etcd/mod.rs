@@ -8,6 +8,7 @@
 pub(super) mod events;
 mod leases;
 mod pages;
+pub(super) mod counts;
 mod timestamps;
 pub(super) mod shard;
 pub(super) mod revisions;

@@ -56,7 +56,7 @@ impl ReadView {
             // The latest versions are faster to scan than a past state.
             (!self.is_latest()).then(|| self.last_commit())
         };
-        let page = self.scan_page(&snapshot, shard, request, range, at)?;
+        let page = self.scan_page(&snapshot, shard, request, range, revision, at)?;
         self.check_still_stored(revision)?;
         Ok(page)
     }
@@ -81,6 +81,7 @@ impl ReadView {
         shard: &EtcdShard,
         request: &PageRequest,
         range: KeyRange,
+        revision: i64,
         at: Option<Timestamp>,
     ) -> Result<Page, CallError> {
         let scan = |range: KeyRange, limit_entries, keys_only| {
@@ -99,9 +100,19 @@ impl ReadView {
         }
         let mut count = kvs.len();
         if let Some(range) = left.take_if(|_| kvs.len() == limit) {
-            let found = scan(range, usize::MAX, true)?;
-            count += found.entries.len();
-            left = rest(found.next);
+            let cache = &self.replica_state().counts;
+            let known = cache.find(revision, &range);
+            let scan_end = known.as_ref().map_or(range.end(), |known| &known.start);
+            if let Some(unknown) = KeyRange::new(range.start().clone(), scan_end.clone()) {
+                let found = scan(unknown, usize::MAX, true)?;
+                cache.record(revision, range.start(), found.next.as_ref().unwrap_or(scan_end), &found.entries);
+                count += found.entries.len();
+                left = rest(found.next);
+            }
+            if let Some(known) = known.filter(|_| left.is_none()) {
+                count += known.keys;
+                left = rest(Some(known.end));
+            }
         }
         let next_key = left.map(|left| Bytes::copy_from_slice(shard.decode(left.start()))).unwrap_or_default();
         Ok(Page { kvs, count: count as i64, next_key })

@@ -250,6 +250,35 @@ async fn too_many_keys_refuse_a_deletion_and_outlive_the_command_that_ends_their
 }
 
 #[tokio::test]
+async fn later_pages_of_a_list_reuse_its_counts_and_every_count_is_exact() {
+    let mut shard = Shard::new();
+    let key = |number: u64| Bytes::from(format!("{number:05}"));
+    shard.write(txn((0..20_000).map(|number| put_key(key(number), 0))));
+    shard.write(txn([delete_keys(key(7000), key(9000))]));
+    // Returns the count of each call.
+    let counts = |revision, start, end| {
+        let mut request =
+            PageRequest { key: key(start), range_end: key(end), revision, limit: 3, ..Default::default() };
+        let mut counts = Vec::new();
+        while !request.key.is_empty() {
+            let page = shard.read(Kind::Page(request.clone())).page.unwrap();
+            request = PageRequest { key: page.next_key, limit: 0, ..request };
+            counts.push(page.count as usize);
+        }
+        counts
+    };
+    assert_eq!(counts(2, 0, 20_000).len(), 2, "one call cannot scan all keys");
+    assert_eq!(counts(2, 500, 20_000), [19_500]);
+    let dice = &mut Dice(1);
+    for revision in [2, 3].repeat(100) {
+        let start = dice.roll(20_000);
+        let end = start + dice.roll(20_001 - start);
+        let expected = (start..end).filter(|number| revision == 2 || !(7000..9000).contains(number)).count();
+        assert_eq!(counts(revision, start, end).iter().sum::<usize>(), expected, "{start}..{end} at {revision}");
+    }
+}
+
+#[tokio::test]
 async fn a_late_cleanup_spares_the_keys_of_a_lease_that_was_granted_again() {
     let mut shard = Shard::new();
     for kind in [grant(1), Kind::Revoke(1), grant(1), txn([put_key("a", 1)])] {
