@@ -90,9 +90,17 @@ async fn reencryption_leaves_the_disk_reserve_alone() {
     let (engine, mut machine) = replica_on(&Storage::Disk(keys.clone()), dir.path());
     fill(&engine, &mut machine).await;
     set_keys(&keys, &[1], Some(1));
-    // The manifest is small, and is rewritten regardless.
-    let refusal = (0..2).find_map(|_| engine.reencrypt_step(u64::MAX).err());
-    assert_eq!(refusal.map(|error| error.kind()), Some(std::io::ErrorKind::StorageFull));
+    assert!(engine.reencrypt_step(u64::MAX).unwrap(), "the manifest is small, and is rewritten regardless");
+    // A step does nothing while an automatic compaction is due.
+    let next_step = tokio::time::timeout(Duration::from_secs(120), async {
+        loop {
+            match engine.reencrypt_step(u64::MAX) {
+                Ok(false) => tokio::time::sleep(Duration::from_millis(1)).await,
+                result => return result.map_err(|error| error.kind()),
+            }
+        }
+    });
+    assert_eq!(next_step.await, Ok(Err(std::io::ErrorKind::StorageFull)));
     reencrypt(&engine, Some(1)).await;
 }
 
