@@ -1,4 +1,4 @@
-//! Revisions never go back after a restore or a forced recovery, and old watchers are told to list again.
+//! Revisions never go back after a restore or a forced recovery, and old watches end as compacted.
 
 use std::time::SystemTime;
 
