@@ -59,19 +59,44 @@ install_servers() {
     install_keycloak || true
     install_crds || true
     install_bench_etcd || true
+    install_etcdctl || true
 }
 
-# Builds etcd from its own Go module into $TOOLS/etcd-VERSION, because Debian and conda-forge have old versions.
-install_bench_etcd() {
-    local directory="$TOOLS/etcd-$BENCH_ETCD_VERSION" module=go.etcd.io/etcd/server/v3
+# build_etcd_programs NAME PROGRAM:MODULE...: builds them from etcd's own Go modules into $TOOLS/NAME-VERSION, because Debian
+# and conda-forge have old versions.
+build_etcd_programs() {
+    local directory="$TOOLS/$1-$BENCH_ETCD_VERSION" pair module
     [[ ! -f "$directory/installed" ]] || return 0
     command -v go >/dev/null || return 1
-    note "building etcd $BENCH_ETCD_VERSION"
+    note "building $1 $BENCH_ETCD_VERSION"
     rm -rf -- "$directory"
     mkdir -p "$directory"
     # `go install` refuses a module with replace directives, so an empty module depends on it.
-    (cd "$directory" && export GOWORK=off CGO_ENABLED=0 &&
-        go mod init etcd && go get "$module@v$BENCH_ETCD_VERSION" && go build -o bin/etcd "$module" && touch installed) >&2
+    GOWORK=off go -C "$directory" mod init etcd >&2 || return
+    for pair in "${@:2}"; do
+        module="go.etcd.io/etcd/${pair#*:}/v3"
+        (cd "$directory" && export GOWORK=off CGO_ENABLED=0 &&
+            go get "$module@v$BENCH_ETCD_VERSION" && go build -o "bin/${pair%:*}" "$module") >&2 || return
+    done
+    touch "$directory/installed"
+}
+
+install_bench_etcd() {
+    build_etcd_programs etcd etcd:server
+}
+
+install_etcdctl() {
+    build_etcd_programs etcdctl etcdctl:etcdctl etcdutl:etcdutl
+}
+
+# install_venv NAME REQUIREMENTS: a Python environment in $TOOLS/NAME, for packages that conflict with those of the tests.
+install_venv() {
+    local directory="$TOOLS/$1"
+    if cmp --quiet "$2" "$directory/installed" && [[ -x "$directory/bin/python" ]]; then return; fi
+    note "installing $1"
+    python3 -m venv --clear "$directory" >&2 &&
+        "$directory/bin/python" -m pip install --quiet --disable-pip-version-check --requirement "$2" >&2 &&
+        cp "$2" "$directory/installed"
 }
 
 # Shows the tests where the servers are. Programs and variables that the user has provided take precedence.
@@ -83,6 +108,8 @@ export_servers() {
     export KUBERNETES_CRDS="${KUBERNETES_CRDS:-$CRD_DIRECTORY}"
     export KUBERNETES_PROMETHEUS="${KUBERNETES_PROMETHEUS:-$TOOLS/prometheus-$KUBERNETES_PROMETHEUS_VERSION/bin/prometheus}"
     export ETCD_SERVER="${ETCD_SERVER:-$TOOLS/etcd-$BENCH_ETCD_VERSION/bin/etcd}"
+    export ETCD_CTL="${ETCD_CTL:-$TOOLS/etcdctl-$BENCH_ETCD_VERSION/bin/etcdctl}"
+    export ETCD_UTL="${ETCD_UTL:-$TOOLS/etcdctl-$BENCH_ETCD_VERSION/bin/etcdutl}"
     export PSQL="${PSQL:-$TOOLS/postgresql-$PSQL_VERSION/bin/psql}"
     export PGBOUNCER="${PGBOUNCER:-$UNPACKED/usr/sbin/pgbouncer}"
     export REDIS_8_SERVER="${REDIS_8_SERVER:-$TOOLS/redis-server-$REDIS_8_VERSION/bin/redis-server}"

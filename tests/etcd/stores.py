@@ -36,11 +36,13 @@ class Store:
             client.await_ready()
 
 
-def etcd_program() -> str:
-    program = os.environ.get("ETCD_SERVER", "")
+def etcd_program(variable: str = "ETCD_SERVER") -> str:
+    """The server, or with ETCD_CTL and ETCD_UTL its tools."""
+    program = os.environ.get(variable, "")
     if not Path(program).is_file():
-        raise unittest.SkipTest(f"ETCD_SERVER does not name the program of etcd {ETCD_VERSION}")
-    assert ETCD_VERSION in run(program, "--version").split(), f"{program} is not etcd {ETCD_VERSION}"
+        raise unittest.SkipTest(f"{variable} does not name a program of etcd {ETCD_VERSION}")
+    version = run(program, "--version" if variable == "ETCD_SERVER" else "version")
+    assert ETCD_VERSION in version.split(), f"{program} is not etcd {ETCD_VERSION}"
     return program
 
 
