@@ -12,16 +12,20 @@ use crate::awake::Awake;
 use crate::cli::Arguments;
 use crate::etcd::{Etcd, Spread};
 use crate::machine::Machine;
+use crate::measurements::etcd_api::setup::Setup;
 use crate::measurements::redis::servers::{Peers, Program};
 use crate::measurements::watched::Extent;
 use crate::measurements::{
-    backups, capacity, compression, connections, expiring, failover, footprint, large, large_data, large_data_report,
-    large_report, limits, memory_node, on_disk, overload, overload_report, redis, scaling, security, splitting,
-    transactions, versus, watched,
+    backups, capacity, compression, connections, etcd_api, expiring, failover, footprint, large, large_data,
+    large_data_report, large_report, limits, memory_node, on_disk, overload, overload_report, redis, scaling, security,
+    splitting, transactions, versus, watched,
 };
 use crate::record::{Record, Run};
 use crate::shapes::{SHAPES, Shape};
 use crate::smoke::Size;
+
+/// For a benchmark that repeats a fixed amount of work.
+const UNTIMED_ROUNDS: (u64, f64) = (3, 0.0);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Group {
@@ -54,7 +58,7 @@ const fn row(
 
 /// In the order in which they run and are repeated: the README's figures come first.
 #[rustfmt::skip]
-pub(crate) const BENCHMARKS: [Benchmark; 24] = [
+pub(crate) const BENCHMARKS: [Benchmark; 30] = [
     row("etcd", Standard, 310, Some((5, 2.0)), "puts, gets, a mix and batches on kv and on etcd"),
     row("shards", Standard, 135, Some((3, 2.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
     row("security", Standard, 165, Some((5, 1.5)), "insecure, secure and encrypted clusters"),
@@ -79,6 +83,12 @@ pub(crate) const BENCHMARKS: [Benchmark; 24] = [
     row("dev", Standalone, 70, None, "kv-node --dev: the time to its first writes, and its memory"),
     row("compression", Standalone, 240, None, "compression on the wire: bytes and CPU time in each mode"),
     row("large", Standalone, 900, None, "10 GiB: splits, backup, node replacement and restarts under load"),
+    row("etcd-requests", Standalone, 100, Some((3, 5.0)), "etcd API: Kubernetes' updates, and gets, beside etcd"),
+    row("etcd-list", Standalone, 90, None, "etcd API: 150,000 objects listed in pages, beside etcd"),
+    row("etcd-events", Standalone, 75, Some((3, 4.0)), "etcd API: from put to event with 1,000 watches, beside etcd"),
+    row("etcd-large", Standalone, 900, Some((3, 10.0)), "etcd API: a store of 12 GiB with a memory budget of 1 GiB"),
+    row("etcd-stores", Standalone, 180, Some((3, 8.0)), "etcd API: 100 stores, ten of them busy"),
+    row("etcd-hour", Standalone, 3630, None, "etcd API: an hour of updates with compaction, beside etcd"),
 ];
 
 pub(crate) fn is_standalone(name: &str) -> bool {
@@ -106,7 +116,7 @@ impl Benchmark {
     /// Runs the benchmark on new clusters. Returns its results and the description of the run.
     pub(crate) async fn measure(&self, arguments: &Arguments, machine: &Machine) -> Result<(Record, Run)> {
         let lines = &arguments.lines;
-        let (count, seconds) = Size { full: self.rounds.unwrap_or_default(), smoke: (1, 0.4) }.get();
+        let (count, seconds) = Size { full: self.rounds.unwrap_or(UNTIMED_ROUNDS), smoke: (1, 0.4) }.get();
         let rounds = arguments.rounds(if arguments.quick { 3 } else { count }, seconds)?;
         let mut run = Run::starting_now(self.name, machine);
         run.rounds = self.rounds.map(|_| (rounds.count, rounds.duration.as_secs_f64()));
@@ -170,6 +180,12 @@ impl Benchmark {
                 let results = large::measure(lines, gib).await?;
                 println!("\n{}", large_report::section(&results));
                 record.large = Some(results);
+            }
+            name if etcd_api::includes(name) => {
+                let etcd = (arguments.etcd != "none").then(|| Path::new(&arguments.etcd));
+                let against = arguments.against.as_deref();
+                let setup = Setup { options: arguments.etcd_api.sized(), rounds, lines, etcd, against };
+                record.tables = [(name.to_owned(), etcd_api::measure(name, &setup).await?)].into();
             }
             name => bail!("the benchmark {name} is listed, but not implemented"),
         }

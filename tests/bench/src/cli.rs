@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use crate::etcd::Spread;
 use crate::measurements::large_data::{self, Selectable, Values};
 use crate::measurements::versus::Rounds;
-use crate::measurements::{failover, large};
+use crate::measurements::{etcd_api, failover, large};
 use crate::ours::Guard;
 use crate::smoke::Size;
 
@@ -41,7 +41,7 @@ pub(crate) struct Arguments {
     #[arg(long)]
     pub(crate) seconds: Option<f64>,
     /// Compare with the kv-node in this directory instead of etcd: puts, gets, batches and idle shards (five minutes),
-    /// or --only large-data, which also needs that build's kvctl
+    /// --only large-data, which also needs that build's kvctl, or comparisons of the etcd API
     #[arg(long, value_name = "DIR", conflicts_with_all = ["quick", "all", "render"])]
     pub(crate) against: Option<PathBuf>,
     /// With --against and --only large-data: the title of the other build's column, such as "release 07e7b54f"
@@ -102,7 +102,8 @@ pub(crate) struct Arguments {
     /// Test the benchmarks at minimal size, and publish into a copy of the pages in DIR/smoke
     #[arg(long, value_name = "DIR", conflicts_with_all = ["publish", "against", "encrypt_at_rest"])]
     pub(crate) smoke: Option<PathBuf>,
-    /// The time limit when publishing; 0 publishes saved attempts without measuring [default: 45, or 90 with --all]
+    /// The time limit when publishing; 0 publishes saved attempts without measuring [default: 45, or 120 with --all,
+    /// plus the duration of etcd-hour]
     #[arg(long)]
     pub(crate) minutes: Option<u32>,
     /// Replace the figures of another build even if benchmarks are missing, and show these as not measured
@@ -126,12 +127,23 @@ pub(crate) struct Arguments {
     /// Run a client process for the connections benchmark
     #[arg(long, hide = true)]
     pub(crate) hold_connections: Option<String>,
+    #[command(flatten)]
+    pub(crate) etcd_api: etcd_api::setup::Options,
 }
 
 impl Arguments {
     /// Rejects the combinations that depend on the options' values, which clap cannot express.
     pub(crate) fn check(&self) -> Result<()> {
         let is_published = self.publish.is_some();
+        if self.names_etcd_api() {
+            let is_insecure = self.guard == Guard::Insecure && !self.encrypt_at_rest;
+            ensure!(is_insecure, "the etcd API is measured without TLS: leave out --guard and --encrypt-at-rest");
+            ensure!(
+                self.against.is_none() || self.only.iter().all(|name| etcd_api::COMPARISONS.contains(&name.as_str())),
+                "to compare the etcd API of two builds, select only from {}",
+                etcd_api::COMPARISONS.join(", ")
+            );
+        }
         if self.names(large_data::NAME) {
             let is_insecure = self.guard == Guard::Insecure && !self.encrypt_at_rest;
             ensure!(is_insecure, "large-data measures insecure clusters: leave out --guard and --encrypt-at-rest");
@@ -175,13 +187,21 @@ impl Arguments {
 
     /// Returns whether the benchmarks' expected durations apply, so that a much longer run must be hanging.
     pub(crate) fn has_default_sizes(&self) -> bool {
-        let has_default_data = self.data_mib.is_none() && self.larger_mib.is_none() && self.gib <= large::DEFAULT_GIB;
+        let has_default_data = self.data_mib.is_none()
+            && self.larger_mib.is_none()
+            && self.gib <= large::DEFAULT_GIB
+            && !self.names_etcd_api();
         self.rounds.is_none() && self.seconds.is_none() && self.against.is_none() && has_default_data
     }
 
     /// Returns whether `--only` has this name.
     pub(crate) fn names(&self, name: &str) -> bool {
         self.only.iter().any(|only| only == name)
+    }
+
+    /// Returns whether `--only` has a benchmark of the etcd API.
+    pub(crate) fn names_etcd_api(&self) -> bool {
+        self.only.iter().any(|name| etcd_api::includes(name))
     }
 
     /// Returns the rounds that the command line asks for, with these defaults.
@@ -192,7 +212,11 @@ impl Arguments {
     }
 
     pub(crate) fn time_limit(&self) -> Duration {
-        Duration::from_secs(60) * self.minutes.unwrap_or(if self.all { 90 } else { 45 })
+        let mut default = if self.all { 120 } else { 45 };
+        if self.all || self.names(etcd_api::HOUR) {
+            default += self.etcd_api.churn_seconds().div_ceil(60).max(60);
+        }
+        Duration::from_secs(60) * self.minutes.unwrap_or(default)
     }
 }
 
@@ -204,6 +228,14 @@ mod tests {
 
     fn check(line: &str) -> Result<()> {
         Arguments::try_parse_from(["kv-bench"].into_iter().chain(line.split(' ')))?.check()
+    }
+
+    #[test]
+    fn another_build_replaces_etcd_only_in_unpublished_comparisons() {
+        check("--only etcd-list,etcd-hour --against old").unwrap();
+        for rest in ["etcd-large", "etcd-list,put-1", "etcd-list --publish docs", "etcd-list --guard secure"] {
+            assert!(check(&format!("--against old --only {rest}")).is_err(), "{rest}");
+        }
     }
 
     #[test]

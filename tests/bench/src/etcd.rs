@@ -42,7 +42,7 @@ pub(crate) enum Spread {
 pub(crate) struct Etcd {
     children: Vec<Child>,
     addresses: Vec<String>,
-    _directory: TempDir,
+    directory: TempDir,
 }
 
 impl Etcd {
@@ -57,7 +57,7 @@ impl Etcd {
             children.push(spawn(binary, directory.path(), number, *client, *peer, &peers.join(","))?);
         }
         let addresses = ports.iter().map(|(client, _)| format!("127.0.0.1:{client}")).collect();
-        let etcd = Self { children, addresses, _directory: directory };
+        let etcd = Self { children, addresses, directory };
         wait::until("etcd to have a leader", READY_TIMEOUT, || async { etcd.leader().await.map(|_| ()) }).await?;
         Ok(etcd)
     }
@@ -71,6 +71,10 @@ impl Etcd {
     /// HOST:PORT of each member, for clients.
     pub(crate) fn addresses(&self) -> &[String] {
         &self.addresses
+    }
+
+    pub(crate) fn data_directories(&self) -> Vec<PathBuf> {
+        (0..MEMBERS).map(|number| self.directory.path().join(format!("n{number}"))).collect()
     }
 
     /// Process ids.

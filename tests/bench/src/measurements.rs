@@ -6,6 +6,7 @@ pub(crate) mod large;
 pub(crate) mod large_report;
 pub(crate) mod large_data_report;
 pub(crate) mod large_data;
+pub(crate) mod etcd_api;
 pub(crate) mod capacity;
 pub(crate) mod compression;
 pub(crate) mod against;

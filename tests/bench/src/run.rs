@@ -18,7 +18,7 @@ use crate::conditions::{self, Observer};
 use crate::machine::Machine;
 use crate::measurements::against::Builds;
 use crate::measurements::redis::loads::LOADS;
-use crate::measurements::{connections, large_data, limits};
+use crate::measurements::{connections, etcd_api, large_data, limits};
 use crate::pages::goals::goals;
 use crate::pages::{page, table};
 use crate::record::Record;
@@ -74,6 +74,7 @@ async fn dispatch(arguments: &Arguments) -> Result<()> {
     let selected = benchmarks::selected(arguments)?;
     if let Some(directory) = &arguments.against
         && !arguments.names(large_data::NAME)
+        && !arguments.names_etcd_api()
     {
         return against(arguments, Builds::start(&arguments.lines, directory, arguments.guard).await?).await;
     }
@@ -91,8 +92,9 @@ async fn dispatch(arguments: &Arguments) -> Result<()> {
     }
     let Some(docs) = &arguments.publish else { return measure_and_print(arguments, &selected, &machine).await };
     ensure!(!machine.commit.is_empty(), "kv-node --version names no commit: pass --commit, or build with scripts/dist");
+    let generates_load = selected.iter().any(|benchmark| !etcd_api::includes(benchmark.name));
     ensure!(
-        env!("BUILD_PROFILE") == "release",
+        env!("BUILD_PROFILE") == "release" || !generates_load,
         "a debug build of kv-bench would limit the throughput: publish with a release build"
     );
     measure_and_publish(arguments, &selected, &machine, docs).await
@@ -126,7 +128,6 @@ async fn measure_and_print(arguments: &Arguments, selected: &[Benchmark], machin
     for benchmark in selected {
         results.update(attempt(benchmark, arguments, machine, &mut attempts).await?);
     }
-    results.tables.values().for_each(|text| println!("\n{text}"));
     println!("\n{}", table::text(&goals(&results)));
     check_phases(&results)
 }
@@ -148,9 +149,8 @@ async fn measure_and_publish(
     docs: &Path,
 ) -> Result<()> {
     let deadline = Instant::now() + arguments.time_limit();
-    let published = Record::load(&docs.join(RESULTS))?;
     // Finds a missing page or marker before any time is spent.
-    page::publish(&published, docs)?;
+    page::publish(&Record::load(&docs.join(RESULTS))?, docs)?;
     let journal = docs.join(JOURNAL);
     let tolerance = arguments.tolerance * Size { full: 1.0, smoke: SMOKE_TOLERANCE }.get();
     let mut attempts = Attempts { records: attempts::load(&journal, machine)?, tolerance };
@@ -172,7 +172,9 @@ async fn measure_and_publish(
             Err(_) => eprintln!("{} FAILED: it did not finish within {limit:.0?}", benchmark.name),
         }
     }
-    let results = attempts.merge_into(published, arguments.allow_missing)?;
+    // Another run may have published in the meantime.
+    attempts.records = attempts::load(&journal, machine)?;
+    let results = attempts.merge_into(Record::load(&docs.join(RESULTS))?, arguments.allow_missing)?;
     results.save(&docs.join(RESULTS))?;
     page::publish(&results, docs)?;
     println!("\n{}\n\nThese are the published results in {}.", table::text(&goals(&results)), docs.display());
@@ -206,6 +208,7 @@ async fn attempt(
     let began = Instant::now();
     let observer = Observer::start()?;
     let (mut record, mut run) = Box::pin(benchmark.measure(arguments, machine)).await?;
+    record.tables.values().for_each(|text| println!("\n{text}"));
     run.conditions = Some(observer.finish()?);
     run.failed = record.series().flatten().map(|sample| sample.failed).sum();
     record.runs.push(run);

@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ pub(crate) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(1800);
 pub(crate) const QUIET_INTERVAL: Duration = Duration::from_secs(2);
 /// A compaction that drops most of its input writes little, so the mean server must also use less CPU than this.
 const QUIET_CORES: f64 = 0.05;
+const STAT_BLOCK_BYTES: u64 = 512;
 const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Fails unless the disk of the temporary directory has this many bytes free.
@@ -89,6 +91,12 @@ pub(crate) fn stored_mib(directories: &[PathBuf]) -> f64 {
     let files = directories.iter().flat_map(|directory| data_files(directory));
     let bytes: u64 = files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum();
     bytes as f64 / MEBIBYTE / directories.len() as f64
+}
+
+/// Returns the disk space of a file or directory, as `du` does. Skips files that a running server deletes meanwhile.
+pub(crate) fn allocated_mib(path: &Path) -> f64 {
+    let own = path.metadata().map_or(0, |metadata| metadata.blocks() * STAT_BLOCK_BYTES) as f64 / MEBIBYTE;
+    own + fs::read_dir(path).into_iter().flatten().flatten().map(|entry| allocated_mib(&entry.path())).sum::<f64>()
 }
 
 /// Runs `work` while the SST and blob files below `directories` are evicted from the page cache at intervals.

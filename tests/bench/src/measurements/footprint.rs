@@ -240,3 +240,11 @@ pub(crate) fn usages(cluster: &Cluster) -> Result<Vec<Usage>> {
 fn kibibytes(bytes: u64) -> f64 {
     bytes as f64 / KIBIBYTE
 }
+
+/// Returns the peak resident memory, or `None` if the process has exited.
+pub(crate) fn high_water_mib(pid: u32) -> Option<f64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let field = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+    let kibibytes: f64 = field.trim().trim_end_matches(" kB").parse().ok()?;
+    Some(rounded(kibibytes / 1024.0))
+}

@@ -16,6 +16,7 @@ use crate::pages::{connection_tables, load_tables, plot, scale_tables, sizing, s
 use crate::record::Record;
 
 const END: &str = "<!-- end of figures -->";
+const ETCD_API: &str = "etcd-performance.md";
 const PERFORMANCE: &str = "performance.md";
 
 /// Updates the pages and the charts in `docs`, and the README beside it.
@@ -67,6 +68,12 @@ fn blocks(record: &Record) -> Vec<(&'static str, &'static str, String)> {
         benchmark("capacity.md", "capacity", record.capacity.as_deref().map(capacity::table)),
         benchmark("overload.md", "overload", record.overload.as_ref().map(overload_report::section)),
         benchmark("large-data.md", "large-data", record.large_data.as_ref().map(large_data_report::tables)),
+        benchmark(ETCD_API, "etcd-requests", None),
+        benchmark(ETCD_API, "etcd-list", None),
+        benchmark(ETCD_API, "etcd-events", None),
+        benchmark(ETCD_API, "etcd-large", None),
+        benchmark(ETCD_API, "etcd-hour", None),
+        benchmark(ETCD_API, "etcd-stores", None),
         benchmark("memory-node.md", "dev", None),
         benchmark("compression.md", "compression", None),
     ]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kv_tests::servers::node::NodeProcess;
 
-use crate::record::rounded;
+use crate::measurements::footprint::high_water_mib;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Written to /proc/PID/clear_refs, resets the high-water mark to the current resident memory.
@@ -81,14 +81,6 @@ impl Memory {
         };
         self.nodes.borrow_mut().values_mut().map(take).collect()
     }
-}
-
-/// Returns `None` if the process has exited.
-fn high_water_mib(pid: u32) -> Option<f64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let field = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-    let kibibytes: f64 = field.trim().trim_end_matches(" kB").parse().ok()?;
-    Some(rounded(kibibytes / 1024.0))
 }
 
 #[cfg(test)]

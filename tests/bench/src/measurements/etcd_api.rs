@@ -1,0 +1,39 @@
+//! Benchmarks the etcd API with etcd's own Go client: speed beside etcd, a large store, an hour of updates, many stores.
+//!
+//! Invariants:
+//! - every benchmark has its own servers, ports and directories;
+//! - a result is Markdown that states the sizes and durations of its run.
+//!
+//! Not here: kv's native API beside etcd (versus), the workloads and their checks (`tests/bench/etcd-load`).
+
+mod speed;
+mod size;
+mod churn;
+pub(crate) mod setup;
+mod table;
+mod generator;
+
+use anyhow::{Result, bail};
+
+use self::setup::Setup;
+
+pub(crate) const HOUR: &str = "etcd-hour";
+/// The benchmarks whose baseline is etcd or another build.
+pub(crate) const COMPARISONS: [&str; 4] = ["etcd-requests", "etcd-list", "etcd-events", HOUR];
+
+/// Returns whether this module has the benchmark.
+pub(crate) fn includes(name: &str) -> bool {
+    name.starts_with("etcd-")
+}
+
+pub(crate) async fn measure(name: &str, setup: &Setup<'_>) -> Result<String> {
+    match name {
+        "etcd-requests" => speed::requests(setup).await,
+        "etcd-list" => speed::list(setup).await,
+        "etcd-events" => speed::events(setup).await,
+        "etcd-large" => size::large_store(setup).await,
+        "etcd-stores" => size::many_stores(setup).await,
+        HOUR => churn::measure(setup).await,
+        name => bail!("the benchmark {name} is listed, but not implemented"),
+    }
+}
