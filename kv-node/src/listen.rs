@@ -43,6 +43,17 @@ fn is_kept_out(caller: IpAddr, is_secure: bool, config: &Config) -> bool {
     !(is_secure || config.open_to_the_network || caller.to_canonical().is_loopback())
 }
 
+/// Returns whether HTTP requests may address this node by a host name.
+#[cfg(not(kv_sim))]
+fn answers_to(shared: &crate::node::NodeShared, host: &str) -> bool {
+    let config = &shared.config;
+    let own =
+        [&config.http_advertise, &config.advertise].into_iter().filter_map(|address| Some(address.rsplit_once(':')?.0));
+    // DNS rebinding gains a web page nothing in a secure cluster, because the page has no credentials.
+    shared.view.load().access().is_required()
+        || own.chain(config.http_hosts.iter().map(String::as_str)).any(|name| name.eq_ignore_ascii_case(host))
+}
+
 /// Shuts down a node and its listeners gracefully. Leadership is transferred while requests are still accepted, so that
 /// they can be forwarded.
 ///

@@ -47,6 +47,11 @@ pub(crate) fn check(head: &Parts, is_call: bool, answers_to: impl Fn(&str) -> bo
     Ok(())
 }
 
+/// Protects another HTTP API of the node as REST is protected. Returns the reason for a refusal.
+pub fn check_origin(head: &Parts, answers_to: &dyn Fn(&str) -> bool) -> Result<(), String> {
+    check(head, true, answers_to).map_err(|problem| problem.0.detail)
+}
+
 /// Refuses a host name that is not this node's, which protects against DNS rebinding. `named` may have a port.
 fn check_host(named: &str, answers_to: impl Fn(&str) -> bool) -> Result<(), Problem> {
     let authority = named.parse::<Authority>().ok();

@@ -19,6 +19,7 @@ mod problem;
 mod url;
 
 pub use call::{ActionAttempt, Node};
+pub use guard::check_origin;
 pub use observer::Observer;
 pub use problem::Problem;
 pub use web::Web;

@@ -15,6 +15,7 @@ mod dumps;
 mod urls;
 mod http;
 mod grpc;
+mod etcd_json;
 mod raft;
 mod log;
 mod snapshot;
@@ -40,6 +41,7 @@ pub const TARGETS: &[Target] = &[
     urls::TARGET,
     http::TARGET,
     grpc::TARGET,
+    etcd_json::TARGET,
     raft::TARGET,
     log::TARGET,
     snapshot::TARGET,

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
-use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use futures::{FutureExt as _, StreamExt as _};
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http2::Builder;
@@ -56,6 +56,9 @@ const PENDING_RESETS_MAX: usize = 64;
 
 /// The number of connections that start or get a GOAWAY per scheduler round.
 const CONNECTIONS_PER_ROUND: usize = 16;
+
+/// A connection with this many unanswered calls combines their responses.
+const BUSY_CALLS_MIN: usize = 3;
 
 /// The HTTP/2 server of the gRPC port or an etcd port. Dropping it closes its connections.
 pub(in crate::listen) struct Http2Server {
@@ -150,6 +153,9 @@ impl Http2Server {
             sender.send();
         };
         let connection = Watchdog::new(connection, ping_interval, self.keepalive.timeout, on_progress);
+        // Counts the calls that have no response yet.
+        let calls = Arc::new(());
+        let open_calls = Arc::downgrade(&calls);
         let service = service_fn(move |mut request: Request<Incoming>| {
             awaits_request.store(false, Ordering::Relaxed);
             request.extensions_mut().insert(peer.clone());
@@ -160,8 +166,11 @@ impl Http2Server {
             }
             let uri = request.uri().clone();
             let budget = if peer.counts_as_node(&request) { &node_messages } else { &client_messages };
-            let meter = |body| if is_node { Body::new(body) } else { Body::new(budget.meter(uri, body)) };
-            routes.clone().call(request.map(meter))
+            // The JSON gateway limits its own bodies, which have no gRPC framing.
+            let is_exempt = is_node || kv_etcd::gateway::is_gateway_path(uri.path());
+            let meter = |body| if is_exempt { Body::new(body) } else { Body::new(budget.meter(uri, body)) };
+            let call = Arc::clone(&calls);
+            routes.clone().call(request.map(meter)).inspect(move |_| drop(call))
         });
         let builder = self.builder.keep_alive_interval(ping_interval).clone();
         // A token of its own, because every poll locks the token.
@@ -180,7 +189,8 @@ impl Http2Server {
                     Poll::Ready(ended) => Poll::Ready(Some(ended)),
                 });
                 let ended = pacer.pace(&mut start).await;
-                if let Some(ended) = ended { ended } else { served.as_mut().await }
+                let is_busy = || open_calls.strong_count() > BUSY_CALLS_MIN;
+                if let Some(ended) = ended { ended } else { after_other_tasks(served.as_mut(), is_busy).await }
             };
             let ended = tokio::select! {
                 biased;
@@ -195,4 +205,19 @@ impl Http2Server {
             }
         });
     }
+}
+
+/// Polls a connection, but while it is busy only after the other runnable tasks. Calls finish together, with their log
+/// entry or read round. tokio would run the connection right after each, at the cost of a system call per response.
+async fn after_other_tasks<F: Future + Unpin>(mut connection: F, is_busy: impl Fn() -> bool) -> F::Output {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        has_yielded = !has_yielded && is_busy();
+        if has_yielded {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        connection.poll_unpin(context)
+    })
+    .await
 }

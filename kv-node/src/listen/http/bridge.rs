@@ -62,12 +62,6 @@ impl kv_web::Node for Bridge {
     }
 
     fn answers_to(&self, host: &str) -> bool {
-        let config = &self.shared.config;
-        let own = [&config.http_advertise, &config.advertise]
-            .into_iter()
-            .filter_map(|address| Some(address.rsplit_once(':')?.0));
-        // DNS rebinding gains a web page nothing in a secure cluster, because the page has no credentials.
-        self.shared.view.load().access().is_required()
-            || own.chain(config.http_hosts.iter().map(String::as_str)).any(|name| name.eq_ignore_ascii_case(host))
+        crate::listen::answers_to(&self.shared, host)
     }
 }
