@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 20;
+pub const NEWEST: u32 = 21;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -112,6 +112,9 @@ pub const PATCHES: u32 = 19;
 /// Keyspaces may count revisions and serve the etcd API.
 pub const ETCD: u32 = 20;
 
+/// Users may name the etcd keyspace that serves them.
+pub const USER_ETCD_KEYSPACES: u32 = 21;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -124,7 +127,7 @@ const _: () = assert!(FIRST <= BY_ITSELF && BY_ITSELF <= NEWEST);
 const _: () = assert!(LEASE_OWNERS <= NEWEST);
 const _: () = assert!(SNAPSHOT_FIELDS <= NEWEST && EXPIRY <= NEWEST && TRANSACTIONS <= NEWEST && ACCESS <= NEWEST);
 const _: () = assert!(SPLITS <= NEWEST && LEASES <= NEWEST && SCHEDULES <= NEWEST && SETTINGS <= NEWEST);
-const _: () = assert!(REDIS <= NEWEST && ETCD <= NEWEST);
+const _: () = assert!(REDIS <= NEWEST && ETCD <= USER_ETCD_KEYSPACES && USER_ETCD_KEYSPACES <= NEWEST);
 const _: () = assert!(LINEAGE <= NEWEST && MERGED_JOURNALS <= NEWEST);
 const _: () = assert!(STAGED_TRANSACTIONS <= LARGE_REDIS && LARGE_REDIS <= NEWEST);
 const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST && ENCRYPTION_AT_REST <= NEWEST);

@@ -224,6 +224,31 @@ class Console(WithUsers):
         self.press("Preview")
         self.assert_shows(".diff", "+ Password = (hidden) + Roles = app, viewer")
 
+    def test_a_users_etcd_keyspace_is_set_checked_and_cleared(self) -> None:
+        self.addCleanup(self.rest, "DELETE /v1/users/patroni")
+        self.log_in("ann", "users")
+        self.press("New user")
+        form = self.page.locator("dialog fieldset")
+        field = form.get_by_label("etcd keyspace")
+        form.get_by_label("Name").fill("patroni")
+        field.fill("postgres")
+        self.press("Preview")
+        self.apply()
+        row = self.page.locator("#users tr", has_text="patroni")
+        expect(row).to_contain_text("postgres")
+        self.check_layout("etcd-users")
+        self.press("Edit", row)
+        expect(field).to_have_value("postgres")
+        field.fill("default")
+        self.press("Preview")
+        self.press("Apply")
+        self.assert_shows("dialog .notice", "not an etcd keyspace")
+        self.check_layout("etcd-user-refused")
+        field.fill("")
+        self.press("Preview")
+        self.apply()
+        expect(row).not_to_contain_text("postgres")
+
     def test_an_api_key_is_limited_and_a_webhook_is_tested(self) -> None:
         key_id = self.rest("POST /v1/api-keys", {"user": "app", "note": "nightly report"})["id"]
         self.addCleanup(self.rest, f"DELETE /v1/api-keys/{key_id}")

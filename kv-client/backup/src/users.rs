@@ -1,7 +1,7 @@
 //! Backs up and restores roles, tenants, and users with the hashes of their passwords and API keys.
 //!
 //! Grants refer to keyspaces by ID. A restored grant applies to the original keyspace if that still exists, and
-//! otherwise to its restored copy, under whatever name.
+//! otherwise to its restored copy, under whatever name. A user's etcd keyspace follows in the same way.
 //!
 //! Invariants: a grant is never transferred to an unrelated keyspace.
 //!
@@ -17,6 +17,7 @@ use kv_client::latest::access::{
 };
 use kv_client::latest::admin::{Keyspace, ListKeyspacesRequest};
 use kv_client::{Admin, Client};
+use kv_proto::levels::USER_ETCD_KEYSPACES;
 use kv_proto::timestamp::now_ms;
 use prost::Message;
 
@@ -114,12 +115,28 @@ impl Users {
         tenant.map(|tenant| tenant.name.as_str())
     }
 
+    /// Refuses a cluster that cannot store the users' etcd keyspaces. A node of an earlier release would drop them.
+    fn check_level(&self, level: u32) -> Result<()> {
+        let with_keyspace = self.users.iter().find(|user| !user.etcd_keyspace.is_empty());
+        let Some(user) = with_keyspace.filter(|_| level < USER_ETCD_KEYSPACES) else { return Ok(()) };
+        let why = format!("the etcd keyspace of user {} requires feature level {USER_ETCD_KEYSPACES}", user.name);
+        Err(BackupError::refused(why, "upgrade every node and run `kvctl upgrade finish`, or omit --users"))
+    }
+
+    /// Returns the current name of a user's etcd keyspace. One that was not restored keeps its name, so that the user's
+    /// clients do not reach the default keyspace instead.
+    fn etcd_keyspace(&self, user: &User, names: &BTreeMap<u32, String>) -> String {
+        let mut originals = self.keyspaces.iter().filter(|keyspace| keyspace.name == user.etcd_keyspace);
+        originals.find_map(|keyspace| names.get(&keyspace.keyspace_id)).unwrap_or(&user.etcd_keyspace).clone()
+    }
+
     /// Restores the tenants, which must exist before their keyspaces. A recreated encrypted tenant gets new keys, since
     /// backups contain none.
     pub(crate) async fn restore_tenants(&self, client: &Client, overwrite: bool) -> Result<()> {
         let admin = client.admin().latest();
-        let existing = admin.list_tenants(ListTenantsRequest {}).await.doing(|| "read tenants".to_owned())?.tenants;
-        let existing: Vec<_> = existing.into_iter().filter_map(|listing| listing.tenant).collect();
+        let listed = admin.list_tenants(ListTenantsRequest {}).await.doing(|| "read tenants".to_owned())?;
+        self.check_level(listed.feature_level)?;
+        let existing: Vec<_> = listed.tenants.into_iter().filter_map(|listing| listing.tenant).collect();
         for tenant in self.tenants.iter().filter(|tenant| !tenant.is_erased) {
             let known = existing.iter().find(|known| known.name == tenant.name);
             if known.is_some_and(|known| !overwrite || known.is_erased) {
@@ -170,13 +187,19 @@ impl Users {
                 result.kept.push(format!("user {}", user.name));
                 continue;
             }
-            self.restore_user(&admin, user, known).await?;
+            self.restore_user(&admin, user, known, &names).await?;
             result.users.push(user.name.clone());
         }
         Ok(result)
     }
 
-    async fn restore_user(&self, admin: &Admin<Latest>, user: &User, known: Option<&User>) -> Result<()> {
+    async fn restore_user(
+        &self,
+        admin: &Admin<Latest>,
+        user: &User,
+        known: Option<&User>,
+        names: &BTreeMap<u32, String>,
+    ) -> Result<()> {
         let doing = || format!("restore user {}", user.name);
         let tenant = self.tenants.iter().find(|tenant| tenant.tenant_id == user.tenant_id && !tenant.is_erased);
         let mut surplus = known.map(|known| known.roles.clone()).unwrap_or_default();
@@ -190,6 +213,7 @@ impl Users {
             remove_roles: surplus,
             tenant: Some(tenant.map(|tenant| tenant.name.clone()).unwrap_or_default()),
             operations_per_second: Some(user.operations_per_second),
+            etcd_keyspace: Some(self.etcd_keyspace(user, names)),
             ..SaveUserRequest::default()
         };
         admin.save_user(request).await.doing(doing)?;

@@ -112,6 +112,8 @@ document! {
         keys: usize = user.keys.len(),
         /// The user's rate limit; 0 for none.
         operations_per_second: u64 = user.operations_per_second,
+        /// The keyspace that serves the user on an etcd port without its own keyspace; empty for the default.
+        etcd_keyspace: String = user.etcd_keyspace.clone(),
     }
 
     /// A role.

@@ -24,6 +24,7 @@ pub mod voters;
 pub mod webhook;
 
 use kv_proto::errors::{Outcome, ServiceError};
+use kv_proto::limits::NAME_BYTES_MAX;
 use kv_proto::pb::admin::v1::{Cluster, Replica, ReplicaRole, Shard};
 
 use super::records::Records;
@@ -71,6 +72,13 @@ fn check_level(found: u32, level: u32, what: &str) -> Result<(), ServiceError> {
         return Err(refused(why));
     }
     Ok(())
+}
+
+/// Returns why no keyspace can have this name.
+fn keyspace_name_error(name: &str) -> Option<String> {
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
+    let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
+    (!is_valid).then(|| format!("must be 1 to {NAME_BYTES_MAX} characters from a-z, 0-9, '-' and '_'"))
 }
 
 fn forced(force: &[String], name: &str) -> bool {

@@ -254,6 +254,10 @@ impl AccessService for AccessApi {
 
     async fn save_user(&self, request: Request<SaveUserRequest>) -> Result<Response<SaveUserResponse>, Status> {
         self.check_rate_limit(&request, request.get_ref().operations_per_second()).await?;
+        // A catalog leader of an earlier release would ignore the etcd keyspace.
+        let (level, _) = self.admin.shared().view.load().feature_levels();
+        let checked = access::check_etcd_keyspace_level(level, request.get_ref().etcd_keyspace());
+        self.admin.audit_refusal(&request, checked).await?;
         let hashed = self.hashed(request.get_ref().clone()).await?;
         let decide = |records: &Records, message: &SaveUserRequest| {
             let (change, user) = access::save_user(records, message)?;

@@ -127,6 +127,7 @@ async fn form(name: &str, context: &PageContext) -> PageResult {
         ("setting", verb) => settings::form(verb, context).await?,
         ("schedule", verb) => backups::form(verb, context),
         ("webhook", verb) => alerts::form(verb),
+        ("user", "edit") => users::edit_user_form(context).await?,
         (noun, verb) => users::form(noun, verb, context),
     };
     form.map(|form| form.render()).ok_or_else(|| Reason::NoRoute.with("the item no longer exists: reload the page"))

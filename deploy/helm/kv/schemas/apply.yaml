@@ -23,6 +23,7 @@ users:
   roles: { type: list }
   tenant: { type: text }
   ops: { type: count }
+  etcd_keyspace: { type: text }
   password_file: { type: text }
   password_env: { type: text }
 backup_schedules:

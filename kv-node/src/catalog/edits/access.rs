@@ -3,15 +3,16 @@
 //! Not here: hashing passwords and generating API keys. Requests arrive with the hashes.
 
 use kv_proto::errors::{ServiceError, Violation};
-use kv_proto::levels::{ACCESS, CALLER_RATE_LIMITS};
+use kv_proto::levels::{ACCESS, CALLER_RATE_LIMITS, USER_ETCD_KEYSPACES};
 use kv_proto::limits::{NAME_BYTES_MAX, USER_NAME_BYTES_MAX};
 use kv_proto::pb::access::v1::{
     CreateKeyRequest, Grant, Key, NamedGrant, Role, SaveRoleRequest, SaveUserRequest, SecurityMode, UpdateKeyRequest,
     User, Verb,
 };
-use kv_proto::pb::admin::v1::Cluster;
+use kv_proto::pb::admin::v1::{Cluster, KeyspaceState};
+use kv_proto::redis_rows;
 
-use super::{check_level, levels, require_level, tenants};
+use super::{check_level, keyspace_name_error, levels, require_level, tenants};
 use crate::catalog::access::ADMIN;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};
@@ -69,6 +70,11 @@ pub fn save_user(records: &Records, request: &SaveUserRequest) -> Result<(Change
     if let Some(limit) = request.operations_per_second {
         check_rate_limit(level, limit)?;
         user.operations_per_second = limit;
+    }
+    if let Some(name) = request.etcd_keyspace.as_ref().filter(|name| **name != user.etcd_keyspace) {
+        check_etcd_keyspace_level(level, name)?;
+        check_etcd_keyspace(records, name)?;
+        user.etcd_keyspace.clone_from(name);
     }
     if known != Some(&user) {
         change.put(Record::User(user.clone()));
@@ -204,6 +210,32 @@ pub fn check_rate_limit(level: u32, operations_per_second: u64) -> Result<(), Se
         return Ok(());
     }
     check_level(level, CALLER_RATE_LIMITS, "rate limits of users and API keys")
+}
+
+/// Refuses a user's etcd keyspace while the cluster is at a feature level whose nodes would serve another keyspace.
+pub fn check_etcd_keyspace_level(level: u32, name: &str) -> Result<(), ServiceError> {
+    if name.is_empty() {
+        return Ok(());
+    }
+    check_level(level, USER_ETCD_KEYSPACES, "the etcd keyspaces of users")
+}
+
+/// Accepts a missing keyspace, because a user may be restored before its keyspace, or prepared in a standby cluster.
+fn check_etcd_keyspace(records: &Records, name: &str) -> Result<(), ServiceError> {
+    if name.is_empty() {
+        return Ok(());
+    }
+    if let Some(why) = keyspace_name_error(name) {
+        return Err(ServiceError::invalid("etcd_keyspace", why));
+    }
+    let mut live = records.keyspaces.values().filter(|keyspace| keyspace.state() != KeyspaceState::Deleting);
+    if redis_rows::database(name).is_some() || live.any(|keyspace| keyspace.name == name && keyspace.etcd.is_none()) {
+        let why = format!(
+            "names {name:?}, which is not an etcd keyspace: create another one with `kvctl keyspace create NAME --etcd`"
+        );
+        return Err(ServiceError::invalid("etcd_keyspace", why));
+    }
+    Ok(())
 }
 
 fn owner_of_key<'a>(records: &'a Records, key_id: &str) -> Result<&'a User, ServiceError> {

@@ -19,7 +19,7 @@ use kv_proto::placement;
 pub use self::settings_check::{check_create, check_request, check_update};
 use super::access::ready;
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
-use super::{REPLICAS_DEFAULT, REPLICAS_MAX, cluster, require_level, tenants};
+use super::{REPLICAS_DEFAULT, REPLICAS_MAX, cluster, keyspace_name_error, require_level, tenants};
 use crate::catalog::change::Change;
 use crate::catalog::placement::{PlacementCounts, ShardPlacement};
 use crate::catalog::records::{Record, RecordKey, Records};
@@ -310,9 +310,8 @@ fn violations(request: &CreateKeyspaceRequest, nodes: usize) -> Vec<Violation> {
     let mut add_violation =
         |field: &str, description: String| found.push(Violation { field: field.into(), description });
     let name = &request.name;
-    let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'_';
-    if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(allowed) {
-        add_violation("name", format!("must be 1 to {NAME_BYTES_MAX} characters from a-z, 0-9, '-' and '_'"));
+    if let Some(why) = keyspace_name_error(name) {
+        add_violation("name", why);
     }
     if name == SYSTEM_NAME {
         add_violation("name", format!("{SYSTEM_NAME:?} is reserved for the catalog"));

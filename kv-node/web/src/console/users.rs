@@ -10,6 +10,7 @@ use super::context::PageContext;
 use super::form::{Form, button, chosen};
 use super::parts::{Tone, card, known, state};
 use super::table::Table;
+use crate::problem::Problem;
 use crate::url;
 
 const ADMIN: &str = "admin";
@@ -43,6 +44,7 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
         .text("Name", |user| user.name.clone())
         .prose("Roles", |user| user.roles.join(", "))
         .text("Password", |user| known(user.has_password.then_some("set")))
+        .text("etcd keyspace", |user| known(Some(user.etcd_keyspace.clone()).filter(|name| !name.is_empty())))
         .right("API keys", |user| user.keys)
         .right("Limit, operations/s", |user| rate_limit(user.operations_per_second))
         .buttons(true, |user| buttons("user", &user.name));
@@ -82,6 +84,13 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
     })
 }
 
+/// Returns the form that edits a user. Its etcd keyspace is prefilled, so that an emptied field can clear it.
+pub(super) async fn edit_user_form(context: &PageContext) -> Result<Option<Form>, Problem> {
+    let users = context.call.ask(ListUsersRequest {}).await?.users;
+    let Some(user) = users.iter().find(|user| user.name == context.text("id")) else { return Ok(None) };
+    Ok(form("user", "edit", context).map(|form| form.edited("etcd keyspace", "etcd_keyspace", &user.etcd_keyspace)))
+}
+
 pub(super) fn form(noun: &str, verb: &str, context: &PageContext) -> Option<Form> {
     let name = context.text("id");
     let path = format!("/v1/{noun}s/{}", url::encode(name));
@@ -112,7 +121,8 @@ pub(super) fn form(noun: &str, verb: &str, context: &PageContext) -> Option<Form
         ("user", "new") => rate(
             new().field("Password", password("none, for a service account")).list("Roles", "roles", ""),
             "no limit",
-        ),
+        )
+        .optional("etcd keyspace", "etcd_keyspace", "etcd"),
         ("user", "edit") => {
             let form = edit().field("Password", password("unchanged")).list("Add roles", "add_roles", "");
             rate(form.list("Remove roles", "remove_roles", ""), LIMIT_UNCHANGED)

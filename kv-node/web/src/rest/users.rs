@@ -40,6 +40,8 @@ inputs! {
         tenant: Option<String>,
         /// The rate limit over all nodes. 0 means no limit.
         operations_per_second: Option<u64>,
+        /// The keyspace that serves the user on an etcd port without its own keyspace. Empty means the default.
+        etcd_keyspace: Option<String>,
     }
     struct UserChange {
         name: String,
@@ -53,6 +55,8 @@ inputs! {
         tenant: Option<String>,
         /// The rate limit over all nodes. 0 means no limit.
         operations_per_second: Option<u64>,
+        /// The keyspace that serves the user on an etcd port without its own keyspace. Empty means the default.
+        etcd_keyspace: Option<String>,
     }
     struct NewRole {
         name: String,
@@ -140,7 +144,7 @@ async fn save_user(call: &Call, request: pb::SaveUserRequest) -> RestResult<OneU
 }
 
 async fn create_user(call: Arc<Call>, input: NewUser) -> RestResult<OneUser> {
-    let NewUser { name, password, roles, tenant, operations_per_second } = input;
+    let NewUser { name, password, roles, tenant, operations_per_second, etcd_keyspace } = input;
     save_user(
         &call,
         pb::SaveUserRequest {
@@ -150,6 +154,7 @@ async fn create_user(call: Arc<Call>, input: NewUser) -> RestResult<OneUser> {
             add_roles: roles,
             tenant,
             operations_per_second,
+            etcd_keyspace,
             ..Default::default()
         },
     )
@@ -157,7 +162,16 @@ async fn create_user(call: Arc<Call>, input: NewUser) -> RestResult<OneUser> {
 }
 
 async fn update_user(call: Arc<Call>, input: UserChange) -> RestResult<OneUser> {
-    let UserChange { name, password, clear_password, add_roles, remove_roles, tenant, operations_per_second } = input;
+    let UserChange {
+        name,
+        password,
+        clear_password,
+        add_roles,
+        remove_roles,
+        tenant,
+        operations_per_second,
+        etcd_keyspace,
+    } = input;
     save_user(
         &call,
         pb::SaveUserRequest {
@@ -168,6 +182,7 @@ async fn update_user(call: Arc<Call>, input: UserChange) -> RestResult<OneUser> 
             remove_roles,
             tenant,
             operations_per_second,
+            etcd_keyspace,
             ..Default::default()
         },
     )

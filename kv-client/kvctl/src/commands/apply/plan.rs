@@ -70,6 +70,9 @@ impl Planner<'_> {
         if change.changed.flag("etcd") {
             self.check_new_etcd_keyspace(id, declared);
         }
+        if let Some(name) = change.changed.text("etcd_keyspace").filter(|name| !name.is_empty()) {
+            self.check_users_etcd_keyspace(id, name);
+        }
         self.after.insert(id.clone(), change.after());
         Some(change)
     }
@@ -88,6 +91,16 @@ impl Planner<'_> {
         for (_, field, why) in rules.into_iter().filter(|(is_broken, ..)| *is_broken) {
             self.problems.push(self.manifest.problem(id, field, why));
         }
+    }
+
+    /// Keyspaces are planned before users, and an etcd keyspace is never pruned.
+    fn check_users_etcd_keyspace(&mut self, user: &ObjectId, name: &str) {
+        let why = match self.after.get(&(Kind::Keyspace, name.to_owned())) {
+            Some(keyspace) if keyspace.flag("etcd") => return,
+            Some(_) => "is not an etcd keyspace: name one that is created with `etcd: true`",
+            None => "is neither in the file nor in the cluster",
+        };
+        self.problems.push(self.manifest.problem(user, "etcd_keyspace", format!("keyspace {name:?} {why}")));
     }
 
     fn update(&mut self, id: &ObjectId, before: &Fields, declared: &Fields) -> Option<Change> {

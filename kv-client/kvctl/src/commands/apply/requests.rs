@@ -105,6 +105,7 @@ pub(super) fn user(change: &Change) -> SaveUserRequest {
         remove_roles: before.difference(&after).cloned().collect(),
         tenant: change.changed.text("tenant").map(str::to_owned),
         operations_per_second: change.changed.number("ops"),
+        etcd_keyspace: change.changed.text("etcd_keyspace").map(str::to_owned),
         ..SaveUserRequest::default()
     }
 }

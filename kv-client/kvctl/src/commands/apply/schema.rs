@@ -111,6 +111,7 @@ impl Kind {
                 ("roles", Names, Mutable),
                 ("tenant", Text, Mutable),
                 ("ops", Count, Mutable),
+                ("etcd_keyspace", Text, Mutable),
                 ("password_file", Text, Mutable),
                 ("password_env", Text, Mutable),
             ],

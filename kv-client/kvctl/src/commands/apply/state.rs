@@ -30,8 +30,8 @@ pub(super) struct ClusterState {
     pub(super) has_cluster_secret: bool,
     /// Whether the cluster keeps the encryption keys of a deleted tenant.
     pub(super) keeps_tenant_keys: bool,
-    /// Whether the cluster's feature level allows rate limits of users.
-    pub(super) has_caller_rate_limits: bool,
+    /// The cluster's feature level, or 0 if the node is too old to report it.
+    pub(super) feature_level: u32,
     /// The tenants whose encryption keys were destroyed.
     pub(super) erased_tenants: BTreeSet<String>,
     pub(super) nodes: Vec<Node>,
@@ -58,7 +58,7 @@ impl Context {
             caller,
             has_cluster_secret: status.is_secured,
             keeps_tenant_keys: tenants.keeps_deleted_keys(),
-            has_caller_rate_limits: tenants.has_caller_rate_limits(),
+            feature_level: tenants.feature_level,
             ..ClusterState::of(&catalog)
         })
     }
@@ -157,10 +157,12 @@ fn role_fields(role: &Role, keyspaces: &Names) -> Fields {
 }
 
 fn user_fields(user: &User, tenant: &str) -> Fields {
-    Fields(
-        [("roles", names(&user.roles)), ("tenant", text(tenant)), ("ops", Value::Count(user.operations_per_second))]
-            .into(),
-    )
+    Fields(BTreeMap::from([
+        ("roles", names(&user.roles)),
+        ("tenant", text(tenant)),
+        ("ops", Value::Count(user.operations_per_second)),
+        ("etcd_keyspace", text(&user.etcd_keyspace)),
+    ]))
 }
 
 fn schedule_fields(schedule: &BackupSchedule) -> Fields {

@@ -74,6 +74,8 @@ fn problems_name_their_line_and_field() {
         (b"users:\n  a:\n    password: x", "line 3: users.a.password: unknown field"),
         (b"users:\n  a:\n    roles:", "line 3: users.a.roles: has no value"),
         (b"users:\n  a:\n    roles: [r]", "line 3: users.a.roles: role \"r\" is neither"),
+        (b"users: {a: {etcd_keyspace: k}}", "line 1: users.a.etcd_keyspace: keyspace \"k\" is neither"),
+        (b"users: {a: {etcd_keyspace: k}}\nkeyspaces: {k: }", "line 1: users.a.etcd_keyspace: keyspace \"k\" is not"),
         (b"[tenants.a]\n\nops = -1", "line 3: tenants.a.ops: expected a whole number"),
         (b"tenants: {a: {encrypted: yes}}", "line 1: tenants.a.encrypted: encryption needs a cluster secret"),
         (b"keyspaces: {a: {max_age: 500ms}}", "line 1: keyspaces.a.max_age: must be whole seconds"),

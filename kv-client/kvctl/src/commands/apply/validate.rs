@@ -4,7 +4,7 @@
 
 use kv_client::Admin;
 use kv_client::latest::{Latest, ServiceError};
-use kv_proto::levels::{CALLER_RATE_LIMITS, ETCD};
+use kv_proto::levels::{CALLER_RATE_LIMITS, ETCD, USER_ETCD_KEYSPACES};
 use kv_proto::pb::admin::v1::{BackupSchedule, CreateBackupScheduleRequest};
 use kv_proto::timestamp::now_ms;
 
@@ -15,7 +15,7 @@ use super::requests;
 use super::schema::{Kind, ObjectId};
 use super::state::ClusterState;
 use super::value::Value;
-use crate::commands::security::user::RATE_LIMITS;
+use crate::commands::security::user::{ETCD_KEYSPACES, RATE_LIMITS};
 use crate::io::exit::{Explain as _, Failure, upgrade_needed};
 
 /// Rewrites the file's settings as the cluster would store them, since only nodes know their types.
@@ -71,8 +71,8 @@ pub(super) async fn rehearse(
                 // The cluster looks for conflicts last, and still has the schedules that the plan deletes or replaces.
                 error.filter(|error| !(frees_schedule && is_conflict(error)))
             }
-            (Kind::User, _) if !state.has_caller_rate_limits && change.changed.number("ops").unwrap_or(0) > 0 => {
-                problems.push(manifest.problem(&change.id, "ops", upgrade_needed(RATE_LIMITS, CALLER_RATE_LIMITS)));
+            (Kind::User, _) => {
+                problems.extend(unsupported_user_fields(manifest, change, state.feature_level));
                 None
             }
             _ => None,
@@ -82,6 +82,19 @@ pub(super) async fn rehearse(
         }
     }
     Ok(problems)
+}
+
+/// Reports the fields of a user that need a higher feature level.
+fn unsupported_user_fields(manifest: &Manifest, change: &Change, level: u32) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if level < CALLER_RATE_LIMITS && change.changed.number("ops").unwrap_or(0) > 0 {
+        problems.push(manifest.problem(&change.id, "ops", upgrade_needed(RATE_LIMITS, CALLER_RATE_LIMITS)));
+    }
+    if level < USER_ETCD_KEYSPACES && change.changed.text("etcd_keyspace").is_some_and(|name| !name.is_empty()) {
+        let why = upgrade_needed(ETCD_KEYSPACES, USER_ETCD_KEYSPACES);
+        problems.push(manifest.problem(&change.id, "etcd_keyspace", why));
+    }
+    problems
 }
 
 fn service_error(error: &kv_client::Error) -> Option<ServiceError> {

@@ -1,10 +1,11 @@
-//! `kvctl user`: manages the cluster's users, with their passwords, roles and rate limits.
+//! `kvctl user`: manages the cluster's users, with their passwords, roles, rate limits and etcd keyspaces.
 
 use std::io::IsTerminal as _;
 
 use clap::Subcommand;
 use kv_client::latest::access::{DeleteUserRequest, ListTenantsRequest, ListUsersRequest, SaveUserRequest, User};
-use kv_proto::levels::CALLER_RATE_LIMITS;
+use kv_proto::levels::{CALLER_RATE_LIMITS, USER_ETCD_KEYSPACES};
+use kv_proto::pb::admin::v1::ListKeyspacesRequest;
 use kv_view::access::{UserView, rate_limit};
 use kv_view::human;
 use serde_json::json;
@@ -17,6 +18,9 @@ use crate::io::password;
 
 /// The feature's name in the error of a cluster that is not fully upgraded.
 pub(crate) const RATE_LIMITS: &str = "rate limits of users and API keys";
+
+/// Like [`RATE_LIMITS`], for `--etcd-keyspace`.
+pub(crate) const ETCD_KEYSPACES: &str = "the etcd keyspaces of users";
 
 /// Subcommands of `user`.
 #[derive(Clone, Debug, Subcommand)]
@@ -43,8 +47,11 @@ pub(crate) enum UserCommand {
         /// Rate limit in operations per second, over all nodes; 0 for no limit
         #[arg(long, value_name = "N")]
         ops: Option<u64>,
+        /// The user's keyspace on etcd ports that have none of their own; '' for the default
+        #[arg(long, value_name = "KEYSPACE")]
+        etcd_keyspace: Option<String>,
     },
-    /// Change a user's roles, password or rate limit
+    /// Change a user's roles, password, rate limit or etcd keyspace
     Update {
         /// User name
         name: String,
@@ -60,6 +67,9 @@ pub(crate) enum UserCommand {
         /// Rate limit in operations per second, over all nodes; 0 for no limit
         #[arg(long, value_name = "N")]
         ops: Option<u64>,
+        /// The user's keyspace on etcd ports that have none of their own; '' for the default
+        #[arg(long, value_name = "KEYSPACE")]
+        etcd_keyspace: Option<String>,
     },
     /// Delete a user and the user's API keys
     #[command(visible_alias = "rm")]
@@ -78,7 +88,8 @@ impl Context {
                 let json = json!({ "users": users.iter().map(UserView::of).collect::<Vec<_>>() });
                 self.output.show(json, |style| table(&users).render(style))?;
             }
-            UserCommand::Create { name, roles, admin, tenant, no_password, ops } => {
+            UserCommand::Create { name, roles, admin, tenant, no_password, ops, etcd_keyspace } => {
+                self.check_etcd_keyspace(etcd_keyspace.as_deref()).await?;
                 self.check_rate_limit(*ops).await?;
                 let mut add_roles = roles.clone();
                 add_roles.extend(admin.then(|| "admin".to_owned()));
@@ -90,11 +101,13 @@ impl Context {
                     add_roles,
                     tenant: tenant.clone(),
                     operations_per_second: *ops,
+                    etcd_keyspace: etcd_keyspace.clone(),
                     ..Default::default()
                 };
                 self.save_user(&format!("create user {name}"), request, "is created").await?;
             }
-            UserCommand::Update { name, add_role, remove_role, password, ops } => {
+            UserCommand::Update { name, add_role, remove_role, password, ops, etcd_keyspace } => {
+                self.check_etcd_keyspace(etcd_keyspace.as_deref()).await?;
                 self.check_rate_limit(*ops).await?;
                 let request = SaveUserRequest {
                     name: name.clone(),
@@ -102,6 +115,7 @@ impl Context {
                     add_roles: add_role.clone(),
                     remove_roles: remove_role.clone(),
                     operations_per_second: *ops,
+                    etcd_keyspace: etcd_keyspace.clone(),
                     ..Default::default()
                 };
                 self.save_user(&format!("change user {name}"), request, "is changed").await?;
@@ -134,10 +148,33 @@ impl Context {
         Err(Failure::no("REFUSED", upgrade_needed(RATE_LIMITS, CALLER_RATE_LIMITS)))
     }
 
+    /// Fails if the cluster cannot store a user's etcd keyspace, which a node of an earlier release would silently ignore.
+    async fn check_etcd_keyspace(&self, name: Option<&str>) -> Result<(), Failure> {
+        if name.is_none_or(str::is_empty) {
+            return Ok(());
+        }
+        let listed = self.admin().list_tenants(ListTenantsRequest {}).await;
+        if listed.map_err(|error| error.read("read the feature level"))?.feature_level >= USER_ETCD_KEYSPACES {
+            return Ok(());
+        }
+        Err(Failure::no("REFUSED", upgrade_needed(ETCD_KEYSPACES, USER_ETCD_KEYSPACES)))
+    }
+
+    /// Points out a possible misspelling. A caller that may not list keyspaces gets no note.
+    async fn note_missing_etcd_keyspace(&self, name: &str) {
+        let Ok(listed) = self.admin().list_keyspaces(ListKeyspacesRequest {}).await else { return };
+        if !listed.keyspaces.iter().filter_map(|listing| listing.keyspace.as_ref()).any(|found| found.name == name) {
+            self.output.note(&format!("keyspace {name} does not exist yet: run `kvctl keyspace create {name} --etcd`"));
+        }
+    }
+
     async fn save_user(&self, doing: &str, request: SaveUserRequest, done: &str) -> Result<(), Failure> {
         let saved = self.write(doing, self.admin().save_user(request)).await?;
         self.note_unreached(&saved.unreached_node_ids);
         let user = saved.user.unwrap_or_default();
+        if !user.etcd_keyspace.is_empty() {
+            self.note_missing_etcd_keyspace(&user.etcd_keyspace).await;
+        }
         let name = user.name.clone();
         self.output.show(json!({ "user": UserView::of(&user) }), |_| format!("user {name} {done}"))
     }
@@ -162,17 +199,23 @@ fn new_password(name: &str) -> Result<String, Failure> {
 }
 
 fn table(users: &[User]) -> Grid {
-    let mut grid = Grid::new(&["NAME", "ROLES", "PASSWORD", ">API KEYS", ">OPS/S LIMIT"]);
+    let shows_etcd = users.iter().any(|user| !user.etcd_keyspace.is_empty());
+    let mut columns = vec!["NAME", "ROLES", "PASSWORD", ">API KEYS", ">OPS/S LIMIT"];
+    columns.extend(shows_etcd.then_some("ETCD KEYSPACE"));
+    let mut grid = Grid::new(&columns);
     for user in users {
         let roles = if user.roles.is_empty() { human::NOTHING.to_owned() } else { user.roles.join(", ") };
         let password = if user.password_hash.is_empty() { human::NOTHING } else { "set" };
-        grid.row(vec![
+        let etcd_keyspace = if user.etcd_keyspace.is_empty() { human::NOTHING } else { &user.etcd_keyspace };
+        let mut row = vec![
             Text::from(&user.name),
             roles.into(),
             password.into(),
             user.keys.len().into(),
             rate_limit(user.operations_per_second).into(),
-        ]);
+        ];
+        row.extend(shows_etcd.then(|| Text::from(etcd_keyspace)));
+        grid.row(row);
     }
     grid
 }

@@ -42,6 +42,7 @@ pub(super) fn resolve(
 ) -> Result<CreateKeyspaceRequest, ServiceError> {
     let mut resolved = request.clone();
     if !request.etcd {
+        check_no_etcd_user(records, &request.name)?;
         return Ok(resolved);
     }
     check_etcd_level(levels::of_cluster(&cluster(records)?).0, request)?;
@@ -60,6 +61,17 @@ pub(super) fn resolve(
         resolved.retention_seconds = DEFAULT_RETENTION_SECONDS;
     }
     Ok(resolved)
+}
+
+/// Refuses an ordinary keyspace under a name at which a user expects an etcd keyspace.
+fn check_no_etcd_user(records: &Records, name: &str) -> Result<(), ServiceError> {
+    let Some(user) = records.users.values().find(|user| !name.is_empty() && user.etcd_keyspace == name) else {
+        return Ok(());
+    };
+    Err(refused(format!(
+        "{name:?} is the etcd keyspace of user {:?}: create it with --etcd, or use another name",
+        user.name
+    )))
 }
 
 /// Checks an update that has turned `before` into `keyspace`, and applies it to the etcd state, if there is one.
