@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 from urllib.parse import quote
 
@@ -150,6 +151,9 @@ class Data(WithUsers):
         self.assert_shows("#audit", "CreateKeyspace")
         expect(self.page.locator("#audit .bad").first).to_be_visible()
         self.check_layout("audit-lines")
+        self.page.get_by_label("Keyspace", exact=True).fill("audited")
+        self.press("Find")
+        expect(self.page.locator("#audit td:nth-child(4)")).to_have_text(3 * [re.compile("audited")])
         self.page.get_by_label("Key", exact=True).fill("order/7")
         self.press("Find")
         expect(self.page.locator("#audit td:nth-child(4)")).to_have_text(["audited"])

@@ -54,7 +54,7 @@ struct Shared {
     directory: Arc<Mutex<AuditFiles>>,
     lost: Arc<AtomicU64>,
     mark: Arc<Mutex<AuditMark>>,
-    refused: Mutex<BTreeMap<[String; 3], RepeatedDenial>>,
+    refused: Mutex<BTreeMap<[String; 4], RepeatedDenial>>,
     noted: Mutex<BTreeMap<u64, Instant>>,
 }
 
@@ -122,10 +122,10 @@ impl Audit {
             }
             !is_over
         });
-        let mut same = [event.who.clone(), event.from.clone(), event.does.clone()];
+        let mut same = [event.who.clone(), event.from.clone(), event.keyspace.clone(), event.does.clone()];
         if refused.len() >= DISTINCT_DENIALS_MAX && !refused.contains_key(&same) {
             // A client may be inventing names, so group further denials by method alone.
-            same = [String::new(), String::new(), event.does.clone()];
+            same = [String::new(), String::new(), String::new(), event.does.clone()];
         }
         if let Some(refused) = refused.get_mut(&same) {
             refused.again += 1;

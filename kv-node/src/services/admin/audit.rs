@@ -18,6 +18,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::AdminApi;
+use super::subjects::changes_keyspace;
 use crate::cluster::peers::timed;
 use crate::security::audit::chain::{ChainVerifier, Event, Line};
 use crate::security::audit::keyed;
@@ -97,7 +98,9 @@ impl AdminApi {
                 event.mark().is_none()
                     && event.time_ms >= request.since_ms
                     && (request.until_ms == 0 || event.time_ms < request.until_ms)
-                    && (request.keyspace.is_empty() || event.keyspace == request.keyspace)
+                    && (request.keyspace.is_empty()
+                        || event.keyspace == request.keyspace
+                        || changes_keyspace(event, &request.keyspace))
                     && (request.key.is_empty() || keys.iter().any(|key| event.keys.contains(key)))
                     && (request.text.is_empty() || texts.iter().any(|text| has_match(text, &request.text)))
             };

@@ -16,6 +16,7 @@ use kv_proto::pb::admin::v1::{
 };
 
 use self::values::pairs;
+use crate::security::audit::chain::Event;
 
 /// A request that changes the cluster.
 pub(in crate::services) trait AuditSubject {
@@ -23,6 +24,12 @@ pub(in crate::services) trait AuditSubject {
     const CALL: &'static str;
     /// Formats the audited fields as `name=value` pairs. `hides_keys` omits the fields that hold users' keys.
     fn about(&self, hides_keys: bool) -> String;
+}
+
+/// Returns whether an event records the creation, a change or the deletion of a keyspace.
+pub(super) fn changes_keyspace(event: &Event, keyspace: &str) -> bool {
+    let calls = [CreateKeyspaceRequest::CALL, UpdateKeyspaceRequest::CALL, DeleteKeyspaceRequest::CALL];
+    calls.contains(&event.does.as_str()) && event.on.starts_with(&pairs(&[("name", &keyspace.to_owned())]))
 }
 
 impl AuditSubject for SplitShardRequest {
@@ -47,7 +54,7 @@ macro_rules! subjects {
 }
 
 subjects! {
-    SaveUserRequest "SaveUser": name create add_roles remove_roles operations_per_second;
+    SaveUserRequest "SaveUser": name create add_roles remove_roles operations_per_second etcd_keyspace;
     DeleteUserRequest "DeleteUser": name;
     SaveRoleRequest "SaveRole": name create add remove;
     DeleteRoleRequest "DeleteRole": name;

@@ -69,7 +69,8 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
     let content = if context.bytes("verify").is_some() { verification(context).await? } else { lines(context).await? };
     Ok(html! {
         form.bar role="search" {
-            input type="search" name="q" value=(context.text("q")) aria-label="Text" placeholder="User, action, subject, address or outcome; \"exact word\"";
+            input type="search" name="q" value=(context.text("q")) aria-label="Text" placeholder="Text in any column, or an \"exact word\"";
+            input type="search" name="keyspace" value=(context.text("keyspace")) aria-label="Keyspace" placeholder="Keyspace";
             input type="search" name="key" value=(context.text("key")) aria-label="Key" placeholder="Exact key, in an audited keyspace";
             button.primary { "Find" }
         }
@@ -80,6 +81,7 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
 async fn lines(context: &PageContext) -> PageResult {
     let request = QueryAuditRequest {
         text: context.text("q").trim().to_owned(),
+        keyspace: context.text("keyspace").trim().to_owned(),
         key: context.bytes("key").unwrap_or_default().to_vec().into(),
         limit: LINES_MAX,
         ..Default::default()

@@ -32,6 +32,9 @@ pub(crate) enum AuditCommand {
         /// Only events newer than this
         #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
         since: Option<Duration>,
+        /// Only this keyspace's events: its key accesses, denied requests, creation, changes and deletion
+        #[arg(long, value_name = "KEYSPACE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        only: Option<String>,
         /// Only events for this key, in --key-encoding
         #[arg(long, value_name = "KEY")]
         key: Option<String>,
@@ -47,11 +50,13 @@ impl Context {
     /// Runs `audit`.
     pub(crate) async fn audit(&self, command: &AuditCommand) -> Result<Exit, Failure> {
         match command {
-            AuditCommand::Query { text, word, since, key, limit } => {
+            AuditCommand::Query { text, word, since, only, key, limit } => {
                 let ago = since.map_or(0, |since| timestamp::now_ms().saturating_sub(millis(since)));
                 let key = key.as_ref().map(|key| self.key(key)).transpose()?.unwrap_or_default();
                 let text = if *word && !text.is_empty() { format!("\"{text}\"") } else { text.clone() };
-                let request = QueryAuditRequest { since_ms: ago, text, key, limit: *limit, ..Default::default() };
+                let keyspace = only.clone().unwrap_or_default();
+                let request =
+                    QueryAuditRequest { since_ms: ago, text, keyspace, key, limit: *limit, ..Default::default() };
                 let found =
                     self.admin().query_audit(request).await.map_err(|error| error.read("read the audit log"))?;
                 self.note_missing(&found.unreached_node_ids);
