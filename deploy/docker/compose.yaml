@@ -17,6 +17,7 @@ x-node: &node
     KV_MEMORY_BUDGET: 512MiB
     KV_OPEN_TO_THE_NETWORK: "true"
     KV_REDIS_LISTEN: "[::]:6379"
+    KV_ETCD_LISTEN: "[::]:2379"
 
 # The published ports are those of scripts/cluster, where kvctl connects by default.
 services:
@@ -25,17 +26,17 @@ services:
     build: { context: ../.., dockerfile: deploy/docker/Dockerfile }
     command: ["--advertise=kv-1:7001", "--http-advertise=kv-1:7101"]
     volumes: ["kv-1:/var/lib/kv"]
-    ports: ["127.0.0.1:7001:7001", "127.0.0.1:7101:7101", "127.0.0.1:7201:6379"]
+    ports: ["127.0.0.1:7001:7001", "127.0.0.1:7101:7101", "127.0.0.1:7201:6379", "127.0.0.1:7401:2379"]
   kv-2:
     <<: *node
     command: ["--advertise=kv-2:7001", "--http-advertise=kv-2:7101"]
     volumes: ["kv-2:/var/lib/kv"]
-    ports: ["127.0.0.1:7002:7001", "127.0.0.1:7102:7101", "127.0.0.1:7202:6379"]
+    ports: ["127.0.0.1:7002:7001", "127.0.0.1:7102:7101", "127.0.0.1:7202:6379", "127.0.0.1:7402:2379"]
   kv-3:
     <<: *node
     command: ["--advertise=kv-3:7001", "--http-advertise=kv-3:7101"]
     volumes: ["kv-3:/var/lib/kv"]
-    ports: ["127.0.0.1:7003:7001", "127.0.0.1:7103:7101", "127.0.0.1:7203:6379"]
+    ports: ["127.0.0.1:7003:7001", "127.0.0.1:7103:7101", "127.0.0.1:7203:6379", "127.0.0.1:7403:2379"]
 
 volumes:
   kv-1:

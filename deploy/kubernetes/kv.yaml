@@ -1,4 +1,4 @@
-# Generated from deploy/helm/kv by scripts/manifests (da7b39bc8d5f1506).
+# Generated from deploy/helm/kv by scripts/manifests (b2fc42cf93370649).
 # A secure three-node cluster. It needs the Secret `kv` and your image. See docs/kubernetes.md.
 apiVersion: policy/v1
 kind: PodDisruptionBudget

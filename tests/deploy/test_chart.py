@@ -71,6 +71,16 @@ class Chart(unittest.TestCase):
             "backup.schedule.keep=long": "backup.schedule.keep must be a duration",
             "resources.limits.memory=1Gi": "resources.limits.memory must be at least 1280Mi",
             "resources.limit.memory=2Gi": "limit.* not allowed",
+            "settings.etcd_listen=0.0.0.0:2379": "set etcd.enabled or etcd.stores",
+            "settings.tls_client_ca=/ca,tls.clientCaSecretName=ca": "settings.tls_client_ca is managed",
+            "etcd.stores.a.prot=2381": "prot.* not allowed",
+            "etcd.stores.a.port=80": "port.*1,?024",
+            "etcd.stores.A.port=2381": "etcd.stores.A needs another name",
+            "etcd.stores.a.port=7001": "etcd.stores.a.port is the port of gRPC",
+            "etcd.stores.a.port=2379,etcd.enabled=true": "etcd.stores.a.port is the port of etcd.enabled",
+            "etcd.stores.a.port=2381,etcd.stores.b.port=2381": "etcd.stores.b.port is the port of etcd.stores.a",
+            "etcd.stores.a.clients[0].ipBlock.cidr=192.0.2.0/24": "etcd.stores.a.clients needs the port",
+            "etcd.clients[0].ipBlock.cidr=192.0.2.0/24": "etcd.clients needs the port",
             "ingress.enabled=true": "ingress.host is required",
             "memory.budget=64Mi,tls.certManager.enabled=true": "at least 128Mi\n.*issuerRef.name is required",
         }.items():
@@ -84,6 +94,7 @@ class Chart(unittest.TestCase):
             "apply: {settings: {log: off}}": "apply.settings.log",
             "apply: {keyspaces: {orders: {split_keys: [007]}}}": "apply.keyspaces.orders.split_keys",
             "apply: {users: {ann: {tenant: no}}}": "apply.users.ann.tenant",
+            "etcd: {stores: {no: {port: 2381}}}": "etcd.stores.false",
             "apply: {tenants: {no: {}}}": "apply.tenants.false",
         }.items():
             with self.subTest(values), self.assertRaisesRegex(AssertionError, f"- {path} .* in quotes"):
@@ -177,7 +188,7 @@ class Chart(unittest.TestCase):
             self.assertTrue(all(rule["from"] for rule in rules))
             return [[one["port"] for one in rule["ports"]] for rule in rules]
 
-        self.assertEqual(ports(), [[7001], [7001, 7101, 6379, 6380], [7101]])
+        self.assertEqual(ports(), [[7001], [2379, 2381, 7001, 7101, 6379, 6380], [7101]])
         self.assertEqual(ports("--set-json=networkPolicy.clients=[],networkPolicy.scrapers=[]"), [[7001]])
 
     @unittest.skipUnless(shutil.which("promtool"), "needs Prometheus")

@@ -13,8 +13,22 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from containers import DEPLOY, pod, pods, services, with_own_ports
-from nodes import BINARIES, NET, ROOT, Node, cluster_of, kvctl, load, placements, plain_node, redis_ping, run, until
-from ports import grpc_port, http_port, redis_port
+from nodes import (
+    BINARIES,
+    NET,
+    ROOT,
+    Node,
+    cluster_of,
+    get,
+    kvctl,
+    load,
+    placements,
+    plain_node,
+    redis_ping,
+    run,
+    until,
+)
+from ports import etcd_port, grpc_port, http_port, redis_port
 from tiers import long_tier
 
 TOOLS = Path(sys.executable).parent
@@ -115,7 +129,7 @@ class Startup(unittest.TestCase):
         self.assertEqual(Path(build["context"], build["dockerfile"]), DEPLOY / "docker/Dockerfile")
         for service in config["services"].values():
             published = {port["target"]: port["host_ip"] for port in service["ports"]}
-            self.assertEqual(published, dict.fromkeys((7001, 7101, 6379), "127.0.0.1"))
+            self.assertEqual(published, dict.fromkeys((7001, 7101, 6379, 2379), "127.0.0.1"))
             budget = int(service["environment"]["KV_MEMORY_BUDGET"].removesuffix("MiB")) << 20
             self.assertGreater(int(service["mem_limit"]), 1.25 * budget)
 
@@ -138,6 +152,7 @@ class Startup(unittest.TestCase):
                 self.assertEqual([kvctl([node], "get", "greeting").strip() for node in nodes], 3 * ["hello"])
                 if make is services:
                     self.assertEqual(run("redis-cli", "-h", nodes[0].host, "-p", str(redis_port()), "ping"), "PONG\n")
+                    self.assertIn("etcdserver", get(f"http://{nodes[0].host}:{etcd_port(2379)}/version"))
 
     @long_tier("needs nss_wrapper")
     @unittest.skipUnless(os.environ.get("NSS_WRAPPER"), "needs nss_wrapper")

@@ -16,6 +16,9 @@ annotations: { team: storage }
 service: { type: LoadBalancer, annotations: { team: storage }, loadBalancerSourceRanges: [192.0.2.0/24] }
 ingress: { enabled: true, host: kv.example, className: nginx, tlsSecretName: console, annotations: { team: storage } }
 redis: { clusterEnabled: true }
+etcd:
+  enabled: true
+  stores: { events: { port: 2381 } }
 tls:
   extraNames: [kv.example]
   certManager: { enabled: true, issuerRef: { name: internal } }

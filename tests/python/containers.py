@@ -7,7 +7,7 @@ from pathlib import Path
 import yaml
 
 from nodes import BINARIES, NET, ROOT, Json, Node, run
-from ports import grpc_port, http_port, redis_cluster_port, redis_port
+from ports import ETCD_PORTS, etcd_port, grpc_port, http_port, redis_cluster_port, redis_port
 
 DEPLOY = ROOT / "deploy"
 ZONE_LABEL = "topology.kubernetes.io/zone"
@@ -16,6 +16,7 @@ ZONE_LABEL = "topology.kubernetes.io/zone"
 def with_own_ports(text: str) -> str:
     """Replaces the default ports, which the files of deploy/ name, with those of this process."""
     own = {"7001": grpc_port(), "7101": http_port(), "6379": redis_port(), "6380": redis_cluster_port()}
+    own |= {str(port): etcd_port(port) for port in ETCD_PORTS}
     return re.sub(r":(\d+)\b", lambda port: f":{own.get(port[1], port[1])}", text)
 
 

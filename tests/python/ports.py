@@ -3,7 +3,7 @@
 A process reserves a block of ports by binding the block's first port, so suites can run side by side. The blocks lie
 above the ports of the Rust tests, and below the kernel's range for outgoing connections.
 
-Nodes differ by their loopback addresses, so all nodes of a process use the same four ports.
+Nodes differ by their loopback addresses, so all nodes of a process use the same ports.
 """
 
 import atexit
@@ -15,6 +15,9 @@ from functools import cache
 
 BLOCK_PORTS = 50
 BLOCKS = range(30_000, 32_700, BLOCK_PORTS)
+
+# The etcd ports that the files of deploy/ and the manual name.
+ETCD_PORTS = (2379, 2381)
 
 
 def reserve(port: int) -> socket.socket | None:
@@ -73,9 +76,14 @@ def redis_cluster_port() -> int:
     return first_port() + 4
 
 
+def etcd_port(default: int) -> int:
+    """This process's replacement for one of ETCD_PORTS."""
+    return first_port() + 5 + ETCD_PORTS.index(default)
+
+
 @cache
 def spare_ports() -> Iterator[int]:
-    return itertools.cycle(range(redis_cluster_port() + 1, first_port() + BLOCK_PORTS))
+    return itertools.cycle(range(etcd_port(ETCD_PORTS[-1]) + 1, first_port() + BLOCK_PORTS))
 
 
 def spare_port() -> int:

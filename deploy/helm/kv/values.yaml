@@ -71,10 +71,21 @@ redis:
   # Port 6380, for Redis Cluster clients.
   clusterEnabled: false
 
+etcd:
+  # Port 2379, which serves each user's etcd_keyspace, or else the keyspace `etcd`.
+  enabled: false
+  # NetworkPolicy peers that may connect only to port 2379.
+  clients: []
+  # etcd keyspaces, which the setup Job creates. Their other fields, tenants and users belong in `apply`. A store may
+  # have its own `port`, and `clients` for that port, as in `events: { port: 2381 }`. A new port restarts the pods.
+  stores: {}
+
 tls:
   clusterDomain: cluster.local
   # DNS names for the certificates, besides those of the Services and pods.
   extraNames: []
+  # An existing Secret with the CAs of client certificates under the key `ca.crt`. Each can name any user.
+  clientCaSecretName: ""
   certManager:
     enabled: false
     issuerRef:

@@ -32,6 +32,9 @@ grpc: 7001
 http: 7101
 {{ if .Values.redis.enabled }}redis: 6379{{ end }}
 {{ if .Values.redis.clusterEnabled }}redis-cluster: 6380{{ end }}
+{{- range $name, $etcd := include "kv.etcdPorts" . | fromYaml }}
+{{ $name }}: {{ $etcd.port }}
+{{- end }}
 {{- end }}
 
 {{/* The names that clients may dial, comma-separated. Takes `root`, `namespace` and `pod`. */}}
@@ -48,6 +51,9 @@ http: 7101
 {{/* The document for `kvctl apply`; empty if there is nothing to apply. */}}
 {{- define "kv.apply" -}}
 {{- $document := (include "kv.checkedValues" . | fromJson).apply }}
+{{- range $keyspace, $_ := (.Values.etcd).stores }}
+{{- $_ := merge $document (dict "keyspaces" (dict $keyspace (dict "etcd" true))) }}
+{{- end }}
 {{- if .Values.monitoring.enabled }}
 {{- $name := print (include "kv.name" .) "-metrics" }}
 {{- $_ := merge $document (dict "roles" (dict $name (dict "grants" (list "observe")))) }}

@@ -24,6 +24,13 @@ spec:
         - port: {{ . }}
         {{- end }}
     {{- end }}
+    {{- range include "kv.etcdPorts" . | fromYaml }}
+    {{- if .clients }}
+    - from: {{- toYaml .clients | nindent 8 }}
+      ports:
+        - port: {{ .port }}
+    {{- end }}
+    {{- end }}
     {{- with .Values.networkPolicy.scrapers }}
     - from: {{- toYaml . | nindent 8 }}
       ports:

@@ -103,6 +103,12 @@ spec:
             - { name: KV_TLS_CERT, value: /etc/kv-tls/tls.crt }
             - { name: KV_TLS_KEY, value: /etc/kv-tls/tls.key }
             {{- end }}
+            {{- if .Values.tls.clientCaSecretName }}
+            - { name: KV_TLS_CLIENT_CA, value: /etc/kv-client-ca/ca.crt }
+            {{- end }}
+            {{- with include "kv.etcdListen" . }}
+            - { name: KV_ETCD_LISTEN, value: {{ quote . }} }
+            {{- end }}
             {{- with .Values.backup.region }}
             - { name: AWS_REGION, value: {{ quote . }} }
             {{- end }}
@@ -119,7 +125,7 @@ spec:
           args:
             - --advertise=$(POD).$(DOMAIN):7001
             - --http-advertise=$(POD).$(DOMAIN):7101
-            {{- range $protocol, $port := omit $ports "grpc" "http" }}
+            {{- range $protocol, $port := pick $ports "redis" "redis-cluster" }}
             - --{{ $protocol }}-listen=[::]:{{ $port }}
             {{- end }}
             - --bootstrap
@@ -167,6 +173,9 @@ spec:
             {{- if .Values.tls.certManager.enabled }}
             - { name: tls, mountPath: /etc/kv-tls, readOnly: true }
             {{- end }}
+            {{- if .Values.tls.clientCaSecretName }}
+            - { name: kv-client-ca, mountPath: /etc/kv-client-ca, readOnly: true }
+            {{- end }}
             {{- if .Values.backup.roleArn }}
             - { name: identity, mountPath: /etc/kv-identity, readOnly: true }
             {{- end }}
@@ -183,6 +192,11 @@ spec:
         {{- if .Values.tls.certManager.enabled }}
         - name: tls
           secret: { secretName: {{ $name }}-tls, defaultMode: 0440 }
+        {{- end }}
+        {{- with .Values.tls.clientCaSecretName }}
+        # Only the certificate, because the Secret may also hold the CA's key.
+        - name: kv-client-ca
+          secret: { secretName: {{ quote . }}, items: [{ key: ca.crt, path: ca.crt }] }
         {{- end }}
         {{- if .Values.backup.roleArn }}
         - name: identity
