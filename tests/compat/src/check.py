@@ -10,6 +10,7 @@ import chart
 import client
 import cookbook
 import data
+import etcd_data
 import features
 import keys
 import rest
@@ -27,6 +28,7 @@ PARTS: dict[str, Callable[[Version], Iterator[Finding]]] = {
     "data": data.check,
     "features": features.check,
     "keys": keys.check,
+    "etcd": etcd_data.check,
     "apply": apply.check,
     "chart": chart.check,
     "outage": partial(scenario.check, "outage"),

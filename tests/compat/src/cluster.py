@@ -53,6 +53,7 @@ class Cluster:
             "KV_BASE_HTTP_PORT": str(self.ports.http),
             "KV_BASE_REDIS_PORT": str(self.ports.redis),
             "KV_BASE_REDIS_CLUSTER_PORT": str(self.ports.redis_cluster),
+            "KV_BASE_ETCD_PORT": str(self.ports.etcd),
             "KV_ENDPOINTS": ",".join(self.endpoints()),
             # The default depends on the number of CPU cores.
             "KV_DEFAULT_SHARDS": "1",

@@ -26,6 +26,7 @@ class Ports:
     http: int
     redis: int
     redis_cluster: int
+    etcd: int
     unused: int
 
 
@@ -37,7 +38,7 @@ def reserved(*, for_archive: bool) -> Iterator[Ports]:
         if for_archive:
             reservations.enter_context(await_archive_ports())
             grpc, http = ARCHIVE_GRPC_BASE, ARCHIVE_HTTP_BASE
-        yield Ports(grpc, http, redis=base + 20, redis_cluster=base + 30, unused=base)
+        yield Ports(grpc, http, redis=base + 20, redis_cluster=base + 30, etcd=base + 40, unused=base)
 
 
 def await_archive_ports() -> socket.socket:

@@ -9,6 +9,7 @@ import apply
 import chart
 import cookbook
 import data
+import etcd_data
 import features
 import rest
 import scenario
@@ -26,6 +27,7 @@ PARTS: dict[str, Callable[[Version, Path], None]] = {
     "rest": rest.record,
     "data": data.record,
     "features": features.record,
+    "etcd": etcd_data.record,
     "apply": apply.record,
     "chart": chart.record,
     "cookbook": cookbook.record,
@@ -43,8 +45,9 @@ def main() -> None:
     if not chosen.commit.isalnum():
         options.error(f"{chosen.commit} is not a commit hash")
     version = Version.chosen(chosen)
-    # The schema and the error reasons are read from the working tree.
-    if version.run(f"git diff --quiet {chosen.commit} -- {' '.join(wire.SOURCES)}").returncode != 0:
+    # The schema and the error reasons are read from the working tree. The part etcd needs only etcd's own schema.
+    has_changed = version.run(f"git diff --quiet {chosen.commit} -- {' '.join(wire.SOURCES)}").returncode != 0
+    if has_changed and chosen.parts != ["etcd"]:
         sys.exit(f"{' and '.join(wire.SOURCES)} are not as in commit {chosen.commit}: check out the release first")
     release = RELEASES / chosen.commit
     release.mkdir(exist_ok=True)
