@@ -1,7 +1,8 @@
 """Sends a scenario's requests to a store's endpoints in turn, and writes a transcript that is independent of timing.
 
-The transcript omits ids of clusters and members, terms, remaining TTLs, the order of leases and of their keys, the
-texts of the gRPC library's own errors, and the division of events and ranges into responses.
+The transcript omits ids of clusters and members, terms, tokens, the revision of the users, remaining TTLs, the order of
+leases and of their keys, the texts of the gRPC library's own errors, and the division of events and ranges into
+responses.
 """
 
 import itertools
@@ -12,10 +13,11 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 
-from etcd_api import Client, Message, StatusError, Stream, decode_response, path_of, pb, request_of
+from etcd_api import Client, Message, Responses, StatusError, Stream, decode_response, path_of, pb, request_of
+from etcd_json import PATHS, Gateway
 from stores import Store
 from tiers import HANG_SECONDS
-from transcript import Transcript, render
+from transcript import Transcript, render, shapes
 
 POLL_SECONDS = 0.005
 PROGRESS_RETRY_SECONDS = 0.05
@@ -46,6 +48,9 @@ def normalized(method: str, responses: list[Message]) -> Message:
             merged.MergeFrom(chunk.range_response)
         return merged
     (response,) = responses
+    if method.startswith("Auth"):
+        # kv omits it: test_service_differences.py.
+        response.header.ClearField("revision")
     if method == "LeaseLeases":
         response.leases.sort(key=lambda lease: lease.ID)
     if method == "LeaseTimeToLive":
@@ -66,25 +71,52 @@ class Session:
         self.streams = ExitStack()
         self.revision = 1
         self.compacted = -1
+        self.token = store.clients[0].token
+        # If set, requests use the JSON gateway, in spellings of this seed. A Watcher always uses gRPC.
+        self.json_seed: int | None = None
+
+    def gateway(self, endpoint: Client | None = None) -> Gateway:
+        return Gateway((endpoint or next(self.clients)).address, self.store.tls, self.token, self.json_seed or 0)
+
+    def client_for(self, method: str, request: Message) -> Client | Gateway:
+        endpoint = next(self.clients)
+        if may_be_stale(method, request):
+            poll(lambda: self.is_current(endpoint), "the replica to catch up")
+        self.transcript.requests += 1
+        is_json = self.json_seed is not None and method in PATHS
+        return self.gateway(endpoint) if is_json else endpoint.with_token(self.token)
+
+    def record(self, subject: str, method: str, receive: Callable[[], Message]) -> Message:
+        """Records and returns a response, or records an error and returns None."""
+        try:
+            response = receive()
+        except StatusError as error:
+            self.transcript.add(subject, str(error))
+            self.transcript.covered |= {f"{method}: {error.text}", error.code}
+            return None
+        self.transcript.add(subject, render(response), [response])
+        self.revision = max(self.revision, response.header.revision)
+        return response
 
     def call(self, method: str, **fields: object) -> Message:
         """Records a request with its response, and returns the response, or None after an error."""
         request = request_of(method, **fields)
-        client = next(self.clients)
-        if may_be_stale(method, request):
-            poll(lambda: self.is_current(client), "the replica to catch up")
-        self.transcript.requests += 1
-        try:
-            response = normalized(method, client.send(method, request))
-        except StatusError as error:
-            self.transcript.add(f"{method} {render(request)}", str(error))
-            self.transcript.covered.add(f"{method}: {error.text}")
-            return None
-        self.transcript.add(f"{method} {render(request)}", render(response), [request, response])
-        self.revision = max(self.revision, response.header.revision)
-        if method == "Compact":
-            self.compacted = request.revision
+        send = self.client_for(method, request).send
+        response = self.record(f"{method} {render(request)}", method, lambda: normalized(method, send(method, request)))
+        if response:
+            self.transcript.covered.update(shapes(request))
+            if method == "Compact":
+                self.compacted = request.revision
         return response
+
+    def start(self, method: str, **fields: object) -> Responses:
+        """Records a request that may block, or that has several responses. `receive` records those."""
+        request = request_of(method, **fields)
+        self.transcript.add(f"{method} {render(request)}", "sent")
+        return self.streams.enter_context(closing(self.client_for(method, request).start(method, **fields)))
+
+    def receive(self, call: Responses) -> Message:
+        return self.record(f"response of {call.method}", call.method, call.receive)
 
     def call_encoded(self, method: str, request: bytes) -> None:
         """Records the responses to a message that the gRPC library may refuse, or the error's code."""
@@ -109,7 +141,7 @@ class Session:
         return False
 
     def open(self, method: str) -> Stream:
-        return self.streams.enter_context(closing(Stream(next(self.clients), method)))
+        return self.streams.enter_context(closing(Stream(next(self.clients).with_token(self.token), method)))
 
     def restart(self) -> None:
         self.streams.close()
@@ -241,6 +273,11 @@ class Watcher:
 
 
 Scenario = Callable[[Session], None]
+
+
+def over_json(seed: int, scenario: Scenario, session: Session) -> None:
+    session.json_seed = seed
+    scenario(session)
 
 
 def play(scenario: Scenario, store: Store) -> Transcript:

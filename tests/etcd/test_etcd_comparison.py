@@ -10,10 +10,13 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from etcd_api import SCHEMA
-from etcd_scenarios import RECORDED, RESTARTED, generated, many_keys, many_revisions, restarted
-from etcd_session import Scenario, play
-from record_etcd import CONCURRENT_SCENARIOS, play_on_etcd, record
+from auth_scenarios import generated_permissions
+from etcd_api import MESSAGES
+from etcd_scenarios import RESTARTED, generated, many_keys, many_revisions, restarted
+from etcd_session import Scenario, over_json, play
+from gateway_scenarios import generated_json
+from lock_scenarios import generated_locks
+from record_etcd import CONCURRENT_SCENARIOS, RECORDED, RECORDED_SECURE, play_on_etcd, record
 from stores import NEEDS_ETCD, kv_stores
 from tiers import long_tier, seed
 from transcript import Recording, Transcript, load_recordings
@@ -22,9 +25,11 @@ FRESH_SEQUENCES = int(os.environ.get("ETCD_SEQUENCES", "16"))
 FRESH_ROUNDS = 12
 # Each sequence takes a port.
 SEQUENCES_PER_CLUSTER = 16
+# The numbers of nodes and of replicas.
+CLUSTERS = [(1, 1), (3, 3), (3, 1)]
 SHOWN_DIFFERENCES_MAX = 5
 
-# Each error, with the methods that must have returned it.
+# Each error or event, with the methods that must have had it.
 ERRORS = {
     "etcdserver: key is not provided": "Range RangeStream Put DeleteRange Txn",
     "etcdserver: key not found": "Put Txn",
@@ -35,7 +40,7 @@ ERRORS = {
     "etcdserver: invalid sort option": "Range RangeStream Txn",
     "etcdserver: mvcc: required revision has been compacted": "Range RangeStream Txn Compact Watch",
     "etcdserver: mvcc: required revision is a future revision": "Range RangeStream Txn Compact",
-    "etcdserver: requested lease not found": "Put Txn LeaseRevoke",
+    "etcdserver: requested lease not found": "Put Txn LeaseRevoke Lock Campaign Proclaim",
     "etcdserver: lease already exists": "LeaseGrant",
     "etcdserver: too large lease TTL": "LeaseGrant",
     "etcdserver: request is too large": "Put Txn",
@@ -45,6 +50,23 @@ ERRORS = {
     "mvcc: duplicate watch ID provided on the WatchStream": "Watch",
     "RESOURCE_EXHAUSTED": "Put",
     "INTERNAL": "Range Txn Watch LeaseKeepAlive",
+    "mutex: session is expired": "Lock",
+    "election: not leader": "Proclaim",
+    "election: no leader": "Leader",
+    '"leader" field must be provided': "Proclaim Resign",
+    "blocked": "Lock Campaign",
+    "cancelled": "Lock Campaign",
+}
+HTTP_STATUSES = (200, 400, 404, 429, 500, 501)
+SECURE_COVERAGE = {
+    *(
+        f"{method}: etcdserver: {text}"
+        for method in ("Range", "RangeStream", "Put", "DeleteRange", "Txn", "Compact", "Lock", "Campaign")
+        for text in ("user name is empty", "invalid auth token", "permission denied")
+    ),
+    "Authenticate: etcdserver: authentication failed, invalid user ID or password",
+    *("HTTP 401 UNAUTHENTICATED", "HTTP 403 PERMISSION_DENIED"),
+    *("AuthenticateResponse.token", "AuthStatusResponse.enabled"),
 }
 # The prefixes of the fields that no transcript has, and why.
 NOT_COVERED = (
@@ -52,6 +74,8 @@ NOT_COVERED = (
     *("Member", "Alarm", "Status", "DowngradeInfo", "Defragment"),
     # Transcripts have only the contents of these.
     *("RangeStreamResponse", "WatchResponse.events", "WatchResponse.fragment"),
+    # These need a secure store: SECURE_COVERAGE.
+    "Auth",
     # etcd never sets it.
     "LeaseGrantResponse.error",
 )
@@ -61,17 +85,19 @@ def required_coverage() -> Iterator[str]:
     """Every error, every field of the schema, and every enum value except the default."""
     for text, methods in ERRORS.items():
         yield from (f"{method}: {text}" for method in methods.split())
-    for file in (SCHEMA, *SCHEMA.dependencies):
-        for message in file.message_types_by_name.values():
-            for field in message.fields:
-                if not (name := f"{message.name}.{field.name}").startswith(NOT_COVERED):
-                    yield name
-                    values = field.enum_type.values if field.enum_type else []
-                    yield from (f"{name}={value.number}" for value in values if value.number)
+    yield from (f"HTTP {status}" for status in HTTP_STATUSES)
+    for message in MESSAGES:
+        for field in message.fields:
+            if not (name := f"{message.name}.{field.name}").startswith(NOT_COVERED):
+                yield name
+                values = field.enum_type.values if field.enum_type else []
+                yield from (f"{name}={value.number}" for value in values if value.number)
 
 
-def play_on_kv(scenarios: Mapping[str, Scenario], size: int, replicas: int) -> dict[str, Transcript]:
-    with kv_stores(scenarios, size, replicas) as stores, ThreadPoolExecutor(CONCURRENT_SCENARIOS) as pool:
+def play_on_kv(
+    scenarios: Mapping[str, Scenario], size: int, replicas: int, secure: bool = False
+) -> dict[str, Transcript]:
+    with kv_stores(scenarios, size, replicas, secure) as stores, ThreadPoolExecutor(CONCURRENT_SCENARIOS) as pool:
         running = {name: pool.submit(play, scenarios[name], stores[name]) for name in scenarios if name != RESTARTED}
         transcripts = {name: future.result() for name, future in running.items()}
         if RESTARTED in scenarios:
@@ -84,6 +110,18 @@ def fresh_scenarios(seeds: range) -> dict[str, Scenario]:
     return scenarios | {RESTARTED: partial(restarted, seeds[0])}
 
 
+def fresh_services(first_seed: int) -> dict[str, Scenario]:
+    return {
+        f"json_{first_seed}": partial(generated_json, first_seed, FRESH_ROUNDS),
+        f"locks_{first_seed}": partial(generated_locks, first_seed, 400),
+        f"json_locks_{first_seed}": partial(over_json, first_seed, partial(generated_locks, first_seed + 1, 400)),
+    }
+
+
+def fresh_permissions(first_seed: int) -> dict[str, Scenario]:
+    return {f"users_{one}": partial(generated_permissions, one, 150) for one in (first_seed, first_seed + 1)}
+
+
 class Comparison(unittest.TestCase):
     """Each scenario has its own empty store, and spreads its requests over all nodes."""
 
@@ -94,16 +132,35 @@ class Comparison(unittest.TestCase):
                 if found := list(itertools.islice(transcript.differences(recordings[name]), SHOWN_DIFFERENCES_MAX)):
                     self.fail("\n".join(found))
 
-    def assert_as_recorded(self, transcripts: Mapping[str, Transcript]) -> None:
-        self.assert_same(transcripts, load_recordings())
-        missing = set(required_coverage()).difference(*(one.covered for one in transcripts.values()))
+    def assert_as_recorded(self, transcripts: Mapping[str, Transcript], secure: bool = False) -> None:
+        recordings = {name: one for name, one in load_recordings().items() if (name in RECORDED_SECURE) == secure}
+        self.assert_same(transcripts, recordings)
+        required = SECURE_COVERAGE if secure else set(required_coverage())
+        missing = required.difference(*(one.covered for one in transcripts.values()))
         self.assertFalse(missing, "these errors and fields never occurred")
+
+    def assert_as_live(self, scenarios: Mapping[str, Scenario], size: int, replicas: int, secure: bool = False) -> None:
+        recordings = record(scenarios, secure)
+        transcripts = play_on_kv(scenarios, size, replicas, secure)
+        # On a busy machine, etcd can send a watch's first events before it has noted `prev_kv`. Only etcd runs again.
+        differing = {
+            name: scenarios[name] for name, one in transcripts.items() if any(one.differences(recordings[name]))
+        }
+        recordings |= record(differing, secure)
+        with self.subTest(nodes=size, replicas=replicas):
+            self.assert_same(transcripts, recordings)
+        requests = sum(one.requests for one in transcripts.values())
+        events = sum(one.events for one in transcripts.values())
+        print(f"nodes: {size}, replicas: {replicas}; compared {requests} requests, {events} events", flush=True)
 
     def test_one_node_responds_as_recorded(self) -> None:
         self.assert_as_recorded(play_on_kv(RECORDED, size=1, replicas=1))
 
     def test_three_nodes_respond_as_recorded(self) -> None:
         self.assert_as_recorded(play_on_kv(RECORDED, size=3, replicas=3))
+
+    def test_a_secure_cluster_responds_as_recorded(self) -> None:
+        self.assert_as_recorded(play_on_kv(RECORDED_SECURE, size=3, replicas=3, secure=True), secure=True)
 
     @long_tier("it repeats the gate's scenarios on a third cluster")
     def test_nodes_without_a_replica_respond_as_recorded(self) -> None:
@@ -112,10 +169,11 @@ class Comparison(unittest.TestCase):
     @long_tier(NEEDS_ETCD)
     def test_real_etcd_responds_as_recorded(self) -> None:
         self.assert_as_recorded(play_on_etcd(RECORDED))
+        self.assert_as_recorded(play_on_etcd(RECORDED_SECURE, secure=True), secure=True)
 
     @long_tier(NEEDS_ETCD)
     def test_real_etcd_agrees_with_itself(self) -> None:
-        scenarios = fresh_scenarios(range(seed(), seed() + CONCURRENT_SCENARIOS))
+        scenarios = fresh_scenarios(range(seed(), seed() + CONCURRENT_SCENARIOS)) | fresh_services(seed())
         self.assert_same(play_on_etcd(scenarios), record(scenarios))
 
     @long_tier(NEEDS_ETCD)
@@ -126,14 +184,17 @@ class Comparison(unittest.TestCase):
 
     @long_tier(NEEDS_ETCD)
     def test_no_response_to_fresh_sequences_differs(self) -> None:
-        for kind, (size, replicas) in enumerate([(1, 1), (3, 3), (3, 1)]):
+        for kind, (size, replicas) in enumerate(CLUSTERS):
             seeds = range(seed() + kind * FRESH_SEQUENCES, seed() + (kind + 1) * FRESH_SEQUENCES)
             for start in range(0, len(seeds), SEQUENCES_PER_CLUSTER):
-                scenarios = fresh_scenarios(seeds[start : start + SEQUENCES_PER_CLUSTER])
-                recordings = record(scenarios)
-                transcripts = play_on_kv(scenarios, size, replicas)
-                with self.subTest(nodes=size, replicas=replicas):
-                    self.assert_same(transcripts, recordings)
-                requests = sum(one.requests for one in transcripts.values())
-                events = sum(one.events for one in transcripts.values())
-                print(f"nodes: {size}, replicas: {replicas}; compared {requests} requests, {events} events", flush=True)
+                self.assert_as_live(fresh_scenarios(seeds[start : start + SEQUENCES_PER_CLUSTER]), size, replicas)
+
+    @long_tier(NEEDS_ETCD)
+    def test_no_response_of_the_gateway_locks_or_elections_differs(self) -> None:
+        for kind, (size, replicas) in enumerate(CLUSTERS):
+            self.assert_as_live(fresh_services(seed() + 2 * kind), size, replicas)
+
+    @long_tier(NEEDS_ETCD)
+    def test_no_response_to_limited_users_differs(self) -> None:
+        for kind, (size, replicas) in enumerate(CLUSTERS):
+            self.assert_as_live(fresh_permissions(seed() + 2 * kind), size, replicas, secure=True)

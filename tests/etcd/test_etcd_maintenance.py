@@ -8,18 +8,16 @@ import unittest
 from contextlib import closing
 
 from etcd_api import Client, StatusError, path_of, pb
-from etcd_scenarios import HOUR
+from etcd_scenarios import HOUR, read
 from nodes import BINARIES, Node, await_catalog, cluster, kvctl, run, until
 from ports import spare_port
 
 UNSERVED = {
     "etcdserverpb.Cluster": "MemberAdd MemberRemove MemberUpdate MemberPromote",
     "etcdserverpb.Maintenance": "Hash HashKV Snapshot MoveLeader Downgrade",
-    "etcdserverpb.Auth": """AuthEnable AuthDisable AuthStatus Authenticate
+    "etcdserverpb.Auth": """AuthEnable AuthDisable
         UserAdd UserGet UserList UserDelete UserChangePassword UserGrantRole UserRevokeRole
         RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission RoleRevokePermission""",
-    "v3lockpb.Lock": "Lock Unlock",
-    "v3electionpb.Election": "Campaign Proclaim Leader Observe Resign",
 }
 QUOTA_BYTES = 100_000
 NOSPACE = pb.AlarmMember(alarm="NOSPACE").alarm
@@ -89,6 +87,13 @@ class Maintenance(unittest.TestCase):
         leases = {client.call("LeaseGrant", TTL=HOUR).ID for client in clients * 10}
         self.assertEqual(sum(lease > 0 for lease in leases), 30)
         self.assertEqual({lease.ID for lease in clients[0].call("LeaseLeases").leases}, leases)
+
+    def test_a_serializable_read_finds_an_acknowledged_revision_at_every_node(self) -> None:
+        """Go's STM reads like this, and does not retry if a follower lags."""
+        for writer, reader in list(itertools.permutations(self.clients["etcd"], 2)) * 5:
+            revision = writer.call("Put", key=b"a").header.revision
+            (found,) = reader.call("Txn", success=[read(b"a", revision=revision, serializable=True)]).responses
+            self.assertEqual(found.response_range.kvs[0].mod_revision, revision)
 
     def test_defragment_succeeds_and_changes_nothing(self) -> None:
         for client in self.clients["etcd"]:

@@ -12,7 +12,7 @@ from etcd_api import Message
 from stores import ETCD_VERSION
 
 RECORDINGS = Path(__file__).with_name("recordings") / f"etcd-{ETCD_VERSION}.json.xz"
-IGNORED_FIELDS = {"cluster_id", "member_id", "raft_term"}
+IGNORED_FIELDS = {"cluster_id", "member_id", "raft_term", "token", "authRevision"}
 # Longer values and lists are represented by their hashes.
 SHOWN_BYTES_MAX = 40
 SHOWN_ITEMS_MAX = 40
