@@ -7,7 +7,7 @@ VALKEY_9_VERSION=9.1.0
 KVROCKS_VERSION=2.14.0
 # The etcd that the benchmarks and tests/etcd compare with.
 BENCH_ETCD_VERSION=3.7.5
-# The psql that the mirror is compared with.
+# The PostgreSQL that Patroni runs, and whose psql the mirror is compared with.
 PSQL_VERSION=18.6
 KEYCLOAK_VERSION=26.4.0
 HELM_VERSION=4.2.0
@@ -60,6 +60,8 @@ install_servers() {
     install_crds || true
     install_bench_etcd || true
     install_etcdctl || true
+    install_venv etcd-python "$ETCD_CLIENTS/requirements.txt" || true
+    install_venv patroni "$ROOT/tests/etcd/clients/patroni/requirements.txt" || true
 }
 
 # build_etcd_programs NAME PROGRAM:MODULE...: builds them from etcd's own Go modules into $TOOLS/NAME-VERSION, because Debian
@@ -110,6 +112,8 @@ export_servers() {
     export ETCD_SERVER="${ETCD_SERVER:-$TOOLS/etcd-$BENCH_ETCD_VERSION/bin/etcd}"
     export ETCD_CTL="${ETCD_CTL:-$TOOLS/etcdctl-$BENCH_ETCD_VERSION/bin/etcdctl}"
     export ETCD_UTL="${ETCD_UTL:-$TOOLS/etcdctl-$BENCH_ETCD_VERSION/bin/etcdutl}"
+    export ETCD_PYTHON="${ETCD_PYTHON:-$TOOLS/etcd-python/bin/python}"
+    export PATRONI="${PATRONI:-$TOOLS/patroni/bin/patroni}"
     export PSQL="${PSQL:-$TOOLS/postgresql-$PSQL_VERSION/bin/psql}"
     export PGBOUNCER="${PGBOUNCER:-$UNPACKED/usr/sbin/pgbouncer}"
     export REDIS_8_SERVER="${REDIS_8_SERVER:-$TOOLS/redis-server-$REDIS_8_VERSION/bin/redis-server}"

@@ -108,6 +108,7 @@ stage_redis() {
 
 # stage_etcd [NAME]: all of tests/etcd, or only test_NAME.py.
 stage_etcd() {
+    if [[ -f "$ETCD_NPM_PACKAGES/installed.json" ]]; then export NODE_PATH="$ETCD_NPM_PACKAGES/node_modules"; fi
     python_suite tests/etcd -k "${1:+test_$1.}"
 }
 

@@ -11,6 +11,8 @@ PATH="$TOOLS/cargo-nextest-$NEXTEST_VERSION/bin:$TOOLS/cargo-deny-$DENY_VERSION/
 
 APPLICATIONS="$ROOT/tests/redis/applications"
 NPM_PACKAGES="$CARGO_TARGET_DIR/npm"
+ETCD_CLIENTS="$ROOT/tests/etcd/clients"
+ETCD_NPM_PACKAGES="$CARGO_TARGET_DIR/npm-etcd"
 # They check JavaScript and the console's style sheet.
 NPM_TOOLS=(--package typescript@7.1.2 --package @biomejs/biome@2.6.11)
 
@@ -69,14 +71,14 @@ install_in_ci() {
     done
 }
 
-# Installs what the Redis applications' package-lock.json pins, beside the build.
+# install_npm SOURCE DIRECTORY: installs the packages that SOURCE/package-lock.json pins.
 install_npm() {
-    if cmp --quiet "$APPLICATIONS/package-lock.json" "$NPM_PACKAGES/installed.json"; then return; fi
-    rm -rf "$NPM_PACKAGES"
-    mkdir -p "$NPM_PACKAGES"
-    cp "$APPLICATIONS"/package{,-lock}.json "$NPM_PACKAGES"
-    npm ci --prefix "$NPM_PACKAGES" --ignore-scripts --omit=optional --no-audit --no-fund >&2 &&
-        cp "$APPLICATIONS/package-lock.json" "$NPM_PACKAGES/installed.json"
+    if cmp --quiet "$1/package-lock.json" "$2/installed.json"; then return; fi
+    rm -rf -- "$2"
+    mkdir -p "$2"
+    cp "$1"/package{,-lock}.json "$2"
+    npm ci --prefix "$2" --ignore-scripts --omit=optional --no-audit --no-fund >&2 &&
+        cp "$1/package-lock.json" "$2/installed.json"
 }
 
 # npm_tools COMMAND: runs a shell command that finds tsc and biome.
@@ -94,7 +96,8 @@ install_gate_tools() {
         unpack "$package" || true
     done
     install_python || true
-    install_npm || true
+    install_npm "$APPLICATIONS" "$NPM_PACKAGES" || true
+    install_npm "$ETCD_CLIENTS" "$ETCD_NPM_PACKAGES" || true
 }
 
 install_long_tier_tools() {

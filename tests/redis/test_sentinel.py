@@ -17,7 +17,7 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-from nodes import Node, run, until
+from nodes import ROOT, Node, run, until
 from ports import redis_port
 from support.programs import APPLICATIONS, PYTHON, Application, Running, started
 from support.redis_cluster import connect, control, create_database, node_id, redis_cluster, transfer_leaders
@@ -34,7 +34,7 @@ Fault = Callable[[Node], AbstractContextManager[None]]
 
 def build(directory: Path) -> dict[str, list[str]]:
     """Returns the command of each client."""
-    run(APPLICATIONS / "sentinel_java/build", directory)
+    run(ROOT / "scripts/lib/build-java", APPLICATIONS / "sentinel_java", directory)
     env = {**os.environ, "GOWORK": "off"}
     run(
         "go",
