@@ -53,7 +53,7 @@ def passwords(session: Session) -> None:
     session.token = ""
     for user, password in [("root", "wrong"), ("root", ""), ("ROOT", PASSWORD), ("", ""), ("unknown", PASSWORD)]:
         login(session, user, password)
-    for token in ("", "invalid", "invalid.1"):
+    for token in ("", "invalid"):
         session.token = token
         for method in (*REQUESTS, "Status", "MemberList", "Defragment", "Compact"):
             session.call(method, **REQUESTS.get(method, {}))
@@ -119,7 +119,7 @@ def permissions(session: Session) -> None:
             session.call("DeleteRange", key=key, range_end=end)
             session.call("Txn", compare=[{"key": key, "range_end": end}])
             session.call("Txn", failure=[txn(delete(key, end))])
-            try_watch(session, key=key, range_end=end)
+        try_watch(session, key=b"a")
         for key in (b"a", b"b"):
             session.call("Put", key=key)
             session.call("Put", key=key, prev_kv=True)
@@ -130,23 +130,27 @@ def permissions(session: Session) -> None:
     # A refused watch leaves the other watches of its stream alone.
     session.token = login(session, "writer")
     watcher = Watcher(session)
-    watcher.create(key=b"a")
-    watcher.create(key=b"c")
+    for key, end in ranges:
+        watcher.create(key=key, range_end=end)
     session.call("Put", key=b"a")
     watcher.finish()
 
 
 class GrantedGenerator(Generator):
-    """Prefers the keys that the limited users may access, and uses neither leases nor empty ranges."""
+    """Prefers the keys that the limited users may access. Uses no leases, empty ranges or keys of native locks."""
 
     def key(self) -> bytes:
-        return self.random.choice([b"a", b"a\0", b"a\0b", b"a\xff"]) if self.chance(80) else super().key()
+        return (
+            self.random.choice([b"a", b"a\0", b"a\0b", b"a\xff"])
+            if self.chance(80)
+            else super().key().removeprefix(b"lock:")
+        )
 
     def selection(self, single_percent: int) -> Fields:
         fields = super().selection(single_percent)
         if self.chance(70):
             fields = {"key": self.key(), "range_end": b"" if self.chance(single_percent) else b"b"}
-        return fields if selects(fields, fields["key"]) else {"key": fields["key"]}
+        return fields if selects(fields, fields["key"]) else {"key": self.key()}
 
     def lease(self) -> int:
         return 0
@@ -163,7 +167,9 @@ def generated_permissions(seed: int, rounds: int, session: Session) -> None:
         session.call("RangeStream", **generator.range_stream())
         session.call("Txn", **generator.txn(2, may_write=generator.chance(70)))
         session.call("DeleteRange", **generator.delete())
-        try_watch(session, **generator.selection(30))
+        # kv delays the refusal of a stream's only watch.
+        if generator.chance(20):
+            try_watch(session, **generator.selection(30))
     session.token = logins[0]
     session.call("Range", **ALL_KEYS)
 

@@ -150,6 +150,11 @@ class Differences(unittest.TestCase):
             response = watch.receive()
         self.expect((response.canceled, len(response.events)), kv=(True, 0), etcd=(False, 1))
 
+    def test_a_grant_includes_the_keys_of_native_locks_with_its_prefix(self) -> None:
+        writer = self.user("writer")
+        self.expect(outcome(writer.call, "Put", key=b"lock:{a}"), kv=ACCEPTED, etcd=DENIED)
+        self.assertEqual(outcome(writer.call, "Put", key=b"lock:{c}"), DENIED)
+
     def test_an_empty_range_may_lie_outside_the_grants(self) -> None:
         for method in ("Range", "DeleteRange"):
             self.expect(outcome(self.user("writer").call, method, key=b"z", range_end=b"y"), kv=ACCEPTED, etcd=DENIED)
