@@ -71,7 +71,7 @@ class Chart(unittest.TestCase):
             "backup.schedule.keep=long": "backup.schedule.keep must be a duration",
             "resources.limits.memory=1Gi": "resources.limits.memory must be at least 1280Mi",
             "resources.limit.memory=2Gi": "limit.* not allowed",
-            "settings.etcd_listen=0.0.0.0:2379": "set etcd.enabled or etcd.stores",
+            "settings.etcd_listen=0.0.0.0:2379,etcd.enabled=true": "move its ports to etcd.stores",
             "settings.tls_client_ca=/ca,tls.clientCaSecretName=ca": "settings.tls_client_ca is managed",
             "etcd.stores.a.prot=2381": "prot.* not allowed",
             "etcd.stores.a.port=80": "port.*1,?024",

@@ -60,6 +60,10 @@ class EtcdStores(unittest.TestCase):
         with self.assertRaisesRegex(AssertionError, "is served on no port"):
             render("--set=etcd.enabled=false", values=values)
 
+    def test_plain_settings_open_a_port_if_the_chart_opens_none(self) -> None:
+        (container,) = pod_spec("settings: {etcd_listen: '[::]:2379', tls_client_ca: /ca}")["containers"]
+        self.assertLessEqual({"--etcd-listen=[::]:2379", "--tls-client-ca=/ca"}, set(container["args"]))
+
     def test_one_client_certificate_reaches_a_store_by_its_user_and_another_by_its_port(self) -> None:
         plane = self.enterContext(control_plane())
         directory = plane.directory

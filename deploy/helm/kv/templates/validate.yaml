@@ -34,9 +34,12 @@
 {{- if hasKey .Values.podLabels "app.kubernetes.io/name" }}
 {{- $errors = append $errors "podLabels cannot change app.kubernetes.io/name, which selects the pods: set fullnameOverride" }}
 {{- end }}
-{{- $remedies := dict "memory_budget" "set memory.budget" "tls_names" "set tls.extraNames" "redis_listen" "set redis.enabled" "redis_cluster_listen" "set redis.clusterEnabled" "etcd_listen" "set etcd.enabled or etcd.stores" "cluster_secret_file" "set clusterSecretName" }}
+{{- $remedies := dict "memory_budget" "set memory.budget" "tls_names" "set tls.extraNames" "redis_listen" "set redis.enabled" "redis_cluster_listen" "set redis.clusterEnabled" "cluster_secret_file" "set clusterSecretName" }}
 {{- range list "data_dir" "listen" "advertise" "http_listen" "http_advertise" "bootstrap" "join" }}
 {{- $_ := set $remedies . "remove it" }}
+{{- end }}
+{{- if include "kv.etcdListen" . }}
+{{- $_ := set $remedies "etcd_listen" "move its ports to etcd.stores" }}
 {{- end }}
 {{- if .Values.tls.clientCaSecretName }}
 {{- $_ := set $remedies "tls_client_ca" "remove it, or tls.clientCaSecretName" }}
