@@ -52,12 +52,6 @@ impl Principal {
     pub fn is_external(&self) -> bool {
         self.user.user_id & EXTERNAL_ID_BIT != 0
     }
-
-    /// Returns the name of the keyspace that serves the user on an etcd port without a keyspace of its own.
-    #[must_use]
-    pub fn etcd_keyspace(&self) -> Option<&str> {
-        Some(self.user.etcd_keyspace.as_str()).filter(|name| !name.is_empty())
-    }
 }
 
 /// The cluster's users, roles and API keys, and whether authentication is required.
