@@ -1,6 +1,5 @@
 //! Prefix roles, the audit log, quotas and encryption at rest apply to etcd clients.
 
-use std::fmt::Debug;
 use std::fs;
 use std::path::Path;
 
@@ -12,17 +11,12 @@ use kv_tier::HANG_TIMEOUT;
 use kv_workloads::etcd::pb::request_op::Request;
 use kv_workloads::etcd::{EtcdClient, pb, revision_of};
 use tokio::time::timeout;
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::support::{
-    STORE, connect, create, deletion, events, expect_events, largest_value, one_node, prints, put, range, run, watch,
-    watch_request,
+    STORE, anonymous, await_alarm, connect, create, deletion, denied, events, expect_events, largest_value, one_node,
+    prints, put, range, run, watch, watch_request,
 };
-
-async fn anonymous(cluster: &Cluster) -> Result<EtcdClient> {
-    let tls = cluster.secured().context("the cluster is not secure")?.anonymous_connector()?;
-    EtcdClient::connect(&cluster.etcd_address(1, STORE), Some(&tls)).await
-}
 
 /// Connects as a new user that may read and write `/app/`, read `/public/`, and write `/inbox/`.
 async fn limited_user(cluster: &Cluster, name: &str) -> Result<EtcdClient> {
@@ -32,13 +26,9 @@ async fn limited_user(cluster: &Cluster, name: &str) -> Result<EtcdClient> {
     run(cluster, &format!("role create {name} {grants}"), 0).await?;
     run(cluster, &format!("user create {name} --no-password --role {name}"), 0).await?;
     run(cluster, &format!("key create {name} --out {}", key.display()), 0).await?;
-    anonymous(cluster).await?.with_metadata("authorization", &format!("Bearer {}", fs::read_to_string(key)?.trim()))
-}
-
-fn denied<T: Debug>(what: &str, result: Result<T, Status>) -> Result<()> {
-    let expected = (Code::PermissionDenied, "etcdserver: permission denied");
-    ensure!(result.as_ref().is_err_and(|status| (status.code(), status.message()) == expected), "{what}: {result:?}");
-    Ok(())
+    anonymous(cluster, STORE)
+        .await?
+        .with_metadata("authorization", &format!("Bearer {}", fs::read_to_string(key)?.trim()))
 }
 
 /// Returns a transaction whose condition holds, because its key does not exist.
@@ -57,7 +47,7 @@ async fn a_prefix_role_limits_every_part_of_an_etcd_request() -> Result<()> {
     let operator = create(&cluster, "").await?;
     let ann = limited_user(&cluster, "ann").await?;
     let bob = limited_user(&cluster, "bob").await?;
-    ensure!(anonymous(&cluster).await?.get("/app/a").await.is_err());
+    ensure!(anonymous(&cluster, STORE).await?.get("/app/a").await.is_err());
     let mut own = watch(&ann, "/app/", 0).await?;
     operator.put("/secret", "v").await?;
     ann.put("/inbox/a", "v").await?;
@@ -130,15 +120,6 @@ async fn the_audit_log_names_the_user_and_the_keys_of_etcd_requests_but_no_value
     ensure!(log.matches("etcd_read").count() == 2, "only the denied and the last read belong in the log: {log}");
     prints(&cluster, "-o json audit query CreateKeyspace", 0, "etcd=true").await?;
     cluster.finish().await
-}
-
-async fn await_alarm(etcd: &EtcdClient, is_expected: bool) -> Result<()> {
-    wait::until(&format!("the NOSPACE alarm to be {is_expected}"), HANG_TIMEOUT, || async {
-        let alarms = etcd.call(pb::AlarmRequest::default()).await?.alarms;
-        ensure!(alarms.iter().any(|member| member.alarm() == pb::AlarmType::Nospace) == is_expected, "{alarms:?}");
-        Ok(())
-    })
-    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

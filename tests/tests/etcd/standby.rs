@@ -1,12 +1,16 @@
 //! The standby of an etcd keyspace is closed to etcd clients, and every takeover raises its revisions.
 
 use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use kv_proto::bookmark::{KEY, MAGIC, UNDO_PREFIX};
 use kv_proto::pb::admin::v1::{KeyspaceLink, UpdateKeyspaceRequest};
+use kv_proto::pb::v1::{KeyChange, KeyValue};
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
 use kv_workloads::etcd::pb;
+use prost::Message as _;
 use tokio::process::Child;
 
 use super::support::{
@@ -84,6 +88,45 @@ async fn a_standby_follows_large_values_and_a_deletion_that_needs_its_undo_log()
     let unlink =
         UpdateKeyspaceRequest { name: STORE.into(), link: Some(KeyspaceLink::default()), ..Default::default() };
     standby.client().await?.admin().latest().update_keyspace(unlink).await?;
+    check_raised(&connect(&standby, 1).await?, seen, &COPIED).await?;
+    primary.finish().await?;
+    standby.finish().await
+}
+
+/// Protobuf fields that mark a standby's state as catching up, with a complete undo log of one segment.
+const CATCHING_UP: &[u8] = b"\x28\x01\x42\x04\x08\x01\x18\x01";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_undoes_a_partial_transaction_and_raises_the_revisions() -> Result<()> {
+    let (primary, standby) = tokio::try_join!(Cluster::start(one_node()), Cluster::start(one_node()))?;
+    let seen = fill(&create(&primary, "").await?).await?;
+    run(&standby, "user create prepared --no-password --etcd-keyspace store", 0).await?;
+    let replicator = replicate(&primary, &standby, &[])?;
+    catch_up(&primary, &standby).await?;
+    kvctl::stop(replicator).await?;
+
+    // Builds the state that a replicator leaves if the primary fails after it has sent a part of a transaction.
+    let previous = |key: &'static str, value: Option<Bytes>| {
+        let deleted = value.is_none();
+        let entry = KeyValue { key: key.into(), value: value.unwrap_or_default(), ..KeyValue::default() };
+        KeyChange { entry: Some(entry), deleted, ..KeyChange::default() }.encode_length_delimited_to_vec()
+    };
+    let segment =
+        [previous("/added", None), previous("/large", Some(largest_value(0))), previous("/small", Some("v".into()))]
+            .concat();
+    let client = standby.client().await?;
+    let link = kv_mirror::standby::standbys(&client, &[]).await?.pop().context("there is no standby")?.link.number;
+    let store = client.keyspace(STORE).following(link);
+    let state = store.get(KEY).await?.context("the standby has no state")?.value;
+    let mut batch = store.batch().put(KEY, [&state[..], CATCHING_UP].concat());
+    for (row, chunk) in segment.chunks(segment.len() / 3 + 1).enumerate() {
+        batch = batch.put([UNDO_PREFIX, format!("0000000000.{row}").as_bytes()].concat(), [MAGIC, chunk].concat());
+    }
+    batch.put("/added", "partial").put("/large", "partial").delete("/small").await?;
+
+    prints(&standby, "replicate promote --yes", 1, "--rollback").await?;
+    await_closed(&standby.etcd_client(1, STORE).await?, "standby").await?;
+    run(&standby, "replicate promote --yes --rollback", 0).await?;
     check_raised(&connect(&standby, 1).await?, seen, &COPIED).await?;
     primary.finish().await?;
     standby.finish().await

@@ -1,5 +1,7 @@
 //! The clusters, requests and checks that the tests of etcd keyspaces share.
 
+use std::fmt::Debug;
+
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use kv_proto::etcd::{LEASE_SECONDS_MAX, VALUE_BYTES_MAX};
@@ -13,6 +15,7 @@ use kv_workloads::etcd::{EtcdClient, Event, WatchStream, pb, revision_of};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::timeout;
+use tonic::{Code, Status};
 
 /// The keyspace of the nodes' etcd port.
 pub(super) const STORE: &str = "store";
@@ -157,4 +160,27 @@ pub(super) async fn check_raised(etcd: &EtcdClient, seen: i64, keys: &[&str]) ->
     ensure!(next == revision + 1, "revision {next} follows {revision}");
     expect_events(&mut stream, &[&format!("PUT /small {next}")]).await?;
     Ok(next)
+}
+
+/// Connects without credentials to the first node's port for a keyspace.
+pub(super) async fn anonymous(cluster: &Cluster, keyspace: &str) -> Result<EtcdClient> {
+    let tls = cluster.secured().context("the cluster is not secure")?.anonymous_connector()?;
+    EtcdClient::connect(&cluster.etcd_address(1, keyspace), Some(&tls)).await
+}
+
+/// Requires etcd's error for a missing permission.
+pub(super) fn denied<T: Debug>(what: &str, result: Result<T, Status>) -> Result<()> {
+    let expected = (Code::PermissionDenied, "etcdserver: permission denied");
+    ensure!(result.as_ref().is_err_and(|status| (status.code(), status.message()) == expected), "{what}: {result:?}");
+    Ok(())
+}
+
+/// Waits until the NOSPACE alarm is raised, or has ended.
+pub(super) async fn await_alarm(etcd: &EtcdClient, is_expected: bool) -> Result<()> {
+    wait::until(&format!("the NOSPACE alarm to be {is_expected}"), HANG_TIMEOUT, || async {
+        let alarms = etcd.call(pb::AlarmRequest::default()).await?.alarms;
+        ensure!(alarms.iter().any(|member| member.alarm() == pb::AlarmType::Nospace) == is_expected, "{alarms:?}");
+        Ok(())
+    })
+    .await
 }
