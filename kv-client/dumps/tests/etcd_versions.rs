@@ -32,6 +32,22 @@ fn snapshots_of_current_versions_match_the_listing_of_etcdctl() -> Result<()> {
         assert_eq!(found.collect::<BTreeMap<_, _>>(), expected, "{file}");
         assert_eq!(snapshot.summary().has_checksum, !file.contains("member"), "{file}");
         assert_eq!((snapshot.summary().lost_leases, snapshot.users()), (0, 2), "{file}");
+        assert_eq!(Some(snapshot.revision()), listing.pointer("/header/revision").and_then(Value::as_i64), "{file}");
+    }
+    Ok(())
+}
+
+#[test]
+fn neither_the_memory_limit_nor_rewinding_changes_the_entries() -> Result<()> {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/files/etcd-3.7.db");
+    let expected = etcd::open(&file)?.at(NOW_MS).collect::<Result<Vec<_>, _>>()?;
+    for bytes in [0, 200, 1000, usize::MAX] {
+        let mut snapshot = etcd::open(&file)?.at(NOW_MS).key_memory(bytes);
+        assert_eq!(snapshot.by_ref().take(10).count(), 10);
+        for _ in 0..2 {
+            snapshot.rewind();
+            assert_eq!(snapshot.by_ref().collect::<Result<Vec<_>, _>>()?, expected, "{bytes} bytes");
+        }
     }
     Ok(())
 }

@@ -48,3 +48,8 @@ pub(super) fn change(revision: &[u8]) -> Option<Change> {
         _ => None,
     }
 }
+
+/// Returns the number by which clients know a revision, or `None` if its key is too short.
+pub(super) fn main_revision(revision: &[u8]) -> Option<i64> {
+    revision.first_chunk().copied().map(i64::from_be_bytes)
+}

@@ -4,13 +4,14 @@
 //! changes that are only in the WAL, and may contain a partial write if the member was running.
 //!
 //! The reader returns the latest revision of each key, most recently changed first. To skip older revisions and deleted
-//! keys, it keeps every uncompacted key in memory, with about 60 bytes of overhead. Values are not kept.
+//! keys, it keeps up to 256 MiB of keys in memory, and a bit for each revision. It also keeps all leases, but no values.
 //!
 //! Leases restart: a leased key expires after the granted TTL, or the TTL remaining at the last checkpoint, counted
 //! from now. A snapshot does not record the actual remaining time, and etcd does the same on restore. Users are only
 //! counted; roles and alarms are not read.
 
 mod reader;
+mod live;
 mod messages;
 mod tree;
 mod pages;
@@ -20,7 +21,7 @@ use std::fs::File;
 use std::path::Path;
 
 pub use self::check::is_etcd;
-pub use self::reader::{Reader, Summary};
+pub use self::reader::{KeyLease, LiveKey, Reader, Summary};
 use crate::error::DumpError;
 
 /// Opens and validates a snapshot. It must be a regular file, because the reader seeks.

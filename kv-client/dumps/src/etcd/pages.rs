@@ -3,7 +3,7 @@
 //! A page starts with its number (8 bytes), type (2), item count (2) and overflow page count (4). Item headers follow,
 //! each with an offset relative to itself, and then the items.
 //!
-//! Invariants: each page is read at most once, so a cycle cannot cause an endless loop; no read goes past a page's end.
+//! Invariants: a scan reads each page at most once, so a cycle cannot make it endless; no read goes past a page's end.
 //!
 //! Not here: tree traversal (tree).
 
@@ -81,6 +81,19 @@ impl<R: Read + Seek> Pages<R> {
 impl<R> Pages<R> {
     pub(super) fn damaged(&self, what: &'static str) -> DumpError {
         DumpError::Damaged { at: self.at, what }
+    }
+
+    /// Runs a scan whose pages may be read again afterwards.
+    pub(super) fn read_ahead<T>(&mut self, scan: impl FnOnce(&mut Self) -> T) -> T {
+        let seen = self.seen.clone();
+        let result = scan(self);
+        self.seen = seen;
+        result
+    }
+
+    /// Lets a new scan read every page.
+    pub(super) fn rewind(&mut self) {
+        self.seen.fill(0);
     }
 
     /// Marks a page as read. Returns false if it was already marked.

@@ -1,16 +1,18 @@
 //! Iterates over the live keys of an etcd snapshot, by scanning its MVCC revisions from newest to oldest.
 //!
-//! Not here: B+ tree traversal (tree).
+//! Not here: B+ tree traversal (tree); skipping old revisions (live).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{Read, Seek};
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::check;
-use super::messages::{Change, KeyValue, Lease, change};
+use super::live::LiveKeys;
+use super::messages::{KeyValue, Lease, main_revision};
 use super::pages::Pages;
 use super::tree::Tree;
 use crate::error::DumpError;
@@ -20,17 +22,34 @@ use crate::{Entry, now_ms};
 #[derive(Debug)]
 pub struct Reader<R = File> {
     pages: Pages<R>,
-    revisions: Tree,
-    /// The revision that was read last.
-    last: Option<Bytes>,
-    /// Keys whose latest revision has been read.
-    seen: HashSet<Box<[u8]>>,
+    live: LiveKeys,
+    revision: i64,
     /// TTL in seconds, by lease id.
     leases: HashMap<i64, u64>,
     users: u64,
     now_ms: u64,
     summary: Summary,
     has_ended: bool,
+}
+
+/// A key that exists at the snapshot's revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LiveKey {
+    /// The key.
+    pub key: Bytes,
+    /// Its value.
+    pub value: Bytes,
+    /// Its lease, unless that is missing from the snapshot.
+    pub lease: Option<KeyLease>,
+}
+
+/// The lease that a key is attached to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyLease {
+    /// The id in etcd, which is not 0.
+    pub id: i64,
+    /// The granted TTL, or what remained of it at the last checkpoint.
+    pub ttl: Duration,
 }
 
 /// Counts of the data read and skipped so far. Complete once the reader is exhausted.
@@ -63,19 +82,22 @@ impl<R: Read + Seek> Reader<R> {
         let mut revisions = None;
         let mut leases = HashMap::new();
         let mut users = 0;
+        let mut compacted = 0;
         while let Some(bucket) = buckets.next(&mut pages)? {
             match &bucket.key[..] {
                 b"key" => revisions = Some(Tree::of_bucket(&mut pages, bucket.value)?),
                 b"lease" => leases = read_leases(&mut pages, bucket.value)?,
                 b"authUsers" => users = count_items(&mut pages, bucket.value)?,
+                b"meta" => compacted = read_compacted(&mut pages, bucket.value)?,
                 _ => {}
             }
         }
+        let revisions = revisions.ok_or(DumpError::NotEtcd)?;
+        let newest = pages.read_ahead(|pages| revisions.clone().next(pages))?;
         Ok(Self {
             pages,
-            revisions: revisions.ok_or(DumpError::NotEtcd)?,
-            last: None,
-            seen: HashSet::new(),
+            live: LiveKeys::new(revisions),
+            revision: newest.and_then(|item| main_revision(&item.key)).unwrap_or(1).max(compacted),
             leases,
             users,
             now_ms: now_ms(),
@@ -84,25 +106,41 @@ impl<R: Read + Seek> Reader<R> {
         })
     }
 
-    fn next_entry(&mut self) -> Result<Option<Entry>, DumpError> {
-        while let Some(item) = self.revisions.next(&mut self.pages)? {
-            if self.last.replace(item.key.clone()).is_some_and(|newer| newer <= item.key) {
-                return Err(self.pages.damaged("revisions are out of order"));
-            }
-            let change = change(&item.key).ok_or_else(|| self.pages.damaged("invalid revision key"))?;
-            let message = KeyValue::decode(item.value);
-            let KeyValue { key, value, lease } = message.map_err(|_| self.pages.damaged("invalid key-value record"))?;
-            if !self.seen.insert(key.as_ref().into()) || change == Change::Delete {
-                continue;
-            }
-            self.summary.entries += 1;
-            return Ok(Some(Entry { key, value, expires_ms: self.expires_ms(lease) }));
+    /// Returns the next key with its lease, where the iterator returns an expiry time.
+    pub fn next_key(&mut self) -> Result<Option<LiveKey>, DumpError> {
+        if self.has_ended {
+            return Ok(None);
         }
-        Ok(None)
+        let next = self.live.next(&mut self.pages);
+        self.has_ended = !matches!(next, Ok(Some(_)));
+        let Some(KeyValue { key, value, lease }) = next? else { return Ok(None) };
+        self.summary.entries += 1;
+        Ok(Some(LiveKey { key, value, lease: self.lease(lease) }))
     }
 }
 
 impl<R> Reader<R> {
+    /// Sets the memory for keys. The reader scans the rest of the file once more whenever that memory is full.
+    #[must_use]
+    pub fn key_memory(mut self, bytes: usize) -> Self {
+        self.live.key_memory_bytes = bytes;
+        self
+    }
+
+    /// Returns to the first entry, and resets the counts. After one complete scan, the reader needs no memory for keys.
+    pub fn rewind(&mut self) {
+        self.pages.rewind();
+        self.live.rewind();
+        self.summary = Summary { has_checksum: self.summary.has_checksum, ..Summary::default() };
+        self.has_ended = false;
+    }
+
+    /// Returns the revision of the store when the snapshot was saved.
+    #[must_use]
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
     /// Sets the time from which lease TTLs count, in Unix milliseconds. Defaults to the system time at opening.
     #[must_use]
     pub fn at(self, now_ms: u64) -> Self {
@@ -121,14 +159,27 @@ impl<R> Reader<R> {
         self.users
     }
 
-    fn expires_ms(&mut self, lease: i64) -> Option<u64> {
-        if lease == 0 {
+    fn lease(&mut self, id: i64) -> Option<KeyLease> {
+        if id == 0 {
             return None;
         }
-        let seconds = self.leases.get(&lease);
+        let seconds = self.leases.get(&id);
         self.summary.lost_leases += u64::from(seconds.is_none());
-        seconds.map(|seconds| self.now_ms.saturating_add(seconds.saturating_mul(1000)))
+        seconds.map(|seconds| KeyLease { id, ttl: Duration::from_secs(*seconds) })
     }
+}
+
+/// Returns the revision of the last compaction, which exceeds those of all keys if it removed the last deletion.
+fn read_compacted<R: Read + Seek>(pages: &mut Pages<R>, bucket: Bytes) -> Result<i64, DumpError> {
+    let mut tree = Tree::of_bucket(pages, bucket)?;
+    let mut compacted = 0;
+    while let Some(item) = tree.next(pages)? {
+        if matches!(&item.key[..], b"scheduledCompactRev" | b"finishedCompactRev") {
+            let revision = main_revision(&item.value).ok_or_else(|| pages.damaged("invalid compacted revision"))?;
+            compacted = revision.max(compacted);
+        }
+    }
+    Ok(compacted)
 }
 
 fn count_items<R: Read + Seek>(pages: &mut Pages<R>, bucket: Bytes) -> Result<u64, DumpError> {
@@ -155,11 +206,8 @@ impl<R: Read + Seek> Iterator for Reader<R> {
     type Item = Result<Entry, DumpError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.has_ended {
-            return None;
-        }
-        let next = self.next_entry().transpose();
-        self.has_ended = !matches!(next, Some(Ok(_)));
-        next
+        let next = self.next_key().transpose()?;
+        let expires_ms = |lease: KeyLease| self.now_ms.saturating_add(lease.ttl.as_secs().saturating_mul(1000));
+        Some(next.map(|LiveKey { key, value, lease }| Entry { key, value, expires_ms: lease.map(expires_ms) }))
     }
 }

@@ -13,7 +13,7 @@ use crate::error::DumpError;
 const DEPTH_MAX: usize = 32;
 
 /// A cursor in a bucket: the pages from the root down, each with its number of unvisited items.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Tree {
     path: Vec<(Page, usize)>,
 }
