@@ -25,6 +25,7 @@ pub use kv_proto::pb::v1 as data;
 
 pub use crate::admin::Latest;
 pub use crate::connection::CallFailure;
+pub use crate::etcd::{EtcdRevisions, etcd_revisions};
 pub use crate::local_retry::{LocalRetry, RetryPolicy};
 pub use crate::maintenance::{as_maintenance, pause_for_disk_space, waiting_for_disk_space};
 pub use crate::session::{Write, WriteSequencer};

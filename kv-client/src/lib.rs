@@ -33,6 +33,7 @@ mod vectors;
 
 pub mod latest;
 mod changefeed;
+mod etcd;
 mod bulk;
 mod client;
 mod redis;

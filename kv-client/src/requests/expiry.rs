@@ -57,6 +57,18 @@ impl GetTimeToLive {
     pub fn timeout(self, timeout: Duration) -> Self {
         Self(self.0.timeout(timeout))
     }
+
+    /// Also returns the lease that the key is attached to. Such a key has no TTL of its own: read that of
+    /// [`LeaseId::key`].
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn with_lease(self) -> Result<Option<(TimeToLive, Option<LeaseId>)>> {
+        Ok(self.0.read().await?.map(|entry| {
+            let lease = (entry.lease_id != 0).then_some(LeaseId(entry.lease_id));
+            (TimeToLive::beside(entry).1, lease)
+        }))
+    }
 }
 
 impl IntoFuture for GetTimeToLive {

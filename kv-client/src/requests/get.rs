@@ -71,7 +71,7 @@ impl Get {
         Ok(self.read().await?.map(TimeToLive::beside))
     }
 
-    async fn read(self) -> Result<Option<pb::KeyValue>> {
+    pub(super) async fn read(self) -> Result<Option<pb::KeyValue>> {
         let scope = &self.scope;
         let read = self.consistency.to_pb();
         let message = |header| {

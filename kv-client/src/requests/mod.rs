@@ -49,7 +49,7 @@ use crate::service_error::ServiceError;
 const FAN_OUT_MAX: usize = 16;
 
 /// Returns the error for a response whose type does not match the request.
-fn unexpected(response: &Response) -> Error {
+pub(crate) fn unexpected(response: &Response) -> Error {
     let kind = match response {
         Response::Get(_) => "get",
         Response::Put(_) => "put",
@@ -110,4 +110,4 @@ macro_rules! request {
 }
 
 use request;
-use response;
+pub(crate) use response;

@@ -11,6 +11,8 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::Subcommand;
 use kv_client::latest::access::AuditLevel;
+use kv_client::latest::etcd_revisions;
+use kv_proto::errors::ServiceError;
 use kv_proto::levels::ETCD;
 use kv_proto::pb::admin::v1::{
     CreateKeyspaceRequest, DeleteKeyspaceRequest, GetCatalogRequest, Keyspace, KeyspaceKind, KeyspaceListing,
@@ -23,7 +25,7 @@ use serde_json::json;
 
 use crate::context::Context;
 use crate::io::duration;
-use crate::io::exit::{Exit, Failure, upgrade_needed};
+use crate::io::exit::{Exit, Explain as _, Failure, upgrade_needed};
 use crate::io::output::{Grid, Text, toned};
 use crate::io::style::Tone;
 use crate::io::values;
@@ -34,6 +36,11 @@ pub(crate) enum KeyspaceCommand {
     /// List keyspaces
     #[command(visible_alias = "ls")]
     List,
+    /// Show one keyspace, and the revisions of an etcd keyspace
+    Describe {
+        /// Keyspace name
+        name: String,
+    },
     /// Create a keyspace
     Create(CreateArgs),
     /// Change a keyspace's settings online
@@ -197,10 +204,36 @@ impl Context {
                 self.output.show(json, |style| table(&keyspaces).render(style))?;
                 Ok(Exit::Ok)
             }
+            KeyspaceCommand::Describe { name } => self.describe_keyspace(name).await,
             KeyspaceCommand::Create(args) => self.create_keyspace(args).await,
             KeyspaceCommand::Update { name, changes, yes } => self.update_keyspace(changes.request(name), *yes).await,
             KeyspaceCommand::Delete { name, yes } => self.delete_keyspace(name, *yes).await,
         }
+    }
+
+    async fn describe_keyspace(&self, name: &str) -> Result<Exit, Failure> {
+        let is_named = |listing: &KeyspaceListing| listing.keyspace.as_ref().is_some_and(|found| found.name == name);
+        let listing = self.keyspaces().await?.into_iter().find(is_named);
+        let listing = listing.ok_or_else(|| Failure::service(&ServiceError::KeyspaceNotFound { name: name.into() }))?;
+        let mut revisions = None;
+        if listing.keyspace.as_ref().is_some_and(|keyspace| keyspace.etcd.is_some()) {
+            match etcd_revisions(&self.client.keyspace(name)).await.map_err(|error| error.read("read the revisions")) {
+                Ok(found) => revisions = found,
+                Err(failure) if failure.is_access_denied() => self.output.note(&failure.to_string()),
+                Err(failure) => return Err(failure),
+            }
+        }
+        let current = revisions.map(|revisions| revisions.current);
+        let compacted = revisions.and_then(|revisions| revisions.compacted);
+        let json =
+            json!({ "keyspace": KeyspaceView::of(&listing), "revision": current, "compacted_revision": compacted });
+        self.output.show(json, |style| {
+            let mut lines = vec![table(std::slice::from_ref(&listing)).render(style)];
+            lines.extend(current.map(|revision| format!("\nrevision: {revision}")));
+            lines.extend(compacted.map(|revision| format!("compacted revision: {revision}")));
+            lines.join("\n")
+        })?;
+        Ok(Exit::Ok)
     }
 
     async fn update_keyspace(&self, request: UpdateKeyspaceRequest, yes: bool) -> Result<Exit, Failure> {

@@ -5,7 +5,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use kv_client::Expire;
+use kv_client::{Expire, TimeToLive};
 use kv_proto::datetime;
 use kv_view::human;
 use serde_json::{Map, Value};
@@ -49,13 +49,31 @@ impl Context {
     pub(crate) async fn ttl(&self, args: &KeyArgs) -> Result<Exit, Failure> {
         let key = self.key(&args.key)?;
         let shown = self.show_key(&key);
-        let read = self.here().ttl(key.clone()).consistency(self.consistency().await?);
-        let ttl = read.await.map_err(|error| error.read(&format!("read {shown}")))?;
-        let ttl = ttl.ok_or_else(|| not_found(&shown))?;
+        let consistency = self.consistency().await?;
+        let read = async |key: Bytes| {
+            let found = self.here().ttl(key).consistency(consistency).with_lease().await;
+            found.map_err(|error| error.read(&format!("read {shown}")))
+        };
+        let (mut ttl, lease) = read(key.clone()).await?.ok_or_else(|| not_found(&shown))?;
         let mut json = key_json(&key);
+        if let Some(lease) = lease {
+            json.insert("lease".into(), lease.to_string().into());
+            match read(lease.key()).await {
+                // The keys of a lease outlive it briefly.
+                Ok(found) => ttl = found.map_or(TimeToLive::Left(Duration::ZERO), |(ttl, _)| ttl),
+                // The lease belongs to another user.
+                Err(failure) if failure.is_access_denied() => {}
+                Err(failure) => return Err(failure),
+            }
+        }
         json.insert("ttl_ms".into(), Value::Null);
         lifetime::put_json(&mut json, ttl);
-        self.output.show(json.into(), |_| lifetime::left(ttl).unwrap_or_else(|| "until it is deleted".to_owned()))?;
+        self.output.show(json.into(), |_| match (lifetime::left(ttl), lease) {
+            (Some(left), Some(lease)) => format!("{left}, unless lease {lease} is renewed"),
+            (None, Some(lease)) => format!("until lease {lease} ends"),
+            (Some(left), None) => left,
+            (None, None) => "until it is deleted".to_owned(),
+        })?;
         Ok(Exit::Ok)
     }
 
