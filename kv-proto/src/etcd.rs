@@ -11,6 +11,7 @@ use crate::pb::etcd::etcdserverpb::request_op::Request;
 use crate::pb::etcd::shard::Call;
 use crate::pb::etcd::shard::call::Kind;
 use crate::reserved_keys::ReservedKey;
+use crate::timestamp::Timestamp;
 
 /// The keyspace that an etcd listener serves unless its address names another.
 pub const DEFAULT_KEYSPACE: &str = "etcd";
@@ -28,8 +29,23 @@ pub const WRITE_BYTES_MAX: usize = VALUE_BYTES_MAX + (32 << 10);
 /// in two levels.
 pub const TXN_ELEMENTS_MAX: usize = 32_768;
 
+/// The most levels of nested transactions. Protobuf decoders refuse messages that are nested 100 deep, and each level
+/// takes two, so a deeper call could enter the log and then be unreadable.
+pub const TXN_DEPTH_MAX: usize = 32;
+
 /// The longest TTL that etcd grants.
 pub const LEASE_SECONDS_MAX: i64 = 9_000_000_000;
+
+/// A raise assumes that no keyspace has had more revisions than this per millisecond since the start of 2026. Revisions
+/// then stay below 10^14 for 30 years, so clients can keep them in doubles.
+pub const RAISE_PER_MS: i64 = 100;
+const RAISE_EPOCH_MS: u64 = 1_767_225_600_000;
+
+/// Returns the revision that a keyspace has at least, if its revisions are raised at this time.
+#[must_use]
+pub fn raised_revision(at: Timestamp) -> i64 {
+    at.millis().saturating_sub(RAISE_EPOCH_MS).cast_signed() * RAISE_PER_MS
+}
 
 /// Returns whether a user key belongs to a lease or to replication. etcd clients can neither see nor write such a key,
 /// and its changes have no revision.
@@ -108,6 +124,12 @@ impl TxnRequest {
             .filter_map(|operation| if let Request::RequestTxn(txn) = operation { Some(txn) } else { None });
         let compares = std::iter::once(self).chain(nested).flat_map(|txn| &txn.compare);
         compares.map(|compare| Selection::new(&compare.key, &compare.range_end))
+    }
+
+    /// Returns the number of conditions and operations, in all branches.
+    #[must_use]
+    pub fn element_count(&self) -> usize {
+        self.all_operations().count() + self.all_compared().count()
     }
 
     /// Returns whether any branch has a put or a deletion.

@@ -191,6 +191,7 @@ class ControlPlaneOnKv(unittest.TestCase):
         """Restores the backup, which has these ConfigMaps. Each must get a version that no client has seen."""
         revision_before = self.store.revision()
         self.store.restore()
+        self.assertEqual([bool(one.lease) for one in self.store.read(EVENT_KEYS).values()], [True] * EVENT_COUNT)
         stored = self.store.read("/registry/configmaps/test/")
         self.assertEqual(set(stored), set(payloads))
         self.assertGreater(min(one.mod_revision for one in stored.values()), revision_before)

@@ -19,6 +19,7 @@
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod restore;
+pub mod etcd_import;
 mod missing_keys;
 mod destinations;
 mod new_keyspace;
@@ -40,6 +41,7 @@ mod rounds;
 mod record;
 pub mod verify;
 pub mod write;
+mod leases;
 pub mod redis_values;
 mod changes;
 mod copy;

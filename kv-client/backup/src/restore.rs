@@ -1,6 +1,6 @@
 //! Restores a backup, or a later point in time, into an empty or running cluster of any size. Keyspaces may be renamed.
 //!
-//! Keys that have expired or were attached to a lease are not restored.
+//! Keys that have expired are not restored. Keys that were attached to a lease are restored only in an etcd keyspace.
 //!
 //! Invariants: nothing is written until all files are verified; every key gets a later version than it had.
 //!
@@ -433,9 +433,20 @@ async fn note_origin(client: &Client, source: &Source<'_>) {
     let _ = client.admin().latest().update_keyspace(request).await;
 }
 
-/// Writes all keys of a source. With `sorted`, the full backup comes first and in key order, while the keyspace is
-/// still empty.
+/// Writes all keys of a source. The leased keys of an etcd keyspace follow once all its leases are known.
 async fn copy(source: &Source<'_>, writer: &Writer<'_>, sorted: Option<&Keyspace>) -> Result<Written> {
+    let mut written = copy_files(source, writer, sorted).await?;
+    if source.last.settings.is_etcd && written.leased > 0 {
+        let attached = copy_files(source, &writer.for_leased_keys(), None).await?.entries;
+        written.entries += attached;
+        written.leased = written.leased.saturating_sub(attached);
+    }
+    Ok(written)
+}
+
+/// Passes all files of a source to the writer. With `sorted`, the full backup comes first and in key order, while the
+/// keyspace is still empty.
+async fn copy_files(source: &Source<'_>, writer: &Writer<'_>, sorted: Option<&Keyspace>) -> Result<Written> {
     let Source { files, spans, .. } = *source;
     let mut written = Written::default();
     let mut levels = source.levels.as_slice();

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::bulk::{GroupReport, Limiter, SortedWriter, WriteGroup};
 use kv_client::{Batch, Keyspace};
-use kv_proto::ids::CONSUMER_PREFIX;
+use kv_proto::ids::{CONSUMER_PREFIX, LeaseId};
 use kv_proto::limits::BATCH_BYTES_MAX;
 use kv_proto::redis_copy::{Row, needs_assembly};
 use kv_proto::redis_rows::{PagedHead, ValueId, database, is_internal};
@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use crate::bookmark::is_bookmark;
 use crate::error::{ErrorContext as _, Result};
 use crate::key_counts::{is_claim_key, is_user_key};
+use crate::leases::{LeaseTtls, NewLeases, backed_up_lease};
 use crate::part::Entry;
 use crate::progress::Progress;
 use crate::redis_values::{Mode, ValueWriter};
@@ -38,7 +39,7 @@ const CONCURRENT_GROUPS: usize = 8;
 const GROUP_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 
 /// The timeout of one request, including any leader elections.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The numbers of restored and skipped keys. Only users' keys are counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -83,6 +84,10 @@ pub(crate) struct Writer<'a> {
     /// Set for a Redis database. The lock is held while rows are written, so that no value is published before all its
     /// pages are.
     values: Option<tokio::sync::Mutex<ValueWriter>>,
+    /// The leases that were skipped.
+    lease_ttls: Mutex<LeaseTtls>,
+    /// If set, only the keys of these leases are written.
+    new_leases: Option<NewLeases>,
 }
 
 impl<'a> Writer<'a> {
@@ -97,6 +102,8 @@ impl<'a> Writer<'a> {
             keeps_existing: false,
             existing_values: Mutex::default(),
             values: None,
+            lease_ttls: Mutex::default(),
+            new_leases: None,
         }
     }
 
@@ -116,6 +123,23 @@ impl<'a> Writer<'a> {
     /// Chooses whether keys that exist stay as they are. They count as written.
     pub(crate) fn keeping_existing(self, keeps_existing: bool) -> Self {
         Self { keeps_existing, ..self }
+    }
+
+    /// Continues with a limiter that has already adapted to the cluster.
+    pub(crate) fn limited_by(self, writes: Limiter) -> Self {
+        Self { writes, ..self }
+    }
+
+    /// Returns a writer for a second pass over the same files, which writes the leased keys that this one skipped.
+    ///
+    /// Existing keys stay: under a new lease, a key would expire although its client still renews the old one.
+    pub(crate) fn for_leased_keys(&self) -> Self {
+        Self {
+            only_counts: self.only_counts,
+            keeps_existing: true,
+            new_leases: Some(NewLeases::new(std::mem::take(&mut *self.lease_ttls.lock()))),
+            ..Self::new(self.keyspace, self.progress)
+        }
     }
 
     /// Leaves the existing keys of consumers as they are. An older position would deliver acknowledged changes again,
@@ -186,6 +210,13 @@ impl<'a> Writer<'a> {
                 continue;
             }
             let keys = u64::from(is_user_key(&entry, self.values.is_some()));
+            if let Some(leases) = &self.new_leases {
+                if leases.has(&entry) {
+                    result.entries += keys;
+                    puts.extend((!self.only_counts).then_some(entry));
+                }
+                continue;
+            }
             match Lifetime::of(&entry, now_ms) {
                 Lifetime::Permanent | Lifetime::Expires(_)
                     if self.values.is_some() && needs_assembly(&entry.key, &entry.value) =>
@@ -199,7 +230,10 @@ impl<'a> Writer<'a> {
                     }
                 }
                 Lifetime::Expired => result.expired += keys,
-                Lifetime::Leased => result.leased += keys,
+                Lifetime::Leased => {
+                    result.leased += keys;
+                    self.lease_ttls.lock().extend(backed_up_lease(&entry));
+                }
                 Lifetime::Deleted => {}
             }
         }
@@ -207,14 +241,22 @@ impl<'a> Writer<'a> {
             puts = self.missing(puts).await?;
             result.entries += self.drop_existing_values(&mut parts).await?;
         }
+        if let Some(leases) = &self.new_leases {
+            leases.attach(self.keyspace, &self.writes, &mut puts).await?;
+        }
         Ok(Selected { counts: result, puts, parts })
     }
 
     async fn write_selected(&self, Selected { mut counts, puts, parts }: Selected) -> Result<Written> {
-        let groups = stream::iter(groups(puts)).map(|group| self.put(group));
-        groups.buffer_unordered(CONCURRENT_GROUPS).try_collect::<()>().await?;
+        self.put_all(puts).await?;
         counts.entries += self.write_values(parts).await?;
         Ok(counts)
+    }
+
+    /// Writes entries with distinct keys as they are. Their leases must be those of the keyspace.
+    pub(crate) async fn put_all(&self, entries: Vec<Entry>) -> Result<()> {
+        let groups = stream::iter(groups(entries)).map(|group| self.put(group));
+        groups.buffer_unordered(CONCURRENT_GROUPS).try_collect().await
     }
 
     /// Ends the restore of the keyspace, and records the Redis keys of which the backup lacks pages.
@@ -328,6 +370,7 @@ impl<'a> Writer<'a> {
 fn put(batch: Batch, entry: &Entry) -> Batch {
     match Lifetime::of(entry, 0) {
         Lifetime::Expires(time) => batch.put_expiring(&entry.key, &entry.value, time),
+        Lifetime::Leased if entry.lease_id != 0 => batch.put_leased(&entry.key, &entry.value, LeaseId(entry.lease_id)),
         Lifetime::Permanent | Lifetime::Expired | Lifetime::Leased | Lifetime::Deleted => {
             batch.put(&entry.key, &entry.value)
         }

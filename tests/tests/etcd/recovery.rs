@@ -18,7 +18,7 @@ use super::support::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_etcd_keyspace_has_higher_revisions_and_no_leased_keys() -> Result<()> {
+async fn a_restored_etcd_keyspace_has_higher_revisions_and_new_leases() -> Result<()> {
     let cluster = Cluster::start(one_node()).await?;
     let etcd = create(&cluster, "--retention 2h").await?;
     let directory = tempfile::tempdir()?;
@@ -34,7 +34,9 @@ async fn a_restored_etcd_keyspace_has_higher_revisions_and_no_leased_keys() -> R
     run(&cluster, "keyspace delete store --yes", 0).await?;
     run(&cluster, &restore, 0).await?;
     let etcd = connect(&cluster, 1).await?;
-    check_raised(&etcd, seen, &["/increment", "/large", "/small"]).await?;
+    check_raised(&etcd, seen, &["/increment", "/large", "/leased", "/small"]).await?;
+    let lease = etcd.get("/leased").await?.map_or(0, |kv| kv.lease);
+    ensure!(![0, LEASE].contains(&lease), "the key has the lease {lease}");
     ensure!(etcd.get("/increment").await?.is_some_and(|kv| kv.value == largest_value(1)));
     prints(&cluster, "-o json keyspace list", 0, "7200").await?;
 
@@ -42,7 +44,8 @@ async fn a_restored_etcd_keyspace_has_higher_revisions_and_no_leased_keys() -> R
     let seen = etcd.put("/kept", "v").await?;
     let mut running = watch(&etcd, "/kept", 0).await?;
     run(&cluster, &format!("{restore} --overwrite"), 0).await?;
-    check_raised(&connect(&cluster, 1).await?, seen, &["/increment", "/kept", "/large", "/small"]).await?;
+    check_raised(&connect(&cluster, 1).await?, seen, &["/increment", "/kept", "/large", "/leased", "/small"]).await?;
+    ensure!(etcd.get("/leased").await?.is_some_and(|kv| kv.lease == lease), "an existing key has lost its lease");
     let ended = timeout(HANG_TIMEOUT, running.receive()).await?;
     ensure!(ended.as_ref().ok().is_none_or(|response| response.compact_revision > seen), "{ended:?}");
 
@@ -112,7 +115,8 @@ async fn a_point_in_time_restore_undoes_a_deletion_despite_a_compaction() -> Res
     ensure!(revision_of(etcd.call(range("/")).await?.header) == seen, "a dry run raised the revision");
     run(&cluster, "keyspace delete store --yes", 0).await?;
     run(&cluster, &restore, 0).await?;
-    check_raised(&connect(&cluster, 1).await?, seen, &["/large", "/small"]).await?;
+    check_raised(&connect(&cluster, 1).await?, seen, &["/large", "/leased", "/small"]).await?;
+    ensure!(etcd.get("/leased").await?.is_some_and(|kv| kv.value == "v" && kv.lease != 0));
     cluster.finish().await
 }
 

@@ -7,10 +7,8 @@ use futures::TryStreamExt as _;
 use kv_proto::etcd::VALUE_BYTES_MAX;
 use kv_tests::cluster::Cluster;
 use kv_tests::http;
-use kv_tests::source_tree::workspace;
 use kv_tier::HANG_TIMEOUT;
-use kv_workloads::etcd::pb;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::timeout;
 
 use super::support::{STORE, create, deletion, expect_events, fill, largest_value, one_node, prints, run, watch};
@@ -86,7 +84,7 @@ async fn kvctl_rest_and_the_console_carry_the_largest_values_only_in_an_etcd_key
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exports_and_etcd_snapshots_import_into_an_etcd_keyspace() -> Result<()> {
+async fn exports_import_into_an_etcd_keyspace() -> Result<()> {
     let cluster = Cluster::start(one_node()).await?;
     let etcd = create(&cluster, "").await?;
     let directory = tempfile::tempdir()?;
@@ -99,15 +97,5 @@ async fn exports_and_etcd_snapshots_import_into_an_etcd_keyspace() -> Result<()>
         run(&cluster, &format!("-k store import {file} --no-expiry"), 0).await?;
         ensure!(etcd.get("/large").await?.is_some_and(|kv| kv.value == largest_value(0)), "{format}");
     }
-
-    etcd.call(deletion("/")).await?;
-    let files = workspace().join("kv-client/dumps/tests/files");
-    let snapshot = directory.path().join("snapshot.db");
-    fs::copy(files.join("etcd-3.7.db"), &snapshot)?;
-    prints(&cluster, &format!("-k store import --format etcd {}", snapshot.display()), 5, "a TTL or a lease").await?;
-    let original: Value = serde_json::from_slice(&fs::read(files.join("etcd-history.json"))?)?;
-    let permanent = original["kvs"].as_array().context("no keys")?.iter().filter(|kv| kv["lease"].is_null());
-    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    ensure!(etcd.call(all).await?.kvs.len() == permanent.count());
     cluster.finish().await
 }

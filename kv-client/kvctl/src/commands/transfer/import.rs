@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - in a source that the user can edit, the first invalid entry stops the import, and the error says how to resume;
-//! - in a dump or a PostgreSQL table, an entry that cannot be stored is reported and skipped;
+//! - in a dump or a PostgreSQL table, an entry that cannot be stored is reported and skipped, except that an etcd
+//!   keyspace takes all of an etcd snapshot or nothing (`migration`);
 //! - the same data yields the same entries in every format.
 //!
 //! Not here: parsing the formats and sorting a large file (the submodules), files that also delete keys (`batch`), Redis migration with types
@@ -22,6 +23,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use self::collections::Collections;
 use self::load::Loader;
+use self::migration::Migration;
 use self::record::{Chunk, LeftOut, Locator, Record, RecordError, Sink};
 use self::report::{ERRORS_SHOWN_MAX, InputStats};
 use self::selection::ColumnArgs;
@@ -40,6 +42,7 @@ use crate::io::progress::Progress;
 
 // The writers come first, then the readers, and their shared modules.
 pub(crate) mod fuzzing;
+mod migration;
 mod report;
 mod sorting;
 mod external_sort;
@@ -148,6 +151,18 @@ impl ImportArgs {
         given.map_or(Ok(()), |option| Err(Failure::usage(format!("{option} does not apply to {what}"))))
     }
 
+    /// Refuses the options that would leave an etcd keyspace with a part of a snapshot.
+    fn check_migration(&self) -> Result<(), Failure> {
+        let given = [
+            ("--from-line", self.from_line != 1),
+            ("--from-key", self.sort.from_key.is_some()),
+            ("--if-absent", self.if_absent),
+        ];
+        let Some((option, _)) = given.into_iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
+        let failure = Failure::usage(format!("{option} does not apply to an etcd snapshot for an etcd keyspace"));
+        Err(failure.advise("import the whole snapshot into a new keyspace; after an interruption, repeat that command"))
+    }
+
     /// Refuses the options that would have no effect on an import into the Redis databases.
     fn check_typed(&self) -> Result<(), Failure> {
         let given = [
@@ -202,6 +217,15 @@ impl Context {
         }
         let source = SourceFormat::of(&args.file, args.file_format).await?;
         args.check_columns(source)?;
+        if source == SourceFormat::Etcd && self.is_etcd_destination(args.dry_run).await? {
+            args.check_migration()?;
+            let migration = Migration {
+                file: &args.file,
+                prefix: args.prefix.as_deref().map(|prefix| self.key(prefix)).transpose()?.unwrap_or_default(),
+                is_dry_run: args.dry_run,
+            };
+            return Box::pin(self.migrate(&migration)).await;
+        }
         let file_bytes = source::length(&args.file).filter(|_| args.file.as_os_str() != "-");
         let origin = SourceInfo {
             locator: source.locator(&args.file),
@@ -390,7 +414,7 @@ impl Context {
         if skips_invalid && stats.faults > 0 {
             self.output.note("without --dry-run, entries that cannot be stored are skipped and the others are written");
         }
-        if args.dry_run { self.show_validation(&stats) } else { self.show_import_result(&stats, loader.done) }
+        if args.dry_run { self.show_validation(&stats, true) } else { self.show_import_result(&stats, loader.done) }
     }
 }
 

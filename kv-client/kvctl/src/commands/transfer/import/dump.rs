@@ -14,6 +14,9 @@ use super::record::{LeftOut, Record, Sink};
 use crate::io::exit::Failure;
 use crate::io::lifetime;
 
+pub(super) const NO_CHECKSUM: &str =
+    "a copy of member/snap/db has no checksum and may lack the latest writes: prefer `etcdctl snapshot save`";
+
 /// Reads one database of a dump. Returns the data that was not imported.
 pub(super) fn read_redis(file: &Path, database: u64, sink: &mut Sink) -> Result<LeftOut, Failure> {
     let dump = redis::open(file).map_err(|error| unreadable(file, error))?;
@@ -30,14 +33,17 @@ pub(super) fn read_redis(file: &Path, database: u64, sink: &mut Sink) -> Result<
 pub(super) fn read_etcd(file: &Path, sink: &mut Sink) -> Result<Vec<String>, Failure> {
     let mut snapshot = etcd::open(file).map_err(|error| unreadable(file, error))?;
     if !snapshot.summary().has_checksum {
-        sink.warn(
-            "a copy of member/snap/db has no checksum and may lack the latest writes: prefer `etcdctl snapshot save`",
-        );
+        sink.warn(NO_CHECKSUM);
     }
     read(file, &mut snapshot, sink)?;
+    Ok(left_out_of_etcd(&snapshot))
+}
+
+/// Describes the data that an exhausted reader has not returned.
+pub(super) fn left_out_of_etcd(snapshot: &etcd::Reader) -> Vec<String> {
     let mut left_out = snapshot.summary().left_out();
     left_out.extend((snapshot.users() > 0).then(|| format!("users of etcd, with their roles: {}", snapshot.users())));
-    Ok(left_out)
+    left_out
 }
 
 fn read(
@@ -54,7 +60,7 @@ fn read(
     Ok(())
 }
 
-fn unreadable(file: &Path, error: DumpError) -> Failure {
+pub(super) fn unreadable(file: &Path, error: DumpError) -> Failure {
     if let DumpError::Io(error) = error {
         return Failure::local("read", file, &error);
     }

@@ -30,13 +30,15 @@ pub(super) struct InputStats {
     pub(super) skipped: SkippedEntries,
     pub(super) warnings: Vec<String>,
     pub(super) left_out: LeftOut,
+    /// The revision at which an etcd keyspace serves the imported snapshot.
+    pub(super) revision: Option<i64>,
 }
 
 impl Context {
-    /// Prints the result of a dry run.
-    pub(super) fn show_validation(&self, stats: &InputStats) -> Result<Exit, Failure> {
+    /// Prints the result of a dry run, or of a validation that prevents an import.
+    pub(super) fn show_validation(&self, stats: &InputStats, is_dry_run: bool) -> Result<Exit, Failure> {
         let json = json!({
-            "dry_run": true,
+            "dry_run": is_dry_run,
             "entries": stats.entries,
             "bytes": stats.bytes,
             "expired": stats.expired,
@@ -66,7 +68,7 @@ impl Context {
     /// Prints the result of an import.
     pub(super) fn show_import_result(&self, stats: &InputStats, done: WriteCounts) -> Result<Exit, Failure> {
         let WriteCounts { written, existed } = done;
-        let json = json!({
+        let mut json = json!({
             "entries": written,
             "bytes": stats.bytes,
             "expired": stats.expired,
@@ -77,9 +79,14 @@ impl Context {
             "left_out": stats.left_out.descriptions,
             "warnings": stats.warnings,
         });
+        let mut ending = stats.skipped.summary();
+        if let Some((fields, revision)) = json.as_object_mut().zip(stats.revision) {
+            fields.insert("revision".into(), revision.into());
+            ending = format!("; the keyspace serves etcd clients at revision {revision}");
+        }
         self.output.show(json, |_| {
             let existed = if existed == 0 { String::new() } else { format!("; {} existed", human::entries(existed)) };
-            format!("{} written{existed}{}{}", human::entries(written), stats.expired_text(), stats.skipped.summary())
+            format!("{} written{existed}{}{ending}", human::entries(written), stats.expired_text())
         })?;
         Ok(stats.skipped.exit())
     }

@@ -60,6 +60,8 @@ impl SourceFormat {
         let can_be_opened_again = file.as_os_str() != "-" && (length(file).is_some() || !file.exists());
         let start = if can_be_opened_again { start(file).await? } else { Vec::new() };
         if let Some((_, why)) = PACKED.iter().find(|(magic, _)| start.starts_with(magic)) {
+            // A snapshot cannot be read from a pipe.
+            let why = if explicit == Some(Self::Etcd) { "it is compressed: decompress it to a file" } else { why };
             return Err(Failure::usage(format!("{}: {why}", file.display())));
         }
         let by_name = || FileFormat::of_name(file).map(Self::from).ok_or_else(|| file_format::unknown_format(file));
