@@ -172,12 +172,13 @@ def etcd_server(directory: Path, program: str) -> Iterator[str]:
 
 
 @contextmanager
-def api_server(directory: Path, program: str, etcd_urls: str, *flags: str) -> Iterator[tuple[int, Path]]:
+def api_server(directory: Path, program: str, etcd_urls: str, *flags: str, port: int = 0) -> Iterator[tuple[int, Path]]:
     """Runs a Kubernetes API server whose administrator has the token SECRET. Yields its port and its CA."""
     key, users, ca = directory / "signing.key", directory / "users.csv", directory / "apiserver.crt"
-    subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
+    if not key.exists():
+        subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
     users.write_text(f"{SECRET},admin,1,system:masters\n")
-    port = free_port()
+    port = port or free_port()
     command = [
         program,
         f"--etcd-servers={etcd_urls}",

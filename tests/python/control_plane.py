@@ -98,11 +98,11 @@ class ControlPlane:
 
 
 @contextmanager
-def empty_control_plane(directory: Path, etcd_urls: str, *flags: str) -> Iterator[ControlPlane]:
-    """Runs an API server with these flags, and waits until it is ready."""
-    with api_server(directory, "kube-apiserver", etcd_urls, *flags) as (port, ca):
-        plane = ControlPlane(directory, port, ca)
-        server = {"server": f"https://127.0.0.1:{port}", "certificate-authority": str(ca)}
+def empty_control_plane(directory: Path, etcd_urls: str, *flags: str, port: int = 0) -> Iterator[ControlPlane]:
+    """Runs an API server with these flags, and waits until it is ready. A restart needs the same directory and port."""
+    with api_server(directory, "kube-apiserver", etcd_urls, *flags, port=port) as (bound_port, ca):
+        plane = ControlPlane(directory, bound_port, ca)
+        server = {"server": f"https://127.0.0.1:{plane.port}", "certificate-authority": str(ca)}
         config = {
             "clusters": [{"name": "test", "cluster": server}],
             "users": [{"name": "test", "user": {"token": plane.token}}],
