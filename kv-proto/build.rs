@@ -47,7 +47,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".kv.v1.RequestHeader.trace");
     build.compile_fds(descriptors)?;
     // The etcd API has its own port, so reflection omits it. kv-etcd dispatches its methods.
-    let etcd = protox::compile(["etcd/shard.proto"], ["proto"])?;
+    let etcd = protox::compile(["etcd/shard.proto", "etcd/lock.proto", "etcd/election.proto"], ["proto"])?;
     std::fs::write(out.join("etcd_descriptors.bin"), etcd.encode_to_vec())?;
     tonic_prost_build::configure().bytes(".").build_client(false).build_server(false).compile_fds(etcd)?;
     Ok(())

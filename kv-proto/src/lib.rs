@@ -78,6 +78,12 @@ pub mod pb {
         pub mod mvccpb {
             tonic::include_proto!("mvccpb");
         }
+        pub mod v3electionpb {
+            tonic::include_proto!("v3electionpb");
+        }
+        pub mod v3lockpb {
+            tonic::include_proto!("v3lockpb");
+        }
         pub mod shard {
             tonic::include_proto!("shard");
         }
