@@ -1,7 +1,8 @@
 //! Implements the traits through which the etcd frontend (kv-etcd) reaches this node.
 //!
 //! Invariants: a keyspace is created on first use only in an insecure cluster, and only if this process has never seen
-//! it. Running clients would otherwise find an empty store in place of a deleted one, and block its restore.
+//! it. Running clients would otherwise find an empty store in place of a deleted one, and block its restore. A keyspace
+//! that only a user's record names is never created.
 //!
 //! Not here: the ports (`listen::etcd`); the calls to the shard (`requests::etcd`).
 
@@ -15,7 +16,7 @@ use bytes::Buf as _;
 use futures::future::{BoxFuture, join_all};
 use kv_etcd::node::{Identity, Quota};
 use kv_proto::errors::ServiceError;
-use kv_proto::etcd::Selection;
+use kv_proto::etcd::{DEFAULT_KEYSPACE, Selection};
 use kv_proto::ids::NodeId;
 use kv_proto::levels::ETCD;
 use kv_proto::pb::access::v1::Verb;
@@ -30,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Code;
 
+use crate::catalog::access::Access;
 use crate::config::etcd_address::{self, EtcdAddress};
 use crate::connections::port::Serving;
 use crate::node::shared::TenantConnection;
@@ -45,59 +47,76 @@ use crate::time::now_ms;
 /// How long MemberList waits for another node's addresses.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a node without clients looks whether the keyspace has been created.
-const KEYSPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Returns the keyspace that serves a caller at an address that names none.
+pub(crate) fn keyspace_of<'a>(caller: &Caller, access: &'a Access) -> &'a str {
+    let chosen = caller.records(access).map(|(user, _)| user.etcd_keyspace.as_str());
+    chosen.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_KEYSPACE)
+}
+
+/// What selects the keyspace of a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ChosenBy {
+    Address,
+    User,
+}
 
 /// A keyspace that this node serves to etcd clients. It is looked up by name for every request.
 pub(crate) struct ServedKeyspace {
-    pub(crate) server: Server,
+    server: Server,
     name: String,
+    chosen_by: ChosenBy,
     /// A hash of the cluster's id.
     cluster_hash: u64,
-    has_existed: AtomicBool,
+    may_create: AtomicBool,
     /// Lets one of the many first requests create the keyspace.
     creation: tokio::sync::Mutex<()>,
-    /// The last known `etcd_listen` of each node.
+    /// The last known addresses of each node that select the keyspace in the same way.
     addresses: Mutex<BTreeMap<u64, Vec<EtcdAddress>>>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 impl ServedKeyspace {
-    pub(crate) fn new(server: Server, name: String, serving: &Serving) -> Arc<Self> {
-        let shared = server.shared();
-        let keyspace = Arc::new(Self {
+    pub(crate) fn new(server: Server, name: String, chosen_by: ChosenBy, serving: &Serving) -> Arc<Self> {
+        Arc::new(Self {
+            may_create: AtomicBool::new(chosen_by == ChosenBy::Address || name == DEFAULT_KEYSPACE),
             name,
-            cluster_hash: digest(&SHA256, shared.cluster_id().as_bytes()).as_ref().get_u64(),
-            has_existed: AtomicBool::new(false),
+            chosen_by,
+            cluster_hash: digest(&SHA256, server.shared().cluster_id().as_bytes()).as_ref().get_u64(),
             creation: tokio::sync::Mutex::default(),
-            addresses: Mutex::new([(shared.node().0, shared.config.etcd_listen.clone())].into()),
+            addresses: Mutex::default(),
             tasks: serving.tasks().clone(),
             stop: serving.stop().clone(),
             server,
-        });
-        let awaited = Arc::clone(&keyspace);
-        serving.tasks().spawn_boxed(serving.stop().clone().run_until_cancelled_owned(async move {
-            while kv_etcd::node::Node::identity(&*awaited).is_err() {
-                tokio::time::sleep(KEYSPACE_POLL_INTERVAL).await;
-            }
-        }));
-        keyspace
+        })
+    }
+
+    /// Returns whether the catalog has the keyspace. If so, this process will never create it.
+    pub(crate) fn check_existence(&self) -> bool {
+        kv_etcd::node::Node::identity(self).is_ok()
+    }
+
+    /// Returns a node's `etcd_listen`, or `None` if the node does not answer.
+    async fn addresses_of(&self, id: NodeId) -> Option<Vec<EtcdAddress>> {
+        let shared = self.server.shared();
+        if id == shared.node() {
+            return Some(shared.config.etcd_listen.clone());
+        }
+        let listed = shared.peers.call(id, ListSettingsRequest {}, MEMBER_TIMEOUT).await?;
+        let setting = listed.settings.iter().find(|setting| setting.name == "etcd_listen");
+        Some(setting.and_then(|setting| etcd_address::parse(&setting.value).ok()).unwrap_or_default())
     }
 
     /// Returns `None` for a node that does not serve the keyspace. A node that has never answered has no client URL.
     async fn member(&self, node: &Node, scheme: &str) -> Option<Member> {
-        let shared = self.server.shared();
         let id = NodeId(node.node_id);
-        if id != shared.node()
-            && let Some(listed) = shared.peers.call(id, ListSettingsRequest {}, MEMBER_TIMEOUT).await
-        {
-            let setting = listed.settings.iter().find(|setting| setting.name == "etcd_listen");
-            let addresses = setting.and_then(|setting| etcd_address::parse(&setting.value).ok());
-            self.addresses.lock().insert(id.0, addresses.unwrap_or_default());
+        if let Some(all) = self.addresses_of(id).await {
+            let named = (self.chosen_by == ChosenBy::Address).then_some(&self.name);
+            let served = all.iter().filter(|address| address.keyspace.as_ref() == named);
+            self.addresses.lock().insert(id.0, served.cloned().collect());
         }
         let known = self.addresses.lock().get(&id.0).cloned();
-        let served = known.iter().flatten().filter(|address| address.keyspace == self.name);
+        let served = known.iter().flatten();
         let urls: Vec<_> = served.map(|address| format!("{scheme}://{}", address.advertised(&node.address))).collect();
         (known.is_none() || !urls.is_empty()).then(|| Member {
             id: id.0,
@@ -116,7 +135,7 @@ impl kv_etcd::node::Node for ServedKeyspace {
         let view = shared.view.load();
         let name = &self.name;
         let Some(keyspace) = view.keyspace(name) else {
-            if self.has_existed.load(Ordering::Relaxed) || view.access().is_required() {
+            if !self.may_create.load(Ordering::Relaxed) || view.access().is_required() {
                 return Err(refused(format!(
                     "keyspace {name:?} does not exist: restore it, or run `kvctl keyspace create {name} --etcd`"
                 )));
@@ -124,11 +143,16 @@ impl kv_etcd::node::Node for ServedKeyspace {
             return Err(ServiceError::KeyspaceNotFound { name: name.clone() });
         };
         if keyspace.etcd.is_none() {
+            let or_user = if self.chosen_by == ChosenBy::User { ", or with `kvctl user update`" } else { "" };
             return Err(refused(format!(
-                "keyspace {name:?} is not an etcd keyspace: name another one in etcd_listen, as ADDRESS=KEYSPACE"
+                "keyspace {name:?} is not an etcd keyspace: name another one in etcd_listen, as \
+                 ADDRESS=KEYSPACE{or_user}"
             )));
         }
-        self.has_existed.store(true, Ordering::Relaxed);
+        // A store on every request would make the CPUs contend for the cache line.
+        if self.may_create.load(Ordering::Relaxed) {
+            self.may_create.store(false, Ordering::Relaxed);
+        }
         // Clients expect the Raft term to grow under one cluster id, and a new lineage may start at a lower term.
         let lineage = keyspace.lineage.as_ref().map_or(0, |lineage| lineage.generation);
         let cluster_id = self.cluster_hash ^ u64::from(keyspace.keyspace_id).reverse_bits() ^ lineage;
@@ -202,13 +226,28 @@ pub(crate) struct EtcdCaller {
     pub(crate) _stream: Option<TenantConnection>,
 }
 
+impl EtcdCaller {
+    /// Returns whether the user has been given another keyspace. Its streams must then end, or the client would combine
+    /// the revisions and leases of two stores.
+    fn has_moved(&self) -> bool {
+        let ServedKeyspace { server, name, chosen_by, .. } = &*self.keyspace;
+        *chosen_by == ChosenBy::User && keyspace_of(&self.caller, server.shared().view.load().access()) != name
+    }
+}
+
 #[tonic::async_trait]
 impl kv_etcd::node::Caller for EtcdCaller {
     async fn call(&self, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
+        if self.has_moved() {
+            return Err(refused("the user no longer has this etcd keyspace: connect again, and read the keys again"));
+        }
         self.keyspace.server.etcd_call(&self.caller, &self.keyspace.name, call, timeout).await
     }
 
     fn is_revoked(&self, keys: Selection<'_>) -> bool {
+        if self.has_moved() {
+            return true;
+        }
         let view = self.keyspace.server.shared().view.load();
         let principal = match self.caller.permissions(view.access(), now_ms) {
             Ok(CallerPermissions::Free) => return false,

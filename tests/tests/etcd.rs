@@ -3,9 +3,15 @@
 //! Not here: the comparison with etcd (`tests/etcd`); the guarantees under faults (`storms`).
 
 mod history;
+mod locks;
+mod login;
+mod ports;
+mod import;
 mod recovery;
 mod security;
 mod settings;
 mod standby;
+mod stores;
 mod tools;
+mod users;
 mod support;

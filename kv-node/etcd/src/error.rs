@@ -51,6 +51,9 @@ errors! {
     InvalidSort => InvalidArgument, "etcdserver: invalid sort option";
     TooLarge => InvalidArgument, "etcdserver: request is too large";
     NoUser => InvalidArgument, "etcdserver: user name is empty";
+    WrongPassword => InvalidArgument, "etcdserver: authentication failed, invalid user ID or password";
+    InvalidToken => Unauthenticated, "etcdserver: invalid auth token";
+    AuthDisabled => FailedPrecondition, "etcdserver: authentication is not enabled";
     PermissionDenied => PermissionDenied, "etcdserver: permission denied";
     Compacted => OutOfRange, "etcdserver: mvcc: required revision has been compacted";
     FutureRevision => OutOfRange, "etcdserver: mvcc: required revision is a future revision";
@@ -64,6 +67,11 @@ errors! {
     TimedOut => Unavailable, "etcdserver: request timed out";
     SortedStream => Unimplemented, "RangeStream does not support custom sort orders";
     FilteredStream => Unimplemented, "RangeStream does not support revision filters";
+    DeadlineExceeded => DeadlineExceeded, "context deadline exceeded";
+    LockExpired => Unknown, "mutex: session is expired";
+    NotElected => Unknown, "election: not leader";
+    NoCandidate => Unknown, "election: no leader";
+    NoLeaderKey => Unknown, "\"leader\" field must be provided";
 
     // The remaining errors are kv's own. Go's client resumes a watch only after UNAVAILABLE and INTERNAL.
     KeyspaceDeleted => FailedPrecondition, "the keyspace was deleted, so its revisions are void: read the keys again";
@@ -71,6 +79,7 @@ errors! {
         "the response does not fit in the node's memory: set a limit, use RangeStream, or raise memory_budget";
     ResultsLost => Unknown,
         "the write was applied, but its results do not fit in the node's memory: read them at the previous revision";
+    CampaignExpired => Unknown, "election: session is expired";
     IncompleteReply => Internal, "internal error: the shard's reply is incomplete";
     FeedFailed => Internal, "internal error: the node's event feed failed; resume the watch";
 }
@@ -114,6 +123,7 @@ impl From<ServiceError> for Error {
     fn from(error: ServiceError) -> Self {
         match error {
             ServiceError::PermissionDenied { .. } => Self::PermissionDenied,
+            ServiceError::Unauthenticated { .. } => Self::InvalidToken,
             ServiceError::ReadOnly { .. } => Self::NoSpace,
             ServiceError::Overloaded { .. } => Self::TooManyRequests,
             ServiceError::KeyspaceNotFound { .. } => Self::KeyspaceDeleted,

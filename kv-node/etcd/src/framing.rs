@@ -3,10 +3,13 @@
 //!
 //! Not here: compression and trailers (kv-node, `listen`).
 
+use std::task::Poll;
+
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use prost::Message;
+use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use crate::budget::Charge;
@@ -46,6 +49,28 @@ pub(crate) fn charged(pieces: impl Iterator<Item = Bytes> + Send + 'static, char
     stream::iter(pieces).boxed()
 }
 
+/// Ends a body with an error when the node stops, after its current message. Each message must start a new piece.
+pub(crate) fn until_stopped(mut body: Body, stop: &CancellationToken) -> Body {
+    // A token of its own, because every poll locks the token.
+    let mut stopped = Box::pin(stop.child_token().cancelled_owned());
+    let mut unsent_bytes = 0;
+    let mut has_ended = false;
+    let pieces = stream::poll_fn(move |context| {
+        if has_ended || unsent_bytes == 0 && stopped.as_mut().poll(context).is_ready() {
+            return Poll::Ready((!std::mem::replace(&mut has_ended, true)).then_some(Err(Error::Stopped)));
+        }
+        body.poll_next_unpin(context).map_err(Error::for_stream).map_ok(|piece| {
+            if unsent_bytes == 0 {
+                unsent_bytes =
+                    piece.get(1..PREFIX_BYTES).map_or(0, |mut length| PREFIX_BYTES + length.get_u32() as usize);
+            }
+            unsent_bytes = unsent_bytes.saturating_sub(piece.len());
+            piece
+        })
+    });
+    pieces.boxed()
+}
+
 /// Reads the messages of a body.
 pub(crate) struct MessageReader {
     body: Body,
@@ -60,6 +85,11 @@ impl MessageReader {
     /// Returns the only message of a unary call.
     pub(crate) async fn single(mut self) -> Result<Bytes, Error> {
         self.next().await?.ok_or_else(truncated)
+    }
+
+    /// Returns the messages one by one.
+    pub(crate) fn messages(self) -> BoxStream<'static, Result<Bytes, Error>> {
+        self.batches(1).flat_map(stream::iter).boxed()
     }
 
     /// Returns the messages in batches of those that have arrived together.

@@ -7,22 +7,28 @@ use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use bytes::Bytes;
 use kv_proto::encoded::decode;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut};
 use kv_proto::pb::etcd::shard::call::Kind;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::budget::Budget;
 use crate::error::Error;
-use crate::framing::{Body, MessageReader, charged, frame};
+use crate::framing::{Body, MessageReader, charged, frame, until_stopped};
 use crate::method::Method;
 use crate::node::{Caller, Node};
+use crate::recipes::{self, RecipeClient};
 use crate::shard::{RetryLimits, Shard};
+use crate::turns::Turns;
 use crate::watch::{WatchService, pause_if_closed};
 use crate::{lease, maintenance, range, txn};
+
+/// The most calls of Lock and Campaign that wait in one frontend.
+const WAITERS_MAX: usize = 16_384;
 
 /// The settings that all frontends of a node share.
 #[derive(Clone)]
@@ -31,6 +37,8 @@ pub struct Settings {
     pub budget: Budget,
     /// The memory for the watches themselves. It is separate, because idle watches hold it for days.
     pub watch_budget: Budget,
+    /// The memory for new events until they are queued. It is separate, or a large list would stall all watches.
+    pub feed_budget: Budget,
     /// The interval of periodic progress notifications.
     pub progress_interval: Duration,
     /// Ends long-lived streams, so that their clients resume at another node.
@@ -57,44 +65,63 @@ pub struct Request {
 pub struct Frontend {
     node: Arc<dyn Node>,
     settings: Settings,
+    turns: Arc<Turns>,
     watches: Arc<WatchService>,
+    waiters: Arc<Semaphore>,
 }
 
 impl Frontend {
     /// Creates a frontend. Its keyspace need not exist yet.
     #[must_use]
     pub fn new(node: Arc<dyn Node>, settings: Settings) -> Self {
-        let watches =
-            WatchService::new(settings.budget.clone(), settings.watch_budget.clone(), settings.progress_interval);
-        Self { node, settings, watches }
+        let settings = Settings {
+            budget: settings.budget.for_store(),
+            watch_budget: settings.watch_budget.for_store(),
+            ..settings
+        };
+        let turns = Arc::new(Turns::new(&settings.budget));
+        let watches = WatchService::new(
+            settings.budget.clone(),
+            settings.watch_budget.clone(),
+            settings.feed_budget.clone(),
+            settings.progress_interval,
+        );
+        Self { node, settings, turns, watches, waiters: Arc::new(Semaphore::new(WAITERS_MAX)) }
     }
 
-    /// Serves a call.
+    /// Serves a call of a method that is not public.
     pub async fn serve(&self, request: Request) -> Result<Body, Error> {
         let Request { method, caller, timeout, requires_leader, uses_tls, body } = request;
-        let deadline = timeout.filter(|_| !method.is_long_lived()).and_then(|time| Instant::now().checked_add(time));
-        let shard = Shard::open(Arc::clone(&self.node), RetryLimits { deadline, requires_leader }).await;
+        let deadline = timeout.filter(|_| !method.may_block()).and_then(|time| Instant::now().checked_add(time));
+        let shard =
+            Shard::open(Arc::clone(&self.node), Arc::clone(&self.turns), RetryLimits { deadline, requires_leader })
+                .await;
         let shard = match shard {
             Err(error) if method == Method::Watch => return Err(pause_if_closed(error).await),
             shard => shard?,
         };
         let requests = MessageReader::new(body);
         if method == Method::Watch {
-            return Ok(self.until_stopped(self.watches.serve(shard, caller, requests)));
+            return Ok(until_stopped(self.watches.serve(shard, caller, requests), &self.settings.stop));
         }
         if method == Method::LeaseKeepAlive {
-            return Ok(self.until_stopped(lease::keep_alive(shard, caller, requests)));
+            return Ok(until_stopped(lease::keep_alive(shard, caller, requests), &self.settings.stop));
         }
         let message = requests.single().await?;
         // Admission control does not see a request while it waits for its next attempt.
-        let mut request_charge = self.settings.budget.charge();
+        let budget = if method.may_block() { &self.settings.watch_budget } else { &self.settings.budget };
+        let mut request_charge = budget.charge();
         request_charge.grow(message.len())?;
+        if method.is_recipe() {
+            return Box::pin(self.serve_recipe(shard, caller, method, message, timeout)).await;
+        }
         let mut charge = self.settings.budget.charge();
         let caller = &*caller;
         if matches!(method, Method::LeaseLeases | Method::Status | Method::Defragment) {
             // These requests have no fields, but must be well-formed.
             decode::<()>(message.clone())?;
         }
+        #[expect(clippy::wildcard_enum_match_arm, reason = "the other methods do not get here")]
         let response = match method {
             Method::Range => return range::unary(&shard, caller, decode(message)?, charge).await,
             Method::RangeStream => return range::streamed(shard, caller, decode(message)?, charge).await,
@@ -114,7 +141,7 @@ impl Frontend {
             Method::Alarm => frame(&maintenance::alarm(&shard, caller, decode(message)?).await?),
             Method::Status => frame(&maintenance::status(&shard, caller).await?),
             Method::Defragment => frame(&maintenance::defragment(&shard, caller).await?),
-            Method::Watch | Method::LeaseKeepAlive => unreachable!("streams have returned above"),
+            _ => unreachable!("{method:?} is public, a stream or a recipe"),
         };
         Ok(charged(iter::once(response), charge))
     }
@@ -126,15 +153,36 @@ impl Frontend {
             Err(error) => return matches!(error, ServiceError::KeyspaceNotFound { .. }),
         };
         let limits = RetryLimits { deadline: None, requires_leader: true };
-        Shard { node: Arc::clone(&self.node), identity, limits }.follow_up(&Kind::Status(false).into()).await.is_ok()
+        Shard { node: Arc::clone(&self.node), turns: Arc::clone(&self.turns), identity, limits }
+            .follow_up(&Kind::Status(false).into())
+            .await
+            .is_ok()
     }
 
-    /// Ends a body with an error when the node stops. Each piece of the body must be a whole message.
-    fn until_stopped(&self, body: Body) -> Body {
-        // A token of its own, because every poll locks the token.
-        let stop = self.settings.stop.child_token();
-        let body = body.map_err(Error::for_stream).take_until(stop.clone().cancelled_owned());
-        let end = iter::once_with(move || stop.is_cancelled().then_some(Err(Error::Stopped))).flatten();
-        body.chain(stream::iter(end)).boxed()
+    /// Serves a call of the Lock or Election service.
+    async fn serve_recipe(
+        &self,
+        shard: Shard,
+        caller: Arc<dyn Caller>,
+        method: Method,
+        message: Bytes,
+        timeout: Option<Duration>,
+    ) -> Result<Body, Error> {
+        let Settings { budget, stop, .. } = &self.settings;
+        let watches = Arc::clone(&self.watches);
+        let waiters = Arc::clone(&self.waiters);
+        let client = Arc::new(RecipeClient { shard, caller, watches, budget: budget.clone(), waiters });
+        if method == Method::Observe {
+            return Ok(until_stopped(recipes::observe(client, &decode(message)?)?, stop));
+        }
+        let served = tokio::time::timeout(timeout.unwrap_or(Duration::MAX), recipes::serve(client, method, message));
+        let response = tokio::select! {
+            biased;
+            served = served => served.map_err(|_| Error::DeadlineExceeded)??,
+            () = stop.cancelled(), if method.may_block() => return Err(Error::Stopped),
+        };
+        let mut charge = budget.charge();
+        charge.grow(response.len())?;
+        Ok(charged(iter::once(response), charge))
     }
 }

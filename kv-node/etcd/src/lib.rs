@@ -7,7 +7,10 @@
 //! Not here: connections and authentication (kv-node, `listen::etcd`); evaluating transactions and counting revisions
 //! (kv-raft, `state_machine::etcd`).
 
+pub mod gateway;
 mod frontend;
+pub mod unauthenticated;
+mod recipes;
 mod method;
 mod watch;
 mod lease;
@@ -16,6 +19,7 @@ mod txn;
 mod range;
 mod validate;
 mod shard;
+mod turns;
 pub mod node;
 mod framing;
 mod budget;
@@ -27,6 +31,7 @@ pub use framing::Body;
 pub use frontend::{Frontend, Request, Settings};
 pub use maintenance::VERSION;
 pub use method::Method;
+pub use unauthenticated::UNAUTHENTICATED_BYTES_MAX;
 
 #[cfg(test)]
 mod tests;

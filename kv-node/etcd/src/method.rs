@@ -17,8 +17,16 @@ macro_rules! methods {
             /// Returns the method with this gRPC path, or the error for one that is not served.
             pub fn of_path(path: &str) -> Result<Self, Error> {
                 match path {
-                    $($(concat!("/etcdserverpb.", $service, "/", stringify!($name)) => Ok(Self::$name),)+)+
+                    $($(concat!("/", $service, "/", stringify!($name)) => Ok(Self::$name),)+)+
                     _ => Err(not_served(path)),
+                }
+            }
+
+            /// Returns the gRPC path.
+            #[must_use]
+            pub fn path(self) -> &'static str {
+                match self {
+                    $($(Self::$name => concat!("/", $service, "/", stringify!($name)),)+)+
                 }
             }
 
@@ -34,11 +42,14 @@ macro_rules! methods {
 }
 
 methods! {
-    "KV": Range, RangeStream, Put, DeleteRange, Txn, Compact;
-    "Watch": Watch;
-    "Lease": LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive, LeaseLeases;
-    "Cluster": MemberList;
-    "Maintenance": Alarm, Status, Defragment;
+    "etcdserverpb.KV": Range, RangeStream, Put, DeleteRange, Txn, Compact;
+    "etcdserverpb.Watch": Watch;
+    "etcdserverpb.Lease": LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive, LeaseLeases;
+    "etcdserverpb.Cluster": MemberList;
+    "etcdserverpb.Maintenance": Alarm, Status, Defragment;
+    "etcdserverpb.Auth": Authenticate, AuthStatus;
+    "v3lockpb.Lock": Lock, Unlock;
+    "v3electionpb.Election": Campaign, Proclaim, Leader, Observe, Resign;
 }
 
 impl Method {
@@ -47,11 +58,40 @@ impl Method {
     pub fn is_long_lived(self) -> bool {
         matches!(self, Self::Watch | Self::LeaseKeepAlive)
     }
+
+    /// Returns whether a call may last for days, as a stream or because it waits for other clients.
+    #[must_use]
+    pub fn may_block(self) -> bool {
+        self.is_long_lived() || matches!(self, Self::Lock | Self::Campaign | Self::Observe)
+    }
+
+    /// Returns whether the method needs no credentials, and no keyspace. The node serves it without a frontend.
+    #[must_use]
+    pub fn is_public(self) -> bool {
+        matches!(self, Self::Authenticate | Self::AuthStatus)
+    }
+
+    /// Returns whether the method belongs to the Lock or Election service.
+    pub(crate) fn is_recipe(self) -> bool {
+        self.path().starts_with("/v3")
+    }
+
+    /// Returns an error as this method reports it. etcd's Lock and Election services keep only the text of an error.
+    /// Here, a transient error also keeps its code, so that clients retry.
+    #[must_use]
+    pub fn report(self, error: Error) -> Error {
+        if self.is_long_lived() {
+            error.for_stream()
+        } else if self.is_recipe() && !error.is_transient() && error.text().starts_with("etcdserver:") {
+            Error::Other(Code::Unknown, error.text().to_owned())
+        } else {
+            error
+        }
+    }
 }
 
 /// Prefixes of paths, each with its replacement. The first match applies.
-const REPLACEMENTS: [(&str, &str); 13] = [
-    ("/etcdserverpb.Auth/Authenticate", "a client certificate that names a user of `kvctl user create`"),
+const REPLACEMENTS: [(&str, &str); 10] = [
     ("/etcdserverpb.Auth/User", "`kvctl user`"),
     ("/etcdserverpb.Auth/Role", "`kvctl role`"),
     ("/etcdserverpb.Auth/", "`kvctl security`"),
@@ -62,8 +102,6 @@ const REPLACEMENTS: [(&str, &str); 13] = [
     ("/etcdserverpb.Maintenance/Hash", "`kvctl shard check`"),
     ("/etcdserverpb.Maintenance/MoveLeader", "`kvctl shard transfer-leader`"),
     ("/etcdserverpb.Maintenance/Downgrade", "`kvctl upgrade`"),
-    ("/v3lockpb.Lock/", "the lock of an etcd client library, or `kvctl lock` in another keyspace"),
-    ("/v3electionpb.Election/", "the election of an etcd client library, or `kvctl elect` in another keyspace"),
 ];
 
 fn not_served(path: &str) -> Error {

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::net::SocketAddr;
 
-use kv_proto::etcd::DEFAULT_KEYSPACE;
 use kv_proto::limits::NAME_BYTES_MAX;
 
 use super::units::{list, socket};
@@ -13,8 +12,8 @@ use super::units::{list, socket};
 pub struct EtcdAddress {
     /// The address to listen on.
     pub address: SocketAddr,
-    /// The keyspace's name.
-    pub keyspace: String,
+    /// The keyspace's name. Without one, the address serves each user's own keyspace.
+    pub keyspace: Option<String>,
 }
 
 impl EtcdAddress {
@@ -30,20 +29,22 @@ impl EtcdAddress {
 impl fmt::Display for EtcdAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { address, keyspace } = self;
-        if keyspace == DEFAULT_KEYSPACE { write!(f, "{address}") } else { write!(f, "{address}={keyspace}") }
+        if let Some(keyspace) = keyspace { write!(f, "{address}={keyspace}") } else { write!(f, "{address}") }
     }
 }
 
 /// Parses entries that are separated by commas.
 pub(crate) fn parse(text: &str) -> Result<Vec<EtcdAddress>, String> {
     let parse_entry = |entry: &String| {
-        let (address, keyspace) = entry.split_once('=').unwrap_or((entry, DEFAULT_KEYSPACE));
+        let Some((address, keyspace)) = entry.split_once('=') else {
+            return Ok(EtcdAddress { address: socket::parse(entry)?, keyspace: None });
+        };
         let keyspace = keyspace.trim().to_owned();
         let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
         if !(1..=NAME_BYTES_MAX).contains(&keyspace.len()) || !keyspace.bytes().all(is_allowed) {
             return Err(format!("{keyspace:?} is not a keyspace name, as in 127.0.0.1:2379=events"));
         }
-        Ok(EtcdAddress { address: socket::parse(address)?, keyspace })
+        Ok(EtcdAddress { address: socket::parse(address)?, keyspace: Some(keyspace) })
     };
     list::parse(text)?.iter().map(parse_entry).collect()
 }
@@ -57,9 +58,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_serves_the_default_keyspace_unless_it_names_one() {
+    fn an_address_may_name_its_keyspace() {
         let addresses = parse("10.0.0.1:2379, [::]:2380=events").unwrap();
-        assert_eq!([&addresses[0].keyspace, &addresses[1].keyspace], ["etcd", "events"]);
+        assert_eq!([addresses[0].keyspace.as_deref(), addresses[1].keyspace.as_deref()], [None, Some("events")]);
+        assert_eq!(show(&parse("10.0.0.1:2379=etcd").unwrap()), "10.0.0.1:2379=etcd");
         assert_eq!(show(&addresses), "10.0.0.1:2379,[::]:2380=events");
         assert_eq!(addresses[0].advertised("kv-0:7001"), "10.0.0.1:2379");
         assert_eq!(addresses[1].advertised("kv-0:7001"), "kv-0:2380");

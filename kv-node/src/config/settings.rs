@@ -125,7 +125,8 @@ settings! {
     http_advertise: String = String::new(), plain "ADDRESS", OnRestart,
         "HTTP address that clients connect to [default: http-listen]";
     http_hosts: Vec<String> = Vec::new(), list "NAMES", OnRestart,
-        "Additional host names that REST and the console accept in an insecure cluster, comma-separated";
+        "Additional host names that REST, the console and the etcd JSON gateway accept in an insecure cluster, \
+         comma-separated";
 
     ["Redis"]
     redis_listen: Option<SocketAddr> = None, optional_socket "ADDRESS", OnRestart,
@@ -143,7 +144,7 @@ settings! {
     ["etcd"]
     etcd_listen: Vec<EtcdAddress> = Vec::new(), etcd_address "ADDRESSES", OnRestart,
         "Addresses to listen on for etcd clients, comma-separated, each as ADDRESS or ADDRESS=KEYSPACE; the default \
-         keyspace is `etcd`; disabled unless set";
+         is the user's etcd keyspace, or else `etcd`; disabled unless set";
     etcd_progress_interval: Duration = Duration::from_secs(5), duration "DURATION", OnRestart,
         "Interval of progress notifications for idle etcd watches that request them";
 

@@ -27,7 +27,8 @@ pub struct Port {
     pub tls: Arc<Acceptor>,
 }
 
-/// The tasks that serve a port, and their shutdown signals.
+/// The tasks that serve a port, and their shutdown signals. Clones share them.
+#[derive(Clone)]
 pub struct Serving {
     tasks: TaskTracker,
     stop: CancellationToken,

@@ -1,9 +1,13 @@
 //! The etcd ports: accepts connections within the node's limits, and serves HTTP/2 as the gRPC port does. HTTP/1.1 is
-//! for health checks.
+//! for the JSON gateway and health checks.
 //!
 //! Not here: authenticating and answering a request (`service`); the etcd API itself (kv-etcd).
 
+mod http1;
 mod service;
+mod gateway;
+mod auth;
+mod stores;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,34 +15,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
-use kv_etcd::{Budget, Frontend, Settings};
+use kv_etcd::gateway::UploadBudget;
+use kv_etcd::{Budget, Settings};
 use kv_net::listen::TcpListener;
 use kv_raft::tasks::SpawnBoxed as _;
-use tonic::codegen::Service as _;
-use tonic::transport::server::Connected as _;
 
 use self::service::EtcdService;
+use self::stores::{Stores, follow_catalog};
 use super::Listener;
 use super::grpc::Grpc;
 use super::grpc::http2::Http2Server;
 use super::unsent::UnsentResponses;
 use crate::connections::port::{Port, Serving};
 use crate::connections::{Connection, accept};
-use crate::etcd::ServedKeyspace;
 use crate::serve::Server;
 
 /// How long connections may take to finish their requests at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The longest life of an HTTP/1.1 connection, which serves one request.
-const HTTP1_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Bounds the memory of an HTTP/1.1 request's headers.
-const HTTP1_BUFFER_BYTES: usize = 16 << 10;
 
 /// The running etcd ports, of which there may be none.
 pub struct EtcdPorts {
@@ -46,18 +39,18 @@ pub struct EtcdPorts {
 }
 
 impl EtcdPorts {
-    /// Serves each listener's keyspace.
+    /// Serves each listener's keyspace. A listener without one serves the keyspace of each user.
     pub fn start(
         server: &Server,
         grpc: &Grpc,
-        listeners: Vec<(String, TcpListener)>,
+        listeners: Vec<(Option<String>, TcpListener)>,
         port: impl Fn(TcpListener) -> Port,
     ) -> Self {
         let ports = listeners.into_iter().map(|(keyspace, listener)| (keyspace, port(listener))).collect();
         Self::serve(server, grpc, ports)
     }
 
-    fn serve(server: &Server, grpc: &Grpc, ports: Vec<(String, Port)>) -> Self {
+    fn serve(server: &Server, grpc: &Grpc, ports: Vec<(Option<String>, Port)>) -> Self {
         let serving = Serving::default();
         if ports.is_empty() {
             return Self { serving };
@@ -65,20 +58,36 @@ impl EtcdPorts {
         let config = &server.shared().config;
         let budget = Budget::new(usize::try_from(config.etcd_budget()).unwrap_or(usize::MAX));
         let progress_interval = config.etcd_progress_interval;
-        let watch_budget = budget.separate_quarter();
-        let settings =
-            Settings { budget: budget.clone(), watch_budget, progress_interval, stop: serving.stop().clone() };
+        let watch_budget = budget.separate_part(4);
+        let feed_budget = budget.separate_part(2);
+        let settings = Settings {
+            budget: budget.clone(),
+            watch_budget,
+            feed_budget,
+            progress_interval,
+            stop: serving.stop().clone(),
+        };
+        let uploads = UploadBudget::new(config.memory().requests);
         let unsent = UnsentResponses::default();
         serving.tasks().spawn_boxed(unsent.clone().run(move || budget.is_low(), serving.stop().clone()));
         let mut keyspaces = BTreeMap::new();
         for (name, port) in ports {
-            let routes = keyspaces.entry(name.clone()).or_insert_with(|| {
-                let keyspace = ServedKeyspace::new(server.clone(), name, &serving);
-                let frontend = Frontend::new(Arc::<ServedKeyspace>::clone(&keyspace), settings.clone());
-                EtcdService { keyspace, frontend, unsent: unsent.clone(), grpc: grpc.routes.clone() }.into_router()
+            let stores = keyspaces.entry(name).or_insert_with_key(|name| {
+                Stores::new(server.clone(), name.as_deref(), settings.clone(), serving.clone())
             });
-            serve_port(port, routes.clone(), server, grpc, &serving);
+            let service = EtcdService {
+                server: server.clone(),
+                stores: Arc::clone(stores),
+                budget: settings.budget.clone(),
+                uploads: uploads.clone(),
+                unsent: unsent.clone(),
+                grpc: grpc.routes.clone(),
+                stop: serving.stop().clone(),
+            };
+            serve_port(port, service.into_router(), server, grpc, &serving);
         }
+        let following = follow_catalog(server.clone(), keyspaces.into_values().collect());
+        serving.tasks().spawn_boxed(serving.stop().clone().run_until_cancelled_owned(following));
         Self { serving }
     }
 }
@@ -88,36 +97,24 @@ fn serve_port(port: Port, routes: axum::Router, server: &Server, grpc: &Grpc, se
     let http2 = Http2Server::new(routes.clone().into(), config, grpc.message_budgets.clone());
     let tasks = serving.tasks().clone();
     let stop = serving.stop().clone();
+    let closing = serving.stop_accepting().clone();
     let divert_http1 = move |accepted: io::Result<Connection>| {
         let tasks = tasks.clone();
         let stop = stop.clone();
+        // A token of its own, because every poll locks the token.
+        let closing = closing.child_token();
         let routes = routes.clone();
         async move {
             let mut connection = accepted.ok()?;
             if connection.is_http2().await {
                 return Some(Ok(connection));
             }
-            tasks.spawn_boxed(stop.run_until_cancelled_owned(serve_http1(connection, routes)));
+            tasks.spawn_boxed(http1::serve(connection, routes, closing, stop));
             None
         }
     };
     let connections = accept(port, &grpc.limits, config.handshake_timeout, config, serving).filter_map(divert_http1);
     serving.run("an etcd listener", SHUTDOWN_TIMEOUT, http2.serve(connections.boxed()));
-}
-
-async fn serve_http1(connection: Connection, routes: axum::Router) {
-    let peer = connection.connect_info();
-    let service = service_fn(move |request: hyper::Request<Incoming>| {
-        let mut request = request.map(|_| axum::body::Body::empty());
-        request.extensions_mut().insert(peer.clone());
-        routes.clone().call(request)
-    });
-    let mut builder = http1::Builder::new();
-    builder.keep_alive(false).max_buf_size(HTTP1_BUFFER_BYTES).header_read_timeout(None);
-    let served = builder.serve_connection(TokioIo::new(connection), service);
-    if let Ok(Err(error)) = tokio::time::timeout(HTTP1_TIMEOUT, served).await {
-        tracing::debug!(%error, "an HTTP/1.1 connection to an etcd port failed");
-    }
 }
 
 #[tonic::async_trait]

@@ -43,31 +43,38 @@ pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Re
         Err(error) if is_login_check(&request) => Status::from(error).into_http(),
         Err(error) => {
             let path = request.uri().path();
+            let peer = request.extensions().get();
+            let who = caller(&shared, peer, &request).unwrap_or_default();
             // Omit unknown method names, so that a client cannot fill the log with invented ones.
-            audit_refusal(&shared, &request, access_rule(path).map_or("an unknown call", |_| call(path)), &error);
+            audit_refusal(&shared, &who, peer, access_rule(path).map_or("an unknown call", |_| call(path)), &error);
             Status::from(error).into_http()
         }
     }
 }
 
-/// Identifies the caller of a request that is not for one of kv's services. A refusal is audited as the action `does`.
-pub(super) fn authenticate(shared: &NodeShared, request: &Request, does: &str) -> Result<Caller, ServiceError> {
-    let peer = request.extensions().get::<Peer>();
-    let verified = caller(shared, peer, request).and_then(|caller| {
-        let view = shared.view.load();
-        shared.authenticate(&caller, &view)?;
-        note_if_anonymous(shared, &caller, peer, view.access().mode);
-        Ok(caller)
-    });
-    verified.inspect_err(|error| audit_refusal(shared, request, does, error))
+/// Identifies the caller of a request that is not for one of kv's services, by its token or else by its certificate. A
+/// refusal is audited as the action `does`.
+pub(super) fn authenticate(
+    shared: &NodeShared,
+    peer: &Peer,
+    token: Option<&str>,
+    does: &str,
+) -> Result<Caller, ServiceError> {
+    let audit = |who: &Caller, error: &ServiceError| audit_refusal(shared, who, Some(peer), does, error);
+    let shown = token.map(|text| of_token(shared, text, Peer::is_remote_plaintext(Some(peer)))).transpose();
+    let shown = shown.inspect_err(|error| audit(&Caller::Anonymous, error))?;
+    let caller = shown.filter(|caller| *caller != Caller::Anonymous).or_else(|| proven(peer)).unwrap_or_default();
+    let view = shared.view.load();
+    shared.authenticate(&caller, &view).map_err(ServiceError::from).inspect_err(|error| audit(&caller, error))?;
+    note_if_anonymous(shared, &caller, Some(peer), view.access().mode);
+    Ok(caller)
 }
 
-fn audit_refusal(shared: &NodeShared, request: &Request, does: &str, error: &ServiceError) {
-    let who = caller(shared, request.extensions().get(), request).unwrap_or_default();
+fn audit_refusal(shared: &NodeShared, who: &Caller, peer: Option<&Peer>, does: &str, error: &ServiceError) {
     shared.audit.refused(Event {
         time_ms: now_ms(),
         who: who.name(shared.view.load().access()),
-        from: Peer::origin(request.extensions().get()),
+        from: Peer::origin(peer),
         does: does.to_owned(),
         outcome: error.to_string(),
         ..Event::default()
@@ -95,7 +102,7 @@ fn is_login_check(request: &Request) -> bool {
 }
 
 /// Whether a request has neither a token nor a client certificate.
-pub(super) fn is_anonymous(request: &Request) -> bool {
+fn is_anonymous(request: &Request) -> bool {
     !request.headers().contains_key(AUTHORIZATION) && request.extensions().get::<Peer>().and_then(proven).is_none()
 }
 
@@ -158,7 +165,11 @@ pub(super) fn proven(peer: &Peer) -> Option<Caller> {
 /// Returns the caller that the `Authorization` header identifies.
 pub(super) fn shown(shared: &NodeShared, headers: &HeaderMap, is_plaintext: bool) -> Result<Caller, ServiceError> {
     let Some(shown) = headers.get(AUTHORIZATION) else { return Ok(Caller::Anonymous) };
-    let text = shown.to_str().ok().and_then(bearer_token).unwrap_or_default();
+    of_token(shared, shown.to_str().ok().and_then(bearer_token).unwrap_or_default(), is_plaintext)
+}
+
+/// Returns the caller that a login token, an API key or a JWT identifies.
+fn of_token(shared: &NodeShared, text: &str, is_plaintext: bool) -> Result<Caller, ServiceError> {
     let provider = shared.keyring.provider().filter(|_| is_jwt(text));
     let mode = shared.view.load().access().mode;
     if matches!(mode, SecurityMode::Unspecified | SecurityMode::Open)
@@ -179,7 +190,7 @@ pub(super) fn shown(shared: &NodeShared, headers: &HeaderMap, is_plaintext: bool
 }
 
 /// The token in an `Authorization` header. The name of the scheme is case-insensitive (RFC 9110, 11.1).
-fn bearer_token(header: &str) -> Option<&str> {
+pub(super) fn bearer_token(header: &str) -> Option<&str> {
     let (scheme, token) = header.trim().split_once(' ')?;
     scheme.eq_ignore_ascii_case("Bearer").then(|| token.trim())
 }

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use kv_net::listen::{BindError, TcpListener, bind, bind_socket};
-use kv_proto::etcd::DEFAULT_KEYSPACE;
 use kv_redis::Port as Clients;
 use socket2::SockRef;
 use tokio::net::TcpSocket;
@@ -30,8 +29,8 @@ pub(super) struct Ports {
     pub(super) grpc: TcpListener,
     pub(super) http: TcpListener,
     pub(super) redis: Vec<(Clients, SocketAddr, TcpListener)>,
-    /// Each with the name of its keyspace.
-    pub(super) etcd: Vec<(String, TcpListener)>,
+    /// Each with the name of its keyspace, unless the user chooses it.
+    pub(super) etcd: Vec<(Option<String>, TcpListener)>,
 }
 
 impl Ports {
@@ -106,7 +105,7 @@ pub(super) async fn print_when_ready(shared: Arc<NodeShared>) {
     let mut lines: String =
         ports.into_iter().filter_map(|(name, address)| Some(format!("{name}: {}\n", address?))).collect();
     for EtcdAddress { address, keyspace } in &config.etcd_listen {
-        let name = if keyspace == DEFAULT_KEYSPACE { String::new() } else { format!(" {keyspace}") };
+        let name = keyspace.as_ref().map(|keyspace| format!(" {keyspace}")).unwrap_or_default();
         lines += &format!("etcd{name}: {address}\n");
     }
     let room = ByteSize(config.memory_file_bytes().saturating_sub(config.disk_free_min));

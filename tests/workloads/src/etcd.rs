@@ -16,6 +16,7 @@ use kv_proto::codec::BytesCodec;
 use kv_proto::encoded::{decode, encode};
 pub use kv_proto::pb::etcd::etcdserverpb as pb;
 pub use kv_proto::pb::etcd::mvccpb::{Event, KeyValue};
+pub use kv_proto::pb::etcd::{v3electionpb as election, v3lockpb as lock};
 use prost::Message;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -35,15 +36,16 @@ pub trait UnaryRequest: Message {
 }
 
 macro_rules! unary_requests {
-    ($($path:literal $request:ident $response:ident;)+) => {$(
-        impl UnaryRequest for pb::$request {
-            const PATH: &'static str = concat!("/etcdserverpb.", $path);
-            type Response = pb::$response;
+    ($module:ident $package:literal: $($path:literal $request:ident $response:ident;)+) => {$(
+        impl UnaryRequest for $module::$request {
+            const PATH: &'static str = concat!("/", $package, ".", $path);
+            type Response = $module::$response;
         }
     )+};
 }
 
 unary_requests! {
+    pb "etcdserverpb":
     "KV/Range" RangeRequest RangeResponse;
     "KV/Put" PutRequest PutResponse;
     "KV/DeleteRange" DeleteRangeRequest DeleteRangeResponse;
@@ -56,10 +58,28 @@ unary_requests! {
     "Cluster/MemberList" MemberListRequest MemberListResponse;
     "Maintenance/Alarm" AlarmRequest AlarmResponse;
     "Maintenance/Status" StatusRequest StatusResponse;
+    "Auth/Authenticate" AuthenticateRequest AuthenticateResponse;
+    "Auth/AuthStatus" AuthStatusRequest AuthStatusResponse;
+}
+
+unary_requests! {
+    lock "v3lockpb":
+    "Lock/Lock" LockRequest LockResponse;
+    "Lock/Unlock" UnlockRequest UnlockResponse;
+}
+
+unary_requests! {
+    election "v3electionpb":
+    "Election/Campaign" CampaignRequest CampaignResponse;
+    "Election/Proclaim" ProclaimRequest ProclaimResponse;
+    "Election/Leader" LeaderRequest LeaderResponse;
+    "Election/Resign" ResignRequest ResignResponse;
 }
 
 /// A stream of the Watch service.
 pub type WatchStream = EtcdStream<pb::WatchRequest, pb::WatchResponse>;
+/// A stream of an election's leaders.
+pub type ObserveStream = EtcdStream<(), election::LeaderResponse>;
 /// A stream that renews leases.
 pub type KeepAliveStream = EtcdStream<pb::LeaseKeepAliveRequest, pb::LeaseKeepAliveResponse>;
 
@@ -115,6 +135,14 @@ impl EtcdClient {
     pub async fn keep_alive(&self, id: i64) -> Result<KeepAliveStream, Status> {
         let first = pb::LeaseKeepAliveRequest { id };
         self.open("/etcdserverpb.Lease/LeaseKeepAlive", encode(&first)).await.map(EtcdStream::new)
+    }
+
+    /// Follows the leader of an election.
+    pub async fn observe(&self, name: &str) -> Result<ObserveStream, Status> {
+        let request = election::LeaderRequest { name: name.to_owned().into() };
+        let (mut requests, responses) = self.open("/v3electionpb.Election/Observe", encode(&request)).await?;
+        requests.close_channel();
+        Ok(EtcdStream::new((requests, responses)))
     }
 
     /// Starts a call with its first request, because a server may send no headers before its first response.

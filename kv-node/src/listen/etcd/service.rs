@@ -1,7 +1,7 @@
 //! Answers the HTTP requests of an etcd port: authenticates gRPC calls for the frontend, and serves etcd's health
 //! endpoints.
 //!
-//! Invariants: no message of an unauthenticated caller is read; of kv's own services, only gRPC health is reachable.
+//! Invariants: an unauthenticated caller reaches no store; of kv's own services, only gRPC health is reachable.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -15,35 +15,43 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use http_body::Frame;
-use kv_etcd::{Error, Frontend, Method, VERSION};
-use kv_proto::errors::ServiceError;
+use kv_etcd::gateway::{UploadBudget, is_gateway_path};
+use kv_etcd::unauthenticated::refuse_watches;
+use kv_etcd::{Budget, Error, Method, VERSION};
 use kv_raft::panics::{Scope, contain_future};
+use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service as _;
 use tonic::{Code, Status};
 
+use super::auth;
+use super::gateway::Gateway;
+use super::stores::Stores;
+use crate::admission::DecompressionBudget;
 use crate::connections::limits::Peer;
-use crate::etcd::{EtcdCaller, ServedKeyspace};
+use crate::etcd::EtcdCaller;
+use crate::listen::decompress;
 use crate::listen::unsent::UnsentResponses;
-use crate::listen::{decompress, gate, is_kept_out};
 use crate::panics;
 use crate::requests::validate::{GrpcTimeout, due, grpc_timeout};
+use crate::serve::Server;
 
 const GRPC: &str = "application/grpc";
 
 const HEALTH_METHODS: [&str; 2] = ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"];
 
-const REMOTE_DENIED: &str = "this cluster is insecure, so it accepts etcd clients only from localhost: run `kvctl \
- security enable`, or start its nodes with --open-to-the-network";
+const NOT_FOUND: &str =
+    "this port serves the etcd v3 API over gRPC and as JSON under /v3/, and /health, /livez, /readyz and /version\n";
 
-const NOT_FOUND: &str = "this port serves the etcd v3 API over gRPC, and /health, /livez, /readyz and /version\n";
-
-/// The handler of all ports of one keyspace.
+/// The handler of one port.
 pub(super) struct EtcdService {
-    pub(super) keyspace: Arc<ServedKeyspace>,
-    pub(super) frontend: Frontend,
+    pub(super) server: Server,
+    pub(super) stores: Arc<Stores>,
+    pub(super) budget: Budget,
+    pub(super) uploads: UploadBudget,
     pub(super) unsent: UnsentResponses,
     /// The services of the gRPC port.
     pub(super) grpc: axum::Router,
+    pub(super) stop: CancellationToken,
 }
 
 impl EtcdService {
@@ -56,6 +64,16 @@ impl EtcdService {
     }
 
     async fn respond(&self, request: Request) -> Response {
+        if is_gateway_path(request.uri().path()) {
+            let gateway = Gateway {
+                server: &self.server,
+                budget: &self.budget,
+                uploads: &self.uploads,
+                unsent: &self.unsent,
+                call: Box::new(move |method, request| Box::pin(self.call(method, request))),
+            };
+            return Box::pin(gateway.respond(request)).await;
+        }
         let is_grpc =
             request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()));
         if !is_grpc || request.version() != Version::HTTP_2 {
@@ -69,7 +87,7 @@ impl EtcdService {
             Ok(method) => (method.name(), self.call(method, request).await),
             Err(error) => ("other", Err(error)),
         };
-        self.keyspace.server.metrics().etcd.count(name, result.is_ok());
+        self.server.metrics().etcd.count(name, result.is_ok());
         match result {
             Ok(body) => {
                 let body = axum::body::Body::new(GrpcBody(Some(body)));
@@ -79,43 +97,53 @@ impl EtcdService {
         }
     }
 
-    async fn call(&self, method: Method, mut request: Request) -> Result<kv_etcd::Body, Error> {
-        let caller = self.admit(method, &request);
-        let caller = Arc::new(if method.is_long_lived() { caller.map_err(Error::for_stream) } else { caller }?);
-        decompress::request(&mut request, |_| Some(self.keyspace.server.shared().admission.decompression().clone()))?;
+    async fn call(&self, method: Method, request: Request) -> Result<kv_etcd::Body, Error> {
+        self.serve(method, request).await.map_err(|error| method.report(error))
+    }
+
+    async fn serve(&self, method: Method, request: Request) -> Result<kv_etcd::Body, Error> {
+        let shared = self.server.shared();
+        let peer = auth::admit_peer(shared, &request)?;
+        if method == Method::AuthStatus && auth::token(request.headers()).is_some() {
+            auth::identify(shared, peer, request.headers())?;
+        }
+        if method.is_public() {
+            return Box::pin(self.serve_public(method, peer.clone(), request)).await;
+        }
+        let caller = match auth::identify(shared, peer, request.headers()) {
+            Err(error @ (Error::InvalidToken | Error::NoUser)) if method == Method::Watch => {
+                return Ok(refuse_watches(messages(request, None)?, auth::header(shared), error, &self.stop));
+            }
+            caller => caller?,
+        };
+        let store = self.stores.of(&caller);
+        let stream = if method.may_block() { shared.count_connection(&caller)? } else { None };
+        let caller = Arc::new(EtcdCaller { keyspace: Arc::clone(&store.keyspace), caller, _stream: stream });
         let timeout = match grpc_timeout(request.headers().get("grpc-timeout").map(|value| value.as_bytes())) {
+            // Go's client would repeat a wait that ends before its deadline.
+            GrpcTimeout::Given(given) if method.may_block() => Some(given),
             GrpcTimeout::Given(given) => Some(due(given)),
             GrpcTimeout::Absent | GrpcTimeout::Malformed => None,
         };
         let requires_leader = request.headers().get("hasleader").is_some_and(|value| value == "true");
-        let uses_tls = request.extensions().get::<Peer>().is_some_and(|peer| peer.is_secured);
-        let body = request.into_body().into_data_stream().map_err(body_error).boxed();
-        self.frontend.serve(kv_etcd::Request { method, caller, timeout, requires_leader, uses_tls, body }).await
+        let uses_tls = peer.is_secured;
+        let body = messages(request, Some(shared.admission.decompression()))?;
+        store.frontend.serve(kv_etcd::Request { method, caller, timeout, requires_leader, uses_tls, body }).await
     }
 
-    fn admit(&self, method: Method, request: &Request) -> Result<EtcdCaller, Error> {
-        let shared = self.keyspace.server.shared();
-        let is_secure = shared.view.load().access().is_required();
-        let peer = request.extensions().get::<Peer>();
-        let Some(peer) = peer.filter(|peer| !is_kept_out(peer.address.ip(), is_secure, &shared.config)) else {
-            return Err(Error::Other(Code::PermissionDenied, REMOTE_DENIED.to_owned()));
-        };
-        if peer.permit.is_overflow() {
-            return Err(Error::TooManyRequests);
+    /// Authenticate ignores any token, because clients send their expired one when they ask for the next.
+    async fn serve_public(&self, method: Method, peer: Peer, request: Request) -> Result<kv_etcd::Body, Error> {
+        let body = messages(request, None)?;
+        if method == Method::Authenticate {
+            auth::authenticate(self.server.shared(), self.grpc.clone(), peer, body).await
+        } else {
+            auth::status(self.server.shared(), body).await
         }
-        let caller = gate::authenticate(shared, request, "etcd").map_err(|error| {
-            let is_anonymous = matches!(error, ServiceError::Unauthenticated { .. }) && gate::is_anonymous(request);
-            if is_anonymous { Error::NoUser } else { error.into() }
-        })?;
-        let stream = if method.is_long_lived() { shared.count_connection(&caller)? } else { None };
-        Ok(EtcdCaller { keyspace: Arc::clone(&self.keyspace), caller, _stream: stream })
     }
 
     async fn respond_to_probe(&self, path: &str) -> Response {
         let json = [(CONTENT_TYPE, "application/json")];
-        let is_healthy = matches!(path, "/health" | "/readyz")
-            && self.keyspace.server.shared().readiness.is_ready()
-            && self.frontend.is_healthy().await;
+        let is_healthy = matches!(path, "/health" | "/readyz") && self.stores.is_healthy().await;
         let failed = StatusCode::SERVICE_UNAVAILABLE;
         match (path, is_healthy) {
             ("/livez", _) | ("/readyz", true) => "ok\n".into_response(),
@@ -132,6 +160,12 @@ impl EtcdService {
             _ => (StatusCode::NOT_FOUND, NOT_FOUND).into_response(),
         }
     }
+}
+
+/// Returns the uncompressed body of a call. An unauthenticated caller has no budget for decompression.
+fn messages(mut request: Request, budget: Option<&DecompressionBudget>) -> Result<kv_etcd::Body, Error> {
+    decompress::request(&mut request, |_| budget.cloned())?;
+    Ok(request.into_body().into_data_stream().map_err(body_error).boxed())
 }
 
 /// Converts the error of a request's body. The budgets for partial and compressed messages fail in this way.
