@@ -1,10 +1,9 @@
 //! Applies a chunk of committed Raft entries: evaluates each command, then publishes all changes atomically.
 //!
-//! Invariants: a chunk's data, sessions, membership and applied log id change together; a command commits at its
-//! leader's timestamp or just after the previous commit, whichever is later, so log order is commit order; chunk
-//! boundaries do not affect the result.
+//! Invariants: a chunk's data, sessions, membership and applied log id change together; chunk boundaries do not
+//! affect the result.
 //!
-//! Not here: waiting for the log's fsync (`state_machine`); evaluating a command (`decide`); old versions, which may be
+//! Not here: waiting for the log's fsync (`state_machine`); applying a command (`commands`); old versions, which may be
 //! written ahead of their chunk (`history`); writing to RocksDB (`data_engine::write_buffer`).
 
 use std::sync::Arc;
@@ -14,24 +13,19 @@ use kv_proto::timestamp::Timestamp;
 use openraft::EntryPayload;
 use typed_arena::Arena;
 
-use super::bounds;
-use super::decide::{Decision, View as _, decide};
-use super::edits::{CommandLocation, put};
+use super::commands::{Applier, Effects, EntryCommands, EntryPlace};
 use super::etcd::EtcdWriter;
 use super::history::HistoryWriter;
 use super::overlay::Overlay;
-use super::patches;
-use super::range_deletion::RangeDeletion;
 use super::session::Sessions;
-use super::steps;
 use super::transactions::Transactions;
 use crate::admin_command::AdminCommand;
-use crate::command::{Command, EtcdOperation, Expected, LEASED, Operation, Replies, Reply};
+use crate::command::{Command, EtcdOperation, Expected, LEASED, Operation, Replies};
 use crate::data_engine::{
-    ChunkChanges, ChunkWrites, Copies, DataEngine, DataError, LocalReplicaState, Progress, RowKind, Store, Table,
-    TransactionRecord, keys, rows,
+    ChunkChanges, DataEngine, DataError, LocalReplicaState, Progress, RowKind, Store, Table, TransactionRecord, keys,
+    rows,
 };
-use crate::transaction::{Step, TransactionId, is_staged};
+use crate::transaction::{Step, TransactionId};
 use crate::types::{Entry, LogId, StoredMembership};
 
 /// A chunk ends early, after the entry with which it has written values of this size. Small entries get there by
@@ -54,6 +48,8 @@ pub(crate) struct Chunk<'a> {
     reads: bool,
     /// Whether any command may do much more work than its size suggests.
     may_be_slow: bool,
+    /// Whether any command removes an expired lease. In an etcd keyspace, that deletes the lease's keys.
+    ends_leases: bool,
     /// The transactions that its commands commit or abort. Their prepared commands determine the work.
     finished: Vec<TransactionId>,
     /// The size of the values that its patches yield.
@@ -68,8 +64,7 @@ pub(crate) struct Chunk<'a> {
 
 enum Content<'a> {
     Nothing,
-    /// The stamp, the commands, and the rewrite limit of a bounded batch.
-    Commands(Timestamp, Vec<Command<'a>>, Option<u32>),
+    Commands(EntryCommands<'a>),
     AdminCommand(Timestamp, AdminCommand),
     Membership(StoredMembership),
 }
@@ -96,20 +91,59 @@ impl<'a> Chunk<'a> {
                     chunk.operations += commands.iter().map(|command| command.operations.len()).sum::<usize>();
                     chunk.reads |= commands.iter().any(reads);
                     chunk.may_be_slow |= commands.iter().any(may_be_slow);
+                    chunk.ends_leases |= commands.iter().any(ends_lease);
                     chunk.finished.extend(commands.iter().filter_map(finished_transaction));
                     chunk.patched_bytes += commands.iter().map(Command::patched_bytes).sum::<usize>();
                     chunk.has_ordinary_commands |= commands.iter().any(|command| !is_bulk_load(command));
-                    Content::Commands(stamp, commands, batch.rewrite_mib_max())
+                    Content::Commands(EntryCommands { stamp, commands, rewrite_mib_max: batch.rewrite_mib_max() })
                 }
             };
             chunk.entries.push((entry.log_id, content));
         }
         Ok(chunk)
     }
+
+    /// Applies the entries up to the one that reaches [`WRITTEN_BYTES_MAX`], and returns their replies.
+    fn apply_entries(&self, applier: &mut Applier<'a, '_>) -> Result<Vec<Replies>, DataError> {
+        applier.effects.changed.is_bulk_load = !self.has_ordinary_commands;
+        applier.effects.changed.latest.reserve(self.operations);
+        let mut replies = Vec::with_capacity(self.entries.len());
+        for (log_id, content) in &self.entries {
+            assert!(Some(*log_id) > applier.progress.applied, "entries are applied in log order");
+            applier.progress.applied = Some(*log_id);
+            let changed = &mut applier.effects.changed;
+            let mut answers = Vec::new();
+            match content {
+                Content::Nothing => {}
+                Content::Membership(membership) => {
+                    applier.progress.membership = Arc::new(membership.clone());
+                    changed.membership = true;
+                }
+                Content::AdminCommand(stamp, admin) => {
+                    applier.overlay.sessions_mut().advance(*stamp);
+                    changed.quarantined = changed.quarantined.or(admin.condemns(applier.replica_state.replica));
+                }
+                Content::Commands(entry) => {
+                    let is_awaited = replies.len() >= self.unawaited;
+                    let is_last = replies.len() + 1 == self.entries.len();
+                    answers = applier.apply_entry(entry, EntryPlace { log_id: *log_id, is_awaited, is_last })?;
+                }
+            }
+            replies.push(Replies(answers));
+            if applier.effects.written_bytes >= WRITTEN_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(replies)
+    }
 }
 
 fn reads(command: &Command<'_>) -> bool {
     !command.conditions.is_empty() || command.operations.iter().any(Operation::reads)
+}
+
+fn ends_lease(command: &Command<'_>) -> bool {
+    command.operations.iter().any(|operation| matches!(operation, Operation::Collect { expired: LEASED, .. }))
 }
 
 fn is_bulk_load(command: &Command<'_>) -> bool {
@@ -131,12 +165,11 @@ fn may_be_slow(command: &Command<'_>) -> bool {
                 | Operation::PutUntil { .. }
                 | Operation::Delete { .. }
                 | Operation::Patch { .. }
+                | Operation::Collect { .. }
                 | Operation::Ingest
                 | Operation::Step(_)
                 | Operation::Etcd(EtcdOperation::Call { is_small: true, .. })
         )
-            // The end of a lease may delete its keys.
-            || matches!(operation, Operation::Collect { expired, .. } if *expired != LEASED)
     };
     !command
         .conditions
@@ -177,7 +210,11 @@ impl Core {
             bytes += command.len();
             bytes > bytes_max || Command::decode(command).is_ok_and(|prepared| may_be_slow(&prepared))
         };
-        chunk.may_be_slow || chunk.patched_bytes > bytes_max || chunk.finished.iter().any(is_slow)
+        let deletes_leased_keys = chunk.ends_leases && self.replica_state.progress().revisions.is_some();
+        chunk.may_be_slow
+            || deletes_leased_keys
+            || chunk.patched_bytes > bytes_max
+            || chunk.finished.iter().any(is_slow)
     }
 
     pub(crate) fn engine(&self) -> &DataEngine {
@@ -237,130 +274,25 @@ impl Core {
         }
         let mut progress = Progress::clone(&replica_state.progress());
         let areas = progress.areas.clone();
-        let journal = progress.journal.id();
         let reads = chunk.reads || self.keeps_history();
-        // Holds the prepared commands, deleted keys and patched values that edits borrow from.
         let arena = Arena::new();
         let mut overlay =
             Overlay::new(&store, &replica_state, &areas, &mut self.sessions, &mut self.transactions, reads);
         *overlay.pins_mut() = std::mem::take(&mut progress.pins);
-        let mut history = HistoryWriter::new(&store, &replica_state, &areas);
-        let (mut written_bytes, mut copies) = (0, Copies::default());
-        let mut changed = ChunkWrites { is_bulk_load: !chunk.has_ordinary_commands, ..ChunkWrites::default() };
-        changed.latest.reserve(chunk.operations);
-        let mut replies = Vec::with_capacity(chunk.entries.len());
-        // For the change buffer: the position of each command that changed keys, and the end index of its rows.
-        let mut followed = replica_state.change_buffer.is_active().then(Vec::new);
-        let mut commits_staged = false;
-        let mut etcd = EtcdWriter::new(&progress, &arena, followed.is_some());
-        let last_entry = chunk.entries.last().map(|(log_id, _)| log_id);
-        for (log_id, content) in &chunk.entries {
-            assert!(Some(*log_id) > progress.applied, "entries are applied in log order");
-            progress.applied = Some(*log_id);
-            let mut answers = Vec::new();
-            match content {
-                Content::Nothing => {}
-                Content::Membership(membership) => {
-                    progress.membership = Arc::new(membership.clone());
-                    changed.membership = true;
-                }
-                Content::AdminCommand(stamp, admin) => {
-                    overlay.sessions_mut().advance(*stamp);
-                    changed.quarantined = changed.quarantined.or(admin.condemns(replica_state.replica));
-                }
-                Content::Commands(stamp, commands, rewrite_mib_max) => {
-                    let mut value_bytes = 0;
-                    overlay.sessions_mut().advance(*stamp);
-                    answers.reserve_exact(commands.len());
-                    let is_awaited = replies.len() >= chunk.unawaited;
-                    if let Some(etcd) = &mut etcd {
-                        etcd.begin_entry(log_id.leader_id.term, is_awaited);
-                    }
-                    for (command, command_index) in commands.iter().zip(0..) {
-                        if !command.is_within(&progress.range) || progress.frozen && !command.ends() {
-                            answers.push(Reply::Moved);
-                            continue;
-                        }
-                        let commit = (*stamp).max(progress.last_commit.next());
-                        overlay.begin(commit);
-                        if let Some(limit) = *rewrite_mib_max
-                            && bounds::ends_before(&overlay, commit, command, value_bytes, limit)?
-                        {
-                            break;
-                        }
-                        let deletion = RangeDeletion::of(command, &mut overlay, &progress.range, commit, &arena)?;
-                        let command = deletion.as_ref().map_or(command, RangeDeletion::command);
-                        let patched_bytes = command.patched_bytes();
-                        copies.add_patched(patched_bytes);
-                        let resolved = match &mut etcd {
-                            Some(etcd) => etcd.translate(command, &mut overlay, commit)?,
-                            None if patched_bytes > 0 => patches::resolve(&overlay, command, &arena)?,
-                            None => None,
-                        };
-                        let command = resolved.as_ref().unwrap_or(command);
-                        // A transaction's writes use its own commit timestamp, which may be earlier than this
-                        // command's.
-                        let (Decision { mut reply, mut edits }, written) = match overlay.prepared(command) {
-                            Some((tag, at, bytes)) => {
-                                let damaged = |_| rows::damaged("prepared transaction");
-                                let part = Command::decode(arena.alloc(bytes)).map_err(damaged)?;
-                                if let Some(Step::Prepare { participants, .. }) = part.step() {
-                                    commits_staged |= at.is_some() && is_staged(participants);
-                                }
-                                (steps::finish(&overlay, tag, at, &part)?, at.map_or(commit, |commit| commit.at))
-                            }
-                            None => (decide(&overlay, commit, command)?, commit),
-                        };
-                        if let Some(etcd) = &mut etcd {
-                            edits = etcd.number(&overlay, edits, written)?;
-                            progress.revisions = Some(etcd.revisions());
-                        }
-                        if overlay.keeps_history() {
-                            history.keep(&overlay, &edits, written, &mut changed, &mut copies)?;
-                        }
-                        if Some(log_id) == last_entry && answers.len() + 1 == commands.len() {
-                            overlay.end_reads();
-                        }
-                        let commit = commit.max(written);
-                        let revision = progress.revisions.as_ref().map(|revisions| revisions.current);
-                        let index = log_id.index;
-                        let location =
-                            CommandLocation { areas: &areas, journal, commit, index, command_index, revision };
-                        let before = changed.latest.len();
-                        let put_bytes = put(&mut changed, &location, written, edits, &mut overlay)?;
-                        // The values of a refused command's patches stay in memory too.
-                        let mut held_bytes = put_bytes.max(patched_bytes);
-                        if let Some(etcd) = &mut etcd {
-                            held_bytes += etcd.cost_bytes();
-                            reply = etcd.finish(reply, changed.latest.get(before..).unwrap_or_default(), commit);
-                        }
-                        written_bytes += held_bytes;
-                        if let Some(deletion) = &deletion {
-                            if changed.latest.len() > before {
-                                changed.deleted_ranges.extend(deletion.tombstones(&areas));
-                            }
-                            written_bytes += deletion.cost_bytes();
-                            value_bytes += deletion.cost_bytes();
-                        }
-                        if chunk.reads {
-                            copies.add(bounds::rewrites(command), put_bytes);
-                        }
-                        value_bytes += held_bytes + reply.returned_bytes();
-                        if let Some(ends) = followed.as_mut().filter(|_| changed.latest.len() > before) {
-                            ends.push((commit, changed.latest.len()));
-                        }
-                        progress.idle_periods.record(progress.last_commit, commit, replica_state.retention());
-                        progress.last_commit = commit;
-                        progress.safepoint = progress.next_safepoint(replica_state.retention(), overlay.pins_mut());
-                        answers.push(if is_awaited { reply } else { without_value(reply) });
-                    }
-                }
-            }
-            replies.push(Replies(answers));
-            if written_bytes >= WRITTEN_BYTES_MAX {
-                break;
-            }
-        }
+        let followed = replica_state.change_buffer.is_active().then(Vec::new);
+        let mut applier = Applier {
+            replica_state: &replica_state,
+            arena: &arena,
+            reads: chunk.reads,
+            overlay,
+            history: HistoryWriter::new(&store, &replica_state, &areas),
+            etcd: EtcdWriter::new(&progress, &arena, followed.is_some()),
+            progress,
+            effects: Effects { followed, ..Effects::default() },
+        };
+        let replies = chunk.apply_entries(&mut applier)?;
+        let Applier { mut overlay, etcd, mut progress, effects, .. } = applier;
+        let Effects { mut changed, copies, followed, commits_staged, .. } = effects;
         progress.pins = std::mem::take(overlay.pins_mut());
         changed.sessions = self.sessions.take_changed();
         progress.session_clock = self.sessions.clock();
@@ -388,10 +320,6 @@ impl Core {
         drop(writer);
         Ok(replies)
     }
-}
-
-fn without_value(reply: Reply) -> Reply {
-    if let Reply::Refused { condition, .. } = reply { Reply::Refused { condition, current: None } } else { reply }
 }
 
 /// Loads a replica's unresolved transactions. Blocking.

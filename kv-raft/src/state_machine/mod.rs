@@ -16,6 +16,7 @@
 
 mod apply;
 mod bounds;
+mod commands;
 mod counter;
 mod decide;
 mod edits;
