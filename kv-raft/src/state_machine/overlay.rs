@@ -18,7 +18,7 @@ use super::decide::{Version, View};
 use super::session::Sessions;
 use super::transactions::Transactions;
 use crate::blocking::off_async_threads;
-use crate::command::{Command, Lifetime, SessionTag};
+use crate::command::{Command, Lifetime, SessionTag, Versioned};
 use crate::data_engine::rows::{VersionHeader, damaged, read_version};
 use crate::data_engine::{
     Areas, Buffered, DataError, EtcdShard, LocalReplicaState, PinnedSnapshots, RowHeader, Store, Table,
@@ -50,6 +50,8 @@ pub(crate) struct Overlay<'a, 's> {
     written: Option<Written<'a>>,
     /// Headers that were read ahead for the current command, in key order.
     preloaded: Vec<(&'a [u8], VersionHeader)>,
+    /// One key with its current version, until the next write.
+    prefetched: Option<(Bytes, Option<Versioned>)>,
 }
 
 impl<'a, 's> Overlay<'a, 's> {
@@ -73,6 +75,7 @@ impl<'a, 's> Overlay<'a, 's> {
             keeps_history,
             written: reads.then(Written::new),
             preloaded: Vec::new(),
+            prefetched: None,
         }
     }
 
@@ -80,6 +83,25 @@ impl<'a, 's> Overlay<'a, 's> {
     pub(crate) fn begin(&mut self, commit: Timestamp) {
         self.keeps_history = self.replica_state.keeps_history(&self.pins, commit);
         self.preloaded.clear();
+    }
+
+    /// Reads a key once for a command that will compare it, replace it and keep its old version.
+    pub(super) fn prefetch(&mut self, key: Bytes) -> Result<(), DataError> {
+        let version = self.owned_version(&key)?;
+        self.prefetched = Some((key, version));
+        Ok(())
+    }
+
+    /// Returns the current version of a key. Its value shares no memory with other rows.
+    pub(super) fn owned_version(&self, key: &[u8]) -> Result<Option<Versioned>, DataError> {
+        match self.prefetched(key) {
+            Some(version) => Ok(version.cloned()),
+            None => self.read_value(key, |header, value| header.with_value(Bytes::copy_from_slice(value))),
+        }
+    }
+
+    fn prefetched(&self, key: &[u8]) -> Option<Option<&Versioned>> {
+        self.prefetched.as_ref().filter(|(own, _)| own == key).map(|(_, version)| version.as_ref())
     }
 
     /// Saves the current command the lookups of these keys, which are in key order.
@@ -93,6 +115,7 @@ impl<'a, 's> Overlay<'a, 's> {
 
     /// Makes a write visible to later commands.
     pub(crate) fn record(&mut self, key: &'a [u8], version: impl FnOnce() -> Option<Stored<'a>>) {
+        self.prefetched = None;
         if let Some(written) = &mut self.written {
             written.insert(key, version());
         }
@@ -221,6 +244,9 @@ impl<'a, 's> Overlay<'a, 's> {
         key: &[u8],
         read: impl Fn(VersionHeader, &[u8]) -> T,
     ) -> Result<Option<T>, DataError> {
+        if let Some(version) = self.prefetched(key) {
+            return Ok(version.map(|version| read(VersionHeader::of(version), &version.value)));
+        }
         if let Some(version) = self.earlier(key) {
             return Ok(version.map(|(stamp, value)| read(*stamp, value)));
         }
@@ -270,6 +296,9 @@ impl View for Overlay<'_, '_> {
     type Error = DataError;
 
     fn stamp(&self, key: &[u8]) -> Result<Option<VersionHeader>, DataError> {
+        if let Some(version) = self.prefetched(key) {
+            return Ok(version.map(VersionHeader::of));
+        }
         if let Ok(at) = self.preloaded.binary_search_by_key(&key, |(key, _)| key) {
             return Ok(self.preloaded.get(at).map(|(_, stamp)| *stamp));
         }

@@ -32,11 +32,7 @@ impl ReadView {
             return Ok(None);
         }
         let found = self.get_cached(&shard.encode(&request.key))?;
-        let is_of_view = |found: &Option<Versioned>| match found {
-            Some(found) => found.commit <= self.last_commit(),
-            None => self.is_latest(),
-        };
-        Ok(found.filter(is_of_view).map(|found| single_key_page(shard, request, found)))
+        Ok(found.filter(|found| self.is_of_view(found.as_ref())).map(|found| single_key_page(shard, request, found)))
     }
 
     /// Reads a page. Blocking.
@@ -64,8 +60,12 @@ impl ReadView {
     /// Returns the version that a key had when the view was taken. Blocking.
     pub(crate) fn get_exactly(&self, key: &[u8]) -> Result<Option<Versioned>, CallError> {
         let found = self.get(key)?;
-        let is_of_view = found.as_ref().is_some_and(|found| found.commit <= self.last_commit()) || self.is_latest();
-        Ok(if is_of_view { found } else { self.get_at(key, self.last_commit())? })
+        Ok(if self.is_of_view(found.as_ref()) { found } else { self.get_at(key, self.last_commit())? })
+    }
+
+    /// Returns whether the result of a read was already true when the view was taken.
+    fn is_of_view(&self, found: Option<&Versioned>) -> bool {
+        found.map_or_else(|| self.is_latest(), |found| found.commit <= self.last_commit())
     }
 
     /// Fails if garbage collection may have removed rows of `revision`. Call it after reading them.

@@ -5,14 +5,10 @@
 //!
 //! Not here: choosing the revision to release (`replica::retention`).
 
+use kv_proto::etcd::raised_revision;
 use kv_proto::pb::etcd::shard::Refusal;
 use kv_proto::timestamp::Timestamp;
 use prost::Message;
-
-/// A raise assumes that no keyspace has had more revisions than this per millisecond since the start of 2026. Revisions
-/// then stay below 10^14 for 30 years, so clients can keep them in doubles.
-const RAISE_PER_MS: i64 = 100;
-const RAISE_EPOCH_MS: u64 = 1_767_225_600_000;
 
 /// The counters, which are also their stored form.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -59,9 +55,8 @@ impl Revisions {
 
     /// Skips past every revision that clients may remember, and compacts, just before the command at `commit`.
     pub(crate) fn raise(&mut self, generation: u64, commit: Timestamp) {
-        let elapsed_ms = commit.millis().saturating_sub(RAISE_EPOCH_MS).cast_signed();
         // A watcher resumes at the next revision, so that one must be compacted too.
-        self.current = (self.current + 2).max(elapsed_ms * RAISE_PER_MS);
+        self.current = (self.current + 2).max(raised_revision(commit));
         self.raised = self.current;
         self.generation = self.generation.max(generation);
         self.is_recovered = false;

@@ -4,6 +4,8 @@
 use bytes::Bytes;
 use kv_proto::ids::LeaseId;
 use kv_proto::key_range::KeyRange;
+use kv_proto::pb::etcd::etcdserverpb::RequestOp;
+use kv_proto::pb::etcd::etcdserverpb::request_op::Request;
 use kv_proto::pb::etcd::shard::call::Kind;
 use kv_proto::pb::etcd::shard::{Call, Lease, Refusal, Reply as CallReply};
 use kv_proto::timestamp::Timestamp;
@@ -23,6 +25,9 @@ use crate::state_machine::overlay::Overlay;
 
 /// A chunk buffers replaced versions up to this size. Watchers read its later revisions from the journal.
 const BUFFERED_BYTES_MAX: usize = 4 << 20;
+
+/// The largest put whose old version is read before its conditions are evaluated.
+const PREFETCHED_BYTES_MAX: usize = 16 << 10;
 
 /// The etcd state of one chunk. For each command, call `translate`, `number` and `finish`, in this order.
 pub(crate) struct EtcdWriter<'a> {
@@ -117,6 +122,12 @@ impl<'a> EtcdWriter<'a> {
         let keep = |bytes: Bytes| -> &'a [u8] { arena.alloc(bytes) };
         match &call.kind {
             Some(Kind::Txn(txn)) => {
+                // A failed condition makes this read needless, so it is only for values that are probably small.
+                if let [RequestOp { request: Some(Request::RequestPut(put)) }] = &txn.success[..]
+                    && put.value.len() <= PREFETCHED_BYTES_MAX
+                {
+                    overlay.prefetch(shard.encode(&put.key))?;
+                }
                 let (reply, changes) =
                     Evaluator { state: overlay, shard, call, work, returnable_bytes }.evaluate(txn)?;
                 overlay.preload(changes.deleted.into_iter().map(|(key, header)| (keep(key), header)).collect());
@@ -182,7 +193,7 @@ impl<'a> EtcdWriter<'a> {
                 self.replaced.clear();
                 break;
             }
-            let previous = overlay.read_value(key, copy_version)?;
+            let previous = overlay.owned_version(key)?;
             self.bufferable_bytes =
                 self.bufferable_bytes.saturating_sub(RevisionChanges::change_bytes(previous.as_ref()));
             self.replaced.push(previous);
@@ -221,17 +232,13 @@ fn lease_reply(ttl_ms: u64) -> CallReply {
     CallReply { lease: Some(lease), ..CallReply::default() }
 }
 
-fn copy_version(header: VersionHeader, value: &[u8]) -> Versioned {
-    header.with_value(Bytes::copy_from_slice(value))
-}
-
 impl State for Overlay<'_, '_> {
     fn header(&self, key: &[u8]) -> Result<Option<VersionHeader>, CallError> {
         Ok(self.stamp(key)?)
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Versioned>, CallError> {
-        Ok(self.read_value(key, copy_version)?)
+        Ok(self.owned_version(key)?)
     }
 
     fn walk(&self, range: &KeyRange, visit: Visitor<'_>) -> Result<(), CallError> {
