@@ -16,9 +16,9 @@ use crate::data_engine::scan::ScanEntry;
 /// The keys per segment. Smaller counts are not remembered.
 const SEGMENT_KEYS: usize = 512;
 
-/// The number of revisions, and the memory for each, which covers about two million keys of usual length.
+/// The number of revisions, and the memory for all of them, which covers about 30 million keys of usual length.
 const REVISIONS_MAX: usize = 8;
-const REVISION_BYTES_MAX: usize = 1 << 20;
+const BYTES_MAX: usize = 16 << 20;
 
 /// Approximates the memory of a segment, besides its two keys.
 const SEGMENT_OVERHEAD: usize = 128;
@@ -75,11 +75,14 @@ impl CountCache {
         let mut start = start;
         for (keys, end) in entries.chunks(SEGMENT_KEYS).zip(ends) {
             counts.bytes += SEGMENT_OVERHEAD + start.len() + end.len();
-            if end.is_empty() || counts.bytes > REVISION_BYTES_MAX {
-                return;
+            if end.is_empty() || counts.bytes > BYTES_MAX {
+                break;
             }
             counts.by_start.insert(start.clone(), Segment { end: end.clone(), keys: keys.len() });
             start = end;
+        }
+        while revisions.len() > 1 && revisions.iter().map(|counts| counts.bytes).sum::<usize>() > BYTES_MAX {
+            revisions.pop_back();
         }
     }
 }
@@ -90,4 +93,29 @@ fn promote(revisions: &mut VecDeque<RevisionCounts>, revision: i64) -> Option<&R
     let counts = revisions.remove(position)?;
     revisions.push_front(counts);
     revisions.front()
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::timestamp::Timestamp;
+
+    use super::*;
+    use crate::command::Lifetime;
+    use crate::data_engine::rows::VersionHeader;
+
+    #[test]
+    fn a_large_list_takes_the_memory_of_earlier_revisions() {
+        let cache = CountCache::default();
+        let key = |index: u32| Bytes::from(format!("{index:04000}"));
+        let versioned = VersionHeader::new(Timestamp(1), Lifetime::Never).with_value(Bytes::new());
+        let counted = |revision| cache.find(revision, &KeyRange::all()).map(|counted| counted.keys);
+        for revision in [1, 2] {
+            for first in (0..1500).step_by(2) {
+                let entries = vec![ScanEntry { key: key(first + 1), versioned: versioned.clone() }; 2 * SEGMENT_KEYS];
+                cache.record(revision, &key(first), &key(first + 2), &entries);
+            }
+            assert_eq!(counted(revision), Some(1500 * SEGMENT_KEYS));
+        }
+        assert_eq!(counted(1), None);
+    }
 }
