@@ -127,6 +127,8 @@ struct Inner {
     compacting: Mutex<()>,
     /// Whether RocksDB's own compactions of the large tables are switched off.
     compactions_paused: Mutex<bool>,
+    /// The age at which a file with old versions is compacted.
+    collection_seconds: AtomicU64,
     /// The size of all values that commands have copied (`copies`).
     copied_bytes: AtomicU64,
     /// The size of a flush, from which the sizes of the levels follow.
@@ -172,6 +174,7 @@ impl ValidatedDataDir {
             flushing: Mutex::new(()),
             compacting: Mutex::new(()),
             compactions_paused: Mutex::new(false),
+            collection_seconds: AtomicU64::new(options::COLLECTION_PERIOD_MAX.as_secs()),
             copied_bytes: AtomicU64::new(0),
             flush_bytes: AtomicU64::new(FLUSH_BYTES_DEFAULT),
             background,
@@ -289,6 +292,7 @@ impl DataEngine {
         drop(replaced);
         replica_states.iter().for_each(|replica_state| replica_state.change_buffer.forget_old());
         self.publish_safepoints();
+        self.update_collection_period();
         Ok(durable)
     }
 

@@ -4,6 +4,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kv_proto::levels::NEWEST;
 use rocksdb::{
@@ -131,6 +132,9 @@ const DIRECT_WRITE_BYTES: u64 = 256 << 10;
 /// Refill period of the rate limiter and the share of low-priority requests in it: RocksDB's defaults.
 const RATE_REFILL_MICROS: i64 = 100_000;
 const RATE_FAIRNESS: i32 = 10;
+
+/// Garbage is collected at least daily, even in files that no write touches (`mvcc::period`).
+pub(super) const COLLECTION_PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The tables, one column family each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -293,8 +297,7 @@ fn of_table(table: Table, options: &DataOptions, cache: &Cache, safepoints: &Arc
         Table::Latest | Table::Meta | Table::Headers => None,
     };
     if let Some(ended) = ended {
-        // Collect garbage daily even in files that no write touches.
-        out.set_periodic_compaction_seconds(24 * 3600);
+        out.set_periodic_compaction_seconds(COLLECTION_PERIOD_MAX.as_secs());
         out.set_compaction_filter_factory(CollectorFactory::new(Arc::clone(safepoints), ended));
     }
     out
