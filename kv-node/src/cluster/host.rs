@@ -250,6 +250,10 @@ impl Host {
                 let keyspace = view.shard(replica.shard()).and_then(|shard| view.keyspace_by_id(shard.keyspace()));
                 if let Some(keyspace) = keyspace {
                     replica.set_retention(Duration::from_secs(keyspace.retention_seconds), keyspace.epoch);
+                    // etcd clients watch at any node, and hand their locks over through watches.
+                    if keyspace.etcd.is_some() {
+                        replica.favour_latency();
+                    }
                 }
             }
             tokio::select! {

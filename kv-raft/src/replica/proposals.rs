@@ -15,6 +15,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
@@ -268,6 +269,19 @@ impl Replica {
         Ok((is_first, begins && queue.begin_another(), queue.waiting.len()))
     }
 
+    /// Makes this shard propose single writes without waiting for other shards, and announce their commits to its
+    /// followers at once, for the watchers there.
+    pub fn favour_latency(&self) {
+        self.outbound.favours_latency.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the shard is too quiet to wait for busy ones, given the size of its previous entry.
+    fn skips_group(&self, previous_commands: usize) -> bool {
+        self.outbound.favours_latency.load(Ordering::Relaxed)
+            && previous_commands <= 1
+            && self.proposals.queue.lock().waiting.len() <= 1
+    }
+
     fn commit_groups(&self) -> &Grouping {
         &self.context.transport.inner().commit_groups
     }
@@ -300,10 +314,11 @@ impl Replica {
     /// Proposes entries until no queued command is due.
     async fn propose_waiting(self: Arc<Self>) {
         let groups = self.commit_groups();
+        let mut count = 0;
         loop {
             let paused = self.proposals.pausing.notified();
             // An entry that may release a contended lock does not wait.
-            if self.proposals.is_next_entry_small() && !self.locks.has_waiting() {
+            if self.proposals.is_next_entry_small() && !self.locks.has_waiting() && !self.skips_group(count) {
                 tokio::select! {
                     biased;
                     () = groups.turn() => {}
@@ -349,7 +364,7 @@ impl Replica {
                 }
                 callers.push(waiting.caller);
             }
-            let count = commands.len();
+            count = commands.len();
             if count == 0 {
                 self.proposals.queue.lock().land(in_flight, None);
                 continue;

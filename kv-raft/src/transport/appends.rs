@@ -2,7 +2,7 @@
 //!
 //! Requests that are not on the commit path are delayed briefly so that they can be combined: commit index updates, and
 //! small entries for a follower that the quorum does not need (see `deferral`). A follower that needs them sooner ends
-//! the delay.
+//! the delay. So does each commit of a shard that favours latency, unless the shard is busy.
 //!
 //! Invariants: requests and responses stay in log order; every delay is bounded; an error ends the stream, and openraft
 //! restarts from the last matched index.
@@ -11,6 +11,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -71,6 +72,8 @@ pub(super) struct Append {
 pub(super) struct DelayLimits {
     /// Ends the delay immediately.
     hurry: Arc<Notify>,
+    /// Whether the commit of a small entry ends the delay.
+    favours_latency: Arc<AtomicBool>,
     notice: Duration,
     deferred: Duration,
     groups: Arc<Grouping>,
@@ -78,8 +81,8 @@ pub(super) struct DelayLimits {
 
 impl DelayLimits {
     /// Uses the default delays, which `hurry` can cut short.
-    pub(super) fn until(hurry: Arc<Notify>, groups: Arc<Grouping>) -> Self {
-        Self { hurry, notice: COMMIT_UPDATE_DELAY, deferred: DEFERRED_DELAY, groups }
+    pub(super) fn until(hurry: Arc<Notify>, favours_latency: Arc<AtomicBool>, groups: Arc<Grouping>) -> Self {
+        Self { hurry, favours_latency, notice: COMMIT_UPDATE_DELAY, deferred: DEFERRED_DELAY, groups }
     }
 
     /// Returns the end of a delay that starts now.
@@ -100,6 +103,8 @@ pub(super) struct Appends<S, F> {
     delays: DelayLimits,
     /// Whether entries were sent, so that later empty requests are not probes.
     begun: bool,
+    /// Whether the last entries served several clients, so that the next ones will soon bring the commit index.
+    is_busy: bool,
     deferral: Deferral,
 }
 
@@ -150,6 +155,7 @@ where
             delayed: None,
             delays,
             begun: false,
+            is_busy: false,
             deferral: Deferral::default(),
         }
     }
@@ -188,8 +194,16 @@ where
         }
     }
 
-    /// Sends or delays a request.
+    /// Takes the next request from openraft.
     fn accept(&mut self, request: Request) {
+        let is_commit_update = request.entries.is_empty();
+        self.send_or_delay(request);
+        if is_commit_update && !self.is_busy && self.delays.favours_latency.load(Ordering::Relaxed) {
+            self.send_delayed(false);
+        }
+    }
+
+    fn send_or_delay(&mut self, request: Request) {
         self.note_committed(request.leader_commit);
         let bytes = request.entries.iter().map(codec::entry_bytes).sum();
         let lone = is_lone(&request, bytes);
@@ -205,6 +219,7 @@ where
                 .then(|| commit_update.map_or_else(|| self.delays.end_of(self.delays.notice), |delayed| delayed.until))
         } else {
             self.begun = true;
+            self.is_busy = !lone;
             (lone && self.deferral.is_deferred()).then(|| self.delays.end_of(self.delays.deferred))
         };
         match until {

@@ -49,6 +49,8 @@ pub(crate) struct ReplicaAddress {
 pub(crate) struct Outbound {
     silent: AtomicBool,
     first: AtomicU64,
+    /// Whether the shard spends messages to avoid batching delays.
+    pub(crate) favours_latency: Arc<AtomicBool>,
     /// Per follower, the signal to send delayed requests immediately.
     hurry: Mutex<BTreeMap<ReplicaId, Arc<Notify>>>,
 }
@@ -239,7 +241,11 @@ impl RaftNetworkV2<ShardRaft> for Connection {
             let appends = Appends::new(
                 input,
                 send,
-                DelayLimits::until(Arc::clone(&this.hurry), Arc::clone(&this.inner.commit_groups)),
+                DelayLimits::until(
+                    Arc::clone(&this.hurry),
+                    Arc::clone(&this.outbound.favours_latency),
+                    Arc::clone(&this.inner.commit_groups),
+                ),
             );
             Ok(Box::pin(futures::stream::unfold(appends, Appends::next)) as BoxStream<'s, Appended>)
         })

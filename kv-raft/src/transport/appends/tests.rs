@@ -62,7 +62,7 @@ impl Steps {
         let appends = Appends::new(
             stream::pending(),
             recorded(&sends),
-            DelayLimits::until(Arc::default(), Arc::new(Grouping::of_commits())),
+            DelayLimits::until(Arc::default(), Arc::default(), Arc::new(Grouping::of_commits())),
         );
         Self { appends, sends, last: None, committed: None }
     }
@@ -144,6 +144,19 @@ fn a_late_follower_gets_the_entries_of_a_single_caller_in_one_batch() {
 }
 
 #[test]
+fn a_shard_that_favours_latency_announces_each_commit_unless_it_is_busy() {
+    let mut steps = Steps::deferred();
+    steps.appends.delays.favours_latency.store(true, Ordering::Relaxed);
+    steps.ask(1, 100);
+    assert_eq!(steps.sent(), None);
+    steps.commit();
+    assert_eq!((steps.sent(), steps.sent()), (Some((vec![3], Some(3))), None));
+    steps.ask(SMALL_COMMANDS_MAX + 1, 100);
+    steps.commit();
+    assert_eq!((steps.sent(), steps.sent()), (Some((vec![4], Some(3))), None));
+}
+
+#[test]
 fn deferred_entries_are_bounded_and_sent_before_later_urgent_ones() {
     let mut steps = Steps::deferred();
     steps.ask(1, 100);
@@ -204,6 +217,7 @@ async fn the_stream_sends_deferred_entries_on_a_hurry_or_at_its_end_and_stops_on
     let begin = |sends: &Sends, hurry: &Arc<Notify>| {
         let (requests, input) = mpsc::channel(16);
         let delays = DelayLimits {
+            favours_latency: Arc::default(),
             hurry: Arc::clone(hurry),
             notice: LONG,
             deferred: LONG,
@@ -261,7 +275,7 @@ fn sent_to_a_slow_follower(bytes: usize) -> (usize, usize) {
     let requests: Vec<_> = indexes.map(|index| request(&mut last, vec![entry(index, 1, 100)], None)).collect();
     let record = recorded(&sends);
     let send: Send = Box::new(move |request| Append { bytes, ..record(request) });
-    let delays = DelayLimits::until(Arc::default(), Arc::new(Grouping::of_commits()));
+    let delays = DelayLimits::until(Arc::default(), Arc::default(), Arc::new(Grouping::of_commits()));
     let mut answers = stream::unfold(Appends::new(stream::iter(requests), send, delays), Appends::next).boxed();
     assert!(answers.next().now_or_never().is_none());
     let mut unanswered = std::mem::take(&mut *sends.lock());
