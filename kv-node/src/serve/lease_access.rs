@@ -74,11 +74,15 @@ impl Server {
         } else {
             (ServiceError::from(error), None)
         };
+        let view = self.shared.view.load();
+        let space = self.shared.routing(&view).space(requests::header(request)).ok();
+        let keyspace = space.and_then(|space| view.keyspace_by_id(space.id));
         self.shared.audit.refused(Event {
             time_ms: now_ms(),
             who,
             does: requests::audit_name(request).to_owned(),
             keys: key.into_iter().map(|key| keyed(self.shared.keyring.secrets().first(), key)).collect(),
+            keyspace: keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
             outcome: error.to_string(),
             ..Event::default()
         });
