@@ -2,17 +2,18 @@
 //!
 //! Invariants: nothing is read until the frontend asks for a message, so the body of a refused call is not parsed.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_proto::etcd::TXN_ELEMENTS_MAX;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tonic::Code;
 
 use super::parser::{invalid_json, parse};
 use super::schema::{self, Field};
-use crate::budget::{Budget, Charge};
 use crate::error::Error;
 use crate::framing::{Body, MESSAGE_BYTES_MAX, prefix};
 use crate::method::Method;
@@ -32,9 +33,29 @@ const DEPTH_MAX: usize = 127;
 /// How long one request may take to arrive. A stream may be idle between its requests.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A node's memory for objects that wait for their next piece. Nothing has authorized them yet, so they must not use the
+/// budget of responses. An object that arrives in one piece needs none of it. Clones share it.
+#[derive(Clone)]
+pub struct UploadBudget {
+    authenticated: Arc<Semaphore>,
+    unauthenticated: Arc<Semaphore>,
+}
+
+impl UploadBudget {
+    /// Creates a budget that fits at least one request of the largest size.
+    #[must_use]
+    pub fn new(bytes: u64) -> Self {
+        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX).clamp(TEXT_BYTES_MAX, Semaphore::MAX_PERMITS);
+        Self {
+            authenticated: Arc::new(Semaphore::new(bytes)),
+            unauthenticated: Arc::new(Semaphore::new(TEXT_BYTES_MAX)),
+        }
+    }
+}
+
 /// Translates the JSON body of a call to the messages that the frontend reads.
 #[must_use]
-pub fn to_protobuf(method: Method, json: Body, budget: &Budget) -> Body {
+pub fn to_protobuf(method: Method, json: Body, budget: &UploadBudget) -> Body {
     let signature = schema::signature(method);
     let is_open = method.is_public() || method == Method::Watch;
     let reader = ObjectReader {
@@ -42,8 +63,9 @@ pub fn to_protobuf(method: Method, json: Body, budget: &Budget) -> Body {
         unread: Bytes::new(),
         fields: schema::fields(signature.input_type()),
         text_bytes_max: if is_open { UNAUTHENTICATED_TEXT_BYTES_MAX } else { TEXT_BYTES_MAX },
-        // Unauthenticated callers must not use up the budget of the others.
-        budget: if is_open { Budget::new(UNAUTHENTICATED_TEXT_BYTES_MAX) } else { budget.clone() },
+        budget: Arc::clone(if is_open { &budget.unauthenticated } else { &budget.authenticated }),
+        charge: None,
+        text_bytes: 0,
     };
     if signature.client_streaming() {
         stream::try_unfold(reader, ObjectReader::next).boxed()
@@ -63,7 +85,10 @@ struct ObjectReader {
     unread: Bytes,
     fields: &'static [Field],
     text_bytes_max: usize,
-    budget: Budget,
+    budget: Arc<Semaphore>,
+    charge: Option<OwnedSemaphorePermit>,
+    /// The text of the current request so far, including whitespace and ignored text.
+    text_bytes: usize,
 }
 
 impl ObjectReader {
@@ -72,10 +97,11 @@ impl ObjectReader {
         if !self.skip_whitespace().await? {
             return Ok(prefix(0, 0).into());
         }
-        let mut charge = self.budget.charge();
-        let message = self.read_object(&mut charge).await?;
+        let message = self.read_object().await?;
         // An HTTP/1.1 server notices a disconnect, and can reuse the connection, only after the whole body.
-        while self.body.try_next().await?.is_some() {}
+        while let Some(piece) = self.body.try_next().await? {
+            self.count(piece.len())?;
+        }
         Ok(message)
     }
 
@@ -83,15 +109,32 @@ impl ObjectReader {
         if !self.skip_whitespace().await? {
             return Ok(None);
         }
-        let mut charge = self.budget.charge();
-        let message = in_time(self.read_object(&mut charge)).await?;
+        let message = in_time(self.read_object()).await?;
+        self.charge = None;
+        self.text_bytes = 0;
         Ok(Some((message, self)))
+    }
+
+    fn count(&mut self, bytes: usize) -> Result<(), Error> {
+        self.text_bytes += bytes;
+        if self.text_bytes > self.text_bytes_max { Err(Error::TooLarge) } else { Ok(()) }
+    }
+
+    fn grow_charge(&mut self, bytes: usize) -> Result<(), Error> {
+        let more = Arc::clone(&self.budget).try_acquire_many_owned(bytes as u32).map_err(|_| Error::TooManyRequests)?;
+        match &mut self.charge {
+            Some(charge) => charge.merge(more),
+            None => self.charge = Some(more),
+        }
+        Ok(())
     }
 
     /// Returns false at the end of the body.
     async fn skip_whitespace(&mut self) -> Result<bool, Error> {
         loop {
-            self.unread = self.unread.slice_ref(self.unread.trim_ascii_start());
+            let rest = self.unread.slice_ref(self.unread.trim_ascii_start());
+            self.count(self.unread.len() - rest.len())?;
+            self.unread = rest;
             if !self.unread.is_empty() {
                 return Ok(true);
             }
@@ -100,7 +143,7 @@ impl ObjectReader {
         }
     }
 
-    async fn read_object(&mut self, charge: &mut Charge) -> Result<Bytes, Error> {
+    async fn read_object(&mut self) -> Result<Bytes, Error> {
         if !self.unread.starts_with(b"{") {
             return Err(invalid_json("expected an object"));
         }
@@ -109,14 +152,12 @@ impl ObjectReader {
         loop {
             let end = scanner.find_end(&self.unread)?;
             let length = end.unwrap_or(self.unread.len());
-            if text.len() + length > self.text_bytes_max {
-                return Err(Error::TooLarge);
-            }
-            charge.grow(length).map_err(|_| Error::TooManyRequests)?;
+            self.count(length)?;
             text.extend_from_slice(&self.unread.split_to(length));
             if end.is_some() {
                 break;
             }
+            self.grow_charge(length)?;
             self.unread = self.body.try_next().await?.ok_or_else(|| invalid_json("the body ends inside an object"))?;
         }
         let message = parse(self.fields, &text)?;

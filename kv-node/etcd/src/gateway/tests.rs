@@ -13,7 +13,7 @@ use tonic::Code;
 
 use super::fuzzing::print_request;
 use super::routes::{NOT_SERVED, SERVED};
-use super::{JsonResponse, route, schema, to_json, to_protobuf};
+use super::{JsonResponse, UploadBudget, route, schema, to_json, to_protobuf};
 use crate::framing::{Body, charged, frame};
 use crate::{Budget, Error, Method};
 
@@ -25,7 +25,7 @@ fn pieces(bytes: impl AsRef<[u8]>, size: usize) -> Body {
 }
 
 async fn translate(method: Method, json: &str, piece_bytes: usize) -> Result<Vec<Bytes>, Error> {
-    to_protobuf(method, pieces(json, piece_bytes), &Budget::new(8 * MEBIBYTE)).try_collect().await
+    to_protobuf(method, pieces(json, piece_bytes), &UploadBudget::new(0)).try_collect().await
 }
 
 async fn canonical(method: Method, json: &str) -> String {
@@ -107,7 +107,7 @@ async fn size_depth_and_the_number_of_objects_are_limited() {
         (Method::Txn, format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(70_000))),
         (Method::Put, format!("{{{}}}", " ".repeat(4 * MEBIBYTE))),
         (Method::Authenticate, format!("{{{}}}", " ".repeat(32 << 10))),
-        (Method::Watch, format!("{{{}}}", " ".repeat(32 << 10))),
+        (Method::Watch, " ".repeat(33 << 10)),
     ] {
         assert_eq!(translate(method, &json, 4096).await, Err(Error::TooLarge));
     }
@@ -115,19 +115,37 @@ async fn size_depth_and_the_number_of_objects_are_limited() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stalled_request_is_charged_until_it_times_out_but_a_stream_may_be_idle() {
-    let budget = Budget::new(MEBIBYTE);
+    let budget = UploadBudget::new(0);
     let stalled =
         |method, json: &str| to_protobuf(method, pieces(json, 4096).chain(stream::pending()).boxed(), &budget);
-    let partial = format!("{{{}", " ".repeat(600_000));
+    let partial = format!("{{{}", " ".repeat(3 * MEBIBYTE));
     for method in [Method::Put, Method::LeaseKeepAlive] {
         let mut first = stalled(method, &partial);
-        assert!(first.next().now_or_never().is_none() && budget.is_low());
+        assert!(first.next().now_or_never().is_none());
         assert_eq!(stalled(method, &partial).try_next().await, Err(Error::TooManyRequests));
         assert_eq!(first.try_next().await.unwrap_err().code(), Code::DeadlineExceeded);
-        assert!(!budget.is_low());
     }
     let mut idle = stalled(Method::Watch, "{}\n").skip(1);
     assert!(tokio::time::timeout(Duration::from_secs(86_400), idle.next()).await.is_err());
+}
+
+#[tokio::test]
+async fn stalled_logins_block_neither_whole_logins_nor_other_uploads() {
+    let budget = UploadBudget::new(0);
+    let partial = format!("{{{}", " ".repeat((32 << 10) - 1));
+    let mut stalled = Vec::new();
+    for _ in 0..128 {
+        let mut login =
+            to_protobuf(Method::Authenticate, pieces(&partial, 4096).chain(stream::pending()).boxed(), &budget);
+        assert!(login.next().now_or_never().is_none());
+        stalled.push(login);
+    }
+    let start = |method, piece_bytes| to_protobuf(method, pieces("{}", piece_bytes), &budget);
+    assert_eq!(start(Method::Authenticate, 1).try_next().await, Err(Error::TooManyRequests));
+    assert!(start(Method::Authenticate, 2).try_next().await.is_ok());
+    assert!(start(Method::Put, 1).try_next().await.is_ok());
+    drop(stalled);
+    assert!(start(Method::Authenticate, 1).try_next().await.is_ok());
 }
 
 #[tokio::test]

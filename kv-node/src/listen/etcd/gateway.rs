@@ -17,7 +17,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures::future::BoxFuture;
 use futures::stream::{self, Fuse};
 use futures::{StreamExt as _, TryStreamExt as _};
-use kv_etcd::gateway::{JsonResponse, error_body, http_status, route, to_json, to_protobuf};
+use kv_etcd::gateway::{JsonResponse, UploadBudget, error_body, http_status, route, to_json, to_protobuf};
 use kv_etcd::{Budget, Error, Method};
 use kv_raft::panics::{Scope, contain_future};
 use parking_lot::Mutex;
@@ -49,6 +49,7 @@ type GrpcCall<'a> = dyn Fn(Method, Request) -> BoxFuture<'a, Result<kv_etcd::Bod
 pub(super) struct Gateway<'a> {
     pub(super) server: &'a Server,
     pub(super) budget: &'a Budget,
+    pub(super) uploads: &'a UploadBudget,
     pub(super) unsent: &'a UnsentResponses,
     pub(super) call: Box<GrpcCall<'a>>,
 }
@@ -104,7 +105,7 @@ impl Gateway<'_> {
         head: Parts,
         json: kv_etcd::Body,
     ) -> Result<Response, Error> {
-        let request = grpc_request(method, head, to_protobuf(method, json, self.budget));
+        let request = grpc_request(method, head, to_protobuf(method, json, self.uploads));
         let started = async { to_json(method, (self.call)(method, request).await?, self.budget).await };
         let headers = [("content-type", JSON), ("grpc-metadata-content-type", "application/grpc")];
         Ok(match until(deadline, Box::pin(started)).await? {
