@@ -1,6 +1,7 @@
 //! The memory that all etcd ports of a node may hold in waiting requests, assembled responses and queued events.
 //!
-//! Invariants: a small charge always succeeds, so that large lists block neither writes nor lease renewals.
+//! Invariants: a small charge always succeeds, so that large lists block neither writes nor lease renewals; the
+//! many requests of one store cannot take all memory from the other stores.
 //!
 //! Not here: the memory of a call to the shard, which the node's admission control bounds.
 
@@ -15,10 +16,15 @@ const SMALL_BYTES_MAX: usize = 64 << 10;
 /// The largest protobuf message.
 const CHARGE_BYTES_MAX: usize = i32::MAX as usize;
 
+/// The last 1/N of a budget is only for stores whose other charges hold at most a quarter of that.
+const RESERVE_DIVISOR: usize = 8;
+
 /// A memory budget. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Budget {
     bytes: Arc<AtomicUsize>,
+    /// The part of `bytes` that this handle's store holds.
+    store_bytes: Arc<AtomicUsize>,
     bytes_max: usize,
 }
 
@@ -33,7 +39,22 @@ impl Budget {
     /// Creates a budget of this size.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
-        Self { bytes: Arc::default(), bytes_max }
+        Self { bytes: Arc::default(), store_bytes: Arc::default(), bytes_max }
+    }
+
+    /// Returns another store's handle to this budget.
+    pub(crate) fn for_store(&self) -> Self {
+        Self { store_bytes: Arc::default(), ..self.clone() }
+    }
+
+    pub(crate) fn size(&self) -> usize {
+        self.bytes_max
+    }
+
+    /// Returns the total up to which a charge may grow, if the other charges of its store hold `others_bytes`.
+    fn limit(&self, others_bytes: usize) -> usize {
+        let reserve = self.bytes_max / RESERVE_DIVISOR;
+        if others_bytes > reserve / 4 { self.bytes_max - reserve } else { self.bytes_max }
     }
 
     /// Returns whether more than half of the budget is in use.
@@ -42,10 +63,10 @@ impl Budget {
         self.bytes.load(Ordering::Relaxed) > self.bytes_max / 2
     }
 
-    /// Returns a separate budget of a quarter of this size.
+    /// Returns a separate budget of 1/`divisor` of this size.
     #[must_use]
-    pub fn separate_quarter(&self) -> Self {
-        Self::new(self.bytes_max / 4)
+    pub fn separate_part(&self, divisor: usize) -> Self {
+        Self::new(self.bytes_max / divisor)
     }
 
     /// Returns an empty charge.
@@ -66,8 +87,9 @@ impl Charge {
             return Err(Error::ResponseTooLarge);
         }
         let total = self.budget.bytes.fetch_add(more, Ordering::Relaxed) + more;
+        let others_bytes = self.budget.store_bytes.fetch_add(more, Ordering::Relaxed) - self.bytes;
         self.bytes = bytes;
-        if more > 0 && bytes > SMALL_BYTES_MAX && total > self.budget.bytes_max {
+        if more > 0 && bytes > SMALL_BYTES_MAX && total > self.budget.limit(others_bytes) {
             self.shrink(more);
             return Err(Error::TooManyRequests);
         }
@@ -77,6 +99,7 @@ impl Charge {
     pub(crate) fn shrink(&mut self, less: usize) {
         let less = less.min(self.bytes);
         self.budget.bytes.fetch_sub(less, Ordering::Relaxed);
+        self.budget.store_bytes.fetch_sub(less, Ordering::Relaxed);
         self.bytes -= less;
     }
 

@@ -97,7 +97,8 @@ impl RangeReader {
     /// Collects the remaining pages. Returns the response without its header.
     pub(crate) async fn finish(mut self, shard: &Shard, charge: &mut Charge) -> Result<RangeResponse, Error> {
         while !self.is_done() {
-            self.collect_page(shard, charge).await?;
+            // Boxed, because most reads have one page.
+            Box::pin(self.collect_page(shard, charge)).await?;
         }
         Ok(self.collector.finish())
     }

@@ -10,11 +10,12 @@ use std::time::Duration;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::etcd::etcdserverpb::ResponseHeader;
 use kv_proto::pb::etcd::shard::call::Kind;
-use kv_proto::pb::etcd::shard::{Call, Reply};
+use kv_proto::pb::etcd::shard::{Call, Refusal, Reply};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::Error;
 use crate::node::{Caller, Identity, Node};
+use crate::turns::Turns;
 
 /// The limit of one attempt, and of all attempts at a call if the client sets no deadline. It is etcd's default.
 const CALL_TIMEOUT: Duration = Duration::from_secs(7);
@@ -80,13 +81,14 @@ impl Attempts {
 #[derive(Clone)]
 pub(crate) struct Shard {
     pub(crate) node: Arc<dyn Node>,
+    pub(crate) turns: Arc<Turns>,
     pub(crate) identity: Identity,
     pub(crate) limits: RetryLimits,
 }
 
 impl Shard {
     /// Finds the keyspace, or creates it.
-    pub(crate) async fn open(node: Arc<dyn Node>, limits: RetryLimits) -> Result<Self, Error> {
+    pub(crate) async fn open(node: Arc<dyn Node>, turns: Arc<Turns>, limits: RetryLimits) -> Result<Self, Error> {
         let mut attempts = Attempts::new(limits);
         loop {
             let mut found = node.identity();
@@ -94,7 +96,7 @@ impl Shard {
                 found = timeout_at(attempts.deadline, node.create_keyspace()).await.map_err(|_| Error::TimedOut)?;
             }
             match found {
-                Ok(identity) => return Ok(Self { node, identity, limits }),
+                Ok(identity) => return Ok(Self { node, turns, identity, limits }),
                 Err(error) => sleep(attempts.pause_after(error)?).await,
             }
         }
@@ -102,7 +104,12 @@ impl Shard {
 
     /// Makes a call for a client. The reply may be a refusal.
     pub(crate) async fn call(&self, caller: &dyn Caller, call: &Call) -> Result<Reply, Error> {
-        self.retry(Some(caller), call).await
+        let reply = self.retry(Some(caller), call).await?;
+        if call.serializable && reply.refusal() == Refusal::FutureRevision {
+            // Go's STM reads locally at the revision of its first read, which came from the leader.
+            return Box::pin(self.retry(None, &Call { serializable: false, ..call.clone() })).await;
+        }
+        Ok(reply)
     }
 
     /// Makes a read that needs no authorization. The reply may be a refusal.
@@ -116,11 +123,13 @@ impl Shard {
         let is_idempotent = !call.is_write() || matches!(call.kind, Some(Kind::Renew(_)));
         let mut attempts = Attempts::new(self.limits);
         loop {
+            let turn = self.turns.take(call, attempts.deadline).await?;
             let timeout = attempts.timeout()?;
             let result = match caller {
                 Some(caller) => caller.call(call.clone(), timeout).await,
                 None => self.node.follow_up(call.clone(), timeout).await,
             };
+            drop(turn);
             let mut error = match result {
                 Ok(reply) if is_idempotent => return self.check_identity().map(|()| reply),
                 Ok(reply) => return Ok(reply),

@@ -2,4 +2,5 @@
 
 mod requests;
 mod watches;
+mod fairness;
 mod node;

@@ -171,7 +171,7 @@ impl<'a> Replay<'a> {
         } else {
             return Box::pin(self.read_between_changes(range)).await;
         };
-        RangeReader::new(range, revision).finish(self.shard, self.charge).await
+        Box::pin(RangeReader::new(range, revision).finish(self.shard, self.charge)).await
     }
 
     /// Reads a state that no revision has, by applying the earlier changes to each page of the previous revision.

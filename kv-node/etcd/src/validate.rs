@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use kv_proto::etcd::{TXN_ELEMENTS_MAX, VALUE_BYTES_MAX, WRITE_BYTES_MAX};
+use kv_proto::etcd::{TXN_DEPTH_MAX, TXN_ELEMENTS_MAX, VALUE_BYTES_MAX, WRITE_BYTES_MAX};
 use kv_proto::limits::KEY_BYTES_MAX;
 use kv_proto::pb::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request;
@@ -18,9 +18,6 @@ use crate::error::Error;
 
 /// etcd's default for the longest list of a transaction. A nested transaction gets what its parents leave.
 const LIST_LENGTH_MAX: usize = 128;
-
-/// The most levels of transactions. A forwarded call must stay within protobuf's recursion limit.
-const DEPTH_MAX: usize = 32;
 
 /// Space for the fields that a call to the shard has beside its transaction.
 const CALL_OVERHEAD_BYTES: usize = 32;
@@ -37,7 +34,7 @@ pub(crate) fn range(range: &RangeRequest) -> Result<(), Error> {
 
 pub(crate) fn txn(txn: &TxnRequest) -> Result<(), Error> {
     check_fields(txn, LIST_LENGTH_MAX, 1)?;
-    require(txn.all_operations().count() + txn.all_compared().count() <= TXN_ELEMENTS_MAX, Error::TooManyOperations)?;
+    require(txn.element_count() <= TXN_ELEMENTS_MAX, Error::TooManyOperations)?;
     WriteSet::of(&txn.success)?;
     WriteSet::of(&txn.failure)?;
     for operation in txn.all_operations() {
@@ -50,7 +47,7 @@ pub(crate) fn txn(txn: &TxnRequest) -> Result<(), Error> {
 
 fn check_fields(txn: &TxnRequest, length_max: usize, depth: usize) -> Result<(), Error> {
     let length = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
-    require(length <= length_max && depth <= DEPTH_MAX, Error::TooManyOperations)?;
+    require(length <= length_max && depth <= TXN_DEPTH_MAX, Error::TooManyOperations)?;
     require(txn.compare.iter().all(|compare| !compare.key.is_empty()), Error::EmptyKey)?;
     txn.success.iter().chain(&txn.failure).try_for_each(|operation| match &operation.request {
         Some(Request::RequestRange(request)) => range(request),

@@ -47,8 +47,13 @@ pub(crate) struct WatchService {
 }
 
 impl WatchService {
-    pub(crate) fn new(budget: Budget, watch_budget: Budget, progress_interval: Duration) -> Arc<Self> {
-        Arc::new(Self { feed: SharedFeed::default(), budget, watch_budget, progress_interval })
+    pub(crate) fn new(
+        budget: Budget,
+        watch_budget: Budget,
+        feed_budget: Budget,
+        progress_interval: Duration,
+    ) -> Arc<Self> {
+        Arc::new(Self { feed: SharedFeed::new(feed_budget), budget, watch_budget, progress_interval })
     }
 
     /// Serves one stream. As in etcd, its watches continue after the client's last request.

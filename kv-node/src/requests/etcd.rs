@@ -7,7 +7,9 @@
 pub(super) mod read;
 
 use kv_proto::errors::ServiceError;
-use kv_proto::etcd::{LEASE_SECONDS_MAX, Selection, TXN_ELEMENTS_MAX, VALUE_BYTES_MAX, WRITE_BYTES_MAX, is_hidden};
+use kv_proto::etcd::{
+    LEASE_SECONDS_MAX, Selection, TXN_DEPTH_MAX, TXN_ELEMENTS_MAX, VALUE_BYTES_MAX, WRITE_BYTES_MAX, is_hidden,
+};
 use kv_proto::key_range::KeyRange;
 use kv_proto::levels::ETCD;
 use kv_proto::pb::etcd::etcdserverpb::TxnRequest;
@@ -30,10 +32,6 @@ use super::{
 use crate::refusals::refused;
 use crate::requests::local::Call;
 use crate::requests::validate::{Violations, header_of};
-
-/// The most levels of nested transactions. Protobuf decoders refuse messages that are nested 100 deep, and each level
-/// takes two, so a deeper call could enter the log and then be unreadable.
-const TXN_DEPTH_MAX: usize = 32;
 
 /// The most ranges of a transaction, each of which may be a long scan. It is what etcd allows without nesting.
 const TXN_RANGES_MAX: usize = 3 * 128;
@@ -154,7 +152,7 @@ impl KindResponse for EtcdResponse {
 }
 
 fn check_txn(txn: &TxnRequest, violations: &mut Violations) {
-    let elements = txn.all_operations().count() + txn.all_compared().count();
+    let elements = txn.element_count();
     if elements > TXN_ELEMENTS_MAX {
         violations.add("txn", format!("has {elements} conditions and operations; at most {TXN_ELEMENTS_MAX}"));
     }
@@ -276,8 +274,8 @@ fn serving_generation(call: &Call<'_>) -> Result<u64, ServiceError> {
     let view = call.shared.view.load();
     let Some(keyspace) = view.keyspace_by_id(call.space.id) else { return Err(crate::errors::range_changed()) };
     let state = keyspace.etcd.unwrap_or_default();
-    let restoring =
-        "a restore into it is unfinished: repeat `kvctl backup restore` to finish it, or delete the keyspace";
+    let restoring = "a restore or import into it is unfinished: repeat `kvctl backup restore` or `kvctl import` to \
+                     finish it, or delete the keyspace";
     match state.is_restoring.then(|| restoring.to_owned()).or_else(|| view.links().refusal(call.space.id.0, 0)) {
         Some(why) => Err(ServiceError::KeyspaceClosed { name: keyspace.name.clone(), why }),
         None => Ok(state.generation),

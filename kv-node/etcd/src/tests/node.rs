@@ -43,7 +43,7 @@ pub(super) struct State {
     pub(super) calls: usize,
     pub(super) watches: i64,
     pub(super) slow_watches: usize,
-    history: Vec<(EventPosition, Event)>,
+    pub(super) history: Vec<(EventPosition, Event)>,
 }
 
 pub(super) fn no_leader() -> ServiceError {
@@ -197,6 +197,7 @@ impl Fixture {
         let settings = Settings {
             budget: Budget::new(bytes),
             watch_budget: Budget::new(bytes / 4),
+            feed_budget: Budget::new(bytes / 2),
             progress_interval: PROGRESS_INTERVAL,
             stop: CancellationToken::new(),
         };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures::StreamExt as _;
 use futures::channel::mpsc;
 use kv_proto::errors::ServiceError;
@@ -75,8 +75,16 @@ impl Client {
     }
 
     async fn next(&mut self) -> Option<Result<WatchResponse, Error>> {
-        let message = timeout(SILENCE, self.responses.next()).await.ok()??;
-        Some(message.map(|message| WatchResponse::decode(message.slice(5..)).unwrap()))
+        let mut first = match timeout(SILENCE, self.responses.next()).await.ok()?? {
+            Ok(piece) => piece,
+            Err(error) => return Some(Err(error)),
+        };
+        let length = first.get_uint(5) as usize;
+        let mut message = first.to_vec();
+        while message.len() < length {
+            message.extend_from_slice(&self.responses.next().await.unwrap().unwrap());
+        }
+        Some(Ok(WatchResponse::decode(message.as_slice()).unwrap()))
     }
 
     /// Describes all responses until the stream is silent or fails.
@@ -190,6 +198,47 @@ async fn a_stalled_client_delays_no_other_and_misses_nothing() {
     assert!(!fixture.settings.budget.is_low());
     assert_eq!(stalled.read_until_progress().await, 61);
     assert_eq!(fixture.state().slow_watches, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_watches_of_a_large_revision_share_its_memory() {
+    let fixture = Fixture::with_budget(64 << 20);
+    let mut clients = Vec::new();
+    for _ in 0..8 {
+        clients.push(Client::watch(&fixture, from(0)).await);
+    }
+    let value = "v".repeat(1 << 20);
+    fixture.state().write(&["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"].map(|key| (key, value.as_str())));
+    sleep(SILENCE).await;
+    assert!(!fixture.settings.budget.is_low());
+    for client in &mut clients {
+        assert_eq!(client.read().await, "0: a2 b2 c2 d2 e2 f2 g2 h2 i2 j2");
+    }
+    assert_eq!(fixture.state().slow_watches, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopping_node_finishes_the_current_response() {
+    let fixture = Fixture::new();
+    let mut client = Client::watch(&fixture, from(0)).await;
+    let value = "v".repeat(1 << 20);
+    fixture.state().write(&["a", "b", "c"].map(|key| (key, value.as_str())));
+    let stop = fixture.settings.stop.clone();
+    client.responses = client.responses.inspect(move |_| stop.cancel()).boxed();
+    assert_eq!(client.read().await, "0: a2 b2 c2, Stopped");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_feed_of_a_quiet_store_drops_its_recent_events() {
+    let fixture = Fixture::new();
+    let _live = Client::watch(&fixture, from(0)).await;
+    fixture.state().write(&[("a", "1")]);
+    sleep(SILENCE).await;
+    fixture.state().history.clear();
+    let read_from_feed = async || Client::watch(&fixture, from(2)).await.read().await;
+    assert_eq!(read_from_feed().await, "0: a2");
+    sleep(Duration::from_secs(11)).await;
+    assert_eq!(read_from_feed().await, "");
 }
 
 #[tokio::test(start_paused = true)]

@@ -104,6 +104,43 @@ pub(super) async fn read(
     }
 }
 
+fn field_length(field: &Bytes) -> usize {
+    bytes_field::encoded_len(EVENTS_FIELD, field)
+}
+
+/// The pieces of one response. Its events are copied only while it is sent, so all watches share a large revision.
+pub(super) struct Response {
+    /// The prefix and the other fields, until they are sent.
+    head: Vec<u8>,
+    events: std::vec::IntoIter<Bytes>,
+}
+
+impl Response {
+    pub(super) fn new(fields: &WatchResponse, events: Vec<Bytes>) -> Self {
+        let length = fields.encoded_len();
+        let mut head = prefix(length + events.iter().map(field_length).sum::<usize>(), length);
+        fields.encode_raw(&mut head);
+        Self { head, events: events.into_iter() }
+    }
+}
+
+impl Iterator for Response {
+    type Item = Bytes;
+
+    fn next(&mut self) -> Option<Bytes> {
+        let mut piece = std::mem::take(&mut self.head);
+        let mut count = 0;
+        let mut length = 0;
+        while let Some(event) = self.events.as_slice().get(count).filter(|_| length < MESSAGE_BYTES_MAX) {
+            count += 1;
+            length += field_length(event);
+        }
+        piece.reserve_exact(length);
+        self.events.by_ref().take(count).for_each(|event| bytes_field::encode(EVENTS_FIELD, &event, &mut piece));
+        (!piece.is_empty()).then(|| piece.into())
+    }
+}
+
 /// The properties of a watch, which never change.
 pub(super) struct WatchSpec {
     pub(super) id: i64,
@@ -170,7 +207,7 @@ impl WatchSpec {
     }
 
     /// Encodes whole revisions as responses.
-    pub(super) fn responses(&self, mut header: ResponseHeader, events: &[Arc<EncodedEvent>]) -> Vec<Bytes> {
+    pub(super) fn responses(&self, mut header: ResponseHeader, events: &[Arc<EncodedEvent>]) -> Vec<Response> {
         let mut responses = Vec::new();
         let mut fields = Vec::new();
         let mut bytes = 0;
@@ -195,8 +232,7 @@ impl WatchSpec {
     }
 
     /// Appends one response with these events, or its fragments.
-    fn encode(&self, header: ResponseHeader, mut fields: &[Bytes], responses: &mut Vec<Bytes>) {
-        let field_length = |field: &Bytes| bytes_field::encoded_len(EVENTS_FIELD, field);
+    fn encode(&self, header: ResponseHeader, mut fields: &[Bytes], responses: &mut Vec<Response>) {
         let mut head = WatchResponse { header: Some(header), watch_id: self.id, ..WatchResponse::default() };
         while !fields.is_empty() {
             let mut length = head.encoded_len();
@@ -206,11 +242,7 @@ impl WatchSpec {
             });
             let (taken, rest) = fields.split_at(fitting.count().max(1));
             head.fragment = !rest.is_empty();
-            let length = head.encoded_len() + taken.iter().map(field_length).sum::<usize>();
-            let mut response = prefix(length, length);
-            head.encode_raw(&mut response);
-            taken.iter().for_each(|field| bytes_field::encode(EVENTS_FIELD, field, &mut response));
-            responses.push(response.into());
+            responses.push(Response::new(&head, taken.to_vec()));
             fields = rest;
         }
     }

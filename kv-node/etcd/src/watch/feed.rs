@@ -4,8 +4,10 @@
 //! - the feed never waits for a stream. It detaches a watch whose events do not fit, and says where it must resume;
 //! - one lock covers the feed's revision and all queues, so a stream takes its events with the revision they reach.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -13,6 +15,7 @@ use kv_proto::pb::etcd::shard::EventsRequest;
 use kv_proto::watch_index::Index;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::events::{Batch, EncodedEvent, Read, WatchSpec, memory, read};
@@ -27,6 +30,12 @@ const QUEUE_BYTES_MAX: usize = 2 << 20;
 /// the watch's reads.
 const RECENT_BYTES_MAX: usize = 4 << 20;
 
+/// The latest events are dropped after one to two such periods, so that quiet stores hold little memory.
+const RECENT_PERIOD: Duration = Duration::from_secs(5);
+
+/// The memory that a watch needs for each event that it shares with others.
+const REFERENCE_BYTES: usize = 2 * size_of::<Bytes>();
+
 /// Identifies a watch from when it joins the feed until it leaves.
 pub(super) type AttachmentId = u64;
 
@@ -38,7 +47,8 @@ pub(super) struct Delivery {
 }
 
 pub(super) enum Content {
-    Events(Vec<Arc<EncodedEvent>>),
+    /// Very many events come with the charge for their batch, which their watches share.
+    Events(Vec<Arc<EncodedEvent>>, Option<Arc<Charge>>),
     /// The watch has left the feed, and must read from this revision on.
     Detached(i64),
 }
@@ -93,7 +103,11 @@ impl FeedState {
         self.last_id
     }
 
-    fn distribute(&mut self, batch: Batch) {
+    fn distribute(&mut self, batch: Batch, budget: &Budget) {
+        let batch_charge = LazyCell::new(|| {
+            let mut charge = budget.charge();
+            charge.grow(memory(&batch.events)).ok().map(|()| Arc::new(charge))
+        });
         let mut matches: BTreeMap<AttachmentId, Vec<Arc<EncodedEvent>>> = BTreeMap::new();
         for event in &batch.events {
             self.index.find(&event.key, |id| {
@@ -106,11 +120,14 @@ impl FeedState {
         for (id, events) in matches {
             let Some(watch) = self.attachments.get(&id) else { continue };
             let Some(queue) = self.queues.get_mut(&watch.stream) else { continue };
-            if queue.charge.bytes() < QUEUE_BYTES_MAX && queue.charge.grow(memory(&events)).is_ok() {
+            let bytes = memory(&events);
+            let shared = if bytes > QUEUE_BYTES_MAX { batch_charge.clone() } else { None };
+            let own_bytes = if shared.is_some() { QUEUE_BYTES_MAX + events.len() * REFERENCE_BYTES } else { bytes };
+            if queue.charge.bytes() < QUEUE_BYTES_MAX && queue.charge.grow(own_bytes).is_ok() {
                 queue.items.push(Delivery {
                     watch_id: watch.spec.id,
                     attachment: id,
-                    content: Content::Events(events),
+                    content: Content::Events(events, shared),
                 });
                 queue.wake.notify_one();
             } else {
@@ -128,7 +145,15 @@ impl FeedState {
     fn remember(&mut self, events: Vec<Arc<EncodedEvent>>) {
         self.recent_bytes += memory(&events);
         self.recent.extend(events);
-        while self.recent_bytes > RECENT_BYTES_MAX
+        self.forget_before(0);
+    }
+
+    /// Drops the recent events before a revision, and those beyond the size limit.
+    fn forget_before(&mut self, revision: i64) {
+        while self
+            .recent
+            .front()
+            .is_some_and(|oldest| oldest.revision < revision || self.recent_bytes > RECENT_BYTES_MAX)
             && let Some(oldest) = self.recent.pop_front()
         {
             self.recent_start = oldest.revision + 1;
@@ -173,8 +198,8 @@ impl FeedState {
 struct FeedTask {
     state: Arc<Mutex<FeedState>>,
     shard: Shard,
-    /// Bounds one batch. It is the feed's own, or a large list would stall all watches.
     budget: Budget,
+    batch_budget: Budget,
 }
 
 impl FeedTask {
@@ -187,10 +212,16 @@ impl FeedTask {
             is_continuation: true,
             ..EventsRequest::default()
         };
+        let mut period_began = Instant::now();
+        let mut period_start = 0;
         let failure = loop {
             let start = self.state.lock().next;
-            match read(&self.shard, request.clone(), start, &mut self.budget.charge()).await {
-                Ok(Read::Events(batch)) => self.state.lock().distribute(batch),
+            if period_began.elapsed() >= RECENT_PERIOD {
+                self.state.lock().forget_before(std::mem::replace(&mut period_start, start));
+                period_began = Instant::now();
+            }
+            match read(&self.shard, request.clone(), start, &mut self.batch_budget.charge()).await {
+                Ok(Read::Events(batch)) => self.state.lock().distribute(batch, &self.budget),
                 Ok(Read::Compacted { current, .. }) => self.state.lock().skip_to(current + 1),
                 Err(Error::ResponseTooLarge) => self.state.lock().skip_to(start + 1),
                 Err(Error::NoLeader) => self.state.lock().report_no_leader(),
@@ -218,10 +249,11 @@ struct Feed {
 }
 
 impl Feed {
-    fn start(shard: &Shard, next: i64, budget: Budget) -> Arc<Self> {
+    fn start(shard: &Shard, next: i64, budget: Budget, batch_budget: Budget) -> Arc<Self> {
         let state = Arc::new(Mutex::new(FeedState { next, recent_start: next, ..FeedState::default() }));
         let limits = RetryLimits { deadline: None, requires_leader: true };
-        let task = FeedTask { state: Arc::clone(&state), shard: Shard { limits, ..shard.clone() }, budget };
+        let task =
+            FeedTask { state: Arc::clone(&state), shard: Shard { limits, ..shard.clone() }, budget, batch_budget };
         let stop = CancellationToken::new();
         shard.node.spawn(stop.clone().run_until_cancelled_owned(task.run()).map(drop).boxed());
         Arc::new(Self { state, keyspace_id: shard.identity.keyspace_id, _stop: stop.drop_guard() })
@@ -229,19 +261,25 @@ impl Feed {
 }
 
 /// The feed of a keyspace, if it has one.
-#[derive(Default)]
-pub(super) struct SharedFeed(Mutex<Weak<Feed>>);
+pub(super) struct SharedFeed {
+    feed: Mutex<Weak<Feed>>,
+    batch_budget: Budget,
+}
 
 impl SharedFeed {
+    pub(super) fn new(batch_budget: Budget) -> Self {
+        Self { feed: Mutex::default(), batch_budget }
+    }
+
     /// Gives a stream a queue. If no feed runs, one starts after the revision `current`.
     pub(super) fn subscribe(&self, shard: &Shard, current: i64, budget: &Budget, wake: Arc<Notify>) -> Subscription {
-        let mut shared = self.0.lock();
+        let mut shared = self.feed.lock();
         let is_usable =
             |feed: &Arc<Feed>| feed.keyspace_id == shard.identity.keyspace_id && feed.state.lock().failure.is_none();
         let feed = shared
             .upgrade()
             .filter(is_usable)
-            .unwrap_or_else(|| Feed::start(shard, current + 1, budget.separate_quarter()));
+            .unwrap_or_else(|| Feed::start(shard, current + 1, budget.clone(), self.batch_budget.clone()));
         *shared = Arc::downgrade(&feed);
         let requires_leader = shard.limits.requires_leader;
         let queue = Queue { items: Vec::new(), charge: budget.charge(), wake, requires_leader, has_lost_leader: false };

@@ -20,12 +20,12 @@ use kv_proto::pb::etcd::shard::{EventPosition, EventsRequest, Reply};
 use tokio::sync::Notify;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 
-use super::events::{EncodedEvent, Read, WatchSpec, read};
+use super::events::{EncodedEvent, Read, Response, WatchSpec, read};
 use super::feed::{AttachmentId, Content, Subscription};
 use super::{REFUSAL_DELAY, WatchService, pause_if_closed};
 use crate::budget::Charge;
 use crate::error::Error;
-use crate::framing::{MessageReader, frame};
+use crate::framing::MessageReader;
 use crate::node::Caller;
 use crate::shard::{BACKOFF_MAX, Shard, accepted};
 
@@ -94,8 +94,9 @@ pub(super) struct WatchStream {
     awaited: Option<(i64, i64)>,
     /// The latest revision of a sent event or a created watch. No progress notification may have an earlier one.
     reported: i64,
-    responses: VecDeque<Bytes>,
+    responses: VecDeque<Response>,
     response_charges: Vec<Charge>,
+    batch_charges: Vec<Arc<Charge>>,
     /// The error that follows the responses.
     failure: Option<Error>,
 }
@@ -124,22 +125,27 @@ impl WatchStream {
             reported: 0,
             responses: VecDeque::new(),
             response_charges: Vec::new(),
+            batch_charges: Vec::new(),
             failure: None,
             service,
             shard,
         }
     }
 
-    /// Returns the next encoded response.
+    /// Returns the next piece of a response.
     pub(super) async fn next(&mut self) -> Result<Bytes, Error> {
         loop {
-            if let Some(response) = self.responses.pop_front() {
-                return Ok(response);
+            while let Some(response) = self.responses.front_mut() {
+                if let Some(piece) = response.next() {
+                    return Ok(piece);
+                }
+                self.responses.pop_front();
             }
             if let Some(failure) = self.failure.take() {
                 return Err(pause_if_closed(failure).await);
             }
             self.response_charges.clear();
+            self.batch_charges.clear();
             self.failure = self.round().await.err();
         }
     }
@@ -326,7 +332,10 @@ impl WatchStream {
             let watch = self.watches.get_mut(&item.watch_id);
             let Some(watch) = watch.filter(|watch| watch.phase == Phase::Attached(item.attachment)) else { continue };
             match item.content {
-                Content::Events(events) => self.send_events(item.watch_id, events),
+                Content::Events(events, batch_charge) => {
+                    self.batch_charges.extend(batch_charge);
+                    self.send_events(item.watch_id, events);
+                }
                 Content::Detached(start) => {
                     watch.phase = Phase::Behind;
                     self.behind.push_back((item.watch_id, start));
@@ -381,7 +390,7 @@ impl WatchStream {
 
     fn send(&mut self, watch_id: i64, revision: i64, response: WatchResponse) {
         let header = Some(ResponseHeader { revision, ..self.header });
-        self.responses.push_back(frame(&WatchResponse { header, watch_id, ..response }));
+        self.responses.push_back(Response::new(&WatchResponse { header, watch_id, ..response }, Vec::new()));
     }
 }
 
