@@ -26,6 +26,8 @@ pub(super) struct Printer {
     unread: Bytes,
     /// The messages whose objects are not closed yet, outermost first.
     open: Vec<OpenMessage>,
+    /// The size of the last message that has begun.
+    message_bytes: usize,
 }
 
 struct OpenMessage {
@@ -64,7 +66,7 @@ impl OpenMessage {
 
 impl Printer {
     pub(super) fn new(fields: &'static [Field]) -> Self {
-        Self { fields, unread: Bytes::new(), open: Vec::new() }
+        Self { fields, unread: Bytes::new(), open: Vec::new(), message_bytes: 0 }
     }
 
     pub(super) fn feed(&mut self, piece: Bytes) {
@@ -75,6 +77,11 @@ impl Printer {
         self.open.is_empty() && self.unread.is_empty()
     }
 
+    /// Returns the size of the message that is partly printed, if there is one.
+    pub(super) fn open_message_bytes(&self) -> Option<usize> {
+        (!self.open.is_empty()).then_some(self.message_bytes)
+    }
+
     /// Appends to `json`. No value is begun once its length has reached `length_max`.
     pub(super) fn print(&mut self, json: &mut String, length_max: usize) -> Result<Progress, Error> {
         if self.open.is_empty() {
@@ -83,7 +90,8 @@ impl Printer {
                 return Ok(Progress::NeedsInput);
             };
             self.unread = self.unread.slice_ref(input);
-            self.open.push(OpenMessage::begin(self.fields, length as usize, json));
+            self.message_bytes = length as usize;
+            self.open.push(OpenMessage::begin(self.fields, self.message_bytes, json));
         }
         while let Some(message) = self.open.last() {
             if message.remaining_bytes == 0 {

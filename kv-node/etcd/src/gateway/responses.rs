@@ -1,7 +1,7 @@
 //! The JSON bodies of responses and errors.
 //!
 //! Invariants:
-//! - each result of a stream is one piece, because some clients parse every HTTP chunk by itself;
+//! - a result of a stream is one piece unless it is very large, because some clients parse every HTTP chunk by itself;
 //! - a unary response relies on the frontend's charge, so the gateway never refuses the response to an applied write.
 
 use bytes::Bytes;
@@ -18,6 +18,9 @@ use crate::method::Method;
 
 /// About this much JSON is printed at a time.
 const PIECE_BYTES: usize = 64 << 10;
+
+/// A larger message of a stream is sent in pieces, under the frontend's charge. Any single event is smaller.
+const WHOLE_RESULT_BYTES_MAX: usize = 4 << 20;
 
 /// The body of a call that has begun successfully.
 pub enum JsonResponse {
@@ -87,11 +90,22 @@ impl ResponseReader {
         }
     }
 
+    /// Returns the next result of a stream, or a piece of a very large one.
     async fn next_result(mut self, budget: Budget) -> Result<Option<(Bytes, Self)>, Error> {
+        if self.printer.open_message_bytes().is_some() {
+            let mut json = String::new();
+            if self.print(&mut json).await? == Progress::MessageEnded {
+                json.push_str("}\n");
+            }
+            return Ok(Some((json.into(), self)));
+        }
         let mut json = String::from(r#"{"result":"#);
         let mut charge = budget.charge();
         loop {
             let progress = self.print(&mut json).await?;
+            if self.printer.open_message_bytes() > Some(WHOLE_RESULT_BYTES_MAX) {
+                return Ok(Some((json.into(), self)));
+            }
             charge.grow(json.len() - charge.bytes()).map_err(Error::for_stream)?;
             match progress {
                 Progress::NeedsInput => return Ok(None),

@@ -187,6 +187,18 @@ async fn an_unsent_result_is_charged() {
 }
 
 #[tokio::test]
+async fn very_large_results_are_sent_in_pieces_and_need_no_budget() {
+    let events = vec![Event { kv: Some(key_value(1000)), ..Event::default() }; 5000];
+    let body = pieces(frame(&WatchResponse { events, ..WatchResponse::default() }).repeat(2), MEBIBYTE);
+    let Ok(JsonResponse::Results(sent)) = to_json(Method::Watch, body, &Budget::new(MEBIBYTE)).await else {
+        panic!("not a stream")
+    };
+    let text = String::from_utf8(sent.try_collect::<Vec<_>>().await.unwrap().concat()).unwrap();
+    let count = |line| serde_json::from_str::<Value>(line).unwrap()["result"]["events"].as_array().unwrap().len();
+    assert_eq!(text.lines().map(count).collect::<Vec<_>>(), [5000, 5000]);
+}
+
+#[tokio::test]
 async fn a_large_unary_response_is_sent_in_pieces_under_the_charge_of_the_frontend() {
     let budget = Budget::new(MEBIBYTE);
     let mut charge = budget.charge();
