@@ -201,7 +201,8 @@ impl LeaseRequest {
     /// # Errors
     /// If the request to the cluster fails.
     pub async fn grant(&self) -> Result<LeaseId> {
-        let id = LeaseId(rand::random_range(1..=u64::MAX));
+        // The etcd API has signed ids, and etcdctl would take a negative one for a flag.
+        let id = LeaseId(rand::random_range(1..=i64::MAX).cast_unsigned());
         let written = describe(self.ttl, &self.owner);
         let batch = Batch::new(&self.scope).require_absent(id.key()).put_until(id.key(), written, leased(self.ttl));
         match batch.await? {

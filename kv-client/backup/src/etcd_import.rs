@@ -247,8 +247,8 @@ fn check_revision(source: i64, raised: i64) -> Result<()> {
     let seconds = excess / (1000 * RAISE_PER_MS) + 1;
     let why = format!("the snapshot is at revision {source}, but the keyspace's revision can only rise to {raised}");
     let advice = format!(
-        "that limit follows the cluster's clock: correct the clock, or wait {seconds} s. Otherwise copy the keys with \
-         `etcdctl make-mirror`, and restart every client"
+        "wait {seconds} s and repeat the import, because that limit rises with the cluster's clock. If that is too \
+         long, check the clock, or copy the keys with `etcdctl make-mirror`, and restart every client"
     );
     Err(BackupError::refused(why, advice))
 }

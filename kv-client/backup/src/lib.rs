@@ -22,6 +22,7 @@ pub mod restore;
 pub mod etcd_import;
 mod missing_keys;
 mod destinations;
+mod etcd_tenants;
 mod new_keyspace;
 mod shards;
 pub mod resume;

@@ -22,6 +22,7 @@ use crate::destinations::{Destination, Destinations, Work};
 use crate::encryption::{Decryptor, KeyspaceFiles};
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::etcd;
+use crate::etcd_tenants;
 use crate::fill::{Fill, may_ingest};
 use crate::forward::ArchivedChanges;
 use crate::inventory;
@@ -276,9 +277,10 @@ pub async fn restore_keyspaces<'c>(
     if let Some(any) = existing.any() {
         check_clock(&client.keyspace(any), jobs.iter().map(|job| job.source.at).max().unwrap_or_default()).await?;
     }
+    let former = etcd_tenants::choose(client, target, &start, lacking_tenant(&jobs, options), &mut warnings).await?;
     if !options.is_dry_run {
         tenants.recreate_deleted(client).await?;
-        create_missing(client, &jobs, options).await?;
+        create_missing(client, &jobs, options, &former).await?;
         let timestamp = if let At::Timestamp(at) = options.at { Some(at.0) } else { None };
         let origin = Origin { command: command.to_owned(), backup_id: start.id.clone(), timestamp };
         mark(&mut markers, &jobs, &origin, &existing).await?;
@@ -310,13 +312,26 @@ fn source_state(from: &str, Selected { backup, at, .. }: &Selected<'_>) -> Sourc
     SourceState { cluster_id: backup.manifest.cluster_id.clone(), keyspace_id, at: at.0 }
 }
 
+/// Returns the new etcd keyspaces that get a tenant neither from encryption nor from restored users, by backed-up ID.
+fn lacking_tenant<'a>(jobs: &[Job<'a>], options: &Options) -> BTreeMap<u32, &'a str> {
+    let new = jobs.iter().filter(|job| job.destination == Destination::Absent && options.users.is_none());
+    let lacking = new.filter(|job| job.source.last.settings.is_etcd && job.source.last.sealed_for.is_none());
+    lacking.map(|job| (job.source.last.keyspace_id, job.source.to)).collect()
+}
+
 /// Creates all tenants and keyspaces before any key is written, since the cluster may refuse a name.
-async fn create_missing(client: &Client, jobs: &[Job<'_>], options: &Options) -> Result<()> {
+async fn create_missing(
+    client: &Client,
+    jobs: &[Job<'_>],
+    options: &Options,
+    former_tenants: &BTreeMap<u32, String>,
+) -> Result<()> {
     if let Some(users) = &options.users {
         users.restore_tenants(client, options.overwrite).await?;
     }
     for Job { source, .. } in jobs.iter().filter(|job| job.destination == Destination::Absent) {
         let tenant = options.users.as_ref().and_then(|users| users.tenant_of(source.last.keyspace_id));
+        let tenant = tenant.or_else(|| former_tenants.get(&source.last.keyspace_id).map(String::as_str));
         let tenant = source.last.sealed_for.as_deref().or(tenant).unwrap_or_default();
         let mut request = CreateKeyspaceRequest { tenant: tenant.to_owned(), ..source.last.settings.create(source.to) };
         if request.etcd {

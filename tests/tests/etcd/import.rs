@@ -54,7 +54,7 @@ async fn an_imported_etcd_snapshot_has_its_keys_new_leases_and_higher_revisions(
             0 => None,
             id => Some(etcd.call(pb::LeaseTimeToLiveRequest { id, keys: false }).await?.granted_ttl),
         };
-        ensure!(kv.mod_revision > seen && ttl != Some(kv.lease), "{kv:?}");
+        ensure!(kv.mod_revision > seen && kv.lease >= 0 && ttl != Some(kv.lease), "{kv:?}");
         found.insert(kv.key.to_vec(), (kv.value.to_vec(), ttl));
     }
     ensure!(found == expected);
@@ -104,6 +104,12 @@ async fn a_refused_import_neither_changes_nor_closes_an_etcd_keyspace() -> Resul
     prints(&cluster, &format!("{import} --prefix {too_long_for_some}"), 2, "invalid; nothing was written").await?;
     prints(&cluster, &format!("{import} --if-absent"), 2, "does not apply").await?;
     prints(&cluster, &format!("{import} --dry-run"), 0, "2 leases").await?;
+    run(&cluster, "tenant create small --bytes 10B", 0).await?;
+    run(&cluster, "keyspace create limited --etcd --tenant small", 0).await?;
+    let limited = format!("-k limited import {} --dry-run", file.path().display());
+    prints(&cluster, &limited, 0, "kvctl tenant update small --bytes").await?;
+    run(&cluster, "tenant update small --bytes 1GiB", 0).await?;
+    ensure!(!run(&cluster, &limited, 0).await?.contains("NOSPACE"));
 
     etcd.call(pb::LeaseGrantRequest { id: LEASE, ttl: 600 }).await?;
     prints(&cluster, &import, 1, "is not empty").await?;

@@ -32,11 +32,12 @@ async fn a_restored_etcd_keyspace_has_higher_revisions_and_new_leases() -> Resul
 
     let restore = format!("backup restore {target} --only store");
     run(&cluster, "keyspace delete store --yes", 0).await?;
-    run(&cluster, &restore, 0).await?;
+    run(&cluster, "tenant create other", 0).await?;
+    prints(&cluster, &restore, 0, "keyspace store gets no tenant").await?;
     let etcd = connect(&cluster, 1).await?;
     check_raised(&etcd, seen, &["/increment", "/large", "/leased", "/small"]).await?;
     let lease = etcd.get("/leased").await?.map_or(0, |kv| kv.lease);
-    ensure!(![0, LEASE].contains(&lease), "the key has the lease {lease}");
+    ensure!(lease > 0 && lease != LEASE, "the key has the lease {lease}");
     ensure!(etcd.get("/increment").await?.is_some_and(|kv| kv.value == largest_value(1)));
     prints(&cluster, "-o json keyspace list", 0, "7200").await?;
 
@@ -78,7 +79,8 @@ async fn an_interrupted_restore_keeps_etcd_clients_out_until_it_is_repeated() ->
     slow.kill().await?;
     prints(&cluster, "keyspace list", 0, "restoring").await?;
     let report = kvctl::kvctl(&cluster.endpoints(), &["-o", "json", "doctor"]).await?.stdout;
-    ensure!(report.contains("restore-unfinished"), "{report}");
+    ensure!(report.contains("restore-unfinished") && report.contains("keyspace delete store"), "{report}");
+    prints(&cluster, "-k store export - --prefix /small", 0, "and so does this export").await?;
     await_closed(&etcd, "kvctl backup restore").await?;
 
     run(&cluster, &format!("backup restore {target}"), 0).await?;

@@ -174,6 +174,12 @@ async fn one_store_is_restored_with_its_tenant_and_user_while_the_other_continue
     let seen = check_raised(&bob, seen, &["/large", "/leased", "/small"]).await?;
     ensure!(stores.run("apply DIR/stores.yaml").await?.contains("the cluster matches the file"));
 
+    // A store that the restore creates returns to its tenant, or else `apply` would refuse the file.
+    for command in ["keyspace delete store-b --yes", "backup restore DIR/backup", "apply DIR/stores.yaml"] {
+        stores.run(command).await?;
+    }
+    let seen = check_raised(&bob, seen, &["/large", "/leased", "/small"]).await?;
+
     // A restored user follows its store to a new name.
     for command in ["user delete bob", "role delete bob", "keyspace delete store-b --yes"] {
         stores.run(command).await?;

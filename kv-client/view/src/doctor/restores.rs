@@ -10,12 +10,29 @@ pub fn unfinished_without_command(keyspaces: &[String]) -> Finding {
     found
 }
 
-/// Describes the keyspaces that the restore with this command has not completed.
+/// Describes the keyspaces that the restore or the etcd import with this command has not completed.
 pub fn unfinished(command: &str, keyspaces: &[String]) -> Finding {
     let subject = format!("{} {}", if keyspaces.len() == 1 { "keyspace" } else { "keyspaces" }, human::list(keyspaces));
-    let what = format!("a restore into {subject} is running or was interrupted, so the cluster lacks keys");
+    let words: Vec<&str> = command.split(' ').collect();
+    let (operation, repeat) = if matches!(words.as_slice(), ["kvctl", "-k", _, "import", ..]) {
+        ("an import", "if it was interrupted, repeat it")
+    } else {
+        ("a restore", "if it was interrupted, repeat it, with --users if it had that option")
+    };
+    let deletions = keyspaces.iter().map(|name| help("or give it up", format!("kvctl keyspace delete {name}")));
+    let what = format!("{operation} into {subject} is running or was interrupted, so the cluster lacks keys");
     let command = if command.is_empty() { "kvctl backup restore TARGET" } else { command };
-    finding(Severity::Warning, "restore-unfinished", subject, what)
-        .help("if it was interrupted, repeat it, with --users if it had that option", command)
-        .help("or give it up", "kvctl keyspace delete NAME")
+    finding(Severity::Warning, "restore-unfinished", subject, what).help(repeat, command).help_all(deletions.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unfinished_import_is_not_described_as_a_restore() {
+        let found = unfinished("kvctl -k shop import /final.db", &["shop".to_owned()]);
+        assert!(found.what.starts_with("an import into keyspace shop"), "{}", found.what);
+        assert!(found.help.iter().all(|step| !step.when.contains("--users")));
+    }
 }

@@ -28,6 +28,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use self::collections::{Collections, Selection};
 use self::pin::Pin;
 use self::writer::{ExportEntry, Formulas, Target, Writer};
+use crate::commands::diagnose::doctor::restores;
 use crate::context::Context;
 use crate::context::options::ConsistencyArg;
 use crate::io::exit::{Exit, Explain as _, Failure};
@@ -112,6 +113,9 @@ impl Context {
         let (scan, selection) = self.exported(args)?;
         let write_failure = |error: io::Error| Failure::local("write", Path::new(&written_name(&args.file)), &error);
         let (writer, destination) = open(args, format)?;
+        for finding in restores::of_keyspaces(&self.client, [&self.global.keyspace]).await {
+            self.output.alert(&format!("warning: {}, and so does this export", finding.what));
+        }
         let mut pin = None;
         let at = match self.global.consistency {
             _ if args.no_snapshot => None,

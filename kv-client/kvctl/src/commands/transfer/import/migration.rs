@@ -13,6 +13,7 @@ use bytes::Bytes;
 use kv_backup::error::BackupError;
 use kv_backup::etcd_import::{Fingerprint, Import, LeaseTtls, Source};
 use kv_backup::part::Entry;
+use kv_client::latest::admin::GetCatalogRequest;
 use kv_client::latest::etcd_revisions;
 use kv_dumps::{DumpError, etcd};
 use kv_proto::etcd::{VALUE_BYTES_MAX, is_hidden};
@@ -144,6 +145,10 @@ impl Context {
             leases: std::mem::take(&mut snapshot.leases),
         };
         let mut import = Import::check(&self.client, name, source).await.map_err(failed)?;
+        if let Some(warning) = self.quota_warning(stats.bytes).await {
+            self.output.alert(&format!("warning: {warning}"));
+            stats.warnings.push(warning);
+        }
         if migration.is_dry_run {
             return self.show_validation(&stats, true);
         }
@@ -158,6 +163,22 @@ impl Context {
         };
         stats.revision = Some(import.finish().await.map_err(unfinished)?);
         self.show_import_result(&stats, done)
+    }
+
+    /// Returns a warning if the entries exceed the space quota of the keyspace's tenant. They may fit once compressed.
+    async fn quota_warning(&self, bytes: u64) -> Option<String> {
+        let catalog = self.admin().get_catalog(GetCatalogRequest {}).await.ok()?.catalog?;
+        let keyspace = catalog.keyspaces.iter().find(|keyspace| keyspace.name == self.global.keyspace)?;
+        let tenant = catalog.tenants.iter().find(|tenant| tenant.tenant_id == keyspace.tenant_id)?;
+        (tenant.bytes != 0 && bytes > tenant.bytes).then(|| {
+            format!(
+                "the entries have {}, but the space quota of tenant {name} is {}. Unless they fit when compressed, the \
+                 keyspace will refuse writes with NOSPACE: raise the quota with `kvctl tenant update {name} --bytes SIZE`",
+                human::size(bytes),
+                human::size(tenant.bytes),
+                name = tenant.name
+            )
+        })
     }
 
     async fn validate_snapshot(&self, migration: &Migration<'_>) -> Result<(Snapshot, InputStats), Failure> {
