@@ -189,7 +189,7 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
     let mut listeners: Vec<&dyn Listener> = vec![&grpc];
     if let Some(server) = etcd_server {
         let listener = bind(([0, 0, 0, 0], ETCD_PORT).into()).await.map_err(|error| error.to_string())?;
-        etcd = EtcdPorts::start(&server, &grpc, vec![(DEFAULT_KEYSPACE.to_owned(), listener)], port);
+        etcd = EtcdPorts::start(&server, &grpc, vec![(Some(DEFAULT_KEYSPACE.to_owned()), listener)], port);
         listeners.insert(0, &etcd);
     }
     if let Some(redis) = &redis {
