@@ -102,14 +102,20 @@ impl State for ReadView {
     fn walk(&self, range: &KeyRange, visit: Visitor<'_>) -> Result<(), CallError> {
         let mut left = Some(range.clone());
         while let Some(rest) = left {
-            let page = self.scan(&ScanSpec {
+            let spec = ScanSpec {
                 range: rest,
                 limit_entries: PAGE_ENTRIES_MAX,
                 limit_bytes: PAGE_BYTES_MAX,
                 keys_only: true,
-                at: Some(self.last_commit()),
+                at: None,
                 reverse: false,
-            })?;
+            };
+            // A scan of a past state also reads all old versions, so it is only for a view that writes have overtaken.
+            let latest = self.is_latest().then(|| self.scan(&spec)).transpose()?;
+            let page = match latest.filter(|_| self.is_latest()) {
+                Some(page) => page,
+                None => self.scan(&ScanSpec { at: Some(self.last_commit()), ..spec })?,
+            };
             for entry in &page.entries {
                 if visit(&entry.key, RowHeader { stamp: VersionHeader::of(&entry.versioned), value_bytes: 0 })? {
                     return Ok(());
