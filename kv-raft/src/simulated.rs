@@ -1,5 +1,5 @@
 //! Hooks for the deterministic simulation (`cfg(kv_sim)`). Nodes report events to one [`World`], which supplies disk
-//! delays and clock offsets.
+//! delays, compaction backlogs and clock offsets.
 //!
 //! Invariants: an event is reported immediately, on the thread that caused it; the hooks do not change a node's logic.
 //!
@@ -109,6 +109,10 @@ pub trait World: Send + Sync {
     fn clock_offset_ms(&self) -> i64;
     /// Returns by how much the current node's periodic timers are shifted, as those of separate processes are.
     fn tick_phase(&self) -> Duration;
+    /// Returns how many files wait for compaction on the current node.
+    fn level0_files(&self) -> u64;
+    /// Reports that a node took a code path that a campaign must cover.
+    fn count(&self, path: &'static str);
 }
 
 static WORLD: OnceLock<Box<dyn World>> = OnceLock::new();
@@ -142,6 +146,16 @@ pub(crate) async fn disk(step: Disk) {
 
 pub(crate) fn clock_offset_ms() -> i64 {
     WORLD.get().map_or(0, |world| world.clock_offset_ms())
+}
+
+pub(crate) fn level0_files() -> Option<u64> {
+    WORLD.get().map(|world| world.level0_files())
+}
+
+pub(crate) fn count(path: &'static str) {
+    if let Some(world) = WORLD.get() {
+        world.count(path);
+    }
 }
 
 pub(crate) fn tick_phase() -> Duration {

@@ -70,6 +70,11 @@ impl DataEngine {
 
     /// Returns the backlog that flow control limits. Blocking.
     pub(crate) fn backlog(&self) -> Backlog {
+        // The simulation compacts inline, so it injects its backlogs.
+        #[cfg(kv_sim)]
+        if let Some(level0_files) = crate::simulated::level0_files() {
+            return Backlog { level0_files, ..Backlog::default() };
+        }
         let store = self.store();
         Table::ALL.into_iter().fold(Backlog::default(), |most, table| {
             let level0 = store.lsm_levels(table).first().copied().unwrap_or_default();
@@ -102,7 +107,7 @@ impl DataEngine {
     /// Sets which new flushes and compactions run at the priority of the calling thread instead of a low one.
     pub(crate) fn set_urgent(&self, urgency: Urgency) {
         let store = self.store();
-        let threads = (urgency != Urgency::None).then(|| urgent_threads(store.options()));
+        let threads = (urgency != Urgency::None && !cfg!(kv_sim)).then(|| urgent_threads(store.options()));
         if let Err(error) = store.environment().set_urgent(threads, urgency == Urgency::All) {
             tracing::debug!(%error, "cannot raise the priority of flushes and compactions");
         }

@@ -170,10 +170,7 @@ impl RaftContext {
         shared.tasks.spawn_boxed(purge::run(Arc::clone(&shared)));
         shared.tasks.spawn_boxed(maintenance::follow_nodes(Arc::clone(&shared)));
         shared.tasks.spawn_boxed(pacing::admit(Arc::clone(&shared)));
-        // RocksDB's backlog depends on real time, so it would break the replay of a simulation.
-        if !cfg!(kv_sim) {
-            shared.tasks.spawn_boxed(pacing::measure(Arc::clone(&shared)));
-        }
+        shared.tasks.spawn_boxed(pacing::measure(Arc::clone(&shared)));
         if shared.timing.hibernate_after.is_some() {
             shared.tasks.spawn_boxed(maintenance::hibernate_idle(Arc::clone(&shared)));
         }

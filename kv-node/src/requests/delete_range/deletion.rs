@@ -43,6 +43,9 @@ use crate::router::Space;
 /// After this many conflicts with concurrent writes, the deletion gives up atomicity.
 const CONFLICTS_MAX: u32 = 5;
 
+/// A deletion of more keys is not atomic.
+const ATOMIC_KEYS_MAX: usize = if cfg!(kv_sim) { 24 } else { DELETE_RANGE_KEYS_MAX };
+
 /// An upper bound on a cursor: the keys, their versions and framing, and a scan cursor.
 const CURSOR_BYTES_MAX: usize = DELETE_RANGE_BYTES_MAX + 32 * DELETE_RANGE_KEYS_MAX + 2 * KEY_BYTES_MAX;
 
@@ -231,7 +234,7 @@ impl<'r> Deletion<'r> {
 
     fn batch_keys_max(&self) -> usize {
         if self.is_atomic() || self.request.dry_run {
-            DELETE_RANGE_KEYS_MAX
+            ATOMIC_KEYS_MAX
         } else {
             self.progress.batch_size.unwrap_or_default().keys()
         }
