@@ -45,6 +45,19 @@ const COVER_SHAPES: [&str; 4] = ["figure-8", "churn", "splits", "any"];
 /// Faults can leave a workload with no checked operation in one seed, but not in this many seeds.
 const IDLE_SEEDS: u64 = 6;
 
+/// The code paths that a campaign of [`COVERING_SEEDS`] full seeds must take. Fewer seeds could miss one by chance.
+const REQUIRED_PATHS: [&str; 8] = [
+    "increments",
+    "range_tombstones",
+    "ingested_files",
+    "ingested_snapshots",
+    "delayed_writes",
+    "rejected_writes",
+    "refused_appends",
+    "follower_waits",
+];
+const COVERING_SEEDS: u64 = 100;
+
 /// If this environment variable is set, a campaign draws seeds that are not full, which are cheaper.
 const BASIC: &str = "KV_SIM_BASIC";
 
@@ -194,7 +207,7 @@ impl Total {
         for (name, _) in found.get("workloads").and_then(Value::as_object).into_iter().flatten() {
             *self.sums.entry(format!("seeds.{name}")).or_default() += 1;
         }
-        for group in ["operations", "faults", "judged", "workloads"] {
+        for group in ["operations", "faults", "judged", "paths", "workloads"] {
             for (name, count) in found.get(group).and_then(Value::as_object).into_iter().flatten() {
                 *self.sums.entry(format!("{group}.{name}")).or_default() += count.as_u64().unwrap_or_default();
             }
@@ -208,6 +221,11 @@ impl Total {
         let judged = self.group("workloads.");
         let is_idle = |(name, seeds): &(&str, u64)| *seeds >= IDLE_SEEDS && judged.get(name) == Some(&0);
         self.group("seeds.").into_iter().find(is_idle).map(|(name, _)| name)
+    }
+
+    fn missing_path(&self) -> Option<&'static str> {
+        let paths = self.group("paths.");
+        REQUIRED_PATHS.into_iter().find(|name| paths.get(name).is_none_or(|count| *count == 0))
     }
 
     fn has_failed(&self) -> bool {
@@ -235,6 +253,7 @@ fn run_line(found: &Value) -> Value {
         "unknown": count("operations", "unknown").unwrap_or_default(),
         "faults": found.get("faults").cloned().unwrap_or_else(|| json!({})),
         "judged": found.get("judged").cloned().unwrap_or_else(|| json!({})),
+        "paths": found.get("paths").cloned().unwrap_or_else(|| json!({})),
         "violations": found.get("violations").and_then(Value::as_array).map_or(1, Vec::len),
     })
 }
@@ -300,6 +319,10 @@ impl Campaign {
         if let Some(name) = total.idle_workload() {
             bail!("no operation of workload {name} succeeded in any seed");
         }
+        let must_cover = self.first >= FULL && self.ticks >= TICKS && total.seeds >= COVERING_SEEDS;
+        if must_cover && let Some(name) = total.missing_path() {
+            bail!("no seed had any {name}, so the campaign did not test that code path");
+        }
         Ok(if total.has_failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     }
 
@@ -314,6 +337,7 @@ impl Campaign {
             "operations": total.group("operations."),
             "faults": total.group("faults."),
             "judged": total.group("judged."),
+            "paths": total.group("paths."),
             "workloads": total.group("workloads."),
             "extended_seeds": total.extended,
             "violations": total.failed.len(),

@@ -62,10 +62,8 @@ impl Environment for World {
         Box::pin(async move { EtcdClient::connect(&format!("{}:{ETCD_PORT}", name(node)), None).await })
     }
 
-    /// The operator splits the range keyspace at the key that was offered last.
+    /// The operator splits a range keyspace at the key that was offered last.
     fn offer_split_key(&self, keyspace: &str, key: &str) {
-        if keyspace == RANGE_KEYSPACE {
-            self.state.lock().hot_key = Some(key.to_owned());
-        }
+        self.state.lock().hot_keys.insert(keyspace.to_owned(), key.to_owned());
     }
 }

@@ -39,6 +39,8 @@ use crate::world::World;
 const DRIFT_MAX: u64 = 100;
 /// How far a clock is off at boot: more than the TTL in `times`, and spread so widely that no two wrong clocks agree.
 const BOOT_OFFSETS_MS: std::ops::Range<i64> = 86_400_000..1_000 * 86_400_000;
+/// The files in level 0 at which a node limits bulk writes, gives all writes the lowest rate, and also refuses appends.
+const BACKLOG_FILES: [u64; 3] = [14, 48, 64];
 /// The most administrative calls that can be queued. A run never has that many faults at once.
 const CALLS_MAX: usize = 256;
 
@@ -58,6 +60,7 @@ enum End {
     Latency(String, String),
     Loss(String, String),
     Disk(usize),
+    Backlog(usize),
     Clock(usize),
     Drift(usize),
     Undrain(u64),
@@ -252,6 +255,13 @@ impl Faults {
                 self.update_machine(node, |machine_state| machine_state.disk = times);
                 self.after(now, 100..5_000, End::Disk(node));
             }
+            Kind::Backlog => {
+                for node in [node, other] {
+                    let files = BACKLOG_FILES.choose(&mut self.rng).copied().unwrap_or_default();
+                    self.update_machine(node, |machine_state| machine_state.level0_files = files);
+                    self.after(now, 1_500..5_000, End::Backlog(node));
+                }
+            }
             Kind::Clock => {
                 let ahead = self.rng.random_range(-600_000..=600_000);
                 let ahead = ahead / if self.rng.random_bool(0.4) { 1 } else { 1_000 };
@@ -351,6 +361,7 @@ impl Faults {
             End::Latency(one, other) => sim.set_link_max_message_latency(one, other, self.world.plan.latency),
             End::Loss(one, other) => sim.set_link_fail_rate(one, other, 0.0),
             End::Disk(node) => self.update_machine(node, |machine_state| machine_state.disk = 1),
+            End::Backlog(node) => self.update_machine(node, |machine_state| machine_state.level0_files = 0),
             End::Clock(node) => self.update_machine(node, |machine_state| machine_state.clock_ms = 0),
             End::Drift(node) => self.update_machine(node, |machine_state| machine_state.drift = 0),
             End::Undrain(node) => self.order(AdminCall::Undrain { node }),

@@ -30,6 +30,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use turmoil::Sim;
 
+use crate::plan::{BULK, BULK_SHARE};
 use crate::world::World;
 
 /// The gRPC port of every node.
@@ -40,7 +41,7 @@ pub(crate) const ETCD_PORT: u16 = 2379;
 /// The workload for which nodes serve Redis clients.
 pub(crate) const REDIS: &str = "redis";
 pub(crate) const REDIS_SHARE: f64 = 0.3;
-/// Redis pages and replies, and etcd's history, make shards larger. Their snapshots must still arrive within a run.
+/// Redis pages, bulk loads and etcd's history make shards larger. Their snapshots must still arrive within a run.
 const LARGE_SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 
 /// How often a drifting clock is advanced.
@@ -224,7 +225,7 @@ fn config(world: &World, node: usize) -> Config {
     let address = |node: usize| format!("{}:{PORT}", name(node));
     // The join list lets the nodes find each other after they have swapped addresses.
     let others = (0..plan.nodes).filter(|other| *other != node).map(address);
-    let has_large_shards = plan.draws(REDIS, REDIS_SHARE) || serves_etcd(world);
+    let has_large_shards = plan.draws(REDIS, REDIS_SHARE) || plan.draws(BULK, BULK_SHARE) || serves_etcd(world);
     let snapshot_rate_min = if has_large_shards { LARGE_SNAPSHOT_BYTES_PER_SECOND_MIN } else { 0 };
     Config {
         data_dir: world.data_directory(node),

@@ -21,6 +21,7 @@ use rand::seq::IteratorRandom as _;
 use tokio::time::sleep;
 
 use crate::environment::connect;
+use crate::plan::RANGE_KEYSPACE;
 use crate::world::World;
 
 const STEP_INTERVAL_MS: std::ops::Range<u64> = 200..1_800;
@@ -82,7 +83,11 @@ async fn change_a_shard(world: &World, client: &Client, view: &CatalogView, rng:
         admin.merge_shards(MergeShardsRequest { shard_id: left.id().0, epoch: 0 }).await?;
         return Ok(ActionKind::Merge);
     }
-    let hot_key = world.state.lock().hot_key.clone().filter(|_| layout(keyspace) == Layout::Range);
+    // A restored keyspace has the keys of the range keyspace.
+    let hot_key = [keyspace.name.as_str(), RANGE_KEYSPACE]
+        .iter()
+        .find_map(|name| world.state.lock().hot_keys.get(*name).cloned());
+    let hot_key = hot_key.filter(|_| layout(keyspace) == Layout::Range);
     let at = Bytes::from(hot_key.unwrap_or_else(|| rng.random::<u32>().to_string()));
     let shard = view.shard_of_key(&keys::encode(id, layout(keyspace), &at)).context("no shard holds the key")?;
     admin.split_shard(SplitShardRequest { shard_id: shard.id().0, at, epoch: 0 }).await?;

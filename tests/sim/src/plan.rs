@@ -36,6 +36,8 @@ pub(crate) enum Kind {
     Loss,
     /// A node's disk gets slow.
     SlowDisk,
+    /// The compactions of two nodes fall behind, so flow control limits writes. Only full seeds have this fault.
+    Backlog,
     /// A node's wall clock jumps, by up to ten minutes.
     Clock,
     /// A node boots with a wall clock that is days off, and the clock is stepped later. Only seeds from [`WRONG_BOOTS`]
@@ -111,6 +113,7 @@ impl Kind {
             Self::SlowLink => "slow_link",
             Self::Loss => "loss",
             Self::SlowDisk => "slow_disk",
+            Self::Backlog => "backlog",
             Self::Clock => "clock",
             Self::ClockBoot => "clock_boot",
             Self::Drift => "drift",
@@ -281,13 +284,17 @@ pub(crate) const RANGE_KEYSPACE: &str = "ordered";
 pub(crate) const ENCRYPTION: &str = "encryption";
 pub(crate) const ENCRYPTION_SHARE: f64 = 0.2;
 
+/// The workload of sorted loads and large range deletions, and its keyspace.
+pub(crate) const BULK: &str = "bulk";
+pub(crate) const BULK_SHARE: f64 = 0.3;
+
 impl Plan {
     /// The keyspace of the register clients.
     pub(crate) fn keyspace(&self) -> &'static str {
         if self.replicas == 3 { "default" } else { "wide" }
     }
 
-    /// Whether the seed has workloads, an upgrade, splits, merges, a partition and a clock jump besides its shape.
+    /// Whether the seed has workloads, an upgrade, splits, merges, and the required faults besides its shape.
     pub(crate) fn is_full(&self) -> bool {
         self.seed >= FULL
     }

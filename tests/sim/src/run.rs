@@ -348,6 +348,9 @@ impl Run {
                 *judged.entry(checker).or_default() += *count as u64;
             }
         }
+        let mut paths = state.paths.clone();
+        let increments = workloads.get("counters").map_or(0, |operations| *operations as u64);
+        paths.extend([("increments", increments), ("ingested_snapshots", counts.snapshots)]);
         let count = |apply_status| {
             history.operations.iter().filter(|operation| operation.outcome.apply_status() == apply_status).count()
         };
@@ -363,6 +366,7 @@ impl Run {
             },
             "faults": faults,
             "judged": judged,
+            "paths": paths,
             "workloads": workloads,
             "trace": format!("{:016x}", state.oracle.trace_hash()),
             "violations": state.oracle.violations,

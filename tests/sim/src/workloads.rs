@@ -6,6 +6,7 @@
 //! Not here: the register clients (clients) and their watchers (watchers), which share the main history.
 
 mod backups;
+mod bulk;
 mod encryption;
 mod redis;
 
@@ -21,7 +22,7 @@ use kv_workloads::registry;
 
 use self::backup_operator::BackupOperator;
 use crate::node::{REDIS, REDIS_SHARE};
-use crate::plan::{ENCRYPTION, ENCRYPTION_SHARE, Plan};
+use crate::plan::{BULK, BULK_SHARE, ENCRYPTION, ENCRYPTION_SHARE, Plan};
 use crate::world::World;
 
 /// Like [`registry::Workload`], with access to the simulated world.
@@ -36,6 +37,7 @@ const BACKUPS: &str = "backups";
 const SIMULATION_ONLY: &[Workload] = &[
     Workload { name: REDIS, share: REDIS_SHARE, run: |context, world| Box::pin(redis::run(context, world)) },
     Workload { name: BACKUPS, share: 0.3, run: |context, world| Box::pin(backups::run(context, world)) },
+    Workload { name: BULK, share: BULK_SHARE, run: |context, world| Box::pin(bulk::run(context, world)) },
     Workload {
         name: ENCRYPTION,
         share: ENCRYPTION_SHARE,

@@ -47,6 +47,8 @@ pub(crate) struct MachineState {
     pub(crate) known_level: u32,
     /// The factor by which the disk is slowed.
     pub(crate) disk: u32,
+    /// The compaction backlog that flow control sees.
+    pub(crate) level0_files: u64,
     /// The offset of the wall clock, in milliseconds.
     pub(crate) clock_ms: i64,
     /// How much faster the clocks run, in thousandths.
@@ -75,8 +77,10 @@ pub(crate) struct State {
     pub(crate) machine_states: Vec<MachineState>,
     pub(crate) phase: Phase,
     pub(crate) completed: Completed,
-    /// A key of the range keyspace that a workload has just used.
-    pub(crate) hot_key: Option<String>,
+    /// A key that a workload has just used, by keyspace.
+    pub(crate) hot_keys: BTreeMap<String, String>,
+    /// How often the nodes took each of the code paths that a campaign must cover.
+    pub(crate) paths: BTreeMap<&'static str, u64>,
     /// The judgement of each workload that has ended.
     pub(crate) workloads: BTreeMap<&'static str, Judgement>,
     /// Acknowledged keys whose TTL outlasts the run.
@@ -121,7 +125,8 @@ impl World {
             machine_states,
             phase: Phase::Load,
             completed: Completed::default(),
-            hot_key: None,
+            hot_keys: BTreeMap::new(),
+            paths: BTreeMap::new(),
             workloads: BTreeMap::new(),
             lasting_keys: Vec::new(),
             now: 0,
@@ -307,6 +312,14 @@ impl kv_raft::simulated::World for World {
 
     fn clock_offset_ms(&self) -> i64 {
         self.state.lock().current_machine().map_or(0, |machine_state| machine_state.clock_ms)
+    }
+
+    fn level0_files(&self) -> u64 {
+        self.state.lock().current_machine().map_or(0, |machine_state| machine_state.level0_files)
+    }
+
+    fn count(&self, path: &'static str) {
+        *self.state.lock().paths.entry(path).or_default() += 1;
     }
 
     fn tick_phase(&self) -> Duration {
