@@ -64,10 +64,11 @@ stage_tools() (
 
 # The one build of all test programs and binaries.
 stage_build() {
-    build_test_programs --tests
+    local targets="${TEST_TARGETS:---tests}"
+    build_test_programs "$targets"
     # With these lists cargo-nextest does not call cargo again, so it never waits for the lock that clippy holds.
     cargo metadata --locked --format-version 1 >"$BUILT/metadata.json"
-    cargo nextest list "${TEST_BUILD[@]}" --bins --tests --list-type binaries-only --message-format json >"$BUILT/tests.json"
+    cargo nextest list "${TEST_BUILD[@]}" "$targets" --list-type binaries-only --message-format json >"$BUILT/tests.json"
     # While the kernel writes a build back, a node on the same disk can wait for seconds for any of its files.
     sync --file-system "$CARGO_TARGET_DIR"
 }
