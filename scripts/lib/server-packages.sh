@@ -38,9 +38,9 @@ gather() {
         git ls-files -z ':(glob)*.md' LICENSE docs deploy :^deploy/debian kv-proto/proto \
             kv-client/README.md ':(glob)kv-client/*/README.md' kv-client/examples ':(glob)kv-client/*/cookbook/**' |
             xargs -0 cp --parents --no-preserve=mode -t "$2"
-        cp --parents --no-preserve=mode -t "$2" scripts/cluster scripts/lib/{common,nodes}.sh
+        cp --parents --no-preserve=mode -t "$2" scripts/{cluster,etcd-snapshot} scripts/lib/{common,nodes}.sh
     )
-    chmod +x "$2/scripts/cluster"
+    chmod +x "$2"/scripts/{cluster,etcd-snapshot}
     cp -r "$2/kv-proto/proto" "$2/include"
     unlink_sources "$2"
     write_help "$2"
