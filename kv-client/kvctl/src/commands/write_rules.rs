@@ -44,7 +44,7 @@ impl WriteRules {
         match self {
             Self::NotFetched | Self::Ordinary => within(VALUE_BYTES_MAX, "value", value),
             Self::Etcd if expires => Err("the entry has a TTL or a lease, but keys of an etcd keyspace expire only \
-                with leases of that keyspace: have its client write the key again"
+                with leases of that keyspace: have its client write the key again, or import it with --no-expiry"
                 .to_owned()),
             Self::Etcd | Self::Hidden => Ok(()),
         }
