@@ -31,6 +31,9 @@ pub(super) async fn after_leader_kill(cluster: &mut Cluster, client: &Client, re
     cluster.ready().await?;
     let idle = cluster.client().await?;
     tokio::try_join!(mixed::every_shard_serves(client), mixed::every_shard_serves(&idle))?;
+    let began = Instant::now();
+    mixed::every_shard_serves(client).await?;
+    let usual = began.elapsed();
     let leader = action::busiest_leader(cluster, "").await.context("no node leads a shard after the storm")?;
     recorder.fault(format!("kill {leader}, alone"));
     let killed = Instant::now();
@@ -41,6 +44,10 @@ pub(super) async fn after_leader_kill(cluster: &mut Cluster, client: &Client, re
         anyhow::Ok(killed.elapsed())
     };
     let (busy_client, idle_client) = tokio::try_join!(served(client), served(&idle))?;
+    println!(
+        "kill of node {leader}: writes took {usual:.2?} before it, and after it {busy_client:.2?} for the load's client \
+         and {idle_client:.2?} for an idle one"
+    );
     cluster.restart(leader).await?;
     Ok(Recovery { busy_client, idle_client })
 }
