@@ -22,6 +22,17 @@ impl Cluster {
         Ok((!listeners.is_empty()).then(|| format!("etcd_listen = {listeners:?}")))
     }
 
+    /// Gives the nodes of a cluster without etcd ports a port for each keyspace, from their next start on.
+    pub fn add_etcd_ports(&mut self, keyspaces: &[&str]) -> Result<()> {
+        self.settings.etcd_keyspaces = keyspaces.iter().map(ToString::to_string).collect();
+        for number in 1..=self.nodes.len() {
+            if let Some(line) = self.reserve_etcd_ports(number)? {
+                self.node(number).add_line(line)?;
+            }
+        }
+        Ok(())
+    }
+
     /// The address at which node `number` serves an etcd keyspace.
     #[must_use]
     pub fn etcd_address(&self, number: usize, keyspace: &str) -> String {

@@ -17,7 +17,8 @@ const SLOW_LATENCY: Duration = Duration::from_secs(1);
 pub(super) struct Availability {
     pub(super) requests: u64,
     pub(super) failed: u64,
-    seconds: u64,
+    /// The first and the last second in which a request was due.
+    period: Option<(u64, u64)>,
     failed_seconds: BTreeSet<u64>,
     slow_seconds: BTreeSet<u64>,
     slowest: Duration,
@@ -38,7 +39,8 @@ impl Availability {
         let second = request.due.as_secs();
         let latency = request.ended.saturating_sub(request.due);
         self.requests += 1;
-        self.seconds = self.seconds.max(second + 1);
+        let (first, last) = self.period.unwrap_or((second, second));
+        self.period = Some((first.min(second), last.max(second)));
         self.slowest = self.slowest.max(latency);
         if latency > SLOW_LATENCY {
             self.slow_seconds.insert(second);
@@ -51,13 +53,14 @@ impl Availability {
     }
 
     pub(super) fn summary(&self, protocol: &str) -> Value {
+        let seconds = self.period.map_or(0, |(first, last)| last - first + 1);
         json!({
             "kind": "soak-protocol",
             "name": protocol,
             "requests": self.requests,
             "requests_served": self.requests - self.failed,
-            "seconds": self.seconds,
-            "seconds_served": self.seconds - self.failed_seconds.len() as u64,
+            "seconds": seconds,
+            "seconds_served": seconds - self.failed_seconds.len() as u64,
             "seconds_slow": self.slow_seconds.len(),
             "slowest_ms": self.slowest.as_millis() as u64,
         })
@@ -67,6 +70,15 @@ impl Availability {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_seconds_before_the_first_request_do_not_count() {
+        let mut availability = Availability::default();
+        for due in [61, 60, 62].map(Duration::from_secs) {
+            availability.add(Completion { due, ended: due, timeout: SLOW_LATENCY, is_success: true });
+        }
+        assert_eq!(availability.summary("etcd")["seconds_served"], 3);
+    }
 
     #[test]
     fn a_late_or_failed_request_spoils_the_second_in_which_it_was_due() {

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use tokio::task::block_in_place;
 
 use super::expiry::{ExpiringKeys, TTL};
-use super::round::{Round, Ticket, value};
+use super::round::{RETENTION_SECONDS, Round, Ticket, value};
 use super::tally::Tally;
 use crate::clients::caller::Caller;
 use crate::cluster::Cluster;
@@ -37,7 +37,6 @@ pub(super) const KEYSPACE: &str = "soak";
 /// Every key starts with one of these. The last has a shard of its own, and [`SPLIT_KEY`] separates the others.
 const REGIONS: [&str; 3] = ["a", "h", "z"];
 pub(super) const SPLIT_KEY: &str = "e";
-const RETENTION_SECONDS: u64 = 120;
 
 const STATIC_KEYS: u64 = 5000;
 /// The keys of each kind in a round.

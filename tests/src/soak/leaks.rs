@@ -4,7 +4,7 @@
 //! A negative control follows, in which some blocks are not freed: Valgrind must report those of Rust, of RocksDB and
 //! of kv-env.
 //!
-//! Not here: memory that grows but stays reachable (resources); Valgrind itself (memcheck).
+//! Not here: memory that grows but stays reachable (resources); Valgrind itself (memcheck); the etcd load.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 //! Invariants: every request that was due is counted, so an outage fails as many requests as its length implies; the
 //! timeout bounds the requests in flight.
 //!
-//! Not here: the requests and their checks (grpc, redis).
+//! Not here: the requests and their checks (grpc, redis, etcd).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use super::etcd::{self, EtcdRound};
 use super::grpc::{self, GrpcRound};
 use super::redis::RedisRound;
 use super::redis_pool::RedisPool;
@@ -38,12 +39,12 @@ pub(super) struct Pace {
 /// A running load.
 pub(super) struct Load {
     pub(super) tally: Arc<Tally>,
-    stop: Arc<AtomicBool>,
+    pacer: Pacer,
     pacers: JoinSet<()>,
 }
 
 impl Load {
-    /// Creates the keyspaces and starts both protocols. Histories with violations are written to `output`.
+    /// Creates the keyspaces and starts gRPC and Redis. Histories with violations are written to `output`.
     pub(super) async fn start(
         cluster: &Cluster,
         redis_addresses: Vec<String>,
@@ -59,17 +60,27 @@ impl Load {
         let client = load_client(&endpoints).timeout(pace.timeout).connect().await?;
         let output = output.to_owned();
 
-        let pacer = Pacer { pace, seed: kv_tier::seed(), tally: Arc::new(Tally::new()), stop: Arc::default() };
+        let pacer =
+            Pacer { pace, first_second: 0, seed: kv_tier::seed(), tally: Arc::new(Tally::new()), stop: Arc::default() };
         let mut pacers = JoinSet::new();
         pacers
             .spawn(pacer.clone().run(move |number, tally| GrpcRound::new(number, &client, &endpoints, &output, tally)));
         pacers.spawn(pacer.clone().run(move |number, tally| RedisRound::new(number, Arc::clone(&pool), tally)));
-        Ok(Self { tally: pacer.tally, stop: pacer.stop, pacers })
+        Ok(Self { tally: Arc::clone(&pacer.tally), pacer, pacers })
+    }
+
+    /// Creates the etcd keyspaces, and starts their load with the next second. The nodes must have their ports.
+    pub(super) async fn add_etcd(&mut self, cluster: &Cluster) -> Result<()> {
+        let stores = etcd::prepare(cluster).await?;
+        let endpoints = cluster.endpoints();
+        let pacer = Pacer { first_second: self.tally.elapsed().as_secs() + 1, ..self.pacer.clone() };
+        self.pacers.spawn(pacer.run(move |number, tally| EtcdRound::new(number, &stores, &endpoints, tally)));
+        Ok(())
     }
 
     /// Stops sending, and waits until the last rounds are judged.
     pub(super) async fn stop(mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.pacer.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.pacers.join_next().await {
             self.tally.attempt("the load", ended.map_err(Into::into));
         }
@@ -79,6 +90,8 @@ impl Load {
 #[derive(Clone)]
 struct Pacer {
     pace: Pace,
+    /// The second of the run in which the first request is due.
+    first_second: u64,
     seed: u64,
     tally: Arc<Tally>,
     stop: Arc<AtomicBool>,
@@ -96,7 +109,7 @@ impl Pacer {
             let end = number + round_requests;
             let mut requests = JoinSet::new();
             while number < end && !self.stop.load(Ordering::Relaxed) {
-                let due = Duration::from_secs(number) / self.pace.rate;
+                let due = Duration::from_secs(self.first_second) + Duration::from_secs(number) / self.pace.rate;
                 sleep_until(self.tally.began + due).await;
                 let deadline = self.tally.began + due + self.pace.timeout;
                 let ticket =

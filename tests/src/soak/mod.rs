@@ -1,4 +1,4 @@
-//! The soak: hours of a paced gRPC and Redis load on three nodes, through an upgrade, kills and routine operations.
+//! The soak: hours of paced gRPC, Redis and etcd load on three nodes, through an upgrade, kills and routine operations.
 //!
 //! Invariants: once the load runs, no failed step ends the soak; the result file is rewritten after every sample, so an
 //! interrupted soak keeps its figures.
@@ -13,6 +13,7 @@ mod load;
 mod grpc;
 mod redis;
 mod redis_pool;
+mod etcd;
 mod round;
 mod expiry;
 mod tally;
@@ -32,6 +33,7 @@ use tokio::time::sleep;
 
 use self::load::{Load, Pace};
 use self::resources::{RESOURCES, Sample};
+use self::schedule::Step;
 use self::tally::Tally;
 use crate::cluster::Cluster;
 use crate::cluster::replicas;
@@ -69,12 +71,15 @@ pub async fn run(soak: &Soak) -> Result<()> {
     let mut cluster = Cluster::start(SMALL_LIMITS.into_iter().fold(settings.shards(2), Settings::line)).await?;
     let redis_addresses = cluster.enable_redis_ports().await?;
     let pace = Pace { rate: soak.rate, timeout: REQUEST_TIMEOUT };
-    let load = Load::start(&cluster, redis_addresses, pace, &soak.output).await?;
+    let mut load = Load::start(&cluster, redis_addresses, pace, &soak.output).await?;
     let tally = Arc::clone(&load.tally);
     let mut monitor = Monitor { soak, tally: &tally, csv, samples: Vec::new(), next_progress: PROGRESS_INTERVAL };
     for (due, step) in schedule::of_length(soak.length) {
         monitor.watch_until(&mut cluster, due).await;
         steps::run(&mut cluster, step, &tally).await;
+        if step == Step::Upgrade {
+            tally.attempt("starting the etcd load", load.add_etcd(&cluster).await);
+        }
     }
     monitor.watch_until(&mut cluster, soak.length).await;
     load.stop().await;

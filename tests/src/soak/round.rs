@@ -3,12 +3,15 @@
 //! A round is judged and its keys are deleted while the next one runs. This bounds the driver's memory and the data
 //! set.
 //!
-//! Not here: pacing (load); the requests (grpc, redis).
+//! Not here: pacing (load); the requests (grpc, redis, etcd).
 
 use anyhow::Result;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::Instant;
+
+/// Outlasts a round and its checks, and ends within the warm-up.
+pub(super) const RETENTION_SECONDS: u64 = 120;
 
 pub(super) trait Round: Send + Sync + 'static {
     const PROTOCOL: &'static str;
@@ -16,7 +19,8 @@ pub(super) trait Round: Send + Sync + 'static {
     /// Sends exactly one request, and records it. Fails if it gets no successful answer.
     fn request(&self, ticket: Ticket) -> impl Future<Output = Result<()>> + Send;
 
-    /// Reads the final state, judges the history and deletes the round's keys. All requests have ended.
+    /// Reads the final state, judges the history and deletes the round's keys, unless a later round does that. All
+    /// requests have ended.
     fn finish(self) -> impl Future<Output = Result<()>> + Send;
 }
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::schedule::Step;
 use super::tally::Tally;
-use super::{grpc, redis};
+use super::{etcd, grpc, redis};
 use crate::clients::admin::with_change_timeout;
 use crate::clients::kvctl;
 use crate::cluster::Cluster;
@@ -55,7 +55,6 @@ async fn carry_out(cluster: &mut Cluster, step: Step, tally: &Tally) -> Result<(
         Step::RollingRestart => restart_nodes(cluster, &["--all"]).await,
         Step::Kill { node, downtime } => {
             wait::until("the victim to lead", HANG_TIMEOUT, || transfer_leaders(cluster, node)).await?;
-            sleep(KILL_DELAY).await;
             cluster.node_mut(node).kill().await?;
             tally.fault("kill");
             sleep(downtime).await;
@@ -78,15 +77,24 @@ async fn carry_out(cluster: &mut Cluster, step: Step, tally: &Tally) -> Result<(
     }
 }
 
-/// Makes the node lead a shard of each protocol, so that its death forces a failover of both.
+/// Makes the node lead a shard of each protocol, so that its death forces a failover of each.
 async fn transfer_leaders(cluster: &Cluster, node: usize) -> Result<()> {
     let mut admin = cluster.admin().await?;
-    for keyspace in [grpc::KEYSPACE, redis::KEYSPACE] {
+    let mut keyspaces = vec![grpc::KEYSPACE, redis::KEYSPACE];
+    let existing = admin.catalog().await?.keyspaces;
+    keyspaces.extend(etcd::KEYSPACES.iter().filter(|name| existing.iter().any(|keyspace| keyspace.name == **name)));
+    let mut shards = Vec::new();
+    for keyspace in keyspaces {
         let shard_id = admin.first_shard(keyspace).await?;
+        shards.push(shard_id);
         let request = TransferLeaderRequest { shard_id, to_node_id: node as u64, epoch: 0 };
         if admin.leader(shard_id).await? != request.to_node_id {
             admin.service().transfer_leader(with_change_timeout(request)).await?;
         }
+    }
+    sleep(KILL_DELAY).await;
+    for shard in shards {
+        ensure!(admin.leader(shard).await? == node as u64, "another node leads shard {shard}");
     }
     Ok(())
 }
@@ -105,6 +113,8 @@ async fn merge(cluster: &Cluster, keyspace: &str, tally: &Tally) -> Result<()> {
 }
 
 async fn upgrade(cluster: &mut Cluster) -> Result<()> {
+    // The old release would refuse to start with this setting.
+    cluster.add_etcd_ports(&etcd::KEYSPACES)?;
     restart_nodes(cluster, &[]).await?;
     wait::until("the newest feature level", HANG_TIMEOUT, || async {
         let level = cluster.admin().await?.catalog().await?.feature_level;

@@ -9,7 +9,7 @@ use kv_proto::pb::etcd::mvccpb::Event;
 use kv_proto::pb::etcd::mvccpb::event::EventType;
 
 use super::evidence::Evidence;
-use super::history::{FIRST_REVISION, Operation, Outcome, Request};
+use super::history::{Operation, Outcome, Request};
 use super::model::reports_change;
 use super::rule::{FAILED_WRITES, LEASE_KEYS, LEASE_TTL, ONE_CAUSE, Report, require};
 use crate::violation::Violation;
@@ -24,7 +24,7 @@ pub(super) fn check(evidence: &Evidence<'_>, report: &mut Report) {
         }
     }
     let mut matching = Matching::default();
-    for revision in FIRST_REVISION + 1..=evidence.timeline.last() {
+    for revision in evidence.history.first_revision() + 1..=evidence.timeline.last() {
         report.revisions += 1;
         let checked = match acknowledged.get(&revision) {
             Some(writes) => {

@@ -1,7 +1,7 @@
 //! The facts that several rules need: when each revision was first seen, and when compactions and the ends of leases
 //! were possible.
 
-use super::history::{FIRST_REVISION, History, Operation, Request, event_revision};
+use super::history::{History, Operation, Request, event_revision};
 use super::model::Timeline;
 use super::rule::{CONSECUTIVE_REVISIONS, require};
 use crate::lease_bounds::earliest_expiry;
@@ -51,7 +51,7 @@ impl<'a> Evidence<'a> {
     /// Returns the highest revision that any client saw before this time.
     pub(super) fn seen_before(&self, time: u64) -> i64 {
         let (earlier, _) = self.sightings.split_at(self.sightings.partition_point(|(at, _)| *at < time));
-        earlier.last().map_or(FIRST_REVISION, |(_, revision)| *revision)
+        earlier.last().map_or(self.history.first_revision(), |(_, revision)| *revision)
     }
 
     /// Returns the first time at which a client saw this revision or a later one.

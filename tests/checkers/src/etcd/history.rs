@@ -12,6 +12,8 @@ pub const FIRST_REVISION: i64 = 1;
 /// All observations of one run.
 #[derive(Clone, Debug, Default)]
 pub struct History {
+    /// The number of revisions that were written before the history began. They left the keyspace empty.
+    pub earlier_revisions: i64,
     /// The events of a watch of all keys, from the first write to the newest revision that any client saw.
     pub events: Vec<Event>,
     /// The requests of all clients, in any order.
@@ -89,6 +91,14 @@ pub struct Watch {
     pub request: WatchCreateRequest,
     /// Its responses and the progress notifications of its stream, each with a time after its arrival.
     pub responses: Vec<(u64, WatchResponse)>,
+}
+
+impl History {
+    /// Returns the revision of the empty keyspace with which the history begins.
+    #[must_use]
+    pub fn first_revision(&self) -> i64 {
+        FIRST_REVISION + self.earlier_revisions
+    }
 }
 
 impl Operation {

@@ -4,8 +4,8 @@
 //! serializability needs no search: a response must equal the model's at that revision, and revisions must respect real
 //! time. [`rule`] lists the rules.
 //!
-//! Invariants: the keyspace was new when the history began, and only the history's clients change or compact it. The
-//! checker shares only the message types with the product.
+//! Invariants: the keyspace was empty when the history began, and only the history's clients change or compact it. They
+//! use no earlier revision. The checker shares only the message types with the product.
 //!
 //! Not here: invalid requests, and the options that do not depend on concurrency (the differential test in tests/etcd).
 
@@ -28,7 +28,7 @@ use self::rule::Report;
 #[must_use]
 pub fn check(history: &History) -> Report {
     let mut report = Report::default();
-    match Timeline::rebuild(&history.events).and_then(|timeline| Evidence::new(history, timeline)) {
+    match Timeline::rebuild(history).and_then(|timeline| Evidence::new(history, timeline)) {
         Ok(evidence) => {
             responses::check(&evidence, &mut report);
             causes::check(&evidence, &mut report);

@@ -20,7 +20,7 @@ use kv_proto::pb::etcd::etcdserverpb::{
 use kv_proto::pb::etcd::mvccpb::event::EventType;
 use kv_proto::pb::etcd::mvccpb::{Event, KeyValue};
 
-use super::history::{FIRST_REVISION, event_revision};
+use super::history::{History, event_revision};
 use super::rule::{CONSECUTIVE_REVISIONS, require};
 use crate::violation::Violation;
 
@@ -29,6 +29,8 @@ type State = BTreeMap<Bytes, KeyValue>;
 /// Every revision of a keyspace.
 #[derive(Default)]
 pub(super) struct Timeline {
+    /// The revision before the first event.
+    first: i64,
     /// The previous values of these events come from the model, not from the server.
     events: BTreeMap<i64, Vec<Event>>,
     /// By key and revision. `None` is a deletion.
@@ -45,12 +47,12 @@ pub(super) struct Effect {
 
 impl Timeline {
     /// Replays the events of all keys. Fails unless their revisions are consecutive.
-    pub(super) fn rebuild(events: &[Event]) -> Result<Self, Violation> {
-        let mut timeline = Self::default();
-        for event in events {
+    pub(super) fn rebuild(history: &History) -> Result<Self, Violation> {
+        let mut timeline = Self { first: history.first_revision(), ..Self::default() };
+        for event in &history.events {
             let revision = event_revision(event);
             let last = timeline.last();
-            let follows = revision == last + 1 || (revision == last && last > FIRST_REVISION);
+            let follows = revision == last + 1 || (revision == last && last > timeline.first);
             require(follows, CONSECUTIVE_REVISIONS, || format!("revision {revision} follows {last}"))?;
             let kv = event.kv.clone().unwrap_or_default();
             let versions = timeline.versions.entry(kv.key.clone()).or_default();
@@ -62,7 +64,7 @@ impl Timeline {
     }
 
     pub(super) fn last(&self) -> i64 {
-        self.events.keys().next_back().copied().unwrap_or(FIRST_REVISION)
+        self.events.keys().next_back().copied().unwrap_or(self.first)
     }
 
     pub(super) fn events_of(&self, revision: i64) -> &[Event] {

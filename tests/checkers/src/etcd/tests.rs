@@ -134,7 +134,7 @@ fn valid() -> History {
         write(LEASED_PUTS, vec![put("x", LEASE), put("y", LEASE)], done(6, vec![replaced(None); 2])),
         call(COMPACTION, Request::Compact(3), done(7, vec![])),
     ];
-    History { events: all_events(), operations, watches: Vec::new() }
+    History { earlier_revisions: 0, events: all_events(), operations, watches: Vec::new() }
 }
 
 fn progress(revision: i64) -> pb::WatchResponse {
@@ -362,4 +362,20 @@ fn a_cancellation_without_a_compaction_beyond_the_watch_is_caught() {
     valid().with_watch(90, 3, cancelled(3)).violates(rule::CANCELLATION);
     valid().with_watch(90, 2, cancelled(4)).violates(rule::CANCELLATION);
     valid().with_watch(70, 2, cancelled(3)).violates(rule::CANCELLATION);
+}
+
+#[test]
+fn a_history_may_begin_after_earlier_revisions() {
+    let after = |earlier_revisions| History {
+        earlier_revisions,
+        events: vec![written(kv("a", 9, 9, 1), None)],
+        operations: vec![write(FIRST_PUT, vec![put("a", 0)], done(9, vec![replaced(None)]))],
+        watches: Vec::new(),
+    };
+    after(7).passes();
+    after(6).violates(rule::CONSECUTIVE_REVISIONS);
+    after(8).violates(rule::CONSECUTIVE_REVISIONS);
+    let mut stale = after(7);
+    stale.operations.push(read(1, all_at(0), done(7, vec![found(Vec::new(), 0, false)])));
+    stale.violates(rule::REAL_TIME);
 }

@@ -5,23 +5,24 @@
 //!
 //! Not here: the rules (`kv_checkers::etcd`).
 
+pub mod paced;
+mod verdict;
 mod watcher;
 mod caller;
 mod requests;
 mod run;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use futures::future::try_join_all;
 use kv_checkers::etcd::check;
-use kv_checkers::etcd::rule::Report;
 use kv_proto::levels::ETCD;
 use tokio::try_join;
 
 use self::caller::{Caller, LeaseEnd};
 use self::run::Run;
+use self::verdict::{judgement, required_counts, watch_during};
 use self::watcher::{Role, Watcher};
 use crate::context::{Context, Judgement};
 
@@ -32,8 +33,6 @@ pub(super) const SIMULATED_LOAD: Load = Load { clients: 3, burst: 3 };
 
 const EXTRA_ROUNDS_MAX: usize = 6;
 const EXTRA_ROUND_LENGTH: Duration = Duration::from_secs(5);
-/// The most violations in a judgement. One fault often causes many, and each prints whole messages.
-const VIOLATIONS_MAX: usize = 10;
 
 /// The amount of transactions and ranges.
 #[derive(Clone, Copy, Debug)]
@@ -55,28 +54,14 @@ pub async fn run(context: Context, load: Load) -> Result<Judgement> {
         round(&run, &mut reference, load).await?;
         let report = check(&run.state.lock().history);
         let operations = *first_responses.get_or_insert(report.responses);
-        let mut checkers = required_counts(&report);
+        let checkers = required_counts(&report);
         unchecked = checkers.iter().filter(|(_, count)| **count == 0).map(|(name, _)| *name).collect();
         if unchecked.is_empty() || !report.violations.is_empty() {
-            checkers.insert("etcd_unacknowledged_revisions", report.unacknowledged_revisions);
-            let violations = report.violations.iter().take(VIOLATIONS_MAX).map(ToString::to_string).collect();
-            return Ok(Judgement { operations, checkers, violations, ..Judgement::default() });
+            return Ok(judgement(&report, operations));
         }
         run.extend(EXTRA_ROUND_LENGTH);
     }
     bail!("the workload checked too little: it had no {}", unchecked.join(", no "))
-}
-
-fn required_counts(report: &Report) -> BTreeMap<&'static str, usize> {
-    BTreeMap::from([
-        ("etcd_responses", report.responses),
-        ("etcd_compacted_requests", report.compacted_requests),
-        ("etcd_revisions", report.revisions),
-        ("etcd_expiries", report.expiries),
-        ("etcd_events", report.events),
-        ("etcd_progress_notifications", report.progress_notifications),
-        ("etcd_compacted_watches", report.compacted_watches),
-    ])
 }
 
 async fn round(run: &Run, reference: &mut Watcher<'_>, Load { clients, burst }: Load) -> Result<()> {
@@ -87,20 +72,7 @@ async fn round(run: &Run, reference: &mut Watcher<'_>, Load { clients, burst }: 
             Caller::new(run).hold_leases(LeaseEnd::Revocation),
             Caller::new(run).compact(),
         )?;
-        run.context.healed().await;
-        settle(run).await
+        Ok(())
     };
-    let mut watchers = [Role::Moving, Role::Stalling, Role::Replaying].map(|role| Watcher::new(run, role));
-    try_join!(load, reference.follow(), try_join_all(watchers.iter_mut().map(Watcher::follow)))?;
-    // A write with an unknown outcome may have been applied since, and another watcher may have seen it.
-    settle(run).await?;
-    reference.follow().await
-}
-
-/// Sets the revision that the watchers must reach.
-async fn settle(run: &Run) -> Result<()> {
-    let settled = run.context.eventually(Caller::new(run).await_end_of_leases()).await;
-    let revision = settled.context("after the heal, reads fail or keys outlive their leases")??;
-    run.state.lock().final_revision = Some(revision);
-    Ok(())
+    watch_during(run, reference, &[Role::Moving, Role::Stalling, Role::Replaying], Box::pin(load)).await
 }

@@ -3,7 +3,7 @@
 //! Invariants: no request is repeated. No compaction passes the reference watcher, which must receive every revision.
 
 use anyhow::Result;
-use kv_checkers::etcd::history::{Operation, Outcome, Refusal, Request};
+use kv_checkers::etcd::history::{Outcome, Refusal, Request};
 use rand::RngExt as _;
 use tokio::time::timeout;
 use tonic::Status;
@@ -15,7 +15,7 @@ use crate::etcd::pb::request_op::Request as Step;
 use crate::etcd::pb::response_op::Response;
 use crate::etcd::{EtcdClient, pb, revision_of};
 
-const LEASE_SECONDS: u32 = 3;
+pub(super) const LEASE_SECONDS: u32 = 3;
 /// The most pauses for which a holder keeps a lease. It renews the lease after a third of them.
 const LEASE_PAUSES_MAX: usize = 20;
 /// The chance of a compaction after a pause, which gives about one in two seconds.
@@ -131,18 +131,15 @@ impl<'a> Caller<'a> {
             Ok(Err(status)) => outcome_of_error(&status)?,
             Err(_) => Outcome::Unknown,
         };
-        let operation = Operation { invoke, complete: self.run.context.now(), request, outcome: outcome.clone() };
+        self.run.record(invoke, request, outcome.clone());
         if matches!(outcome, Outcome::NotApplied | Outcome::Unknown) {
             self.client = None;
         }
-        let mut state = self.run.state.lock();
-        state.revision = state.revision.max(operation.revision().unwrap_or(0));
-        state.history.operations.push(operation);
         Ok(outcome)
     }
 }
 
-async fn call(client: &EtcdClient, request: Request) -> Result<Outcome, Status> {
+pub(super) async fn call(client: &EtcdClient, request: Request) -> Result<Outcome, Status> {
     let header = match request {
         Request::Txn(txn) => {
             let response = call_txn(client, txn).await?;
@@ -186,7 +183,7 @@ async fn call_txn(client: &EtcdClient, txn: pb::TxnRequest) -> Result<pb::TxnRes
 }
 
 /// Classifies an error by its text, as etcd's clients do.
-fn outcome_of_error(status: &Status) -> Result<Outcome> {
+pub(super) fn outcome_of_error(status: &Status) -> Result<Outcome> {
     Ok(match status.message().strip_prefix("etcdserver: ").unwrap_or_default() {
         "mvcc: required revision has been compacted" => Outcome::Refused(Refusal::Compacted),
         "mvcc: required revision is a future revision" => Outcome::Refused(Refusal::FutureRevision),

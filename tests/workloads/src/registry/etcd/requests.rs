@@ -29,7 +29,7 @@ pub(super) struct Generator<'a> {
     pub(super) rng: StdRng,
 }
 
-fn key(number: u8) -> Bytes {
+pub(super) fn key(number: u8) -> Bytes {
     format!("k{number:02}").into()
 }
 

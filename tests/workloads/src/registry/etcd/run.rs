@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kv_checkers::etcd::history::{FIRST_REVISION, History, event_revision};
+use kv_checkers::etcd::history::{History, Operation, Outcome, Request, event_revision};
 use parking_lot::Mutex;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -51,7 +51,7 @@ pub(super) struct State {
 impl State {
     /// Returns the last revision that the reference watcher has received.
     pub(super) fn recorded_revision(&self) -> i64 {
-        self.history.events.last().map_or(FIRST_REVISION, event_revision)
+        self.history.events.last().map_or(self.history.first_revision(), event_revision)
     }
 }
 
@@ -70,6 +70,14 @@ impl Run {
     /// Returns the random number generator of a new process.
     pub(super) fn rng(&self) -> StdRng {
         self.context.rng(self.unique_number().into())
+    }
+
+    /// Records a request that ends now.
+    pub(super) fn record(&self, invoke: u64, request: Request, outcome: Outcome) {
+        let operation = Operation { invoke, complete: self.context.now(), request, outcome };
+        let mut state = self.state.lock();
+        state.revision = state.revision.max(operation.revision().unwrap_or(0));
+        state.history.operations.push(operation);
     }
 
     /// Begins another round.

@@ -53,7 +53,7 @@ pub(super) struct Watcher<'a> {
 impl<'a> Watcher<'a> {
     pub(super) fn new(run: &'a Run, role: Role) -> Self {
         let mut generator = Generator::new(run);
-        let requests = if role == Role::Reference {
+        let mut requests = if role == Role::Reference {
             let all = pb::WatchCreateRequest {
                 key: UNBOUNDED,
                 range_end: UNBOUNDED,
@@ -65,6 +65,11 @@ impl<'a> Watcher<'a> {
         } else {
             (1..=WATCHES_PER_STREAM).map(|id| (id, generator.watch())).collect()
         };
+        // In a used keyspace, even a watch from "now" could receive earlier events from a node that lags.
+        let first = run.state.lock().history.first_revision();
+        if first > FIRST_REVISION {
+            requests.values_mut().for_each(|request| request.start_revision = first + 1);
+        }
         Self { run, role, generator, requests, records: BTreeMap::new() }
     }
 
