@@ -21,7 +21,7 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::bad_disk::{BadDisk, Fault, Rule};
 use kv_tests::load::{Load, Running};
 use kv_tests::servers::node::NodeProcess;
-use kv_tests::wait;
+use kv_tests::{http, wait};
 use kv_tier::{HANG_TIMEOUT, choose};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -265,7 +265,7 @@ async fn await_value(node: &NodeProcess, key: &str, value: &[u8]) -> Result<()> 
     Ok(())
 }
 
-/// Injects a fault into node 1 while it writes or reads the blob of a new key, and restarts the node after its exit.
+/// Injects a fault into node 1 while it writes or reads the blob of a new key, and waits until the node recovers.
 async fn inject_blob_fault(cluster: &mut Cluster, disk: &BadDisk, fault: Fault) -> Result<()> {
     let rule = Rule { fault, part: BLOBS.0, suffix: BLOBS.1, skip: 0, times: u32::MAX };
     let key = format!("{fault:?}");
@@ -293,21 +293,43 @@ async fn inject_blob_fault(cluster: &mut Cluster, disk: &BadDisk, fault: Fault) 
         disk.arm(rule)?;
         client.put(key.clone(), value.clone()).await?;
     }
-    let status = cluster.node_mut(1).end_within(HANG_TIMEOUT).await?.context("the node did not exit")?;
-    ensure!(disk.hits()? > 0, "the node exited before the fault");
-    ensure!(status.code() == (fault != Fault::Torn).then_some(1), "the node exited with {status}");
+    if matches!(fault, Fault::DiskFull | Fault::Slow) {
+        let address = cluster.node(1).http_address();
+        wait::until("the node to survive the fault", HANG_TIMEOUT, || async {
+            ensure!(disk.hits()? > 0, "no system call has hit the fault");
+            let (_, body) = http::get(&address, "/readyz").await?;
+            ensure!(body.contains("the disk is full") == (fault == Fault::DiskFull), "/readyz answers {body}");
+            Ok(())
+        })
+        .await?;
+    } else {
+        let status = cluster.node_mut(1).end_within(HANG_TIMEOUT).await?.context("the node did not exit")?;
+        ensure!(disk.hits()? > 0, "the node exited before the fault");
+        ensure!(status.code() == (fault != Fault::Torn).then_some(1), "the node exited with {status}");
+    }
     let found = client.get(key.clone()).await?.context("the other nodes lost the key")?;
     ensure!(found.value == value, "the other nodes returned a wrong value");
     disk.disarm()?;
-    cluster.restart(1).await?;
+    cluster.start_all().await?;
     await_value(cluster.node(1), &key, &value).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_blob_file_fails_exits_and_the_cluster_serves_the_right_value() -> Result<()> {
+    inject_blob_faults(false).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: repeats the same faults with encryption"]
+async fn faults_of_encrypted_blob_files_cause_no_wrong_read_and_no_lost_write() -> Result<()> {
+    inject_blob_faults(true).await
+}
+
+async fn inject_blob_faults(is_encrypted: bool) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let disk = BadDisk::new(directory.path())?;
-    let mut cluster = Cluster::start(Settings::default().shards(1).line("flush_interval = \"200ms\"")).await?;
+    let settings = Settings::default().shards(1).line("flush_interval = \"200ms\"");
+    let mut cluster = Cluster::start(if is_encrypted { settings.encrypted() } else { settings }).await?;
     cluster.voters(3).await?;
     wait::until("the feature level of blob files", HANG_TIMEOUT, || async {
         let level = cluster.admin().await?.catalog().await?.feature_level;
@@ -317,11 +339,25 @@ async fn a_node_whose_blob_file_fails_exits_and_the_cluster_serves_the_right_val
     .await?;
     // The first fault is a read fault, which restarts the node and so loads the library.
     cluster.node_mut(1).preload(Some(disk.library()));
-    let faults = [Fault::Rot, Fault::WriteFails, Fault::ShortRead, Fault::ReadFails, Fault::SyncFails, Fault::Torn];
-    for fault in faults.into_iter().take(choose(2, faults.len())) {
+    let faults = [
+        Fault::Rot,
+        Fault::WriteFails,
+        Fault::ShortRead,
+        Fault::ReadFails,
+        Fault::SyncFails,
+        Fault::Torn,
+        Fault::DiskFull,
+        Fault::Slow,
+    ];
+    let mut campaign = Campaign::new("disk");
+    for (count, fault) in (1_u64..).zip(faults).take(choose(2, faults.len())) {
         inject_blob_fault(&mut cluster, &disk, fault).await.with_context(|| format!("{fault:?}"))?;
+        campaign.fault(kind(fault));
+        campaign.describe(json!({"blob_faults": count, "encrypted_faults": if is_encrypted { count } else { 0 }}));
+        campaign.read_back(1, 1);
     }
-    cluster.finish_storm().await
+    cluster.finish_storm().await?;
+    campaign.finish()
 }
 
 fn put(number: u32) -> PutRequest {

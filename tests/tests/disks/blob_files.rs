@@ -5,9 +5,11 @@
 //! blobs.
 
 use std::fs;
+use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::Client;
+use kv_tests::campaign::Campaign;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
@@ -17,6 +19,7 @@ use kv_tier::{HANG_TIMEOUT, choose};
 use kv_workloads::recorder::Recorder;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use serde_json::json;
 
 const KEYS: usize = 128;
 const VALUE_BYTES: usize = 32 << 10;
@@ -71,10 +74,28 @@ impl Versions {
     }
 }
 
+fn holds_plaintext(file: &Path) -> bool {
+    // RocksDB may have deleted the file meanwhile.
+    let content = fs::read(file).unwrap_or_default();
+    let mut texts = content.split(|byte| !byte.is_ascii_alphanumeric());
+    texts.any(|text| text.windows(MARKER.len()).any(|piece| piece == MARKER))
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn power_cuts_during_collection_lose_nothing_and_no_file_holds_plaintext() -> Result<()> {
-    let settings = Settings::default().shards(1).power_cuts().encrypted().line("flush_interval = \"200ms\"");
-    let mut cluster = Cluster::start(settings).await?;
+    cut_during_collections(true).await
+}
+
+/// Also the negative control of the search for plaintext.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: repeats the same power cuts without encryption"]
+async fn power_cuts_during_the_collection_of_unencrypted_blob_files_lose_nothing() -> Result<()> {
+    cut_during_collections(false).await
+}
+
+async fn cut_during_collections(is_encrypted: bool) -> Result<()> {
+    let settings = Settings::default().shards(1).power_cuts().line("flush_interval = \"200ms\"");
+    let mut cluster = Cluster::start(if is_encrypted { settings.encrypted() } else { settings }).await?;
     if !cluster.can_cut_power() {
         // The harness has reported the skip.
         return cluster.discard().await;
@@ -89,7 +110,8 @@ async fn power_cuts_during_collection_lose_nothing_and_no_file_holds_plaintext()
         versions.write(&client, key).await?;
     }
 
-    for cut in 1..=choose(2, 10) {
+    let mut campaign = Campaign::new("power-cut");
+    for cut in 1..=choose(2_u64, 10) {
         let client = cluster.client().await?;
         cluster.node(1).forget_failpoints_seen()?;
         let cut_in_collection = async {
@@ -105,9 +127,12 @@ async fn power_cuts_during_collection_lose_nothing_and_no_file_holds_plaintext()
         }
         drop(client);
         cluster.cut_power().await?;
+        campaign.fault("power of all disks");
+        campaign.describe(json!({"blob_faults": cut, "encrypted_faults": if is_encrypted { cut } else { 0 }}));
         cluster.start_all().await.with_context(|| format!("after cut {cut}"))?;
         versions.verify(&cluster.client().await?).await.with_context(|| format!("after cut {cut}"))?;
     }
+    campaign.read_back(versions.acknowledged.iter().sum(), KEYS as u64);
     replicas::check_all(&cluster, &Recorder::new(0)).await?;
 
     let live_bytes = (KEYS * VALUE_BYTES) as u64;
@@ -119,12 +144,9 @@ async fn power_cuts_during_collection_lose_nothing_and_no_file_holds_plaintext()
             Ok(())
         })
         .await?;
-        for file in files_below(&node.data_dir())? {
-            // RocksDB may have deleted the file meanwhile.
-            let content = fs::read(&file).unwrap_or_default();
-            let mut texts = content.split(|byte| !byte.is_ascii_alphanumeric());
-            ensure!(!texts.any(|text| text.windows(MARKER.len()).any(|piece| piece == MARKER)), "{}", file.display());
-        }
+        let plaintext = files_below(&node.data_dir())?.into_iter().find(|file| holds_plaintext(file));
+        ensure!(plaintext.is_none() == is_encrypted, "the first file with plaintext is {plaintext:?}");
     }
-    cluster.finish_storm().await
+    cluster.finish_storm().await?;
+    campaign.finish()
 }
