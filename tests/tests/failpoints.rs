@@ -266,6 +266,15 @@ impl Storm {
         self.cluster.node_mut(2).start().await
     }
 
+    /// Writes until the victim hits a failpoint, or for [`RECOVERY_TIMEOUT`].
+    async fn write_until_hit(&mut self, name: &str) -> Result<()> {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        while !self.cluster.node(VICTIM).failpoints_seen()?.contains(name) && Instant::now() < deadline {
+            self.write(WRITES_WHILE_DOWN).await?;
+        }
+        Ok(())
+    }
+
     /// Drives the victim to a failpoint, and verifies the data after its restart. Returns whether it crashed there.
     async fn crash(&mut self, name: &str, trigger: Trigger) -> Result<bool> {
         if trigger == Trigger::Truncate {
@@ -398,6 +407,9 @@ async fn sleeping_at_every_failpoint_loses_no_acknowledged_write() -> Result<()>
         storm.cluster.node_mut(VICTIM).start().await?;
         storm.await_healthy().await?;
     }
+    // A segment is recycled only after the log has grown by megabytes.
+    storm.write_until_hit("log.recycle").await?;
+    seen.append(&mut storm.cluster.node(VICTIM).failpoints_seen()?);
     for number in [1, 2] {
         let settings = Settings::default().nodes(1).shards(1);
         let (cluster, _) = Cluster::start_with_failpoints(settings, number, &slow_everywhere()?).await?;
