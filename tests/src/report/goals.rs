@@ -13,6 +13,21 @@ use super::text::{self, counted, list, named, number, percent, seconds, yes_or_n
 /// The storms that measure recovery with only one cluster on the machine.
 pub(super) const TIMED_STORMS: &[&str] = &["cluster", "secure", "scheduled"];
 
+/// The kinds of disk faults that the goals require.
+const DISK_FAULTS: [&str; 5] = ["eio", "enospc", "torn", "rot", "slow"];
+
+/// The code paths that the simulation must take, each with its noun.
+const SIMULATED_PATHS: [(&str, &str); 8] = [
+    ("increments", "increment"),
+    ("range_tombstones", "range tombstone"),
+    ("ingested_files", "ingested file"),
+    ("ingested_snapshots", "ingested snapshot"),
+    ("delayed_writes", "delayed write"),
+    ("rejected_writes", "rejected write"),
+    ("refused_appends", "refused append"),
+    ("follower_waits", "follower wait"),
+];
+
 /// A goal's figures, and whether they reach its target.
 type Reached = (String, bool);
 
@@ -29,16 +44,17 @@ struct Goal {
 const GOALS: &[Goal] = &[
     Goal {
         name: "simulation",
-        target: "200 fresh seeds, with splits, merges and upgrades",
+        target: "200 fresh seeds, with splits, merges, upgrades, increments, range deletion, ingestion and flow control",
         part: "simulation",
         kinds: &["simulation"],
         reached: |sum| {
             let [splits, merges, upgrades] =
                 ["splits_done", "merges_done", "upgrades_done"].map(|name| sum.entry("faults", name));
             let (changes, has_all) = all_occur(&[(splits, "split"), (merges, "merge"), (upgrades, "upgrade")]);
+            let (paths, has_paths) = all_occur(&SIMULATED_PATHS.map(|(name, noun)| (sum.entry("paths", name), noun)));
             (
-                format!("{}; recorded as complete: {changes}", counted(sum.count(), "seed")),
-                has_all && sum.count() >= 200,
+                format!("{}; recorded as complete: {changes}; {paths}", counted(sum.count(), "seed")),
+                has_all && has_paths && sum.count() >= 200,
             )
         },
     },
@@ -70,11 +86,25 @@ const GOALS: &[Goal] = &[
         reached: |sum| storm_variant(sum, &[("rotations", "key rotation"), ("denied", "refused request")]),
     },
     Goal {
+        name: "Redis storms",
+        target: "counters, lists, streams and locks stay linearizable during faults",
+        part: "storms",
+        kinds: &["redis"],
+        reached: |sum| storm_variant(sum, &[("operations", "checked operation")]),
+    },
+    Goal {
         name: "Redis Cluster storms",
         target: "clients follow redirects during faults",
         part: "storms",
         kinds: &["redis-cluster"],
         reached: |sum| storm_variant(sum, &[("redirects", "redirect")]),
+    },
+    Goal {
+        name: "etcd storms",
+        target: "responses and watches match one history during faults and replica moves",
+        part: "storms",
+        kinds: &["etcd"],
+        reached: |sum| storm_variant(sum, &[("operations", "checked response"), ("moves", "replica move")]),
     },
     Goal {
         name: "standby storms",
@@ -175,11 +205,25 @@ const GOALS: &[Goal] = &[
         part: "disks",
         kinds: &["disk"],
         reached: |sum| {
-            let is_enough = ["eio", "enospc", "torn", "rot", "slow"].iter().all(|name| sum.entry("faults", name) >= 10);
+            let is_enough = DISK_FAULTS.iter().all(|name| sum.entry("faults", name) >= 10);
             let counts: Vec<String> =
                 sum.counts("faults").iter().map(|(name, count)| format!("{name} {count}")).collect();
             (format!("{} ({} with encryption)", counts.join(", "), sum.total("encrypted_faults")), is_enough)
         },
+    },
+    Goal {
+        name: "encrypted disks",
+        target: "power cuts and each of these disk faults hit encrypted nodes",
+        part: "disks",
+        kinds: &["power-cut", "disk"],
+        reached: |sum| disk_variant(sum, "encrypted_faults"),
+    },
+    Goal {
+        name: "separated values",
+        target: "power cuts and each of these disk faults hit blob files",
+        part: "disks",
+        kinds: &["power-cut", "disk"],
+        reached: |sum| disk_variant(sum, "blob_faults"),
     },
     Goal {
         name: "saturation",
@@ -348,6 +392,13 @@ fn storm_variant(sum: &Sum<'_>, events: &[(&str, &str)]) -> Reached {
     all_occur(&counts)
 }
 
+/// Counts only the runs whose faults are also counted in `field`.
+fn disk_variant(sum: &Sum<'_>, field: &str) -> Reached {
+    let [cuts, disks] = ["power-cut", "disk"].map(|kind| sum.of_kind(kind).only(|run| run.count(field) > 0));
+    let (figure, has_both) = all_occur(&[(cuts.faults(), "power cut"), (disks.faults(), "disk fault")]);
+    (figure, has_both && DISK_FAULTS.iter().all(|name| disks.entry("faults", name) > 0))
+}
+
 /// The goal is reached if each protocol failed to serve at most one in `one_in` requests or seconds.
 fn served(protocols: &Sum<'_>, unit: &str, one_in: u64) -> Reached {
     let is_reached = |run: &&Run| (run.count(unit) - run.count(&format!("{unit}_served"))) * one_in <= run.count(unit);
@@ -388,7 +439,9 @@ pub(super) fn omitted(parts: &[Part]) -> Vec<&'static str> {
 pub(super) fn storm_feature(name: &str) -> Option<&'static str> {
     match GOALS.iter().find(|goal| goal.name == name)?.kinds {
         ["secure"] => Some("TLS"),
+        ["redis"] => Some("Redis"),
         ["redis-cluster"] => Some("Redis Cluster"),
+        ["etcd"] => Some("the etcd API"),
         ["standby"] => Some("a standby"),
         _ => None,
     }

@@ -120,7 +120,7 @@ fn the_summary_counts_the_faults_of_each_part_and_gives_the_longest_pause_after_
 - the unit and cluster tests.
 
 At the end of a storm, writes took **up to 3.3 s** to resume after a leader was killed.
-No long run is recorded for storms with TLS, Redis Cluster or a standby, for negative control,";
+No long run is recorded for storms with TLS, Redis, Redis Cluster, the etcd API or a standby, for negative control,";
     assert_shows(&summary(&parts), expected);
 }
 
@@ -142,7 +142,7 @@ fn the_summary_names_missing_parts_and_leaves_goals_to_the_page() {
     assert_shows(&summary, "for the unit and cluster tests, for fault storms,");
     assert_shows(&summary, "\nThere is no result for mutation tests, fuzzing, line coverage or leak checks.\n");
     assert!(!summary.contains("missed"), "{summary}");
-    assert_shows(&page(&parts), "goals: 1 met, 22 not run, 1 missed (soak).");
+    assert_shows(&page(&parts), "goals: 1 met, 24 not run, 3 missed (encrypted disks, separated values, soak).");
 }
 
 #[test]
@@ -201,6 +201,18 @@ fn a_goal_is_met_by_its_figures_and_by_no_less() {
     assert_shows(&table(2000), "| worst of 4: 2.9 s | yes |");
     assert_shows(&table(2000), "| worst of 2: 10.0 s | **no** |");
     assert_shows(&table(1999), "0 undecided | **no** |");
+}
+
+#[test]
+fn separated_values_need_a_power_cut_and_each_disk_fault_on_blob_files() {
+    let table = |runs: &[&str]| goals::table(&parts_of(&[("disks", "passed", runs)]));
+    let cut = r#"{"kind":"power-cut","blob_faults":1,"faults":{"power":1}}"#;
+    let four = r#"{"kind":"disk","blob_faults":4,"faults":{"eio":1,"enospc":1,"torn":1,"rot":1}}"#;
+    let fifth = r#"{"kind":"disk","blob_faults":1,"faults":{"slow":1}}"#;
+    assert_shows(&table(&[cut, four, fifth]), "blob files | 1 power cut, 5 disk faults | yes |");
+    assert_shows(&table(&[cut, four, fifth]), "encrypted nodes | 0 power cuts, 0 disk faults | **no** |");
+    assert_shows(&table(&[cut, four, four]), "blob files | 1 power cut, 8 disk faults | **no** |");
+    assert_shows(&table(&[CUTS, four, fifth]), "blob files | 0 power cuts, 5 disk faults | **no** |");
 }
 
 #[test]
