@@ -180,6 +180,11 @@ class Commands(Case):
         self.assertIn("unknown command", self.kvctl(2, *redis, "NOSUCH"))
         self.assertIn("before the command", self.kvctl(2, *redis, "RPUSH", "q", "-o", "json"))
 
+    def test_a_keyspace_option_without_a_database_gets_a_warning(self) -> None:
+        self.assertIn("database 0, not keyspace orders", self.kvctl(0, "-k", "orders", "redis", "EXISTS", "none"))
+        self.assertEqual(self.kvctl(0, "-k", "redis0", "redis", "EXISTS", "none"), "0\n")
+        self.assertEqual(self.kvctl(0, "-k", "orders", "redis", "-n", "9", "EXISTS", "none"), "0\n")
+
     def test_keys_are_shown_with_type_size_and_expiry(self) -> None:
         redis = ("redis", "-n", "10")
         for command in ("ZADD board 2 bob 1.5 ann", "SET name Ada EX 7200"):

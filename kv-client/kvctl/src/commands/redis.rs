@@ -86,9 +86,10 @@ impl Context {
             let why = format!("FLUSHDB would delete the keys of database 0, not those of keyspace {shown}");
             return Err(Failure::usage(why).advise("select the database with -n NUMBER"));
         }
-        if let Some(meant) = meant {
-            self.output.alert(&format!("warning: this uses database 0; for keyspace {shown}, pass -n {meant}"));
-        }
+        self.output.alert(&match meant {
+            Some(meant) => format!("warning: this uses database 0; for keyspace {shown}, pass -n {meant}"),
+            None => format!("warning: this uses database 0, not keyspace {shown}; only -n selects a Redis database"),
+        });
         Ok(())
     }
 
