@@ -9,6 +9,7 @@ import tempfile
 import unittest
 from collections.abc import Mapping
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 from etcd_api import ALL_KEYS, StatusError
@@ -150,6 +151,31 @@ class Insecure(unittest.TestCase):
             watch.kill()
         self.assertEqual(json.loads(run(*command, KEY.decode(), f"{url}/kv/range"))["kvs"][0]["value"], value)
         self.await_watches(0)
+
+
+class TwoStores(unittest.TestCase):
+    """One node with 64 MiB for responses, of which 8 MiB are reserved for stores that hold little."""
+
+    def test_the_json_of_a_watch_is_charged_to_its_store(self) -> None:
+        ports = {"busy": spare_port(), "quiet": spare_port()}
+        (node,) = self.enterContext(cluster("--memory-budget=128MiB", size=1, shards=1, etcd=ports))
+        busy, quiet = (Gateway(f"{node.host}:{port}") for port in ports.values())
+        until(lambda: [store.call("Status") for store in (busy, quiet)])
+        for number in range(58):
+            until(partial(busy.call, "Put", key=b"%d" % number, value=bytes(1 << 20)))
+        unread = self.enterContext(closing(busy.request("/v3/kv/range", b'{"key":"AA==","range_end":"AA=="}')))
+        self.assertEqual(self.enterContext(unread.getresponse()).status, 200)
+        # The event is small enough to be exempt from the limit, but its JSON is not.
+        value = bytes(55_000)
+
+        def watch_put(store: Gateway) -> bytes:
+            with closing(store.start("Watch", create_request={"key": b"watched"})) as watch:
+                watch.receive()
+                store.call("Put", key=b"watched", value=value)
+                return bytes(watch.receive().events[0].kv.value)
+
+        self.assertEqual(watch_put(quiet), value)
+        self.assertRaisesRegex(StatusError, "UNAVAILABLE.*too many requests", watch_put, busy)
 
 
 class Secure(unittest.TestCase):

@@ -89,6 +89,12 @@ impl Frontend {
         Self { node, settings, turns, watches, waiters: Arc::new(Semaphore::new(WAITERS_MAX)) }
     }
 
+    /// Returns this store's handle to the memory for responses.
+    #[must_use]
+    pub fn budget(&self) -> &Budget {
+        &self.settings.budget
+    }
+
     /// Serves a call of a method that is not public.
     pub async fn serve(&self, request: Request) -> Result<Body, Error> {
         let Request { method, caller, timeout, requires_leader, uses_tls, body } = request;

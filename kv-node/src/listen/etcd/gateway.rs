@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Status};
 
+use super::stores::Store;
 use crate::listen::unsent::UnsentResponses;
 use crate::panics;
 use crate::requests::validate::{GrpcTimeout, grpc_timeout};
@@ -42,8 +43,15 @@ const METADATA: [(&str, &str); 4] = [
 /// How long an error waits for the rest of its request. A client that is still writing would lose an earlier response.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The response of a gRPC call that has begun.
+pub(super) struct CallResponse {
+    pub(super) body: kv_etcd::Body,
+    /// The store that is charged for the response's JSON. `None` if the call reached no store.
+    pub(super) store: Option<Arc<Store>>,
+}
+
 /// Authenticates and serves a gRPC call.
-type GrpcCall<'a> = dyn Fn(Method, Request) -> BoxFuture<'a, Result<kv_etcd::Body, Error>> + Send + Sync + 'a;
+type GrpcCall<'a> = dyn Fn(Method, Request) -> BoxFuture<'a, Result<CallResponse, Error>> + Send + Sync + 'a;
 
 /// The parts of an etcd port that the gateway uses.
 pub(super) struct Gateway<'a> {
@@ -106,7 +114,10 @@ impl Gateway<'_> {
         json: kv_etcd::Body,
     ) -> Result<Response, Error> {
         let request = grpc_request(method, head, to_protobuf(method, json, self.uploads));
-        let started = async { to_json(method, (self.call)(method, request).await?, self.budget).await };
+        let started = async {
+            let CallResponse { body, store } = (self.call)(method, request).await?;
+            to_json(method, body, store.as_ref().map_or(self.budget, |store| store.frontend.budget())).await
+        };
         let headers = [("content-type", JSON), ("grpc-metadata-content-type", "application/grpc")];
         Ok(match until(deadline, Box::pin(started)).await? {
             JsonResponse::Whole(json) => (headers, [(CONTENT_LENGTH, json.len())], json).into_response(),

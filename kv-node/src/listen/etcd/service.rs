@@ -24,7 +24,7 @@ use tonic::codegen::Service as _;
 use tonic::{Code, Status};
 
 use super::auth;
-use super::gateway::Gateway;
+use super::gateway::{CallResponse, Gateway};
 use super::stores::Stores;
 use crate::admission::DecompressionBudget;
 use crate::connections::limits::Peer;
@@ -89,7 +89,7 @@ impl EtcdService {
         };
         self.server.metrics().etcd.count(name, result.is_ok());
         match result {
-            Ok(body) => {
+            Ok(CallResponse { body, .. }) => {
                 let body = axum::body::Body::new(GrpcBody(Some(body)));
                 self.unsent.watch(([(CONTENT_TYPE, GRPC)], body).into_response())
             }
@@ -97,22 +97,24 @@ impl EtcdService {
         }
     }
 
-    async fn call(&self, method: Method, request: Request) -> Result<kv_etcd::Body, Error> {
+    async fn call(&self, method: Method, request: Request) -> Result<CallResponse, Error> {
         self.serve(method, request).await.map_err(|error| method.report(error))
     }
 
-    async fn serve(&self, method: Method, request: Request) -> Result<kv_etcd::Body, Error> {
+    async fn serve(&self, method: Method, request: Request) -> Result<CallResponse, Error> {
         let shared = self.server.shared();
         let peer = auth::admit_peer(shared, &request)?;
         if method == Method::AuthStatus && auth::token(request.headers()).is_some() {
             auth::identify(shared, peer, request.headers())?;
         }
         if method.is_public() {
-            return Box::pin(self.serve_public(method, peer.clone(), request)).await;
+            let body = Box::pin(self.serve_public(method, peer.clone(), request)).await?;
+            return Ok(CallResponse { body, store: None });
         }
         let caller = match auth::identify(shared, peer, request.headers()) {
             Err(error @ (Error::InvalidToken | Error::NoUser)) if method == Method::Watch => {
-                return Ok(refuse_watches(messages(request, None)?, auth::header(shared), error, &self.stop));
+                let body = refuse_watches(messages(request, None)?, auth::header(shared), error, &self.stop);
+                return Ok(CallResponse { body, store: None });
             }
             caller => caller?,
         };
@@ -128,7 +130,9 @@ impl EtcdService {
         let requires_leader = request.headers().get("hasleader").is_some_and(|value| value == "true");
         let uses_tls = peer.is_secured;
         let body = messages(request, Some(shared.admission.decompression()))?;
-        store.frontend.serve(kv_etcd::Request { method, caller, timeout, requires_leader, uses_tls, body }).await
+        let request = kv_etcd::Request { method, caller, timeout, requires_leader, uses_tls, body };
+        let body = store.frontend.serve(request).await?;
+        Ok(CallResponse { body, store: Some(store) })
     }
 
     /// Authenticate ignores any token, because clients send their expired one when they ask for the next.
