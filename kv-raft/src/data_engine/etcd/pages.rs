@@ -84,9 +84,12 @@ impl ReadView {
         revision: i64,
         at: Option<Timestamp>,
     ) -> Result<Page, CallError> {
+        // The rest of a long count would evict the blocks that other requests need, including the list's next pages.
+        let uncached = (request.is_continuation && request.limit == 0).then(|| self.clone().without_caching());
+        let view = uncached.as_ref().unwrap_or(self);
         let scan = |range: KeyRange, limit_entries, keys_only| {
             let spec = ScanSpec { range, limit_entries, limit_bytes: PAGE_BYTES, keys_only, at, reverse: false };
-            self.scan_snapshot(snapshot, &spec, &mut |key, work| scan_action(shard, &spec.range, key, work))
+            view.scan_snapshot(snapshot, &spec, &mut |key, work| scan_action(shard, &spec.range, key, work))
         };
         let rest = |next: Option<Bytes>| KeyRange::new(next?, range.end().clone());
         let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);

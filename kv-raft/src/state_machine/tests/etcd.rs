@@ -6,13 +6,16 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kv_proto::ids::LeaseId;
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request;
-use kv_proto::pb::etcd::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
+use kv_proto::pb::etcd::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest,
+};
 use kv_proto::pb::etcd::mvccpb::{Event, KeyValue};
 use kv_proto::pb::etcd::shard::call::Kind;
 use kv_proto::pb::etcd::shard::{self, Call, EventPosition, EventsRequest, LeaseRequest, PageRequest, Refusal};
 
 use super::*;
 use crate::command::{EtcdOperation, Reply};
+use crate::data_engine::Table;
 use crate::state_machine::SnapshotData;
 
 /// 2027-01-01.
@@ -206,7 +209,7 @@ async fn an_idle_store_frees_deleted_values_and_can_still_be_watched_from_its_re
     shard.apply(release.command());
     shard.engine.flush().await.unwrap();
     shard.engine.compact(SHARD).unwrap();
-    assert_eq!(shard.engine.store().scan(crate::data_engine::Table::History, &[0], &[0xff]).row().unwrap(), None);
+    assert_eq!(shard.engine.store().scan(Table::History, &[0], &[0xff]).row().unwrap(), None);
     for shard in [shard.copy_by_snapshot().await, shard] {
         let seen = shard.events(3, false).unwrap().into_iter().map(|event| (event.kv.unwrap().key, event.prev_kv));
         assert_eq!(seen.collect::<Vec<_>>(), [("b".into(), None), ("a".into(), None)]);
@@ -286,4 +289,40 @@ async fn a_late_cleanup_spares_the_keys_of_a_lease_that_was_granted_again() {
     }
     shard.native(vec![Operation::Release { key: b"a", lease: LeaseId(1) }]);
     assert_eq!(shard.range(0, 0), Ok((Vec::new(), 1)));
+}
+
+#[tokio::test]
+async fn only_the_first_call_of_a_count_fills_the_block_cache() {
+    let mut shard = Shard::new();
+    shard.write(txn((0..512).map(|number| {
+        let key = format!("{number:03}").into();
+        Request::RequestPut(PutRequest { key, value: vec![7; 1024].into(), ..Default::default() })
+    })));
+    shard.engine.flush().await.unwrap();
+    let store = shard.engine.store();
+    let cached_after = |is_continuation| {
+        let request = PageRequest { key: UNBOUNDED, range_end: UNBOUNDED, is_continuation, ..Default::default() };
+        assert_eq!(shard.read(Kind::Page(request)).page.unwrap().count, 512);
+        let usage = rocksdb::properties::BLOCK_CACHE_USAGE;
+        store.raw_db().property_int_value_cf(store.raw_table(Table::Latest), usage).unwrap().unwrap()
+    };
+    let continued = cached_after(true);
+    let first = cached_after(false);
+    assert!(first >= continued + (256 << 10), "{continued} bytes are cached, and {first} after a first call");
+}
+
+#[tokio::test]
+async fn a_range_compare_sees_its_view_despite_later_writes_and_the_clock() {
+    let mut shard = Shard::new();
+    // The default compare, version = 0, holds only for an empty range.
+    let compare = vec![Compare { key: UNBOUNDED, range_end: UNBOUNDED, ..Default::default() }];
+    let call = Call::from(Kind::Txn(TxnRequest { compare, ..Default::default() }));
+    let mut views = Vec::new();
+    for (write, is_empty) in [(grant(1), true), (txn([put_key("a", 1)]), false), (Kind::Revoke(1), true)] {
+        shard.write(write);
+        views.push((shard.engine.view(SHARD).unwrap().as_of(Timestamp::MAX), is_empty));
+        for (view, was_empty) in &views {
+            assert_eq!(view.etcd_read(&call, Timestamp::MAX).unwrap().branches, [*was_empty], "{:?}", view.revision());
+        }
+    }
 }
