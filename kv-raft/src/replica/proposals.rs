@@ -276,7 +276,7 @@ impl Replica {
     }
 
     /// Returns whether the shard is too quiet to wait for busy ones, given the size of its previous entry.
-    fn skips_group(&self, previous_commands: usize) -> bool {
+    pub(super) fn skips_group(&self, previous_commands: usize) -> bool {
         self.outbound.favours_latency.load(Ordering::Relaxed)
             && previous_commands <= 1
             && self.proposals.queue.lock().waiting.len() <= 1

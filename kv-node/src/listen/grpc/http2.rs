@@ -221,3 +221,40 @@ async fn after_other_tasks<F: Future + Unpin>(mut connection: F, is_busy: impl F
     })
     .await
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::pin::pin;
+    use std::task::{Context, Wake, Waker};
+
+    use super::*;
+
+    #[derive(Default)]
+    struct WakeFlag(AtomicBool);
+
+    impl Wake for WakeFlag {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn a_busy_connection_yields_once_before_each_poll_and_a_quiet_one_never() {
+        for (is_busy, expected_polls) in [(false, [true; 4]), (true, [false, true, false, true])] {
+            let was_polled = Cell::new(false);
+            let connection = poll_fn(|_| {
+                was_polled.set(true);
+                Poll::<()>::Pending
+            });
+            let mut task = pin!(after_other_tasks(connection, || is_busy));
+            let flag = Arc::new(WakeFlag::default());
+            let waker = Waker::from(Arc::clone(&flag));
+            for expects_poll in expected_polls {
+                assert!(task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+                assert_eq!(was_polled.take(), expects_poll);
+                assert_eq!(flag.0.swap(false, Ordering::Relaxed), !expects_poll, "only a yield reschedules the task");
+            }
+        }
+    }
+}

@@ -1,4 +1,4 @@
-//! Tests of writes that wait for flow control, and of appends that it refuses.
+//! Tests of writes that wait for flow control or a commit group, and of appends that flow control refuses.
 
 use std::sync::atomic::Ordering;
 
@@ -87,4 +87,25 @@ async fn a_backlogged_follower_refuses_only_large_appends_until_it_has_recovered
     assert_eq!(append_at_limit(&follower, 0, 2, large).await, Ok(()), "without a limit");
     assert_eq!(follower.log.bounds().last_log_id.map(|last| last.index), Some(2));
     end(context, follower).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_single_write_of_a_shard_that_favours_latency_skips_the_commit_group() {
+    let directory = tempfile::tempdir().unwrap();
+    let context = context(&engines(directory.path()), &Timing::default());
+    let replica = lead(&context).await;
+    let mut first = replica.propose(put()).boxed();
+    let mut second = replica.propose(put()).boxed();
+    let queue_writes = async {
+        assert!(futures::poll!(&mut first).is_pending());
+        assert!(!replica.skips_group(0), "an ordinary shard waits");
+        replica.favour_latency();
+        assert_eq!([0, 1, 2].map(|previous_commands| replica.skips_group(previous_commands)), [true, true, false]);
+        assert!(futures::poll!(&mut second).is_pending());
+        assert!(!replica.skips_group(0), "two queued writes wait");
+    };
+    replica.without_proposals(queue_writes).await;
+    first.await.unwrap();
+    second.await.unwrap();
+    end(context, replica).await;
 }
