@@ -62,7 +62,7 @@ func TestAPageNeedsItsKeysCountAndRevision(t *testing.T) {
 	} {
 		page := &clientv3.GetResponse{Count: 3, More: true, Kvs: []*mvccpb.KeyValue{object(0, 4), object(1, 5)}}
 		change(page)
-		if err := small.checkPage(page, 0, 5); (err == nil) != (name == "correct") {
+		if err := small.checkPage(page, 0, small.keys, 5); (err == nil) != (name == "correct") {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

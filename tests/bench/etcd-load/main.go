@@ -34,6 +34,8 @@ const usage = `usage: etcd-load -endpoints HOST:PORT,... [OPTION...] WORKLOAD
   update   fill, then update as Kubernetes does, while -watches prefix watches with prev_kv each get every event
   get      fill, then read random keys linearizably
   list     list the -keys objects of an earlier fill in pages, for -duration and at least once, beside -rate puts per second
+  verify   check the -keys objects of an earlier fill, in key ranges of -page objects
+  count    put one object, then count the -keys objects of an earlier fill, as the first page of a list does
   events   measure from put to event, with -watches prefix watches spread evenly over -keys prefixes
   hold     keep -watches idle watches open for -duration
   compact  compact to the current revision
@@ -46,6 +48,8 @@ var workloads = map[string]func(*load) result{
 	"update":  (*load).update,
 	"get":     (*load).get,
 	"list":    (*load).list,
+	"verify":  (*load).verify,
+	"count":   (*load).count,
 	"events":  (*load).events,
 	"hold":    (*load).hold,
 	"compact": (*load).compact,

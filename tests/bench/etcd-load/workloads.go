@@ -16,6 +16,7 @@ import (
 const (
 	fillClients    = 6
 	fillRetryDelay = 200 * time.Millisecond
+	countTimeout   = 15 * time.Minute
 )
 
 // Each key has one writer, so a conflict can only follow a request with an unknown outcome.
@@ -161,6 +162,49 @@ func (l *load) list() result {
 	return measured
 }
 
+// verify reads adjacent ranges that cover the prefix, so that no request counts more than one page.
+func (l *load) verify() result {
+	var ranges recorder
+	revision := l.revision(l.connection(0))
+	return l.measure(&ranges, func() {
+		from := l.prefix
+		for first := 0; first < l.keys; first += l.page {
+			end := min(first+l.page, l.keys)
+			to := l.key(end)
+			if end == l.keys {
+				to = clientv3.GetPrefixRangeEnd(l.prefix)
+			}
+			start := time.Now()
+			page := read(l.connection(first/l.page), from,
+				clientv3.WithRange(to), clientv3.WithLimit(int64(l.page)), clientv3.WithRev(revision))
+			must(l.checkPage(page, first, end, revision))
+			for _, object := range page.Kvs {
+				must(checkObject(object))
+			}
+			ranges.record(start, nil)
+			from = to
+		}
+	})
+}
+
+// count first creates a revision, so that the server cannot reuse an earlier count.
+func (l *load) count() result {
+	must(withTimeout(func(ctx context.Context) error { return l.putRandom(ctx, 0, time.Now()) }))
+	ctx, cancel := context.WithTimeout(context.Background(), countTimeout)
+	defer cancel()
+	var counts recorder
+	return l.measure(&counts, func() {
+		start := time.Now()
+		page, err := l.connection(0).Get(ctx, l.prefix, clientv3.WithPrefix(), clientv3.WithLimit(int64(l.page)))
+		counts.record(start, err)
+		if err != nil {
+			log.Printf("the count failed after %v: %v", time.Since(start), err)
+			return
+		}
+		must(l.checkPage(page, 0, l.keys, page.Header.Revision))
+	})
+}
+
 // metadata returns all objects without their values.
 func (l *load) metadata() (objects []*mvccpb.KeyValue) {
 	l.readPages(func(object *mvccpb.KeyValue) { objects = append(objects, object) }, clientv3.WithKeysOnly())
@@ -177,7 +221,7 @@ func (l *load) readPages(visit func(*mvccpb.KeyValue), options ...clientv3.OpOpt
 		if first == 0 {
 			revision = page.Header.Revision
 		}
-		must(l.checkPage(page, first, revision))
+		must(l.checkPage(page, first, l.keys, revision))
 		for _, object := range page.Kvs {
 			visit(object)
 		}
@@ -185,8 +229,9 @@ func (l *load) readPages(visit func(*mvccpb.KeyValue), options ...clientv3.OpOpt
 	}
 }
 
-func (l *load) checkPage(page *clientv3.GetResponse, first int, revision int64) error {
-	remaining := l.keys - first
+// checkPage checks the first page of the range that should hold the objects from first up to end.
+func (l *load) checkPage(page *clientv3.GetResponse, first, end int, revision int64) error {
+	remaining := end - first
 	if page.Count != int64(remaining) || len(page.Kvs) != min(remaining, l.page) || page.More != (remaining > l.page) {
 		return fmt.Errorf("%d objects should remain in %s, but the page has %d, count=%d and more=%t",
 			remaining, l.prefix, len(page.Kvs), page.Count, page.More)

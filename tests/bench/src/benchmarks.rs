@@ -26,6 +26,8 @@ use crate::smoke::Size;
 
 /// For a benchmark that repeats a fixed amount of work.
 const UNTIMED_ROUNDS: (u64, f64) = (3, 0.0);
+/// The longest round of `--quick`.
+const QUICK_SECONDS: f64 = 2.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Group {
@@ -56,38 +58,39 @@ const fn row(
     Benchmark { name, group, expected_duration: Duration::from_secs(seconds), rounds, title }
 }
 
-/// In the order in which they run and are repeated: the README's figures come first.
+/// In the order in which they run and are repeated: the README's figures come first. Rounds of 30 s span a node's
+/// `flush_interval`. Shorter rounds rely on their writes to trigger a flush.
 #[rustfmt::skip]
 pub(crate) const BENCHMARKS: [Benchmark; 30] = [
-    row("etcd", Standard, 310, Some((5, 2.0)), "puts, gets, a mix and batches on kv and on etcd"),
-    row("shards", Standard, 135, Some((3, 2.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
-    row("security", Standard, 165, Some((5, 1.5)), "insecure, secure and encrypted clusters"),
-    row("redis", Standard, 250, Some((3, 1.5)), "the Redis port, gRPC, Valkey and Kvrocks, all with synced writes"),
+    row("etcd", Standard, 1250, Some((3, 30.0)), "puts, gets, a mix and batches on kv and on etcd"),
+    row("shards", Standard, 900, Some((3, 30.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
+    row("security", Standard, 540, Some((3, 15.0)), "insecure, secure and encrypted clusters"),
+    row("redis", Standard, 1600, Some((3, 15.0)), "the Redis port, gRPC, Valkey and Kvrocks, all with synced writes"),
     row("failover", Standard, 110, None, "the leader is killed under load, 20 times"),
-    row("transactions", Standard, 55, None, "single-shard, cross-shard and contended transactions, and snapshots"),
-    row("nodes", Standard, 95, Some((3, 1.5)), "puts, gets and a mix on 3, 6 and 9 nodes"),
+    row("transactions", Standard, 480, Some((3, 10.0)), "cross-shard and contended transactions, and snapshots"),
+    row("nodes", Standard, 680, Some((3, 30.0)), "puts, gets and a mix on 3, 6 and 9 nodes"),
     row("light", Standard, 55, Some((3, 4.0)), "1,000 gets per second on one shard and on 300 shards"),
     row("limits", Standard, 25, Some((3, 1.0)), "machine limits: fsync, RocksDB and gRPC on their own"),
     row("splits", Standard, 35, None, "100 shard splits under load"),
     row("backups", Standard, 140, None, "backup and restore speed, and put latency during backups and archiving"),
-    row("watches", Standard, 75, Some((3, 4.0)), "puts with 10,000 open watches, some of them stalled"),
+    row("watches", Standard, 150, Some((3, 10.0)), "puts with 10,000 open watches, some of them stalled"),
     row("expiry", Standard, 165, None, "a million keys that expire within a minute"),
     row("memory", Standard, 25, None, "nodes without data, then with a million keys"),
     row("idle", Standard, 120, None, "1,000 idle shards on each of three nodes, without and with a watch"),
     row("connections", Standard, 150, None, "idle Redis and gRPC connections, up to the file limit"),
     row("reconnects", Standard, 45, None, "10,000 clients connect to the new leader at once after a failover"),
-    row("on-disk", Standard, 145, Some((3, 2.0)), "ten times more data than memory, and replacing a node"),
+    row("on-disk", Standard, 260, Some((3, 10.0)), "ten times more data than memory, and replacing a node"),
     row("capacity", Standalone, 215, Some((1, 4.0)), "the predictions of kvctl capacity, compared with real loads"),
     row("overload", Standalone, 180, None, "1, 2 and 10 times the capacity for puts, and the recovery"),
     row("large-data", Standalone, 900, None, "loading, reading, backing up, repairing and deleting a GiB of data"),
     row("dev", Standalone, 70, None, "kv-node --dev: the time to its first writes, and its memory"),
     row("compression", Standalone, 240, None, "compression on the wire: bytes and CPU time in each mode"),
-    row("large", Standalone, 900, None, "10 GiB: splits, backup, node replacement and restarts under load"),
-    row("etcd-requests", Standalone, 100, Some((3, 5.0)), "etcd API: Kubernetes' updates, and gets, beside etcd"),
+    row("large", Standalone, 1600, None, "10 GiB: splits, backup, node replacement and restarts under load"),
+    row("etcd-requests", Standalone, 430, Some((3, 30.0)), "etcd API: Kubernetes' updates, and gets, beside etcd"),
     row("etcd-list", Standalone, 90, None, "etcd API: 150,000 objects listed in pages, beside etcd"),
-    row("etcd-events", Standalone, 75, Some((3, 4.0)), "etcd API: from put to event with 1,000 watches, beside etcd"),
-    row("etcd-large", Standalone, 900, Some((3, 10.0)), "etcd API: a store of 12 GiB with a memory budget of 1 GiB"),
-    row("etcd-stores", Standalone, 180, Some((3, 8.0)), "etcd API: 100 stores, ten of them busy"),
+    row("etcd-events", Standalone, 420, Some((3, 30.0)), "etcd API: from put to event with 1,000 watches, beside etcd"),
+    row("etcd-large", Standalone, 2100, Some((3, 30.0)), "etcd API: a store of 12 GiB with a memory budget of 1 GiB"),
+    row("etcd-stores", Standalone, 520, Some((3, 30.0)), "etcd API: 100 stores, ten of them busy"),
     row("etcd-hour", Standalone, 3630, None, "etcd API: an hour of updates with compaction, beside etcd"),
 ];
 
@@ -117,7 +120,7 @@ impl Benchmark {
     pub(crate) async fn measure(&self, arguments: &Arguments, machine: &Machine) -> Result<(Record, Run)> {
         let lines = &arguments.lines;
         let (count, seconds) = Size { full: self.rounds.unwrap_or(UNTIMED_ROUNDS), smoke: (1, 0.4) }.get();
-        let rounds = arguments.rounds(if arguments.quick { 3 } else { count }, seconds)?;
+        let rounds = arguments.rounds(count, if arguments.quick { seconds.min(QUICK_SECONDS) } else { seconds })?;
         let mut run = Run::starting_now(self.name, machine);
         run.rounds = self.rounds.map(|_| (rounds.count, rounds.duration.as_secs_f64()));
         let mut record = Record::default();
@@ -139,7 +142,7 @@ impl Benchmark {
             "failover" => {
                 record.failover = failover::measure(lines, Size { full: arguments.kills, smoke: 2 }.get()).await?;
             }
-            "transactions" => record.transactions = transactions::measure(lines).await?,
+            "transactions" => record.transactions = transactions::measure(lines, rounds).await?,
             "nodes" => record.nodes = Some(scaling::NODES.measure(lines, rounds).await?),
             "light" => record.light = Some(scaling::LIGHT.measure(lines, rounds).await?),
             "limits" => {

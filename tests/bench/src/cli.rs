@@ -16,6 +16,7 @@ use crate::smoke::Size;
 
 /// The upper bound of `--gib`, like that of the sizes in MiB.
 const GIB_MAX: f64 = 1024.0;
+const WARM_UP_MAX: Duration = Duration::from_secs(2);
 
 /// Command-line arguments.
 #[derive(Debug, clap::Parser)]
@@ -37,7 +38,7 @@ pub(crate) struct Arguments {
     /// Rounds per workload and system
     #[arg(long)]
     pub(crate) rounds: Option<u64>,
-    /// Duration of a round in seconds
+    /// Duration of a round in seconds. Comparisons of gets over gRPC and Redis take at most 5
     #[arg(long)]
     pub(crate) seconds: Option<f64>,
     /// Compare with the kv-node in this directory instead of etcd: puts, gets, batches and idle shards (five minutes),
@@ -102,7 +103,7 @@ pub(crate) struct Arguments {
     /// Test the benchmarks at minimal size, and publish into a copy of the pages in DIR/smoke
     #[arg(long, value_name = "DIR", conflicts_with_all = ["publish", "against", "encrypt_at_rest"])]
     pub(crate) smoke: Option<PathBuf>,
-    /// The time limit when publishing; 0 publishes saved attempts without measuring [default: 45, or 120 with --all,
+    /// The time limit when publishing; 0 publishes saved attempts without measuring [default: 150, or 300 with --all,
     /// plus the duration of etcd-hour]
     #[arg(long)]
     pub(crate) minutes: Option<u32>,
@@ -208,11 +209,11 @@ impl Arguments {
     pub(crate) fn rounds(&self, count: u64, seconds: f64) -> Result<Rounds> {
         ensure!(self.rounds != Some(0) && self.seconds != Some(0.0), "--rounds and --seconds must be positive");
         let duration = Duration::try_from_secs_f64(self.seconds.unwrap_or(seconds)).context("invalid --seconds")?;
-        Ok(Rounds { count: self.rounds.unwrap_or(count), warm_up: duration / 4, duration })
+        Ok(Rounds { count: self.rounds.unwrap_or(count), warm_up: WARM_UP_MAX.min(duration / 4), duration })
     }
 
     pub(crate) fn time_limit(&self) -> Duration {
-        let mut default = if self.all { 120 } else { 45 };
+        let mut default = if self.all { 300 } else { 150 };
         if self.all || self.names(etcd_api::HOUR) {
             default += self.etcd_api.churn_seconds().div_ceil(60).max(60);
         }

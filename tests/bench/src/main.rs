@@ -13,6 +13,7 @@ mod benchmarks;
 mod cli;
 mod measurements;
 mod ours;
+mod flushes;
 mod storage;
 mod awake;
 mod etcd;

@@ -3,6 +3,7 @@
 pub(crate) mod table;
 pub(crate) mod page;
 pub(crate) mod summary;
+pub(crate) mod etcd_summary;
 pub(crate) mod load_tables;
 pub(crate) mod scale_tables;
 pub(crate) mod connection_tables;

@@ -71,6 +71,9 @@ pub(crate) struct Run {
     pub(crate) etcd: String,
     /// Failed operations, in all rounds and systems.
     pub(crate) failed: u64,
+    /// The MiB that the mean node flushed in each of kv's write rounds, if the benchmark observes flushes.
+    #[serde(default)]
+    pub(crate) flushed_mib: Vec<f64>,
     pub(crate) conditions: Option<Conditions>,
     /// The factor on the limits for disturbances with which the run was published.
     pub(crate) tolerance: f64,
@@ -107,6 +110,8 @@ pub(crate) struct Sample {
     pub(crate) nodes_us: f64,
     /// CPU time of the load generator per operation.
     pub(crate) own_us: f64,
+    /// The MiB that the mean node flushed, in a write round of kv.
+    pub(crate) flushed_mib: Option<f64>,
     pub(crate) failed: u64,
 }
 
@@ -138,6 +143,9 @@ pub(crate) struct Transactions {
     pub(crate) p99_us: f64,
     /// Mean attempts per commit.
     pub(crate) runs: f64,
+    /// The rounds whose medians are above.
+    #[serde(default)]
+    pub(crate) rounds: Vec<Sample>,
 }
 
 /// Results of the expiry benchmark, with put latency before and during expiry.
@@ -387,6 +395,7 @@ impl Record {
             .chain(self.security.iter().flatten().flat_map(|(_, loads)| loads.values()))
             .chain(self.redis.iter().flat_map(|redis| redis.loads.values()).flat_map(BTreeMap::values))
             .chain(self.on_disk.iter().flat_map(|disk| disk.loads.values()))
+            .chain(self.transactions.iter().map(|load| &load.rounds))
     }
 
     /// Returns the mean deviation of a round's throughput from its median, for the median series. One erratic series
@@ -491,6 +500,7 @@ impl From<&Report> for Sample {
             max_us: all.latency.max() as f64,
             nodes_us: micros_each(report.cost.nodes.unwrap_or_default()),
             own_us: micros_each(report.cost.own),
+            flushed_mib: None,
             failed: all.failed,
         }
     }

@@ -211,6 +211,7 @@ async fn attempt(
     record.tables.values().for_each(|text| println!("\n{text}"));
     run.conditions = Some(observer.finish()?);
     run.failed = record.series().flatten().map(|sample| sample.failed).sum();
+    run.flushed_mib = record.series().flatten().filter_map(|sample| sample.flushed_mib).collect();
     record.runs.push(run);
     attempts.records.push(record.clone());
     let verdict = if attempts.is_disturbed(&record) { " and was DISTURBED" } else { "" };

@@ -18,6 +18,8 @@ pub(crate) const VALUE_BYTES: usize = 128;
 pub(crate) const BATCH: usize = 100;
 /// Shards of the other keyspace: a leader for each node.
 pub(crate) const SPREAD_SHARDS: u32 = 3;
+/// A round without writes has no flush to wait for.
+pub(crate) const READ_DURATION_MAX: Duration = Duration::from_secs(5);
 /// Reads of the mixed shape, in percent.
 const READS: u32 = 90;
 
@@ -136,7 +138,7 @@ impl Shape {
             page: 0,
             rate: None,
             warm_up,
-            duration,
+            duration: if self.only_reads() { duration.min(READ_DURATION_MAX) } else { duration },
             seed: 1_000_000 * round,
         }
     }

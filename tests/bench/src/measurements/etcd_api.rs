@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - every benchmark has its own servers, ports and directories;
-//! - a result is Markdown that states the sizes and durations of its run.
+//! - a result is Markdown that states the sizes and durations of its run. The README quotes its first number, and
+//!   some rows by their titles (`etcd_summary`).
 //!
 //! Not here: kv's native API beside etcd (versus), the workloads and their checks (`tests/bench/etcd-load`).
 

@@ -20,9 +20,10 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 
+use crate::flushes;
 use crate::measurements::footprint::{cpu_seconds, pids, resident, watch_memory};
 use crate::measurements::versus::{Rounds, print_sample};
-use crate::record::{OnDisk, rounded};
+use crate::record::{OnDisk, Sample, rounded};
 use crate::shapes::KEY_BYTES;
 use crate::smoke::Size;
 use crate::storage::{self, BACKGROUND_TIMEOUT, QUIET_INTERVAL, stored_mib, uncached, written_mib};
@@ -161,8 +162,11 @@ async fn run_loads(
                 seed: 1_000_000 * round,
                 ..base.clone()
             };
-            let report = kv_load::run(plan, std::slice::from_ref(target), pids, |_, _| ()).await?;
-            results.loads.entry(name.to_owned()).or_default().push(print_sample("kv", name, &report));
+            let observed = flushes::observe(pids, workload == Workload::Put, rounds.warm_up, rounds.duration);
+            let (report, flushed_mib) =
+                tokio::join!(kv_load::run(plan, std::slice::from_ref(target), pids, |_, _| ()), observed);
+            let sample = Sample { flushed_mib, ..print_sample("kv", name, &report?) };
+            results.loads.entry(name.to_owned()).or_default().push(sample);
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Compares kv's Redis port with its gRPC port, Valkey and Kvrocks, in short alternating rounds.
+//! Compares kv's Redis port with its gRPC port, Valkey and Kvrocks, in alternating rounds.
 //!
 //! Invariants: every RESP server gets the same keys and values from the same code.
 //!
@@ -17,11 +17,12 @@ use self::generator::RespTarget;
 use self::loads::{Command, LIST, LOADS, Load};
 use self::servers::{Peers, Servers};
 use crate::conditions::settle;
+use crate::flushes;
 use crate::measurements::footprint::pids;
 use crate::measurements::versus::{self, Rounds};
 use crate::ours::{Guard, KvCluster};
 use crate::record::{Redis, Sample, Served};
-use crate::shapes::{Keyspace, SHAPES, Shape};
+use crate::shapes::{Keyspace, READ_DURATION_MAX, SHAPES, Shape};
 
 /// The keyspace of Redis database 0.
 const KEYSPACE: &str = "redis0";
@@ -161,6 +162,10 @@ async fn measure_target(name: &str, load: &Load, target: &RespTarget, rounds: Ro
         Connection::open(target.addresses.first().context("there are servers")?).await?.ask(&["DEL", LIST]).await?;
     }
     settle().await?;
-    let report = generator::run(load, target, rounds, round).await?;
-    Ok(versus::print_sample(name, load.name, &report))
+    let writes = load.command != Command::Get;
+    let duration = if writes { rounds.duration } else { rounds.duration.min(READ_DURATION_MAX) };
+    let observed = flushes::observe(&target.pids, writes, rounds.warm_up, duration);
+    let (report, flushed_mib) =
+        tokio::join!(generator::run(load, target, Rounds { duration, ..rounds }, round), observed);
+    Ok(Sample { flushed_mib, ..versus::print_sample(name, load.name, &report?) })
 }

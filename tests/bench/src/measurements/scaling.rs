@@ -18,7 +18,7 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 
 use crate::measurements::footprint::{leaders, pids};
-use crate::measurements::versus::{Rounds, print_sample, turns};
+use crate::measurements::versus::{Rounds, run_round, turns};
 use crate::record::{Layout, LayoutSamples, LoadSamples, Scaling};
 use crate::shapes::{SHAPES, Shape};
 
@@ -118,9 +118,8 @@ impl System {
     }
 
     async fn measure(&mut self, load: &str, plan: Plan) -> Result<()> {
-        let report = kv_load::run(plan, slice::from_ref(&self.target), &pids(&self.cluster), |_, _| ()).await?;
-        let name = self.results.layout.to_string();
-        let sample = print_sample(&format!("{name:<19}"), load, &report);
+        let name = format!("{:<19}", self.results.layout.to_string());
+        let sample = run_round(&name, &shape(load)?, plan, slice::from_ref(&self.target), &pids(&self.cluster)).await?;
         self.results.loads.entry(load.to_owned()).or_default().push(sample);
         Ok(())
     }

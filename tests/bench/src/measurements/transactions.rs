@@ -15,24 +15,54 @@ use kv_tests::cluster::settings::Settings;
 use rand::RngExt as _;
 use tokio::task::JoinSet;
 
-use crate::record::{Transactions, rounded};
-use crate::smoke::Size;
+use crate::flushes;
+use crate::measurements::footprint::pids;
+use crate::measurements::versus::Rounds;
+use crate::record::{Sample, Transactions, median, rounded};
 
 const SHARDS: u32 = 8;
 /// Keys to choose from in each shard.
 const KEYS: usize = 1000;
 const VALUE: &str = "a value of thirty-two characters";
 const ACCOUNTS: u64 = 10;
-const WARM_UP: Size<Duration> = Size { full: Duration::from_millis(500), smoke: Duration::from_millis(100) };
-const DURATION: Size<Duration> = Size { full: Duration::from_secs(3), smoke: Duration::from_millis(400) };
 /// The delay between snapshots.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Every row, in the order of the page.
-pub(crate) async fn measure(lines: &[String]) -> Result<Vec<Transactions>> {
+/// The timing of every load, and the nodes that receive it.
+struct Setup {
+    rounds: Rounds,
+    pids: Vec<u32>,
+}
+
+/// Returns the medians of every row, in the order of the page.
+pub(crate) async fn measure(lines: &[String], rounds: Rounds) -> Result<Vec<Transactions>> {
+    let mut by_position: BTreeMap<usize, Vec<Transactions>> = BTreeMap::new();
+    for _ in 0..rounds.count {
+        for (position, row) in round(lines, rounds).await?.into_iter().enumerate() {
+            by_position.entry(position).or_default().push(row);
+        }
+    }
+    Ok(by_position.values().filter_map(|rows| medians(rows)).collect())
+}
+
+fn medians(rows: &[Transactions]) -> Option<Transactions> {
+    let of = |figure: fn(&Transactions) -> f64| median(rows.iter().map(figure));
+    Some(Transactions {
+        per_second: of(|row| row.per_second),
+        p50_us: of(|row| row.p50_us),
+        p99_us: of(|row| row.p99_us),
+        runs: of(|row| row.runs),
+        rounds: rows.iter().flat_map(|row| row.rounds.clone()).collect(),
+        ..rows.first()?.clone()
+    })
+}
+
+/// Runs every load once, on a new cluster.
+async fn round(lines: &[String], rounds: Rounds) -> Result<Vec<Transactions>> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(SHARDS) };
     let cluster = Cluster::start(settings).await?;
     let client = cluster.client().await?;
+    let setup = &Setup { rounds, pids: pids(&cluster) };
     let keys = keys(&client).await?;
     let mut rows = Vec::new();
     for clients in [1, 64] {
@@ -56,7 +86,7 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Vec<Transactions>> {
                     Ok(1)
                 }
             };
-            rows.push(run(what, clients, write).await?);
+            rows.push(run(setup, what, clients, write).await?);
         }
     }
     for clients in [3, 64] {
@@ -65,11 +95,11 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Vec<Transactions>> {
             let client = client.clone();
             async move { client.batch().put("hot/0", VALUE).put("hot/3", VALUE).await.map(|_| 1) }
         };
-        rows.push(run("the same two keys in two shards", clients, write).await?);
+        rows.push(run(setup, "the same two keys in two shards", clients, write).await?);
     }
     let bank = client.clone();
-    rows.push(run("payment between two of ten accounts", 64, move || pay(bank.clone())).await?);
-    rows.extend(snapshots(&client, &keys).await?);
+    rows.push(run(setup, "payment between two of ten accounts", 64, move || pay(bank.clone())).await?);
+    rows.extend(snapshots(setup, &client, &keys).await?);
     client.close().await;
     cluster.discard().await?;
     Ok(rows)
@@ -127,7 +157,7 @@ async fn pay(bank: Client) -> Result<u64, Error> {
 }
 
 /// Measures writers alone, writers with concurrent snapshots, and the snapshots themselves.
-async fn snapshots(client: &Client, keys: &Keys) -> Result<Vec<Transactions>> {
+async fn snapshots(setup: &Setup, client: &Client, keys: &Keys) -> Result<Vec<Transactions>> {
     let put = || {
         let client = client.clone();
         let keys = Arc::clone(keys);
@@ -142,29 +172,35 @@ async fn snapshots(client: &Client, keys: &Keys) -> Result<Vec<Transactions>> {
             }
         }
     };
-    let alone = run("put of one key", 256, put()).await?;
+    let alone = run(setup, "put of one key", 256, put()).await?;
     let taker = client.clone();
     let take = move || {
         let taker = taker.clone();
         async move { taker.snapshot().keep(Duration::from_secs(1)).await.map(|_| 1) }
     };
     let (writers, snapshots) = tokio::join!(
-        run("put of one key, during snapshots", 256, put()),
-        run_every(SNAPSHOT_INTERVAL, "snapshot of eight shards", 1, take)
+        run(setup, "put of one key, during snapshots", 256, put()),
+        run_every(setup, SNAPSHOT_INTERVAL, "snapshot of eight shards", 1, take)
     );
     Ok(vec![alone, writers?, snapshots?])
 }
 
 /// Runs `one` in a closed loop on each client. `one` returns its number of attempts.
-async fn run<F>(what: &str, clients: usize, one: impl Fn() -> F + Clone + Send + 'static) -> Result<Transactions>
+async fn run<F>(
+    setup: &Setup,
+    what: &str,
+    clients: usize,
+    one: impl Fn() -> F + Clone + Send + 'static,
+) -> Result<Transactions>
 where
     F: Future<Output = Result<u64, Error>> + Send,
 {
-    run_every(Duration::ZERO, what, clients, one).await
+    run_every(setup, Duration::ZERO, what, clients, one).await
 }
 
 /// Like [`run`], with a pause after each operation.
 async fn run_every<F>(
+    setup: &Setup,
     pause: Duration,
     what: &str,
     clients: usize,
@@ -174,14 +210,15 @@ where
     F: Future<Output = Result<u64, Error>> + Send,
 {
     eprintln!("  {what}, {clients} clients");
-    let begin = Instant::now() + WARM_UP.get();
+    let Rounds { warm_up, duration, .. } = setup.rounds;
+    let begin = Instant::now() + warm_up;
     let mut working = JoinSet::new();
     for _ in 0..clients {
         let one = one.clone();
         working.spawn(async move {
             let mut took = Vec::new();
             let mut runs = 0;
-            while begin.elapsed() < DURATION.get() {
+            while begin.elapsed() < duration {
                 let begun = Instant::now();
                 let ran = one().await?;
                 if begun >= begin {
@@ -195,6 +232,8 @@ where
             Ok::<_, Error>((took, runs))
         });
     }
+    // The only load with pauses takes snapshots.
+    let flushed_mib = flushes::observe(&setup.pids, pause.is_zero(), warm_up, duration).await;
     let mut took = Vec::new();
     let mut runs = 0;
     while let Some(done) = working.join_next().await {
@@ -206,13 +245,16 @@ where
     let at = |part: f64| took.get(((took.len() as f64 * part) as usize).min(took.len().saturating_sub(1)));
     let micros = |part| rounded(at(part).map_or(0.0, |took| took.as_secs_f64() * 1e6));
     let count = took.len().max(1) as f64;
+    let per_second = rounded(took.len() as f64 / duration.as_secs_f64());
+    let [p50_us, p99_us] = [0.5, 0.99].map(micros);
     let row = Transactions {
         what: what.to_owned(),
         clients,
-        per_second: rounded(took.len() as f64 / DURATION.get().as_secs_f64()),
-        p50_us: micros(0.5),
-        p99_us: micros(0.99),
+        per_second,
+        p50_us,
+        p99_us,
         runs: rounded(runs as f64 / count),
+        rounds: vec![Sample { per_second, p50_us, p99_us, flushed_mib, ..Sample::default() }],
     };
     eprintln!(
         "    {:.0}/s, median {:.0} us, p99 {:.0} us, runs {:.2}",

@@ -1,4 +1,4 @@
-//! Runs workloads on kv and etcd in short alternating rounds, so that background noise affects both equally.
+//! Runs workloads on kv and etcd in alternating rounds, so that background noise affects both equally.
 //!
 //! Not here: workload definitions (shapes), evaluating results (goals).
 
@@ -14,6 +14,7 @@ use kv_tests::servers::node::NodeProcess;
 use crate::awake::Awake;
 use crate::conditions::settle;
 use crate::etcd::{Etcd, Spread};
+use crate::flushes;
 use crate::ours::{Guard, KvCluster};
 use crate::record::{Sample, Versus, rate};
 use crate::shapes::{Keyspace, SPREAD_SHARDS, Shape};
@@ -127,8 +128,20 @@ pub(crate) async fn measure_kv(name: &str, ours: &KvCluster, shape: &Shape, plan
 
 async fn measure<T: Target>(system: &str, shape: &Shape, plan: Plan, targets: &[T], pids: &[u32]) -> Result<Sample> {
     settle().await?;
-    let report = kv_load::run(plan, targets, pids, |_, _| ()).await?;
-    Ok(print_sample(system, shape.name, &report))
+    run_round(system, shape, plan, targets, pids).await
+}
+
+/// Runs one round at once, and prints its sample.
+pub(crate) async fn run_round<T: Target>(
+    system: &str,
+    shape: &Shape,
+    plan: Plan,
+    targets: &[T],
+    pids: &[u32],
+) -> Result<Sample> {
+    let observed = flushes::observe(pids, !shape.only_reads(), plan.warm_up, plan.duration);
+    let (report, flushed_mib) = tokio::join!(kv_load::run(plan, targets, pids, |_, _| ()), observed);
+    Ok(Sample { flushed_mib, ..print_sample(system, shape.name, &report?) })
 }
 
 /// Prints a report's summary and returns it as a sample.

@@ -2,9 +2,10 @@
 //!
 //! Not here: measuring.
 
+use crate::markdown::range;
 use crate::measurements::scaling::{GET, MIXED, PUT};
 use crate::record::Served::{Grpc, Kvrocks, Replicated, Resp, Single};
-use crate::record::{Layout, Record, Sample, Scaling, Served, Versus, cpu_us, failures, median, most, whole};
+use crate::record::{Layout, Record, Sample, Scaling, Served, Versus, failures, median, most, whole};
 
 /// The memory budget that the test harness gives each node.
 const BUDGET_MIB: f64 = 512.0;
@@ -22,20 +23,32 @@ pub(crate) struct Goal {
 }
 
 /// A figure and the baseline that its goal refers to.
-#[derive(Clone, Copy)]
+#[derive(Default)]
 struct Comparison {
     figure: f64,
     baseline: f64,
     /// Failed operations, on either side.
     failed: u64,
+    /// The ratio in each round, if both sides were measured in the same rounds.
+    ratios: Vec<f64>,
 }
 
 impl Comparison {
+    fn of(subject: &[Sample], baseline: &[Sample], figure: &dyn Fn(&Sample) -> f64) -> Self {
+        Self {
+            figure: median(subject.iter().map(figure)),
+            baseline: median(baseline.iter().map(figure)),
+            failed: failures(subject) + failures(baseline),
+            ratios: subject.iter().zip(baseline).map(|(ours, theirs)| figure(ours) / figure(theirs)).collect(),
+        }
+    }
+
     /// Describes the ratio and both figures. A failed operation misses the goal.
     fn verdict(self, is_met: impl Fn(f64) -> bool) -> (String, bool) {
         let ratio = if self.baseline > 0.0 { self.figure / self.baseline } else { 0.0 };
         let show = |value: f64| if value < 100.0 { format!("{value:.1}") } else { whole(value) };
-        let text = format!("{ratio:.2} x ({} / {})", show(self.figure), show(self.baseline));
+        let mut text = format!("{ratio:.2} x ({} / {})", show(self.figure), show(self.baseline));
+        text.extend(range(&self.ratios, |ratio| format!("{ratio:.2}")).map(|range| format!(", rounds {range} x")));
         if self.failed == 0 { (text, is_met(ratio)) } else { (format!("{text}, {} failed", self.failed), false) }
     }
 }
@@ -130,13 +143,7 @@ fn row(what: &'static str, goal: &'static str, measured: Option<(String, bool)>)
 /// Compares kv's median with etcd's, if both were measured.
 fn with_etcd(record: &Record, shape: &str, figure: impl Fn(&Sample) -> f64) -> Option<Comparison> {
     let Versus { kv, etcd } = record.shapes.get(shape)?;
-    let ours = median(kv.iter().map(&figure));
-    let theirs = median(etcd.iter().map(&figure));
-    (ours > 0.0 && theirs > 0.0).then(|| Comparison {
-        figure: ours,
-        baseline: theirs,
-        failed: failures(kv) + failures(etcd),
-    })
+    Some(Comparison::of(kv, etcd, &figure)).filter(|found| found.figure > 0.0 && found.baseline > 0.0)
 }
 
 fn at_least(figure: f64, goal: f64) -> (String, bool) {
@@ -166,7 +173,8 @@ fn latency(
 fn group_commit(record: &Record) -> Goal {
     let limit = median(record.limits.get("rocksdb-64").into_iter().flatten().map(|limit| limit.per_second));
     let ours = record.shapes.get("put-256").map(|versus| median(versus.kv.iter().map(|sample| sample.per_second)));
-    let found = ours.filter(|_| limit > 0.0).map(|figure| Comparison { figure, baseline: limit, failed: 0 });
+    let found =
+        ours.filter(|_| limit > 0.0).map(|figure| Comparison { figure, baseline: limit, ..Comparison::default() });
     let measured = found.map(|found| found.verdict(|ratio| ratio >= 1.0 / 3.0));
     row("puts: throughput, 256 clients", "at least a third of RocksDB's with 64 threads", measured)
 }
@@ -193,7 +201,7 @@ fn gaps(record: &Record) -> Goal {
 
 /// Compares a time in microseconds with its baseline, if both were measured.
 fn relative(time_us: f64, baseline_us: f64, ratio_max: f64) -> Option<(String, bool)> {
-    let found = Comparison { figure: time_us, baseline: baseline_us, failed: 0 };
+    let found = Comparison { figure: time_us, baseline: baseline_us, ..Comparison::default() };
     (time_us > 0.0 && baseline_us > 0.0).then(|| found.verdict(|ratio| ratio <= ratio_max))
 }
 
@@ -201,8 +209,8 @@ fn relative(time_us: f64, baseline_us: f64, ratio_max: f64) -> Option<(String, b
 fn shard_cost(results: Option<&Scaling>, shards: u32, load: &str, ratio_max: f64) -> Option<(String, bool)> {
     let many = results?.samples(Layout::new(3, shards), load);
     let one = results?.samples(Layout::new(3, 1), load);
-    let found = Comparison { figure: cpu_us(many)?, baseline: cpu_us(one)?, failed: failures(many) + failures(one) };
-    Some(found.verdict(|ratio| ratio <= ratio_max))
+    let found = Comparison::of(many, one, &|sample| sample.nodes_us);
+    (found.figure > 0.0 && found.baseline > 0.0).then(|| found.verdict(|ratio| ratio <= ratio_max))
 }
 
 fn idle(what: &'static str, measured: Option<(String, bool)>) -> Goal {
@@ -289,13 +297,8 @@ fn large(record: &Record) -> Goal {
 /// Compares the Redis port's throughput with that of `other`, if both were measured.
 fn resp_throughput(record: &Record, load: &str, (other_load, other): (&str, Served)) -> Option<Comparison> {
     let redis = record.redis.as_ref()?;
-    let both = [redis.samples(load, Resp), redis.samples(other_load, other)];
-    if both.iter().any(|samples| samples.is_empty()) {
-        return None;
-    }
-    let [figure, baseline] = both.map(|samples| median(samples.iter().map(|sample| sample.per_second)));
-    let failed: u64 = both.into_iter().flatten().map(|sample| sample.failed).sum();
-    Some(Comparison { figure, baseline, failed })
+    let [ours, theirs] = [redis.samples(load, Resp), redis.samples(other_load, other)];
+    (!ours.is_empty() && !theirs.is_empty()).then(|| Comparison::of(ours, theirs, &|sample| sample.per_second))
 }
 
 fn redis_goal(record: &Record, &(title, load, baseline, ratio_min, goal): &RedisGoal) -> Goal {
@@ -351,7 +354,7 @@ mod tests {
         record.shapes.insert("put-256".to_owned(), Versus { kv, etcd });
         let found = goals(&record);
         assert_eq!(found[0].met, Some(true), "{found:?}");
-        assert_eq!(found[0].measured, "8.00 x (8,000 / 1,000)");
+        assert_eq!(found[0].measured, "8.00 x (8,000 / 1,000), rounds 8.00 to 8000.00 x");
         assert_eq!(found[1].met, Some(false), "{found:?}");
         assert_eq!(found[3].met, None);
         record.shapes.get_mut("put-256").unwrap().etcd.clear();

@@ -2,10 +2,10 @@
 //!
 //! Not here: comparisons between kv clusters (`scale_tables`), writing the pages (page).
 
-use crate::markdown::{header, line, tenth};
+use crate::markdown::{header, line, spread, spread_of, tenth};
 use crate::measurements::limits::LIMITS;
 use crate::measurements::redis::loads::LOADS;
-use crate::record::{Limit, Record, Redis, Sample, Served, cpu_us, median, rate, whole};
+use crate::record::{Limit, Record, Redis, Sample, Served, Transactions, cpu_us, median, whole};
 use crate::shapes::SHAPES;
 
 pub(crate) fn etcd(record: &Record) -> String {
@@ -16,8 +16,8 @@ pub(crate) fn etcd(record: &Record) -> String {
         let [kv, etcd] = both(|sample| sample.keys_per_second);
         let cells = [
             shape.title.to_owned(),
-            whole(kv),
-            whole(etcd),
+            spread_of(&versus.kv, |sample| sample.keys_per_second),
+            spread_of(&versus.etcd, |sample| sample.keys_per_second),
             if etcd > 0.0 { format!("{:.1} x", kv / etcd) } else { String::new() },
             both(|sample| sample.p50_us).map(whole).join(" / "),
             both(|sample| sample.p99_us).map(whole).join(" / "),
@@ -39,7 +39,7 @@ pub(crate) fn redis(results: &Redis) -> String {
         let cpu: Vec<_> = pair().map(|samples| tenth(cpu_us(samples).unwrap_or_default())).collect();
         let systems = [Served::Resp, Served::Single, Served::Replicated, Served::Kvrocks];
         let mut cells = vec![load.title.to_owned()];
-        cells.extend(systems.map(|served| whole(rate(samples(served)).unwrap_or_default())));
+        cells.extend(systems.map(|served| spread_of(samples(served), |sample| sample.keys_per_second)));
         cells.extend([p99.join(" / "), cpu.join(" / ")]);
         line(&mut text, &cells);
     }
@@ -50,11 +50,21 @@ pub(crate) fn transactions(record: &Record) -> String {
     let mut text = header(1, &["load", "clients", "/s", "p50", "p99", "attempts per commit"]);
     for row in &record.transactions {
         let mut cells = vec![row.what.clone(), row.clients.to_string()];
-        cells.extend([row.per_second, row.p50_us, row.p99_us].map(whole));
+        cells.push(spread(&transaction_rates(row), whole));
+        cells.extend([row.p50_us, row.p99_us].map(whole));
         cells.push(tenth(row.runs));
         line(&mut text, &cells);
     }
     text
+}
+
+/// Returns the throughput of each round. Results that were saved without rounds had one.
+pub(crate) fn transaction_rates(load: &Transactions) -> Vec<f64> {
+    if load.rounds.is_empty() {
+        vec![load.per_second]
+    } else {
+        load.rounds.iter().map(|round| round.per_second).collect()
+    }
 }
 
 /// Returns the latency of puts without and with each kind of background work.
@@ -109,7 +119,8 @@ pub(crate) fn limits(record: &Record) -> String {
     for (name, title) in LIMITS {
         let Some(limits) = record.limits.get(name) else { continue };
         let of = |figure: fn(&Limit) -> f64| whole(median(limits.iter().map(figure)));
-        line(&mut text, &[title, &of(|limit| limit.per_second), &of(|limit| limit.p50_us), &of(|limit| limit.p99_us)]);
+        let rates: Vec<f64> = limits.iter().map(|limit| limit.per_second).collect();
+        line(&mut text, &[title, &spread(&rates, whole), &of(|limit| limit.p50_us), &of(|limit| limit.p99_us)]);
     }
     text
 }

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result};
 use crate::markdown::{header, line};
 use crate::measurements::{capacity, large_data_report, large_report, overload_report};
 use crate::pages::goals::goals;
-use crate::pages::{connection_tables, load_tables, plot, scale_tables, sizing, summary};
+use crate::pages::{connection_tables, etcd_summary, load_tables, plot, scale_tables, sizing, summary};
 use crate::record::Record;
 
 const END: &str = "<!-- end of figures -->";
@@ -47,6 +47,7 @@ fn blocks(record: &Record) -> Vec<(&'static str, &'static str, String)> {
     let background = ["splits", "backups", "expiry", "watches"];
     vec![
         block("../README.md", "headline", &[], summary::headline(record)),
+        block("../README.md", "etcd API", &[], etcd_summary::headline(record)),
         block("../README.md", "largest size", &[], large_report::largest_size(record)),
         block(PERFORMANCE, "build", &[], Some(summary::build(record))),
         benchmark(PERFORMANCE, "etcd", Some(load_tables::etcd(record))),

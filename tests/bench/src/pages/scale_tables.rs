@@ -2,10 +2,10 @@
 //!
 //! Not here: computed figures (sizing), writing the page (page).
 
-use crate::markdown::{header, line, tenth};
+use crate::markdown::{header, line, spread, spread_of, tenth};
 use crate::measurements::on_disk::LOADS;
 use crate::measurements::scaling::{GET, MIXED, PUT};
-use crate::record::{LoadSamples, OnDisk, Sample, Scaling, cpu_us, failures, median, most, rate, whole};
+use crate::record::{LoadSamples, OnDisk, Sample, Scaling, failures, median, most, whole};
 
 pub(crate) fn scaling(results: &Scaling) -> String {
     let clusters: Vec<_> = results.kv.iter().map(|one| (one.layout.to_string(), one.loads.clone())).collect();
@@ -21,14 +21,16 @@ fn comparison(clusters: &[(String, LoadSamples)], loads: [(&str, &str); 3]) -> S
     let titles = loads.map(|(_, title)| [title, "CPU"]);
     let mut text = header(1, &[["cluster"].as_slice(), titles.as_flattened()].concat());
     for (index, (title, samples)) in clusters.iter().enumerate() {
-        let cell = |load: &str, figure: fn(&[Sample]) -> Option<f64>, show: fn(f64) -> String| {
-            let value = figure(samples.get(load)?)?;
-            let baseline = figure(clusters.first()?.1.get(load)?)?;
-            Some(if index == 0 { show(value) } else { format!("{} ({:.2} x)", show(value), value / baseline) })
+        let cell = |load: &str, figure: fn(&Sample) -> f64, show: fn(f64) -> String| {
+            let rounds: Vec<f64> = samples.get(load)?.iter().map(figure).collect();
+            let ratio = median(rounds.iter().copied()) / median(clusters.first()?.1.get(load)?.iter().map(figure));
+            let figures = spread(&rounds, show);
+            Some(if index == 0 { figures } else { format!("{figures}, {ratio:.2} x") })
         };
         let mut cells = vec![title.clone()];
         for (load, _) in loads {
-            cells.extend([cell(load, rate, whole), cell(load, cpu_us, tenth)].map(Option::unwrap_or_default));
+            cells.push(cell(load, |sample| sample.keys_per_second, whole).unwrap_or_default());
+            cells.push(cell(load, |sample| sample.nodes_us, tenth).unwrap_or_default());
         }
         line(&mut text, &cells);
     }
@@ -69,7 +71,7 @@ fn sample_cells(samples: &[Sample]) -> [String; 6] {
     let costs: Vec<f64> = samples.iter().map(|sample| sample.nodes_us).collect();
     let least = costs.iter().copied().reduce(f64::min).unwrap_or_default();
     [
-        whole(of(|sample| sample.per_second)),
+        spread_of(samples, |sample| sample.per_second),
         whole(of(|sample| sample.p50_us)),
         whole(of(|sample| sample.p99_us)),
         tenth(of(|sample| sample.nodes_us)),
@@ -93,10 +95,10 @@ mod tests {
             .map(|(shards, loads)| LayoutSamples { layout: Layout::new(3, shards), loads });
         let text = scaling(&Scaling { kv: kv.into() });
         assert!(text.contains("| 3 nodes, 1 shard | 60,000 | 18.0 |"), "{text}");
-        assert!(text.contains("| 3 nodes, 8 shards | 45,000 (0.75 x) | 27.0 (1.50 x) |"), "{text}");
+        assert!(text.contains("| 3 nodes, 8 shards | 45,000, 0.75 x | 27.0, 1.50 x |"), "{text}");
         let text =
             security(&[("insecure".to_owned(), puts(50_000.0, 20.0)), ("secure".to_owned(), puts(40_000.0, 25.0))]);
         assert!(text.contains("| insecure | 50,000 | 20.0 |"), "{text}");
-        assert!(text.contains("| secure | 40,000 (0.80 x) | 25.0 (1.25 x) |"), "{text}");
+        assert!(text.contains("| secure | 40,000, 0.80 x | 25.0, 1.25 x |"), "{text}");
     }
 }

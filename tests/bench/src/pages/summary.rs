@@ -4,8 +4,9 @@
 
 use crate::benchmarks::is_standalone;
 use crate::machine::Machine;
-use crate::markdown::{header, line};
+use crate::markdown::{header, line, spread, spread_of};
 use crate::measurements::scaling::{GET, PUT};
+use crate::pages::load_tables::transaction_rates;
 use crate::record::{Conditions, Layout, Record, Run, Sample, Served, median, rate, whole};
 
 const MIXED_BUILDS: &str =
@@ -22,12 +23,12 @@ const INSECURE: usize = 0;
 const SECURE: usize = 1;
 const ENCRYPTED: usize = 2;
 
-/// A row of the README's second table: two throughputs from the same benchmark, each `None` if it was not measured.
+/// A row of the README's second table: the rounds of two loads of one benchmark, each `None` if it was not measured.
 struct Cost {
     load: String,
     compared_with: String,
-    per_second: Option<f64>,
-    baseline: Option<f64>,
+    per_second: Option<Vec<f64>>,
+    baseline: Option<Vec<f64>>,
 }
 
 fn shared_runs(record: &Record) -> impl Iterator<Item = &Run> {
@@ -82,6 +83,13 @@ pub(crate) fn caption(record: &Record, benchmarks: &[&str], page_names_build: bo
         let mut facts = vec![format!("`{}`", run.benchmark)];
         let rounds = run.rounds.filter(|(count, _)| *count > 1);
         facts.extend(rounds.map(|(count, seconds)| format!("{count} rounds of {seconds} s")));
+        if rounds.is_none() {
+            facts.push("one run".to_owned());
+        }
+        if !run.flushed_mib.is_empty() {
+            let flushing = run.flushed_mib.iter().filter(|mib| **mib > 0.0).count();
+            facts.push(format!("with flushes in {flushing} of kv's {} write rounds", run.flushed_mib.len()));
+        }
         if !run.etcd.is_empty() {
             facts.push(format!("etcd {}", run.etcd));
         }
@@ -110,7 +118,7 @@ pub(crate) fn headline(record: &Record) -> Option<String> {
     let mut text = header(1, &["", "kv", &format!("etcd {}", run.etcd)]);
     let mut row = |title: &str, shape: &str, figure: fn(&Sample) -> f64| {
         if let Some(versus) = record.shapes.get(shape) {
-            let [kv, etcd] = [&versus.kv, &versus.etcd].map(|samples| whole(median(samples.iter().map(figure))));
+            let [kv, etcd] = [&versus.kv, &versus.etcd].map(|samples| spread_of(samples, figure));
             line(&mut text, &[title, &kv, &etcd]);
         }
     };
@@ -130,9 +138,9 @@ fn costs(record: &Record) -> String {
     let all = [shards(record), security(record), transactions(record), redis(record)];
     let mut rows = String::new();
     for cost in all.into_iter().flatten() {
-        let Some((per_second, baseline)) = cost.per_second.zip(cost.baseline) else { continue };
-        let ratio = format!("{:.2}", per_second / baseline);
-        line(&mut rows, &[cost.load, cost.compared_with, whole(per_second), whole(baseline), ratio]);
+        let Some((rounds, baseline)) = cost.per_second.zip(cost.baseline) else { continue };
+        let ratio = format!("{:.2}", median(rounds.iter().copied()) / median(baseline.iter().copied()));
+        line(&mut rows, &[cost.load, cost.compared_with, spread(&rounds, whole), spread(&baseline, whole), ratio]);
     }
     if rows.is_empty() {
         return rows;
@@ -160,8 +168,12 @@ fn replicas_note(record: &Record) -> Option<String> {
     ))
 }
 
+fn rates(samples: &[Sample]) -> Option<Vec<f64>> {
+    (!samples.is_empty()).then(|| samples.iter().map(|sample| sample.keys_per_second).collect())
+}
+
 fn shards(record: &Record) -> Vec<Cost> {
-    let puts = |shards| rate(record.shards.as_ref()?.samples(Layout::new(3, shards), PUT));
+    let puts = |shards| rates(record.shards.as_ref()?.samples(Layout::new(3, shards), PUT));
     let cost = |shards| Cost {
         load: format!("Puts on {shards} shards"),
         compared_with: "1 shard".to_owned(),
@@ -176,7 +188,7 @@ fn security_puts(record: &Record, cluster: usize) -> Option<&[Sample]> {
 }
 
 fn security(record: &Record) -> Vec<Cost> {
-    let puts = |cluster: usize| rate(security_puts(record, cluster)?);
+    let puts = |cluster: usize| rates(security_puts(record, cluster)?);
     let cost = |(cluster, features): (usize, &str)| Cost {
         load: format!("Puts with {features}"),
         compared_with: "no security".to_owned(),
@@ -189,7 +201,7 @@ fn security(record: &Record) -> Vec<Cost> {
 fn transactions(record: &Record) -> Vec<Cost> {
     let per_second = |what: &str| {
         let load = record.transactions.iter().find(|load| load.what == what && load.clients == 64)?;
-        Some(load.per_second)
+        Some(transaction_rates(load))
     };
     let cost = |(load, what): (&str, &str)| Cost {
         load: format!("{load}, 64 clients"),
@@ -209,8 +221,8 @@ fn redis(record: &Record) -> Vec<Cost> {
     let cost = |(load, command): (&str, &str)| Cost {
         load: format!("Redis {command}"),
         compared_with: format!("unreplicated {}", redis.version),
-        per_second: rate(redis.samples(load, Served::Resp)),
-        baseline: rate(redis.samples(load, Served::Single)),
+        per_second: rates(redis.samples(load, Served::Resp)),
+        baseline: rates(redis.samples(load, Served::Single)),
     };
     [("set-256", "SET"), ("get-256", "GET"), ("zadd-256", "ZADD")].map(cost).into()
 }
@@ -260,9 +272,10 @@ mod tests {
         assert!(build(&record).contains("`aaa`"));
         assert_eq!(caption(&record, &["redis"], true), "Measured by `redis`, 3 rounds of 1.5 s.");
         assert!(caption(&record, &["dev"], false).contains("`bbb`"));
-        record.runs.push(Run { failed: 7, ..run("shards", "ccc") });
+        record.runs.push(Run { failed: 7, flushed_mib: vec![3.0, 0.0, 0.5], ..run("shards", "ccc") });
         assert!(build(&record).starts_with(MIXED_BUILDS));
         assert!(caption(&record, &["redis"], true).contains("`aaa`"));
         assert!(caption(&record, &["shards"], true).contains("7 operations failed"));
+        assert!(caption(&record, &["shards"], true).contains("flushes in 2 of kv's 3 write rounds"));
     }
 }

@@ -35,24 +35,29 @@ pub(super) async fn large_store(setup: &Setup<'_>) -> Result<String> {
     let empty = System::start_kv("empty store", budgeted_settings(setup), DEFAULT_RETENTION).await?;
     let pair = Pair { subject, baseline: Some(empty) };
     let puts = setup.series(&pair, &format!("{shape} -rate {write_rate} put")).await?;
-    let list = match setup.run(&pair.subject, &format!("{shape} -duration 0 list")).await {
-        Ok(list) => format!("A final list verified every object in {} s.", number(list.seconds)),
-        Err(_) => "**A final list of all objects failed, so they are not verified.**".to_owned(),
-    };
+    let verified = setup.run(&pair.subject, &format!("{shape} verify")).await?;
+    let mut counts = Series::default();
+    while (counts.subject.len() as u64) < setup.rounds.count && counts.subject.iter().all(|count| count.errors == 0.0) {
+        counts.subject.push(setup.run(&pair.subject, &format!("{shape} count")).await?);
+    }
+    let count_seconds: Vec<f64> =
+        counts.subject.iter().filter(|count| count.errors == 0.0).map(|count| count.seconds).collect();
 
     let mut table = pair.table();
     table.row("peak memory of a node, MiB", &[pair.subject.peak_mib()?], &[], Some(AtMost(store_budget_mib.into())));
     table.row("disk use of a node, MiB", &[pair.subject.disk_mib()], &[], None);
     table.compare("put: p50, ms", &puts, |round| round.p50_ms, None);
     table.compare("put: p99, ms", &puts, |round| round.p99_ms, Some(RatioAtMost(2.0)));
-    table.failures(&[puts]);
+    table.row("verifying all objects by key ranges, s", &[verified.seconds], &[], None);
+    table.row("counting all objects, s", &count_seconds, &[], None);
+    table.failures(&[puts, counts]);
     pair.stop().await?;
     let [objects, gib, budget, seconds, retries] =
         [objects.into(), f64::from(store_mib) / 1024.0, store_budget_mib.into(), fill.seconds, fill.errors].map(number);
     Ok(format!(
         "{gib} GiB in {objects} objects of 4 KiB, on three replicas with a `memory_budget` of {budget} MiB each. Of \
         each value, {random_percent} % is random and the rest is zeros. Filling took {seconds} s, with {retries} \
-        retries. The rounds have {write_rate} puts per second. {list}\n\n{}",
+        retries. The rounds have {write_rate} puts per second.\n\n{}",
         table.text
     ))
 }

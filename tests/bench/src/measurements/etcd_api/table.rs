@@ -1,7 +1,7 @@
 //! A table that compares figures with a baseline, shows the spread of their rounds, and evaluates goals.
 
 use super::generator::LoadResult;
-use crate::markdown::{header, line};
+use crate::markdown::{header, line, spread};
 use crate::record::{median, most, whole};
 
 const NOT_MEASURED: &str = "not measured";
@@ -44,7 +44,7 @@ impl Table {
         };
         let result = result.filter(|_| !subject.is_empty()).unwrap_or(NOT_MEASURED);
         let ratio = ratio.map(|ratio| format!("{ratio:.2} x")).unwrap_or_default();
-        line(&mut self.text, &[title, &spread(subject), &spread(baseline), &ratio, &goal, result]);
+        line(&mut self.text, &[title, &spread(subject, number), &spread(baseline, number), &ratio, &goal, result]);
     }
 
     /// Adds a row with one figure of a workload.
@@ -71,18 +71,6 @@ pub(super) fn number(figure: f64) -> String {
         _ if figure.fract() == 0.0 => format!("{figure:.0}"),
         10.0.. => format!("{figure:.1}"),
         _ => format!("{figure:.2}"),
-    }
-}
-
-/// Formats the median, the minimum and the maximum.
-fn spread(rounds: &[f64]) -> String {
-    match rounds {
-        [] => String::new(),
-        [only] => number(*only),
-        _ => {
-            let least = rounds.iter().copied().fold(f64::INFINITY, f64::min);
-            format!("{} ({} to {})", number(median(rounds.iter().copied())), number(least), number(most(rounds)))
-        }
     }
 }
 
