@@ -3,6 +3,8 @@
 //! Each round loads a new range, deletes all but its ends, and writes one deleted key again. There is one writer, so
 //! every scan must match a model exactly, also after the heal. The keyspace has no retention, which tombstones require.
 //!
+//! Another process overwrites a register with values so large that flow control rejects them during a backlog.
+//!
 //! Invariants: a range is abandoned after a failed call, because that call may still take effect.
 //!
 //! Not here: small range deletions, which are atomic (the shared workload `ranges`).
@@ -13,16 +15,18 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures::TryStreamExt as _;
+use kv_checkers::history::{Call, Mode};
 use kv_client::Keyspace;
 use kv_client::admin::pb::{CreateKeyspaceRequest, KeyspaceKind};
 use kv_client::latest::bulk::{Limiter, SortedWriter};
 use kv_proto::levels::RANGE_CALLS;
 use kv_workloads::calls::text;
+use kv_workloads::client::RecordingClient;
 use kv_workloads::context::{Context, Judgement, tolerate};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-use crate::environment::connect;
+use crate::environment::{REQUEST_TIMEOUT, connect};
 use crate::plan::BULK;
 use crate::world::World;
 
@@ -32,11 +36,15 @@ const KEYS: Range<usize> = 30..90;
 const BATCH_KEYS: Range<usize> = 10..40;
 const VALUE_BYTES: usize = 100;
 /// Outlasts most faults, so that retried writes are judged.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
+const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 /// The calls of a round that its scans check: the load, the deletion and the put.
 const ROUND_OPERATIONS: usize = 3;
 /// The most rounds after the heal, if the faults have prevented an ingestion or a tombstone.
 const EXTRA_ROUNDS_MAX: usize = 6;
+
+const REGISTER: &str = "bulk/register";
+/// At the lowest write rate, this takes longer than an attempt may wait.
+const REGISTER_BYTES: usize = 3_000;
 
 type Model = BTreeMap<String, String>;
 
@@ -50,12 +58,33 @@ struct Loader {
 }
 
 pub(super) async fn run(context: Context, world: World) -> Result<Judgement> {
+    let client = RecordingClient::new(&context, connect(&world)?.keyspace(world.plan.keyspace()));
+    let (rounds, ()) = tokio::join!(run_rounds(&context, &world), overwrite(&client));
+    let mut judgement = client.judge().await;
+    judgement.operations += rounds? * ROUND_OPERATIONS;
+    Ok(judgement)
+}
+
+async fn overwrite(client: &RecordingClient) {
+    let process = 1;
+    let mut rng = client.context.rng(process);
+    while client.context.pace(&mut rng).await {
+        let value = format!("{:.<REGISTER_BYTES$}", client.value());
+        client.call(process, Call::Write { key: REGISTER.to_owned(), value }).await;
+        client.read(process, REGISTER.to_owned(), Mode::Linearizable).await;
+    }
+}
+
+/// Returns the number of completed rounds.
+async fn run_rounds(context: &Context, world: &World) -> Result<usize> {
     context.await_level(RANGE_CALLS).await;
-    let keyspace = create_keyspace(&context, &world).await?;
+    let keyspace = create_keyspace(context, world).await?;
     let mut loader =
         Loader { context: context.clone(), keyspace, rng: context.rng(0), rounds: 0, completed: BTreeMap::new() };
     while context.pace(&mut loader.rng).await {
-        loader.attempt_round().await?;
+        // Flow control rejects a write only if a backlog outlasts half of its attempt.
+        let timeout = if loader.rng.random_bool(0.5) { REQUEST_TIMEOUT } else { LONG_TIMEOUT };
+        loader.attempt_round(timeout).await?;
     }
     context.healed().await;
     let rounds_max = loader.rounds + EXTRA_ROUNDS_MAX;
@@ -63,12 +92,12 @@ pub(super) async fn run(context: Context, world: World) -> Result<Judgement> {
     while loader.completed.is_empty() || !has_taken("ingested_files") || !has_taken("range_tombstones") {
         ensure!(loader.rounds < rounds_max, "no complete round, ingested file or range tombstone, even without faults");
         context.back_off().await;
-        loader.attempt_round().await?;
+        loader.attempt_round(LONG_TIMEOUT).await?;
     }
     for (prefix, model) in &loader.completed {
         loader.check(prefix, model, "the heal").await?;
     }
-    Ok(Judgement { operations: loader.completed.len() * ROUND_OPERATIONS, ..Judgement::default() })
+    Ok(loader.completed.len())
 }
 
 async fn create_keyspace(context: &Context, world: &World) -> Result<Keyspace> {
@@ -86,40 +115,40 @@ async fn create_keyspace(context: &Context, world: &World) -> Result<Keyspace> {
 }
 
 impl Loader {
-    async fn attempt_round(&mut self) -> Result<()> {
+    async fn attempt_round(&mut self, timeout: Duration) -> Result<()> {
         self.rounds += 1;
         let prefix = format!("{:04}/", self.rounds);
-        match self.round(&prefix).await {
+        match self.round(&prefix, timeout).await {
             Ok(model) => _ = self.completed.insert(prefix, model),
             Err(error) => tolerate(error.downcast()?)?,
         }
         Ok(())
     }
 
-    async fn round(&mut self, prefix: &str) -> Result<Model> {
+    async fn round(&mut self, prefix: &str, timeout: Duration) -> Result<Model> {
         let key = |number: usize| format!("{prefix}{number:02}");
         let last = self.rng.random_range(KEYS);
         let middle = key(self.rng.random_range(1..last));
         self.context.offer_split_key(&self.keyspace, &middle);
         let mut model: Model = (0..=last).map(|number| (key(number), format!("{number:.<VALUE_BYTES$}"))).collect();
-        self.load(&model).await?;
+        self.load(&model, timeout).await?;
         // Otherwise the deletion finds rows that are not ingested yet.
         if self.rng.random_bool(0.7) {
             self.check(prefix, &model, "the load").await?;
         }
         let deleted = key(1)..key(last);
-        let deletion = self.keyspace.delete_range(&deleted.start, &deleted.end).timeout(WRITE_TIMEOUT);
+        let deletion = self.keyspace.delete_range(&deleted.start, &deleted.end).timeout(timeout);
         deletion.await.map_err(kv_client::Error::from)?;
         model.retain(|key, _| !deleted.contains(key));
-        self.keyspace.put(&middle, "again").timeout(WRITE_TIMEOUT).await?;
+        self.keyspace.put(&middle, "again").timeout(timeout).await?;
         model.insert(middle, "again".to_owned());
         self.check(prefix, &model, "the deletion").await?;
         Ok(model)
     }
 
     /// Writes the keys as an import or a restore does.
-    async fn load(&mut self, model: &Model) -> Result<()> {
-        let writer = SortedWriter::new(Limiter::new(WRITE_TIMEOUT), self.keyspace.clone());
+    async fn load(&mut self, model: &Model, timeout: Duration) -> Result<()> {
+        let writer = SortedWriter::new(Limiter::new(timeout), self.keyspace.clone());
         for group in Vec::from_iter(model).chunks(self.rng.random_range(BATCH_KEYS)) {
             let write = writer.write(
                 group,
