@@ -88,7 +88,7 @@ impl PacedRun {
             let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
             let (outcome, error) = match result {
                 Ok(outcome) => (Ok(outcome), None),
-                Err(status) if is_connection_refused(&status) => (Ok(Outcome::NotApplied), Some(status)),
+                Err(status) if was_never_sent(&status) => (Ok(Outcome::NotApplied), Some(status)),
                 Err(status) => (outcome_of_error(&status), Some(status)),
             };
             self.run.record(invoke, request.clone(), outcome.as_ref().map_or(Outcome::Unknown, Clone::clone));
@@ -191,8 +191,11 @@ fn is_repeatable(request: &Request) -> bool {
     txn.success.iter().chain(&txn.failure).all(|operation| matches!(operation.request, Some(Step::RequestRange(_))))
 }
 
-fn is_connection_refused(status: &Status) -> bool {
-    let mut causes = successors(status.source(), |cause| (*cause).source());
-    causes
-        .any(|cause| cause.downcast_ref().is_some_and(|error: &io::Error| error.kind() == ErrorKind::ConnectionRefused))
+/// Recognises a refused connection, and a request that hyper cancelled in its queue because the connection was closing.
+/// Go's gRPC client repeats both by itself.
+fn was_never_sent(status: &Status) -> bool {
+    successors(status.source(), |cause| (*cause).source()).any(|cause| {
+        cause.downcast_ref().is_some_and(|error: &io::Error| error.kind() == ErrorKind::ConnectionRefused)
+            || cause.to_string() == "operation was canceled"
+    })
 }
