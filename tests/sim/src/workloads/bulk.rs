@@ -1,7 +1,7 @@
 //! Sorted loads that replicas ingest as files, and range deletions that become range tombstones.
 //!
 //! Each round loads a new range, deletes all but its ends, and writes one deleted key again. There is one writer, so
-//! every scan must match a model exactly, also after the heal. The keyspace has no retention, which tombstones require.
+//! every scan must match a model exactly, also after the heal. Tombstones require a keyspace without retention.
 //!
 //! Another process overwrites a register with values so large that flow control rejects them during a backlog.
 //!
@@ -39,8 +39,9 @@ const VALUE_BYTES: usize = 100;
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 /// The calls of a round that its scans check: the load, the deletion and the put.
 const ROUND_OPERATIONS: usize = 3;
-/// The most rounds after the heal, if the faults have prevented an ingestion or a tombstone.
-const EXTRA_ROUNDS_MAX: usize = 6;
+/// The most rounds after the heal, if the faults have prevented an ingestion or a tombstone. A round with small
+/// batches may ingest nothing, so a few rounds could fail by chance.
+const EXTRA_ROUNDS_MAX: usize = 30;
 
 const REGISTER: &str = "bulk/register";
 /// At the lowest write rate, this takes longer than an attempt may wait.
