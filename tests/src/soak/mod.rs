@@ -90,6 +90,11 @@ pub async fn run(soak: &Soak) -> Result<()> {
     }
     monitor.save()?.iter().for_each(|run| println!("{run}"));
     ensure!(tally.is_clean(), "the soak failed: {tally}");
+    let summary = tally.summary("soak");
+    for checker in ["etcd_responses", "etcd_events", "etcd_expiries"] {
+        let judged = summary.pointer(&format!("/judged/{checker}")).and_then(Value::as_u64);
+        ensure!(judged > Some(0), "the soak judged no {checker}");
+    }
     Ok(())
 }
 
