@@ -422,6 +422,7 @@ impl Shared {
 
     pub(super) fn count_log_bytes(&self, bytes: usize) {
         self.log_bytes.fetch_add(u64::try_from(bytes).unwrap_or(0), Ordering::Relaxed);
+        self.signal_burst();
     }
 
     pub(super) fn log_bytes(&self) -> u64 {

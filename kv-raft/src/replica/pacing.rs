@@ -84,6 +84,10 @@ pub(super) struct Pacer {
     waiting: Notify,
     /// The count of logged and copied bytes from which large appends are refused, or 0 if they are not.
     pub(super) refuse_from: AtomicU64,
+    /// The count of logged and copied bytes from which the backlog is measured without waiting for the interval.
+    burst_from: AtomicU64,
+    /// Signals that writes have reached `burst_from`.
+    burst: Notify,
 }
 
 /// Removes a write from its queue when its request ends.
@@ -111,6 +115,13 @@ impl Shared {
     /// Returns the bytes that this node has logged, and those that its commands have copied.
     fn written_bytes(&self) -> u64 {
         self.log_bytes() + self.data.copied_bytes()
+    }
+
+    /// Has the backlog measured now if much was written. A burst can fill all memtables within one [`MEASURE_INTERVAL`].
+    pub(super) fn signal_burst(&self) {
+        if self.written_bytes() >= self.pacer.burst_from.load(Ordering::Relaxed) {
+            self.pacer.burst.notify_one();
+        }
     }
 
     /// Fails if this node must not take an append of `bytes` for a data shard. It catches up once it has recovered.
@@ -231,7 +242,15 @@ pub(super) async fn measure(shared: Arc<Shared>) {
     let mut pressure = Pressure::default();
     let (mut measured_bytes, mut measured_at) = (0, Instant::now());
     let mut ticks = ticks::interval(MEASURE_INTERVAL);
-    while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
+    loop {
+        let burst_bytes = (shared.data.flush_bytes() / 2).max(MEASURE_BYTES);
+        shared.pacer.burst_from.store(measured_bytes + burst_bytes, Ordering::Relaxed);
+        tokio::select! {
+            biased;
+            () = shared.cancel.cancelled() => return,
+            _ = ticks.tick() => {}
+            () = shared.pacer.burst.notified() => {}
+        }
         let written = shared.written_bytes() - measured_bytes;
         let may_have_changed = written > 0 || controller.is_busy() || warning.is_active;
         let is_due = may_have_changed && measured_at.elapsed() >= LIGHT_MEASURE_INTERVAL;

@@ -41,6 +41,29 @@ async fn a_paced_write_waits_until_its_deadline_or_until_the_rate_admits_it() {
     end(context, replica).await;
 }
 
+#[tokio::test]
+async fn a_burst_of_writes_is_measured_before_the_next_interval() {
+    let directory = tempfile::tempdir().unwrap();
+    let engines = engines(directory.path());
+    let context = context(&engines, &Timing::default());
+    let replica = start(&context).await;
+    // The paused clock stands still while this task keeps yielding, so at most one tick is still due.
+    tokio::time::pause();
+    let began = std::time::Instant::now();
+    for _ in 0..5 {
+        // A measurement finds no backlog, and so lifts these rates.
+        context.transport().set_write_rates(WriteRates::from_wire([1; 2]));
+        assert!(replica.is_paced(WriteClass::Regular));
+        replica.context.count_log_bytes(usize::try_from(engines.1.flush_bytes()).unwrap());
+        while replica.is_paced(WriteClass::Regular) {
+            assert!(began.elapsed() < HANG_TIMEOUT, "the backlog was not measured");
+            tokio::task::yield_now().await;
+        }
+    }
+    tokio::time::resume();
+    end(context, replica).await;
+}
+
 /// Sends the follower entry `index`, with this operation, while its limit on written bytes is `refuse_from`.
 async fn append_at_limit(
     follower: &Arc<Replica>,
