@@ -50,12 +50,13 @@ async fn a_burst_of_writes_is_measured_before_the_next_interval() {
     // The paused clock stands still while this task keeps yielding, so at most one tick is still due.
     tokio::time::pause();
     let began = std::time::Instant::now();
+    let is_limited = || context.transport().write_rates(NodeId(1)).unwrap().regular.is_some();
     for _ in 0..5 {
         // A measurement finds no backlog, and so lifts these rates.
         context.transport().set_write_rates(WriteRates::from_wire([1; 2]));
-        assert!(replica.is_paced(WriteClass::Regular));
+        assert!(is_limited());
         replica.context.count_log_bytes(usize::try_from(engines.1.flush_bytes()).unwrap());
-        while replica.is_paced(WriteClass::Regular) {
+        while is_limited() {
             assert!(began.elapsed() < HANG_TIMEOUT, "the backlog was not measured");
             tokio::task::yield_now().await;
         }
