@@ -117,7 +117,7 @@ impl Shared {
         self.log_bytes() + self.data.copied_bytes()
     }
 
-    /// Has the backlog measured now if much was written. A burst can fill all memtables within one [`MEASURE_INTERVAL`].
+    /// Triggers an early measurement of the backlog, because a burst can fill all memtables within [`MEASURE_INTERVAL`].
     pub(super) fn signal_burst(&self) {
         if self.written_bytes() >= self.pacer.burst_from.load(Ordering::Relaxed) {
             self.pacer.burst.notify_one();

@@ -16,7 +16,7 @@ use super::shard::{CallError, EtcdShard};
 use super::timestamps::JournalCursor;
 use crate::command::Versioned;
 use crate::data_engine::read::ReadView;
-use crate::data_engine::scan::{ScanAction, ScanEntry, ScanSpec, ScanWork};
+use crate::data_engine::scan::{ScanAction, ScanEntry, ScanPage, ScanSpec, ScanWork};
 
 /// A page ends once its keys and values reach this size.
 const PAGE_BYTES: usize = 1 << 20;
@@ -61,6 +61,16 @@ impl ReadView {
     pub(crate) fn get_exactly(&self, key: &[u8]) -> Result<Option<Versioned>, CallError> {
         let found = self.get(key)?;
         Ok(if self.is_of_view(found.as_ref()) { found } else { self.get_at(key, self.last_commit())? })
+    }
+
+    /// Returns a page as it was when the view was taken. `spec` has no timestamp. Blocking.
+    pub(crate) fn scan_exactly(&self, spec: ScanSpec) -> Result<ScanPage, CallError> {
+        // A scan of a past state also reads all old versions, so it is only for a view that writes have overtaken.
+        let latest = self.is_latest().then(|| self.scan(&spec)).transpose()?;
+        Ok(match latest.filter(|_| self.is_latest()) {
+            Some(page) => page,
+            None => self.scan(&ScanSpec { at: Some(self.last_commit()), ..spec })?,
+        })
     }
 
     /// Returns whether the result of a read was already true when the view was taken.

@@ -110,12 +110,7 @@ impl State for ReadView {
                 at: None,
                 reverse: false,
             };
-            // A scan of a past state also reads all old versions, so it is only for a view that writes have overtaken.
-            let latest = self.is_latest().then(|| self.scan(&spec)).transpose()?;
-            let page = match latest.filter(|_| self.is_latest()) {
-                Some(page) => page,
-                None => self.scan(&ScanSpec { at: Some(self.last_commit()), ..spec })?,
-            };
+            let page = self.scan_exactly(spec)?;
             for entry in &page.entries {
                 if visit(&entry.key, RowHeader { stamp: VersionHeader::of(&entry.versioned), value_bytes: 0 })? {
                     return Ok(());
