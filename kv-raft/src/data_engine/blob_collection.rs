@@ -16,7 +16,7 @@ use kv_env::tables::{BlobFile, BlobFiles, Referrer};
 use super::DataEngine;
 use super::blobs::BlobStats;
 use super::options::Table;
-use crate::{disk_space, failpoint};
+use crate::failpoint;
 
 /// Collection runs while garbage makes up 1/N of the blob files and the SST files that refer to them.
 const GARBAGE_DIVISOR: u64 = 4;
@@ -76,10 +76,6 @@ impl DataEngine {
             batch = older;
         }
         self.relocate(&files, batch)
-    }
-
-    pub(super) fn free_bytes(&self) -> io::Result<u64> {
-        Ok(disk_space::space(self.dir())?.free)
     }
 
     fn next_batch<'f>(&self, files: &'f BlobFiles, free_min: u64) -> io::Result<&'f [BlobFile]> {

@@ -9,6 +9,7 @@
 //! Not here: which replicas are compacted, and when (kv-node, `node::reclaim`); dropping old versions (`mvcc::gc`);
 //! the garbage that a compaction leaves in blob files (`blob_collection`).
 
+use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
@@ -43,8 +44,18 @@ type Bounds = (Vec<u8>, Vec<u8>);
 pub struct Churn {
     /// The commit timestamp of the last applied command.
     pub last_commit: Timestamp,
+    /// Versions that were replaced by this timestamp are garbage.
+    pub safepoint: Timestamp,
     /// Deletions of keys that were written to RocksDB since the replica was opened.
     pub deletions: u64,
+}
+
+impl Churn {
+    /// Returns whether all old versions that had to be kept at the `earlier` reading have become garbage.
+    #[must_use]
+    pub fn releases_versions_of(&self, earlier: &Self) -> bool {
+        earlier.safepoint < earlier.last_commit && earlier.last_commit <= self.safepoint
+    }
 }
 
 impl DataEngine {
@@ -52,10 +63,9 @@ impl DataEngine {
     #[must_use]
     pub fn churn(&self, shard: ShardId) -> Option<Churn> {
         let replica_state = self.replica_state(shard).ok()?;
-        Some(Churn {
-            last_commit: replica_state.last_commit(),
-            deletions: replica_state.deletions.load(Ordering::Relaxed),
-        })
+        let progress = replica_state.progress();
+        let deletions = replica_state.deletions.load(Ordering::Relaxed);
+        Some(Churn { last_commit: progress.last_commit, safepoint: progress.safepoint, deletions })
     }
 
     /// Returns whether a deletion at `now` would copy the value to the replica's old versions.
@@ -82,6 +92,11 @@ impl DataEngine {
         let store = self.store();
         let bytes = |table| store.db().property_int_value_cf(store.table(table), CUR_SIZE_ALL_MEM_TABLES).ok()?;
         Table::ALL.into_iter().filter_map(bytes).sum()
+    }
+
+    /// Returns the disk space that a compaction may count on. A flush cannot wait for space, so its share is excluded.
+    pub(super) fn free_bytes(&self) -> io::Result<u64> {
+        Ok(disk_space::space(self.dir())?.free.saturating_sub(self.unflushed_bytes()))
     }
 
     /// Returns the approximate size on disk of a replica's keys in `range`, with their old versions. Blocking.
@@ -138,7 +153,7 @@ impl DataEngine {
         let of_part = |part: RowKind| part.bounds(&progress).into_iter().map(move |bounds| (part.table(), bounds));
         let ranges: Vec<_> = COMPACTED.into_iter().flat_map(of_part).collect();
         let is_complete = self.compact_ranges(&ranges, free_min)?;
-        Ok((Churn { last_commit: progress.last_commit, deletions }, is_complete))
+        Ok((Churn { last_commit: progress.last_commit, safepoint: progress.safepoint, deletions }, is_complete))
     }
 
     /// Returns false if the compaction of a range was skipped or aborted for lack of space.
@@ -159,7 +174,7 @@ impl DataEngine {
     /// Runs a compaction of `table` in steps that fit the free space, and aborts it below `free_min`.
     fn guard_space(&self, table: Table, free_min: u64, compact: impl FnOnce()) -> bool {
         let store = self.store();
-        let room = || disk_space::space(self.dir()).map_or(u64::MAX, |space| space.free.saturating_sub(free_min));
+        let room = || self.free_bytes().map_or(u64::MAX, |free| free.saturating_sub(free_min));
         let set_step = |bytes: u64| self.store().set_option(table, "max_compaction_bytes", &bytes.to_string());
         let step = match room() {
             0 => return false,

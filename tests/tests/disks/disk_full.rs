@@ -198,6 +198,9 @@ async fn await_write(node: &NodeProcess, number: usize) -> Result<()> {
         Ok(())
     })
     .await
+    .with_context(|| {
+        format!("write {number}, with this log:\n{}", std::fs::read_to_string(node.log()).unwrap_or_default())
+    })
 }
 
 /// Writes until the node reports that it waits for space. Preallocated and deletable files let it continue for a while.

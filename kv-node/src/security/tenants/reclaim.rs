@@ -6,7 +6,7 @@
 //!
 //! Invariants: an unchanged replica is not compacted twice; the pause after a pass grows with the duration of the pass,
 //! so these compactions take a bounded share of one thread. A read-only node may postpone a bounded amount of these
-//! pauses to free deleted data.
+//! pauses to free deleted data and old versions.
 //!
 //! Not here: running the compactions (node, reclaim).
 
@@ -82,7 +82,9 @@ impl Schedule {
             let (has_changed, pace) = if is_full { (churn != before, URGENT) } else { (has_deletions, ROUTINE) };
             let aborted = self.aborted.get(&shard);
             let backs_off = aborted.is_some_and(|(tried, at)| *tried == churn && now < *at + ABORT_BACKOFF);
-            let postpones_pause = has_deletions && aborted.is_none() && self.may_postpone_pause(now);
+            let has_released = aborted.or(last).is_some_and(|(tried, _)| churn.releases_versions_of(tried));
+            let frees_space = has_released || (has_deletions && aborted.is_none());
+            let postpones_pause = frees_space && self.may_postpone_pause(now);
             if has_changed && !backs_off && (postpones_pause || self.has_paused(&pace, now)) {
                 due.push((aborted.map(|(_, at)| *at), !is_full, !has_deletions, last.map(|(_, at)| *at), shard));
             }
@@ -138,7 +140,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     fn candidate(shard: u64, last_commit: u64, deletions: u64, is_full: bool) -> Candidate {
-        let churn = Churn { last_commit: Timestamp(last_commit), deletions };
+        let churn = Churn { last_commit: Timestamp(last_commit), safepoint: Timestamp(last_commit), deletions };
         Candidate { shard: ShardId(shard), churn, is_full }
     }
 
@@ -187,6 +189,27 @@ mod tests {
         assert!(schedule.due(&[written], soon).is_empty() && schedule.due(&[deleted], end).is_empty());
         assert_eq!(schedule.due(&[deleted], soon), [deleted.shard]);
         assert!(schedule.may_start_urgent(soon));
+    }
+
+    #[test]
+    fn a_read_only_node_frees_released_versions_without_the_pause_for_the_pass_that_kept_them() {
+        let keeping = |last_commit, safepoint| {
+            let replica = candidate(1, last_commit, 9, true);
+            Candidate { churn: Churn { safepoint: Timestamp(safepoint), ..replica.churn }, ..replica }
+        };
+        for was_aborted in [false, true] {
+            let (mut schedule, start, before) = (Schedule::default(), Instant::now(), keeping(5, 1));
+            let end = start + Duration::from_secs(20);
+            schedule.set_read_only(true);
+            if was_aborted {
+                schedule.note_aborted(before.shard, before.churn, end);
+            } else {
+                schedule.note_compacted(before.shard, before.churn, end);
+            }
+            schedule.note_pass(start, end);
+            assert!(schedule.due(&[keeping(6, 2)], end + URGENT.pause_min).is_empty());
+            assert_eq!(schedule.due(&[keeping(6, 5)], end + URGENT.pause_min), [before.shard]);
+        }
     }
 
     #[test]

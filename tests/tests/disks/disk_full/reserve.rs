@@ -12,7 +12,6 @@ use kv_tests::clients::admin::Admin;
 use kv_tests::clients::kvctl::expect;
 use kv_tests::clients::raw::{self, header};
 use kv_tests::cluster::Cluster;
-use kv_tests::cluster::logs;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::disk::SmallDisk;
 use kv_tests::servers::node::NodeProcess;
@@ -201,7 +200,8 @@ async fn deletions_with_retention_do_not_fill_the_disk_and_the_advice_frees_thei
     fill_to_reserve(std::slice::from_ref(&node), std::slice::from_ref(&disk), 25, JUST_BELOW_MINIMUM_MIB).await?;
     run(&endpoints, "keyspace delete dropped --yes").await?;
     await_write(&node, 2).await?;
-    ensure!(!logs::contains(&node.log(), "used up its reserve")?, "the deletions filled the disk");
+    let log = std::fs::read_to_string(node.log())?;
+    ensure!(!log.contains("used up its reserve"), "the deletions filled the disk:\n{log}");
     ensure!(node.stop().await?.success(), "the node did not stop cleanly");
     Ok(())
 }
