@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn a_new_build_replaces_all_results_but_the_standalone_ones() {
         let mut old = Record { failover: vec![Gap { shard: 2, ms: 1.0 }], ..attempt("failover", "old", QUIET) };
-        old.update(Record { large_data: Some(LargeData::default()), ..attempt("dev", "old", QUIET) });
+        old.update(Record { large_data: Some(vec![LargeData::default()]), ..attempt("dev", "old", QUIET) });
         let names = |record: Record| record.runs.into_iter().map(|run| run.benchmark).collect::<Vec<_>>();
         let merge = |name, binary, allow| attempts(vec![attempt(name, binary, QUIET)]).merge_into(old.clone(), allow);
         assert!(merge("etcd", "new", false).unwrap_err().to_string().contains("failover"));

@@ -25,7 +25,10 @@ use crate::shapes::{SHAPES, Shape};
 use crate::smoke::Size;
 
 /// For a benchmark that repeats a fixed amount of work.
-const UNTIMED_ROUNDS: (u64, f64) = (3, 0.0);
+const UNTIMED: Option<(u64, f64)> = Some((3, 0.0));
+/// These benchmarks have too many loads for rounds that span the default `flush_interval`, so they shorten it.
+const SHORT_FLUSH_INTERVAL: [&str; 9] =
+    ["shards", "security", "redis", "transactions", "nodes", "backups", "watches", "etcd-events", "etcd-stores"];
 /// The longest round of `--quick`.
 const QUICK_SECONDS: f64 = 2.0;
 
@@ -58,39 +61,39 @@ const fn row(
     Benchmark { name, group, expected_duration: Duration::from_secs(seconds), rounds, title }
 }
 
-/// In the order in which they run and are repeated: the README's figures come first. Rounds of 30 s span a node's
-/// `flush_interval`. Shorter rounds rely on their writes to trigger a flush.
+/// In the order in which they run and are repeated: the README's figures come first. Rounds of 31 s span a node's
+/// default `flush_interval`. The writes of `on-disk` and `dev` fill a memtable within a shorter round.
 #[rustfmt::skip]
 pub(crate) const BENCHMARKS: [Benchmark; 30] = [
-    row("etcd", Standard, 1250, Some((3, 30.0)), "puts, gets, a mix and batches on kv and on etcd"),
-    row("shards", Standard, 900, Some((3, 30.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
-    row("security", Standard, 540, Some((3, 15.0)), "insecure, secure and encrypted clusters"),
-    row("redis", Standard, 1600, Some((3, 15.0)), "the Redis port, gRPC, Valkey and Kvrocks, all with synced writes"),
+    row("etcd", Standard, 1150, Some((3, 31.0)), "puts, gets, a mix and batches on kv and on etcd"),
+    row("shards", Standard, 380, Some((3, 10.0)), "puts, gets and a mix on 1, 8, 64 and 256 shards"),
+    row("security", Standard, 390, Some((3, 10.0)), "insecure, secure and encrypted clusters"),
+    row("redis", Standard, 950, Some((3, 8.0)), "the Redis port, gRPC, Valkey and Kvrocks, all with synced writes"),
     row("failover", Standard, 110, None, "the leader is killed under load, 20 times"),
-    row("transactions", Standard, 480, Some((3, 10.0)), "cross-shard and contended transactions, and snapshots"),
-    row("nodes", Standard, 680, Some((3, 30.0)), "puts, gets and a mix on 3, 6 and 9 nodes"),
+    row("transactions", Standard, 365, Some((3, 8.0)), "cross-shard and contended transactions, and snapshots"),
+    row("nodes", Standard, 285, Some((3, 10.0)), "puts, gets and a mix on 3, 6 and 9 nodes"),
     row("light", Standard, 55, Some((3, 4.0)), "1,000 gets per second on one shard and on 300 shards"),
     row("limits", Standard, 25, Some((3, 1.0)), "machine limits: fsync, RocksDB and gRPC on their own"),
-    row("splits", Standard, 35, None, "100 shard splits under load"),
-    row("backups", Standard, 140, None, "backup and restore speed, and put latency during backups and archiving"),
-    row("watches", Standard, 150, Some((3, 10.0)), "puts with 10,000 open watches, some of them stalled"),
-    row("expiry", Standard, 165, None, "a million keys that expire within a minute"),
-    row("memory", Standard, 25, None, "nodes without data, then with a million keys"),
-    row("idle", Standard, 120, None, "1,000 idle shards on each of three nodes, without and with a watch"),
-    row("connections", Standard, 150, None, "idle Redis and gRPC connections, up to the file limit"),
-    row("reconnects", Standard, 45, None, "10,000 clients connect to the new leader at once after a failover"),
-    row("on-disk", Standard, 260, Some((3, 10.0)), "ten times more data than memory, and replacing a node"),
-    row("capacity", Standalone, 215, Some((1, 4.0)), "the predictions of kvctl capacity, compared with real loads"),
+    row("splits", Standard, 100, UNTIMED, "100 shard splits under load"),
+    row("backups", Standard, 255, Some((3, 15.0)), "backup and restore speed, and puts during backups and archiving"),
+    row("watches", Standard, 170, Some((3, 10.0)), "puts with 10,000 open watches, some of them stalled"),
+    row("expiry", Standard, 405, UNTIMED, "a million keys that expire within a minute"),
+    row("memory", Standard, 60, UNTIMED, "nodes without data, then with a million keys"),
+    row("idle", Standard, 260, UNTIMED, "1,000 idle shards on each of three nodes, without and with a watch"),
+    row("connections", Standard, 365, UNTIMED, "idle Redis and gRPC connections, up to the file limit"),
+    row("reconnects", Standard, 100, UNTIMED, "10,000 clients connect to the new leader at once after a failover"),
+    row("on-disk", Standard, 280, Some((3, 10.0)), "ten times more data than memory, and replacing a node"),
+    row("capacity", Standalone, 630, UNTIMED, "the predictions of kvctl capacity, compared with real loads"),
     row("overload", Standalone, 180, None, "1, 2 and 10 times the capacity for puts, and the recovery"),
-    row("large-data", Standalone, 900, None, "loading, reading, backing up, repairing and deleting a GiB of data"),
-    row("dev", Standalone, 70, None, "kv-node --dev: the time to its first writes, and its memory"),
-    row("compression", Standalone, 240, None, "compression on the wire: bytes and CPU time in each mode"),
+    row("large-data", Standalone, 2700, UNTIMED, "loading, reading, backing up, repairing and deleting a GiB of data"),
+    row("dev", Standalone, 150, Some((3, 20.0)), "kv-node --dev: the time to its first writes, and its memory"),
+    row("compression", Standalone, 480, UNTIMED, "compression on the wire: bytes and CPU time in each mode"),
     row("large", Standalone, 1600, None, "10 GiB: splits, backup, node replacement and restarts under load"),
-    row("etcd-requests", Standalone, 430, Some((3, 30.0)), "etcd API: Kubernetes' updates, and gets, beside etcd"),
-    row("etcd-list", Standalone, 90, None, "etcd API: 150,000 objects listed in pages, beside etcd"),
-    row("etcd-events", Standalone, 420, Some((3, 30.0)), "etcd API: from put to event with 1,000 watches, beside etcd"),
-    row("etcd-large", Standalone, 2100, Some((3, 30.0)), "etcd API: a store of 12 GiB with a memory budget of 1 GiB"),
-    row("etcd-stores", Standalone, 520, Some((3, 30.0)), "etcd API: 100 stores, ten of them busy"),
+    row("etcd-requests", Standalone, 260, Some((3, 31.0)), "etcd API: Kubernetes' updates, and gets, beside etcd"),
+    row("etcd-list", Standalone, 180, UNTIMED, "etcd API: 150,000 objects listed in pages, beside etcd"),
+    row("etcd-events", Standalone, 160, Some((3, 10.0)), "etcd API: from put to event with 1,000 watches, beside etcd"),
+    row("etcd-large", Standalone, 1400, Some((3, 31.0)), "etcd API: a store of 12 GiB with a memory budget of 1 GiB"),
+    row("etcd-stores", Standalone, 280, Some((3, 10.0)), "etcd API: 100 stores, ten of them busy"),
     row("etcd-hour", Standalone, 3630, None, "etcd API: an hour of updates with compaction, beside etcd"),
 ];
 
@@ -118,11 +121,17 @@ pub(crate) fn selected(arguments: &Arguments) -> Result<Vec<Benchmark>> {
 impl Benchmark {
     /// Runs the benchmark on new clusters. Returns its results and the description of the run.
     pub(crate) async fn measure(&self, arguments: &Arguments, machine: &Machine) -> Result<(Record, Run)> {
-        let lines = &arguments.lines;
-        let (count, seconds) = Size { full: self.rounds.unwrap_or(UNTIMED_ROUNDS), smoke: (1, 0.4) }.get();
+        let (count, seconds) = Size { full: self.rounds.unwrap_or((1, 0.0)), smoke: (1, 0.4) }.get();
         let rounds = arguments.rounds(count, if arguments.quick { seconds.min(QUICK_SECONDS) } else { seconds })?;
         let mut run = Run::starting_now(self.name, machine);
-        run.rounds = self.rounds.map(|_| (rounds.count, rounds.duration.as_secs_f64()));
+        let recorded_seconds = |default: f64| if default > 0.0 { rounds.duration.as_secs_f64() } else { 0.0 };
+        run.rounds = self.rounds.map(|(_, default)| (rounds.count, recorded_seconds(default)));
+        let mut lines = arguments.lines.clone();
+        if SHORT_FLUSH_INTERVAL.contains(&self.name) && !lines.iter().any(|line| line.contains("flush_interval")) {
+            run.flush_seconds = rounds.flush_seconds();
+            lines.extend(run.flush_seconds.map(|seconds| format!("flush_interval = \"{seconds}s\"")));
+        }
+        let lines = lines.as_slice();
         let mut record = Record::default();
         match self.name {
             "etcd" => {
@@ -140,7 +149,9 @@ impl Benchmark {
                 record.redis = Some(redis::measure(lines, rounds, &peers).await?);
             }
             "failover" => {
-                record.failover = failover::measure(lines, Size { full: arguments.kills, smoke: 2 }.get()).await?;
+                let kills = Size { full: arguments.kills, smoke: 2 }.get();
+                run.rounds = Some((kills as u64, 0.0));
+                record.failover = failover::measure(lines, kills).await?;
             }
             "transactions" => record.transactions = transactions::measure(lines, rounds).await?,
             "nodes" => record.nodes = Some(scaling::NODES.measure(lines, rounds).await?),
@@ -150,34 +161,43 @@ impl Benchmark {
                     limits::round(rounds.duration, &mut record).await?;
                 }
             }
-            "splits" => record.splitting = Some(splitting::measure(lines).await?),
-            "backups" => record.backups = Some(backups::measure(lines).await?),
-            "watches" => {
-                let etcd = start_etcd(arguments, &mut run).await?;
-                let streams = Size { full: arguments.streams, smoke: 10 }.get();
-                let extent = Extent { streams, rounds: rounds.count, round: rounds.duration };
-                record.watched = Some(watched::measure(lines, extent, etcd.as_ref()).await?);
+            "splits" => record.splitting = Some(rounds.repeat(async || splitting::measure(lines).await).await?),
+            "backups" => {
+                record.backups = Some(rounds.repeat(async || backups::measure(lines, rounds.duration).await).await?)
             }
-            "expiry" => record.expiring = Some(expiring::measure(lines).await?),
-            "memory" => record.memory = Some(footprint::memory(lines).await?),
-            "idle" => record.idle = Some(footprint::idle(lines).await?),
-            "connections" => record.connections = Some(connections::idle(lines).await?),
-            "reconnects" => record.reconnects = Some(connections::storms(lines).await?),
+            "watches" => {
+                let streams = Size { full: arguments.streams, smoke: 10 }.get();
+                let round = async || {
+                    let etcd = start_etcd(arguments, &mut run).await?;
+                    watched::measure(lines, Extent { streams, round: rounds.duration }, etcd.as_ref()).await
+                };
+                record.watched = Some(rounds.repeat(round).await?);
+            }
+            "expiry" => record.expiring = Some(rounds.repeat(async || expiring::measure(lines).await).await?),
+            "memory" => record.memory = Some(rounds.repeat(async || footprint::memory(lines).await).await?),
+            "idle" => record.idle = Some(rounds.repeat(async || footprint::idle(lines).await).await?),
+            "connections" => record.connections = Some(rounds.repeat(async || connections::idle(lines).await).await?),
+            "reconnects" => record.reconnects = Some(rounds.repeat(async || connections::storms(lines).await).await?),
             "on-disk" => record.on_disk = Some(on_disk::measure(lines, arguments.budget_mib, rounds).await?),
-            "capacity" => record.capacity = Some(capacity::measure(lines, rounds.duration).await?),
+            "capacity" => record.capacity = Some(rounds.repeat(async || capacity::measure(lines).await).await?),
             "overload" => {
                 let results = overload::measure(lines).await?;
                 eprintln!("{}", overload_report::tables(&results));
                 record.overload = Some(results);
             }
             large_data::NAME => {
-                let kvrocks = Program::find(&arguments.kvrocks, "--kvrocks").await?;
-                let results = large_data::measure(&arguments.large_data(), kvrocks).await?;
+                let round = async || {
+                    let kvrocks = Program::find(&arguments.kvrocks, "--kvrocks").await?;
+                    large_data::measure(&arguments.large_data(), kvrocks).await
+                };
+                let results = rounds.repeat(round).await?;
                 println!("\n{}", large_data_report::tables(&results));
                 record.large_data = Some(results);
             }
-            "dev" => record.tables = [(self.name.to_owned(), memory_node::measure().await?)].into(),
-            "compression" => record.tables = [(self.name.to_owned(), compression::measure().await?)].into(),
+            "dev" => record.tables = [(self.name.to_owned(), memory_node::measure(rounds).await?.into())].into(),
+            "compression" => {
+                record.tables = [(self.name.to_owned(), compression::measure(rounds).await?.into())].into()
+            }
             large::NAME => {
                 let gib = Size { full: arguments.gib, smoke: large::GIB_MIN }.get();
                 let results = large::measure(lines, gib).await?;

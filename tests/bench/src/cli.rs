@@ -9,14 +9,14 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::etcd::Spread;
 use crate::measurements::large_data::{self, Selectable, Values};
-use crate::measurements::versus::Rounds;
 use crate::measurements::{etcd_api, failover, large};
 use crate::ours::Guard;
+use crate::rounds::Rounds;
 use crate::smoke::Size;
 
 /// The upper bound of `--gib`, like that of the sizes in MiB.
 const GIB_MAX: f64 = 1024.0;
-const WARM_UP_MAX: Duration = Duration::from_secs(2);
+const WARM_UP_MAX: Duration = Duration::from_secs(1);
 
 /// Command-line arguments.
 #[derive(Debug, clap::Parser)]
@@ -38,7 +38,7 @@ pub(crate) struct Arguments {
     /// Rounds per workload and system
     #[arg(long)]
     pub(crate) rounds: Option<u64>,
-    /// Duration of a round in seconds. Comparisons of gets over gRPC and Redis take at most 5
+    /// Duration of a round in seconds. Rounds without writes take at most 5
     #[arg(long)]
     pub(crate) seconds: Option<f64>,
     /// Compare with the kv-node in this directory instead of etcd: puts, gets, batches and idle shards (five minutes),

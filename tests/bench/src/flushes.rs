@@ -1,4 +1,6 @@
-//! Observes how much kv's nodes flush during a round, from the kernel's I/O counters of RocksDB's flush threads.
+//! Observes how much kv's nodes flush and compact during a round, from the kernel's I/O counters of RocksDB's threads.
+//!
+//! The two cannot be told apart: urgent flushes leave the threads `rocksdb:high` for a pool that also runs compactions.
 //!
 //! Not here: all disk writes of a server, and waiting for compactions (storage).
 
@@ -11,10 +13,10 @@ use tokio::time::sleep;
 use crate::record::rounded;
 use crate::storage::MEBIBYTE;
 
-const FLUSH_THREAD: &str = "rocksdb:high";
+const THREAD_PREFIX: &str = "rocksdb:";
 
-/// Runs beside a round, and returns the MiB that the mean node flushes after the warm-up. Returns `None` for a round
-/// without writes, and for servers other than kv.
+/// Runs beside a round, and returns the MiB that the mean node flushes and compacts after the warm-up. Returns `None`
+/// for a round without writes, and for servers other than kv.
 pub(crate) async fn observe(pids: &[u32], writes: bool, warm_up: Duration, duration: Duration) -> Option<f64> {
     if !writes {
         return None;
@@ -27,13 +29,14 @@ pub(crate) async fn observe(pids: &[u32], writes: bool, warm_up: Duration, durat
 }
 
 fn flushed_bytes(process: &Path) -> Option<u64> {
-    let is_named = |task: &Path, name: &str| fs::read_to_string(task.join("comm")).is_ok_and(|own| own.trim() == name);
+    let is_named =
+        |task: &Path, name: &str| fs::read_to_string(task.join("comm")).is_ok_and(|own| own.starts_with(name));
     if !is_named(process, "kv-node") {
         return None;
     }
     let threads = fs::read_dir(process.join("task")).ok()?.flatten().map(|entry| entry.path());
     let mut bytes = 0;
-    for thread in threads.filter(|thread| is_named(thread, FLUSH_THREAD)) {
+    for thread in threads.filter(|thread| is_named(thread, THREAD_PREFIX)) {
         let counters = fs::read_to_string(thread.join("io")).ok()?;
         bytes += counters.lines().find_map(|line| line.strip_prefix("wchar: "))?.parse::<u64>().ok()?;
     }
@@ -45,9 +48,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_flush_threads_of_a_kv_node_count() {
+    fn only_the_rocksdb_threads_of_a_kv_node_count() {
         let process = tempfile::tempdir().unwrap();
-        for (name, bytes) in [(FLUSH_THREAD, 1), ("rocksdb:low", 2), (FLUSH_THREAD, 4)] {
+        for (name, bytes) in [("rocksdb:high", 1), ("log-writer", 2), ("rocksdb:low", 4)] {
             let thread = process.path().join(format!("task/{bytes}"));
             fs::create_dir_all(&thread).unwrap();
             fs::write(thread.join("comm"), format!("{name}\n")).unwrap();

@@ -19,6 +19,7 @@ mod awake;
 mod etcd;
 mod etcd_client;
 mod shapes;
+mod rounds;
 
 mod conditions;
 mod markdown;

@@ -2,6 +2,7 @@
 //!
 //! Not here: evaluating results (goals).
 
+mod background;
 pub(crate) mod connections;
 pub(crate) mod large;
 pub(crate) mod large_data;
@@ -17,10 +18,14 @@ use anyhow::{Context as _, Result};
 use kv_load::Report;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::background::{Backups, Expiring, Splitting, Watched, WatchedSystem};
 use crate::machine::Machine;
 
 /// By workload: one sample a round.
 pub(crate) type LoadSamples = BTreeMap<String, Vec<Sample>>;
+
+/// The results of a benchmark that is repeated as a whole, each time on new clusters.
+pub(crate) type EachRound<T> = Vec<T>;
 
 /// Everything measured.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -35,18 +40,18 @@ pub(crate) struct Record {
     /// One for each shard whose leader was killed.
     pub(crate) failover: Vec<Gap>,
     pub(crate) transactions: Vec<Transactions>,
-    pub(crate) expiring: Option<Expiring>,
-    pub(crate) capacity: Option<Vec<Prediction>>,
+    pub(crate) expiring: Option<EachRound<Expiring>>,
+    pub(crate) capacity: Option<EachRound<Vec<Prediction>>>,
     pub(crate) overload: Option<overload::Overload>,
-    pub(crate) large_data: Option<large_data::LargeData>,
-    pub(crate) splitting: Option<Splitting>,
-    pub(crate) backups: Option<Backups>,
-    pub(crate) watched: Option<Watched>,
+    pub(crate) large_data: Option<EachRound<large_data::LargeData>>,
+    pub(crate) splitting: Option<EachRound<Splitting>>,
+    pub(crate) backups: Option<EachRound<Backups>>,
+    pub(crate) watched: Option<EachRound<Watched>>,
     pub(crate) redis: Option<Redis>,
-    pub(crate) idle: Option<Idle>,
-    pub(crate) connections: Option<Vec<connections::IdleConnections>>,
-    pub(crate) reconnects: Option<Vec<connections::ReconnectStorm>>,
-    pub(crate) memory: Option<Memory>,
+    pub(crate) idle: Option<EachRound<Idle>>,
+    pub(crate) connections: Option<EachRound<Vec<connections::IdleConnections>>>,
+    pub(crate) reconnects: Option<EachRound<Vec<connections::ReconnectStorm>>>,
+    pub(crate) memory: Option<EachRound<Memory>>,
     pub(crate) large: Option<large::Large>,
     pub(crate) shards: Option<Scaling>,
     pub(crate) nodes: Option<Scaling>,
@@ -54,8 +59,30 @@ pub(crate) struct Record {
     pub(crate) on_disk: Option<OnDisk>,
     /// Each cluster's title and samples. The first is the baseline.
     pub(crate) security: Option<Vec<(String, LoadSamples)>>,
-    /// Results that are kept only as Markdown, by benchmark.
-    pub(crate) tables: BTreeMap<String, String>,
+    /// By benchmark.
+    pub(crate) tables: BTreeMap<String, SavedTable>,
+}
+
+/// Results that their benchmark has formatted, with the figures that the README may quote.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct SavedTable {
+    /// Markdown.
+    pub(crate) text: String,
+    /// The number of clients, objects, watches, stores or GiB.
+    pub(crate) size: f64,
+    /// The names of the system under test and of its baseline.
+    pub(crate) systems: [String; 2],
+    /// The rounds of both systems, by the title of their row.
+    pub(crate) figures: BTreeMap<String, [Vec<f64>; 2]>,
+    /// Whether the final verification of the data failed.
+    pub(crate) has_failed: bool,
+}
+
+impl From<String> for SavedTable {
+    fn from(text: String) -> Self {
+        Self { text, ..Self::default() }
+    }
 }
 
 /// The circumstances of one benchmark's results.
@@ -65,13 +92,15 @@ pub(crate) struct Run {
     pub(crate) benchmark: String,
     pub(crate) date: String,
     pub(crate) machine: Machine,
-    /// The number of rounds and their seconds.
+    /// The number of rounds and their seconds, which are 0 if a round does a fixed amount of work.
     pub(crate) rounds: Option<(u64, f64)>,
+    /// The nodes' `flush_interval`, if it was shortened to fit into a round.
+    pub(crate) flush_seconds: Option<u64>,
     /// The version of etcd, if it took part.
     pub(crate) etcd: String,
     /// Failed operations, in all rounds and systems.
     pub(crate) failed: u64,
-    /// The MiB that the mean node flushed in each of kv's write rounds, if the benchmark observes flushes.
+    /// The MiB that the mean node flushed and compacted in each of kv's write rounds, if the benchmark observes it.
     #[serde(default)]
     pub(crate) flushed_mib: Vec<f64>,
     pub(crate) conditions: Option<Conditions>,
@@ -110,7 +139,7 @@ pub(crate) struct Sample {
     pub(crate) nodes_us: f64,
     /// CPU time of the load generator per operation.
     pub(crate) own_us: f64,
-    /// The MiB that the mean node flushed, in a write round of kv.
+    /// The MiB that the mean node flushed and compacted, in a write round of kv.
     pub(crate) flushed_mib: Option<f64>,
     pub(crate) failed: u64,
 }
@@ -138,31 +167,9 @@ pub(crate) struct Gap {
 pub(crate) struct Transactions {
     pub(crate) what: String,
     pub(crate) clients: usize,
-    pub(crate) per_second: f64,
-    pub(crate) p50_us: f64,
-    pub(crate) p99_us: f64,
-    /// Mean attempts per commit.
-    pub(crate) runs: f64,
-    /// The rounds whose medians are above.
-    #[serde(default)]
+    /// Mean attempts per commit, in each round.
+    pub(crate) attempts: Vec<f64>,
     pub(crate) rounds: Vec<Sample>,
-}
-
-/// Results of the expiry benchmark, with put latency before and during expiry.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Expiring {
-    pub(crate) keys: u64,
-    /// Time from the last key's expiry until all keys were removed.
-    pub(crate) gone_after_seconds: f64,
-    /// A node's data size on disk before expiry.
-    pub(crate) loaded_mib: f64,
-    /// A node's data size on disk 30 s after removal.
-    pub(crate) left_mib: f64,
-    pub(crate) before_p50_us: f64,
-    pub(crate) before_p99_us: f64,
-    pub(crate) during_p50_us: f64,
-    pub(crate) during_p99_us: f64,
 }
 
 /// The CPU use of the busiest node, as `kvctl capacity` predicted it and as it was then measured.
@@ -175,77 +182,6 @@ pub(crate) struct Prediction {
     pub(crate) expected_cores: f64,
     pub(crate) max_cores: f64,
     pub(crate) measured_cores: f64,
-}
-
-/// Results of the split benchmark. Percentiles are over the slowest write during each split.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Splitting {
-    pub(crate) cuts: u64,
-    pub(crate) writes_per_second: f64,
-    /// Keys that move to the new shard.
-    pub(crate) moved_p50_ms: f64,
-    pub(crate) moved_p99_ms: f64,
-    /// Keys that stay.
-    pub(crate) stayed_p50_ms: f64,
-    pub(crate) stayed_p99_ms: f64,
-    /// Baseline: an equally long period without a split.
-    pub(crate) calm_p50_ms: f64,
-    pub(crate) calm_p99_ms: f64,
-}
-
-/// Results of the backup benchmark: backup and restore of one shard, and concurrent puts.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Backups {
-    pub(crate) keys: u64,
-    /// By one client with batches of 100.
-    pub(crate) loaded_per_second: f64,
-    pub(crate) copied_per_second: f64,
-    pub(crate) restored_per_second: f64,
-    /// Put latency without a backup.
-    pub(crate) alone_p50_ms: f64,
-    pub(crate) alone_p99_ms: f64,
-    /// Put latency during back-to-back backups.
-    pub(crate) during_p50_ms: f64,
-    pub(crate) during_p99_ms: f64,
-    /// Put latency while changes are archived.
-    pub(crate) archived_p50_ms: f64,
-    pub(crate) archived_p99_ms: f64,
-    /// The archive's maximum lag.
-    pub(crate) behind_seconds: f64,
-}
-
-/// Results of the watch benchmark.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Watched {
-    pub(crate) watches: u64,
-    /// Watches whose events are never read.
-    pub(crate) stalled: u64,
-    pub(crate) kv: WatchedSystem,
-    pub(crate) etcd: Option<WatchedSystem>,
-}
-
-/// One system's results in the watch benchmark.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct WatchedSystem {
-    pub(crate) writes_per_second: f64,
-    pub(crate) alone_p50_ms: f64,
-    pub(crate) alone_p99_ms: f64,
-    pub(crate) watched_p50_ms: f64,
-    pub(crate) watched_p99_ms: f64,
-    /// Events delivered.
-    #[serde(alias = "told")]
-    pub(crate) events: u64,
-    /// The time from sending a write to receiving its event.
-    #[serde(alias = "told_p50_ms")]
-    pub(crate) delivery_p50_ms: f64,
-    #[serde(alias = "told_p99_ms")]
-    pub(crate) delivery_p99_ms: f64,
-    /// The largest memory growth of any node.
-    pub(crate) node_mib: f64,
 }
 
 /// Results of the Redis benchmark.
@@ -344,6 +280,9 @@ pub(crate) struct OnDisk {
     /// The mean node's SST and blob files after loading.
     pub(crate) stored_mib: f64,
     pub(crate) loads: LoadSamples,
+    /// The same loads on a cluster whose data fits in its caches.
+    #[serde(default)]
+    pub(crate) cached_loads: LoadSamples,
     /// Peak resident memory by node, before the replacement.
     pub(crate) peak_mib: Vec<f64>,
     /// From the start of an empty node until it is a voter of every shard.
@@ -386,6 +325,12 @@ impl Record {
         self.runs.iter().find(|run| run.benchmark == benchmark)
     }
 
+    /// Empty if the load was not measured.
+    pub(crate) fn transaction_rounds(&self, what: &str, clients: usize) -> &[Sample] {
+        let load = self.transactions.iter().find(|load| load.what == what && load.clients == clients);
+        load.map_or(&[], |load| &load.rounds)
+    }
+
     /// Returns the rounds of each workload on each system.
     pub(crate) fn series(&self) -> impl Iterator<Item = &Vec<Sample>> {
         let layouts = [&self.shards, &self.nodes, &self.light].into_iter().flatten().flat_map(|scaling| &scaling.kv);
@@ -394,7 +339,7 @@ impl Record {
             .chain(self.shapes.values().flat_map(|versus| [&versus.kv, &versus.etcd]))
             .chain(self.security.iter().flatten().flat_map(|(_, loads)| loads.values()))
             .chain(self.redis.iter().flat_map(|redis| redis.loads.values()).flat_map(BTreeMap::values))
-            .chain(self.on_disk.iter().flat_map(|disk| disk.loads.values()))
+            .chain(self.on_disk.iter().flat_map(|disk| disk.loads.values().chain(disk.cached_loads.values())))
             .chain(self.transactions.iter().map(|load| &load.rounds))
     }
 

@@ -29,7 +29,7 @@ use crate::smoke::{self, Size};
 /// The published results and the journal of attempts, below the docs directory.
 const RESULTS: &str = "bench/latest.json";
 const JOURNAL: &str = "bench/attempts.jsonl";
-const ATTEMPTS_MAX: usize = 3;
+const ATTEMPTS_MAX: Size<usize> = Size { full: 3, smoke: 1 };
 /// A benchmark counts as hanging after this multiple of its expected duration.
 const HANG_FACTOR: u32 = 4;
 const QUIET_WINDOW: Duration = Duration::from_secs(1);
@@ -125,19 +125,30 @@ fn scratch_docs(directory: &Path) -> Result<PathBuf> {
 async fn measure_and_print(arguments: &Arguments, selected: &[Benchmark], machine: &Machine) -> Result<()> {
     let mut attempts = Attempts { records: Vec::new(), tolerance: arguments.tolerance };
     let mut results = Record::default();
+    let mut failed = Vec::new();
     for benchmark in selected {
-        results.update(attempt(benchmark, arguments, machine, &mut attempts).await?);
+        match attempt(benchmark, arguments, machine, &mut attempts).await {
+            Ok(record) => results.update(record),
+            Err(error) => {
+                eprintln!("{} FAILED: {error:#}", benchmark.name);
+                failed.push(benchmark.name);
+            }
+        }
     }
     println!("\n{}", table::text(&goals(&results)));
+    ensure!(failed.is_empty(), "{} failed: the reasons are printed above", failed.join(", "));
     check_phases(&results)
 }
 
-/// Fails if `large` or `large-data` has recorded a failure. The failures of a baseline are results like any other.
+/// Fails if a benchmark has recorded a failure. The failures of a baseline are results like any other.
 fn check_phases(results: &Record) -> Result<()> {
-    let has_failed = results.large_data.as_ref().is_some_and(LargeData::has_failed);
+    let has_failed = results.large_data.iter().flatten().any(LargeData::has_failed);
     ensure!(!has_failed, "a phase of large-data failed: the reasons are listed below its tables");
     let has_failed = results.large.as_ref().is_some_and(|large| !large.failures().is_empty());
     ensure!(!has_failed, "large failed: the reasons are listed below its tables");
+    for (name, table) in &results.tables {
+        ensure!(!table.has_failed, "{name} could not verify its data: the reason is printed above");
+    }
     Ok(())
 }
 
@@ -156,7 +167,7 @@ async fn measure_and_publish(
     let mut attempts = Attempts { records: attempts::load(&journal, machine)?, tolerance };
     // A benchmark that --only names is measured again.
     let skipped = if arguments.only.is_empty() { 0 } else { attempts.records.len() };
-    for benchmark in std::iter::repeat_n(selected, ATTEMPTS_MAX).flatten() {
+    for benchmark in std::iter::repeat_n(selected, ATTEMPTS_MAX.get()).flatten() {
         if attempts.accepted(benchmark.name, skipped).is_some()
             || !is_quiet_in_time(benchmark, deadline, tolerance).await?
         {
@@ -208,7 +219,7 @@ async fn attempt(
     let began = Instant::now();
     let observer = Observer::start()?;
     let (mut record, mut run) = Box::pin(benchmark.measure(arguments, machine)).await?;
-    record.tables.values().for_each(|text| println!("\n{text}"));
+    record.tables.values().for_each(|table| println!("\n{}", table.text));
     run.conditions = Some(observer.finish()?);
     run.failed = record.series().flatten().map(|sample| sample.failed).sum();
     run.flushed_mib = record.series().flatten().filter_map(|sample| sample.flushed_mib).collect();

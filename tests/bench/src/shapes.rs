@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kv_load::{Chooser, Distribution, Mix, Plan, Workload};
 
+use crate::rounds::READ_DURATION_MAX;
 use crate::smoke::Size;
 
 /// The number of keys that are preloaded and then drawn from.
@@ -18,8 +19,6 @@ pub(crate) const VALUE_BYTES: usize = 128;
 pub(crate) const BATCH: usize = 100;
 /// Shards of the other keyspace: a leader for each node.
 pub(crate) const SPREAD_SHARDS: u32 = 3;
-/// A round without writes has no flush to wait for.
-pub(crate) const READ_DURATION_MAX: Duration = Duration::from_secs(5);
 /// Reads of the mixed shape, in percent.
 const READS: u32 = 90;
 

@@ -14,9 +14,10 @@ use kv_tests::cluster::settings::Settings;
 use crate::measurements::footprint;
 use crate::measurements::redis::Systems;
 use crate::measurements::redis::loads::Load;
-use crate::measurements::versus::{self, Rounds};
+use crate::measurements::versus;
 use crate::ours::{Guard, KvCluster};
 use crate::record::{Sample, median};
+use crate::rounds::Rounds;
 use crate::shapes::{Keyspace, Shape};
 
 /// Idle shards on each cluster: enough to count, few enough to be created in seconds.

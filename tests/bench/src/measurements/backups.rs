@@ -31,9 +31,6 @@ const NAME: &str = "copied";
 const WRITERS: u64 = 16;
 /// Each writer's delay between writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(5);
-const ROUND: Size<Duration> = Size { full: Duration::from_secs(15), smoke: Duration::from_secs(1) };
-/// Rounds alone, during backups, and while changes are archived.
-const ROUNDS: Size<usize> = Size { full: 2, smoke: 1 };
 
 /// A task on its own thread, standing in for a separate process. Runs until it is stopped.
 struct BackgroundTask<T> {
@@ -62,8 +59,8 @@ impl<T: Send + 'static> BackgroundTask<T> {
     }
 }
 
-/// Runs the benchmark.
-pub(crate) async fn measure(lines: &[String]) -> Result<Backups> {
+/// Runs one round. The puts last for `duration` each: alone, during backups, and while changes are archived.
+pub(crate) async fn measure(lines: &[String], duration: Duration) -> Result<Backups> {
     let cluster = Cluster::start(Settings { lines: lines.to_vec(), ..Settings::default() }).await?;
     let client = cluster.client().await?;
     let endpoints = cluster.endpoints();
@@ -87,28 +84,20 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Backups> {
     let came_back = begun.elapsed();
     ensure!(format!("{restored:?}").contains(&KEYS.get().to_string()), "{restored:?}");
 
-    let mut alone = Vec::new();
-    let mut during = Vec::new();
-    let mut archived = Vec::new();
-    let mut behind = Vec::new();
     write(&keyspace, Duration::from_secs(3)).await?;
-    for _ in 0..ROUNDS.get() {
-        alone.extend(write(&keyspace, ROUND.get()).await?);
-        let of_backups = target.clone();
-        let options = options.clone();
-        let backups = BackgroundTask::start(endpoints.clone(), |client, stop| async move {
-            while !stop.load(Ordering::Relaxed) {
-                create(&client, &of_backups, &options, &Progress::default()).await?;
-            }
-            Ok(())
-        });
-        during.extend(write(&keyspace, ROUND.get()).await?);
-        backups.end().await?;
-        let of_archive = target.clone();
-        let archiving = BackgroundTask::start(endpoints.clone(), |client, stop| follow(client, of_archive, stop));
-        archived.extend(write(&keyspace, ROUND.get()).await?);
-        behind.extend(archiving.end().await?);
-    }
+    let alone = write(&keyspace, duration).await?;
+    let of_backups = target.clone();
+    let backups = BackgroundTask::start(endpoints.clone(), |client, stop| async move {
+        while !stop.load(Ordering::Relaxed) {
+            create(&client, &of_backups, &options, &Progress::default()).await?;
+        }
+        Ok(())
+    });
+    let during = write(&keyspace, duration).await?;
+    backups.end().await?;
+    let archiving = BackgroundTask::start(endpoints, |client, stop| follow(client, target, stop));
+    let archived = write(&keyspace, duration).await?;
+    let behind = archiving.end().await?;
     client.close().await;
     cluster.discard().await?;
     let [alone, during, archived] = [alone, during, archived].map(|mut all: Vec<f64>| {

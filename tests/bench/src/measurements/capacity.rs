@@ -14,10 +14,11 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::http;
 use serde_json::Value;
 
-use crate::markdown::{header, line};
+use crate::markdown::{decimals, header, line, spread_of};
 use crate::measurements::footprint::usages;
 use crate::measurements::scaling::{GET, PUT, shape};
 use crate::record::{Prediction, whole};
+use crate::rounds::by_row;
 use crate::smoke::Size;
 
 /// The name, workload and rate of each load from which a prediction is made.
@@ -27,15 +28,14 @@ const TIMES: f64 = 4.0;
 const SHARDS: u32 = 6;
 /// Few keys, so that loading them hardly shows in the nodes' averages.
 const KEYS: u64 = 1000;
-/// The load before the prediction lasts this many rounds, to fill the nodes' one-minute averages.
-const BASIS_ROUNDS: u32 = 12;
+/// The load before the prediction fills the nodes' one-minute averages. In its first seconds, a node reports none.
+const BASIS_DURATION: Size<Duration> = Size { full: Duration::from_secs(48), smoke: Duration::from_secs(18) };
+const SCENARIO_DURATION: Size<Duration> = Size { full: Duration::from_secs(8), smoke: Duration::from_secs(3) };
 /// Long enough for the elections after a kill.
 const WARM_UP: Duration = Duration::from_secs(3);
 
-/// Runs the benchmark.
-pub(crate) async fn measure(lines: &[String], round: Duration) -> Result<Vec<Prediction>> {
-    // A node reports no CPU figure in its first seconds.
-    let round = Size { full: round, smoke: Duration::from_millis(1500) }.get();
+/// Runs one round.
+pub(crate) async fn measure(lines: &[String]) -> Result<Vec<Prediction>> {
     let mut predictions = Vec::new();
     for (name, workload, rate) in LOADS.into_iter().take(Size { full: LOADS.len(), smoke: 1 }.get()) {
         let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(SHARDS) };
@@ -46,15 +46,17 @@ pub(crate) async fn measure(lines: &[String], round: Duration) -> Result<Vec<Pre
             rate: Some(rate),
             keys: KEYS,
             chooser: Chooser::new(Distribution::Uniform, KEYS),
+            // The shape would shorten a load of gets.
+            duration,
             ..shape.plan(Duration::ZERO, duration, 0)
         };
-        kv_load::load_keys(&paced(rate, round), &target, KEYS, |_| ()).await?;
-        let basis = run(&cluster, &target, paced(rate, round * BASIS_ROUNDS)).await?;
+        kv_load::load_keys(&paced(rate, Duration::ZERO), &target, KEYS, |_| ()).await?;
+        let basis = run(&cluster, &target, paced(rate, BASIS_DURATION.get())).await?;
         let report = get(&cluster.node(1).http_address(), &format!("/v1/capacity?times={TIMES}")).await?;
-        let grown = run(&cluster, &target, paced(rate * TIMES, round * 2)).await?;
+        let grown = run(&cluster, &target, paced(rate * TIMES, SCENARIO_DURATION.get())).await?;
         kill(&mut cluster, cpu_figure(&report, "node_lost")?).await?;
         run(&cluster, &target, paced(rate, WARM_UP)).await?;
-        let degraded = run(&cluster, &target, paced(rate, round * 2)).await?;
+        let degraded = run(&cluster, &target, paced(rate, SCENARIO_DURATION.get())).await?;
         cluster.discard().await?;
         for (scenario, title, (per_second, measured_cores)) in [
             ("now", "now".to_owned(), basis),
@@ -73,7 +75,7 @@ pub(crate) async fn measure(lines: &[String], round: Duration) -> Result<Vec<Pre
             });
         }
     }
-    eprintln!("{}", table(&predictions));
+    eprintln!("{}", table(slice::from_ref(&predictions)));
     Ok(predictions)
 }
 
@@ -95,7 +97,7 @@ async fn get(address: &str, path: &str) -> Result<Value> {
 fn cpu_figure<'a>(report: &'a Value, scenario: &str) -> Result<&'a Value> {
     let mut figures = report.pointer(&format!("/{scenario}/figures")).and_then(Value::as_array).into_iter().flatten();
     let cpu = figures.find(|figure| figure.get("resource").is_some_and(|resource| resource == "cpu"));
-    cpu.with_context(|| format!("no CPU figure for {scenario}: use longer rounds"))
+    cpu.with_context(|| format!("the report has no CPU figure for {scenario}"))
 }
 
 /// Kills the node whose loss the figure describes.
@@ -108,14 +110,25 @@ async fn kill(cluster: &mut Cluster, figure: &Value) -> Result<()> {
 }
 
 /// Formats the results for docs/capacity.md.
-pub(crate) fn table(predictions: &[Prediction]) -> String {
+pub(crate) fn table(rounds: &[Vec<Prediction>]) -> String {
     let titles = ["load", "scenario", "requests/s served", "expected cores", "up to", "measured cores", "error"];
     let mut text = header(2, &titles);
-    for one in predictions {
-        let [expected, most, measured] =
-            [one.expected_cores, one.max_cores, one.measured_cores].map(|cores| format!("{cores:.2}"));
-        let error = format!("{:+.0} %", 100.0 * (one.expected_cores / one.measured_cores - 1.0));
-        line(&mut text, &[&one.load, &one.scenario, &whole(one.per_second), &expected, &most, &measured, &error]);
+    for row in by_row(rounds) {
+        let Some(first) = row.first() else { continue };
+        let cells = [
+            first.load.clone(),
+            first.scenario.clone(),
+            spread_of(&row, |one| one.per_second, whole),
+            spread_of(&row, |one| one.expected_cores, decimals::<2>),
+            spread_of(&row, |one| one.max_cores, decimals::<2>),
+            spread_of(&row, |one| one.measured_cores, decimals::<2>),
+            spread_of(
+                &row,
+                |one| one.expected_cores / one.measured_cores - 1.0,
+                |error| format!("{:+.0} %", 100.0 * error),
+            ),
+        ];
+        line(&mut text, &cells);
     }
     text
 }

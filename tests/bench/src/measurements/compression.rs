@@ -13,55 +13,88 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::load::documents::{Documents, await_standby, leave_behind, spread_over_zones, with_short_log};
 use kv_tests::wait;
 
-use crate::markdown;
+use crate::markdown::{decimals, header, line, spread_of, tenth};
 use crate::measurements::footprint::cpu_seconds;
+use crate::record::{median, whole};
+use crate::rounds::{Rounds, by_row};
 use crate::smoke::Size;
 
 const KEYS: Size<usize> = Size { full: 100_000, smoke: 2000 };
+/// The first is the baseline.
+const MODES: [&str; 3] = ["off", "auto", "eager"];
 const SCANS: u64 = 3;
 const WRITE_PASSES: usize = 4;
 const WRITERS: usize = 8;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 const MEBIBYTE: f64 = (1 << 20) as f64;
 
+/// The bytes on the wire as a share of the data that was sent, and the CPU time per MiB of that data.
+#[derive(Clone, Copy, Debug)]
+struct Cost {
+    wire_percent: f64,
+    cpu_ms: f64,
+}
+
+/// One round of one mode.
+#[derive(Clone, Debug)]
+struct Row {
+    costs: Vec<Cost>,
+    keys_per_second: f64,
+}
+
 /// Returns a Markdown table with a row for each data set and mode.
-pub(crate) async fn measure() -> Result<String> {
+pub(crate) async fn measure(rounds: Rounds) -> Result<String> {
     let titles = ["Values", "Mode", "Appends", "Scan responses", "Replication", "Snapshot", "Writes, keys/s"];
-    let mut table = markdown::header(2, &titles);
+    let mut table = header(2, &titles);
     for (name, documents) in [("JSON", Documents::json(KEYS.get())), ("random", Documents::random(KEYS.get()))] {
-        for mode in ["off", "auto", "eager"] {
-            let setting = format!("compression = {mode:?}");
-            let mut cluster = Cluster::start(with_short_log().line(&setting).breakable()).await?;
-            spread_over_zones(&cluster).await?;
+        let results = rounds.repeat(async || round(&documents).await).await?;
+        for (mode, row) in MODES.into_iter().zip(by_row(&results)) {
             let mut cells = vec![name.to_owned(), format!("`{mode}`")];
-            cells.push(appends(&cluster, &documents).await?);
-            cells.push(responses(&cluster, &documents).await?);
-            cells.push(replication(&cluster, &documents, &setting).await?);
-            cells.push(snapshot(&mut cluster, &documents).await?);
-            cluster.discard().await?;
-            cells.push(throughput(&documents, &setting).await?);
-            eprintln!("{}", cells.join(" | "));
-            markdown::line(&mut table, &cells);
+            for costs in by_row(&row.iter().map(|round| round.costs.clone()).collect::<Vec<_>>()) {
+                let percent = decimals::<0>(median(costs.iter().map(|cost| cost.wire_percent)));
+                cells.push(format!("{percent} %, {} ms", spread_of(&costs, |cost| cost.cpu_ms, tenth)));
+            }
+            cells.push(spread_of(&row, |round| round.keys_per_second, whole));
+            line(&mut table, &cells);
         }
     }
     Ok(table)
 }
 
-/// Formats the bytes on the wire as a share of the data that was sent, and the CPU time per MiB of that data.
-fn cell(data_bytes: u64, wire_bytes: u64, cpu_seconds: f64) -> String {
-    let percent = 100.0 * wire_bytes as f64 / data_bytes as f64;
-    format!("{percent:.0} %, {:.1} ms", 1000.0 * cpu_seconds * MEBIBYTE / data_bytes as f64)
+async fn round(documents: &Documents) -> Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    for mode in MODES {
+        let setting = format!("compression = {mode:?}");
+        let mut cluster = Cluster::start(with_short_log().line(&setting).breakable()).await?;
+        spread_over_zones(&cluster).await?;
+        let costs = vec![
+            appends(&cluster, documents).await?,
+            responses(&cluster, documents).await?,
+            replication(&cluster, documents, &setting).await?,
+            snapshot(&mut cluster, documents).await?,
+        ];
+        cluster.discard().await?;
+        let row = Row { costs, keys_per_second: throughput(documents, &setting).await? };
+        eprintln!("  {mode}: {row:.1?}");
+        rows.push(row);
+    }
+    Ok(rows)
 }
 
-async fn appends(cluster: &Cluster, documents: &Documents) -> Result<String> {
+fn cost(data_bytes: u64, wire_bytes: u64, cpu_seconds: f64) -> Cost {
+    let data_bytes = data_bytes as f64;
+    Cost { wire_percent: 100.0 * wire_bytes as f64 / data_bytes, cpu_ms: 1000.0 * cpu_seconds * MEBIBYTE / data_bytes }
+}
+
+async fn appends(cluster: &Cluster, documents: &Documents) -> Result<Cost> {
     let client = cluster.client().await?;
     cluster.traffic()?.reset();
     let before = cpu_seconds(cluster)?;
     documents.write(&client).await?;
-    Ok(cell(2 * documents.bytes(), cluster.traffic()?.between_nodes(), cpu_seconds(cluster)? - before))
+    Ok(cost(2 * documents.bytes(), cluster.traffic()?.between_nodes(), cpu_seconds(cluster)? - before))
 }
 
-async fn responses(cluster: &Cluster, documents: &Documents) -> Result<String> {
+async fn responses(cluster: &Cluster, documents: &Documents) -> Result<Cost> {
     let client = Client::builder().endpoints(cluster.endpoints()).compression(true).connect().await?;
     // Fills the caches, while the nodes finish their flushes.
     documents.verify(&client).await?;
@@ -70,11 +103,11 @@ async fn responses(cluster: &Cluster, documents: &Documents) -> Result<String> {
     for _ in 0..SCANS {
         documents.verify(&client).await?;
     }
-    Ok(cell(SCANS * documents.bytes(), cluster.traffic()?.of_clients(), cpu_seconds(cluster)? - before))
+    Ok(cost(SCANS * documents.bytes(), cluster.traffic()?.of_clients(), cpu_seconds(cluster)? - before))
 }
 
 /// Measures both legs of the initial copy to a standby of one node.
-async fn replication(primary: &Cluster, documents: &Documents, setting: &str) -> Result<String> {
+async fn replication(primary: &Cluster, documents: &Documents, setting: &str) -> Result<Cost> {
     let standby = Cluster::start(Settings::default().nodes(1).shards(1).line(setting).breakable()).await?;
     primary.traffic()?.reset();
     let before = cpu_seconds(primary)? + cpu_seconds(&standby)?;
@@ -88,11 +121,11 @@ async fn replication(primary: &Cluster, documents: &Documents, setting: &str) ->
     documents.verify(&reader).await?;
     kvctl::stop(replicator).await?;
     standby.discard().await?;
-    Ok(cell(2 * documents.bytes(), bytes, cpu))
+    Ok(cost(2 * documents.bytes(), bytes, cpu))
 }
 
 /// The CPU time includes the start of the receiving node.
-async fn snapshot(cluster: &mut Cluster, documents: &Documents) -> Result<String> {
+async fn snapshot(cluster: &mut Cluster, documents: &Documents) -> Result<Cost> {
     let client = cluster.client().await?;
     leave_behind(cluster, &client).await?;
     cluster.traffic()?.reset();
@@ -103,10 +136,10 @@ async fn snapshot(cluster: &mut Cluster, documents: &Documents) -> Result<String
         Ok(())
     })
     .await?;
-    Ok(cell(documents.bytes(), cluster.traffic()?.between_nodes(), cpu_seconds(cluster)? - before))
+    Ok(cost(documents.bytes(), cluster.traffic()?.between_nodes(), cpu_seconds(cluster)? - before))
 }
 
-async fn throughput(documents: &Documents, setting: &str) -> Result<String> {
+async fn throughput(documents: &Documents, setting: &str) -> Result<f64> {
     let cluster = Cluster::start(Settings::default().shards(1).line(setting)).await?;
     spread_over_zones(&cluster).await?;
     let client = cluster.client().await?;
@@ -117,5 +150,5 @@ async fn throughput(documents: &Documents, setting: &str) -> Result<String> {
     }
     let rate = (WRITE_PASSES * KEYS.get()) as f64 / began.elapsed().as_secs_f64();
     cluster.discard().await?;
-    Ok(format!("{:.0},000", rate / 1000.0))
+    Ok(rate)
 }

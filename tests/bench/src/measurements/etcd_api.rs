@@ -2,8 +2,7 @@
 //!
 //! Invariants:
 //! - every benchmark has its own servers, ports and directories;
-//! - a result is Markdown that states the sizes and durations of its run. The README quotes its first number, and
-//!   some rows by their titles (`etcd_summary`).
+//! - a result states the sizes and durations of its run. The README selects figures by the titles of their rows.
 //!
 //! Not here: kv's native API beside etcd (versus), the workloads and their checks (`tests/bench/etcd-load`).
 
@@ -17,6 +16,7 @@ mod generator;
 use anyhow::{Result, bail};
 
 use self::setup::Setup;
+use crate::record::SavedTable;
 
 pub(crate) const HOUR: &str = "etcd-hour";
 /// The benchmarks whose baseline is etcd or another build.
@@ -27,7 +27,7 @@ pub(crate) fn includes(name: &str) -> bool {
     name.starts_with("etcd-")
 }
 
-pub(crate) async fn measure(name: &str, setup: &Setup<'_>) -> Result<String> {
+pub(crate) async fn measure(name: &str, setup: &Setup<'_>) -> Result<SavedTable> {
     match name {
         "etcd-requests" => speed::requests(setup).await,
         "etcd-list" => speed::list(setup).await,

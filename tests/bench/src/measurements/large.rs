@@ -120,7 +120,7 @@ async fn measure_phase(phase: Phase, nodes: &mut Nodes, model: &Model, mixed: &M
         (outcome, began.elapsed())
     };
     let ((outcome, duration), requests) = match phase {
-        Phase::Load | Phase::Backup | Phase::Replace | Phase::Restart => mixed.during(work).await,
+        Phase::Load | Phase::Baseline | Phase::Backup | Phase::Replace | Phase::Restart => mixed.during(work).await,
         Phase::Settle | Phase::VerifyBackup | Phase::VerifyKeys | Phase::CompareReplicas => (work.await, Vec::new()),
     };
     let outcome = outcome.and(memory.sample());
@@ -146,6 +146,7 @@ async fn print_progress(phase: Phase, model: &Model, memory: &Memory, directorie
             Phase::Load => percent(model.loaded_keys()),
             Phase::VerifyKeys => percent(model.verified_keys()),
             Phase::Settle
+            | Phase::Baseline
             | Phase::Backup
             | Phase::VerifyBackup
             | Phase::Replace

@@ -2,13 +2,14 @@
 //!
 //! Not here: measuring (`large_data`).
 
-use crate::markdown::{code, header, line};
+use crate::markdown::{code, header, line, with_range};
 use crate::record::large_data::Figure::{
     CachedCpuUs, CpuMsPerMib, DiskCpuUs, MibPerSecond, Milliseconds, PeakMib, PeerRatio, StoredRatio,
     WriteAmplification,
 };
 use crate::record::large_data::{DataSetResults, Figure, LargeData, Phase, Phases};
-use crate::record::whole;
+use crate::record::{median, whole};
+use crate::rounds::by_row;
 
 const THIS_BUILD: &str = "this build";
 const FAILED: &str = "**failed**";
@@ -83,39 +84,57 @@ fn column(results: &LargeData, set: &DataSetResults, build: &Phases) -> Vec<(Str
     rows
 }
 
-fn table(results: &LargeData, set: &DataSetResults) -> String {
-    let this = column(results, set, &set.this);
+/// Returns the median of the rounds, and its text with their range. A round without a figure stands for all rounds.
+fn summarise(rounds: impl Iterator<Item = Cell>) -> (Cell, String) {
+    match rounds.collect::<Result<Vec<f64>, _>>() {
+        Ok(figures) => {
+            let middle = Ok(median(figures.iter().copied()));
+            (middle, with_range(text(middle), &figures, |figure| text(Ok(figure))))
+        }
+        Err(reason) => (Err(reason), reason.to_owned()),
+    }
+}
+
+fn table(results: &LargeData, rounds: &[DataSetResults]) -> String {
+    let rows = |build: fn(&DataSetResults) -> &Phases| {
+        let columns: Vec<_> = rounds.iter().map(|set| column(results, set, build(set))).collect();
+        let rows = by_row(&columns).into_iter();
+        rows.filter_map(|row| Some((row.first()?.0.clone(), summarise(row.iter().map(|(_, cell)| *cell)))))
+    };
     let Some(baseline) = &results.baseline else {
         let mut table = header(1, &["measure", THIS_BUILD]);
-        this.into_iter().for_each(|(title, cell)| line(&mut table, &[title, text(cell)]));
+        rows(|set| &set.this).for_each(|(title, (_, text))| line(&mut table, &[title, text]));
         return table;
     };
     let mut table = header(1, &["measure", THIS_BUILD, baseline, "ratio"]);
-    for ((title, this), (_, other)) in this.into_iter().zip(column(results, set, &set.baseline)) {
+    for ((title, (this, this_text)), (_, (other, other_text))) in rows(|set| &set.this).zip(rows(|set| &set.baseline)) {
         let digits = |ratio: f64| if ratio > 0.0 && ratio < 0.01 { 3 } else { 2 };
         let ratio = ratio(this, other).map_or_else(|_| String::new(), |ratio| format!("{ratio:.*} x", digits(ratio)));
-        line(&mut table, &[title, text(this), text(other), ratio]);
+        line(&mut table, &[title, this_text, other_text, ratio]);
     }
     table
 }
 
 /// Returns the paragraphs about one data set: its size, its table, the figures of Kvrocks, and all failures.
-fn paragraphs(results: &LargeData, set: &DataSetResults) -> Vec<String> {
+fn paragraphs(results: &LargeData, rounds: &[DataSetResults]) -> Vec<String> {
+    let Some(set) = rounds.first() else { return Vec::new() };
     let [keys, mib] = [set.keys, set.mib].map(|count| whole(count as f64));
     let larger = set.larger_mib.map(|mib| format!(" The larger load has {} MiB.", whole(mib as f64)));
     let title = format!("**Values of {}:** {keys} keys, {mib} MiB.{}", set.values, larger.unwrap_or_default());
-    let mut paragraphs = vec![title, table(results, set).trim_end().to_owned()];
-    let [cpu, amplification] = [CpuMsPerMib, WriteAmplification].map(|figure| cell(&set.kvrocks, Phase::Load, figure));
+    let mut paragraphs = vec![title, table(results, rounds).trim_end().to_owned()];
+    let [(cpu, cpu_text), (_, amplification)] = [CpuMsPerMib, WriteAmplification]
+        .map(|figure| summarise(rounds.iter().map(|set| cell(&set.kvrocks, Phase::Load, figure))));
     let kvrocks = results.kvrocks.as_deref().unwrap_or_default();
     if cpu.is_ok() {
         paragraphs.push(format!(
-            "{kvrocks} without fsync took {} ms of CPU time per MiB for the load, at a write amplification of {}.",
-            text(cpu),
-            text(amplification)
+            "{kvrocks} without fsync took {cpu_text} ms of CPU time per MiB for the load, at a write amplification of \
+            {amplification}."
         ));
     }
     let baseline = results.baseline.as_deref().unwrap_or_default();
-    for (system, phases) in [(THIS_BUILD, &set.this), (baseline, &set.baseline), (kvrocks, &set.kvrocks)] {
+    let systems =
+        rounds.iter().flat_map(|set| [(THIS_BUILD, &set.this), (baseline, &set.baseline), (kvrocks, &set.kvrocks)]);
+    for (system, phases) in systems {
         for (phase, outcome) in phases {
             if let Err(reason) = outcome {
                 paragraphs.push(format!("**Failed** on {system}, {}: {}", phase.name(), code(reason)));
@@ -126,8 +145,10 @@ fn paragraphs(results: &LargeData, set: &DataSetResults) -> Vec<String> {
 }
 
 /// Returns a table for each data set, with a column for each build.
-pub(crate) fn tables(results: &LargeData) -> String {
-    results.data_sets.iter().flat_map(|set| paragraphs(results, set)).collect::<Vec<_>>().join("\n\n")
+pub(crate) fn tables(rounds: &[LargeData]) -> String {
+    let Some(results) = rounds.first() else { return String::new() };
+    let data_sets: Vec<_> = rounds.iter().map(|round| round.data_sets.clone()).collect();
+    by_row(&data_sets).iter().flat_map(|set| paragraphs(results, set)).collect::<Vec<_>>().join("\n\n")
 }
 
 #[cfg(test)]
@@ -153,7 +174,7 @@ mod tests {
     }
 
     fn assert_shows(results: &LargeData, parts: &[&str]) {
-        let text = tables(results);
+        let text = tables(std::slice::from_ref(results));
         parts.iter().for_each(|part| assert!(text.contains(part), "{part} is missing from:\n{text}"));
     }
 
@@ -171,12 +192,19 @@ mod tests {
     }
 
     #[test]
+    fn several_rounds_show_their_median_and_range() {
+        let mut rounds = [comparison(), comparison(), comparison()];
+        rounds[0].data_sets[0].this = cpu(&[(Phase::Load, 30.0)]);
+        assert!(tables(&rounds).contains("| 20.0 (20.0 to 30.0) | 40.0 (40.0 to 40.0) | 0.50 x |"));
+    }
+
+    #[test]
     fn a_single_build_is_its_own_baseline_and_a_missing_kvrocks_is_not_measured() {
         let mut results = LargeData { baseline: None, kvrocks: None, ..comparison() };
         results.data_sets[0].kvrocks.clear();
         let parts = ["| restore: CPU / load CPU of this build | 0.50 |\n", "of Kvrocks | not measured |\n"];
         assert_shows(&results, &parts);
-        assert!(!tables(&results).contains("without fsync"));
+        assert!(!tables(&[results]).contains("without fsync"));
     }
 
     #[test]

@@ -2,13 +2,14 @@
 //!
 //! Not here: measuring (large), extrapolating (sizing).
 
-use crate::markdown::{code, header, line, tenth};
+use crate::markdown::{code, header, line, tenth, with_range};
 use crate::record::large::{Large, Phase, PhaseResults, Requests, Restart};
 use crate::record::{Record, most, whole};
 
 /// Returns the rate of a phase that has handled all data once.
 fn mib_per_second(results: &PhaseResults, data_mib: f64) -> Option<f64> {
-    let has_rate = results.error.is_none() && !matches!(results.phase, Phase::Settle | Phase::Restart);
+    let has_rate =
+        results.error.is_none() && !matches!(results.phase, Phase::Settle | Phase::Baseline | Phase::Restart);
     has_rate.then(|| data_mib / results.seconds)
 }
 
@@ -59,8 +60,8 @@ fn request_table(results: &Large) -> String {
     for phase in &results.phases {
         for requests in &phase.requests {
             let mut cells = vec![phase.phase.name().to_owned(), requests.kind.clone(), whole(requests.count as f64)];
-            cells.extend([requests.p50_ms, requests.p99_ms, requests.max_ms].map(tenth));
-            cells.push(requests.failed.to_string());
+            let p99 = with_range(tenth(requests.p99_ms), &requests.interval_p99_ms, tenth);
+            cells.extend([tenth(requests.p50_ms), p99, tenth(requests.max_ms), requests.failed.to_string()]);
             line(&mut table, &cells);
         }
     }
@@ -166,7 +167,7 @@ mod tests {
     fn an_error_a_failed_request_or_excess_memory_fails_the_run() {
         let assert_fails = |change: fn(&mut PhaseResults), reason: &str| {
             let mut results = passed();
-            change(&mut results.phases[2]);
+            change(&mut results.phases[3]);
             let results: Large = serde_json::from_str(&serde_json::to_string(&results).unwrap()).unwrap();
             let text = section(&results);
             assert!(text.contains(&format!("**Failed:** `backup: {reason}")) && !text.contains("Passed"), "{text}");

@@ -13,15 +13,15 @@ use hdrhistogram::Histogram;
 
 use crate::record::{Limit, Record, rounded};
 
-/// The name and description of each microbenchmark, in display order.
-pub(crate) const LIMITS: [(&str, &str); 7] = [
-    ("fdatasync-append", "fdatasync after an append of 512 B, one file"),
-    ("fdatasync-preallocated", "fdatasync after a write of 512 B into preallocated space"),
-    ("rocksdb-64", "RocksDB, synced puts of 128 B from 64 threads of one process"),
-    ("rocksdb-batch", "RocksDB, puts in synced batches of 64 from one thread"),
-    ("echo-unary-1", "tonic, unary echo of 128 B, one at a time"),
-    ("echo-unary-256", "tonic, unary echo of 128 B, 256 at a time over three connections"),
-    ("echo-stream", "tonic, echo over one stream, 256 messages of 128 B in flight"),
+/// Each microbenchmark's name, the most similar workload of kv, and its description, in display order.
+pub(crate) const LIMITS: [(&str, &str, &str); 7] = [
+    ("fdatasync-append", "put-1", "fdatasync after an append of 512 B, one file"),
+    ("fdatasync-preallocated", "put-1", "fdatasync after a write of 512 B into preallocated space"),
+    ("rocksdb-64", "put-256", "RocksDB, synced puts of 128 B from 64 threads of one process"),
+    ("rocksdb-batch", "batch-1", "RocksDB, puts in synced batches of 64 from one thread"),
+    ("echo-unary-1", "get-1", "tonic, unary echo of 128 B, one at a time"),
+    ("echo-unary-256", "get-256", "tonic, unary echo of 128 B, 256 at a time over three connections"),
+    ("echo-stream", "get-256", "tonic, echo over one stream, 256 messages of 128 B in flight"),
 ];
 
 /// Measures all limits once, each for this long.

@@ -1,74 +1,112 @@
 //! Benchmarks `kv-node --dev`: the time from starting the process to its first writes, and its memory under overwrites.
+//! The baseline is a single node with a data directory.
 //!
-//! Not here: the memory of durable nodes (`footprint`).
+//! Not here: the memory of a cluster (`footprint`).
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_client::Consistency;
+use kv_client::{Client, Consistency};
 use kv_load::{Chooser, ClusterTarget, Distribution, Plan};
+use kv_tests::cluster::Cluster;
+use kv_tests::cluster::settings::Settings;
+use kv_tests::ports::free_port;
 use kv_tests::servers::dev_node::DevNode;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::markdown::{header, line};
+use crate::markdown::{header, line, number, spread};
 use crate::measurements::footprint::{self, raise, resident};
-use crate::record::{most, whole};
+use crate::record::most;
+use crate::rounds::{Rounds, by_row};
 use crate::smoke::Size;
 
-const STARTS: Size<usize> = Size { full: 21, smoke: 3 };
+const STARTS: Size<u64> = Size { full: 21, smoke: 3 };
 const KEYS: u64 = 100_000;
 const CLIENTS: usize = 64;
+/// The titles of the figures of [`first_writes`], and then of [`overwrites`].
+const ROWS: [&str; 6] = [
+    "first gRPC write, ms",
+    "first Redis write, ms",
+    "memory when empty, MiB",
+    "peak memory under puts, MiB",
+    "puts per second",
+    "failed puts",
+];
 
-/// The load runs in consecutive periods, whose peaks show whether memory use keeps growing.
-const PERIODS: u32 = 3;
-const PERIOD_DURATION: Size<Duration> = Size { full: Duration::from_secs(20), smoke: Duration::from_secs(1) };
+#[derive(Clone, Copy)]
+enum Storage {
+    Memory,
+    Disk,
+}
+
+/// The handles of a running node.
+struct Node {
+    client: Client,
+    redis_address: String,
+    pids: Vec<u32>,
+    started: Instant,
+}
 
 /// Returns the results as a Markdown table.
-pub(crate) async fn measure() -> Result<String> {
-    let mut table = header(2, &["measure", "result"]);
-    first_writes(&mut table).await?;
-    overwrites(&mut table).await?;
+pub(crate) async fn measure(rounds: Rounds) -> Result<String> {
+    let memory = column(Storage::Memory, rounds).await?;
+    let disk = column(Storage::Disk, rounds).await?;
+    let mut table = header(1, &["measure", "`--dev`", "one node on disk"]);
+    for ((title, memory), disk) in ROWS.into_iter().zip(memory).zip(disk) {
+        line(&mut table, &[title, &spread(&memory, number), &spread(&disk, number)]);
+    }
     Ok(table)
 }
 
-async fn first_writes(table: &mut String) -> Result<()> {
-    let mut grpc = Vec::new();
-    let mut redis = Vec::new();
-    for _ in 0..STARTS.get() {
-        let start = Instant::now();
-        let mut node = DevNode::start(&mut DevNode::command()?).await?;
-        node.client().await?.put("key", "value").await?;
-        grpc.push(start.elapsed());
-        let mut connection = TcpStream::connect(&node.redis).await?;
-        connection.write_all(b"SET key value\r\n").await?;
-        ensure!(connection.read_u8().await? == b'+', "SET failed");
-        redis.push(start.elapsed());
-        node.process.kill().await?;
-    }
-    for (protocol, mut times) in [("gRPC", grpc), ("Redis", redis)] {
-        times.sort_unstable();
-        let (median, slowest) = times.get(STARTS.get() / 2).zip(times.last()).context("no start was measured")?;
-        let result = format!("median {} ms, slowest {} ms", median.as_millis(), slowest.as_millis());
-        line(table, &[format!("first {protocol} write"), result]);
-    }
-    Ok(())
+/// Returns the rounds of each row. The rounds of puts share a node, so that their range shows any growth of its memory.
+async fn column(storage: Storage, rounds: Rounds) -> Result<Vec<Vec<f64>>> {
+    let starts = Rounds { count: STARTS.get(), ..rounds };
+    let starts = starts.repeat(async || with_node(storage, first_writes).await).await?;
+    let puts = with_node(storage, async |node| rounds.repeat(async || overwrites(&node, rounds).await).await).await?;
+    Ok([by_row(&starts), by_row(&puts)].concat())
 }
 
-async fn overwrites(table: &mut String) -> Result<()> {
-    let node = DevNode::start(&mut DevNode::command()?).await?;
-    let pids = [node.process.id().context("the node has exited")?];
-    line(table, &["memory, empty", &format!("{:.0} MiB", most(&resident(&pids)?))]);
-    let client = node.client().await?;
-    let targets = [ClusterTarget::new(client.keyspace("default"), Consistency::Linearizable)];
-    for period in 1..=PERIODS {
-        let chooser = Chooser::new(Distribution::Uniform, KEYS);
-        let plan = Plan { chooser, keys: KEYS, clients: CLIENTS, duration: PERIOD_DURATION.get(), ..footprint::plan() };
-        let mut peak = [0.0];
-        let sample = |_, _| raise(&mut peak, resident(&pids).unwrap_or_default());
-        let stats = kv_load::run(plan, &targets, &pids, sample).await?.all();
-        let result = format!("{:.0} MiB; {} puts, {} failed", most(&peak), whole(stats.done as f64), stats.failed);
-        line(table, &[format!("peak memory, period {period}"), result]);
+/// Runs `work` on a new node.
+async fn with_node<T>(storage: Storage, work: impl AsyncFnOnce(Node) -> Result<T>) -> Result<T> {
+    let started = Instant::now();
+    match storage {
+        Storage::Memory => {
+            let mut node = DevNode::start(&mut DevNode::command()?).await?;
+            let pids = vec![node.process.id().context("the node has exited")?];
+            let redis_address = node.redis.clone();
+            let result = work(Node { client: node.client().await?, redis_address, pids, started }).await?;
+            node.process.kill().await?;
+            Ok(result)
+        }
+        Storage::Disk => {
+            let redis_address = format!("127.0.0.1:{}", free_port()?);
+            let settings = Settings::default().nodes(1).shards(1).line(format!("redis_listen = {redis_address:?}"));
+            let cluster = Cluster::start(settings).await?;
+            let pids = footprint::pids(&cluster);
+            let result = work(Node { client: cluster.client().await?, redis_address, pids, started }).await?;
+            cluster.discard().await?;
+            Ok(result)
+        }
     }
-    Ok(())
+}
+
+async fn first_writes(node: Node) -> Result<Vec<f64>> {
+    let empty_mib = most(&resident(&node.pids)?);
+    node.client.put("key", "value").await?;
+    let grpc_ms = node.started.elapsed().as_millis() as f64;
+    let mut connection = TcpStream::connect(&node.redis_address).await?;
+    connection.write_all(b"SET key value\r\n").await?;
+    ensure!(connection.read_u8().await? == b'+', "SET failed");
+    Ok(vec![grpc_ms, node.started.elapsed().as_millis() as f64, empty_mib])
+}
+
+async fn overwrites(node: &Node, rounds: Rounds) -> Result<Vec<f64>> {
+    let targets = [ClusterTarget::new(node.client.keyspace("default"), Consistency::Linearizable)];
+    let chooser = Chooser::new(Distribution::Uniform, KEYS);
+    let plan = Plan { chooser, keys: KEYS, clients: CLIENTS, duration: rounds.duration, ..footprint::plan() };
+    let mut peak = resident(&node.pids)?;
+    let sample = |_, _| raise(&mut peak, resident(&node.pids).unwrap_or_default());
+    let report = kv_load::run(plan, &targets, &node.pids, sample).await?;
+    Ok(vec![most(&peak), report.per_second(report.all().done), report.all().failed as f64])
 }

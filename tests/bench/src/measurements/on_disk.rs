@@ -20,10 +20,10 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
 
-use crate::flushes;
 use crate::measurements::footprint::{cpu_seconds, pids, resident, watch_memory};
-use crate::measurements::versus::{Rounds, print_sample};
-use crate::record::{OnDisk, Sample, rounded};
+use crate::measurements::versus::run_round;
+use crate::record::{LoadSamples, OnDisk, rounded};
+use crate::rounds::Rounds;
 use crate::shapes::KEY_BYTES;
 use crate::smoke::Size;
 use crate::storage::{self, BACKGROUND_TIMEOUT, QUIET_INTERVAL, stored_mib, uncached, written_mib};
@@ -35,6 +35,8 @@ pub(crate) const GET: &str = "get";
 
 /// The size of the values as a multiple of the memory budget.
 const DATA_FACTOR: u64 = 10;
+/// The baseline's data, which fits in the caches of the smallest budget.
+pub(crate) const CACHED_MIB: u64 = 8;
 /// Replicas, compactions in progress and logs, as a multiple of the data.
 const DISK_FACTOR: u64 = 5;
 /// Long values, so that the time goes into data rather than requests.
@@ -82,22 +84,13 @@ pub(crate) async fn measure(lines: &[String], budget_mib: u64, rounds: Rounds) -
     ensure!(!sets_budget, "the data size follows the memory budget: pass --budget-mib instead of --set");
     let data_mib = Size { full: DATA_FACTOR * budget_mib, smoke: 16 }.get();
     storage::check_disk_space(DISK_FACTOR * (data_mib << 20))?;
-    let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(1) };
-    let mut cluster = Cluster::start(settings.line(format!("memory_budget = \"{budget_mib}MiB\""))).await?;
-    let keyspace = CreateKeyspaceRequest {
-        name: KEYSPACE.to_owned(),
-        kind: KeyspaceKind::Range.into(),
-        split_keys: SPLIT_KEYS.map(Bytes::from).into(),
-        ..CreateKeyspaceRequest::default()
-    };
-    cluster.admin().await?.create_keyspace(keyspace).await?;
-    let client = Client::builder().endpoints(cluster.endpoints()).timeout(CLIENT_TIMEOUT).connect().await?;
-    let target = ReversedKeys(ClusterTarget::new(client.keyspace(KEYSPACE), Consistency::Linearizable));
+    let cached_loads = measure_cached(lines, budget_mib, rounds).await?;
+    let (mut cluster, client, target) = start(lines, budget_mib).await?;
     let plan = plan(data_mib << 20);
     let pids = pids(&cluster);
     let directories: Vec<PathBuf> = cluster.nodes().map(NodeProcess::data_dir).collect();
     let peak = Mutex::new(resident(&pids)?);
-    let mut results = OnDisk { budget_mib, data_mib, ..OnDisk::default() };
+    let mut results = OnDisk { budget_mib, data_mib, cached_loads, ..OnDisk::default() };
     let work = async {
         let started = Instant::now();
         let written_before = written_mib(&pids)?;
@@ -109,18 +102,44 @@ pub(crate) async fn measure(lines: &[String], budget_mib: u64, rounds: Rounds) -
         results.written_mib = rounded(written_mib(&pids)? - written_before);
         results.stored_mib = rounded(stored_mib(&directories));
         eprintln!("  loaded {data_mib} MiB in {} s; a node wrote {} MiB", results.load_seconds, results.written_mib);
-        uncached(&directories, run_loads(&plan, rounds, &target, &pids, &mut results)).await
+        uncached(&directories, run_loads(&plan, rounds, &target, &pids)).await
     };
-    tokio::select! {
+    let loads = tokio::select! {
         done = work => done?,
         ended = watch_memory(&pids, &peak) => return Err(ended),
-    }
+    };
     results.peak_mib = peak.into_inner().unwrap_or_default();
     client.close().await;
     results.replace_seconds = rounded(uncached(&directories, replace_node(&mut cluster)).await?.as_secs_f64());
     eprintln!("  replaced a node in {} s", results.replace_seconds);
     cluster.discard().await?;
-    Ok(results)
+    Ok(OnDisk { loads, ..results })
+}
+
+/// Measures the baseline.
+async fn measure_cached(lines: &[String], budget_mib: u64, rounds: Rounds) -> Result<LoadSamples> {
+    let (cluster, client, target) = start(lines, budget_mib).await?;
+    let plan = plan(CACHED_MIB << 20);
+    kv_load::load_keys(&plan, &target, LOAD_BATCH, |_| ()).await.context("loading the baseline")?;
+    let loads = run_loads(&plan, rounds, &target, &pids(&cluster)).await?;
+    client.close().await;
+    cluster.discard().await?;
+    Ok(loads)
+}
+
+async fn start(lines: &[String], budget_mib: u64) -> Result<(Cluster, Client, ReversedKeys)> {
+    let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(1) };
+    let cluster = Cluster::start(settings.line(format!("memory_budget = \"{budget_mib}MiB\""))).await?;
+    let keyspace = CreateKeyspaceRequest {
+        name: KEYSPACE.to_owned(),
+        kind: KeyspaceKind::Range.into(),
+        split_keys: SPLIT_KEYS.map(Bytes::from).into(),
+        ..CreateKeyspaceRequest::default()
+    };
+    cluster.admin().await?.create_keyspace(keyspace).await?;
+    let client = Client::builder().endpoints(cluster.endpoints()).timeout(CLIENT_TIMEOUT).connect().await?;
+    let target = ReversedKeys(ClusterTarget::new(client.keyspace(KEYSPACE), Consistency::Linearizable));
+    Ok((cluster, client, target))
 }
 
 /// Returns uniform puts and gets over keys whose values total `data_bytes`. The caller sets the durations.
@@ -144,13 +163,8 @@ pub(crate) fn plan(data_bytes: u64) -> Plan {
 }
 
 /// Runs all rounds of one workload before the next, so that the puts' compactions are not charged to reads.
-async fn run_loads(
-    base: &Plan,
-    rounds: Rounds,
-    target: &ReversedKeys,
-    pids: &[u32],
-    results: &mut OnDisk,
-) -> Result<()> {
+async fn run_loads(base: &Plan, rounds: Rounds, target: &ReversedKeys, pids: &[u32]) -> Result<LoadSamples> {
+    let mut loads = LoadSamples::new();
     for (name, workload) in LOADS {
         for round in 0..rounds.count {
             let plan = Plan {
@@ -158,18 +172,15 @@ async fn run_loads(
                 clients: if workload == Workload::Scan { SCAN_CLIENTS } else { base.clients },
                 page: SCAN_KEYS,
                 warm_up: rounds.warm_up,
-                duration: rounds.duration,
+                duration: if workload == Workload::Put { rounds.duration } else { rounds.read_duration() },
                 seed: 1_000_000 * round,
                 ..base.clone()
             };
-            let observed = flushes::observe(pids, workload == Workload::Put, rounds.warm_up, rounds.duration);
-            let (report, flushed_mib) =
-                tokio::join!(kv_load::run(plan, std::slice::from_ref(target), pids, |_, _| ()), observed);
-            let sample = Sample { flushed_mib, ..print_sample("kv", name, &report?) };
-            results.loads.entry(name.to_owned()).or_default().push(sample);
+            let sample = run_round("kv", name, plan, std::slice::from_ref(target), pids).await?;
+            loads.entry(name.to_owned()).or_default().push(sample);
         }
     }
-    Ok(())
+    Ok(loads)
 }
 
 /// Wipes a node. Returns the time from its restart until it is a voter of every shard.

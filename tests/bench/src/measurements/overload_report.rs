@@ -4,7 +4,7 @@
 
 use std::fmt::Write as _;
 
-use crate::markdown::{header, line};
+use crate::markdown::{header, line, with_range};
 use crate::record::overload::{Overload, Phase, Second};
 use crate::record::whole;
 
@@ -64,13 +64,25 @@ pub(crate) fn tables(results: &Overload) -> String {
     );
     text += &header(1, &["load", "offered/s", "completed/s", "failed/s", "median, ms", "p99, ms"]);
     for phase in &results.phases {
-        let completed = mean(&phase.seconds, |second| second.completed);
-        let failed = mean(&phase.seconds, |second| second.failed);
-        let rates = [offered(phase), completed, failed].map(|rate| if rate > 0.0 { whole(rate) } else { "0".into() });
-        let cells = [format!("{} x capacity", phase.factor)].into_iter().chain(rates);
-        line(&mut text, &Vec::from_iter(cells.chain([phase.p50_ms, phase.p99_ms].map(whole))));
+        let show: fn(f64) -> String = |figure| if figure > 0.0 { whole(figure) } else { "0".to_owned() };
+        let rate = |count: fn(&Second) -> u64| {
+            let windows: Vec<f64> = phase.seconds.chunks(WINDOW_SECONDS).map(|window| mean(window, count)).collect();
+            with_range(show(mean(&phase.seconds, count)), &windows, show)
+        };
+        let p99_ms: Vec<f64> = phase.seconds.iter().map(|second| second.p99_ms).filter(|ms| *ms > 0.0).collect();
+        let cells = [
+            format!("{} x capacity", phase.factor),
+            show(offered(phase)),
+            rate(|second| second.completed),
+            rate(|second| second.failed),
+            whole(phase.p50_ms),
+            with_range(whole(phase.p99_ms), &p99_ms, whole),
+        ];
+        line(&mut text, &cells);
     }
-    text += "\n";
+    text += &format!(
+        "\nThe ranges are within one run: over windows of {WINDOW_SECONDS} s for rates, and of 1 s for p99.\n\n"
+    );
     text += &header(3, &["goal", "measured", "result"]);
     let mut goal = |goal: String, measured: String, is_met: bool| {
         line(&mut text, &[goal.as_str(), measured.as_str(), if is_met { "met" } else { "**missed**" }]);

@@ -19,10 +19,11 @@ use self::servers::{Peers, Servers};
 use crate::conditions::settle;
 use crate::flushes;
 use crate::measurements::footprint::pids;
-use crate::measurements::versus::{self, Rounds};
+use crate::measurements::versus;
 use crate::ours::{Guard, KvCluster};
 use crate::record::{Redis, Sample, Served};
-use crate::shapes::{Keyspace, READ_DURATION_MAX, SHAPES, Shape};
+use crate::rounds::Rounds;
+use crate::shapes::{Keyspace, SHAPES, Shape};
 
 /// The keyspace of Redis database 0.
 const KEYSPACE: &str = "redis0";
@@ -163,7 +164,7 @@ async fn measure_target(name: &str, load: &Load, target: &RespTarget, rounds: Ro
     }
     settle().await?;
     let writes = load.command != Command::Get;
-    let duration = if writes { rounds.duration } else { rounds.duration.min(READ_DURATION_MAX) };
+    let duration = if writes { rounds.duration } else { rounds.read_duration() };
     let observed = flushes::observe(&target.pids, writes, rounds.warm_up, duration);
     let (report, flushed_mib) =
         tokio::join!(generator::run(load, target, Rounds { duration, ..rounds }, round), observed);

@@ -18,8 +18,9 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 
 use crate::measurements::footprint::{leaders, pids};
-use crate::measurements::versus::{Rounds, run_round, turns};
+use crate::measurements::versus::{run_round, turns};
 use crate::record::{Layout, LayoutSamples, LoadSamples, Scaling};
+use crate::rounds::Rounds;
 use crate::shapes::{SHAPES, Shape};
 
 /// The names of the workloads in [`SHAPES`].
@@ -119,7 +120,7 @@ impl System {
 
     async fn measure(&mut self, load: &str, plan: Plan) -> Result<()> {
         let name = format!("{:<19}", self.results.layout.to_string());
-        let sample = run_round(&name, &shape(load)?, plan, slice::from_ref(&self.target), &pids(&self.cluster)).await?;
+        let sample = run_round(&name, load, plan, slice::from_ref(&self.target), &pids(&self.cluster)).await?;
         self.results.loads.entry(load.to_owned()).or_default().push(sample);
         Ok(())
     }

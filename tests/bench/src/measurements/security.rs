@@ -6,9 +6,10 @@ use anyhow::Result;
 use kv_tests::cluster::settings::Settings;
 
 use crate::measurements::scaling::{GET, PUT, shape};
-use crate::measurements::versus::{self, Rounds};
+use crate::measurements::versus;
 use crate::ours::{Guard, KvCluster};
 use crate::record::LoadSamples;
+use crate::rounds::Rounds;
 use crate::shapes::Keyspace;
 
 /// The workloads, each with its column title.

@@ -17,8 +17,8 @@ use tokio::task::JoinSet;
 
 use crate::flushes;
 use crate::measurements::footprint::pids;
-use crate::measurements::versus::Rounds;
-use crate::record::{Sample, Transactions, median, rounded};
+use crate::record::{Sample, Transactions, rounded};
+use crate::rounds::{Rounds, by_row};
 
 const SHARDS: u32 = 8;
 /// Keys to choose from in each shard.
@@ -34,27 +34,15 @@ struct Setup {
     pids: Vec<u32>,
 }
 
-/// Returns the medians of every row, in the order of the page.
+/// Returns the rounds of every row, in the order of the page.
 pub(crate) async fn measure(lines: &[String], rounds: Rounds) -> Result<Vec<Transactions>> {
-    let mut by_position: BTreeMap<usize, Vec<Transactions>> = BTreeMap::new();
-    for _ in 0..rounds.count {
-        for (position, row) in round(lines, rounds).await?.into_iter().enumerate() {
-            by_position.entry(position).or_default().push(row);
-        }
-    }
-    Ok(by_position.values().filter_map(|rows| medians(rows)).collect())
-}
-
-fn medians(rows: &[Transactions]) -> Option<Transactions> {
-    let of = |figure: fn(&Transactions) -> f64| median(rows.iter().map(figure));
-    Some(Transactions {
-        per_second: of(|row| row.per_second),
-        p50_us: of(|row| row.p50_us),
-        p99_us: of(|row| row.p99_us),
-        runs: of(|row| row.runs),
-        rounds: rows.iter().flat_map(|row| row.rounds.clone()).collect(),
-        ..rows.first()?.clone()
-    })
+    let merge = |mut row: Transactions, next: Transactions| {
+        row.attempts.extend(next.attempts);
+        row.rounds.extend(next.rounds);
+        row
+    };
+    let rows = by_row(&rounds.repeat(async || round(lines, rounds).await).await?);
+    Ok(rows.into_iter().filter_map(|rounds| rounds.into_iter().reduce(merge)).collect())
 }
 
 /// Runs every load once, on a new cluster.
@@ -247,18 +235,8 @@ where
     let count = took.len().max(1) as f64;
     let per_second = rounded(took.len() as f64 / duration.as_secs_f64());
     let [p50_us, p99_us] = [0.5, 0.99].map(micros);
-    let row = Transactions {
-        what: what.to_owned(),
-        clients,
-        per_second,
-        p50_us,
-        p99_us,
-        runs: rounded(runs as f64 / count),
-        rounds: vec![Sample { per_second, p50_us, p99_us, flushed_mib, ..Sample::default() }],
-    };
-    eprintln!(
-        "    {:.0}/s, median {:.0} us, p99 {:.0} us, runs {:.2}",
-        row.per_second, row.p50_us, row.p99_us, row.runs
-    );
-    Ok(row)
+    let attempts = rounded(runs as f64 / count);
+    eprintln!("    {per_second:.0}/s, median {p50_us:.0} us, p99 {p99_us:.0} us, {attempts:.2} attempts");
+    let sample = Sample { per_second, p50_us, p99_us, flushed_mib, ..Sample::default() };
+    Ok(Transactions { what: what.to_owned(), clients, attempts: vec![attempts], rounds: vec![sample] })
 }

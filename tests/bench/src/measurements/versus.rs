@@ -3,10 +3,9 @@
 //! Not here: workload definitions (shapes), evaluating results (goals).
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use anyhow::Result;
-use kv_load::{Plan, Report, Target};
+use kv_load::{Kind, Plan, Report, Target};
 use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::servers::node::NodeProcess;
@@ -17,18 +16,11 @@ use crate::etcd::{Etcd, Spread};
 use crate::flushes;
 use crate::ours::{Guard, KvCluster};
 use crate::record::{Sample, Versus, rate};
+use crate::rounds::Rounds;
 use crate::shapes::{Keyspace, SPREAD_SHARDS, Shape};
 
 /// Keys written at once while loading: etcd takes at most 128 in one transaction.
 const LOAD_BATCH: u64 = 100;
-
-/// The number and duration of rounds.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Rounds {
-    pub(crate) count: u64,
-    pub(crate) warm_up: Duration,
-    pub(crate) duration: Duration,
-}
 
 /// A system's turn in each round of a workload.
 #[derive(Clone, Copy)]
@@ -128,20 +120,21 @@ pub(crate) async fn measure_kv(name: &str, ours: &KvCluster, shape: &Shape, plan
 
 async fn measure<T: Target>(system: &str, shape: &Shape, plan: Plan, targets: &[T], pids: &[u32]) -> Result<Sample> {
     settle().await?;
-    run_round(system, shape, plan, targets, pids).await
+    run_round(system, shape.name, plan, targets, pids).await
 }
 
 /// Runs one round at once, and prints its sample.
 pub(crate) async fn run_round<T: Target>(
     system: &str,
-    shape: &Shape,
+    load: &str,
     plan: Plan,
     targets: &[T],
     pids: &[u32],
 ) -> Result<Sample> {
-    let observed = flushes::observe(pids, !shape.only_reads(), plan.warm_up, plan.duration);
+    let writes = plan.mix.has(Kind::Put) || plan.mix.has(Kind::Batch);
+    let observed = flushes::observe(pids, writes, plan.warm_up, plan.duration);
     let (report, flushed_mib) = tokio::join!(kv_load::run(plan, targets, pids, |_, _| ()), observed);
-    Ok(Sample { flushed_mib, ..print_sample(system, shape.name, &report?) })
+    Ok(Sample { flushed_mib, ..print_sample(system, load, &report?) })
 }
 
 /// Prints a report's summary and returns it as a sample.

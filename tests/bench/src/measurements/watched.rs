@@ -49,8 +49,7 @@ type EventStream = BoxStream<'static, Result<Vec<Bytes>>>;
 pub(crate) struct Extent {
     /// The number of watch streams. There is one key per watch, and most watches cover a single key.
     pub(crate) streams: u64,
-    /// Each round measures without watches, then with them.
-    pub(crate) rounds: u64,
+    /// The duration of the puts without watches, and of those with them.
     pub(crate) round: Duration,
 }
 
@@ -101,7 +100,7 @@ fn key(number: u64) -> String {
     format!("{PREFIX}{number:06}")
 }
 
-/// Runs the benchmark. Both systems stay up and receive load in turn.
+/// Runs one round. Both systems stay up and receive load in turn.
 pub(crate) async fn measure(lines: &[String], extent: Extent, etcd: Option<&Etcd>) -> Result<Watched> {
     let cluster = Cluster::start(Settings { lines: lines.to_vec(), ..Settings::default() }).await?;
     let client = cluster.client().await?;
@@ -116,11 +115,9 @@ pub(crate) async fn measure(lines: &[String], extent: Extent, etcd: Option<&Etcd
             Some(System::begin((Protocol::Etcd, extent), targets, etcd.addresses().to_vec(), etcd.pids(), began).await?)
         }
     };
-    for _ in 0..extent.rounds {
-        kv.round(began).await?;
-        if let Some(other) = &mut other {
-            other.round(began).await?;
-        }
+    kv.round(began).await?;
+    if let Some(other) = &mut other {
+        other.round(began).await?;
     }
     client.close().await;
     cluster.discard().await?;
@@ -250,9 +247,7 @@ impl<T: Target> System<T> {
         };
         let grown = self.before.iter().zip(&self.most).map(|(before, most)| rounded(most - before));
         Ok(WatchedSystem {
-            writes_per_second: rounded(
-                watched.len() as f64 / (self.extent.round.as_secs_f64() * self.extent.rounds as f64),
-            ),
+            writes_per_second: rounded(watched.len() as f64 / self.extent.round.as_secs_f64()),
             alone_p50_ms: at(&alone, 50)?,
             alone_p99_ms: at(&alone, 99)?,
             watched_p50_ms: at(&watched, 50)?,

@@ -1,8 +1,8 @@
-//! Generates the README's figures of the etcd API, by quoting the cells of the saved tables.
+//! Generates the README's figures of the etcd API from the figures of the saved tables.
 //!
 //! Not here: measuring and formatting those tables (`etcd_api`).
 
-use crate::markdown::{header, line};
+use crate::markdown::{header, line, number, spread};
 use crate::record::Record;
 
 /// Each row's benchmark, its title there, and its title in the README, in which `SIZE` stands for the size of the run.
@@ -18,25 +18,24 @@ const ROWS: [(&str, &str, &str); 4] = [
 ];
 
 /// A row of a saved table.
-struct Row<'a> {
-    /// The number with which the benchmark's description begins.
-    size: &'a str,
-    subject: &'a str,
-    baseline: &'a str,
+struct Row {
+    size: String,
+    subject: String,
+    baseline: String,
 }
 
-fn row<'a>(record: &'a Record, benchmark: &str, title: &str) -> Option<Row<'a>> {
-    let text = record.tables.get(benchmark)?;
-    let mut cells = text.split_once(&format!("\n| {title} |"))?.1.split('|').map(str::trim);
-    Some(Row { size: text.split_once(' ')?.0, subject: cells.next()?, baseline: cells.next()? })
+fn row(record: &Record, benchmark: &str, title: &str) -> Option<Row> {
+    let table = record.tables.get(benchmark)?;
+    let [subject, baseline] = table.figures.get(title)?.each_ref().map(|rounds| spread(rounds, number));
+    (!subject.is_empty()).then(|| Row { size: number(table.size), subject, baseline })
 }
 
 pub(crate) fn headline(record: &Record) -> Option<String> {
-    let systems = row(record, "etcd-requests", "measure")?;
-    let mut text = header(1, &["", systems.subject, systems.baseline]);
+    let [subject, baseline] = &record.tables.get("etcd-requests")?.systems;
+    let mut text = header(1, &["", subject, baseline]);
     for (benchmark, measure, title) in ROWS {
         let Row { size, subject, baseline } = row(record, benchmark, measure)?;
-        line(&mut text, &[title.replace("SIZE", size).as_str(), subject, baseline]);
+        line(&mut text, &[title.replace("SIZE", &size), subject, baseline]);
     }
     text.push('\n');
     text.extend([large_store(record), many_stores(record)].into_iter().flatten());
@@ -49,11 +48,12 @@ pub(crate) fn headline(record: &Record) -> Option<String> {
 
 fn large_store(record: &Record) -> Option<String> {
     let Row { size, subject: mib, .. } = row(record, "etcd-large", "peak memory of a node, MiB")?;
-    let count = row(record, "etcd-large", "counting all objects, s").filter(|count| !count.subject.is_empty());
+    let count = row(record, "etcd-large", "counting all objects, s");
     let count = count.map_or_else(|| "did not complete".to_owned(), |count| format!("took {} seconds", count.subject));
+    let failure = if record.tables.get("etcd-large")?.has_failed { " Its final verification failed." } else { "" };
     Some(format!(
         "A store of {size} GiB needed {mib} MiB of memory per node. Counting all its keys, as the first page of a list \
-        does, {count}.\n"
+        does, {count}.{failure}\n"
     ))
 }
 

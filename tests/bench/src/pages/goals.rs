@@ -2,10 +2,10 @@
 //!
 //! Not here: measuring.
 
-use crate::markdown::range;
+use crate::markdown::{decimals, range, spread, spread_of};
 use crate::measurements::scaling::{GET, MIXED, PUT};
 use crate::record::Served::{Grpc, Kvrocks, Replicated, Resp, Single};
-use crate::record::{Layout, Record, Sample, Scaling, Served, Versus, failures, median, most, whole};
+use crate::record::{Idle, Layout, Record, Sample, Scaling, Served, Versus, failures, median, most, whole};
 
 /// The memory budget that the test harness gives each node.
 const BUDGET_MIB: f64 = 512.0;
@@ -92,14 +92,10 @@ pub(crate) fn goals(record: &Record) -> Vec<Goal> {
             "at most 2 x one shard",
             shard_cost(record.light.as_ref(), 300, GET, 2.0),
         ),
-        idle(
-            "idle shards: 1,000",
-            record.idle.as_ref().and_then(|idle| idle_cost(&idle.node_percent, &idle.replica_kib)),
-        ),
-        idle(
-            "idle shards: 1,000, all watched",
-            record.idle.as_ref().and_then(|idle| idle_cost(&idle.watched_node_percent, &idle.watched_replica_kib)),
-        ),
+        idle(record, "idle shards: 1,000", |idle| (most(&idle.node_percent), most(&idle.replica_kib))),
+        idle(record, "idle shards: 1,000, all watched", |idle| {
+            (most(&idle.watched_node_percent), most(&idle.watched_replica_kib))
+        }),
         expiry_delay(record),
         expiry_latency(record),
         split_pause(record),
@@ -146,12 +142,16 @@ fn with_etcd(record: &Record, shape: &str, figure: impl Fn(&Sample) -> f64) -> O
     Some(Comparison::of(kv, etcd, &figure)).filter(|found| found.figure > 0.0 && found.baseline > 0.0)
 }
 
-fn at_least(figure: f64, goal: f64) -> (String, bool) {
-    (format!("{:.2} x the goal", figure / goal), figure >= goal)
+/// Judges the median of the rounds, if there are any.
+fn at_least(rounds: impl Iterator<Item = f64>, goal: f64, unit: &str) -> Option<(String, bool)> {
+    let rounds: Vec<f64> = rounds.collect();
+    (!rounds.is_empty()).then(|| (format!("{} {unit}", spread(&rounds, whole)), median(rounds) >= goal))
 }
 
-fn at_most(figure: f64, limit: f64) -> (String, bool) {
-    (format!("{:.2} x the limit", figure / limit), figure <= limit)
+/// Judges the worst of the rounds, if there are any.
+fn at_most(rounds: impl Iterator<Item = f64>, limit: f64, unit: &str) -> Option<(String, bool)> {
+    let rounds: Vec<f64> = rounds.collect();
+    (!rounds.is_empty()).then(|| (format!("{} {unit}", spread(&rounds, decimals::<1>)), most(&rounds) <= limit))
 }
 
 fn throughput(record: &Record, shape: &str, what: &'static str, least: f64, goal: &'static str) -> Goal {
@@ -180,10 +180,8 @@ fn group_commit(record: &Record) -> Goal {
 }
 
 fn batches(record: &Record) -> Goal {
-    let measured = record.shapes.get("batch-1").filter(|versus| !versus.kv.is_empty()).map(|versus| {
-        let keys = median(versus.kv.iter().map(|sample| sample.keys_per_second));
-        at_least(keys, 150_000.0)
-    });
+    let rounds = record.shapes.get("batch-1").into_iter().flat_map(|versus| &versus.kv);
+    let measured = at_least(rounds.map(|sample| sample.keys_per_second), 150_000.0, "keys/s");
     row("batches: 100 puts, 1 client", "at least 150,000 keys/s", measured)
 }
 
@@ -192,17 +190,19 @@ fn gaps(record: &Record) -> Goal {
     let middle = median(gaps.iter().copied());
     let worst = most(&gaps);
     let measured = (!gaps.is_empty()).then(|| {
-        let text = format!("median {middle:.0} ms, worst {worst:.0} ms ({} shards lost their leader)", gaps.len());
+        let text = format!("{} ms, over {} shards that lost their leader", spread(&gaps, whole), gaps.len());
         (text, middle < 1000.0 && worst < 2000.0)
     });
     let what = "failover: pause of writes";
     row(what, "median below 1 s, worst of 20 kills below 2 s", measured)
 }
 
-/// Compares a time in microseconds with its baseline, if both were measured.
-fn relative(time_us: f64, baseline_us: f64, ratio_max: f64) -> Option<(String, bool)> {
-    let found = Comparison { figure: time_us, baseline: baseline_us, ..Comparison::default() };
-    (time_us > 0.0 && baseline_us > 0.0).then(|| found.verdict(|ratio| ratio <= ratio_max))
+/// Compares a time in microseconds with its baseline, given both for each round.
+fn relative(rounds: impl Iterator<Item = (f64, f64)>, ratio_max: f64) -> Option<(String, bool)> {
+    let (times, baselines): (Vec<f64>, Vec<f64>) = rounds.unzip();
+    let ratios = times.iter().zip(&baselines).map(|(time, baseline)| time / baseline).collect();
+    let found = Comparison { figure: median(times), baseline: median(baselines), failed: 0, ratios };
+    (found.figure > 0.0 && found.baseline > 0.0).then(|| found.verdict(|ratio| ratio <= ratio_max))
 }
 
 /// Compares the CPU time per operation on `shards` shards with one shard.
@@ -213,72 +213,66 @@ fn shard_cost(results: Option<&Scaling>, shards: u32, load: &str, ratio_max: f64
     (found.figure > 0.0 && found.baseline > 0.0).then(|| found.verdict(|ratio| ratio <= ratio_max))
 }
 
-fn idle(what: &'static str, measured: Option<(String, bool)>) -> Goal {
+/// `cost` returns the percent of a core and the KiB per replica.
+fn idle(record: &Record, what: &'static str, cost: fn(&Idle) -> (f64, f64)) -> Goal {
+    let measured = record.idle.as_ref().map(|rounds| {
+        let (percent, kib): (Vec<f64>, Vec<f64>) = rounds.iter().map(cost).unzip();
+        let text = format!("{} % of a core, {} KiB per replica", spread(&percent, decimals::<2>), spread(&kib, whole));
+        (text, most(&percent) < 1.0 && most(&kib) < 150.0)
+    });
     row(what, "below 1% of one core per node, below 150 KiB per replica", measured)
 }
 
-fn idle_cost(node_percent: &[f64], replica_kib: &[f64]) -> Option<(String, bool)> {
-    let percent = most(node_percent);
-    let kib = most(replica_kib);
-    let text = format!("{percent:.2}% of a core, {kib:.0} KiB per replica");
-    (!node_percent.is_empty()).then_some((text, percent < 1.0 && kib < 150.0))
-}
-
 fn expiry_delay(record: &Record) -> Goal {
-    let seconds = record.expiring.as_ref().map(|expiring| expiring.gone_after_seconds);
-    let measured = seconds.map(|seconds| (format!("{seconds:.1} s"), seconds <= 15.0));
-    row("expiry: removal after the last expiry", "at most 15 s", measured)
+    let seconds = record.expiring.iter().flatten().map(|round| round.gone_after_seconds);
+    row("expiry: removal after the last expiry", "at most 15 s", at_most(seconds, 15.0, "s"))
 }
 
 fn expiry_latency(record: &Record) -> Goal {
-    let measured = record.expiring.as_ref().and_then(|puts| relative(puts.during_p99_us, puts.before_p99_us, 2.0));
-    row("expiry: p99 of other puts", "at most 2 x without expiry", measured)
+    let rounds = record.expiring.iter().flatten().map(|puts| (puts.during_p99_us, puts.before_p99_us));
+    row("expiry: p99 of other puts", "at most 2 x without expiry", relative(rounds, 2.0))
 }
 
 fn split_pause(record: &Record) -> Goal {
     // The p99 of 100 splits is the worst split.
-    let worst = record.splitting.as_ref().map(|splits| splits.moved_p99_ms.max(splits.stayed_p99_ms));
-    row("splits: worst pause", "at most 50 ms", worst.map(|worst| at_most(worst, 50.0)))
+    let worst = record.splitting.iter().flatten().map(|splits| splits.moved_p99_ms.max(splits.stayed_p99_ms));
+    row("splits: worst pause", "at most 50 ms", at_most(worst, 50.0, "ms"))
 }
 
 fn two_shards(record: &Record) -> Goal {
-    let latency = |what: &str| {
-        record.transactions.iter().find(|load| load.what == what && load.clients == 1).map_or(0.0, |load| load.p50_us)
-    };
-    let measured = relative(latency("two keys in two shards"), latency("put of one key"), 2.2);
+    let latencies = |what| record.transaction_rounds(what, 1).iter().map(|round| round.p50_us);
+    let measured = relative(latencies("two keys in two shards").zip(latencies("put of one key")), 2.2);
     row("transactions: median over two shards, 1 client", "at most 2.2 x a put", measured)
 }
 
 fn payments(record: &Record) -> Goal {
-    let load = record.transactions.iter().find(|load| load.what.starts_with("payment") && load.clients == 64);
-    let measured = load.map(|load| at_least(load.per_second, 1000.0));
+    let rounds = record.transaction_rounds("payment between two of ten accounts", 64);
+    let measured = at_least(rounds.iter().map(|round| round.per_second), 1000.0, "per second");
     row("transactions: payments among ten accounts, 64 clients", "at least 1,000/s", measured)
 }
 
 fn watched_puts(record: &Record) -> Goal {
-    let puts = record.watched.as_ref().filter(|watched| watched.watches >= 10_000).map(|watched| &watched.kv);
-    let measured = puts.and_then(|puts| relative(puts.watched_p99_ms * 1e3, puts.alone_p99_ms * 1e3, 1.1));
+    let puts = record.watched.iter().flatten().filter(|round| round.watches >= 10_000).map(|round| &round.kv);
+    let measured = relative(puts.map(|puts| (puts.watched_p99_ms * 1e3, puts.alone_p99_ms * 1e3)), 1.1);
     row("watches: p99 of puts", "at most 1.1 x without watches", measured)
 }
 
 fn connection_memory(record: &Record, clients: &str, limit_kib: f64) -> Option<(String, bool)> {
-    let largest = record.connections.as_ref()?.iter().rfind(|row| row.clients == clients && row.nodes == 1)?;
-    Some(at_most(largest.connection_kib, limit_kib))
+    let rounds = record.connections.iter().flatten();
+    let largest = rounds.filter_map(|rows| rows.iter().rfind(|row| row.clients == clients && row.nodes == 1));
+    at_most(largest.map(|row| row.connection_kib), limit_kib, "KiB")
 }
 
 fn empty(record: &Record) -> Goal {
-    let measured = record.memory.as_ref().map(|memory| {
-        let mib = most(&memory.empty_mib);
-        (format!("{mib:.0} MiB"), mib < 100.0)
-    });
-    row("memory: no data", "below 100 MiB", measured)
+    let mib = record.memory.iter().flatten().map(|round| most(&round.empty_mib));
+    row("memory: no data", "below 100 MiB", at_most(mib, 100.0, "MiB"))
 }
 
 fn million(record: &Record) -> Goal {
-    let measured = record.memory.as_ref().map(|memory| {
-        let mib = most(&memory.million_mib);
-        let peak = most(&memory.million_peak_mib);
-        (format!("{mib:.0} MiB, {peak:.0} MiB at most"), peak <= BUDGET_MIB)
+    let measured = record.memory.as_ref().and_then(|rounds| {
+        let (peak, is_met) = at_most(rounds.iter().map(|round| most(&round.million_peak_mib)), BUDGET_MIB, "MiB")?;
+        let mib = spread_of(rounds, |round| most(&round.million_mib), decimals::<1>);
+        Some((format!("{mib} MiB, with a peak of {peak}"), is_met))
     });
     row("memory: a million keys", "within the budget of 512 MiB", measured)
 }
@@ -326,6 +320,12 @@ mod tests {
             [met(8, 1.5), met(8, 1.4), met(64, 4.0), met(256, 4.0)],
             [Some(true), Some(false), Some(false), None]
         );
+    }
+
+    #[test]
+    fn one_round_above_a_limit_misses_its_goal() {
+        let measured = at_most([1.0, 3.0, 1.5].into_iter(), 2.0, "s");
+        assert_eq!(measured, Some(("1.5 (1.0 to 3.0) s".to_owned(), false)));
     }
 
     #[test]

@@ -2,10 +2,10 @@
 //!
 //! Not here: comparisons between kv clusters (`scale_tables`), writing the pages (page).
 
-use crate::markdown::{header, line, spread, spread_of, tenth};
+use crate::markdown::{decimals, header, line, spread_of, tenth};
 use crate::measurements::limits::LIMITS;
 use crate::measurements::redis::loads::LOADS;
-use crate::record::{Limit, Record, Redis, Sample, Served, Transactions, cpu_us, median, whole};
+use crate::record::{Limit, Record, Redis, Sample, Served, cpu_us, median, whole};
 use crate::shapes::SHAPES;
 
 pub(crate) fn etcd(record: &Record) -> String {
@@ -16,8 +16,8 @@ pub(crate) fn etcd(record: &Record) -> String {
         let [kv, etcd] = both(|sample| sample.keys_per_second);
         let cells = [
             shape.title.to_owned(),
-            spread_of(&versus.kv, |sample| sample.keys_per_second),
-            spread_of(&versus.etcd, |sample| sample.keys_per_second),
+            spread_of(&versus.kv, |sample| sample.keys_per_second, whole),
+            spread_of(&versus.etcd, |sample| sample.keys_per_second, whole),
             if etcd > 0.0 { format!("{:.1} x", kv / etcd) } else { String::new() },
             both(|sample| sample.p50_us).map(whole).join(" / "),
             both(|sample| sample.p99_us).map(whole).join(" / "),
@@ -39,7 +39,7 @@ pub(crate) fn redis(results: &Redis) -> String {
         let cpu: Vec<_> = pair().map(|samples| tenth(cpu_us(samples).unwrap_or_default())).collect();
         let systems = [Served::Resp, Served::Single, Served::Replicated, Served::Kvrocks];
         let mut cells = vec![load.title.to_owned()];
-        cells.extend(systems.map(|served| spread_of(samples(served), |sample| sample.keys_per_second)));
+        cells.extend(systems.map(|served| spread_of(samples(served), |sample| sample.keys_per_second, whole)));
         cells.extend([p99.join(" / "), cpu.join(" / ")]);
         line(&mut text, &cells);
     }
@@ -50,77 +50,74 @@ pub(crate) fn transactions(record: &Record) -> String {
     let mut text = header(1, &["load", "clients", "/s", "p50", "p99", "attempts per commit"]);
     for row in &record.transactions {
         let mut cells = vec![row.what.clone(), row.clients.to_string()];
-        cells.push(spread(&transaction_rates(row), whole));
-        cells.extend([row.p50_us, row.p99_us].map(whole));
-        cells.push(tenth(row.runs));
+        cells.push(spread_of(&row.rounds, |round| round.per_second, whole));
+        cells.push(spread_of(&row.rounds, |round| round.p50_us, whole));
+        cells.push(spread_of(&row.rounds, |round| round.p99_us, whole));
+        cells.push(tenth(median(row.attempts.iter().copied())));
         line(&mut text, &cells);
     }
     text
 }
 
-/// Returns the throughput of each round. Results that were saved without rounds had one.
-pub(crate) fn transaction_rates(load: &Transactions) -> Vec<f64> {
-    if load.rounds.is_empty() {
-        vec![load.per_second]
-    } else {
-        load.rounds.iter().map(|round| round.per_second).collect()
-    }
+/// Formats the p50 and the p99 of the rounds.
+fn latencies<T>(rounds: &[T], milliseconds: fn(&T) -> (f64, f64)) -> String {
+    let p50 = spread_of(rounds, |round| milliseconds(round).0, tenth);
+    format!("{p50} / {}", spread_of(rounds, |round| milliseconds(round).1, tenth))
 }
 
 /// Returns the latency of puts without and with each kind of background work.
 pub(crate) fn background(record: &Record) -> String {
     let mut text = header(4, &["work", "puts without, ms", "puts with, ms", "other results"]);
-    let pair = |milliseconds: [f64; 2]| milliseconds.map(tenth).join(" / ");
-    let mut row =
-        |title: &str, without, with, other: String| line(&mut text, &[title, &pair(without), &pair(with), &other]);
-    if let Some(splits) = &record.splitting {
-        let other = format!(
-            "keys that stay: {} ms; {} puts/s",
-            pair([splits.stayed_p50_ms, splits.stayed_p99_ms]),
-            whole(splits.writes_per_second)
-        );
-        row("splits", [splits.calm_p50_ms, splits.calm_p99_ms], [splits.moved_p50_ms, splits.moved_p99_ms], other);
+    if let Some(rounds) = &record.splitting {
+        let without = latencies(rounds, |round| (round.calm_p50_ms, round.calm_p99_ms));
+        let with = latencies(rounds, |round| (round.moved_p50_ms, round.moved_p99_ms));
+        let stayed = latencies(rounds, |round| (round.stayed_p50_ms, round.stayed_p99_ms));
+        let rate = spread_of(rounds, |round| round.writes_per_second, whole);
+        line(&mut text, &["splits", &without, &with, &format!("keys that stay: {stayed} ms; {rate} puts/s")]);
     }
-    if let Some(backups) = &record.backups {
-        let alone = [backups.alone_p50_ms, backups.alone_p99_ms];
-        let [copied, restored] = [backups.copied_per_second, backups.restored_per_second].map(whole);
+    if let Some(rounds) = &record.backups {
+        let without = latencies(rounds, |round| (round.alone_p50_ms, round.alone_p99_ms));
+        let with = latencies(rounds, |round| (round.during_p50_ms, round.during_p99_ms));
+        let copied = spread_of(rounds, |round| round.copied_per_second, whole);
+        let restored = spread_of(rounds, |round| round.restored_per_second, whole);
         let other = format!("a backup copies {copied} keys/s, and a restore writes {restored}");
-        row("backups", alone, [backups.during_p50_ms, backups.during_p99_ms], other);
-        let other = format!("the archive lags by up to {:.1} s", backups.behind_seconds);
-        row("change archive", alone, [backups.archived_p50_ms, backups.archived_p99_ms], other);
+        line(&mut text, &["backups", &without, &with, &other]);
+        let with = latencies(rounds, |round| (round.archived_p50_ms, round.archived_p99_ms));
+        let lag = spread_of(rounds, |round| round.behind_seconds, decimals::<1>);
+        line(&mut text, &["change archive", &without, &with, &format!("the archive lags by up to {lag} s")]);
     }
-    if let Some(expiry) = &record.expiring {
-        let before = [expiry.before_p50_us / 1e3, expiry.before_p99_us / 1e3];
-        let other = format!("a node's data: {:.0} MiB before, {:.0} MiB after", expiry.loaded_mib, expiry.left_mib);
-        row("expiry", before, [expiry.during_p50_us / 1e3, expiry.during_p99_us / 1e3], other);
+    if let Some(rounds) = &record.expiring {
+        let without = latencies(rounds, |round| (round.before_p50_us / 1e3, round.before_p99_us / 1e3));
+        let with = latencies(rounds, |round| (round.during_p50_us / 1e3, round.during_p99_us / 1e3));
+        let loaded = spread_of(rounds, |round| round.loaded_mib, decimals::<0>);
+        let left = spread_of(rounds, |round| round.left_mib, decimals::<0>);
+        line(&mut text, &["expiry", &without, &with, &format!("a node's data: {loaded} MiB before, {left} MiB after")]);
     }
-    if let Some(watched) = &record.watched {
-        for (title, system) in [("watches", Some(&watched.kv)), ("watches in etcd", watched.etcd.as_ref())] {
-            let Some(system) = system else { continue };
-            let other = format!(
-                "from put to event: {} ms; {} puts/s; {:.0} MiB more per node",
-                pair([system.delivery_p50_ms, system.delivery_p99_ms]),
-                whole(system.writes_per_second),
-                system.node_mib
-            );
-            row(
-                title,
-                [system.alone_p50_ms, system.alone_p99_ms],
-                [system.watched_p50_ms, system.watched_p99_ms],
-                other,
-            );
-        }
+    let kv: Vec<_> = record.watched.iter().flatten().map(|round| &round.kv).collect();
+    let etcd: Vec<_> = record.watched.iter().flatten().filter_map(|round| round.etcd.as_ref()).collect();
+    for (title, rounds) in [("watches", kv), ("watches in etcd", etcd)].iter().filter(|(_, all)| !all.is_empty()) {
+        let without = latencies(rounds, |round| (round.alone_p50_ms, round.alone_p99_ms));
+        let with = latencies(rounds, |round| (round.watched_p50_ms, round.watched_p99_ms));
+        let delivery = latencies(rounds, |round| (round.delivery_p50_ms, round.delivery_p99_ms));
+        let rate = spread_of(rounds, |round| round.writes_per_second, whole);
+        let mib = spread_of(rounds, |round| round.node_mib, decimals::<0>);
+        let other = format!("from put to event: {delivery} ms; {rate} puts/s; {mib} MiB more per node");
+        line(&mut text, &[*title, &without, &with, &other]);
     }
     text
 }
 
+/// Returns each limit beside the most similar load of the comparison with etcd.
 pub(crate) fn limits(record: &Record) -> String {
-    let mut text = header(1, &["limit", "/s", "p50, µs", "p99, µs"]);
-    for (name, title) in LIMITS {
+    let mut text = header(1, &["limit", "/s", "p50, µs", "p99, µs", "similar load on kv", "kv keys/s"]);
+    for (name, load, title) in LIMITS {
         let Some(limits) = record.limits.get(name) else { continue };
         let of = |figure: fn(&Limit) -> f64| whole(median(limits.iter().map(figure)));
-        let rates: Vec<f64> = limits.iter().map(|limit| limit.per_second).collect();
-        line(&mut text, &[title, &spread(&rates, whole), &of(|limit| limit.p50_us), &of(|limit| limit.p99_us)]);
+        let rate = spread_of(limits, |limit| limit.per_second, whole);
+        let kv = record.shapes.get(load).map(|versus| spread_of(&versus.kv, |sample| sample.keys_per_second, whole));
+        let load = SHAPES.iter().find(|shape| shape.name == load).map_or(load, |shape| shape.title);
+        let [p50, p99] = [of(|limit| limit.p50_us), of(|limit| limit.p99_us)];
+        line(&mut text, &[title, &rate, &p50, &p99, load, &kv.unwrap_or_default()]);
     }
     text
 }
@@ -144,7 +141,7 @@ mod tests {
             node_mib: 70.0,
         };
         let table = |etcd| {
-            let watched = Some(Watched { watches: 10_000, stalled: 1_000, kv: system(6.0), etcd });
+            let watched = Some(vec![Watched { watches: 10_000, stalled: 1_000, kv: system(6.0), etcd }]);
             background(&Record { watched, ..Record::default() })
         };
         assert!(table(None).ends_with("event: 5.0 / 6.0 ms; 5,000 puts/s; 70 MiB more per node |\n"));

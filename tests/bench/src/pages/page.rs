@@ -42,7 +42,12 @@ fn blocks(record: &Record) -> Vec<(&'static str, &'static str, String)> {
         (page, name, text)
     };
     let benchmark = |page, name: &'static str, table: Option<String>| {
-        block(page, name, &[name], record.run(name).and(table.or_else(|| record.tables.get(name).cloned())))
+        block(
+            page,
+            name,
+            &[name],
+            record.run(name).and(table.or_else(|| record.tables.get(name).map(|saved| saved.text.clone()))),
+        )
     };
     let background = ["splits", "backups", "expiry", "watches"];
     vec![
@@ -68,7 +73,7 @@ fn blocks(record: &Record) -> Vec<(&'static str, &'static str, String)> {
         benchmark("profiling.md", "limits", Some(load_tables::limits(record))),
         benchmark("capacity.md", "capacity", record.capacity.as_deref().map(capacity::table)),
         benchmark("overload.md", "overload", record.overload.as_ref().map(overload_report::section)),
-        benchmark("large-data.md", "large-data", record.large_data.as_ref().map(large_data_report::tables)),
+        benchmark("large-data.md", "large-data", record.large_data.as_deref().map(large_data_report::tables)),
         benchmark(ETCD_API, "etcd-requests", None),
         benchmark(ETCD_API, "etcd-list", None),
         benchmark(ETCD_API, "etcd-events", None),

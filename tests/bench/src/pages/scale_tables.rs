@@ -3,7 +3,7 @@
 //! Not here: computed figures (sizing), writing the page (page).
 
 use crate::markdown::{header, line, spread, spread_of, tenth};
-use crate::measurements::on_disk::LOADS;
+use crate::measurements::on_disk::{CACHED_MIB, LOADS};
 use crate::measurements::scaling::{GET, MIXED, PUT};
 use crate::record::{LoadSamples, OnDisk, Sample, Scaling, failures, median, most, whole};
 
@@ -55,29 +55,25 @@ pub(crate) fn on_disk(results: &OnDisk) -> String {
         line(&mut text, &[title, result.as_str()]);
     }
     text.push('\n');
-    text += &header(1, &["load", "/s", "p50", "p99", "CPU", "CPU range", "failed", "keys/s"]);
+    text += &header(1, &["load", "data, MiB", "/s", "p50", "p99", "CPU", "failed", "keys/s"]);
     for (load, _) in LOADS {
-        let Some(samples) = results.loads.get(load) else { continue };
-        let mut cells = vec![load.to_owned()];
-        cells.extend(sample_cells(samples));
-        cells.push(whole(median(samples.iter().map(|sample| sample.keys_per_second))));
-        line(&mut text, &cells);
+        for (mib, loads) in [(CACHED_MIB, &results.cached_loads), (results.data_mib, &results.loads)] {
+            let Some(samples) = loads.get(load) else { continue };
+            let of = |figure: fn(&Sample) -> f64| whole(median(samples.iter().map(figure)));
+            let cells = [
+                load.to_owned(),
+                whole(mib as f64),
+                spread_of(samples, |sample| sample.per_second, whole),
+                of(|sample| sample.p50_us),
+                of(|sample| sample.p99_us),
+                spread_of(samples, |sample| sample.nodes_us, tenth),
+                failures(samples).to_string(),
+                of(|sample| sample.keys_per_second),
+            ];
+            line(&mut text, &cells);
+        }
     }
     text
-}
-
-fn sample_cells(samples: &[Sample]) -> [String; 6] {
-    let of = |figure: fn(&Sample) -> f64| median(samples.iter().map(figure));
-    let costs: Vec<f64> = samples.iter().map(|sample| sample.nodes_us).collect();
-    let least = costs.iter().copied().reduce(f64::min).unwrap_or_default();
-    [
-        spread_of(samples, |sample| sample.per_second),
-        whole(of(|sample| sample.p50_us)),
-        whole(of(|sample| sample.p99_us)),
-        tenth(of(|sample| sample.nodes_us)),
-        format!("{least:.0} to {:.0}", most(&costs)),
-        failures(samples).to_string(),
-    ]
 }
 
 #[cfg(test)]

@@ -6,7 +6,6 @@ use crate::benchmarks::is_standalone;
 use crate::machine::Machine;
 use crate::markdown::{header, line, spread, spread_of};
 use crate::measurements::scaling::{GET, PUT};
-use crate::pages::load_tables::transaction_rates;
 use crate::record::{Conditions, Layout, Record, Run, Sample, Served, median, rate, whole};
 
 const MIXED_BUILDS: &str =
@@ -81,14 +80,18 @@ pub(crate) fn build(record: &Record) -> String {
 pub(crate) fn caption(record: &Record, benchmarks: &[&str], page_names_build: bool) -> String {
     let describe = |run: &Run| {
         let mut facts = vec![format!("`{}`", run.benchmark)];
-        let rounds = run.rounds.filter(|(count, _)| *count > 1);
-        facts.extend(rounds.map(|(count, seconds)| format!("{count} rounds of {seconds} s")));
-        if rounds.is_none() {
-            facts.push("one run".to_owned());
-        }
+        facts.push(match run.rounds {
+            Some((count @ 2.., seconds)) if seconds > 0.0 => format!("{count} rounds of {seconds} s"),
+            Some((count @ 2.., _)) => format!("{count} rounds"),
+            Some(_) | None => "one run".to_owned(),
+        });
+        facts.extend(run.flush_seconds.map(|seconds| format!("a `flush_interval` of {seconds} s")));
         if !run.flushed_mib.is_empty() {
             let flushing = run.flushed_mib.iter().filter(|mib| **mib > 0.0).count();
-            facts.push(format!("with flushes in {flushing} of kv's {} write rounds", run.flushed_mib.len()));
+            facts.push(format!(
+                "with flushes or compactions in {flushing} of kv's {} write rounds",
+                run.flushed_mib.len()
+            ));
         }
         if !run.etcd.is_empty() {
             facts.push(format!("etcd {}", run.etcd));
@@ -118,7 +121,7 @@ pub(crate) fn headline(record: &Record) -> Option<String> {
     let mut text = header(1, &["", "kv", &format!("etcd {}", run.etcd)]);
     let mut row = |title: &str, shape: &str, figure: fn(&Sample) -> f64| {
         if let Some(versus) = record.shapes.get(shape) {
-            let [kv, etcd] = [&versus.kv, &versus.etcd].map(|samples| spread_of(samples, figure));
+            let [kv, etcd] = [&versus.kv, &versus.etcd].map(|samples| spread_of(samples, figure, whole));
             line(&mut text, &[title, &kv, &etcd]);
         }
     };
@@ -201,7 +204,7 @@ fn security(record: &Record) -> Vec<Cost> {
 fn transactions(record: &Record) -> Vec<Cost> {
     let per_second = |what: &str| {
         let load = record.transactions.iter().find(|load| load.what == what && load.clients == 64)?;
-        Some(transaction_rates(load))
+        Some(load.rounds.iter().map(|round| round.per_second).collect())
     };
     let cost = |(load, what): (&str, &str)| Cost {
         load: format!("{load}, 64 clients"),
@@ -276,6 +279,6 @@ mod tests {
         assert!(build(&record).starts_with(MIXED_BUILDS));
         assert!(caption(&record, &["redis"], true).contains("`aaa`"));
         assert!(caption(&record, &["shards"], true).contains("7 operations failed"));
-        assert!(caption(&record, &["shards"], true).contains("flushes in 2 of kv's 3 write rounds"));
+        assert!(caption(&record, &["shards"], true).contains("flushes or compactions in 2 of kv's 3 write rounds"));
     }
 }

@@ -24,6 +24,8 @@ pub(crate) struct Large {
 pub(crate) enum Phase {
     Load,
     Settle,
+    /// The mixed load alone.
+    Baseline,
     Backup,
     VerifyBackup,
     Replace,
@@ -64,6 +66,9 @@ pub(crate) struct Requests {
     pub(crate) p50_ms: f64,
     pub(crate) p99_ms: f64,
     pub(crate) max_ms: f64,
+    /// The p99 of each interval of the phase.
+    #[serde(default)]
+    pub(crate) interval_p99_ms: Vec<f64>,
 }
 
 /// One node's part of the rolling restart.
@@ -113,9 +118,10 @@ impl PhaseResults {
 }
 
 impl Phase {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::Load,
         Self::Settle,
+        Self::Baseline,
         Self::Backup,
         Self::VerifyBackup,
         Self::Replace,
@@ -128,6 +134,7 @@ impl Phase {
         match self {
             Self::Load => "load",
             Self::Settle => "remaining compactions",
+            Self::Baseline => "no other work",
             Self::Backup => "backup",
             Self::VerifyBackup => "verifying the backup",
             Self::Replace => "replacing a node",

@@ -6,9 +6,8 @@ use futures::future::try_join_all;
 use super::generator::LoadResult;
 use super::setup::{Options, Setup, System};
 use super::table::Goal::AtMost;
-use super::table::number;
-use crate::markdown::{header, line};
-use crate::record::most;
+use crate::markdown::{header, line, number};
+use crate::record::{SavedTable, most};
 use crate::smoke::Size;
 
 const OBJECTS: Size<u32> = Size { full: 10_000, smoke: 100 };
@@ -25,7 +24,7 @@ struct Timeline {
     total: LoadResult,
 }
 
-pub(super) async fn measure(setup: &Setup<'_>) -> Result<String> {
+pub(super) async fn measure(setup: &Setup<'_>) -> Result<SavedTable> {
     let Options { compact_seconds, compact_periods, write_rate, .. } = setup.options;
     let minutes = |periods: u32| number(f64::from(periods * compact_seconds) / 60.0);
     let pair = setup.start_pair(2 * u64::from(compact_seconds)).await?;
@@ -43,6 +42,12 @@ pub(super) async fn measure(setup: &Setup<'_>) -> Result<String> {
     row("update: server CPU, µs", |run| run.total.server_us(), None);
     row("compactions", |run| run.total.compactions, None);
     row("failed requests", |run| run.total.errors, Some(AtMost(0.0)));
+    let mut by_period = |title, samples: fn(&Timeline) -> &Vec<f64>| {
+        let baseline = baseline.first().map(|run| period_peaks(samples(run))).unwrap_or_default();
+        table.row(title, &period_peaks(samples(subject)), &baseline, None);
+    };
+    by_period("peak disk use in a period, MiB", |run| &run.disk_mib);
+    by_period("longest update in a period, ms", |run| &run.longest_ms);
 
     let ends: Vec<String> = (1..=compact_periods).map(minutes).collect();
     let titles: Vec<&str> = ["period ending at minute"].into_iter().chain(ends.iter().map(String::as_str)).collect();
@@ -50,18 +55,23 @@ pub(super) async fn measure(setup: &Setup<'_>) -> Result<String> {
     for (system, timeline) in pair.systems().zip(&timelines) {
         for (title, samples) in [("peak disk, MiB", &timeline.disk_mib), ("longest update, ms", &timeline.longest_ms)] {
             let mut cells = vec![format!("{}: {title}", system.name)];
-            cells.extend(samples.chunks(SAMPLES_PER_PERIOD as usize).map(most).map(number));
+            cells.extend(period_peaks(samples).into_iter().map(number));
             line(&mut periods, &cells);
         }
     }
     pair.stop().await?;
     let [duration, period, retention] = [compact_periods, 1, 2].map(minutes);
-    Ok(format!(
+    let description = format!(
         "{duration} minutes of {write_rate} updates per second on {} objects of 2 KiB, with a Compact every {period} \
-        minutes. kv's retention is {retention} minutes.\n\n{}\n{periods}",
+        minutes. kv's retention is {retention} minutes. The ranges are over the periods of this one run.",
         number(OBJECTS.get().into()),
-        table.text
-    ))
+    );
+    let table = table.finish(OBJECTS.get().into(), &description);
+    Ok(SavedTable { text: format!("{}\n{periods}", table.text), ..table })
+}
+
+fn period_peaks(samples: &[f64]) -> Vec<f64> {
+    samples.chunks(SAMPLES_PER_PERIOD as usize).map(most).collect()
 }
 
 /// Prints each sample at once, so that an interrupted run leaves its figures in the log.

@@ -15,8 +15,8 @@ use super::table::{Series, Table};
 use crate::conditions::settle;
 use crate::etcd::Etcd;
 use crate::measurements::footprint::{high_water_mib, pids};
-use crate::measurements::versus::Rounds;
 use crate::record::most;
+use crate::rounds::Rounds;
 use crate::smoke::Size;
 use crate::storage::allocated_mib;
 
@@ -38,7 +38,7 @@ pub(crate) struct Options {
     /// etcd-events: open watches
     #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..))]
     pub(super) event_watches: u32,
-    /// Writes per second and store, wherever the rate is fixed
+    /// etcd-list, etcd-events, etcd-large and etcd-hour: writes per second
     #[arg(long, default_value_t = 200, value_parser = value_parser!(u32).range(1..))]
     pub(super) write_rate: u32,
     /// etcd-large: the size of all values in MiB

@@ -7,8 +7,10 @@ use kv_tests::cluster::settings::Settings;
 use super::generator::{Generator, LoadResult};
 use super::setup::{DEFAULT_RETENTION, Options, Pair, Setup, System};
 use super::table::Goal::{AtMost, RatioAtMost};
-use super::table::{Series, Table, number};
+use super::table::{Series, Table};
 use crate::conditions::settle;
+use crate::markdown::number;
+use crate::record::SavedTable;
 use crate::smoke::Size;
 use crate::storage::{QUIET_INTERVAL, check_disk_space, compactions_finished};
 
@@ -17,13 +19,15 @@ const OBJECTS_PER_MIB: u32 = 256;
 const DISK_PERCENT: u64 = 450;
 const OBJECTS_PER_STORE: Size<u32> = Size { full: 1000, smoke: 100 };
 const CLIENTS_PER_BUSY_STORE: u32 = 12;
+/// Ten stores at this rate do not saturate two cores.
+const BUSY_UPDATES_PER_SECOND: u32 = 50;
 const QUIET_PUTS_PER_SECOND: u32 = 100;
 
 fn budgeted_settings(setup: &Setup<'_>) -> Settings {
     setup.settings().line(format!("memory_budget = \"{}MiB\"", setup.options.store_budget_mib))
 }
 
-pub(super) async fn large_store(setup: &Setup<'_>) -> Result<String> {
+pub(super) async fn large_store(setup: &Setup<'_>) -> Result<SavedTable> {
     let Options { store_mib, random_percent, store_budget_mib, write_rate, .. } = setup.options;
     check_disk_space((u64::from(store_mib) << 20) * u64::from(random_percent) / 100 * DISK_PERCENT / 100)?;
     let objects = store_mib * OBJECTS_PER_MIB;
@@ -35,36 +39,50 @@ pub(super) async fn large_store(setup: &Setup<'_>) -> Result<String> {
     let empty = System::start_kv("empty store", budgeted_settings(setup), DEFAULT_RETENTION).await?;
     let pair = Pair { subject, baseline: Some(empty) };
     let puts = setup.series(&pair, &format!("{shape} -rate {write_rate} put")).await?;
-    let verified = setup.run(&pair.subject, &format!("{shape} verify")).await?;
+    // A failure is a result from here on, so that it does not discard the figures above.
+    let mut has_failed = false;
+    let mut check = async |workload: &str| {
+        setup.run(&pair.subject, &format!("{shape} {workload}")).await.unwrap_or_else(|error| {
+            eprintln!("  FAILED: {error:#}");
+            has_failed = true;
+            LoadResult { errors: 1.0, ..LoadResult::default() }
+        })
+    };
+    let verified = Series { subject: vec![check("verify").await], baseline: Vec::new() };
     let mut counts = Series::default();
     while (counts.subject.len() as u64) < setup.rounds.count && counts.subject.iter().all(|count| count.errors == 0.0) {
-        counts.subject.push(setup.run(&pair.subject, &format!("{shape} count")).await?);
+        counts.subject.push(check("count").await);
     }
-    let count_seconds: Vec<f64> =
-        counts.subject.iter().filter(|count| count.errors == 0.0).map(|count| count.seconds).collect();
+    let seconds = |series: &Series| -> Vec<f64> {
+        series.subject.iter().filter(|result| result.errors == 0.0).map(|result| result.seconds).collect()
+    };
+    let peak_mib = pair.subject.peak_mib().inspect_err(|error| eprintln!("  FAILED: {error:#}")).ok();
+    has_failed |= peak_mib.is_none();
 
     let mut table = pair.table();
-    table.row("peak memory of a node, MiB", &[pair.subject.peak_mib()?], &[], Some(AtMost(store_budget_mib.into())));
+    table.row("peak memory of a node, MiB", peak_mib.as_slice(), &[], Some(AtMost(store_budget_mib.into())));
     table.row("disk use of a node, MiB", &[pair.subject.disk_mib()], &[], None);
     table.compare("put: p50, ms", &puts, |round| round.p50_ms, None);
     table.compare("put: p99, ms", &puts, |round| round.p99_ms, Some(RatioAtMost(2.0)));
-    table.row("verifying all objects by key ranges, s", &[verified.seconds], &[], None);
-    table.row("counting all objects, s", &count_seconds, &[], None);
-    table.failures(&[puts, counts]);
+    table.row("verifying all objects by key ranges, s", &seconds(&verified), &[], None);
+    table.row("counting all objects, s", &seconds(&counts), &[], None);
+    table.failures(&[puts, verified, counts]);
     pair.stop().await?;
+    let store_gib = f64::from(store_mib) / 1024.0;
+    let failure = if has_failed { " **The final verification failed.**" } else { "" };
     let [objects, gib, budget, seconds, retries] =
-        [objects.into(), f64::from(store_mib) / 1024.0, store_budget_mib.into(), fill.seconds, fill.errors].map(number);
-    Ok(format!(
+        [objects.into(), store_gib, store_budget_mib.into(), fill.seconds, fill.errors].map(number);
+    let description = format!(
         "{gib} GiB in {objects} objects of 4 KiB, on three replicas with a `memory_budget` of {budget} MiB each. Of \
         each value, {random_percent} % is random and the rest is zeros. Filling took {seconds} s, with {retries} \
-        retries. The rounds have {write_rate} puts per second.\n\n{}",
-        table.text
-    ))
+        retries. The rounds have {write_rate} puts per second.{failure}"
+    );
+    Ok(SavedTable { has_failed, ..table.finish(store_gib, &description) })
 }
 
 /// The default store is the quiet one.
-pub(super) async fn many_stores(setup: &Setup<'_>) -> Result<String> {
-    let Options { stores, store_budget_mib, write_rate, .. } = setup.options;
+pub(super) async fn many_stores(setup: &Setup<'_>) -> Result<SavedTable> {
+    let Options { stores, store_budget_mib, .. } = setup.options;
     let others: Vec<String> = (1..stores).map(|index| format!("store-{index}")).collect();
     let settings = others.iter().fold(budgeted_settings(setup), |settings, store| settings.etcd_port(store));
     let system = System::start_kv("kv", settings, DEFAULT_RETENTION).await?;
@@ -82,7 +100,7 @@ pub(super) async fn many_stores(setup: &Setup<'_>) -> Result<String> {
     let quiet = format!("{shape} -rate {QUIET_PUTS_PER_SECOND} put");
     let mut table = Table::new("during", "before");
     let mut all = Vec::new();
-    for (name, rate) in [("fixed rate", write_rate), ("saturated", 0)] {
+    for (name, rate) in [("fixed rate", BUSY_UPDATES_PER_SECOND), ("saturated", 0)] {
         let updates = format!("{shape} -clients {CLIENTS_PER_BUSY_STORE} -watches 3 -rate {rate} -background update");
         let (mut puts, mut load) = (Series::default(), Series::default());
         for _ in 0..setup.rounds.count {
@@ -104,15 +122,15 @@ pub(super) async fn many_stores(setup: &Setup<'_>) -> Result<String> {
     table.failures(&all);
     idle_watches.finish().await?;
     system.stop().await?;
-    Ok(format!(
+    let description = format!(
         "{stores} stores with {} objects of 2 KiB each, on three nodes with a `memory_budget` of {} MiB. The quiet store \
-        gets {QUIET_PUTS_PER_SECOND} puts per second. Each of {} busy stores gets either {write_rate} updates per \
-        second, or as many as {CLIENTS_PER_BUSY_STORE} clients can send.\n\n{}",
+        gets {QUIET_PUTS_PER_SECOND} puts per second. Each of {} busy stores gets either {BUSY_UPDATES_PER_SECOND} \
+        updates per second, or as many as {CLIENTS_PER_BUSY_STORE} clients can send.",
         number(OBJECTS_PER_STORE.get().into()),
         number(store_budget_mib.into()),
-        busy.len(),
-        table.text
-    ))
+        busy.len()
+    );
+    Ok(table.finish(stores.into(), &description))
 }
 
 /// Adds the rates and errors of concurrent workloads.

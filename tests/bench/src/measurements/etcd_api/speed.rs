@@ -5,7 +5,9 @@ use anyhow::Result;
 use super::generator::LoadResult;
 use super::setup::{DEFAULT_RETENTION, Options, Setup};
 use super::table::Goal::{RatioAtLeast, RatioAtMost};
-use super::table::{Series, number};
+use super::table::Series;
+use crate::markdown::number;
+use crate::record::SavedTable;
 use crate::smoke::Size;
 use crate::storage::{QUIET_INTERVAL, compactions_finished};
 
@@ -13,12 +15,13 @@ const OBJECTS: Size<u32> = Size { full: 10_000, smoke: 100 };
 /// Low, because every watch gets each of these puts.
 const FAN_OUT_PUTS_PER_SECOND: u32 = 10;
 
-pub(super) async fn requests(setup: &Setup<'_>) -> Result<String> {
+pub(super) async fn requests(setup: &Setup<'_>) -> Result<SavedTable> {
     let (clients, objects) = (setup.options.request_clients, OBJECTS.get());
     let pair = setup.start_pair(DEFAULT_RETENTION).await?;
     let shape = format!("-clients {clients} -keys {objects} -value-bytes 2048");
     // The gets run first, so that their CPU time includes no background work for the updates.
-    let gets = setup.series(&pair, &format!("{shape} get")).await?;
+    let read_ms = setup.rounds.read_duration().as_millis();
+    let gets = setup.series(&pair, &format!("{shape} -duration {read_ms}ms get")).await?;
     let updates = setup.series(&pair, &format!("{shape} -watches 3 update")).await?;
     let mut table = pair.table();
     pair.stop().await?;
@@ -30,10 +33,11 @@ pub(super) async fn requests(setup: &Setup<'_>) -> Result<String> {
     }
     table.compare("update to event: p99, ms", &updates, |round| round.event_p99_ms, None);
     table.failures(&[gets, updates]);
-    Ok(format!("{clients} clients on {} objects of 2 KiB.\n\n{}", number(objects.into()), table.text))
+    let description = format!("{clients} clients on {} objects of 2 KiB.", number(objects.into()));
+    Ok(table.finish(clients.into(), &description))
 }
 
-pub(super) async fn list(setup: &Setup<'_>) -> Result<String> {
+pub(super) async fn list(setup: &Setup<'_>) -> Result<SavedTable> {
     let Options { list_objects, write_rate, .. } = setup.options;
     let pair = setup.start_pair(DEFAULT_RETENTION).await?;
     let shape = format!("-keys {list_objects} -value-bytes 4096 -page 500 -duration 0 -warm-up 200ms");
@@ -56,16 +60,14 @@ pub(super) async fn list(setup: &Setup<'_>) -> Result<String> {
         table.compare(&format!("{name}: server CPU, s"), series, |round| round.server_cpu_seconds, None);
     }
     table.failures(&[idle, busy]);
-    Ok(format!(
-        "{} objects of 4 KiB in pages of 500, without and with {write_rate} puts per second to these objects. Lists of \
-        each kind: {}.\n\n{}",
-        number(list_objects.into()),
-        setup.rounds.count,
-        table.text
-    ))
+    let description = format!(
+        "{} objects of 4 KiB in pages of 500, without and with {write_rate} puts per second to these objects.",
+        number(list_objects.into())
+    );
+    Ok(table.finish(list_objects.into(), &description))
 }
 
-pub(super) async fn events(setup: &Setup<'_>) -> Result<String> {
+pub(super) async fn events(setup: &Setup<'_>) -> Result<SavedTable> {
     let Options { event_watches, write_rate, .. } = setup.options;
     let pair = setup.start_pair(DEFAULT_RETENTION).await?;
     let mut table = pair.table();
@@ -80,10 +82,10 @@ pub(super) async fn events(setup: &Setup<'_>) -> Result<String> {
     }
     pair.stop().await?;
     table.failures(&all);
-    Ok(format!(
+    let description = format!(
         "{} watches and values of 2 KiB. Either each watch has its own prefix, at {write_rate} puts per second in all, \
-        or all share one prefix, at {FAN_OUT_PUTS_PER_SECOND} puts per second.\n\n{}",
-        number(event_watches.into()),
-        table.text
-    ))
+        or all share one prefix, at {FAN_OUT_PUTS_PER_SECOND} puts per second.",
+        number(event_watches.into())
+    );
+    Ok(table.finish(event_watches.into(), &description))
 }

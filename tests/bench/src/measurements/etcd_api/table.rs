@@ -1,8 +1,8 @@
 //! A table that compares figures with a baseline, shows the spread of their rounds, and evaluates goals.
 
 use super::generator::LoadResult;
-use crate::markdown::{header, line, spread};
-use crate::record::{median, most, whole};
+use crate::markdown::{header, line, number, spread};
+use crate::record::{SavedTable, median, most};
 
 const NOT_MEASURED: &str = "not measured";
 
@@ -23,12 +23,18 @@ pub(super) struct Series {
 }
 
 pub(super) struct Table {
-    pub(super) text: String,
+    saved: SavedTable,
 }
 
 impl Table {
     pub(super) fn new(subject: &str, baseline: &str) -> Self {
-        Self { text: header(1, &["measure", subject, baseline, "ratio", "goal", "result"]) }
+        let text = header(1, &["measure", subject, baseline, "ratio", "goal", "result"]);
+        Self { saved: SavedTable { systems: [subject, baseline].map(str::to_owned), ..text.into() } }
+    }
+
+    /// Puts the description of the run above the rows.
+    pub(super) fn finish(self, size: f64, description: &str) -> SavedTable {
+        SavedTable { text: format!("{description}\n\n{}", self.saved.text), size, ..self.saved }
     }
 
     /// Adds a row with a figure for each round.
@@ -44,7 +50,13 @@ impl Table {
         };
         let result = result.filter(|_| !subject.is_empty()).unwrap_or(NOT_MEASURED);
         let ratio = ratio.map(|ratio| format!("{ratio:.2} x")).unwrap_or_default();
-        line(&mut self.text, &[title, &spread(subject, number), &spread(baseline, number), &ratio, &goal, result]);
+        line(
+            &mut self.saved.text,
+            &[title, &spread(subject, number), &spread(baseline, number), &ratio, &goal, result],
+        );
+        // JSON cannot hold the cost per operation of a round in which every operation failed.
+        let finite = |rounds: &[f64]| rounds.iter().copied().filter(|figure| figure.is_finite()).collect();
+        self.saved.figures.insert(title.to_owned(), [subject, baseline].map(finite));
     }
 
     /// Adds a row with one figure of a workload.
@@ -64,24 +76,14 @@ impl Table {
     }
 }
 
-/// Formats a figure with at least three significant digits if it is 1 or more.
-pub(super) fn number(figure: f64) -> String {
-    match figure {
-        100.0.. => whole(figure),
-        _ if figure.fract() == 0.0 => format!("{figure:.0}"),
-        10.0.. => format!("{figure:.1}"),
-        _ => format!("{figure:.2}"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn row(subject: &[f64], baseline: &[f64], goal: Goal) -> String {
-        let mut table = Table { text: String::new() };
+        let mut table = Table { saved: SavedTable::default() };
         table.row("x", subject, baseline, Some(goal));
-        table.text
+        table.saved.text
     }
 
     #[test]
@@ -105,6 +107,10 @@ mod tests {
         let subject = [0.0, 0.0, 7.0].map(|errors| LoadResult { errors, ..LoadResult::default() }).to_vec();
         let mut table = Table::new("kv", "etcd");
         table.failures(&[Series { subject, baseline: vec![LoadResult::default()] }]);
-        assert!(table.text.ends_with("| failed requests | 7 | 0 |  | at most 0 | **missed** |\n"), "{}", table.text);
+        assert!(
+            table.saved.text.ends_with("| failed requests | 7 | 0 |  | at most 0 | **missed** |\n"),
+            "{}",
+            table.saved.text
+        );
     }
 }

@@ -26,6 +26,8 @@ use crate::record::rounded;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const IN_FLIGHT_MAX: usize = 256;
 const SCAN_KEYS: u64 = 20;
+/// A run is too long to repeat, so its spread is that of intervals of this length.
+const INTERVAL_SECONDS: u64 = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
@@ -88,10 +90,14 @@ impl<'a> MixedLoad<'a> {
         });
         let mut requests = std::pin::pin!(requests.buffer_unordered(IN_FLIGHT_MAX));
         let mut by_kind = BTreeMap::<Kind, Stats>::new();
+        let mut intervals = BTreeMap::<Kind, BTreeMap<u64, Stats>>::new();
+        let began = Instant::now();
         while let Some(sent) = requests.next().await {
             let Some((kind, latency, outcome)) = sent else { continue };
             let stats = by_kind.entry(kind).or_default();
             stats.latency.saturating_record(latency.as_micros() as u64);
+            let interval = intervals.entry(kind).or_default().entry(began.elapsed().as_secs() / INTERVAL_SECONDS);
+            interval.or_default().latency.saturating_record(latency.as_micros() as u64);
             if let Err(error) = outcome {
                 stats.failed += 1;
                 stats.failure.get_or_insert_with(|| {
@@ -100,7 +106,11 @@ impl<'a> MixedLoad<'a> {
                 });
             }
         }
-        by_kind.into_iter().map(|(kind, stats)| summarise(kind, stats)).collect()
+        // The last interval is incomplete.
+        let complete = ..began.elapsed().as_secs() / INTERVAL_SECONDS;
+        let p99_ms =
+            intervals.values().map(|all| all.range(complete).map(|(_, stats)| percentile_ms(stats, 99.0)).collect());
+        by_kind.into_iter().zip(p99_ms).map(|((kind, stats), p99_ms)| summarise(kind, stats, p99_ms)).collect()
     }
 
     /// Returns `None` until the first keys are loaded. Scans use the range keyspace, which keeps keys in order.
@@ -140,9 +150,12 @@ impl<'a> MixedLoad<'a> {
     }
 }
 
-fn summarise(kind: Kind, stats: Stats) -> Requests {
-    let [p50_ms, p99_ms, max_ms] =
-        [50.0, 99.0, 100.0].map(|percentile| rounded(stats.latency.value_at_percentile(percentile) as f64 / 1e3));
+fn percentile_ms(stats: &Stats, percentile: f64) -> f64 {
+    rounded(stats.latency.value_at_percentile(percentile) as f64 / 1e3)
+}
+
+fn summarise(kind: Kind, stats: Stats, interval_p99_ms: Vec<f64>) -> Requests {
+    let [p50_ms, p99_ms, max_ms] = [50.0, 99.0, 100.0].map(|percentile| percentile_ms(&stats, percentile));
     Requests {
         kind: kind.name().to_owned(),
         count: stats.latency.len(),
@@ -151,5 +164,6 @@ fn summarise(kind: Kind, stats: Stats) -> Requests {
         p50_ms,
         p99_ms,
         max_ms,
+        interval_p99_ms,
     }
 }

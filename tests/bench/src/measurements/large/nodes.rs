@@ -29,6 +29,7 @@ use crate::measurements::footprint::{cpu_seconds, pids};
 use crate::measurements::on_disk::{LOST_NODE, replace_node};
 use crate::record::large::{Phase, Restart};
 use crate::record::rounded;
+use crate::smoke::Size;
 use crate::storage::{QUIET_INTERVAL, compactions_finished, remove_cluster};
 
 const NODES: usize = 3;
@@ -40,6 +41,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bounds the waits for a split, for a restarted node, and for a shard to accept a consistency check.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const BASELINE_DURATION: Size<Duration> = Size { full: Duration::from_secs(40), smoke: Duration::from_secs(1) };
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time between two nodes of the rolling restart, in which clients reconnect.
 const RESTART_PAUSE: Duration = Duration::from_secs(2);
@@ -91,6 +93,10 @@ impl Nodes {
         match phase {
             Phase::Load => self.load(model).await,
             Phase::Settle => self.settle().await,
+            Phase::Baseline => {
+                sleep(BASELINE_DURATION.get()).await;
+                Ok(())
+            }
             Phase::Backup => self.back_up(model).await,
             Phase::VerifyBackup => self.verify_backup().await,
             Phase::Replace => self.replace().await,

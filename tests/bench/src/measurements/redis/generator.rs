@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::connection::{Connection, Expected, REPLY_TIMEOUT};
 use super::loads::{Command, HASH, LIST, Load, SORTED_SET};
-use crate::measurements::versus::Rounds;
+use crate::rounds::Rounds;
 use crate::shapes::{KEY_BYTES, KEYS, VALUE_BYTES};
 
 /// The size of the random pool that values are sliced from. It equals kv-load's, so that the values compress no better
