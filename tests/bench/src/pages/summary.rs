@@ -149,8 +149,16 @@ fn costs(record: &Record) -> String {
         return rows;
     }
     let titles = header(2, &["Load", "Baseline", "Load/s", "Baseline/s", "Ratio"]);
-    let notes: String = [encryption_note(record), replicas_note(record)].into_iter().flatten().collect();
+    let notes: String =
+        [flush_note(record), encryption_note(record), replicas_note(record)].into_iter().flatten().collect();
     format!("{COSTS_INTRODUCTION}\n\n{titles}{rows}\n{notes}")
+}
+
+/// Returns a line about a shortened `flush_interval`, because the table of costs has no caption that would state it.
+fn flush_note(record: &Record) -> Option<String> {
+    let mut runs = ["shards", "security", "transactions", "redis"].into_iter().filter_map(|name| record.run(name));
+    runs.any(|run| run.flush_seconds.is_some())
+        .then(|| "For this table, kv's `flush_interval` was shortened to fit into a round.\n".to_owned())
 }
 
 /// Returns a line that calls the cost of encryption at rest noise, if its median is within the rounds of TLS alone.
@@ -203,8 +211,8 @@ fn security(record: &Record) -> Vec<Cost> {
 
 fn transactions(record: &Record) -> Vec<Cost> {
     let per_second = |what: &str| {
-        let load = record.transactions.iter().find(|load| load.what == what && load.clients == 64)?;
-        Some(load.rounds.iter().map(|round| round.per_second).collect())
+        let rounds = record.transaction_rounds(what, 64);
+        (!rounds.is_empty()).then(|| rounds.iter().map(|round| round.per_second).collect())
     };
     let cost = |(load, what): (&str, &str)| Cost {
         load: format!("{load}, 64 clients"),
