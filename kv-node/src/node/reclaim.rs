@@ -146,9 +146,10 @@ async fn shrink_log(shared: &Arc<NodeShared>, should_flush: bool) {
 }
 
 /// Returns the free disk space at which a compaction gives up. It leaves room for the deletions that go on meanwhile,
-/// but gets at least half of the free space, because deletions free nothing without it. Blocking.
+/// but gets at least half of what the next flush leaves, because deletions free nothing without it. Blocking.
 fn compaction_free_min(shared: &NodeShared) -> u64 {
-    let free = node_space(shared).map_or(u64::MAX, |space| space.free);
+    let unflushed = shared.host.context().data().unflushed_bytes();
+    let free = node_space(shared).map_or(u64::MAX, |space| space.free.saturating_sub(unflushed));
     (2 * floor(shared.disk_free_min())).min(free / 2)
 }
 
