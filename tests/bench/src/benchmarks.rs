@@ -77,7 +77,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 30] = [
     row("splits", Standard, 100, UNTIMED, "100 shard splits under load"),
     row("backups", Standard, 255, Some((3, 15.0)), "backup and restore speed, and puts during backups and archiving"),
     row("watches", Standard, 170, Some((3, 10.0)), "puts with 10,000 open watches, some of them stalled"),
-    row("expiry", Standard, 405, UNTIMED, "a million keys that expire within a minute"),
+    row("expiry", Standard, 465, UNTIMED, "a million keys that expire within a minute"),
     row("memory", Standard, 60, UNTIMED, "nodes without data, then with a million keys"),
     row("idle", Standard, 260, UNTIMED, "1,000 idle shards on each of three nodes, without and with a watch"),
     row("connections", Standard, 365, UNTIMED, "idle Redis and gRPC connections, up to the file limit"),

@@ -21,7 +21,7 @@ const KEYS: Size<u64> = Size { full: 1_000_000, smoke: 2000 };
 const BATCH: u64 = 500;
 const BATCHES_AT_ONCE: usize = 8;
 /// Long enough for loading to finish before the first key expires.
-const LIFE: Size<Duration> = Size { full: Duration::from_secs(40), smoke: Duration::from_secs(4) };
+const LIFE: Size<Duration> = Size { full: Duration::from_secs(60), smoke: Duration::from_secs(4) };
 /// The period over which the keys expire.
 const WINDOW: Size<Duration> = Size { full: Duration::from_secs(60), smoke: Duration::from_secs(1) };
 /// Time for background work after the last key is removed.
