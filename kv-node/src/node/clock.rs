@@ -32,6 +32,7 @@ pub async fn watch_clock(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let mut verdict = ClockVerdict::Open;
     let mut answering = 0;
     let mut answering_since = Instant::now();
+    let mut agreed_at = Instant::now();
     let mut data_commit = Timestamp(0);
     let mut scanned_at = Instant::now();
     loop {
@@ -52,10 +53,14 @@ pub async fn watch_clock(shared: Arc<NodeShared>, cancel: CancellationToken) {
             peers: &peers,
             members: members(&shared),
             unchanged_for: answering_since.elapsed(),
+            since_agreement: agreed_at.elapsed(),
             not_before: shared.clock.origin_at(catalog_commit),
             newest_commit: shared.clock.origin_at(data_commit.max(catalog_commit)),
             max_offset: shared.config.clock_offset_max,
         };
+        if comparison.is_own_clock_agreed() {
+            agreed_at = Instant::now();
+        }
         // In this order, so that a node that may lead has a time.
         set_basis(&shared.clock, comparison.basis(), comparison.max_offset);
         verdict = comparison.verdict(verdict);

@@ -27,8 +27,11 @@ use crate::tasks::SpawnBoxed as _;
 /// The maximum interval between entries while leases exist. The session clock counts at most ten seconds per entry.
 const TICK_MS: u64 = 8_000;
 
-/// A new leader expires no lease for this long, because owners may have been unable to renew.
+/// No lease expires for this long after an election or a forward step of the time, which owners could not foresee.
 const RENEWAL_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// The node's time was stepped if it gains more than this on the monotonic clock between two checks.
+const TIME_GAIN_MAX: Duration = Duration::from_secs(1);
 
 /// The most keys that one command deletes: 100,000 keys take 49 commits, and other writes wait for one command at most.
 const COMMAND_KEYS_MAX: usize = 2048;
@@ -46,6 +49,32 @@ pub(super) struct ReleaseQueue {
     ended: BTreeSet<LeaseId>,
     /// Whether a task is emptying the queue.
     has_task: bool,
+}
+
+/// Tracks the [`RENEWAL_GRACE_PERIOD`] of a leader.
+#[derive(Debug)]
+pub(super) struct RenewalGrace {
+    began: Instant,
+    /// The monotonic clock at the last check.
+    checked: Instant,
+    /// The node's time at the last check.
+    checked_ms: u64,
+}
+
+impl RenewalGrace {
+    fn begin(now: Instant, time_ms: u64) -> Self {
+        Self { began: now, checked: now, checked_ms: time_ms }
+    }
+
+    /// Returns whether the period is over. It begins again if the time was stepped forward since the last check.
+    fn is_over(&mut self, now: Instant, time_ms: u64) -> bool {
+        let advance = Duration::from_millis(time_ms.saturating_sub(self.checked_ms));
+        if advance > now.duration_since(self.checked) + TIME_GAIN_MAX {
+            self.began = now;
+        }
+        (self.checked, self.checked_ms) = (now, time_ms);
+        now.duration_since(self.began) >= RENEWAL_GRACE_PERIOD
+    }
 }
 
 /// Returns how many of these keys fit into one command.
@@ -82,15 +111,16 @@ impl Replica {
         let clock = || self.view().map(|view| view.session_clock());
         self.leased.has_leases()
             && clock().is_ok_and(|clock| {
-                let is_over = || self.has_led_long() && !self.leased.ended(clock.at(now).0).is_empty();
+                let is_over = || self.may_expire() && !self.leased.ended(clock.at(now).0).is_empty();
                 // The absolute difference also covers a last entry from a leader whose clock was ahead.
                 now.millis().abs_diff(clock.last_stamp()) >= TICK_MS || is_over()
             })
     }
 
     /// Returns whether clients have had time to renew their leases with this leader.
-    fn has_led_long(&self) -> bool {
-        self.led_since.lock().is_some_and(|since| since.elapsed() >= RENEWAL_GRACE_PERIOD)
+    fn may_expire(&self) -> bool {
+        let mut grace = self.renewal_grace.lock();
+        grace.as_mut().is_some_and(|grace| grace.is_over(Instant::now(), self.context.clock.millis_or_wall()))
     }
 
     /// Returns the remaining milliseconds of a lease whose deadline on the session clock is `until`.
@@ -112,7 +142,7 @@ impl Replica {
     async fn end_some(&self) -> Result<(), ProposeError> {
         let view = || self.view().map_err(|_| ProposeError::Stopped);
         if !self.leased.is_known() {
-            *self.led_since.lock() = Some(Instant::now());
+            *self.renewal_grace.lock() = Some(RenewalGrace::begin(Instant::now(), self.context.clock.millis_or_wall()));
             self.leased.begin();
             let view = view()?;
             let Ok(Ok(found)) = spawn_blocking(move || view.leased()).await else { return Err(ProposeError::Stopped) };
@@ -120,10 +150,11 @@ impl Replica {
             return Ok(());
         }
         self.propose_nothing().await?;
-        if !self.has_led_long() {
+        let ended = self.leased.ended(view()?.session_clock().now().0);
+        // Checked second, so that it sees every step that has reached the session clock.
+        if !self.may_expire() {
             return Ok(());
         }
-        let ended = self.leased.ended(view()?.session_clock().now().0);
         // The state machine skips leases that were renewed meanwhile or are locked by a transaction.
         let operations: Vec<_> = ended.iter().map(|key| Operation::Collect { key, expired: LEASED }).collect();
         if view()?.revision().is_none() {
@@ -192,6 +223,20 @@ mod tests {
     use kv_proto::limits::KEY_BYTES_MAX;
 
     use super::*;
+
+    #[test]
+    fn only_a_forward_step_of_the_time_restarts_the_grace_period() {
+        let start = Instant::now();
+        for (step_ms, restarts) in [(0, false), (1000, false), (-31_000, false), (1001, true), (31_000, true)] {
+            let mut grace = RenewalGrace::begin(start, 0);
+            let mut is_over = |elapsed_ms: u64, offset_ms: i64| {
+                grace.is_over(start + Duration::from_millis(elapsed_ms), elapsed_ms.saturating_add_signed(offset_ms))
+            };
+            assert_eq!([4999, 5000].map(|elapsed_ms| is_over(elapsed_ms, 0)), [false, true]);
+            let after_step = [60_000, 64_999, 65_000].map(|elapsed_ms| is_over(elapsed_ms, step_ms));
+            assert_eq!(after_step, [!restarts, !restarts, true], "a step of {step_ms} ms");
+        }
+    }
 
     #[test]
     fn a_command_that_deletes_leased_keys_is_bounded_in_keys_and_bytes() {

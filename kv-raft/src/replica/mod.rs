@@ -158,8 +158,8 @@ pub struct Replica {
     removes_expired: AtomicBool,
     ends_leases: AtomicBool,
     releases: parking_lot::Mutex<leases::ReleaseQueue>,
-    /// When this leader started tracking leases.
-    led_since: parking_lot::Mutex<Option<std::time::Instant>>,
+    /// None until this replica first tracks leases as the leader.
+    renewal_grace: parking_lot::Mutex<Option<leases::RenewalGrace>>,
     retention: DesiredRetention,
     /// Last index known to be applied durably.
     durable: AtomicU64,
@@ -240,7 +240,7 @@ impl Replica {
             removes_expired: AtomicBool::new(false),
             ends_leases: AtomicBool::new(false),
             releases: parking_lot::Mutex::default(),
-            led_since: parking_lot::Mutex::default(),
+            renewal_grace: parking_lot::Mutex::default(),
             retention: DesiredRetention::default(),
             durable: AtomicU64::new(record.applied.map_or(0, |applied| applied.index)),
             checks: Checks::new(),

@@ -1,12 +1,13 @@
 //! Nodes that boot with a wrong wall clock, which is later stepped to the right time while they run.
 //!
 //! A node whose clock disagrees with the cluster's refuses to lead, and its commit timestamps and TTLs stay correct. A
-//! single node cannot detect the error, so doctor reports the shards whose timestamps are ahead, with a remedy.
+//! single node cannot detect the error, so doctor reports the shards whose timestamps are ahead, with a remedy. A step
+//! of all clocks moves no leader and ends no lease that is renewed in time.
 //!
 //! Not here: clocks that stay wrong (`clocks`).
 
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::{Client, TimeToLive};
@@ -169,6 +170,94 @@ async fn a_node_with_a_wrong_clock_uses_cluster_time_and_leads_once_corrected() 
         for (keyspace, prefix) in [("default", "old"), ("default", "new"), ("unreplicated", "old")] {
             check_keys(&client, keyspace, prefix, TTL).await?;
         }
+    }
+    cluster.finish().await
+}
+
+async fn await_log_line(cluster: &Cluster, node: usize, message: &str) -> Result<()> {
+    wait::until(&format!("node {node} to log {message:?}"), HANG_TIMEOUT, || async {
+        ensure!(std::fs::read_to_string(cluster.node(node).log())?.contains(message), "the log has no such line");
+        Ok(())
+    })
+    .await
+}
+
+/// Starts a cluster whose clocks agree on a wrong time. Each node is stepped through its entry in `directories`.
+async fn start_with_offset(offset_ms: i64, directories: &[&Path]) -> Result<Cluster> {
+    let mut cluster = Cluster::start(Settings::default().nodes(directories.len()).shards(1)).await?;
+    cluster.voters(directories.len()).await?;
+    cluster.kill_all().await?;
+    for (node, directory) in (1..).zip(directories) {
+        cluster.node_mut(node).preload(Some(clock::library(ClockFault::UntilStepped(offset_ms), directory)?));
+    }
+    cluster.start_all().await?;
+    // A node that has led has a confirmed time.
+    for node in (1..=directories.len() as u64).rev() {
+        lead_default_keyspace(&cluster, node).await?;
+    }
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_clock_is_stepped_alone_refuses_to_lead_until_its_peers_follow() -> Result<()> {
+    let (first, others) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let mut cluster = start_with_offset(-2000, &[first.path(), others.path(), others.path()]).await?;
+    cluster.expect("its clock differs");
+    clock::step(first.path())?;
+    await_log_line(&cluster, 1, "this node refuses to lead").await?;
+    clock::step(others.path())?;
+    await_log_line(&cluster, 1, "this node may lead again").await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forward_step_of_all_clocks_leaves_time_to_renew_a_lease() -> Result<()> {
+    tokio::try_join!(step_during_a_lease(1), step_during_a_lease(3)).map(drop)
+}
+
+async fn step_during_a_lease(nodes: usize) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let cluster = start_with_offset(-30_000, &vec![directory.path(); nodes]).await?;
+    let client = cluster.client().await?;
+    let put_leased = async |seconds| {
+        let lease = client.lease(Duration::from_secs(seconds)).grant().await?;
+        client.put("leased", "v").lease(lease).await
+    };
+    let await_expiry = || {
+        wait::until("the lease to expire", HANG_TIMEOUT, || async {
+            ensure!(client.get("leased").await?.is_none(), "its key exists");
+            Ok(())
+        })
+    };
+    // This lease outlasts the grace period of the new leader.
+    wait::until("a leased key to be written", HANG_TIMEOUT, async || Ok(put_leased(2).await?)).await?;
+    await_expiry().await?;
+
+    let granted = Instant::now();
+    put_leased(10).await?;
+    clock::step(directory.path())?;
+    await_expiry().await?;
+    // A slow machine can only lengthen this time.
+    let lifetime = granted.elapsed();
+    ensure!(lifetime >= Duration::from_secs(5), "a lease of 10 s ended after {lifetime:?} in a cluster of {nodes}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_node_refuses_to_lead_when_all_clocks_are_stepped_together() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let cluster = start_with_offset(-2000, &[directory.path(); 3]).await?;
+
+    // The pause makes node 1 compare its stepped clock with samples from before the step.
+    [2, 3].into_iter().try_for_each(|node| cluster.node(node).pause())?;
+    clock::step(directory.path())?;
+    await_log_line(&cluster, 1, "the node uses the cluster's time").await?;
+    [2, 3].into_iter().try_for_each(|node| cluster.node(node).resume())?;
+
+    for node in 1..=3 {
+        await_log_line(&cluster, node, "the node's time follows a step of the clocks").await?;
+        let log = std::fs::read_to_string(cluster.node(node).log())?;
+        ensure!(!log.contains("refuses to lead"), "node {node} refused to lead");
     }
     cluster.finish().await
 }

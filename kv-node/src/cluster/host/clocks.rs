@@ -20,6 +20,10 @@ use kv_raft::clock::{ClockSample, TimeBasis};
 /// How long a second peer may take to answer before the node reports that it waits.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
 
+/// How long a trusted clock may lack a majority. When all clocks are stepped, as at a leap second, the nodes neither
+/// make nor see the step at the same instant. Leading meanwhile is safe, because the time does not follow a lone clock.
+const DISAGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// How long a node waits for a third clock when two disagree.
 const THIRD_CLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -57,6 +61,8 @@ pub struct Comparison<'a> {
     pub members: usize,
     /// For how long the number of reachable peers has been the same.
     pub unchanged_for: Duration,
+    /// The time since the last comparison in which a majority agreed with this node's wall clock.
+    pub since_agreement: Duration,
     /// The time of the last change of the catalog. A clock that shows an earlier time is probably wrong.
     pub not_before: i64,
     /// The time of the newest commit that this node knows, in any shard.
@@ -69,7 +75,7 @@ impl Comparison<'_> {
     /// The time that the node uses from now on.
     #[must_use]
     pub fn basis(&self) -> TimeBasis {
-        if self.has_majority(self.own.wall) {
+        if self.is_own_clock_agreed() {
             let is_single = self.peers.is_empty();
             return if is_single { TimeBasis::SingleNode(self.own.wall) } else { TimeBasis::Wall(self.own.wall) };
         }
@@ -92,7 +98,8 @@ impl Comparison<'_> {
     /// Whether the node may lead from now on.
     #[must_use]
     pub fn verdict(&self, before: ClockVerdict) -> ClockVerdict {
-        if self.has_majority(self.own.wall) {
+        let is_tolerated = before == ClockVerdict::Trusted && self.since_agreement < DISAGREEMENT_TIMEOUT;
+        if self.is_own_clock_agreed() || is_tolerated {
             return ClockVerdict::Trusted;
         }
         match self.peers.len() {
@@ -104,6 +111,12 @@ impl Comparison<'_> {
             1 => before,
             answering => self.off(&format!("{} of {answering} nodes", answering - self.peers_near(self.own.wall))),
         }
+    }
+
+    /// Whether a majority of the reachable nodes agree with this node's wall clock.
+    #[must_use]
+    pub fn is_own_clock_agreed(&self) -> bool {
+        self.has_majority(self.own.wall)
     }
 
     fn agree(&self, one: i64, other: i64) -> bool {
@@ -175,6 +188,7 @@ mod tests {
             peers,
             members,
             unchanged_for,
+            since_agreement: DISAGREEMENT_TIMEOUT,
             not_before: -2 * DAY,
             newest_commit: -60_000,
             max_offset: Duration::from_millis(500),
@@ -193,6 +207,18 @@ mod tests {
         assert!(matches!(judged(Open, &[-900, 0, -700], 4, 0), Off(_)));
         assert_eq!(judged(Open, &[900, 10], 3, 0), Trusted, "the other one is off");
         assert_eq!(judged(Off(String::new()), &[10, -20], 3, 0), Trusted);
+    }
+
+    #[test]
+    fn a_trusted_node_keeps_leading_with_the_time_of_its_peers_through_a_brief_disagreement() {
+        for (own, of_peers) in [(1000, 0), (0, 1000)] {
+            let peers = [confirmed(of_peers); 2];
+            let lasting = compare(confirmed(own), &peers, 3, 60);
+            let brief = Comparison { since_agreement: Duration::from_secs(4), ..lasting };
+            assert_eq!((brief.basis(), brief.verdict(Trusted)), (Monotonic(of_peers), Trusted));
+            assert!(matches!(brief.verdict(Open), Off(_)));
+            assert!(matches!(lasting.verdict(Trusted), Off(_)));
+        }
     }
 
     #[test]
