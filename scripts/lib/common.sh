@@ -93,6 +93,11 @@ build_release() {
     (cd "$ROOT" && cargo build "${LOCAL_BUILD[@]}" --locked -p kv-node -p kvctl)
 }
 
+# build_etcd_load FILE: builds the load generator of the etcd API. FILE is an absolute path.
+build_etcd_load() {
+    GOWORK=off go -C "$ROOT/tests/bench/etcd-load" build -trimpath -buildvcs=false -o "$1" .
+}
+
 # The long tier's binaries: links to the optimised kv-node and kvctl, and to the test build's other programs.
 LONG_BINARIES="$CARGO_TARGET_DIR/long"
 
