@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use kv_workloads::registry::SIMULATED_PATHS;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tracing_subscriber::filter::Targets;
@@ -45,17 +46,7 @@ const COVER_SHAPES: [&str; 4] = ["figure-8", "churn", "splits", "any"];
 /// Faults can leave a workload with no checked operation in one seed, but not in this many seeds.
 const IDLE_SEEDS: u64 = 6;
 
-/// The code paths that a campaign of [`COVERING_SEEDS`] full seeds must take. Fewer seeds could miss one by chance.
-const REQUIRED_PATHS: [&str; 8] = [
-    "increments",
-    "range_tombstones",
-    "ingested_files",
-    "ingested_snapshots",
-    "delayed_writes",
-    "rejected_writes",
-    "refused_appends",
-    "follower_waits",
-];
+/// A campaign of this many full seeds must take all [`SIMULATED_PATHS`]. Fewer seeds could miss one by chance.
 const COVERING_SEEDS: u64 = 100;
 
 /// If this environment variable is set, a campaign draws seeds that are not full, which are cheaper.
@@ -225,7 +216,7 @@ impl Total {
 
     fn missing_path(&self) -> Option<&'static str> {
         let paths = self.group("paths.");
-        REQUIRED_PATHS.into_iter().find(|name| paths.get(name).is_none_or(|count| *count == 0))
+        SIMULATED_PATHS.into_iter().map(|(name, _)| name).find(|name| paths.get(name).is_none_or(|count| *count == 0))
     }
 
     fn has_failed(&self) -> bool {

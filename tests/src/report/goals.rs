@@ -5,6 +5,8 @@
 //!
 //! Not here: summing figures (sums), and the rest of the page (sections).
 
+use kv_workloads::registry::SIMULATED_PATHS;
+
 use super::kinds::STORMS;
 use super::parts::{self, Outcome, Part};
 use super::sums::{NEGATIVE_CONTROL, Run, Sum};
@@ -15,18 +17,6 @@ pub(super) const TIMED_STORMS: &[&str] = &["cluster", "secure", "scheduled"];
 
 /// The kinds of disk faults that the goals require.
 const DISK_FAULTS: [&str; 5] = ["eio", "enospc", "torn", "rot", "slow"];
-
-/// The code paths that the simulation must take, each with its noun.
-const SIMULATED_PATHS: [(&str, &str); 8] = [
-    ("increments", "increment"),
-    ("range_tombstones", "range tombstone"),
-    ("ingested_files", "ingested file"),
-    ("ingested_snapshots", "ingested snapshot"),
-    ("delayed_writes", "delayed write"),
-    ("rejected_writes", "rejected write"),
-    ("refused_appends", "refused append"),
-    ("follower_waits", "follower wait"),
-];
 
 /// A goal's figures, and whether they reach its target.
 type Reached = (String, bool);
