@@ -31,6 +31,8 @@ const NAME: &str = "copied";
 const WRITERS: u64 = 16;
 /// Each writer's delay between writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(5);
+/// The time in which the archive must advance twice, which yields the first sample of its lag.
+const FIRST_LAG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A task on its own thread, standing in for a separate process. Runs until it is stopped.
 struct BackgroundTask<T> {
@@ -119,7 +121,7 @@ pub(crate) async fn measure(lines: &[String], duration: Duration) -> Result<Back
         during_p99_ms: at(&during, 99)?,
         archived_p50_ms: at(&archived, 50)?,
         archived_p99_ms: at(&archived, 99)?,
-        behind_seconds: behind.into_iter().map(rounded).fold(0.0, f64::max),
+        behind_seconds: behind.into_iter().map(rounded).reduce(f64::max).context("the archive never advanced")?,
     };
     eprintln!("  {found:?}");
     Ok(found)
@@ -135,7 +137,8 @@ async fn load(keyspace: &Keyspace) -> Result<Duration> {
     Ok(begun.elapsed())
 }
 
-/// Archives changes. Returns the archive's lag in seconds just before each advance.
+/// Archives changes. Returns the archive's lag in seconds just before each advance. After a short round, it waits for
+/// the first such sample.
 async fn follow(client: Client, target: Target, stop: Arc<AtomicBool>) -> Result<Vec<f64>> {
     let behind = std::cell::RefCell::new((None, Vec::new()));
     let on_event = |event: ArchiveEvent<'_>| {
@@ -146,8 +149,10 @@ async fn follow(client: Client, target: Target, stop: Arc<AtomicBool>) -> Result
             *last = Some(at.millis() as f64 / 1e3);
         }
     };
+    let started = Instant::now();
+    let needs_sample = || behind.borrow().1.is_empty() && started.elapsed() < FIRST_LAG_TIMEOUT;
     let stopped = async {
-        while !stop.load(Ordering::Relaxed) {
+        while !stop.load(Ordering::Relaxed) || needs_sample() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
