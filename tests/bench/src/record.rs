@@ -75,7 +75,7 @@ pub(crate) struct SavedTable {
     pub(crate) systems: [String; 2],
     /// The rounds of both systems, by the title of their row.
     pub(crate) figures: BTreeMap<String, [Vec<f64>; 2]>,
-    /// Whether the final verification of the data failed.
+    /// Whether a final check failed, such as the verification or the count of the data.
     pub(crate) has_failed: bool,
 }
 

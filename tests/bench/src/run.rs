@@ -147,7 +147,7 @@ fn check_phases(results: &Record) -> Result<()> {
     let has_failed = results.large.as_ref().is_some_and(|large| !large.failures().is_empty());
     ensure!(!has_failed, "large failed: the reasons are listed below its tables");
     for (name, table) in &results.tables {
-        ensure!(!table.has_failed, "{name} could not verify its data: the reason is printed above");
+        ensure!(!table.has_failed, "a final check of {name} failed: the reason is printed above");
     }
     Ok(())
 }

@@ -50,7 +50,8 @@ fn large_store(record: &Record) -> Option<String> {
     let Row { size, subject: mib, .. } = row(record, "etcd-large", "peak memory of a node, MiB")?;
     let count = row(record, "etcd-large", "counting all objects, s");
     let count = count.map_or_else(|| "did not complete".to_owned(), |count| format!("took {} seconds", count.subject));
-    let failure = if record.tables.get("etcd-large")?.has_failed { " Its final verification failed." } else { "" };
+    let verification = row(record, "etcd-large", "verifying all objects by key ranges, s");
+    let failure = if verification.is_none() { " Its contents are not verified." } else { "" };
     Some(format!(
         "A store of {size} GiB needed {mib} MiB of memory per node. Counting all its keys, as the first page of a list \
         does, {count}.{failure}\n"

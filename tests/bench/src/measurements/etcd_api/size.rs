@@ -66,10 +66,10 @@ pub(super) async fn large_store(setup: &Setup<'_>) -> Result<SavedTable> {
     table.compare("put: p99, ms", &puts, |round| round.p99_ms, Some(RatioAtMost(2.0)));
     table.row("verifying all objects by key ranges, s", &seconds(&verified), &[], None);
     table.row("counting all objects, s", &seconds(&counts), &[], None);
+    let failure = if seconds(&verified).is_empty() { " **The final verification failed.**" } else { "" };
     table.failures(&[puts, verified, counts]);
     pair.stop().await?;
     let store_gib = f64::from(store_mib) / 1024.0;
-    let failure = if has_failed { " **The final verification failed.**" } else { "" };
     let [objects, gib, budget, seconds, retries] =
         [objects.into(), store_gib, store_budget_mib.into(), fill.seconds, fill.errors].map(number);
     let description = format!(
