@@ -31,8 +31,8 @@ const NAME: &str = "copied";
 const WRITERS: u64 = 16;
 /// Each writer's delay between writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(5);
-/// The time in which the archive must advance twice, which yields the first sample of its lag.
-const FIRST_LAG_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the archive advances.
+const ARCHIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A task on its own thread, standing in for a separate process. Runs until it is stopped.
 struct BackgroundTask<T> {
@@ -98,7 +98,8 @@ pub(crate) async fn measure(lines: &[String], duration: Duration) -> Result<Back
     let during = write(&keyspace, duration).await?;
     backups.end().await?;
     let archiving = BackgroundTask::start(endpoints, |client, stop| follow(client, target, stop));
-    let archived = write(&keyspace, duration).await?;
+    // A sample of the lag needs two advances, both under load.
+    let archived = write(&keyspace, duration.max(ARCHIVE_INTERVAL * 3)).await?;
     let behind = archiving.end().await?;
     client.close().await;
     cluster.discard().await?;
@@ -121,7 +122,11 @@ pub(crate) async fn measure(lines: &[String], duration: Duration) -> Result<Back
         during_p99_ms: at(&during, 99)?,
         archived_p50_ms: at(&archived, 50)?,
         archived_p99_ms: at(&archived, 99)?,
-        behind_seconds: behind.into_iter().map(rounded).reduce(f64::max).context("the archive never advanced")?,
+        behind_seconds: behind
+            .into_iter()
+            .map(rounded)
+            .reduce(f64::max)
+            .context("the archive did not advance twice")?,
     };
     eprintln!("  {found:?}");
     Ok(found)
@@ -137,8 +142,7 @@ async fn load(keyspace: &Keyspace) -> Result<Duration> {
     Ok(begun.elapsed())
 }
 
-/// Archives changes. Returns the archive's lag in seconds just before each advance. After a short round, it waits for
-/// the first such sample.
+/// Archives changes. Returns the archive's lag in seconds just before each advance.
 async fn follow(client: Client, target: Target, stop: Arc<AtomicBool>) -> Result<Vec<f64>> {
     let behind = std::cell::RefCell::new((None, Vec::new()));
     let on_event = |event: ArchiveEvent<'_>| {
@@ -149,16 +153,14 @@ async fn follow(client: Client, target: Target, stop: Arc<AtomicBool>) -> Result
             *last = Some(at.millis() as f64 / 1e3);
         }
     };
-    let started = Instant::now();
-    let needs_sample = || behind.borrow().1.is_empty() && started.elapsed() < FIRST_LAG_TIMEOUT;
     let stopped = async {
-        while !stop.load(Ordering::Relaxed) || needs_sample() {
+        while !stop.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     let only = [NAME.to_owned()];
     tokio::select! {
-        ended = archive(&client, &target, &only, Duration::from_secs(5), &on_event) => ended?,
+        ended = archive(&client, &target, &only, ARCHIVE_INTERVAL, &on_event) => ended?,
         () = stopped => {}
     }
     Ok(behind.into_inner().1)
