@@ -29,7 +29,6 @@ use kv_raft::tasks::SpawnBoxed as _;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::Code;
 
 use crate::catalog::access::Access;
 use crate::config::etcd_address::{self, EtcdAddress};
@@ -51,6 +50,12 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) fn keyspace_of<'a>(caller: &Caller, access: &'a Access) -> &'a str {
     let chosen = caller.records(access).map(|(user, _)| user.etcd_keyspace.as_str());
     chosen.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_KEYSPACE)
+}
+
+/// Returns whether a retry cannot create a keyspace either. The node chooses the replica count itself, so the count is
+/// refused only while too few nodes are reachable.
+fn is_permanent(error: &ServiceError) -> bool {
+    matches!(error, ServiceError::Invalid { violations } if violations.iter().any(|found| found.field != "replicas"))
 }
 
 /// What selects the keyspace of a request.
@@ -174,7 +179,7 @@ impl kv_etcd::node::Node for ServedKeyspace {
         let mut request = tonic::Request::new(request);
         request.extensions_mut().insert(Caller::Node);
         let why = match AdminApi::new(Arc::clone(shared)).create_keyspace(request).await {
-            Err(status) if status.code() == Code::InvalidArgument => {
+            Err(status) if is_permanent(&ServiceError::from_status(&status)) => {
                 return Err(refused(format!("keyspace {:?} cannot be created: {}", self.name, status.message())));
             }
             Err(status) => status.message().to_owned(),
