@@ -264,3 +264,15 @@ impl kv_etcd::node::Caller for EtcdCaller {
         keyspace.is_some_and(|keyspace| !scope(keys).is_granted(&principal.rights, Verb::Read, keyspace.keyspace_id))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_refusal_that_outlasts_a_partition_is_permanent() {
+        assert!(is_permanent(&ServiceError::invalid("name", "is reserved")));
+        assert!(!is_permanent(&ServiceError::invalid("replicas", "is 3, but too few nodes are reachable")));
+        assert!(!is_permanent(&creating("the catalog has no leader")));
+    }
+}
