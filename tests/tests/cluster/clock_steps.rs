@@ -2,7 +2,7 @@
 //!
 //! A node whose clock disagrees with the cluster's refuses to lead, and its commit timestamps and TTLs stay correct. A
 //! single node cannot detect the error, so doctor reports the shards whose timestamps are ahead, with a remedy. A step
-//! of all clocks moves no leader and ends no lease that is renewed in time.
+//! of all clocks moves no leader and leaves owners time to renew their leases.
 //!
 //! Not here: clocks that stay wrong (`clocks`).
 
@@ -29,6 +29,8 @@ const DAY_MS: i64 = 86_400_000;
 const TTL: Duration = Duration::from_secs(12 * 3600);
 /// Distinguishes the right time from one that is off by a day, however slowly the test runs.
 const TOLERANCE: Duration = Duration::from_secs(3600);
+/// No lease expires for this long after a forward step.
+const GRACE: Duration = Duration::from_secs(5);
 /// Enough keys for every shard to hold some.
 const KEYS: usize = 24;
 
@@ -234,12 +236,18 @@ async fn step_during_a_lease(nodes: usize) -> Result<()> {
     await_expiry().await?;
 
     let granted = Instant::now();
-    put_leased(10).await?;
+    wait::until("a leased key to be written", HANG_TIMEOUT, async || Ok(put_leased(10).await?)).await?;
+    let renewed = client.lease(Duration::from_secs(10)).grant().await?;
     clock::step(directory.path())?;
+    for node in 1..=nodes {
+        await_log_line(&cluster, node, "the node's time follows a step of the clocks").await?;
+    }
+    let is_renewed = client.keyspace("default").renew_lease(renewed).await?.is_some();
+    ensure!(is_renewed || granted.elapsed() >= GRACE, "a renewal within the grace period was refused");
     await_expiry().await?;
     // A slow machine can only lengthen this time.
     let lifetime = granted.elapsed();
-    ensure!(lifetime >= Duration::from_secs(5), "a lease of 10 s ended after {lifetime:?} in a cluster of {nodes}");
+    ensure!(lifetime >= GRACE, "a lease of 10 s ended after {lifetime:?} in a cluster of {nodes}");
     cluster.finish().await
 }
 
