@@ -18,6 +18,8 @@ CLUSTER_TESTS='binary_id(kv-tests::nodes) - test(/^repository::/)'
 
 NEEDS+=([tools]=install [build]=install [unit]='build tools' [compat]='build tools' [deploy]='build tools' [web]='build tools')
 NEEDS+=([cluster]='build tools' [redis]='build tools' [etcd]='build tools' [drivers]=tools [clients]='build drivers')
+# Some unit tests need a core to themselves (.config/nextest.toml), and the cluster tests run dozens of busy threads.
+CONFLICTS+=([unit]=cluster [cluster]=unit)
 
 # A failed test shows its message, not forty frames of the test runner. Panics keep their backtraces.
 export RUST_LIB_BACKTRACE="${RUST_LIB_BACKTRACE:-0}"
