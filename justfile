@@ -22,7 +22,7 @@ test *stages:
 nemesis SEED MINUTES="1" *arguments="":
     scripts/nemesis --seed {{ SEED }} --minutes {{ MINUTES }} {{ arguments }}
 
-# Parts of the long tier; `just proof help` lists them. Writes docs/proof.md.
+# Parts of the long tier; `just proof help` lists them. Writes docs/results/tests.md.
 proof *parts:
     scripts/proof {{ parts }}
 

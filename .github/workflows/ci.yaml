@@ -1,4 +1,4 @@
-# The gate, the long tier and the release (docs/releases.md). Nothing is published.
+# The gate, the long tier and the release (docs/internals/releasing.md). Nothing is published.
 name: CI
 
 on:

@@ -56,7 +56,7 @@ const (
 )
 
 // Reason is a stable error code that the clients of all languages share. Not all reasons have a constant here;
-// docs/clients.md has the full list.
+// docs/reference/grpc.md has the full list.
 type Reason string
 
 // Error returns the reason as a string.

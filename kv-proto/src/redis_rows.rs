@@ -3,7 +3,7 @@
 //! A database is a hash keyspace. Each Redis key has a head row under the same key, so that other clients can read
 //! strings directly. A large collection also has pages, and an owner row that names its Redis key. The keys of those
 //! internal rows start with the byte 255, which never occurs in UTF-8, then a letter, then a hash tag that selects
-//! their slot. See `docs/disk-layout.md`.
+//! their slot. See `docs/internals/disk-layout.md`.
 //!
 //! Not here: the elements of a value and the commands on them (kv-values); copying values (`redis_copy`).
 

@@ -1,4 +1,4 @@
-"""The deliberate differences from etcd in the methods that kv serves, one in each test. docs/etcd.md lists them.
+"""The deliberate differences from etcd in the methods that kv serves, one in each test. docs/etcd/README.md lists them.
 
 Each test states the behaviour of both servers, and the long tier also runs it on a real etcd.
 """

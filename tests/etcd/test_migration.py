@@ -1,4 +1,4 @@
-"""Moves stores from a real etcd to kv and back, by the steps of docs/from-etcd.md."""
+"""Moves stores from a real etcd to kv and back, by the steps of docs/etcd/migrate.md."""
 
 import http.client
 import json

@@ -6,7 +6,7 @@ from pathlib import Path
 
 def recipes(root: Path) -> list[tuple[str, str]]:
     """The name and the output of each recipe, from the manual in a source tree or an unpacked archive."""
-    text = (root / "docs/cookbook.md").read_text()
+    text = (root / "docs/develop/cookbook.md").read_text()
     found = re.findall(r"^## (\w+)$.*?^```text\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     assert len(found) == 6, found
     return found

@@ -1,6 +1,6 @@
 """Prints the instructions, allocations, system calls and log bytes per Redis command, of kv and of Valkey.
 
-`scripts/bench --counts` runs this program. docs/profiling.md describes the method.
+`scripts/bench --counts` runs this program. docs/internals/profiling.md describes the method.
 """
 
 import argparse

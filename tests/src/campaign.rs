@@ -1,4 +1,4 @@
-//! Accumulates the figures of a test that runs many rounds, and records them as one line for docs/proof.md.
+//! Accumulates the figures of a test that runs many rounds, and records them as one line for docs/results/tests.md.
 //!
 //! Invariants: a campaign that is dropped without [`Campaign::finish`] records its figures with a violation.
 //!

@@ -1,4 +1,4 @@
-//! Stores the figures of long-tier runs, one JSON line for each run, as the input of docs/proof.md.
+//! Stores the figures of long-tier runs, one JSON line for each run, as the input of docs/results/tests.md.
 //!
 //! Invariants: [`record`] writes nothing unless the directory is set, so a test behaves the same in both tiers.
 //!

@@ -85,7 +85,7 @@ pub(crate) fn is_user_key(entry: &Entry, is_database: bool) -> bool {
     !(is_state || is_internal(key) || is_database && user_key(key).is_none())
 }
 
-/// Whether a key has the form of a claim of a lock or of a consumer's member (docs/clients.md).
+/// Whether a key has the form of a claim of a lock or of a consumer's member (docs/reference/grpc.md).
 pub(crate) fn is_claim_key(key: &[u8]) -> bool {
     let is_id = |digits: &[u8]| digits.len() == CLAIM_ID_DIGITS && digits.iter().all(u8::is_ascii_hexdigit);
     matches!(ReservedKey::of(key), Some(ReservedKey::Lock | ReservedKey::Consumer))

@@ -400,7 +400,7 @@ impl Lifetime {
     }
 }
 
-/// Whether an entry has the key and value of a claim of a lock or of a consumer's member (docs/clients.md).
+/// Whether an entry has the key and value of a claim of a lock or of a consumer's member (docs/reference/grpc.md).
 ///
 /// Older builds backed up claims as keys without an expiry. Restored like that, a claim would hold its lock for ever.
 fn is_lock_claim(entry: &Entry) -> bool {

@@ -1,4 +1,4 @@
-//! The recipes of docs/cookbook.md: `cargo run --release -p kv-client --example cookbook queue`, against the nodes in `KV_ENDPOINTS`.
+//! The recipes of docs/develop/cookbook.md: `cargo run --release -p kv-client --example cookbook queue`, against the nodes in `KV_ENDPOINTS`.
 
 mod cache;
 mod configuration;

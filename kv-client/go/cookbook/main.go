@@ -1,4 +1,4 @@
-// Cookbook runs one of the recipes of docs/cookbook.md against the nodes in KV_ENDPOINTS: go run ./cookbook lock
+// Cookbook runs one of the recipes of docs/develop/cookbook.md against the nodes in KV_ENDPOINTS: go run ./cookbook lock
 package main
 
 import (

@@ -5,7 +5,7 @@ import java.util.TreeSet;
 import java.util.function.Consumer;
 import kv.client.KvClient;
 
-/** Runs one recipe of docs/cookbook.md against the nodes in KV_ENDPOINTS. */
+/** Runs one recipe of docs/develop/cookbook.md against the nodes in KV_ENDPOINTS. */
 public final class Cookbook {
     private static final Map<String, Consumer<KvClient>> RECIPES = Map.of(
             "lock",

@@ -1,5 +1,5 @@
 //! The etcd v3 API: validates etcd's requests, turns them into bounded calls to the shard of an etcd keyspace, and
-//! combines the replies into etcd's responses (docs/etcd.md).
+//! combines the replies into etcd's responses (docs/etcd/README.md).
 //!
 //! The crate sees the node only through the traits of [`node`]. Modules are declared in the order in which a request
 //! passes through them.

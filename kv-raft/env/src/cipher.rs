@@ -1,4 +1,4 @@
-//! The format of an encrypted RocksDB file: a header block, then the content in AES-256-CTR (docs/disk-layout.md).
+//! The format of an encrypted RocksDB file: a header block, then the content in AES-256-CTR (docs/internals/disk-layout.md).
 //!
 //! Invariants: each file has its own key and is only appended to, so no keystream encrypts two contents.
 //!

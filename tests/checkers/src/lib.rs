@@ -26,7 +26,7 @@
 //! ```
 //!
 //! Invariants:
-//! - checkers depend on the guarantees (docs/guarantees.md), not on the implementation;
+//! - checkers depend on the guarantees (docs/reference/guarantees.md), not on the implementation;
 //! - each file checks one property, and its tests plant each kind of violation;
 //! - a history that a checker cannot decide counts as a violation.
 //!

@@ -228,7 +228,7 @@ impl Total {
     }
 }
 
-/// Converts a seed's result to the run format of docs/proof.md.
+/// Converts a seed's result to the run format of docs/results/tests.md.
 fn run_line(found: &Value) -> Value {
     let count = |group: &str, name: &str| found.get(group).and_then(|group| group.get(name)).and_then(Value::as_u64);
     let workloads = found.get("workloads").and_then(Value::as_object).cloned().unwrap_or_default();

@@ -58,7 +58,7 @@ enum Command {
         #[arg(long, default_value_t = 4)]
         nodes: usize,
     },
-    /// Writes docs/proof.md and the README's summary from the results of the long tier.
+    /// Writes docs/results/tests.md and the README's summary from the results of the long tier.
     Report {
         /// The directory with each part's `PART.json` and `PART.jsonl`: tests/proof.
         directory: PathBuf,

@@ -1,4 +1,4 @@
-//! Runs a storm from the start of its cluster to the line for docs/proof.md, in one of three variants.
+//! Runs a storm from the start of its cluster to the line for docs/results/tests.md, in one of three variants.
 //!
 //! Not here: the storm itself (storm), and the additions of the variants (secure, standby).
 

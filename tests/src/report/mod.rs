@@ -1,4 +1,4 @@
-//! Writes `docs/proof.md` and the README's summary from the results of the long tier in `tests/proof`.
+//! Writes `docs/results/tests.md` and the README's summary from the results of the long tier in `tests/proof`.
 //!
 //! The output depends on those files alone, so parts may run on different days and machines.
 //!
@@ -33,12 +33,12 @@ const INTRODUCTION: &str = "# Results of the long test tier
 each promise and its test, and [testing/README.md](testing/README.md) describes the tiers.
 ";
 
-/// Writes `docs/proof.md` and the README's summary from the results in `directory`.
+/// Writes `docs/results/tests.md` and the README's summary from the results in `directory`.
 pub fn write(directory: &Path, workspace: &Path) -> Result<()> {
     let parts = parts::read(directory)?;
     let readme = workspace.join("README.md");
     let text = with_summary(&fs::read_to_string(&readme)?, &parts)?;
-    fs::write(workspace.join("docs/proof.md"), page(&parts, &Ages::read(directory)?))?;
+    fs::write(workspace.join("docs/results/tests.md"), page(&parts, &Ages::read(directory)?))?;
     fs::write(readme, text)?;
     Ok(())
 }

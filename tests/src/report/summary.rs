@@ -1,4 +1,4 @@
-//! The summary of the long tier, which the README and the top of `docs/proof.md` share.
+//! The summary of the long tier, which the README and the top of `docs/results/tests.md` share.
 //!
 //! It is for readers who do not know the tests. It counts every injected fault, but only the operations of the product
 //! whose result a checker judged.

@@ -46,7 +46,7 @@ fn the_committed_pages_are_generated_from_the_committed_results() {
     let readme = fs::read_to_string(workspace().join("README.md")).unwrap();
     let page = super::page(&parts, &Ages::read(&workspace().join("tests/proof")).unwrap());
     let remedy = "run `scripts/proof report`";
-    assert_eq!(fs::read_to_string(workspace().join("docs/proof.md")).unwrap(), page, "{remedy}");
+    assert_eq!(fs::read_to_string(workspace().join("docs/results/tests.md")).unwrap(), page, "{remedy}");
     assert_eq!(readme, with_summary(&readme, &parts).unwrap(), "{remedy}");
 }
 

@@ -1,4 +1,4 @@
-//! The commands in `docs/backup.md` and `docs/restore-drill.md` work as written.
+//! The commands in `docs/backup.md` and `docs/encryption.md` work as written.
 //!
 //! The tests run them in order, and switch to a new cluster where the page assumes that the old one is lost.
 //!
@@ -106,7 +106,7 @@ async fn every_command_in_the_backup_manual_works_as_documented() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_restore_drill_succeeds_with_only_the_items_that_backup_create_names() -> Result<()> {
-    let page = fs::read_to_string(workspace().join("docs/restore-drill.md"))?;
+    let page = fs::read_to_string(workspace().join("docs/encryption.md"))?;
     let (directory, unused) = (tempfile::tempdir()?, tempfile::tempdir()?);
     // This node is never started. It only reserves the ports.
     let ports = NodeProcess::new(1, unused.path(), &[])?;

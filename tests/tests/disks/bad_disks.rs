@@ -78,7 +78,7 @@ const CASES: [Case; 13] = [
     ("slow syncs", Fault::Slow, ALL, 30, Reaction::Continues),
 ];
 
-/// The name of the fault in docs/proof.md.
+/// The name of the fault in docs/results/tests.md.
 fn kind(fault: Fault) -> &'static str {
     match fault {
         Fault::SyncFails | Fault::WriteFails | Fault::ReadFails => "eio",

@@ -1,4 +1,4 @@
-//! Destructive actions need a permission or a confirmation, as docs/destructive-actions.md describes. These are the
+//! Destructive actions need a permission or a confirmation, as docs/reference/destructive-actions.md describes. These are the
 //! guards that no other test covers. Each test tries the actions as a hurried operator would, and checks that the data
 //! is still there.
 

@@ -1,4 +1,4 @@
-//! Generates the table in docs/metrics.md from a running node, and fails if the page is out of date.
+//! Generates the table in docs/reference/metrics.md from a running node, and fails if the page is out of date.
 //!
 //! The values of the metrics are tested in `endpoints` and `metric_values`.
 
@@ -10,7 +10,7 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::http;
 use kv_tests::open_metrics::Exposition;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
 const BEGIN: &str = "<!-- generated -->\n| Metric | Type | Labels | Meaning |\n|---|---|---|---|\n";
 const END: &str = "<!-- /generated -->";
 
@@ -30,7 +30,7 @@ async fn the_manual_lists_every_metric_of_a_node() -> Result<()> {
     if std::env::var_os("WRITE_DOCS").is_some() {
         fs::write(PAGE, format!("{introduction}{BEGIN}{rows}{END}{conditional}"))?;
     } else {
-        ensure!(listed == rows, "docs/metrics.md is out of date; WRITE_DOCS=1 writes these rows:\n{rows}");
+        ensure!(listed == rows, "docs/reference/metrics.md is out of date; WRITE_DOCS=1 writes these rows:\n{rows}");
     }
     cluster.finish().await
 }

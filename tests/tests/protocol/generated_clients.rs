@@ -1,5 +1,5 @@
 //! A client that is generated from the schema works with its default settings: every response fits the library's size
-//! limit regardless of the stored data, and errors state the remedy. The Python examples of docs/clients.md run as
+//! limit regardless of the stored data, and errors state the remedy. The Python examples of docs/reference/grpc.md run as
 //! documented.
 
 mod scans;
@@ -124,9 +124,9 @@ async fn every_response_fits_the_default_limits_of_a_generated_client() -> Resul
     cluster.finish().await
 }
 
-/// The Python programs in docs/clients.md, in order.
+/// The Python programs in docs/reference/grpc.md, in order.
 fn programs() -> Result<Vec<String>> {
-    let page = std::fs::read_to_string(workspace().join("docs/clients.md"))?;
+    let page = std::fs::read_to_string(workspace().join("docs/reference/grpc.md"))?;
     let blocks = page.split("```python\n").skip(1);
     Ok(blocks.filter_map(|program| Some(program.split("```").next()?.to_owned())).collect())
 }
@@ -154,7 +154,7 @@ async fn the_python_examples_in_the_docs_print_their_documented_output() -> Resu
     let Some(python) = Python::with_grpc().await? else { return Ok(()) };
     let programs = programs()?;
     let [example, list, together] = programs.as_slice() else {
-        bail!("{} programs in docs/clients.md", programs.len())
+        bail!("{} programs in docs/reference/grpc.md", programs.len())
     };
     let mut cluster = Cluster::of_three().await?;
     cluster.voters(3).await?;

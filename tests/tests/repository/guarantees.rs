@@ -1,4 +1,4 @@
-//! docs/guarantees.md and docs/destructive-actions.md name, for every row, tests that exist, and the gate runs at least
+//! docs/reference/guarantees.md and docs/reference/destructive-actions.md name, for every row, tests that exist, and the gate runs at least
 //! one of them.
 
 use std::collections::BTreeSet;
@@ -96,12 +96,12 @@ fn check_page(path: &str, rows_min: usize) -> Result<()> {
 
 #[test]
 fn every_guarantee_names_tests_that_exist_and_one_that_the_gate_runs() -> Result<()> {
-    check_page("docs/guarantees.md", 40)
+    check_page("docs/reference/guarantees.md", 40)
 }
 
 #[test]
 fn every_destructive_action_names_tests_that_exist_and_one_that_the_gate_runs() -> Result<()> {
-    check_page("docs/destructive-actions.md", 30)
+    check_page("docs/reference/destructive-actions.md", 30)
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a failed write exits with a code that means "not applied" only if that outcome is certain;
-//! - the exit codes are a public interface (docs/kvctl.md).
+//! - the exit codes are a public interface (docs/reference/kvctl.md).
 //!
 //! Not here: the errors exchanged between client and node (`kv_proto::errors`).
 

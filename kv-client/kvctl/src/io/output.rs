@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - results go to standard output; progress, notes and errors go to standard error;
-//! - a JSON document has `"format": 1`, and its fields are documented in docs/json.md and never removed;
+//! - a JSON document has `"format": 1`, and its fields are documented in docs/reference/json.md and never removed;
 //! - by default, colour is used only on a terminal and only if `NO_COLOR` is unset.
 //!
 //! Not here: formatting keys and values (`values`), the fields of each result (`commands`).

@@ -2,7 +2,7 @@
 //!
 //! Data and connections grow in proportion. CPU use grows more slowly, because concurrent requests share log entries,
 //! syncs and messages: the expected use follows the square root of a node's load until its batches are full, and the
-//! pessimistic estimate is proportional. docs/capacity.md compares both with measurements.
+//! pessimistic estimate is proportional. docs/sizing.md compares both with measurements.
 //!
 //! Not here: failures at the present load (`failure`).
 

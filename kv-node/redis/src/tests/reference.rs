@@ -1,4 +1,4 @@
-//! Generates `docs/redis-commands.md` from the command tables.
+//! Generates `docs/redis/commands.md` from the command tables.
 
 use kv_values::spec::Flag;
 
@@ -9,7 +9,7 @@ const INTRODUCTION: &str = "\
 
 <!-- Generated from the command tables: WRITE_DOCS=1 cargo test -p kv-redis reference -->
 
-This page lists every Redis command that a node recognizes. [Redis](redis.md) explains how to connect, the limits, and the
+This page lists every Redis command that a node recognizes. [Redis](README.md) explains how to connect, the limits, and the
 differences from Redis. `COMMAND DOCS`, and `help` in redis-cli, show the same summaries.
 
 A command marked † may use more storage. It is refused while the database's tenant is over its storage quota, as Redis refuses
@@ -59,11 +59,11 @@ fn the_command_reference_is_up_to_date() {
     });
     let page = format!("{INTRODUCTION}{}", sections.concat());
 
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/redis-commands.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/redis/commands.md");
     if std::env::var_os("WRITE_DOCS").is_some() {
         std::fs::write(path, page).unwrap();
     } else {
         let is_current = std::fs::read_to_string(path).is_ok_and(|written| written == page);
-        assert!(is_current, "docs/redis-commands.md is out of date: run this test with WRITE_DOCS=1");
+        assert!(is_current, "docs/redis/commands.md is out of date: run this test with WRITE_DOCS=1");
     }
 }

@@ -22,7 +22,7 @@ pub struct Spec {
     pub keys: Keys,
     /// The argument syntax, such as `key value [NX|XX] [EX seconds]`. `<A|B>` is a required choice.
     pub syntax: &'static str,
-    /// A short description, for COMMAND DOCS and `docs/redis-commands.md`.
+    /// A short description, for COMMAND DOCS and `docs/redis/commands.md`.
     pub summary: &'static str,
 }
 

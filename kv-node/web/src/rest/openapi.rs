@@ -169,7 +169,7 @@ mod tests {
 
     use crate::rest::routes;
 
-    const MANUAL: &str = include_str!("../../../../docs/rest.md");
+    const MANUAL: &str = include_str!("../../../../docs/develop/rest.md");
 
     #[test]
     fn every_rpc_has_a_route_or_a_reason_in_the_manual() {

@@ -109,7 +109,7 @@ async fn kill(cluster: &mut Cluster, figure: &Value) -> Result<()> {
     cluster.node_mut(number).kill().await
 }
 
-/// Formats the results for docs/capacity.md.
+/// Formats the results for docs/sizing.md.
 pub(crate) fn table(rounds: &[Vec<Prediction>]) -> String {
     let titles = ["load", "scenario", "requests/s served", "expected cores", "up to", "measured cores", "error"];
     let mut text = header(2, &titles);

@@ -1,4 +1,4 @@
-//! Formats the results of the large-data benchmark as tables, for the terminal and for docs/large-data.md.
+//! Formats the results of the large-data benchmark as tables, for the terminal and for docs/results/benchmarks.md.
 //!
 //! Not here: measuring (`large_data`).
 

@@ -1,4 +1,4 @@
-//! Checks the overload benchmark against its goals, and formats its tables and its chart for docs/overload.md.
+//! Checks the overload benchmark against its goals, and formats its tables and its chart for docs/limits.md.
 //!
 //! Not here: measuring (overload).
 

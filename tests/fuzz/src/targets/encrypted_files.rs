@@ -25,7 +25,7 @@ pub(super) const TARGET: Target = Target {
     words: "",
 };
 
-// The format is described in docs/disk-layout.md.
+// The format is described in docs/internals/disk-layout.md.
 const MAGIC: &[u8] = b"\xff\xff\xff\xff\xff\xff\xff\xffkv-data\n";
 const HEADER_BYTES: usize = 4096;
 const SALT_OFFSET: usize = 24;

@@ -1,4 +1,4 @@
-//! A slow watcher that uses plain gRPC as docs/clients.md describes. It has small flow-control windows and sleeps most
+//! A slow watcher that uses plain gRPC as docs/reference/grpc.md describes. It has small flow-control windows and sleeps most
 //! of the time, so its node must cope with a watcher that falls behind.
 //!
 //! Invariants: a partly received commit is discarded when the stream breaks, because the next node sends it in full.

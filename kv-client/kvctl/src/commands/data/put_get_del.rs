@@ -251,7 +251,7 @@ pub(crate) fn timed_json(entry: &Entry, ttl: TimeToLive, with_value: bool) -> Ma
     json
 }
 
-/// Returns an entry's JSON fields, as documented in docs/json.md.
+/// Returns an entry's JSON fields, as documented in docs/reference/json.md.
 pub(crate) fn entry_json(entry: &Entry, with_value: bool) -> Map<String, Value> {
     let mut json = Map::new();
     values::put_json(&mut json, "key", &entry.key);

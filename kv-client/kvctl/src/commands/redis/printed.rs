@@ -84,7 +84,7 @@ pub(super) fn bare(reply: &Reply) -> Vec<u8> {
     out
 }
 
-/// Converts a reply to JSON, as documented in docs/json.md.
+/// Converts a reply to JSON, as documented in docs/reference/json.md.
 pub(super) fn json(reply: &Reply) -> Value {
     let listed = |pairs: &[(Reply, Reply)]| pairs.iter().map(|(key, value)| json!([json(key), json(value)])).collect();
     match reply {

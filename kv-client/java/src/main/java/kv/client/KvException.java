@@ -51,7 +51,7 @@ public sealed class KvException extends RuntimeException {
     }
 
     /**
-     * Returns a reason from docs/clients.md, or one of the client's own. Empty if the error came from a proxy or is
+     * Returns a reason from docs/reference/grpc.md, or one of the client's own. Empty if the error came from a proxy or is
      * unknown to this version.
      */
     public String reason() {

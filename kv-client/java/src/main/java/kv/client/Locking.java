@@ -11,7 +11,7 @@ import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 
 /**
- * Acquires a lock: writes a claim key, and waits until the lock's queue grants it. docs/clients.md describes the keys.
+ * Acquires a lock: writes a claim key, and waits until the lock's queue grants it. docs/reference/grpc.md describes the keys.
  * Confined to the client's event loop.
  */
 final class Locking {
