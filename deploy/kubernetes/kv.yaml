@@ -86,7 +86,7 @@ spec:
             matchLabels: { app.kubernetes.io/name: kv }
       containers:
         - name: kv-node
-          image: registry.example/kv:0.1.0
+          image: registry.example/kv:0.1.1
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

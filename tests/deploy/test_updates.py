@@ -6,6 +6,8 @@ import unittest
 from collections.abc import Callable
 from pathlib import Path
 
+import yaml
+
 from containers import DEPLOY
 from control_plane import CRDS, control_plane
 from nodes import ROOT, Json, run, until
@@ -14,8 +16,10 @@ from tiers import long_tier
 
 PROGRAMS = ("helm", "kubectl", "kube-apiserver", "kube-controller-manager", "etcd", "openssl")
 MANIFEST = DEPLOY / "kubernetes/kv.yaml"
+TAG = yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"]
 # The first release with a chart.
 RELEASE = "07e7b54f"
+RELEASED_TAG = "0.1.0"
 REFUSAL = "is not ready, and an update would"
 
 
@@ -57,8 +61,8 @@ class Updates(unittest.TestCase):
         self.plane.call("kubectl", "patch", "statefulset/kv", "-p", json.dumps({"spec": {"updateStrategy": strategy}}))
 
     def check_guard(self, update: Callable[[str], None]) -> None:
-        """`update` sets the image tag. All pods have the tag 0.1.0 and have never been ready."""
-        self.await_tags("0.1.0", "0.1.0", "0.1.0")
+        """`update` sets the image tag. All pods have the released tag and have never been ready."""
+        self.await_tags(RELEASED_TAG, RELEASED_TAG, RELEASED_TAG)
         for readiness in ((False, True, True), (True, False, True), (False, False, True)):
             self.report(*readiness)
             with self.assertRaisesRegex(AssertionError, REFUSAL):
@@ -67,12 +71,12 @@ class Updates(unittest.TestCase):
         # An update whose first pod never becomes ready can be corrected.
         self.report(True, True, True)
         update("broken")
-        self.await_tags("0.1.0", "0.1.0", "broken")
+        self.await_tags(RELEASED_TAG, RELEASED_TAG, "broken")
         self.await_ready(2)
         update("next")
-        self.await_tags("0.1.0", "0.1.0", "next")
+        self.await_tags(RELEASED_TAG, RELEASED_TAG, "next")
         self.report_pod(2, is_ready=True)
-        self.await_tags("0.1.0", "next", "next")
+        self.await_tags(RELEASED_TAG, "next", "next")
         self.await_ready(2)
         with self.assertRaisesRegex(AssertionError, REFUSAL):
             update("refused")
@@ -109,19 +113,19 @@ class Updates(unittest.TestCase):
     def test_the_api_server_refuses_an_unsafe_update_of_the_plain_manifest(self) -> None:
         def apply(tag: str) -> None:
             copy = self.plane.directory / "kv.yaml"
-            copy.write_text(MANIFEST.read_text().replace("kv:0.1.0", f"kv:{tag}"))
+            copy.write_text(MANIFEST.read_text().replace(f"kv:{TAG}", f"kv:{tag}"))
             self.plane.call("kubectl", "apply", "--filename", copy)
 
         def check_in_force() -> None:
             with self.assertRaisesRegex(AssertionError, REFUSAL):
                 self.plane.call("kubectl", "set", "image", "statefulset/kv", "kv-node=other", "--dry-run=server")
 
-        apply("0.1.0")
-        self.await_tags("0.1.0", "0.1.0", "0.1.0")
+        apply(RELEASED_TAG)
+        self.await_tags(RELEASED_TAG, RELEASED_TAG, RELEASED_TAG)
         self.report(False, True, True)
         until(check_in_force)
         # A change that replaces no pod passes.
-        apply("0.1.0")
+        apply(RELEASED_TAG)
         self.plane.call("kubectl", "scale", "statefulset/kv", "--replicas=4", "--dry-run=server")
         self.check_guard(apply)
 
@@ -133,14 +137,14 @@ class Updates(unittest.TestCase):
 
     def test_helm_scales_down_past_a_removed_node_and_the_policy_also_guards_a_rollback(self) -> None:
         self.plane.call("helm", "install", "kv", CHART, "--set=replicas=4,admissionPolicy=true")
-        self.await_tags(*4 * ["0.1.0"])
+        self.await_tags(*4 * [TAG])
         self.report(True, True, True, False)
         self.plane.call("helm", "upgrade", "kv", CHART, "--set=admissionPolicy=true")
-        self.await_tags("0.1.0", "0.1.0", "0.1.0")
+        self.await_tags(TAG, TAG, TAG)
         self.plane.call("helm", "upgrade", "kv", CHART, "--set=admissionPolicy=true,image.tag=next")
-        self.await_tags("0.1.0", "0.1.0", "next")
+        self.await_tags(TAG, TAG, "next")
         self.report_pod(2, is_ready=True)
-        self.await_tags("0.1.0", "next", "next")
+        self.await_tags(TAG, "next", "next")
         self.await_ready(2)
         with self.assertRaisesRegex(AssertionError, REFUSAL):
             self.plane.call("helm", "rollback", "kv", "2")

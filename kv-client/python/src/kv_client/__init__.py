@@ -59,7 +59,7 @@ from .errors import (
 )
 from .hooks import Hook, RequestInfo
 
-__version__ = "0.1.0"
+__version__ = "0.1.1"
 VERSION = __version__
 
 __all__ = [
