@@ -34,6 +34,7 @@ const EXIT_CONFIG: u8 = 2;
 const EVENT_INTERVAL: u32 = 1024;
 
 pub(crate) fn main() -> ExitCode {
+    kv_proto::program_version::set(kv_version::with_commit!());
     let matches = config::command().get_matches();
     match write_documentation(&matches) {
         None => {}

@@ -20,7 +20,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
-use crate::version::VERSION;
+use crate::version;
 
 /// Resolving a backtrace is slow, and a client may repeat a request that panics. So at most one is logged per interval.
 const BACKTRACE_INTERVAL: Duration = Duration::from_secs(60);
@@ -56,17 +56,18 @@ pub(crate) fn register(registry: &mut Registry) {
 
 /// The panic hook of a node.
 pub(crate) fn hook(info: &PanicHookInfo<'_>) {
+    let version = version::current();
     let Some(scope) = info.location().and_then(|location| containing_scope(location.file())) else {
         let backtrace = Backtrace::force_capture();
-        tracing::error!(%info, %backtrace, version = VERSION, "panic: the process aborts; a restart replays the log");
+        tracing::error!(%info, %backtrace, version, "panic: the process aborts; a restart replays the log");
         // In case logging is not set up yet, or the line is filtered out.
-        let _ = writeln!(std::io::stderr(), "kv-node {VERSION}: {info}");
+        let _ = writeln!(std::io::stderr(), "kv-node {version}: {info}");
         std::process::abort();
     };
     counter(scope).inc();
     let backtrace = is_backtrace_due().then(|| tracing::field::display(Backtrace::force_capture()));
     let scope = label(scope);
-    tracing::error!(%info, scope, backtrace, version = VERSION, "panic: one request or job fails, and the node continues");
+    tracing::error!(%info, scope, backtrace, version, "panic: one request or job fails, and the node continues");
 }
 
 fn is_backtrace_due() -> bool {

@@ -46,7 +46,7 @@ use crate::requests;
 use crate::security::keyring::{Keyring, KeyringError};
 use crate::serve::Server;
 use crate::services;
-use crate::version::VERSION;
+use crate::version;
 
 /// Why a run ended other than by a signal.
 #[derive(Debug, thiserror::Error)]
@@ -148,7 +148,7 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<Ended, RunError>> {
 async fn run_to_end(config: Config) -> Result<Ended, RunError> {
     let mut signals = Signals::new()?;
     let hangups = signal(SignalKind::hangup()).map_err(RunError::Signals)?;
-    tracing::info!(version = VERSION, "starting");
+    tracing::info!(version = version::current(), "starting");
     log_resources(&config);
     let ended = serve(config, &mut signals, hangups).await?;
     let is_stopped = ended == Ended::Refused && tokio::time::timeout(RESTART_DELAY, signals.next()).await.is_ok();

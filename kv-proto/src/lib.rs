@@ -30,6 +30,8 @@ pub mod glob;
 pub mod limits;
 pub mod phrases;
 pub mod placement;
+#[doc(hidden)] // Public for kv-node and kvctl.
+pub mod program_version;
 pub mod words;
 pub mod levels;
 mod expiry;

@@ -21,9 +21,6 @@ CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$ROOT/target}"
 [[ "$CARGO_TARGET_DIR" == /* ]] || CARGO_TARGET_DIR="$PWD/$CARGO_TARGET_DIR"
 export CARGO_TARGET_DIR
 
-# Embedding the commit recompiles the node after every commit, so only production builds do it.
-[[ "${0##*/}" == dist ]] || export KV_COMMIT="${KV_COMMIT-}"
-
 CORES="$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)"
 
 say() {

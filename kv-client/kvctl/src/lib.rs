@@ -12,7 +12,6 @@ mod cli;
 mod commands;
 mod context;
 mod io;
-mod version;
 
 use std::process::ExitCode;
 

@@ -21,7 +21,7 @@ use crate::cluster::peers::Peers;
 use crate::config::Config;
 use crate::identity::Identity;
 use crate::security::keyring::Keyring;
-use crate::version::VERSION;
+use crate::version;
 use kv_raft::failpoint;
 
 /// Timeout of one join request. The member may have to wait for an election.
@@ -87,7 +87,7 @@ pub fn request(identity: &Identity, config: &Config, keyring: &Keyring) -> JoinR
         instance_id: identity.instance_bytes().into(),
         address: config.advertise.clone(),
         http_address: config.http_advertise.clone(),
-        version: VERSION.to_owned(),
+        version: version::current().to_owned(),
         hops: 0,
         known_feature_level: config.known_feature_level,
         token: keyring.join_token(),

@@ -14,7 +14,7 @@ use super::file::{self, FileEntry};
 use super::in_memory;
 use super::settings::{SETTINGS, Setting};
 use super::{Config, MemoryLimit, StorageKind};
-use crate::version::VERSION;
+use crate::version;
 
 /// An error in one setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl fmt::Display for ConfigErrors {
 pub fn command() -> Command {
     let file = Arg::new("config").long("config").value_name("FILE").global(true);
     let file = file.help("Configuration file (TOML, or by its extension YAML or JSON); environment variables and flags override it [env: KV_CONFIG]");
-    let command = Command::new("kv-node").version(VERSION).about("Run one node of a key-value cluster");
+    let command = Command::new("kv-node").version(version::current()).about("Run one node of a key-value cluster");
     let dev = Arg::new("dev").long("dev").action(ArgAction::SetTrue).global(true);
     let dev = dev.help("Run a single node in memory, with gRPC, HTTP and Redis on loopback; nothing is kept");
     let command = command.subcommand_negates_reqs(true).arg(file).arg(dev);

@@ -22,7 +22,7 @@ use crate::observe::activity::events::{self, Description};
 use crate::observe::activity::history;
 use crate::observe::activity::series::TICK_MS;
 use crate::time::now_ms;
-use crate::version::VERSION;
+use crate::version;
 
 /// The time after the end of a tick at which every node has closed it.
 const CLOSED_MS: u64 = 500;
@@ -110,7 +110,7 @@ async fn record_events(shared: &NodeShared) {
         let event = ClusterEvent { time_ms: now_ms(), kind: kind.to_owned(), what, observer_node_ids: vec![own] };
         shared.activity.history.lock().record(own, event);
     };
-    record(("start", format!("Node {own} started with version {VERSION}")));
+    record(("start", format!("Node {own} started with version {}", version::current())));
     let mut before = shared.view.load_full();
     let mut outages = OutageDetector::default();
     let mut since_us = 0;

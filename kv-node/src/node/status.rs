@@ -22,7 +22,7 @@ use crate::cluster::host::distance::too_far;
 use crate::cluster::host::report::replica_status;
 use crate::config::Config;
 use crate::time::now_ms;
-use crate::version::VERSION;
+use crate::version;
 
 /// A peer's clock sample is ignored once it is this old.
 pub(super) const CLOCK_AGE_MAX: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
     let may_not_lead = shared.host.may_not_lead();
     NodeStatus {
         node_id: shared.node().0,
-        version: VERSION.to_owned(),
+        version: version::current().to_owned(),
         uptime_seconds: shared.started.elapsed().as_secs(),
         resident_bytes: process.resident_bytes,
         processor_seconds: process.cpu_seconds(),

@@ -17,7 +17,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::named_locks::NamedLockWaits;
-use crate::version::VERSION;
+use crate::version;
 
 /// Latency buckets from 50 µs to 13 s, like those of kv-raft's stages.
 const BUCKETS: u16 = 19;
@@ -218,7 +218,7 @@ impl Telemetry {
     #[must_use]
     pub fn new(kinds: &[&'static str]) -> Self {
         let mut registry = Registry::default();
-        registry.register("kv_build", "Version of this build", Info::new([("version", VERSION)]));
+        registry.register("kv_build", "Version of this build", Info::new([("version", version::current())]));
         crate::panics::register(&mut registry);
         let raft = Arc::new(RaftMetrics::new(&mut registry));
         let edge = Arc::new(EdgeMetrics::new(&mut registry, kinds));

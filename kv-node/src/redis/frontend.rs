@@ -35,7 +35,7 @@ use crate::cluster::peers::STATUS_TIMEOUT;
 use crate::config::live;
 use crate::node::status::{Process, resident_bytes};
 use crate::security::access::caller::Caller;
-use crate::version::VERSION;
+use crate::version;
 use crate::watch::stream::{UNSENT, run};
 
 struct NodeAdapter {
@@ -205,7 +205,7 @@ impl Node for NodeAdapter {
         NodeInfo {
             node: shared.node().0,
             cluster: shared.cluster_id().to_owned(),
-            version: VERSION.to_owned(),
+            version: version::current().to_owned(),
             uptime: shared.started.elapsed(),
             listen: config.redis_listen,
             cluster_address: config.redis_cluster_listen.map(|at| format!("{host}:{}", at.port())).unwrap_or_default(),

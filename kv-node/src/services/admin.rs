@@ -58,7 +58,7 @@ use crate::node::NodeShared;
 use crate::node::status::node_status;
 use crate::refusals::refused;
 use crate::time::now_ms;
-use crate::version::VERSION;
+use crate::version;
 
 /// Maximum time that `CreateKeyspace` waits for the new shards to elect leaders.
 const KEYSPACE_READY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -215,8 +215,11 @@ impl AdminService for AdminApi {
         let shared = Arc::clone(&self.shared);
         let asked = *request.get_ref();
         if !self.may_observe(&request)? {
-            let status =
-                Some(NodeStatus { node_id: shared.node().0, version: VERSION.to_owned(), ..Default::default() });
+            let status = Some(NodeStatus {
+                node_id: shared.node().0,
+                version: version::current().to_owned(),
+                ..Default::default()
+            });
             return Ok(Response::new(GetNodeStatusResponse { cluster_id: shared.cluster_id().to_owned(), status }));
         }
         let status = kv_raft::blocking::spawn_blocking(move || node_status(&shared, asked)).await;

@@ -24,13 +24,13 @@ use crate::commands::transfer::{export, import, mirror, replicate};
 use crate::commands::{apply, backup, redis};
 use crate::context::options::{GlobalOptions, deepest, secret_use_by_flags};
 use crate::context::trust;
-use crate::version::VERSION;
 
 /// Read and write keys, and administer a kv cluster.
 ///
 /// On a terminal, kvctl without a command starts an interactive shell.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "kvctl", version = VERSION, max_term_width = 100, disable_help_subcommand = true, after_help = EXIT_CODES)]
+#[command(name = "kvctl", version = kv_proto::program_version::current())]
+#[command(max_term_width = 100, disable_help_subcommand = true, after_help = EXIT_CODES)]
 #[command(mut_args = ignore_case, mut_subcommands = ignore_case_in_command)]
 pub(crate) struct Cli {
     /// Options that apply to every command.

@@ -117,7 +117,7 @@ mod tests {
         let mut reports = Reports::default();
         let response = |known_feature_level| {
             let status =
-                NodeStatus { version: crate::version::VERSION.to_owned(), known_feature_level, ..Default::default() };
+                NodeStatus { version: crate::version::current().to_owned(), known_feature_level, ..Default::default() };
             FetchStatusResponse { status: Some(status), replicas_version: 0 }
         };
         reports.update([(1, response(15)), (2, response(levels::NEWEST))]);

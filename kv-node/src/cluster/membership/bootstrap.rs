@@ -28,7 +28,7 @@ use crate::cluster::host::Host;
 use crate::config::{Config, live};
 use crate::identity::Identity;
 use crate::time::now_ms;
-use crate::version::VERSION;
+use crate::version;
 
 /// The id of the node that creates a cluster.
 pub const FIRST_NODE: NodeId = NodeId(1);
@@ -120,7 +120,7 @@ async fn write(replica: &Replica, identity: &Identity, config: &Config) -> Resul
         http_address: config.http_advertise.clone(),
         state: NodeState::Active.into(),
         instance_id: identity.instance_bytes().into(),
-        version: VERSION.to_owned(),
+        version: version::current().to_owned(),
         joined_ms: now_ms(),
         zone: config.zone.clone(),
         weight: config.weight.unwrap_or_default(),

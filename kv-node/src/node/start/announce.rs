@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::membership::{self, JoinError};
 use crate::config::Config;
 use crate::node::shared::NodeShared;
-use crate::version::VERSION;
+use crate::version;
 
 /// Minimum interval between two announcements.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,7 +27,9 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
         let view = shared.view.load();
         let config = &shared.config;
         view.node(shared.node()).is_some_and(|node| {
-            node.address == config.advertise && node.http_address == config.http_advertise && node.version == VERSION
+            node.address == config.advertise
+                && node.http_address == config.http_advertise
+                && node.version == version::current()
         })
     };
     let mut version = shared.current.watch();

@@ -11,7 +11,7 @@ use prost::Message;
 
 use super::record::DetailedRecord;
 use crate::catalog::CatalogView;
-use crate::version::VERSION;
+use crate::version;
 
 /// The gRPC method that accepts an [`Export`].
 pub const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
@@ -106,7 +106,7 @@ pub fn export(requests: &[DetailedRecord], node: NodeId, view: &CatalogView) -> 
     }
     let attributes = vec![
         attribute("service.name", "kv-node"),
-        attribute("service.version", VERSION),
+        attribute("service.version", version::current()),
         attribute("service.namespace", view.cluster_id()),
         attribute("service.instance.id", node),
     ];

@@ -24,7 +24,6 @@ use crate::context::Context;
 use crate::io::duration;
 use crate::io::exit::{Exit, Failure};
 use crate::io::progress::Progress;
-use crate::version::VERSION;
 
 /// Interval between samples, each of which queries every node.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -77,7 +76,7 @@ impl Context {
     pub(super) async fn restart_nodes(&self, args: &RunArgs) -> Result<Vec<u64>, Failure> {
         let build = match &args.to {
             Some(version) => Build { version, level: 0 },
-            None => Build { version: VERSION, level: NEWEST },
+            None => Build { version: kv_proto::program_version::current(), level: NEWEST },
         };
         let mut sample = self.await_caught_up(self.global.timeout, |_| Ok(None)).await?;
         let restarts = sample.restarts((!args.all).then_some(build)).map_err(stopped)?;
