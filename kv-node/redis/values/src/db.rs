@@ -32,6 +32,8 @@ pub use self::effects::Effects;
 pub(crate) use self::functions::{FunctionEntry, LibraryEntry};
 use self::lookups::Access;
 pub use self::lookups::Lookups;
+#[cfg(test)]
+pub(crate) use self::script_clock::REAL_BASE_TIMEOUT;
 pub(crate) use self::script_clock::ScriptClock;
 use crate::args::quoted;
 use crate::errors::{CommandError, Result, WRONG_TYPE, damaged, needs_upgrade, too_many_keys};

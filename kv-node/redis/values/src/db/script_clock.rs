@@ -11,6 +11,14 @@ const TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Enough to read a key from another node.
 const KEY_REFUND: Duration = Duration::from_millis(1);
 
+#[cfg(test)]
+thread_local! {
+    /// The real time in which the clock advances by [`BASE_TIMEOUT`]. It is long by default, so that a busy machine
+    /// aborts no script of a test.
+    pub(crate) static REAL_BASE_TIMEOUT: std::cell::Cell<Duration> =
+        const { std::cell::Cell::new(kv_tier::HANG_TIMEOUT) };
+}
+
 /// The start and the current time limit of a job's scripts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScriptClock {
@@ -23,8 +31,14 @@ impl ScriptClock {
         Self { began: Instant::now(), limit: BASE_TIMEOUT }
     }
 
+    #[cfg(not(test))]
     pub(crate) fn elapsed(self) -> Duration {
         self.began.elapsed()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn elapsed(self) -> Duration {
+        BASE_TIMEOUT.mul_f64(self.began.elapsed().div_duration_f64(REAL_BASE_TIMEOUT.get()))
     }
 
     pub(crate) fn is_over(self) -> bool {

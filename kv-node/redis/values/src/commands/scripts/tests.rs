@@ -3,12 +3,14 @@
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kv_proto::pb::redis::v1::{Command, Job, Rights};
 use kv_resp::Reply;
 
 use super::sha1;
+use crate::db::REAL_BASE_TIMEOUT;
 use crate::errors::Result;
 use crate::memory::Memory;
 use crate::round::{Context, Guard, JobBatch, evaluate_guarded};
@@ -149,16 +151,14 @@ fn a_script_that_runs_too_long_is_aborted_and_changes_nothing() {
         "while true do loadstring('local a return ' .. ('a and '):rep(60000) .. 'a') end",
         "local t = {} for i = 1, 9 do t[i] = t end while true do pcall(cmsgpack.pack, t) end",
     ];
-    std::thread::scope(|threads| {
-        for script in endless {
-            threads.spawn(move || {
-                let memory = Memory::default();
-                let reply = eval_as(&memory, None, &format!("redis.call('XADD', 's', '1', 'a', 'b') {script}"));
-                assert!(matches!(&reply, Reply::Error(text) if text.contains("5 seconds")), "{script}: {reply:?}");
-                assert_eq!(eval_as(&memory, None, "return redis.call('XLEN', 's')"), Reply::Integer(0));
-            });
-        }
-    });
+    for script in endless {
+        let memory = Memory::default();
+        let usual = REAL_BASE_TIMEOUT.replace(Duration::from_millis(kv_tier::choose(500, 5000)));
+        let reply = eval_as(&memory, None, &format!("redis.call('XADD', 's', '1', 'a', 'b') {script}"));
+        REAL_BASE_TIMEOUT.set(usual);
+        assert!(matches!(&reply, Reply::Error(text) if text.contains("5 seconds")), "{script}: {reply:?}");
+        assert_eq!(eval_as(&memory, None, "return redis.call('XLEN', 's')"), Reply::Integer(0));
+    }
 }
 
 #[test]
