@@ -178,11 +178,22 @@ async fn a_follower_that_is_too_far_behind_gets_a_snapshot_and_does_not_block_pu
     let leader = cluster.leader().await;
     let [slow, _] = followers(&leader);
     cluster.move_away(slow, Duration::from_millis(250)).await;
+    // The leader also purges once a follower has stalled, so a purge alone does not show that it kept to its budget.
+    let held_bytes = &cluster.nodes[&NodeId(leader.replica().0)].metrics.log_bytes_held;
+    let is_purged = |index: u64| {
+        assert_eq!(held_bytes.get(), 0, "the leader retains more log than its budget allows");
+        purged(&leader) >= index
+    };
+    // The partition keeps the follower behind, however long the leader takes to flush and purge.
+    cluster.isolate(slow);
+    let first_missed = last_index(&leader) + 1;
     let load = Load::start(&leader, 8 << 10);
+    eventually("the log to be purged past the follower", || is_purged(first_missed).then_some(())).await;
+    cluster.heal();
     let installed = &cluster.nodes[&slow].metrics.snapshots_installed;
     eventually("a snapshot", || (installed.get() >= 1).then_some(())).await;
     let last = leader.status().last;
-    eventually("all entries so far to be purged", || (purged(&leader) >= last).then_some(())).await;
+    eventually("all entries so far to be purged", || is_purged(last).then_some(())).await;
     drop(load);
     cluster.converged().await;
     assert!(cluster.nodes[&slow].context.data().checksum(SHARD).is_ok());
