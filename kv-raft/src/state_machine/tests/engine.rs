@@ -70,17 +70,20 @@ fn rocksdb_threads_run_at_background_priority() {
     let dir = tempfile::tempdir().unwrap();
     let _engine = open(dir.path());
     let nice = |task: i32| uapi::sched_getattr(task, 0).unwrap().sched_nice;
-    let own = nice(0);
-    let mut found = 0;
+    // No nice value is above 19.
+    let lowered = (nice(0) + 1).min(19);
+    let (mut background, mut normal) = (Vec::new(), Vec::new());
     for task in std::fs::read_dir("/proc/self/task").unwrap() {
         let task = task.unwrap();
         let name = std::fs::read_to_string(task.path().join("comm")).unwrap_or_default();
         if name.starts_with("rocksdb:") {
-            assert!(nice(task.file_name().to_str().unwrap().parse().unwrap()) > own, "{name}");
-            found += 1;
+            let is_lowered = nice(task.file_name().to_str().unwrap().parse().unwrap()) >= lowered;
+            if is_lowered { background.push(name) } else { normal.push(name) }
         }
     }
-    assert!(found >= 2, "one for flushes and one for compactions");
+    assert!(background.len() >= 3, "one for flushes and two for compactions: {background:?}");
+    // Another test in this process may have started the four threads for urgent jobs.
+    assert!([0, 4].contains(&normal.len()), "{normal:?}");
 }
 
 #[test]
@@ -168,6 +171,8 @@ async fn a_truncated_missing_or_altered_table_is_named_and_nothing_is_deleted() 
 /// RocksDB names its manifest in CURRENT before it adds one table after the other to it.
 #[test]
 fn an_interrupted_first_opening_of_a_directory_is_started_again() {
+    // An engine must start RocksDB's threads, because other tests in this process check their priority.
+    drop(open(tempfile::tempdir().unwrap().path()));
     // The table `Headers` is the column family that RocksDB creates by itself.
     let created: Vec<_> = Table::ALL.into_iter().filter(|table| *table != Table::Headers).collect();
     for tables in 0..=created.len() {
