@@ -52,7 +52,7 @@ pub fn seed() -> u64 {
             Ok(text) => text.parse().expect("TEST_SEED is a number"),
             Err(_) => RandomState::new().hash_one(()) >> 32,
         };
-        eprintln!("replay with TEST_SEED={seed}");
+        print_uncaptured(&format!("replay with TEST_SEED={seed}"));
         seed
     })
 }
@@ -68,8 +68,13 @@ pub fn skip(missing: impl std::fmt::Display) -> io::Result<()> {
     if std::env::var_os("CI").is_some_and(|value| value == "true") {
         return Err(io::Error::other(format!("CI=true allows no skipped test: {line}")));
     }
-    eprintln!("SKIPPED {line}");
+    print_uncaptured(&format!("SKIPPED {line}"));
     let Some(list) = std::env::var_os("TEST_SKIPS") else { return Ok(()) };
     let line = line.replace('\n', " ") + "\n";
     OpenOptions::new().create(true).append(true).open(list)?.write_all(line.as_bytes())
+}
+
+/// Prints a line to standard error. `cargo test` would show the output of `eprintln!` only if the calling test failed.
+fn print_uncaptured(line: &str) {
+    let _ = io::stderr().write_all(format!("{line}\n").as_bytes());
 }
