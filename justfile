@@ -7,14 +7,14 @@ _list:
 
 # Formatting, lints and licences.
 check:
-    scripts/test format scripts lint deny
+    scripts/test format scripts variants lint deny
 
 # Formats the code and applies clippy's automatic fixes.
 fix:
     cargo fmt --all
-    eval "$(scripts/rocksdb)"; cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+    cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
-# The gate, which every change must pass; `just test quick` gives a first answer.
+# The Rust tests; `just test all` is the gate, which every change must pass.
 test *stages:
     scripts/test {{ stages }}
 

@@ -22,7 +22,7 @@ jobs:
     uses: ./.github/workflows/script.yaml
     with:
       name: gate
-      command: scripts/test
+      command: scripts/test all
 
   long-tier:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || github.ref_type == 'tag'

@@ -10,7 +10,7 @@ WORKDIR /src
 COPY . .
 # The commit for --version, because the context has no .git.
 ARG KV_COMMIT=""
-# The caches keep the crates and the compiled RocksDB between builds.
+# The caches keep the crates and the compiled RocksDB between builds. RUSTFLAGS replaces the test flags of .cargo/config.toml.
 RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/root/.cache/kv,sharing=locked \
     if [ -f Cargo.toml ]; then \
@@ -18,7 +18,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
         && cargo fetch --locked \
         && rocksdb="$(scripts/rocksdb --production)" \
         && eval "$rocksdb" \
-        && cargo build --profile dist --locked -p kv-node -p kvctl \
+        && RUSTFLAGS="" cargo build --profile dist --locked -p kv-node -p kvctl \
         && python3 -B scripts/notices.py >THIRD-PARTY-NOTICES.txt \
         && install -D -t /out/bin target/dist/kv-node target/dist/kvctl \
         && rm -r target; \

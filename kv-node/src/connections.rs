@@ -121,7 +121,7 @@ pub fn accept(
     let (begun, connections) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);
     let limits = Arc::clone(limits);
     let handshake_timeout = config.handshake_timeout;
-    #[cfg(not(kv_sim))]
+    #[cfg(not(feature = "sim"))]
     let keepalive = keepalive::Keepalive::new(config);
     let owner = serving.tasks().clone();
     let stop = serving.stop_accepting().clone();
@@ -145,7 +145,7 @@ pub fn accept(
                 }
             };
             has_warned = false;
-            #[cfg(not(kv_sim))]
+            #[cfg(not(feature = "sim"))]
             keepalive.enable_tcp(&stream, metrics.connections.get().unsigned_abs());
             let permit = limits.take();
             let begun = begun.clone();
@@ -211,7 +211,7 @@ impl ConnectionGuard {
 
 /// Waits for the first byte and performs the TLS handshake if it starts one. Returns the stream and the identity in the
 /// peer's certificate.
-#[cfg_attr(not(kv_sim), expect(unused_mut, reason = "the simulated stream is borrowed mutably to peek"))]
+#[cfg_attr(not(feature = "sim"), expect(unused_mut, reason = "the simulated stream is borrowed mutably to peek"))]
 pub async fn begins(mut stream: TcpStream, tls: &Acceptor) -> Option<(Stream, Option<PeerIdentity>)> {
     // Disable Nagle's algorithm, which delays small responses. A failure only costs latency.
     let _ = stream.set_nodelay(true);

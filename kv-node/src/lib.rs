@@ -5,7 +5,7 @@
 //!
 //! Not here: consensus and storage of one replica (kv-raft), client-side routing and retries (kv-client).
 
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 pub mod run;
 pub mod listen;
 mod etcd;
@@ -14,9 +14,9 @@ pub mod services;
 pub mod serve;
 pub mod watch;
 pub mod requests;
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 pub mod backups;
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 mod webhook;
 pub mod node;
 pub mod cluster;

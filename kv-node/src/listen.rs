@@ -8,7 +8,7 @@ pub mod etcd;
 pub mod grpc;
 mod compress;
 mod gate;
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 pub mod http;
 pub mod redis;
 mod decompress;
@@ -44,7 +44,7 @@ fn is_kept_out(caller: IpAddr, is_secure: bool, config: &Config) -> bool {
 }
 
 /// Returns whether HTTP requests may address this node by a host name.
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 fn answers_to(shared: &crate::node::NodeShared, host: &str) -> bool {
     let config = &shared.config;
     let own =

@@ -33,7 +33,13 @@ const EXIT_CONFIG: u8 = 2;
 /// of 61, the entries of one commit group are spread over several messages and log syncs.
 const EVENT_INTERVAL: u32 = 1024;
 
-pub(crate) fn main() -> ExitCode {
+#[allow(dead_code, reason = "kv-node-failpoints includes this file, and has its own main")]
+fn main() -> ExitCode {
+    run_program(|config| config)
+}
+
+/// Runs the command line. `adjust` can change the loaded configuration.
+pub(crate) fn run_program(adjust: fn(Config) -> Config) -> ExitCode {
     kv_proto::program_version::set(kv_version::with_commit!());
     let matches = config::command().get_matches();
     match write_documentation(&matches) {
@@ -53,15 +59,12 @@ pub(crate) fn main() -> ExitCode {
             return ExitCode::from(EXIT_CONFIG);
         }
     };
-    #[cfg(feature = "failpoints")]
-    let config = with_known_level(config);
+    let config = adjust(config);
     if let Some(("config", _)) = config::subcommand_of(&matches) {
         print!("{}", config::print(&config));
         return ExitCode::SUCCESS;
     }
     telemetry::abort_on_panic();
-    #[cfg(feature = "failpoints")]
-    let _failpoints = fail::FailScenario::setup();
     if let Err(fault) = telemetry::start(&config) {
         eprintln!("kv-node: {fault}");
         return ExitCode::from(EXIT_CONFIG);
@@ -131,13 +134,6 @@ fn write_man_pages(root: clap::Command, directory: &Path) -> io::Result<()> {
 fn keep_new_files_private() {
     let others = Mode::RWXG | Mode::RWXO;
     umask(umask(others) | others);
-}
-
-/// Lets tests simulate a future build by overriding the highest supported feature level.
-#[cfg(feature = "failpoints")]
-fn with_known_level(config: Config) -> Config {
-    let named = std::env::var("KNOWN_FEATURE_LEVEL").ok().and_then(|level| level.parse().ok());
-    Config { known_feature_level: named.unwrap_or(config.known_feature_level), ..config }
 }
 
 /// Runs offline shard recovery on the data directory of a stopped node.

@@ -262,7 +262,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     // A memory node measures its engines, which close during the shutdown.
     let until = if config.is_in_memory() { serving.clone() } else { cancel.clone() };
     watchers.spawn_boxed(disk::watch(Arc::clone(&config), measure, Arc::clone(&readiness), until, report_disk));
-    #[cfg(not(kv_sim))]
+    #[cfg(not(feature = "sim"))]
     watchers.spawn_boxed(crate::backups::follow(Arc::clone(node.shared()), serving.clone()));
     tracing::info!(listen = %config.listen, http = %config.http_listen, "serving");
     if config.is_in_memory() {

@@ -13,7 +13,7 @@ static CLOCK: ArcSwapOption<Clock> = ArcSwapOption::const_empty();
 
 /// Makes [`now_ms`] follow this clock. The simulation runs several nodes in one process, so there it has no effect.
 pub fn install(clock: &Clock) {
-    if !cfg!(kv_sim) {
+    if !cfg!(feature = "sim") {
         CLOCK.store(Some(Arc::new(clock.clone())));
     }
 }

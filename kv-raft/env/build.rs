@@ -1,7 +1,61 @@
-//! Compiles the C++ files against the headers of the RocksDB version that the node links.
+//! Supplies the RocksDB library, and compiles the C++ files against its headers.
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let headers = format!("{}/rocksdb/include", std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?);
+use std::env;
+use std::error::Error;
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+const SCRIPT: &str = "../../scripts/rocksdb";
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let source = env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?;
+    println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
+    println!("cargo:rerun-if-env-changed=ROCKSDB_COMPILE");
+    // In all other cases librocksdb-sys has found or compiled the library.
+    let is_compiled = env::var("ROCKSDB_COMPILE").is_ok_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
+    if env::var("ROCKSDB_LIB_DIR").is_ok_and(|directory| directory == "auto") && !is_compiled {
+        supply_library(&source)?;
+    }
+    compile_bindings(&source)
+}
+
+/// Puts the library of scripts/rocksdb where the linker looks for the name that librocksdb-sys gives it.
+fn supply_library(source: &str) -> Result<(), Box<dyn Error>> {
+    if env::var("CARGO_CFG_TARGET_OS")? != "linux" {
+        return Err("the fast build of RocksDB supports only Linux: set ROCKSDB_COMPILE=1".into());
+    }
+    println!("cargo:rerun-if-changed={SCRIPT}");
+    let out = env::var("OUT_DIR")?;
+    let zstd = env::var("DEP_ZSTD_INCLUDE")?;
+    let mut script = Command::new(SCRIPT);
+    script.args(["--sources", source, &env::var("DEP_LZ4_INCLUDE")?, zstd.split(';').next().unwrap_or_default()]);
+    script.env("HOME", env::var_os("HOME").unwrap_or_else(|| out.as_str().into()));
+    if env::var("TARGET")? != env::var("HOST")? {
+        let mut tools = cc::Build::new();
+        script
+            .env("CXX", tools.cpp(true).try_get_compiler()?.path())
+            .env("AR", tools.try_get_archiver()?.get_program());
+    }
+    let output = script.stderr(Stdio::inherit()).output().map_err(|error| format!("cannot run {SCRIPT}: {error}"))?;
+    if !output.status.success() {
+        return Err("scripts/rocksdb failed. Run scripts/install, or set ROCKSDB_COMPILE=1 for the slow build".into());
+    }
+    // A link or copy of its own keeps this build usable after the cache is emptied.
+    let cached = String::from_utf8(output.stdout)?;
+    let library = Path::new(&out).join("librocksdb-joined.a");
+    if library.exists() {
+        fs::remove_file(&library)?;
+    }
+    fs::hard_link(cached.trim_end(), &library).or_else(|_| fs::copy(cached.trim_end(), &library).map(drop))?;
+    // A linker script. GNU ld reads each archive once, and has passed the compression libraries when it reaches this one.
+    fs::write(Path::new(&out).join("librocksdb.a"), "GROUP(-lrocksdb-joined -l:liblz4.a -l:libzstd.a)\n")?;
+    println!("cargo:rustc-link-search=native={out}");
+    Ok(())
+}
+
+fn compile_bindings(source: &str) -> Result<(), Box<dyn Error>> {
+    let headers = format!("{source}/rocksdb/include");
     cxx_build::bridge("src/bridge.rs")
         .files(["src/allocator.cc", "src/directory_sync.cc", "src/file_system.cc", "src/iterator.cc", "src/tables.cc"])
         .std("c++20")
@@ -11,7 +65,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .define("NDEBUG", None)
         .opt_level(2)
         .compile("kv-env");
-    for entry in std::fs::read_dir("src")? {
+    for entry in fs::read_dir("src")? {
         let path = entry?.path();
         if path.ends_with("bridge.rs") || path.extension().is_some_and(|extension| extension != "rs") {
             println!("cargo:rerun-if-changed={}", path.display());
@@ -20,6 +74,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // For clang-tidy and editors.
     let flags =
         ["-std=c++20", "-Wall", "-Wextra", "-Icxxbridge/crate", "-isystem", "cxxbridge/include", "-isystem", &headers];
-    std::fs::write(format!("{}/compile_flags.txt", std::env::var("OUT_DIR")?), flags.join("\n"))?;
+    fs::write(format!("{}/compile_flags.txt", env::var("OUT_DIR")?), flags.join("\n"))?;
     Ok(())
 }

@@ -12,12 +12,12 @@
 //!
 //! Not here: the work that these threads run (`data_engine`).
 
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 pub use threads::spawn;
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 pub(crate) use threads::{Thread, run};
 
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 mod threads {
     use std::io;
     use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
@@ -142,16 +142,16 @@ mod threads {
 }
 
 /// Runs `work` inline, because the simulation has no threads.
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 pub(crate) fn run<T>(work: impl FnOnce() -> T) -> std::io::Result<T> {
     Ok(work())
 }
 
 /// The simulation's replacement for the worker thread.
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 pub(crate) struct Thread(());
 
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 impl Thread {
     /// Creates the replacement without starting a thread.
     pub(crate) fn start() -> std::io::Result<Self> {

@@ -1,5 +1,5 @@
 //! Runs blocking work on tokio's blocking pool, or inline after a random delay in the deterministic simulation
-//! (`cfg(kv_sim)`).
+//! (the feature `sim`).
 //!
 //! Not here: the Raft log's dedicated writer thread (`log_store::writer`).
 
@@ -36,7 +36,7 @@ pub fn spawn_blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'stati
     BlockingTask { handle: spawn_any(Box::new(move || Box::new(run()))), result: PhantomData }
 }
 
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 #[track_caller]
 fn spawn_any(run: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinHandle<AnyResult> {
     let scope = crate::panics::containing_scope(std::panic::Location::caller().file());
@@ -47,7 +47,7 @@ fn spawn_any(run: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinHandle<AnyResult
 }
 
 /// Runs the work after a random delay. A simulated crash during the delay cancels it.
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 #[expect(clippy::disallowed_methods, reason = "stands for a thread of the pool, which has no owner either")]
 fn spawn_any(run: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinHandle<AnyResult> {
     tokio::spawn(async move {

@@ -19,7 +19,7 @@ pub struct Space {
 
 /// Queries the file system that holds a directory.
 pub fn space(directory: &Path) -> io::Result<Space> {
-    if cfg!(kv_sim) {
+    if cfg!(feature = "sim") {
         // Replica placement depends on the free space, and log retention on the total size.
         return Ok(Space { free: 1 << 39, total: 1 << 40, files: None });
     }

@@ -19,7 +19,7 @@ pub mod blocking;
 pub mod clock;
 pub mod disk_space;
 pub mod ticks;
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 pub mod simulated;
 pub mod metrics;
 pub mod timeline;

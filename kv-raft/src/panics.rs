@@ -42,7 +42,7 @@ pub struct Panicked;
 /// Converts the payload of a panic that was caught within a scope.
 impl From<Box<dyn Any + Send>> for Panicked {
     fn from(payload: Box<dyn Any + Send>) -> Self {
-        if cfg!(kv_sim) { resume_unwind(payload) } else { Self }
+        if cfg!(feature = "sim") { resume_unwind(payload) } else { Self }
     }
 }
 

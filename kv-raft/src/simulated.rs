@@ -1,4 +1,4 @@
-//! Hooks for the deterministic simulation (`cfg(kv_sim)`). Nodes report events to one [`World`], which supplies disk
+//! Hooks for the deterministic simulation (the feature `sim`). Nodes report events to one [`World`], which supplies disk
 //! delays, compaction backlogs and clock offsets.
 //!
 //! Invariants: an event is reported immediately, on the thread that caused it; the hooks do not change a node's logic.

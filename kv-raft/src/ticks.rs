@@ -21,7 +21,7 @@ static FIRST_TICK: LazyLock<Instant> = LazyLock::new(Instant::now);
 #[must_use]
 pub fn deadline(delay: Duration) -> Instant {
     let first_tick = *FIRST_TICK;
-    #[cfg(kv_sim)]
+    #[cfg(feature = "sim")]
     let first_tick = first_tick + crate::simulated::tick_phase();
     round_down(first_tick, Instant::now(), delay)
 }
@@ -69,8 +69,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn tasks_that_start_at_different_times_wake_together() {
-        LazyLock::force(&FIRST_TICK);
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        // Another test in this process may have set the first tick, with a clock that is ahead of this one.
+        sleep_until(*FIRST_TICK + Duration::from_secs(1)).await;
         let end = Instant::now() + Duration::from_secs(10);
         let task = |(start, period): (u64, u64)| async move {
             tokio::time::sleep(millis(start)).await;

@@ -47,7 +47,8 @@ port_taken() {
     (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null
 }
 
-# Makes later builds link the RocksDB library that scripts/rocksdb caches. Arguments are passed to that script.
+# Makes later builds link a RocksDB library of scripts/rocksdb directly, instead of the one that kv-env supplies. Arguments are
+# passed to that script.
 # shellcheck disable=SC2120
 link_rocksdb() {
     local variables
@@ -66,28 +67,69 @@ try_lock_tests() {
     flock --nonblock 6
 }
 
-# Cargo's options for all test builds. Any other choice of packages or features compiles the workspace again.
-TEST_PACKAGES=(--locked --workspace --features kv-node/failpoints)
-TEST_BUILD=("${TEST_PACKAGES[@]}" --config "build.rustc-workspace-wrapper='$ROOT/scripts/lib/unoptimised-tests'")
+# Any other choice of packages gives dependencies other features, and so compiles them again (docs/adr/0008).
+WORKSPACE=(--locked --workspace)
+# kv-node is the largest crate and the last, so it gets a codegen unit for each core.
+OPTIMISED=(--config "$ROOT/.cargo/optimised.toml" --config "profile.dev.package.kv-node.codegen-units=$((CORES < 16 ? CORES : 16))")
+# Load generators must be able to saturate the nodes.
+GENERATORS=(--config profile.dev.package.kv-tests.opt-level=1 --config profile.dev.package.kv-workloads.opt-level=1)
+GENERATORS+=(--config profile.dev.package.kv-bench.opt-level=3 --config profile.dev.package.kv-bench.incremental=false)
+# Cargo's options for test programs and the programs that they start.
+TEST_BUILD=("${WORKSPACE[@]}" "${OPTIMISED[@]}")
+# The simulation compiles the crates that its feature changes like plain cargo, and shares the others with the optimised build.
+# shellcheck disable=SC2034
+SIMULATION=("${WORKSPACE[@]}" --config "$ROOT/.cargo/simulation.toml" --features kv-sim/sim --bin kv-sim)
+# Its modification time is the start of the last optimised build that succeeded.
+OPTIMISED_STAMP="$CARGO_TARGET_DIR/.optimised"
 
-# Builds the binaries that tests start, into $CARGO_TARGET_DIR/debug. Arguments are passed to cargo. Without the examples,
-# dependencies would get other features than for the tests, and be compiled again.
-# shellcheck disable=SC2120
-build_test_programs() {
-    link_rocksdb
-    (cd "$ROOT" && cargo build "${TEST_BUILD[@]}" --bins --examples "$@")
+# cargo_build OPTION...: builds into $CARGO_TARGET_DIR/debug.
+cargo_build() {
+    # A build script would compile RocksDB too, but cargo hides its progress.
+    [[ -n "${ROCKSDB_COMPILE:-}" ]] || "$ROOT/scripts/rocksdb" >/dev/null
+    local began="$OPTIMISED_STAMP.$BASHPID" status=0
+    mkdir -p "$CARGO_TARGET_DIR"
+    touch "$began"
+    (cd "$ROOT" && cargo build "$@") || status=$?
+    if ((status == 0)) && [[ " $* " == *" ${OPTIMISED[*]} "*" kv-node "* ]]; then mv -f -- "$began" "$OPTIMISED_STAMP"; fi
+    rm -f -- "$began"
+    return "$status"
 }
 
-# Cargo's options for the optimised build of a local cluster (docs/adr/0008). kv-node is the largest crate and the last,
-# so it gets a codegen unit for each core.
-LOCAL_BUILD=(--release --config "$ROOT/.cargo/local.toml")
-LOCAL_BUILD+=(--config "profile.release.package.kv-node.codegen-units=$((CORES < 16 ? CORES : 16))")
+# Succeeds if no source of the product has changed since the last optimised build. A wrong answer costs only time.
+optimised_build_is_current() {
+    [[ -e "$OPTIMISED_STAMP" ]] || return 1
+    [[ -z "$(find "$ROOT"/{kv-proto,kv-raft,kv-node,kv-client,Cargo.toml,Cargo.lock,.cargo} -newer "$OPTIMISED_STAMP" \
+        -regex '.*\.\(rs\|cc\|h\|proto\|toml\|lock\)' -print -quit)" ]]
+}
 
-# Builds kv-node and kvctl as users do, into $CARGO_TARGET_DIR/release.
+# copy_programs NAME...: from $CARGO_TARGET_DIR/debug, where the next unoptimised build replaces them, to $CARGO_TARGET_DIR/release.
+copy_programs() {
+    local name to="$CARGO_TARGET_DIR/release"
+    mkdir -p "$to"
+    for name in "$@"; do
+        ! cmp --quiet "$CARGO_TARGET_DIR/debug/$name" "$to/$name" || continue
+        # A running program cannot be overwritten.
+        cp -- "$CARGO_TARGET_DIR/debug/$name" "$to/.$name.$BASHPID"
+        mv -f -- "$to/.$name.$BASHPID" "$to/$name"
+    done
+}
+
+# Builds the optimised kv-node and kvctl, into $CARGO_TARGET_DIR/release.
 build_release() {
-    link_rocksdb
     note "building kv-node and kvctl"
-    (cd "$ROOT" && cargo build "${LOCAL_BUILD[@]}" --locked -p kv-node -p kvctl)
+    cargo_build "${WORKSPACE[@]}" "${OPTIMISED[@]}" --bin kv-node --bin kvctl
+    copy_programs kv-node kvctl
+}
+
+# Builds the optimised kv-bench, into $CARGO_TARGET_DIR/release.
+build_generator() {
+    cargo_build "${WORKSPACE[@]}" "${OPTIMISED[@]}" "${GENERATORS[@]}" --bin kv-bench
+    copy_programs kv-bench
+}
+
+# Builds all programs and examples, into $CARGO_TARGET_DIR/debug.
+build_test_programs() {
+    cargo_build "${TEST_BUILD[@]}" --bins --examples
 }
 
 # build_etcd_load FILE: builds the load generator of the etcd API. FILE is an absolute path.
@@ -103,11 +145,9 @@ use_long_tier() {
     export TEST_TIER=long TEST_BINARIES="$LONG_BINARIES"
 }
 
-# Optimises the load generators of later test builds, so that they can saturate the nodes. This compiles the
-# workspace again.
+# Optimises the load generators of later test builds.
 optimise_load_generators() {
-    TEST_BUILD=("${TEST_PACKAGES[@]}" --config profile.dev.package.kv-client.opt-level=2 --config profile.dev.package.kv-tests.opt-level=1
-        --config profile.dev.package.kv-workloads.opt-level=1)
+    TEST_BUILD=("${WORKSPACE[@]}" "${OPTIMISED[@]}" "${GENERATORS[@]}")
 }
 
 build_long_tier() {

@@ -18,10 +18,12 @@ BUILT="$CARGO_TARGET_DIR/debug"
 # Filters of cargo-nextest. The tests in tests/tests/repository start no nodes.
 CLUSTER_TESTS='binary_id(kv-tests::nodes) - test(/^repository::/)'
 
-NEEDS+=([tools]=install [build]=install [unit]='build tools' [compat]='build tools' [deploy]='build tools' [web]='build tools')
-NEEDS+=([cluster]='build tools' [redis]='build tools' [etcd]='build tools' [drivers]=tools [clients]='build drivers')
-# Some unit tests need a core to themselves (.config/nextest.toml), and the cluster tests run dozens of busy threads.
-CONFLICTS+=([unit]=cluster [cluster]=unit)
+# The programs that cluster tests start.
+NODE_PROGRAMS=(--bin kv-node --bin kv-node-failpoints --bin kvctl --bin kv-spec)
+
+NEEDS+=([tools]=install [build]=install [programs]=install [unit]='build tools' [cluster]='build tools' [drivers]=tools)
+NEEDS+=([compat]='programs tools' [deploy]='programs tools' [web]='programs tools' [redis]='programs tools')
+NEEDS+=([etcd]='programs tools' [clients]='programs drivers')
 
 # A failed test shows its message, not forty frames of the test runner. Panics keep their backtraces.
 export RUST_LIB_BACKTRACE="${RUST_LIB_BACKTRACE:-0}"
@@ -59,10 +61,10 @@ stage_install() (
     install_cargo_tool cargo-nextest "$NEXTEST_VERSION" || die "cargo-nextest, which runs the tests, cannot be installed"
 )
 
-# The one build of all test programs and binaries.
+# Builds the Rust tests and the programs that they start.
 stage_build() {
     local targets="${TEST_TARGETS:---tests}"
-    build_test_programs "$targets"
+    cargo_build "${TEST_BUILD[@]}" "${NODE_PROGRAMS[@]}" "$targets"
     # With these lists cargo-nextest does not call cargo again, so it never waits for the lock that clippy holds.
     cargo metadata --locked --format-version 1 >"$BUILT/metadata.json"
     cargo nextest list "${TEST_BUILD[@]}" "$targets" --list-type binaries-only --message-format json >"$BUILT/tests.json"
@@ -70,10 +72,17 @@ stage_build() {
     sync --file-system "$CARGO_TARGET_DIR"
 }
 
-# rust_tests FILTER [OPTION...]
+# Builds the programs that the suites of other languages start.
+stage_programs() {
+    build_test_programs
+}
+
+# rust_tests FILTER [OPTION...]: appends each test's CPU time to $LOGS/cpu-seconds.
 rust_tests() {
     if [[ -x "$PYTHON" ]]; then export KV_PYTHON="$PYTHON"; fi
-    cargo nextest run --cargo-metadata "$BUILT/metadata.json" --binaries-metadata "$BUILT/tests.json" --filterset "$@"
+    export TEST_CPU_LOG="$LOGS/cpu-seconds"
+    cargo nextest run --config "target.'cfg(unix)'.runner=['$ROOT/scripts/lib/timed-test']" \
+        --cargo-metadata "$BUILT/metadata.json" --binaries-metadata "$BUILT/tests.json" --filterset "$@"
 }
 
 stage_unit() {

@@ -5,8 +5,8 @@ const SCHEMAS: &str = "../../kv-proto/proto";
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     println!("cargo:rerun-if-changed={SCHEMAS}/etcd");
-    // A debug build refuses to publish.
-    println!("cargo:rustc-env=BUILD_PROFILE={}", std::env::var("PROFILE")?);
+    // An unoptimised build refuses to publish.
+    println!("cargo:rustc-env=OPT_LEVEL={}", std::env::var("OPT_LEVEL")?);
     let descriptors = protox::compile(["echo.proto"], ["proto"])?;
     tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
     // Only etcd's clients are generated here. kv-proto has their messages.

@@ -2,7 +2,7 @@
 
 fn main() {
     println!("cargo:rerun-if-changed=src/libc.c");
-    if std::env::var_os("CARGO_CFG_KV_SIM").is_some() {
+    if std::env::var_os("CARGO_FEATURE_SIM").is_some() {
         cc::Build::new()
             .file("src/libc.c")
             .link_lib_modifier("+whole-archive")

@@ -109,7 +109,7 @@ impl Pipeline<'_> {
         let is_encrypted = self.data_key.is_some();
         let compress = move || Blocks::compress(&entries, is_encrypted);
         // Other threads would make the simulation nondeterministic.
-        if cfg!(kv_sim) || self.progress.bytes_per_second().is_none() {
+        if cfg!(feature = "sim") || self.progress.bytes_per_second().is_none() {
             return ready(Ok(compress())).boxed_local();
         }
         let failed = |error| BackupError::Target(format!("internal error: cannot compress entries: {error}"));

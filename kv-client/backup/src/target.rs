@@ -151,7 +151,7 @@ impl Target {
     }
 
     /// Creates an empty target in memory for the deterministic simulation. A directory would need other threads.
-    #[cfg(kv_sim)]
+    #[cfg(feature = "sim")]
     #[must_use]
     pub fn in_memory() -> Self {
         let store = Arc::new(object_store::memory::InMemory::new());

@@ -39,7 +39,7 @@ impl Keepalive {
     }
 
     /// Enables TCP keepalive on a connection that joins `open` others.
-    #[cfg(not(kv_sim))]
+    #[cfg(not(feature = "sim"))]
     pub fn enable_tcp(self, socket: &kv_net::listen::TcpStream, open: u64) {
         /// Short enough to keep a connection in the tables of NAT gateways.
         const TCP_INTERVAL_MAX: Duration = Duration::from_secs(120);

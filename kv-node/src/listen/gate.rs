@@ -94,7 +94,7 @@ fn note_if_anonymous(shared: &NodeShared, caller: &Caller, peer: Option<&Peer>, 
 /// Whether a request has no credentials and only asks who the caller is, as each page of the console does before the
 /// browser can send its token. Refusing it is no security event: no credential was wrong, and no action was attempted.
 fn is_login_check(request: &Request) -> bool {
-    #[cfg(not(kv_sim))]
+    #[cfg(not(feature = "sim"))]
     if request.extensions().get::<kv_web::ActionAttempt>().is_some() {
         return false;
     }

@@ -49,7 +49,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
 /// Samples the node's use of resources in the middle of each tick.
 async fn sample_resources(shared: &Arc<NodeShared>) {
     // The simulation must not depend on its host.
-    if cfg!(kv_sim) {
+    if cfg!(feature = "sim") {
         return;
     }
     let mut last = (shared.started, Duration::ZERO);

@@ -41,7 +41,7 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
         let mut should_flush = false;
         loop {
             ticks::sleep(POLL_INTERVAL).await;
-            let is_full = shared.is_read_only() && !shared.config.is_in_memory() && !cfg!(kv_sim);
+            let is_full = shared.is_read_only() && !shared.config.is_in_memory() && !cfg!(feature = "sim");
             if was_full.replace(is_full) != Some(is_full) {
                 pause_automatic_compactions(&shared, is_full).await;
                 should_flush = is_full;
@@ -169,7 +169,7 @@ async fn compact_orphans(shared: &Arc<NodeShared>) {
 async fn compact(shared: &Arc<NodeShared>, schedule: &mut Schedule, due: Vec<ShardId>) {
     let start = Instant::now();
     // A memory node reserves the space for compactions. The simulation allows no thread that would watch the disk.
-    let is_guarded = !shared.config.is_in_memory() && !cfg!(kv_sim);
+    let is_guarded = !shared.config.is_in_memory() && !cfg!(feature = "sim");
     for shard in due {
         let node = Arc::clone(shared);
         let compact = move || {

@@ -232,7 +232,7 @@ impl Node {
             host.reopen(&current.load()).await?;
         }
         // The simulation has no threads.
-        let audit = if cfg!(kv_sim) {
+        let audit = if cfg!(feature = "sim") {
             Audit::default()
         } else {
             Audit::open(directory.path().join("audit"), identity.node().0)?

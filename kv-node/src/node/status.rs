@@ -77,8 +77,8 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         cores: std::thread::available_parallelism().map_or(0, |cores| u32::try_from(cores.get()).unwrap_or(u32::MAX)),
         cores_used: shared.host.context().cores_used(),
         // The controller's frequent polls do not need the limits, and the simulation must not depend on its host.
-        resources: (!asked.brief && !asked.without_sizes && !cfg!(kv_sim)).then(|| node_resources(shared)),
-        storage: (!asked.brief && !asked.without_sizes && !cfg!(kv_sim)).then(|| storage_status(shared)),
+        resources: (!asked.brief && !asked.without_sizes && !cfg!(feature = "sim")).then(|| node_resources(shared)),
+        storage: (!asked.brief && !asked.without_sizes && !cfg!(feature = "sim")).then(|| storage_status(shared)),
     }
 }
 
@@ -161,7 +161,7 @@ pub fn resident_bytes() -> u64 {
 }
 
 fn read_proc(path: &str) -> String {
-    if cfg!(kv_sim) { String::new() } else { std::fs::read_to_string(path).unwrap_or_default() }
+    if cfg!(feature = "sim") { String::new() } else { std::fs::read_to_string(path).unwrap_or_default() }
 }
 
 /// This process's resource use from /proc; zero where unavailable, and in the deterministic simulation.

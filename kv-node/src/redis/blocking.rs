@@ -1,23 +1,23 @@
 //! Runs synchronous work that waits for asynchronous reads, as the evaluation of Redis commands does.
 //!
-//! A node blocks a thread of tokio's pool. The deterministic simulation (`cfg(kv_sim)`) has only one thread, so it runs
+//! A node blocks a thread of tokio's pool. The deterministic simulation (the feature `sim`) has only one thread, so it runs
 //! the work as a stackful coroutine, which is suspended while it waits.
 //!
 //! Not here: blocking work that waits for no future (kv-raft, `blocking`); limits on evaluations (`execute::threads`).
 
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 pub(super) use kv_raft::blocking::spawn_blocking;
 
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 pub(super) use self::coroutine::{block_on, spawn_blocking};
 
 /// Blocks this thread until the future completes.
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 pub(super) fn block_on<T>(runtime: &tokio::runtime::Handle, future: impl Future<Output = T>) -> T {
     kv_raft::blocking::off_async_threads(|| runtime.block_on(future))
 }
 
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 mod coroutine {
     use std::cell::RefCell;
     use std::future::poll_fn;

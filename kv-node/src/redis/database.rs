@@ -204,7 +204,7 @@ impl Database {
 
     /// Commits a batch, and returns its commit timestamp, or `None` if a condition did not hold.
     pub(super) async fn commit(&self, batch: Batch) -> Result<Option<Timestamp>, ServiceError> {
-        let is_large = !batch.fits_encrypted() || cfg!(kv_sim) && batch.edits.len() > SIMULATED_EDITS_MAX;
+        let is_large = !batch.fits_encrypted() || cfg!(feature = "sim") && batch.edits.len() > SIMULATED_EDITS_MAX;
         let is_staged = is_large && self.can_stage();
         let condition = |(key, version): (Bytes, Option<u64>)| pb::Condition {
             key,

@@ -107,7 +107,7 @@ impl Watch {
     }
 }
 
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 async fn connect(endpoint: &Endpoint, settings: Settings<'_>) -> Result<Channel, tonic::transport::Error> {
     let Some(tls) = settings.tls.filter(|tls| tls.is_set()) else {
         return tcp::connect(endpoint, settings, None).await;
@@ -118,7 +118,7 @@ async fn connect(endpoint: &Endpoint, settings: Settings<'_>) -> Result<Channel,
     }
 }
 
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 mod tcp {
     use std::error::Error;
     use std::io;
@@ -168,7 +168,7 @@ mod tcp {
     }
 }
 
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 async fn connect(endpoint: &Endpoint, settings: Settings<'_>) -> Result<Channel, tonic::transport::Error> {
     let watch = Watch::new(settings);
     let connector = tower::service_fn(move |uri: tonic::transport::Uri| {
@@ -194,7 +194,7 @@ fn innermost(error: &dyn std::error::Error) -> DialError {
     DialError(if text.starts_with("Connection") { text.to_lowercase() } else { text.to_owned() })
 }
 
-#[cfg(all(test, not(kv_sim)))]
+#[cfg(all(test, not(feature = "sim")))]
 mod tests {
     use super::*;
 

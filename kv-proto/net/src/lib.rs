@@ -1,4 +1,4 @@
-//! TCP connections, listeners, TLS and compression for nodes and clients. Under `cfg(kv_sim)`, sockets are simulated.
+//! TCP connections, listeners, TLS and compression for nodes and clients. Under the feature `sim`, sockets are simulated.
 //!
 //! Not here: application protocols; connection limits (kv-node, connections); reconnecting (kv-client, kv-raft).
 

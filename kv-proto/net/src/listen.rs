@@ -1,12 +1,12 @@
-//! Binds TCP listeners, which are simulated under `cfg(kv_sim)`.
+//! Binds TCP listeners, which are simulated under the feature `sim`.
 
 use std::net::SocketAddr;
 
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 use tokio::net::TcpSocket;
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 pub use tokio::net::{TcpListener, TcpStream};
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 pub use turmoil::net::{TcpListener, TcpStream};
 
 /// A failure to listen on an address.
@@ -31,9 +31,9 @@ fn why(error: &std::io::Error) -> String {
 /// # Errors
 /// Fails if the address is in use or the user lacks permission to bind it.
 pub async fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
-    #[cfg(kv_sim)]
+    #[cfg(feature = "sim")]
     let listener = TcpListener::bind(address).await;
-    #[cfg(not(kv_sim))]
+    #[cfg(not(feature = "sim"))]
     let listener = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
         .and_then(|socket| bind_with_backlog(socket, address));
     listener.map_err(|source| BindError { address, source })
@@ -43,7 +43,7 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
 ///
 /// # Errors
 /// As for [`bind`].
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 pub fn bind_socket(socket: TcpSocket, address: SocketAddr) -> Result<TcpListener, BindError> {
     bind_with_backlog(socket, address).map_err(|source| BindError { address, source })
 }
@@ -56,7 +56,7 @@ pub fn canonical(mut peer: SocketAddr) -> SocketAddr {
     peer
 }
 
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 fn bind_with_backlog(socket: TcpSocket, address: SocketAddr) -> std::io::Result<TcpListener> {
     /// A connection that finds the backlog full retries only after a second. Linux caps this at `net.core.somaxconn`.
     const BACKLOG: u32 = 65_535;
@@ -70,7 +70,7 @@ fn bind_with_backlog(socket: TcpSocket, address: SocketAddr) -> std::io::Result<
 ///
 /// # Errors
 /// If the system has no file descriptor left.
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 pub fn share(listener: TcpListener, address: SocketAddr) -> Result<(TcpListener, TcpListener), BindError> {
     let shared = || {
         let one = listener.into_std()?;

@@ -10,7 +10,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the addresses of `HOST:PORT`, or none if the lookup fails. Prefers IPv4, so that dual-stack nodes are not
 /// counted twice.
 pub async fn resolve(name: &str) -> BTreeSet<String> {
-    if cfg!(kv_sim) {
+    if cfg!(feature = "sim") {
         return BTreeSet::new();
     }
     let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name)).await;

@@ -8,7 +8,7 @@
 
 mod renamed;
 pub mod acceptor;
-#[cfg_attr(kv_sim, allow(dead_code, reason = "the simulated network is not secured"))]
+#[cfg_attr(feature = "sim", allow(dead_code, reason = "the simulated network is not secured"))]
 pub mod connector;
 pub mod roots;
 mod trust;

@@ -71,7 +71,7 @@ impl DataEngine {
     /// Returns the backlog that flow control limits. Blocking.
     pub(crate) fn backlog(&self) -> Backlog {
         // The simulation compacts inline, so it injects its backlogs.
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         if let Some(level0_files) = crate::simulated::level0_files() {
             return Backlog { level0_files, ..Backlog::default() };
         }
@@ -107,7 +107,7 @@ impl DataEngine {
     /// Sets which new flushes and compactions run at the priority of the calling thread instead of a low one.
     pub(crate) fn set_urgent(&self, urgency: Urgency) {
         let store = self.store();
-        let threads = (urgency != Urgency::None && !cfg!(kv_sim)).then(|| urgent_threads(store.options()));
+        let threads = (urgency != Urgency::None && !cfg!(feature = "sim")).then(|| urgent_threads(store.options()));
         if let Err(error) = store.environment().set_urgent(threads, urgency == Urgency::All) {
             tracing::debug!(%error, "cannot raise the priority of flushes and compactions");
         }

@@ -46,7 +46,7 @@ impl Store {
     }
 
     /// Returns whether this process supports `level`.
-    #[cfg(kv_sim)]
+    #[cfg(feature = "sim")]
     pub(crate) fn knows_level(&self, level: u32) -> bool {
         self.levels().known >= level
     }

@@ -199,7 +199,7 @@ pub(crate) fn database(options: &DataOptions, create: bool, direct: bool) -> Opt
     }
     // RocksDB would reserve 70 MiB for each new file, which a nearly full disk lacks even if the file stays small.
     // In the simulation, dropping the engine is a crash that loses unflushed data.
-    let without_setters = format!("allow_fallocate=false;avoid_flush_during_shutdown={}", cfg!(kv_sim));
+    let without_setters = format!("allow_fallocate=false;avoid_flush_during_shutdown={}", cfg!(feature = "sim"));
     db.get_options_from_string(without_setters).expect("RocksDB knows the options")
 }
 
@@ -335,7 +335,7 @@ pub(super) fn row_cache_bytes(options: &DataOptions) -> usize {
 /// Returns the total capacity of the replicas' write buffers.
 pub(super) fn replica_buffers_bytes(options: &DataOptions) -> usize {
     // The simulation uses a tiny buffer, so that it fills often.
-    let bytes_max = if cfg!(kv_sim) { 8 << 10 } else { REPLICA_BUFFERS_BYTES_MAX };
+    let bytes_max = if cfg!(feature = "sim") { 8 << 10 } else { REPLICA_BUFFERS_BYTES_MAX };
     (options.write_buffer_bytes / WRITE_BUFFER_DIVISOR).min(bytes_max)
 }
 

@@ -137,7 +137,7 @@ impl RowCache {
     }
 
     /// Returns whether the rows take up at most half of the capacity.
-    #[cfg(kv_sim)]
+    #[cfg(feature = "sim")]
     pub(super) fn is_half_empty(&self) -> bool {
         self.rows.weight() <= self.rows.capacity() / 2
     }

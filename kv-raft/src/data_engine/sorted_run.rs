@@ -187,7 +187,7 @@ impl SortedRun {
         failpoint!("data.ingest");
         store.ingest(&files)?;
         failpoint!("data.ingested");
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         crate::simulated::count("ingested_files");
         store.ingestion().files.fetch_add(1, Ordering::Relaxed);
         store.ingestion().bytes.fetch_add(self.file.borrow_dependent().file_size(), Ordering::Relaxed);

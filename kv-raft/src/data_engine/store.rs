@@ -82,7 +82,7 @@ impl Store {
                 std::fs::create_dir_all(dir).map_err(io)?;
                 let is_new = is_new(dir)?;
                 // In the simulation, buffered I/O is faster.
-                let direct = !cfg!(kv_sim) && direct::takes_direct_writes(dir);
+                let direct = !cfg!(feature = "sim") && direct::takes_direct_writes(dir);
                 (Environment::disk(keys), dir, options::database(options, is_new, direct))
             }
             Storage::Memory => (Environment::memory(), Path::new(MEMORY_DIR), options::database(options, true, false)),
@@ -121,7 +121,7 @@ impl Store {
     pub(crate) fn begin(&self, format: u32) -> Result<(), OpenError> {
         migrate(self, format).map_err(|error| self.unchanged(&error))?;
         self.begin_separating().map_err(|error| self.unchanged(&error))?;
-        #[cfg(not(kv_sim))]
+        #[cfg(not(feature = "sim"))]
         self.begin_compactions().map_err(|error| opening(&self.dir, &error))?;
         Ok(())
     }
@@ -178,7 +178,7 @@ impl Store {
     }
 
     /// Enables compactions. They are off until validation, so that a corrupt directory is not rewritten.
-    #[cfg(not(kv_sim))]
+    #[cfg(not(feature = "sim"))]
     fn begin_compactions(&self) -> Result<(), rocksdb::Error> {
         let mut tables = Table::ALL.into_iter();
         tables.try_for_each(|table| self.db.set_options_cf(self.table(table), &[("disable_auto_compactions", "false")]))
@@ -289,16 +289,16 @@ impl Store {
         options.set_wait(true);
         self.checked(self.db.flush_cfs_opt(&Table::ALL.map(|table| self.table(table)), &options))?;
         self.notice_blobs();
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         self.compact_in_line()?;
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         assert!(self.caches_are_half_empty()?, "a cache may evict, which breaks replay: raise data_cache");
         Ok(())
     }
 
     /// Returns whether both caches are far from evicting, although their partitions fill unevenly. The simulation needs
     /// that, because the victim of an eviction depends on addresses and on RocksDB's random ids.
-    #[cfg(kv_sim)]
+    #[cfg(feature = "sim")]
     fn caches_are_half_empty(&self) -> Result<bool, DataError> {
         // All tables share one block cache.
         let table = self.table(Table::Latest);
@@ -308,7 +308,7 @@ impl Store {
     }
 
     /// Replaces background compaction in the simulation. Its timing, and thus cache hits, would depend on real time.
-    #[cfg(kv_sim)]
+    #[cfg(feature = "sim")]
     fn compact_in_line(&self) -> Result<(), DataError> {
         let first_level = rocksdb::properties::num_files_at_level(0);
         for table in Table::ALL.map(|table| self.table(table)) {

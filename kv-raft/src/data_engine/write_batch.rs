@@ -29,7 +29,7 @@ impl LocalReplicaState {
         self.deletions.fetch_add(deletions as u64, Ordering::Relaxed);
         // Range tombstones come first: a row that is still in the buffer was written after its range was deleted.
         for (start, end) in &writes.deleted_ranges {
-            #[cfg(kv_sim)]
+            #[cfg(feature = "sim")]
             crate::simulated::count("range_tombstones");
             batch.delete_range_cf(latest, start, end);
             store.delete_headers(&mut batch, start, end)?;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use super::WriteRates;
 
 /// The lowest rate, which keeps small writers and deletions going.
-const RATE_MIN: u64 = if cfg!(kv_sim) { 4 << 10 } else { 64 << 10 };
+const RATE_MIN: u64 = if cfg!(feature = "sim") { 4 << 10 } else { 64 << 10 };
 
 /// Bulk writes get at least 1/N of the regular rate, so that they always finish.
 const BULK_SHARE_DIVISOR: u64 = 8;

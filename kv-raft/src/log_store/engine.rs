@@ -195,7 +195,7 @@ impl LogEngine {
         });
         let disk = Arc::new(Mutex::new(disk));
         let writer = Writer::new(Arc::clone(&shared), Arc::clone(&disk)).start().map_err(OpenError::io(dir))?;
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         shared.shards.lock().values().for_each(|shard| shard.report());
         Ok(Self(Arc::new(Inner {
             dir: dir.to_owned(),
@@ -352,7 +352,7 @@ impl LogEngine {
     /// Writes the queued changes and closes the files. Later operations fail. Idempotent.
     pub async fn close(&self) {
         failpoint!("log.close");
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         self.0.write_out().await;
         let inner = Arc::clone(&self.0);
         // The thread only ends after its last write; a panic in it has poisoned the engine already.
@@ -379,7 +379,7 @@ impl Inner {
     }
 
     /// Closes the queue and waits for the simulated writer task to finish.
-    #[cfg(kv_sim)]
+    #[cfg(feature = "sim")]
     async fn write_out(&self) {
         self.shared.queue.close();
         let writer = self.writer.lock().take();

@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 
 use kv_proto::ids::ReplicaId;
 use openraft::storage::IOFlushed;
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 use parking_lot::Condvar as Wake;
 use parking_lot::Mutex;
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 use tokio::sync::Notify as Wake;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -94,7 +94,7 @@ impl Action {
     }
 }
 
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 impl Change {
     /// Reports to the simulation that the change is durable.
     pub(super) fn report(&self) {
@@ -218,7 +218,7 @@ impl Queue {
     }
 
     /// Waits for changes and takes them, in order, up to the bound of a batch.
-    #[cfg(not(kv_sim))]
+    #[cfg(not(feature = "sim"))]
     pub(super) fn gather(&self) -> WriterTask {
         let mut waiting = self.waiting.lock();
         if !waiting.is_due() {
@@ -228,7 +228,7 @@ impl Queue {
     }
 
     /// Waits asynchronously for the next batch, because the simulation has no threads.
-    #[cfg(kv_sim)]
+    #[cfg(feature = "sim")]
     pub(super) async fn gather(&self) -> WriterTask {
         let due = async {
             while !self.waiting.lock().is_due() {

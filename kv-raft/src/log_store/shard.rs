@@ -264,7 +264,7 @@ impl ShardLog {
     }
 
     /// Reports the recovered log to the simulation.
-    #[cfg(kv_sim)]
+    #[cfg(feature = "sim")]
     pub(super) fn report(&self) {
         let state = self.state.lock();
         let State { owner: replica, vote, purged, last, .. } = *state;

@@ -153,7 +153,7 @@ impl LogStore {
 
     async fn note_committed(&self, committed: Option<LogId>) -> Result<(), LogError> {
         let note = |state: &mut State| {
-            #[cfg(kv_sim)]
+            #[cfg(feature = "sim")]
             committed
                 .into_iter()
                 .for_each(|id| crate::simulated::saw(self.log.shard, crate::simulated::Event::Committed(id)));

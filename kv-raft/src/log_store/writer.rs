@@ -68,14 +68,14 @@ fn needs_sync(changes: &[Change]) -> bool {
 }
 
 /// The running writer thread.
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 pub(super) struct WriterHandle(std::thread::JoinHandle<()>);
 
 /// The running writer task of the simulation.
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 pub(super) struct WriterHandle(pub(super) tokio::task::JoinHandle<()>);
 
-#[cfg(not(kv_sim))]
+#[cfg(not(feature = "sim"))]
 impl WriterHandle {
     /// Waits until the queued changes are written. The queue must be closed.
     pub(super) fn wait(self) {
@@ -83,7 +83,7 @@ impl WriterHandle {
     }
 }
 
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 impl WriterHandle {
     /// Simulates a crash, which loses the queued changes.
     pub(super) fn wait(self) {
@@ -92,12 +92,12 @@ impl WriterHandle {
 }
 
 impl Writer {
-    #[cfg(not(kv_sim))]
+    #[cfg(not(feature = "sim"))]
     pub(super) fn start(self) -> io::Result<WriterHandle> {
         std::thread::Builder::new().name("log-writer".to_owned()).spawn(move || self.run()).map(WriterHandle)
     }
 
-    #[cfg(kv_sim)]
+    #[cfg(feature = "sim")]
     #[expect(clippy::disallowed_methods, reason = "the engine owns it, as it owns the thread")]
     pub(super) fn start(self) -> io::Result<WriterHandle> {
         Ok(WriterHandle(tokio::spawn(self.run())))
@@ -108,7 +108,7 @@ impl Writer {
     }
 
     /// Writes batches until the queue is closed and empty.
-    #[cfg(not(kv_sim))]
+    #[cfg(not(feature = "sim"))]
     pub(super) fn run(mut self) {
         let shared = Arc::clone(&self.shared);
         let _unwinding = Unwinding(&shared);
@@ -128,7 +128,7 @@ impl Writer {
     }
 
     /// Writes batches as a task, with simulated disk latency.
-    #[cfg(kv_sim)]
+    #[cfg(feature = "sim")]
     pub(super) async fn run(mut self) {
         use crate::simulated::{Disk, disk};
         let shared = Arc::clone(&self.shared);
@@ -194,7 +194,7 @@ impl Writer {
         if let Ok(bytes) = &written {
             metrics.batch_bytes.observe(*bytes as f64);
         }
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         if written.is_ok() {
             changes.iter().for_each(Change::report);
         }

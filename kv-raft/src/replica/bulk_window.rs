@@ -17,7 +17,7 @@ use super::purge::STUCK_AFTER;
 use super::quorum::node_of;
 
 /// The size of a window. A follower lags by at most two.
-const WINDOW_BYTES: u64 = if cfg!(kv_sim) { 2 << 10 } else { 4 << 20 };
+const WINDOW_BYTES: u64 = if cfg!(feature = "sim") { 2 << 10 } else { 4 << 20 };
 
 /// The longest delay of one write. Bulk tools respond to it with smaller batches.
 const DELAY_MAX: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ impl Replica {
     pub(super) async fn await_lagging_followers(&self, bytes: u64, wait_until: Deadline) {
         let until = wait_until.min(Deadline::now() + DELAY_MAX);
         while !self.bulk_window.lock().admit(bytes, || self.replication(), Instant::now()) && Deadline::now() < until {
-            #[cfg(kv_sim)]
+            #[cfg(feature = "sim")]
             crate::simulated::count("follower_waits");
             sleep(POLL_INTERVAL).await;
         }

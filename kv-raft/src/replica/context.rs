@@ -157,7 +157,7 @@ impl RaftContext {
             is_disk_exhausted: AtomicBool::new(false),
             tasks: TaskTracker::new(),
         });
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         {
             let registry = shared.transport.registry().clone();
             crate::simulated::began(move || registry.clear());

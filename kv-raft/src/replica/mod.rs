@@ -428,7 +428,7 @@ impl Replica {
             self.context.metrics.elections_won.inc();
             self.context.metrics.timeline.elected(self.shard);
             let term = leader.map_or(0, |leader| leader.term);
-            #[cfg(kv_sim)]
+            #[cfg(feature = "sim")]
             crate::simulated::saw(self.shard, crate::simulated::Event::Leads { term });
             tracing::info!(shard = %self.shard, replica = %self.replica, term, "became leader");
             self.touch_and_wake();

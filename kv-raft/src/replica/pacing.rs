@@ -48,7 +48,7 @@ const WRITE_OVERHEAD_BYTES: u64 = 64;
 const COPIED_BYTES_MAX: u64 = 8 << 20;
 
 /// An overwhelmed follower still accepts appends below this size, so that it serves quiet shards.
-const REFUSED_APPEND_BYTES: usize = if cfg!(kv_sim) { 1 << 10 } else { 64 << 10 };
+const REFUSED_APPEND_BYTES: usize = if cfg!(feature = "sim") { 1 << 10 } else { 64 << 10 };
 
 /// A write that waits for flow control.
 #[derive(Clone, Copy, Debug)]
@@ -129,7 +129,7 @@ impl Shared {
         if (1..=self.written_bytes()).contains(&self.pacer.refuse_from.load(Ordering::Relaxed))
             && bytes + entries.iter().map(patched_bytes).sum::<usize>() >= REFUSED_APPEND_BYTES
         {
-            #[cfg(kv_sim)]
+            #[cfg(feature = "sim")]
             crate::simulated::count("refused_appends");
             return Err("flushes or compactions are far behind: large entries are rejected until they catch up".into());
         }
@@ -178,13 +178,13 @@ impl Replica {
         let metrics = &self.context.metrics;
         metrics.paced_writes.inc();
         pacer.waiting.notify_one();
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         crate::simulated::count("delayed_writes");
         if let Ok(Ok(())) = timeout_at(write.wait_until, admitted).await {
             return Ok(());
         }
         metrics.rejected_paced_writes.inc();
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         crate::simulated::count("rejected_writes");
         Err(node)
     }

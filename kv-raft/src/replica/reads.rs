@@ -135,7 +135,7 @@ impl Replica {
         if self.is_quarantined() {
             return Err(ReadError::NotLeader { leader: self.leader().filter(|leader| leader.replica != self.replica) });
         }
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         let floor = crate::simulated::read_begins(self.shard);
         let view = match mode {
             ReadMode::Linearizable => {
@@ -164,7 +164,7 @@ impl Replica {
         if self.is_quarantined() {
             return Err(ReadError::NotLeader { leader: self.leader().filter(|leader| leader.replica != self.replica) });
         }
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         if matches!(mode, ReadMode::Linearizable | ReadMode::Lease) {
             let applied = view.applied().map_or(0, |applied| applied.index);
             crate::simulated::saw(self.shard, crate::simulated::Event::Served { floor, applied });

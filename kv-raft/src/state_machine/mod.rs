@@ -120,7 +120,7 @@ impl DataEngine {
         metrics: Arc<RaftMetrics>,
     ) -> Result<StateMachine, DataError> {
         let core = Core::load(self.clone(), self.replica_state(shard)?)?;
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         {
             let replica = core.replica_state().replica;
             let applied = core.replica_state().progress().applied;
@@ -213,7 +213,7 @@ impl StateMachine {
             replies.extend(self.decide_and_write(rest, bytes)?);
         }
         failpoint!("apply.reply");
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         for ((entry, _), replies) in entries.iter().zip(&replies) {
             crate::simulated::saw(self.shard, crate::simulated::Event::Applied { entry, replies });
         }
@@ -238,7 +238,7 @@ impl StateMachine {
         let log_id = entry.log_id;
         self.blocking(move |core| core.change_range(log_id, stamp, &admin)).await?;
         let replies = Replies::default();
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         crate::simulated::saw(self.shard, crate::simulated::Event::Applied { entry: &entry, replies: &replies });
         if let Some(responder) = responder {
             responder.send(replies);
@@ -250,7 +250,8 @@ impl StateMachine {
     fn decide_and_write(&self, entries: &[EntryResponder<ShardRaft>], bytes: usize) -> Result<Vec<Replies>, DataError> {
         let mut chunk = Chunk::decode(self.shard, entries.iter().map(|(entry, _)| entry))?;
         // The simulation compares the replies of all replicas.
-        chunk.unawaited = entries.iter().take_while(|(_, responder)| !cfg!(kv_sim) && responder.is_none()).count();
+        chunk.unawaited =
+            entries.iter().take_while(|(_, responder)| !cfg!(feature = "sim") && responder.is_none()).count();
         let mut core = self.core.lock();
         let is_full = core.engine().store().write_buffer().is_full();
         let blocks = bytes > INLINE_BYTES || core.may_be_slow(&chunk, INLINE_BYTES) || is_full;
@@ -324,7 +325,7 @@ impl RaftStateMachine<ShardRaft> for StateMachine {
         self.log.wait_written().await?;
         let expected = meta.clone();
         self.blocking(move |core| core.install(&expected, received)).await?;
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         crate::simulated::saw(self.shard, crate::simulated::Event::Installed(meta));
         tracing::info!(shard = %self.shard, %meta, "installed a snapshot");
         Ok(())

@@ -19,7 +19,7 @@ use crate::command::{Command, Operation};
 use crate::data_engine::{Access, Areas, DataError, keys};
 
 /// One command deletes keys until it has reached any of these limits. They bound its time and its memory.
-const KEYS_MAX: usize = if cfg!(kv_sim) { 32 } else { 16_384 };
+const KEYS_MAX: usize = if cfg!(feature = "sim") { 32 } else { 16_384 };
 const KEY_BYTES_MAX: usize = 2 << 20;
 const VALUE_BYTES_MAX: usize = 64 << 20;
 
@@ -27,7 +27,7 @@ const VALUE_BYTES_MAX: usize = 64 << 20;
 const COPIED_BYTES_MAX: usize = 4 << 20;
 
 /// A deletion gets a range tombstone from either of these sizes on. Each one soon causes compactions.
-const TOMBSTONE_KEYS_MIN: usize = if cfg!(kv_sim) { 8 } else { 256 };
+const TOMBSTONE_KEYS_MIN: usize = if cfg!(feature = "sim") { 8 } else { 256 };
 const TOMBSTONE_VALUE_BYTES_MIN: usize = 16 << 20;
 
 /// Approximates the memory of a deleted key, besides the key itself.

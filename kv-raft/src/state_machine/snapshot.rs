@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use kv_proto::ids::ExtentId;
 use kv_proto::key_range::KeyRange;
-#[cfg(kv_sim)]
+#[cfg(feature = "sim")]
 use kv_proto::levels::SNAPSHOT_FIELDS;
 use kv_proto::timestamp::Timestamp;
 use openraft::RaftSnapshotBuilder;
@@ -234,7 +234,7 @@ fn announced(
 fn summary(store: &Store, extent: ExtentId) -> Result<Option<SummaryRow>, DataError> {
     let row = |letter| store.get(Table::Meta, &keys::meta_summary(letter, extent), |row| Ok(row.to_vec()));
     if let Some(row) = row(keys::META_SUMMARY)? {
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         assert!(store.knows_level(SNAPSHOT_FIELDS), "received a snapshot in a format that this node does not support");
         return rows::decode(&row, "snapshot summary").map(Some);
     }

@@ -231,7 +231,7 @@ impl Cursor {
 /// Returns a CRC32C as it is sent. RocksDB writes a random id into each file, so the simulation sets the highest bit:
 /// otherwise the length of the varint, and with it the number of network segments, would differ between runs.
 pub(super) fn wire_checksum(crc: u32) -> u32 {
-    if cfg!(kv_sim) { crc | (1 << 31) } else { crc }
+    if cfg!(feature = "sim") { crc | (1 << 31) } else { crc }
 }
 
 /// Returns the checksum that is sent with a chunk of a snapshot file.

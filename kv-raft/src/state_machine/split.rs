@@ -136,7 +136,7 @@ impl Core {
         if membership.get_node(&replica.0).is_none() || is_gone || engine.replica_state(shard).is_ok() {
             return Ok(None);
         }
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         crate::simulated::saw(shard, crate::simulated::Event::Born(membership));
         let split_origin = SplitOrigin {
             parent: replica_state.shard,

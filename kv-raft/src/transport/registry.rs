@@ -104,7 +104,7 @@ impl Registry {
     }
 
     /// Drops all replicas when a simulated process ends.
-    #[cfg(kv_sim)]
+    #[cfg(feature = "sim")]
     pub(crate) fn clear(&self) {
         let held = std::mem::take(&mut *self.held.write());
         drop(held);

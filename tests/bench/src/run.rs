@@ -94,8 +94,8 @@ async fn dispatch(arguments: &Arguments) -> Result<()> {
     ensure!(!machine.commit.is_empty(), "kv-node --version names no commit: pass --commit, or build with scripts/dist");
     let generates_load = selected.iter().any(|benchmark| !etcd_api::includes(benchmark.name));
     ensure!(
-        env!("BUILD_PROFILE") == "release" || !generates_load,
-        "a debug build of kv-bench would limit the throughput: publish with a release build"
+        env!("OPT_LEVEL") == "3" || !generates_load,
+        "an unoptimised kv-bench would limit the throughput: publish with scripts/bench"
     );
     measure_and_publish(arguments, &selected, &machine, docs).await
 }

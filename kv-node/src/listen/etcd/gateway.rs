@@ -91,7 +91,7 @@ impl Gateway<'_> {
 
     /// Returns the method and its deadline.
     fn check_head(&self, head: &Parts) -> Result<(Method, Option<Instant>), Error> {
-        #[cfg(not(kv_sim))]
+        #[cfg(not(feature = "sim"))]
         kv_web::check_origin(head, &|host| crate::listen::answers_to(self.server.shared(), host))
             .map_err(|why| Error::Other(Code::PermissionDenied, why))?;
         let method = route(head.method.as_str(), head.uri.path())?;

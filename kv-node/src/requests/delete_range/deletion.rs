@@ -44,7 +44,7 @@ use crate::router::Space;
 const CONFLICTS_MAX: u32 = 5;
 
 /// A deletion of more keys is not atomic.
-const ATOMIC_KEYS_MAX: usize = if cfg!(kv_sim) { 24 } else { DELETE_RANGE_KEYS_MAX };
+const ATOMIC_KEYS_MAX: usize = if cfg!(feature = "sim") { 24 } else { DELETE_RANGE_KEYS_MAX };
 
 /// An upper bound on a cursor: the keys, their versions and framing, and a scan cursor.
 const CURSOR_BYTES_MAX: usize = DELETE_RANGE_BYTES_MAX + 32 * DELETE_RANGE_KEYS_MAX + 2 * KEY_BYTES_MAX;

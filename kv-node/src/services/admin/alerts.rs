@@ -75,12 +75,12 @@ impl AlertService for AdminApi {
         let configured = configured.ok_or_else(|| refused("no webhook is set: run `kvctl webhook set` first"))?;
         let node_id = self.shared.node().0;
         let until = until(&request) - TEST_MARGIN;
-        #[cfg(not(kv_sim))]
+        #[cfg(not(feature = "sim"))]
         crate::webhook::delivery::send_test(&self.shared, &configured, until)
             .await
             .map_err(|why| refused(format!("node {node_id} could not deliver the test alert: {why}")))?;
         // Simulated nodes have no HTTP client.
-        #[cfg(kv_sim)]
+        #[cfg(feature = "sim")]
         let _ = (configured, until);
         Ok(Response::new(TestAlertWebhookResponse { node_id }))
     }

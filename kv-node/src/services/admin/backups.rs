@@ -29,7 +29,7 @@ impl AdminApi {
     ) -> RpcResult<CreateBackupScheduleResponse> {
         let decide = |records: &Records, message: &CreateBackupScheduleRequest| {
             let asked = message.schedule.clone().unwrap_or_default();
-            #[cfg(not(kv_sim))]
+            #[cfg(not(feature = "sim"))]
             crate::backups::target_check::check(&asked.target, &self.shared().config.backup_folder)
                 .map_err(|why| ServiceError::invalid("target", why))?;
             let (change, schedule) = backups::create(records, &asked, now_ms())?;

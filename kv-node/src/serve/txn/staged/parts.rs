@@ -13,7 +13,7 @@ use crate::router::no_shard;
 
 /// A part ends once it reaches this size. The shard's other writes wait behind one part at a time. The simulation's
 /// batches are small, and need several parts in a shard too.
-const PART_BYTES: usize = if cfg!(kv_sim) { 100 } else { 1 << 20 };
+const PART_BYTES: usize = if cfg!(feature = "sim") { 100 } else { 1 << 20 };
 
 enum Item<'b> {
     Condition(&'b Condition),
