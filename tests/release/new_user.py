@@ -15,7 +15,7 @@ PACKAGES = Path(os.environ["KV_PACKAGES"]).resolve()
 VERSION: str = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
 # The slowest command is `cargo install`, which compiles both programs.
 COMMAND_TIMEOUT_SECONDS = 4 * 3600
-MANUAL = ROOT / "docs/internals/releasing.md"
+MANUAL = ROOT / "docs/develop/clients.md"
 
 
 def code_blocks(page: Path, language: str, heading: str = "") -> list[str]:

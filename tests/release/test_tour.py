@@ -1,7 +1,8 @@
-"""Each way to install kv, with the README's commands, is followed by the README's tour."""
+"""Each way to install kv, with the manual's commands, is followed by the README's tour."""
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -9,12 +10,14 @@ import unittest
 from dataclasses import dataclass
 from pathlib import Path
 
-from new_user import VERSION, NewUser, code_block, package
+from new_user import VERSION, NewUser, code_block, code_blocks, package
 from nodes import ROOT
 from ports import base_port_variables, base_ports
 from sandbox import sandbox
 
 README = ROOT / "README.md"
+DEPLOYMENT = ROOT / "docs/deployment.md"
+TEMPORARY_TARGET = '"$(mktemp -d)"'
 # Patterns for the commands whose output depends on the machine. All other output must equal the README's.
 VARYING_OUTPUTS = {
     "scripts/cluster up": "The cluster is up",
@@ -47,7 +50,7 @@ def with_own_ports(text: str) -> str:
 
 
 def steps() -> list[Step]:
-    # The first block's other line is about the source tree.
+    # The first block's other lines are about the source tree.
     first = Step(code_block(README, "sh").split(" # ")[0].strip())
     session = with_own_ports("".join(re.findall(r"^```console\n(.*?)^```", README.read_text(), re.M | re.DOTALL)))
     return [first] + [Step(*step.split("\n", 1)) for step in re.split(r"^\$ ", session, flags=re.MULTILINE)[1:]]
@@ -61,14 +64,14 @@ def traces_on_this_machine() -> str:
 
 @unittest.skipUnless(shutil.which("curl") and shutil.which("redis-cli"), "needs curl and redis-cli")
 class Tour(NewUser):
-    """Only the ports and the home directory differ from a reader's."""
+    """Only the ports, the home directory and cargo's build directory differ from a reader's."""
 
     def setUp(self) -> None:
         super().setUp()
         self.home = self.directory
 
     def test_archive(self) -> None:
-        self.follow(code_block(README, "sh", "Archive"))
+        self.follow(code_block(DEPLOYMENT, "sh", "Archive"))
         self.take_tour(self.directory / "bin")
 
     def test_debian_package(self) -> None:
@@ -80,7 +83,7 @@ class Tour(NewUser):
         self.write("systemctl", f'#!/bin/sh\necho "$*" >>"{self.home}/calls"\n')
         self.shell("install systemctl /usr/bin && mkdir -p /run/systemd/system")
 
-        self.follow(code_block(README, "sh", "Debian package"))
+        self.follow(code_block(DEPLOYMENT, "sh", "Debian package"))
         self.assertEqual(self.shell("dpkg-query --show --showformat='${Status}' kv"), "install ok installed")
         self.assertRegex(self.shell("getent passwd kv"), ":/var/lib/kv:/usr/sbin/nologin$")
         as_kv = "setpriv --reuid=kv --regid=kv --clear-groups"
@@ -101,12 +104,13 @@ class Tour(NewUser):
     def test_cargo_install(self) -> None:
         programs = self.home / "cargo/bin"
         self.env |= {"CARGO_INSTALL_ROOT": str(programs.parent), "PATH": f"{programs}:{self.env['PATH']}"}
-        # Later runs compile only the crates that have changed.
-        self.env["CARGO_TARGET_DIR"] = str(ROOT / "target/cargo-install")
-        install, rest = code_block(README, "sh", "With cargo").split("\n", 1)
+        install, rest = code_block(DEPLOYMENT, "sh", "With cargo").split("\n", 1)
+        self.assertIn(f"{install}\n", code_blocks(README, "sh"), "the README shows another command")
+        self.assertIn(TEMPORARY_TARGET, install)
         # scripts/release names an earlier commit with the same crates, if cargo has compiled that one.
         self.env["REPOSITORY"] = os.environ.get("KV_CARGO_REPOSITORY", ROOT.as_uri())
-        self.shell(install)
+        # With a lasting directory, later runs compile only the crates that have changed.
+        self.shell(install.replace(TEMPORARY_TARGET, shlex.quote(str(ROOT / "target/cargo-install"))))
         self.assertCountEqual([file.name for file in programs.iterdir()], ["kv-node", "kvctl"])
         self.env["REPOSITORY"] = ROOT.as_uri()
         self.follow(rest)
