@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kv_tier::{HANG_TIMEOUT, choose, is_long};
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
 use crate::wait;
@@ -37,4 +38,11 @@ pub async fn throttle() {
     if !is_long() {
         sleep(pace()).await;
     }
+}
+
+/// Waits until no other storm runs in this process. Plain `cargo test` ignores `.config/nextest.toml`, which keeps
+/// storms apart because each keeps the CPU busy.
+pub async fn only_storm() -> MutexGuard<'static, ()> {
+    static STORM: Mutex<()> = Mutex::const_new(());
+    STORM.lock().await
 }

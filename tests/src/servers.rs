@@ -2,6 +2,7 @@
 
 pub mod dev_node;
 pub mod node;
+pub mod plain_cargo;
 pub mod released;
 pub mod postgres;
 pub mod bucket;

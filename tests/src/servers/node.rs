@@ -17,6 +17,7 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
+use super::plain_cargo;
 use crate::command_output::CommandOutput;
 use crate::http;
 use crate::ports::free_port;
@@ -222,6 +223,15 @@ impl NodeProcess {
         self.directory.join("log")
     }
 
+    /// Waits until the log contains `part`, from this start or an earlier one.
+    pub async fn await_log(&self, part: &str) -> Result<()> {
+        wait::until(&format!("node {} to log {part:?}", self.number), kv_tier::HANG_TIMEOUT, || async {
+            ensure!(fs::read_to_string(self.log())?.contains(part), "the log has no such line");
+            Ok(())
+        })
+        .await
+    }
+
     /// Whether the process was started and has not been stopped or reaped since.
     #[must_use]
     pub fn is_started(&self) -> bool {
@@ -424,12 +434,17 @@ pub(crate) fn without_aws_settings(command: &mut Command) {
 }
 
 /// A binary of the workspace. It is in the directory `TEST_BINARIES`, which the long tier sets, or else where cargo
-/// built this program.
+/// built this program. Under plain `cargo test`, the first call builds the binaries.
 pub fn binary(name: &str) -> Result<PathBuf> {
     let own = std::env::current_exe()?;
     let beside = own.parent().context("the test binary has no parent directory")?;
-    let built = if beside.ends_with("deps") { beside.parent().unwrap_or(beside) } else { beside };
-    let path = std::env::var_os("TEST_BINARIES").as_ref().map_or(built, Path::new).join(name);
+    let is_test = beside.ends_with("deps");
+    let built = if is_test { beside.parent().unwrap_or(beside) } else { beside };
+    let chosen = std::env::var_os("TEST_BINARIES");
+    if is_test && chosen.is_none() {
+        plain_cargo::prepare(built)?;
+    }
+    let path = chosen.as_ref().map_or(built, Path::new).join(name);
     ensure!(
         path.is_file(),
         "{} is not built: run scripts/test, scripts/dist, scripts/bench, or cargo build with the same profile",

@@ -176,14 +176,6 @@ async fn a_node_with_a_wrong_clock_uses_cluster_time_and_leads_once_corrected() 
     cluster.finish().await
 }
 
-async fn await_log_line(cluster: &Cluster, node: usize, message: &str) -> Result<()> {
-    wait::until(&format!("node {node} to log {message:?}"), HANG_TIMEOUT, || async {
-        ensure!(std::fs::read_to_string(cluster.node(node).log())?.contains(message), "the log has no such line");
-        Ok(())
-    })
-    .await
-}
-
 /// Starts a cluster whose clocks agree on a wrong time. Each node is stepped through its entry in `directories`.
 async fn start_with_offset(offset_ms: i64, directories: &[&Path]) -> Result<Cluster> {
     let mut cluster = Cluster::start(Settings::default().nodes(directories.len()).shards(1)).await?;
@@ -206,9 +198,9 @@ async fn a_node_whose_clock_is_stepped_alone_refuses_to_lead_until_its_peers_fol
     let mut cluster = start_with_offset(-2000, &[first.path(), others.path(), others.path()]).await?;
     cluster.expect("its clock differs");
     clock::step(first.path())?;
-    await_log_line(&cluster, 1, "this node refuses to lead").await?;
+    cluster.node(1).await_log("this node refuses to lead").await?;
     clock::step(others.path())?;
-    await_log_line(&cluster, 1, "this node may lead again").await?;
+    cluster.node(1).await_log("this node may lead again").await?;
     cluster.finish().await
 }
 
@@ -240,7 +232,7 @@ async fn step_during_a_lease(nodes: usize) -> Result<()> {
     let renewed = client.lease(Duration::from_secs(10)).grant().await?;
     clock::step(directory.path())?;
     for node in 1..=nodes {
-        await_log_line(&cluster, node, "the node's time follows a step of the clocks").await?;
+        cluster.node(node).await_log("the node's time follows a step of the clocks").await?;
     }
     let is_renewed = client.keyspace("default").renew_lease(renewed).await?.is_some();
     ensure!(is_renewed || granted.elapsed() >= GRACE, "a renewal within the grace period was refused");
@@ -259,11 +251,11 @@ async fn no_node_refuses_to_lead_when_all_clocks_are_stepped_together() -> Resul
     // The pause makes node 1 compare its stepped clock with samples from before the step.
     [2, 3].into_iter().try_for_each(|node| cluster.node(node).pause())?;
     clock::step(directory.path())?;
-    await_log_line(&cluster, 1, "the node uses the cluster's time").await?;
+    cluster.node(1).await_log("the node uses the cluster's time").await?;
     [2, 3].into_iter().try_for_each(|node| cluster.node(node).resume())?;
 
     for node in 1..=3 {
-        await_log_line(&cluster, node, "the node's time follows a step of the clocks").await?;
+        cluster.node(node).await_log("the node's time follows a step of the clocks").await?;
         let log = std::fs::read_to_string(cluster.node(node).log())?;
         ensure!(!log.contains("refuses to lead"), "node {node} refused to lead");
     }

@@ -10,7 +10,6 @@ use kv_client::tls::secret::ClusterSecret;
 use kv_tests::clients::kvctl::expect;
 use kv_tests::clients::secured::{self, ClusterCredentials};
 use kv_tests::cluster::Cluster;
-use kv_tests::cluster::logs;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
@@ -32,14 +31,6 @@ async fn start(nodes: usize) -> Result<Cluster> {
         run(&cluster, command).await?;
     }
     Ok(cluster)
-}
-
-async fn await_log(node: &NodeProcess, expected: &str) -> Result<()> {
-    wait::until(expected, HANG_TIMEOUT, async || {
-        ensure!(logs::contains(&node.log(), expected)?);
-        Ok(())
-    })
-    .await
 }
 
 /// Replaces the secret file, and waits until the node has reloaded it.
@@ -85,7 +76,7 @@ async fn an_unrelated_secret_file_is_refused_and_the_real_secret_still_opens_the
     secured::register(cluster.node(1).address(), ClusterCredentials { file: copy, ..secured.clone() });
 
     reload(cluster.node(1), file, &[&wrong]).await?;
-    await_log(cluster.node(1), "contains none of the secrets that this node uses").await?;
+    cluster.node(1).await_log("contains none of the secrets that this node uses").await?;
     let diagnosis = expect(&cluster.endpoints(), &["doctor", "--quick", "-o", "json"], 5).await?.stdout;
     ensure!(diagnosis.contains("key-files-refused"), "{diagnosis}");
     restart_with(&mut cluster, file, &real).await?;
@@ -106,7 +97,7 @@ async fn a_removed_secret_decrypts_the_keys_until_every_node_confirms_the_rotati
     cluster.node_mut(2).stop().await?;
     prepend(cluster.node(1), file, &new, &old).await?;
     reload(cluster.node(1), file, &[&new]).await?;
-    await_log(cluster.node(1), "removed cluster secrets still open the key files").await?;
+    cluster.node(1).await_log("removed cluster secrets still open the key files").await?;
     restart_with(&mut cluster, file, &old).await?;
 
     // The same again, undone without a restart of the first node.
@@ -124,7 +115,7 @@ async fn a_removed_secret_decrypts_the_keys_until_every_node_confirms_the_rotati
     }
 
     let node = cluster.node(2);
-    await_log(node, CONFIRMED).await?;
+    node.await_log(CONFIRMED).await?;
     cluster.node_mut(2).stop().await?;
     fs::write(file, &old)?;
     let (_, refusal) = cluster.node_mut(2).start_refused().await?;
