@@ -1,4 +1,4 @@
-//! Lists, copies and corrupts files, such as those of data directories.
+//! Finds, lists, copies and corrupts files, such as those of data directories.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -68,4 +68,11 @@ pub fn flip_bit(file: &Path, percent: usize) -> Result<()> {
     *byte.with_context(|| format!("{} is empty", file.display()))? ^= 0x10;
     fs::write(file, bytes)?;
     Ok(())
+}
+
+/// Looks for a program in the directories of `PATH`.
+#[must_use]
+pub fn find_program(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH")?;
+    std::env::split_paths(&path).map(|directory| directory.join(name)).find(|file| file.is_file())
 }

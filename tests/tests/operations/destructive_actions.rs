@@ -10,7 +10,7 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::{KeyspaceLink, LinkRole, UpdateKeyspaceRequest};
 use kv_tests::clients::kvctl;
-use kv_tests::files::files_below;
+use kv_tests::files::{files_below, find_program};
 use kv_tests::servers::node::binary;
 use kv_tests::servers::postgres::Postgres;
 use kv_tests::source_tree::workspace;
@@ -342,13 +342,16 @@ async fn a_standby_keeps_its_copy_of_a_keyspace_that_the_primary_created_again()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn discarding_the_local_writes_of_a_standby_needs_confirmation_in_a_terminal() -> Result<()> {
+    let Some(script) = find_program("script") else {
+        return Ok(kv_tier::skip("util-linux's script on the PATH")?);
+    };
     let (primary, standby, options) = primary_and_standby().await?;
     standby.replicate(&format!("replicate run {options} --conflicts overwrite"), "old").await?;
     standby.run("-k orders put local v").await?;
     let endpoints = standby.cluster.endpoints().join(",");
     let line = format!("'{}' --endpoints {endpoints} replicate run {options}", binary("kvctl")?.display());
     // util-linux's `script` gives the command a terminal.
-    let mut command = Command::new("script");
+    let mut command = Command::new(script);
     command.args(["--quiet", "--return", "--command", &line, "/dev/null"]).env_clear().kill_on_drop(true);
     let mut running = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     let mut keyboard = running.stdin.take().context("the standard input of script")?;

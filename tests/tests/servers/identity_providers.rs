@@ -19,6 +19,7 @@ use kv_tests::clients::kvctl::{expect, expect_without_secret};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::command_output::CommandOutput;
+use kv_tests::files::find_program;
 use kv_tests::ports::free_port;
 use kv_tier::HANG_TIMEOUT;
 use serde_json::{Map, Value, json};
@@ -238,10 +239,7 @@ async fn a_subject_with_nested_roles_inherits_nothing_from_a_local_namesake() ->
 /// Records new tokens with the provider's programs on the PATH. Returns `None` and reports a skip if a program is
 /// missing.
 async fn record(provider: &str, programs: &[&str]) -> Result<Option<Recording>> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let find =
-        |name: &&str| std::env::split_paths(&path).map(|directory| directory.join(name)).find(|file| file.is_file());
-    let Some(found) = programs.iter().map(find).collect::<Option<Vec<PathBuf>>>() else {
+    let Some(found) = programs.iter().copied().map(find_program).collect::<Option<Vec<PathBuf>>>() else {
         kv_tier::skip(format!("{} on the PATH", programs.join(" and ")))?;
         return Ok(None);
     };

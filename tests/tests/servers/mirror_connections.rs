@@ -13,6 +13,7 @@ use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::command_output::CommandOutput;
+use kv_tests::files::find_program;
 use kv_tests::servers::postgres::Postgres;
 use kv_tier::HANG_TIMEOUT;
 use tempfile::TempDir;
@@ -125,6 +126,10 @@ struct Servers {
 
 impl Servers {
     async fn start() -> Result<Option<Self>> {
+        if find_program("openssl").is_none() {
+            kv_tier::skip("openssl on the PATH, which makes PostgreSQL's certificates")?;
+            return Ok(None);
+        }
         let (Some(primary), Some(mut standby)) = tokio::try_join!(Postgres::start(), Postgres::start())? else {
             return Ok(None);
         };

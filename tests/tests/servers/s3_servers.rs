@@ -20,6 +20,7 @@ use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::command_output::CommandOutput;
+use kv_tests::files::find_program;
 use kv_tests::ports::{free_port, free_ports};
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, seed, skip};
@@ -49,9 +50,8 @@ impl Server {
         program: &str,
         configure: impl FnOnce(&mut Command, &Path, u16) -> Result<()>,
     ) -> Result<Option<Self>> {
-        let search_path = std::env::var_os("PATH").unwrap_or_default();
         for program in [program, "curl"] {
-            if !std::env::split_paths(&search_path).any(|directory| directory.join(program).is_file()) {
+            if find_program(program).is_none() {
                 skip(format!("{program} is not installed"))?;
                 return Ok(None);
             }
