@@ -3,6 +3,7 @@
 import json
 import os
 import shlex
+import shutil
 import socket
 import ssl
 import subprocess
@@ -159,10 +160,27 @@ def redis_ping(node: Node, port: int, ca_pem: str, name: str) -> bytes:
 
 
 @contextmanager
+def logs_kept_on_failure(nodes: Sequence[Node]) -> Iterator[None]:
+    """If the block fails, copies the nodes' logs to a directory that outlives the cluster, and names it in the error.
+
+    `cluster_of` does this itself, but cannot see the failure of a subtest, or of a test that used `enterContext`.
+    """
+    try:
+        yield
+    except (AssertionError, OSError) as error:
+        kept = tempfile.mkdtemp(prefix="kv-test-logs-")
+        for log in {log for node in nodes for log in node.directory.glob("*.log")}:
+            shutil.copy(log, kept)
+        error.add_note(f"The nodes' logs are kept in {kept}")
+        raise
+
+
+@contextmanager
 def cluster_of(make: Callable[[Path], list[Node]], check: str = "doctor") -> Iterator[list[Node]]:
     """Starts all nodes at once, and waits until the kvctl command `check` finds nothing wrong."""
     with ExitStack() as cleanup:
         nodes = make(Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="kv-test-"))))
+        cleanup.enter_context(logs_kept_on_failure(nodes))
         for node in nodes:
             node.env["KV_BACKUP_FOLDER"] = str(node.directory)
             cleanup.callback(node.kill)

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use kv_client::{Client, Keyspace, Reply};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{DeleteRequest, RequestHeader};
@@ -15,7 +15,7 @@ use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::disk::SmallDisk;
 use kv_tests::servers::node::NodeProcess;
-use kv_tests::wait;
+use kv_tests::{gate, wait};
 use kv_tier::HANG_TIMEOUT;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -155,9 +155,14 @@ async fn deleted_values_that_share_blob_files_with_live_ones_free_their_space() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deletions_with_retention_do_not_fill_the_disk_and_the_advice_frees_their_space() -> Result<()> {
-    let directory = tempfile::tempdir()?;
+    let directory = tempfile::Builder::new().prefix("kv-test-").tempdir()?;
+    let result = delete_with_retention(directory.path()).await;
+    result.with_context(|| format!("the node's log is kept in {}", directory.keep().display()))
+}
+
+async fn delete_with_retention(directory: &Path) -> Result<()> {
     let lines = [FREE_MIN, "disk_check_interval = \"100ms\""];
-    let Some((mut node, disk)) = single_node(directory.path(), 400, &lines).await? else { return Ok(()) };
+    let Some((mut node, disk)) = single_node(directory, 400, &lines).await? else { return Ok(()) };
     let endpoints = [node.address()];
     let client = Client::builder().endpoints(endpoints.clone()).timeout(TIMEOUT).connect().await?;
     run(&endpoints, "keyspace create kept --shards 1 --retention 1h").await?;
@@ -185,8 +190,11 @@ async fn deletions_with_retention_do_not_fill_the_disk_and_the_advice_frees_thei
     let refused = refusal(&node).await?;
     ensure!(refused.contains(advice), "{refused}");
     run(&endpoints, &advice.replace("NAME", "kept")).await?;
+    // On a busy machine, the node may refuse deletions until it has applied the new retention.
+    let kept = client.keyspace("kept");
     for number in deleted..count {
-        client.keyspace("kept").delete(format!("old/{number}")).await?;
+        let key = format!("old/{number}");
+        gate::eventually("a deletion to be accepted", || async { Ok(kept.delete(key.clone()).await?) }).await?;
     }
     await_write(&node, 1).await?;
     wait::until("all old versions to be dropped", TIMEOUT, || async {
