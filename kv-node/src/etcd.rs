@@ -20,8 +20,7 @@ use kv_proto::etcd::{DEFAULT_KEYSPACE, Selection};
 use kv_proto::ids::NodeId;
 use kv_proto::levels::ETCD;
 use kv_proto::pb::access::v1::Verb;
-use kv_proto::pb::admin::v1::admin_service_server::AdminService as _;
-use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, ListSettingsRequest, Node};
+use kv_proto::pb::admin::v1::{ListSettingsRequest, Node};
 use kv_proto::pb::etcd::etcdserverpb::Member;
 use kv_proto::pb::etcd::shard::{Call, Reply};
 use kv_raft::panics::{Scope, contain_future};
@@ -173,17 +172,12 @@ impl kv_etcd::node::Node for ServedKeyspace {
         }
         let shared = self.server.shared();
         check_level(shared, &shared.view.load(), ETCD)?;
-        let replicas =
-            shared.first_use_replicas().ok_or_else(|| creating("the cluster is waiting for its initial nodes"))?;
-        let request = CreateKeyspaceRequest { name: self.name.clone(), replicas, etcd: true, ..Default::default() };
-        let mut request = tonic::Request::new(request);
-        request.extensions_mut().insert(Caller::Node);
-        let why = match AdminApi::new(Arc::clone(shared)).create_keyspace(request).await {
-            Err(status) if is_permanent(&ServiceError::from_status(&status)) => {
+        let why = match AdminApi::new(Arc::clone(shared)).create_on_first_use(&self.name, true).await? {
+            Some(status) if is_permanent(&ServiceError::from_status(&status)) => {
                 return Err(refused(format!("keyspace {:?} cannot be created: {}", self.name, status.message())));
             }
-            Err(status) => status.message().to_owned(),
-            Ok(_) => "its shard is electing a leader".to_owned(),
+            Some(status) => status.message().to_owned(),
+            None => "its shard is electing a leader".to_owned(),
         };
         found().unwrap_or_else(|| Err(creating(&format!("keyspace {:?} is being created: {why}", self.name))))
     }

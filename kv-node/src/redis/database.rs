@@ -15,8 +15,6 @@ use kv_proto::ids::ShardId;
 use kv_proto::keys::{self, Layout};
 use kv_proto::levels::{REDIS, STAGED_TRANSACTIONS};
 use kv_proto::limits::KEY_BYTES_MAX;
-use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
-use kv_proto::pb::admin::v1::admin_service_server::AdminService as _;
 use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -136,17 +134,8 @@ impl Databases {
     }
 
     async fn create(&self, name: &str) -> Result<Space, ServiceError> {
-        let replicas = self
-            .shared()
-            .first_use_replicas()
-            .ok_or_else(|| creating("the cluster is waiting for its initial nodes"))?;
-        let mut request =
-            tonic::Request::new(CreateKeyspaceRequest { name: name.to_owned(), replicas, ..Default::default() });
-        request.extensions_mut().insert(Caller::Node);
-        let made = AdminApi::new(Arc::clone(self.shared())).create_keyspace(request).await;
-        let why = made
-            .err()
-            .map_or_else(|| "its shards are electing leaders".to_owned(), |status| status.message().to_owned());
+        let refusal = AdminApi::new(Arc::clone(self.shared())).create_on_first_use(name, false).await?;
+        let why = refusal.as_ref().map_or("its shards are electing leaders", tonic::Status::message);
         self.space(name.to_owned()).map_err(|_| creating(&format!("keyspace {name:?} is being created: {why}")))
     }
 

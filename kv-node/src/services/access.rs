@@ -47,6 +47,7 @@ use crate::security::access::credentials::{
     self, Claims, JoinToken, NewApiKey, PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, UserCredential, hash_password,
     is_password_hash,
 };
+use crate::security::access::denial::AccessError;
 use crate::security::audit::chain::Event;
 use crate::time::now_ms;
 
@@ -118,9 +119,12 @@ impl AccessApi {
         drop(user);
         let kept = principal.as_ref().map(|principal| principal.user.password_hash.clone()).unwrap_or_default();
         let fits = self.passwords.verify(password, kept).await?;
-        let principal = principal.filter(|_| fits);
-        let User { user_id, password_version, .. } =
-            principal.as_ref().map(|principal| &principal.user).ok_or_else(|| unknown(LOGIN_FAILED))?;
+        let Some(principal) = principal.filter(|_| fits) else {
+            // The user or the password may be newer than this node's catalog. The error does not reveal which.
+            let is_partitioned = shared.editor.lacks_quorum(&shared.view.load());
+            return Err(if is_partitioned { AccessError::Unchecked.into() } else { unknown(LOGIN_FAILED) });
+        };
+        let User { user_id, password_version, .. } = &principal.user;
         let expires_ms = now_ms().saturating_add(u64::try_from(LOGIN_TOKEN_TTL.as_millis()).unwrap_or(u64::MAX));
         let claims = Claims { user_id: *user_id, password_version: *password_version, expires_ms };
         Ok(LoginResponse { token: credentials::token(secret, claims), expires_ms })

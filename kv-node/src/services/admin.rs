@@ -7,6 +7,7 @@
 //!
 //! Not here: validating changes (`catalog::edits`); carrying them out (`cluster::controller`).
 
+mod first_use;
 mod at_leader;
 mod gather;
 mod audit;

@@ -71,10 +71,9 @@ async fn hello(session: &Session, mut args: Args<'_>) -> Result<Reply> {
     if let Some((user, secret)) = login {
         log_in(session, user, secret).await?;
     }
-    let is_unauthenticated = matches!(session.client.caller().identity(), Err(ServiceError::Unauthenticated { .. }));
-    if is_unauthenticated {
-        return Err(NO_LOGIN);
-    }
+    session.client.caller().identity().map_err(|failed| {
+        if matches!(failed, ServiceError::Unauthenticated { .. }) { NO_LOGIN } else { refusal(&failed) }
+    })?;
     let mut state = session.client.state.lock();
     state.settings.protocol = protocol;
     name.into_iter().for_each(|name| state.name = name);

@@ -35,17 +35,20 @@ pub(super) struct ConnectionCaller {
     routes: Router,
     peer: Peer,
     caller: Caller,
-    _counted: Option<TenantConnection>,
+    /// The connection's place in its tenant's limit. Without one, every command that needs a user gets this error.
+    counted: Result<Option<TenantConnection>, ServiceError>,
 }
 
 impl ConnectionCaller {
     pub(super) fn new(redis: Arc<Redis>, routes: Router, peer: Peer) -> Self {
         let caller = gate::proven(&peer).unwrap_or_default();
-        let (caller, _counted) = match redis.shared().count_connection(&caller) {
-            Ok(counted) => (caller, counted),
-            Err(full) => (Caller::Rejected(full.to_string()), None),
-        };
-        Self { redis, routes, peer, caller, _counted }
+        let counted = redis.shared().count_connection(&caller);
+        Self { redis, routes, peer, caller, counted }
+    }
+
+    /// Returns the caller, unless its tenant had no room for the connection.
+    fn admitted(&self) -> Result<&Caller, ServiceError> {
+        self.counted.as_ref().map(|_| &self.caller).map_err(Clone::clone)
     }
 
     fn request<M>(&self, message: M) -> Request<M> {
@@ -78,7 +81,8 @@ impl ConnectionCaller {
     }
 
     fn current_permissions(&self) -> Result<CallerPermissions, ServiceError> {
-        self.caller.permissions(self.redis.shared().view.load().access(), now_ms)
+        let shared = self.redis.shared();
+        Ok(shared.authenticate(self.admitted()?, &shared.view.load())?)
     }
 }
 
@@ -93,11 +97,11 @@ impl node::Caller for ConnectionCaller {
             Ok(caller @ Caller::User(_)) if user == "default" || is_named(&caller) => caller,
             Ok(_) | Err(_) => self.by_password(user, secret).await?,
         };
-        let _counted = self.redis.shared().count_connection(&caller)?;
+        let counted = Ok(self.redis.shared().count_connection(&caller)?);
         let redis = Arc::clone(&self.redis);
         let routes = self.routes.clone();
         let peer = self.peer.clone();
-        let logged_in = Self { redis, routes, peer, caller, _counted };
+        let logged_in = Self { redis, routes, peer, caller, counted };
         logged_in.current_permissions()?;
         Ok(Arc::new(logged_in))
     }
@@ -115,11 +119,11 @@ impl node::Caller for ConnectionCaller {
     }
 
     fn permissions(&self, database: u32) -> Result<Option<Rights>, ServiceError> {
-        self.redis.permissions(&self.caller, database)
+        self.redis.permissions(self.admitted()?, database)
     }
 
     fn admit(&self, database: u32, job: &Job) -> Result<(), ServiceError> {
-        self.redis.admit(&self.caller, database, job)
+        self.redis.admit(self.admitted()?, database, job)
     }
 
     fn users(&self, database: u32) -> Result<Vec<node::UserPermissions>, ServiceError> {
