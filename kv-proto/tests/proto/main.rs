@@ -1,0 +1,7 @@
+//! The schema, encodings, errors and limits. The tests share one binary, because each binary takes time to compile and
+//! link.
+
+mod encodings;
+mod errors;
+mod limits;
+mod schema;
