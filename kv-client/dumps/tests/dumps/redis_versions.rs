@@ -1,4 +1,4 @@
-//! Dumps of Redis 8.8 and Valkey 9.1, which ran the same commands as Redis 8.2 (`files/README.md`).
+//! Dumps of Redis 8.8 and Valkey 9.1, which ran the same commands as Redis 8.2 (`tests/files/README.md`).
 
 use std::collections::BTreeMap;
 use std::path::Path;

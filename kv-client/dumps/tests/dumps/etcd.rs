@@ -1,4 +1,4 @@
-//! Snapshots that etcd saved after the commands in `files/etcd.sh`.
+//! Snapshots that etcd saved after the commands in `tests/files/etcd.sh`.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;

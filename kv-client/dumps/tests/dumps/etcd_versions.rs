@@ -1,4 +1,4 @@
-//! Files that etcd 3.5, 3.6 and 3.7 saved after `files/etcd-history.sh`, compared with the output of `etcdctl get`.
+//! Files that etcd 3.5, 3.6 and 3.7 saved after `tests/files/etcd-history.sh`, compared with the output of `etcdctl get`.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Dumps that servers of several versions saved after the commands in `files/redis*.txt`.
+//! Dumps that servers of several versions saved after the commands in `tests/files/redis*.txt`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
