@@ -1,7 +1,5 @@
 //! How requests behave when nodes return errors, drop connections, do not respond or crash.
 
-mod clock;
-
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

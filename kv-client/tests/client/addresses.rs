@@ -1,7 +1,5 @@
 //! Addresses that are unreachable, malformed, or belong to another cluster or protocol.
 
-mod clock;
-
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! The example `retry` applies each payment exactly once, although requests and responses are lost.
 
 #[allow(dead_code, missing_docs, unreachable_pub)]
-#[path = "../examples/retry.rs"]
+#[path = "../../examples/retry.rs"]
 mod retry;
 
 use std::time::Duration;

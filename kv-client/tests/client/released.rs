@@ -171,7 +171,7 @@ fn _requests(name: String, split_keys: Vec<bytes::Bytes>, node_ids: Vec<u64>, fo
 /// The released schema is unchanged, so literals and patterns of responses also compile.
 #[test]
 fn the_messages_that_programs_write_stay_as_they_were_released() {
-    let schema = include_str!("../proto/kv/admin/v1/admin.proto");
+    let schema = include_str!("../../proto/kv/admin/v1/admin.proto");
     let code = schema.lines().map(|line| line.split("//").next().unwrap_or_default().trim());
     let (mut types, mut parts, mut calls) = (0, 0, 0);
     for line in code {

@@ -1,0 +1,10 @@
+//! The client against fake nodes. The tests share one binary, because each binary takes time to compile and link.
+
+mod addresses;
+mod clock;
+mod examples;
+mod failures;
+mod released;
+mod requests;
+mod timeouts;
+mod transactions;
