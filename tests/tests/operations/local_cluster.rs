@@ -13,6 +13,7 @@ use kv_tests::command_output::CommandOutput;
 use kv_tests::gate::eventually;
 use kv_tests::ports::free_ports;
 use kv_tests::servers::node::binary;
+use kv_tests::servers::plain_cargo::without_package_variables;
 use kv_tests::source_tree::workspace;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
@@ -49,7 +50,7 @@ struct Local {
 }
 
 impl Local {
-    /// Uses the stub cargo, and a target directory whose release binaries are those of the tests.
+    /// Uses the stub cargo, and a target directory in which the binaries of the tests appear as its output.
     fn new() -> Result<Self> {
         let mut local = Self::with_real_cargo()?;
         let cargo = local.directory.path().join("cargo");
@@ -59,7 +60,7 @@ impl Local {
         fs::create_dir(&local.target)?;
         symlink(
             binary("kv-node")?.parent().context("the binary has no parent directory")?,
-            local.target.join("release"),
+            local.target.join("debug"),
         )?;
         local.command_timeout = COMMAND_TIMEOUT;
         Ok(local)
@@ -89,10 +90,8 @@ impl Local {
 
     fn command(&self, arguments: &[&str]) -> Result<std::process::Command> {
         let mut command = std::process::Command::new(workspace().join("scripts/cluster"));
-        // Cargo's variables for a running test would make a real build differ from a user's.
-        let is_removed =
-            |name: &str| ["KV_", "CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.starts_with(prefix));
-        for (name, _) in std::env::vars_os().filter(|(name, _)| is_removed(&name.to_string_lossy())) {
+        without_package_variables(&mut command);
+        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KV_")) {
             command.env_remove(name);
         }
         if !kv_tier::is_long() {
@@ -183,8 +182,13 @@ async fn the_quick_start_of_the_readme_works() -> Result<()> {
     ensure!(up.stdout.contains("The cluster is up."), "{up:?}");
     ensure!(up.stdout.contains(&format!("export KV_ENDPOINTS={}", endpoints.join(","))), "{}", up.stdout);
     let builds = local.builds();
-    ensure!(builds.lines().count() == 1 && builds.starts_with("build --release "), "{builds}");
+    ensure!(builds.lines().count() == 1 && builds.contains("/optimised.toml "), "{builds}");
     ensure!(builds.contains(" kv-node") && builds.contains(" kvctl"), "{builds}");
+    // The nodes run a copy, which later builds do not replace.
+    let release = local.target.join("release").canonicalize()?;
+    let program = fs::read_link(format!("/proc/{}/exe", local.pid(1)?))?;
+    ensure!(program == release.join("kv-node"), "node 1 runs {}", program.display());
+    ensure!(release.join("kvctl").is_file(), "kvctl was not copied");
     expect(&endpoints, &["put", "greeting", "hello"], 0).await?;
     for node in 1..=3 {
         local.expect_state(node, "running").await?;
@@ -253,7 +257,7 @@ async fn the_quick_start_of_the_readme_works() -> Result<()> {
     Ok(())
 }
 
-#[ignore = "long tier: runs the real release build"]
+#[ignore = "long tier: runs the real optimised build"]
 #[tokio::test(flavor = "multi_thread")]
 async fn up_builds_with_the_real_cargo_and_starts_a_cluster_that_serves() -> Result<()> {
     let local = Local::with_real_cargo()?;
