@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kv_tests::cluster::Cluster;
+use kv_tests::gate;
 use kv_tests::load::mixed::MixedLoad;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::variant::Variant;
@@ -15,6 +16,7 @@ use kv_tests::nemesis::{data_calls, storm};
 use crate::languages;
 
 async fn run_storm(kind: &'static str, schedule: Schedule) -> Result<()> {
+    let _alone = gate::only_storm().await;
     let replay = format!("replay: just nemesis {} {}", schedule.seed, schedule.length.as_secs_f64() / 60.0);
     let load = MixedLoad::of_storm(schedule.seed, schedule.length);
     Variant::Plain.run(kind, &schedule, load, None).await.context(replay)
@@ -40,6 +42,7 @@ async fn boots_with_wrong_clocks_violate_no_guarantee() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn counters_and_range_calls_are_exact_in_a_storm_with_splits_and_merges() -> Result<()> {
+    let _alone = gate::only_storm().await;
     let schedule = Schedule::random(kv_tier::seed(), 4, Duration::from_secs(kv_tier::choose(15, 60)));
     let mut campaign = storm::campaign("data-calls", &schedule);
     let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await?;
