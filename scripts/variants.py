@@ -43,7 +43,8 @@ def units_of(graph: dict[str, Any]) -> set[tuple[Unit, bool]]:
 
     def visit(index: int, for_host: bool) -> Unit:
         entry = graph["units"][index]
-        for_host = for_host or entry["target"]["kind"] in (["proc-macro"], ["custom-build"]) and entry["mode"] == "build"
+        is_build_tool = entry["target"]["kind"] in (["proc-macro"], ["custom-build"]) and entry["mode"] == "build"
+        for_host = for_host or is_build_tool
         if index not in units or (units[index], for_host) not in found:
             dependencies = frozenset(hash(visit(each["index"], for_host)) for each in entry["dependencies"])
             # The profile's name is left out: `test` inherits everything from `dev`, and cargo shares their units.
@@ -71,7 +72,9 @@ def second_variants(builds: dict[str, set[tuple[Unit, bool]]]) -> list[str]:
                 variants.add(unit)
             elif unit not in variants:
                 cause = difference(min(variants, key=lambda variant: variant.features), unit)
-                faults.append((cause is None, f"{unit.name}: {earlier} and {build} differ in {cause or 'a dependency'}"))
+                faults.append(
+                    (cause is None, f"{unit.name}: {earlier} and {build} differ in {cause or 'a dependency'}")
+                )
     return [text for _, text in sorted(faults)]
 
 
@@ -92,7 +95,10 @@ def main(paths: list[Path]) -> int:
     faults = second_variants(builds)
     if faults:
         print("These third-party crates would be compiled twice:", *faults, sep="\n  ", file=sys.stderr)
-        print("Enable such a feature in the [dependencies] of tests/Cargo.toml, so that every build has it.", file=sys.stderr)
+        print(
+            "Enable such a feature in the [dependencies] of tests/Cargo.toml, so that every build has it.",
+            file=sys.stderr,
+        )
     return 1 if faults else 0
 
 

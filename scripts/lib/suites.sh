@@ -15,7 +15,7 @@ source "$ROOT/scripts/lib/languages.sh"
 source "$ROOT/scripts/lib/last-results.sh"
 
 BUILT="$CARGO_TARGET_DIR/debug"
-# Filters of cargo-nextest. The tests in tests/tests/repository start no nodes.
+# Filters of cargo-nextest. The tests in tests/tests/repository start no clusters.
 CLUSTER_TESTS='binary_id(kv-tests::nodes) - test(/^repository::/)'
 
 # The programs that cluster tests start.

@@ -1,4 +1,4 @@
-//! Checks of the source tree and the manual. They start no nodes, so the gate runs them with the unit tests.
+//! Checks of the source tree and the manual. They start no clusters, so the gate runs them with the unit tests.
 
 pub(crate) mod guarantees;
 mod manual;
