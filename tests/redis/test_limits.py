@@ -3,15 +3,13 @@
 Prints the time of each refusal, and the peak resident memory of the follower and the leader.
 """
 
-import os
 import resource
 import time
 import unittest
 from collections.abc import Sequence
-from pathlib import Path
 
 from measure_large import peak_mib, process_file
-from nodes import Node, logs_kept_on_failure
+from nodes import logs_kept_on_failure
 from support.large_workloads import MIB, expect, fill, noise, number
 from support.redis_cluster import OK, connect, control, create_database, redis_cluster, shards, transfer_leaders
 from support.wire import Reply, Word
@@ -22,19 +20,7 @@ MEMORY_BYTES_MAX = 2048 * MIB
 STRING_BYTES_MAX = 64 * MIB
 # Redis's own message, which names the setting.
 TOO_LONG = "string exceeds maximum allowed size (proto-max-bulk-len)"
-# Other programs that use this many cores can delay heartbeats enough to cause an election.
-DISTURBING_CORES = 0.25
-ATTEMPTS_MAX = 3
 Commands = Sequence[Sequence[Word]]
-
-
-def cpu_seconds_of_others(nodes: Sequence[Node]) -> float:
-    """The machine's busy and stolen CPU time, less that of the nodes, this process and its finished children."""
-    user, nice, system, _, _, _, _, stolen = map(int, Path("/proc/stat").read_text().split()[1:9])
-    # The user and system times are the 12th and 13th fields after the name.
-    stats = [process_file(node, "stat").read_text().rpartition(")")[2].split() for node in nodes]
-    of_nodes = sum(int(stat[11]) + int(stat[12]) for stat in stats)
-    return (user + nice + system + stolen - of_nodes) / os.sysconf("SC_CLK_TCK") - sum(os.times()[:4])
 
 
 def script(source: str) -> Commands:
@@ -62,22 +48,9 @@ class Limits(unittest.TestCase):
         expect(self.server, ["SET", "witness", 0], OK)
 
     def refuses(self, name: str, commands: Commands, message: str) -> None:
-        """Requires a refusal that causes no election. Repeats it after an election that other programs can explain."""
-        with self.subTest(name), logs_kept_on_failure(self.nodes):
-            for _ in range(ATTEMPTS_MAX):
-                transfer_leaders(self.nodes, self.nodes[1])
-                term = shards(self.nodes, "redis0")[0]["term"]
-                started_at, others_before = time.monotonic(), cpu_seconds_of_others(self.nodes)
-                self.refuses_without_a_change(name, commands, message)
-                if shards(self.nodes, "redis0")[0]["term"] == term:
-                    return
-                cores = (cpu_seconds_of_others(self.nodes) - others_before) / (time.monotonic() - started_at)
-                self.assertGreater(cores, DISTURBING_CORES, "the refusal caused an election")
-                print(f"{name}: an election, while other programs used {cores:.1f} cores")
-            self.fail(f"an election in each of {ATTEMPTS_MAX} attempts, while other programs kept the machine busy")
-
-    def refuses_without_a_change(self, name: str, commands: Commands, message: str) -> None:
-        with connect(self.nodes[2]) as observer:
+        with self.subTest(name), logs_kept_on_failure(self.nodes), connect(self.nodes[2]) as observer:
+            transfer_leaders(self.nodes, self.nodes[1])
+            term = shards(self.nodes, "redis0")[0]["term"]
             keys = observer.call("KEYS", "*")
             expect(observer, ["WATCH", *(key.text for key in keys.items)], OK)
 
@@ -89,6 +62,7 @@ class Limits(unittest.TestCase):
             self.assertEqual(observer.call_all(after_a_write([]))[-1].kind, "*", "a watched key was changed")
             expect(self.server, ["SET", "witness", 0], OK)
             self.assertTrue(all(node.process and node.process.poll() is None for node in self.nodes))
+            self.assertEqual(shards(self.nodes, "redis0")[0]["term"], term, "the refusal caused an election")
 
     def measure(self, name: str, commands: Commands) -> list[Reply]:
         for node in self.nodes:
