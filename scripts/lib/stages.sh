@@ -4,9 +4,8 @@
 # A stage NAME is the function stage_NAME, with dashes as underscores. It runs in a process group of its own, after the stages that
 # NEEDS[NAME] lists. A failed stage stops only the stages that need it, so that one run shows all failures. Nothing is retried.
 # A stage NAME:ARGUMENT passes the argument to that function, and may have needs of its own.
-# A stage does not start while one that CONFLICTS[NAME] lists is running.
 
-declare -A NEEDS=() CONFLICTS=() RESULTS=() RUNNING=()
+declare -A NEEDS=() RESULTS=() RUNNING=()
 FAILED_STAGES=()
 # How many lines of a failed stage's log to print, unless the log was already streamed.
 FAILURE_LINES=300
@@ -55,12 +54,9 @@ plan() {
     done
 }
 
-# Prints `ready`, `waiting` or `blocked`, by the results of the stages that this one needs or conflicts with.
+# Prints `ready`, `waiting` or `blocked`, by the results of the stages that this one needs.
 readiness() {
-    local other needed state=ready
-    for other in ${CONFLICTS[$1]:-}; do
-        [[ "${RESULTS[$other]:-}" != running ]] || state=waiting
-    done
+    local needed state=ready
     for needed in ${NEEDS[$1]:-${NEEDS[${1%%:*}]:-}}; do
         case "${RESULTS[$needed]:-}" in
             passed) ;;
