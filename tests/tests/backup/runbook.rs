@@ -1,4 +1,4 @@
-//! The commands in `docs/backup.md` and `docs/encryption.md` work as written.
+//! The commands in `docs/backup.md` and in the restore drill of `docs/encryption.md` work as written.
 //!
 //! The tests run them in order, and switch to a new cluster where the page assumes that the old one is lost.
 //!
@@ -107,10 +107,12 @@ async fn every_command_in_the_backup_manual_works_as_documented() -> Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_restore_drill_succeeds_with_only_the_items_that_backup_create_names() -> Result<()> {
     let page = fs::read_to_string(workspace().join("docs/encryption.md"))?;
+    let drill = page.split("\n## ").find(|section| section.starts_with("Restore drill\n"));
+    let drill = drill.context("the page has no section with the restore drill")?;
     let (directory, unused) = (tempfile::tempdir()?, tempfile::tempdir()?);
     // This node is never started. It only reserves the ports.
     let ports = NodeProcess::new(1, unused.path(), &[])?;
-    let commands: String = blocks(&page).into_iter().map(|(_, block)| block).collect();
+    let commands: String = blocks(drill).into_iter().map(|(_, block)| block).collect();
     let commands =
         commands.replace("127.0.0.1:7201", &ports.address()).replace("127.0.0.1:7301", &ports.http_address());
     let script = format!("trap 'kill $(jobs -p) 2> /dev/null || true' EXIT\n{commands}");
