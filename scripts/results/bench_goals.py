@@ -1,0 +1,209 @@
+"""The project's performance goals, and the one place that judges results by them."""
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from statistics import median
+
+from bench_derived import WHOLE_RUN
+from bench_results import BASELINE, FAILED, REQUESTS, Runs, Source
+from bench_tables import exact, number, quantity, ratio, span, unit_suffix
+from markdown import significant, table
+
+# The relative error of a ratio of two figures that were saved with three significant digits.
+ROUNDING_ERROR = 0.01
+
+
+@dataclass(frozen=True)
+class Goal:
+    """A bound on a figure, or on its ratio to a baseline.
+
+    An upper bound on a figure must hold in every round. All others are judged by medians.
+    """
+
+    title: str
+    source: Source
+    at_least: float | None = None
+    # The name of a parameter stands for its value in the run.
+    at_most: float | str | None = None
+    baseline: Source | None = None
+    judges_median: bool = False
+    # A parameter and its minimum, below which the run is too small to count.
+    needs: tuple[str, float] | None = None
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """The cells of a goal's line. `is_met` is None if the goal was not measured."""
+
+    goal: str
+    measured: str = ""
+    range: str = ""
+    figures: str = ""
+    is_met: bool | None = None
+
+
+def versus(
+    title: str, source: Source, system: str, at_least: float | None = None, at_most: float | None = None
+) -> Goal:
+    """Compares with another system under the same load."""
+    return Goal(title, source, at_least, at_most, baseline=replace(source, system=system))
+
+
+def _native_api() -> Iterator[Goal]:
+    puts = Source("etcd", "put-256", REQUESTS)
+    yield versus("puts, 256 clients: throughput / etcd's", puts, "etcd", at_least=8)
+    yield versus("puts, 256 clients: p99 / etcd's", replace(puts, measure="p99"), "etcd", at_most=1 / 3)
+    yield versus("puts, 1 client: median / etcd's", Source("etcd", "put-1", "p50"), "etcd", at_most=0.6)
+    yield versus("puts, 256 clients: CPU / etcd's", replace(puts, measure="CPU"), "etcd", at_most=1 / 6)
+    rocksdb = Source("limits", "rocksdb-64", "operations", "machine")
+    yield Goal("puts, 256 clients: throughput / RocksDB's with 64 threads", puts, at_least=1 / 3, baseline=rocksdb)
+    for load, title in [("get-256", "linearizable gets"), ("mixed-256", "mixed load")]:
+        yield versus(f"{title}, 256 clients: throughput / etcd's", replace(puts, load=load), "etcd", at_least=6)
+    yield Goal("batches of 100 puts, 1 client: keys", Source("etcd", "batch-1", "keys"), at_least=150_000)
+    for title, benchmark, load, shards, bound in [
+        ("put", "shards", "put-256", 8, 1.5),
+        ("put", "shards", "put-256", 64, 3.5),
+        ("operation of the mixed load", "shards", "mixed-256", 8, 1.8),
+        ("get at a light load", "light", "get-256", 300, 2),
+    ]:
+        source = Source(benchmark, load, "CPU", f"3 nodes, {shards} shards")
+        yield versus(f"CPU per {title}: {shards} shards / one", source, "3 nodes, 1 shard", at_most=bound)
+    source = Source("transactions", "1", "p50", "two keys in two shards")
+    yield versus("transaction over two shards, 1 client: median / a put's", source, "put of one key", at_most=2.2)
+    source = Source("transactions", "64", REQUESTS, "payment between two of ten accounts")
+    yield Goal("payments among ten accounts, 64 clients", source, at_least=1000)
+
+
+def _background_work() -> Iterator[Goal]:
+    pause = Source("failover", "leader killed", "pause of writes")
+    yield Goal("failover: median pause of writes", pause, at_most=1000, judges_median=True)
+    yield Goal("failover: worst pause of writes", pause, at_most=2000)
+    yield Goal("expiry: removal after the last expiry", Source("expiry", "removal", "time"), at_most=15)
+    source = Source("expiry", "put", "p99", "keys expire")
+    yield versus("expiry: p99 of other puts / without expiry", source, "alone", at_most=2)
+    # The p99 of 100 splits is the worst split.
+    for system in ["the key moves", "the key stays"]:
+        yield Goal(f"splits: worst pause if {system}", Source("splits", "slowest put", "p99", system), at_most=50)
+    watched = Source("watches", "put with watches", "p99")
+    alone = replace(watched, load="put without watches")
+    title = "10,000 watches: p99 of puts / without watches"
+    yield Goal(title, watched, at_most=1.1, baseline=alone, needs=("watches", 10_000))
+    # A phase proves nothing unless the generator offered its load.
+    offered = Source("overload", WHOLE_RUN, "offered share")
+    yield Goal("overload: share of each phase's load that the generator offered", offered, at_least=0.95)
+    share = replace(offered, measure="share of the peak")
+    yield Goal("overload: completed puts in 5 s / their earlier peak", share, at_least=0.8)
+    title = "overload: time after the drop until no put fails and p99 is within twice the first phase's"
+    yield Goal(title, replace(offered, measure="recovery"), at_most=5)
+
+
+def _footprint() -> Iterator[Goal]:
+    for load in ["unwatched", "watched"]:
+        yield Goal(f"1,000 idle shards, {load}: CPU of a node", Source("idle", load, "CPU"), at_most=1)
+        source = Source("idle", load, "memory per replica")
+        yield Goal(f"1,000 idle shards, {load}: memory per replica", source, at_most=150)
+    yield Goal("memory without data", Source("memory", "no data", "memory"), at_most=100)
+    yield Goal("peak memory with a million keys", Source("memory", "a million keys", "peak memory"), at_most=512)
+    memory, size = Source("large", WHOLE_RUN, "highest memory"), ("data_mib", 10_240)
+    yield Goal("10 GiB: peak memory", memory, at_most="budget_mib", needs=size)
+    yield Goal("10 GiB: failed checks", replace(memory, measure="failed checks"), at_most=0, needs=size)
+    for clients, kib in [("Redis", 2), ("gRPC", 8)]:
+        source = Source("connections", clients, "memory per connection", system=None)
+        yield Goal(f"memory per idle {clients} connection", source, at_most=kib)
+
+
+def _redis() -> Iterator[Goal]:
+    for title, load, system, bound in [
+        ("SET / one Valkey", "set-256", "redis", 1),
+        ("GET / one Valkey", "get-256", "redis", 1),
+        ("pipelined SET / one Valkey", "set-pipelined", "redis", 0.75),
+        ("pipelined SET / Valkey with `WAIT 2`", "set-pipelined", "redis+2", 1),
+        ("pipelined GET / one Valkey", "get-pipelined", "redis", 0.6),
+        ("pipelined GET / Kvrocks", "get-pipelined", "kvrocks", 1),
+        ("LPUSH / one Valkey", "lpush-256", "redis", 0.9),
+        ("HSET / one Valkey", "hset-256", "redis", 0.6),
+        ("ZADD / one Valkey", "zadd-256", "redis", 0.5),
+        ("SET / puts through gRPC", "set-256", "kv grpc", 0.95),
+        ("GET / gets through gRPC", "get-256", "kv grpc", 0.95),
+    ]:
+        yield versus(f"Redis: {title}", Source("redis", load, REQUESTS), system, at_least=bound)
+    spread = Source("redis", "set-256-spread", REQUESTS)
+    yield Goal("Redis: SET on all nodes / on the leader", spread, 0.8, baseline=replace(spread, load="set-256"))
+
+
+def _etcd_api() -> Iterator[Goal]:
+    for load in ["get", "update"]:
+        source = Source("etcd-requests", load, "throughput")
+        yield versus(f"etcd API, {load}: throughput / etcd's", source, BASELINE, at_least=2)
+    for benchmark, load, measure, baseline, bound in [
+        *(("etcd-requests", load, one, "etcd's", 0.5) for load in ["get", "update"] for one in ["server CPU", "p99"]),
+        *(("etcd-list", load, "time", "etcd's", 1.5) for load in ["list of an idle store", "list during puts"]),
+        *(("etcd-events", load, "p99", "etcd's", 1) for load in ["event, own prefix", "event, shared prefix"]),
+        ("etcd-large", "put", "p99", "an empty store's", 2),
+        *(("etcd-stores", load, "quiet store's p99", "before", 2) for load in ["fixed rate", "saturated"]),
+    ]:
+        source = Source(benchmark, load, measure)
+        yield versus(f"etcd API, {load}: {measure} / {baseline}", source, BASELINE, at_most=bound)
+    for benchmark, load, title in [
+        ("etcd-large", WHOLE_RUN, "a large store"),
+        ("etcd-stores", "fixed rate", "many stores at a fixed rate"),
+        ("etcd-stores", "saturated", "many stores, saturated"),
+    ]:
+        yield Goal(f"etcd API, {title}: peak memory", Source(benchmark, load, "peak memory"), at_most="budget_mib")
+    growth = Source("etcd-hour", "disk", "peak of the last third / of the middle third")
+    yield Goal("etcd API, an hour of updates: growth of disk use", growth, at_most=1.1)
+    yield Goal("etcd API, an hour of updates: longest update", Source("etcd-hour", "update", "max"), at_most=500)
+    for benchmark in ["etcd-requests", "etcd-list", "etcd-events", "etcd-large", "etcd-hour", "etcd-stores"]:
+        yield Goal(f"`{benchmark}`: failed requests", Source(benchmark, WHOLE_RUN, FAILED), at_most=0)
+
+
+GOALS = [*_native_api(), *_background_work(), *_footprint(), *_redis(), *_etcd_api()]
+
+
+def judge(goal: Goal, runs: Runs) -> Verdict:
+    """A failed operation on either side misses the goal."""
+    row, run = goal.source.row(runs), runs.get(goal.source.benchmark)
+    parameters = run.parameters if run else {}
+    at_most = parameters.get(goal.at_most) if isinstance(goal.at_most, str) else goal.at_most
+    bound = goal.at_least if goal.at_least is not None else at_most
+    if bound is None:
+        return Verdict("within the budget")
+    text = f"at {'most' if goal.at_least is None else 'least'} {exact(bound)}"
+    if row is None or (goal.needs and parameters.get(goal.needs[0], 0) < goal.needs[1]):
+        return Verdict(text)
+    if goal.baseline:
+        baseline = goal.baseline.rounds(runs)
+        value = ratio(row.rounds, baseline)
+        if value is None:
+            return Verdict(text)
+        is_paired = goal.baseline.benchmark == goal.source.benchmark
+        ratios = [one / other for one, other in zip(row.rounds, baseline, strict=False) if other and is_paired]
+        # Figures that were saved rounded are sorted, so their rounds do not pair up.
+        spread = "" if parameters.get("rounded") else span(ratios)
+        figures = f"{number(median(row.rounds))} / {quantity(row, median(baseline))}"
+        verdict = Verdict(text, significant(value), spread, figures)
+    else:
+        value = median(row.rounds) if goal.at_least is not None or goal.judges_median else max(row.rounds)
+        measured = quantity(row, value) if math.isfinite(value) else "never"
+        verdict = Verdict(text + unit_suffix(row), measured, span(row.rounds))
+    sides = [source for source in (goal.source, goal.baseline) if source]
+    if failed := sum(sum(replace(source, measure=FAILED).rounds(runs)) for source in sides):
+        return replace(verdict, measured=f"{verdict.measured}, with {exact(failed)} failed", is_met=False)
+    if parameters.get("rounded") and abs(value - bound) < ROUNDING_ERROR * bound:
+        return replace(verdict, measured=f"{verdict.measured}, too close to tell from rounded figures", is_met=False)
+    return replace(verdict, is_met=value <= bound if goal.at_least is None else value >= bound)
+
+
+def goal_table(runs: Runs, only_measured: bool = False) -> str:
+    """Returns the tally and the table, or an empty string if the table would be empty."""
+    verdicts = [(goal, judge(goal, runs)) for goal in GOALS]
+    verdicts = [(goal, verdict) for goal, verdict in verdicts if verdict.is_met is not None or not only_measured]
+    if not verdicts:
+        return ""
+    words = {True: "met", False: "**missed**", None: "not measured"}
+    met, missed, unmeasured = (sum(verdict.is_met is result for _, verdict in verdicts) for result in words)
+    lines = [[goal.title, one.goal, one.measured, one.range, one.figures, words[one.is_met]] for goal, one in verdicts]
+    header = ["measure", "goal", "measured", "range", "figure / baseline", "result"]
+    tally = f"Of {len(verdicts)} goals, {met} are met, {missed} are missed, and {unmeasured} are not measured."
+    return f"{tally}\n\n{table(header, lines, right={2, 3, 4})}"

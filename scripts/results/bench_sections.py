@@ -1,0 +1,281 @@
+"""The wording of each benchmark's results: the description of its run, and its tables.
+
+Not here: rendering a table (bench_tables), the text around a block (docs/results/benchmarks.md).
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from bench_results import BASELINE, KV, REQUESTS, Run
+from bench_tables import Table, caption, exact, render
+from markdown import paragraph
+
+LOADS = {
+    "put-1": "put, 1 client",
+    "put-256": "put, 256 clients",
+    "get-1": "linearizable get, 1 client",
+    "get-256": "linearizable get, 256 clients",
+    "stale-256": "get from any replica, 256 clients",
+    "mixed-256": "90 % get, 10 % put, zipfian, 256 clients",
+    "batch-1": "batches of 100 puts, 1 client",
+    "put-1-awake": "put, 1 client, CPU sleep off",
+}
+SHORT_LOADS = {"put-256": "put", "get-256": "get", "mixed-256": "mixed", "batch-1": "batch"}
+REDIS_LOADS = {
+    "set-256": "SET, 256 clients",
+    "get-256": "GET, 256 clients",
+    "set-256-spread": "SET, 256 clients on all three nodes",
+    "set-pipelined": "SET, 64 clients, pipelines of 16",
+    "get-pipelined": "GET, 64 clients, pipelines of 16",
+    "lpush-256": "LPUSH to one key, 256 clients",
+    "hset-256": "HSET of 100,000 fields, 256 clients",
+    "zadd-256": "ZADD of 100,000 members, 256 clients",
+    "set-1": "SET, 1 client",
+    "keys": "commands",
+    "kv grpc": "kv through gRPC",
+}
+LIMITS = {
+    "fdatasync-append": "fdatasync after an append of 512 B, one file",
+    "fdatasync-preallocated": "fdatasync after a write of 512 B into preallocated space",
+    "rocksdb-64": "RocksDB, synced puts of 128 B from 64 threads of one process",
+    "rocksdb-batch": "RocksDB, puts in synced batches of 64 from one thread",
+    "echo-unary-1": "tonic, unary echo of 128 B, one at a time",
+    "echo-unary-256": "tonic, unary echo of 128 B, 256 at a time over three connections",
+    "echo-stream": "tonic, echo over one stream, 256 messages of 128 B in flight",
+}
+TRAFFIC = ["appends", "scan responses", "replication", "snapshot"]
+WRITE_COSTS = ["CPU per replica", "write amplification", "stored / values", "peak memory"]
+
+
+@dataclass(frozen=True)
+class Section:
+    """The generated block of one benchmark."""
+
+    tables: Sequence[Table]
+    # Sentences with the run's parameters in braces. A sentence whose parameter the run lacks is left out.
+    description: Sequence[str] = ()
+    # Stands after the description if the run has no failure.
+    passed: str = ""
+
+
+def clusters(baseline: str, measure: str = "keys", column: str = "CPU") -> Table:
+    return Table([measure], [column], systems=(), baseline=baseline, titles=SHORT_LOADS, system_header="cluster")
+
+
+def puts(*systems: str) -> Table:
+    """The latency of puts without and with background work. The first system is the baseline."""
+    return Table(["p50", "p99"], systems=systems, baseline=systems[0], system_header="while")
+
+
+def large_data(measures: Sequence[str], loads: str = "", columns: Sequence[str] = ()) -> Table:
+    return Table(measures, columns, baseline=BASELINE, loads=loads, load_header="phase")
+
+
+BESIDE_BASELINE = [Table(baseline=BASELINE)]
+
+SECTIONS = {
+    "etcd": Section([Table(["keys"], ["p50", "p99", "CPU", "client CPU"], baseline="etcd", titles=LOADS)]),
+    "shards": Section([clusters("3 nodes, 1 shard")]),
+    "light": Section([clusters("3 nodes, 1 shard", "CPU", "p99")], ["The load is {rate} gets per second."]),
+    "nodes": Section([clusters("3 nodes, 18 shards")]),
+    "security": Section([clusters("insecure")]),
+    "redis": Section(
+        [
+            Table(["keys"], ["p99", "CPU"], baseline="redis", titles=REDIS_LOADS),
+            *(
+                Table(["keys"], baseline=baseline, needs_baseline=True, titles=REDIS_LOADS)
+                for baseline in ["redis+2", "kvrocks", "kv grpc"]
+            ),
+        ]
+    ),
+    "transactions": Section(
+        [
+            Table(
+                [REQUESTS],
+                ["p50", "p99", "attempts per commit"],
+                systems=(),
+                baseline="put of one key",
+                load_header="clients",
+                system_header="load",
+                titles={REQUESTS: "commits"},
+            )
+        ]
+    ),
+    "failover": Section([Table()]),
+    "splits": Section(
+        [puts("before the split", "the key moves", "the key stays"), Table()],
+        ["16 paced clients write during {splits} splits."],
+    ),
+    "backups": Section(
+        [puts("alone", "backing up", "archiving"), Table()], ["16 paced clients write to {keys} keys in one shard."]
+    ),
+    "expiry": Section(
+        [puts("alone", "keys expire"), Table()], ["16 clients write while {keys} other keys expire within a minute."]
+    ),
+    "watches": Section(
+        [Table(baseline="etcd")],
+        ["64 paced clients write to three shards while {watches} watches are open, of which {stalled} are never read."],
+    ),
+    "memory": Section([Table()]),
+    "idle": Section([Table()], ["Each of three nodes has a replica of {shards} idle shards."]),
+    "dev": Section([Table(baseline=BASELINE, titles={KV: "`--dev`", BASELINE: "one node on disk"})]),
+    "connections": Section(
+        [
+            Table(
+                ["memory per connection"],
+                ["idle CPU per node", "get p50", "get p99"],
+                systems=(),
+                load_header="clients",
+                system_header="connections",
+            )
+        ]
+    ),
+    "reconnects": Section(
+        [
+            Table(["time"], ["connections", "failed attempts", "elections"], load_header="clients"),
+            Table(
+                ["get p99"],
+                ["get p50", "slowest get"],
+                systems=["during"],
+                baseline="before",
+                load_header="clients",
+            ),
+        ]
+    ),
+    "overload": Section(
+        [
+            Table(
+                ["completed"],
+                ["worst 5 s", "best 5 s", "target", "offered", "failures", "p50", "p99"],
+                loads="phase",
+            )
+        ],
+        ["With {cores} cores per node, the capacity was {capacity} puts of {value_bytes} bytes per second."],
+    ),
+    "capacity": Section([Table(["CPU"], ["up to", "served"], systems=["expected"], baseline="measured")]),
+    "compression": Section(
+        [
+            Table(
+                ["writes"],
+                TRAFFIC,
+                (),
+                "off",
+                load_header="values",
+                system_header="mode",
+                titles={"writes": "keys written"},
+            ),
+            Table(
+                [f"{TRAFFIC[0]} CPU"],
+                [f"{kind} CPU" for kind in TRAFFIC[1:]],
+                systems=(),
+                baseline="off",
+                load_header="values",
+                system_header="mode",
+            ),
+        ]
+    ),
+    "on-disk": Section(
+        [
+            Table(
+                [REQUESTS],
+                ["keys", "p50", "p99", "CPU"],
+                baseline="cached",
+                loads="^(get|scan|put)$",
+                titles={KV: "on disk"},
+            ),
+            Table(
+                ["time", "rate", "CPU", "write amplification", "stored", "peak memory"], loads="^(?!(get|scan|put)$)"
+            ),
+        ],
+        [
+            "Three nodes with a memory budget of {budget_mib} MiB each hold {data_mib} MiB of values.",
+            "The cached baseline holds {cached_mib} MiB.",
+        ],
+    ),
+    "large-data": Section(
+        [
+            large_data(["rate"], "load|overwrite|backup|restore|replacing", WRITE_COSTS),
+            large_data(["CPU if cached", "CPU from disk", "stored / peers"]),
+            large_data(["time"], "deleting|first key"),
+            Table(["CPU per replica"], ["write amplification"], baseline="kvrocks", needs_baseline=True),
+        ],
+        [
+            "There are {small_keys} small values of 1 KiB of text, {small_mib} MiB in all.",
+            "There are {large_keys} large values of 32 KiB of base64, {large_mib} MiB in all.",
+            "The larger load has {larger_mib} MiB.",
+        ],
+    ),
+    "large": Section(
+        [
+            Table(["time"], ["rate", "CPU", "peak memory", "stored", "shards"], load_header="phase"),
+            Table(
+                ["p99"],
+                ["p50", "max", "worst p99 of 10 s", "count", "failed"],
+                systems=["get", "put", "scan"],
+                load_header="mixed load during",
+                system_header="request",
+            ),
+            Table(["stopping a node", "starting a node and catching up"]),
+        ],
+        ["Three nodes with a memory budget of {budget_mib} MiB each hold {data_mib} MiB of values in {keys} keys."],
+        "**Passed:** no request failed, every key had its expected value, all replicas were equal, and memory stayed "
+        "within the budget.",
+    ),
+    "etcd-requests": Section(BESIDE_BASELINE, ["{clients} clients use {objects} objects of 2 KiB."]),
+    "etcd-list": Section(
+        BESIDE_BASELINE,
+        ["{objects} objects of 4 KiB are listed in pages of 500, without and with {rate} puts per second to them."],
+    ),
+    "etcd-events": Section(
+        BESIDE_BASELINE,
+        [
+            "There are {watches} watches, and values have 2 KiB.",
+            "Either each watch has its own prefix, at {rate} puts per second in all, or all share one prefix, at "
+            "{shared_rate} puts per second.",
+        ],
+    ),
+    "etcd-large": Section(
+        BESIDE_BASELINE,
+        [
+            "The store has {gib} GiB in {objects} objects of 4 KiB, on three replicas with a `memory_budget` of "
+            "{budget_mib} MiB each.",
+            "Of each value, {random_percent} % is random and the rest is zeros.",
+            "The rounds have {rate} puts per second.",
+        ],
+    ),
+    "etcd-hour": Section(
+        BESIDE_BASELINE,
+        [
+            "For {minutes} minutes, {objects} objects of 2 KiB get {rate} updates per second, with a Compact every "
+            "{period_minutes} minutes.",
+            "kv's retention is two periods. The ranges are over the periods of this one run.",
+        ],
+    ),
+    "etcd-stores": Section(
+        [Table(baseline=BASELINE, titles={KV: "during", BASELINE: "before"})],
+        [
+            "{stores} stores have {objects} objects of 2 KiB each, on three nodes with a `memory_budget` of "
+            "{budget_mib} MiB.",
+            "The quiet store gets {quiet_rate} puts per second.",
+            "Each of {busy_stores} busy stores gets either {busy_rate} updates per second, or as many as "
+            "{busy_clients} clients can send.",
+        ],
+    ),
+    "limits": Section([Table(["operations"], ["p50", "p99"], systems=["machine"], titles=LIMITS)]),
+}
+
+
+def section(run: Run, names_build: bool) -> str:
+    """Returns the description, tables and caption of a run. A benchmark without a section shows all its rows."""
+    wording = SECTIONS.get(run.benchmark, Section([Table(systems=())]))
+    sizes = {name: exact(value) for name, value in run.parameters.items()}
+    sentences = []
+    for sentence in wording.description:
+        try:
+            sentences.append(sentence.format_map(sizes))
+        except KeyError:
+            continue
+    sentences += ["" if run.failures else wording.passed, run.remark]
+    description = paragraph(" ".join(filter(None, sentences)))
+    parts = [description, *(render(run, table) for table in wording.tables), caption(run, names_build)]
+    return "\n\n".join(filter(None, parts))

@@ -1,0 +1,109 @@
+"""The texts that span several benchmarks: the README's headline, and the build that most results share."""
+
+from collections import Counter
+from dataclasses import replace
+from statistics import mean, median
+
+from bench_models import size
+from bench_results import BASELINE, FAILED, REQUESTS, Machine, Run, Runs, Source
+from bench_tables import describe_machine, exact, number, quantity, ratio, unique
+from markdown import paragraph, significant, table
+
+RESULTS = "docs/results/benchmarks.md"
+
+# Each row's title and figure, its baseline's system, and that system's title if the run does not name it.
+HEADLINE = [
+    ("Durable puts", Source("etcd", "put-256", REQUESTS), "etcd", ""),
+    ("Linearizable gets", Source("etcd", "get-256", REQUESTS), "etcd", ""),
+    ("Median latency of a put, 1 client", Source("etcd", "put-1", "p50"), "etcd", ""),
+    ("Kubernetes updates, etcd API, {clients} clients", Source("etcd-requests", "update", "throughput"), BASELINE, ""),
+    ("Redis SET", Source("redis", "set-256", REQUESTS), "redis", ""),
+    ("Redis ZADD", Source("redis", "zadd-256", REQUESTS), "redis", ""),
+    ("Puts on 256 shards", Source("shards", "put-256", REQUESTS, "3 nodes, 256 shards"), "3 nodes, 1 shard", "1 shard"),
+    (
+        "Contended transactions, 8 shards, 64 clients",
+        Source("transactions", "64", REQUESTS, "payment between two of ten accounts"),
+        "put of one key",
+        "plain puts",
+    ),
+]
+
+
+def _identity(machine: Machine) -> tuple[str, str, int, str]:
+    return machine.binary_sha256, machine.cpu, machine.cores, machine.file_system
+
+
+def main_runs(runs: Runs) -> list[Run]:
+    """The runs of the binary and kind of machine that most runs share."""
+    counts = Counter(_identity(run.machine) for run in runs.values() if run.machine.binary_sha256)
+    return [run for identity, _ in counts.most_common(1) for run in runs.values() if _identity(run.machine) == identity]
+
+
+def build(runs: Runs) -> str | None:
+    """Describes the main build, its machine and the machine's conditions."""
+    shared = main_runs(runs)
+    if not shared:
+        return None
+    machine = shared[0].machine
+    conditions = [run.conditions for run in shared if run.conditions]
+    steal = max((one.steal_percent for one in conditions), default=0)
+    others = max((one.others_percent for one in conditions), default=0)
+    text = (
+        f"Unless a caption names another build, the figures come from one {describe_machine(machine)}, with "
+        f"{exact(machine.memory_gib)} GiB of memory, Linux {machine.kernel} and {machine.file_system} "
+        f"({', '.join(sorted({run.date[:10] for run in shared}))}). The SHA-256 of kv-node begins with "
+        f"`{machine.binary_sha256[:16]}`. In the worst benchmark, steal time took {number(steal, 2)} % of the CPUs and "
+        f"other processes {number(others, 2)} %."
+    )
+    series = [row.rounds for run in shared for row in run.rows if row.measure == REQUESTS and median(row.rounds)]
+    if deviations := [mean(abs(one / median(rounds) - 1) for one in rounds) for rounds in series]:
+        text += f" A round typically deviated from its median by {100 * median(deviations):.0f} %."
+    if (tolerance := max(run.tolerance for run in shared)) > 1:
+        limits = "[limits for disturbances](../internals/benchmarking.md#disturbed-runs)"
+        text += f" The {limits} were multiplied by {exact(tolerance)}."
+    return paragraph(text)
+
+
+def headline(runs: Runs) -> str | None:
+    """The README's table, its conditions, and the largest verified size."""
+    lines, quoted = [], []
+    for title, source, system, system_title in HEADLINE:
+        row, baseline = source.row(runs), replace(source, system=system).rounds(runs)
+        if row is None or (value := ratio(row.rounds, baseline)) is None:
+            continue
+        run = runs[source.benchmark]
+        quoted.append(run)
+        label = title.format_map({name: exact(value) for name, value in run.parameters.items()})
+        against = system_title or ("one " if system == "redis" else "") + run.names.get(system, system)
+        figures = [quantity(row, median(rounds), 2) for rounds in (row.rounds, baseline)]
+        lines.append([label, figures[0], against, figures[1], significant(value, 2)])
+    if not lines:
+        return None
+    rounds = " or ".join(unique(str(run.round_count) for run in quoted))
+    cores = " or ".join(unique(str(run.machine.cores) for run in quoted))
+    builds = " They come from several builds." if len({run.machine for run in quoted}) > 1 else ""
+    conditions = (
+        f"Three nodes and the load generator share {cores} cores, and every system syncs each write. Unless a row "
+        "says otherwise, there are 256 clients, one shard, no TLS, and data that fits in memory. The "
+        f"[figures]({RESULTS}) are medians of {rounds} rounds and can vary twofold, so compare them only within a "
+        f"row.{builds}"
+    )
+    if any(sum(run.figures(FAILED)) for run in quoted):
+        conditions += " **Some operations failed.**"
+    pipelining = (
+        "**The large lead over etcd comes from pipelining:** the 256 clients share one client object, which packs "
+        f"their requests into shared messages. [Separate clients]({RESULTS}#separate-clients) get two to three times "
+        "etcd's requests per CPU second."
+    )
+    parts = [table(["", "kv", "baseline", "its figure", "ratio"], lines, right={1, 3, 4}), paragraph(conditions)]
+    return "\n\n".join([*parts, paragraph(" ".join(filter(None, [pipelining, _largest_size(runs)])))])
+
+
+def _largest_size(runs: Runs) -> str:
+    if "large" not in runs:
+        return ""
+    run, link = runs["large"], f"{RESULTS}#the-largest-run"
+    data, budget = (size(run.parameters[name]) for name in ["data_mib", "budget_mib"])
+    if run.failures:
+        return f"The [largest run]({link}), with {data}, **failed** its checks."
+    return f"The [largest verified size]({link}) is {data}, on three nodes with a memory budget of {budget} each."

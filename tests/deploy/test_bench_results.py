@@ -1,0 +1,264 @@
+"""The renderer of benchmark results (scripts/results/bench.py), and the committed pages that it writes."""
+
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+import unittest
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "scripts/results"))
+
+import bench
+import bench_charts
+import bench_models
+from bench_derived import WHOLE_RUN, with_derived_rows
+from bench_goals import GOALS, Goal, Verdict, goal_table, judge, versus
+from bench_results import Conditions, Machine, Row, Run, Runs, Source
+from bench_sections import SECTIONS, section
+from bench_summary import HEADLINE, build, headline
+from bench_tables import Table, caption, number, render
+from markdown import replace_block, significant
+
+ROOT = Path(__file__).resolve().parents[2]
+DOCS = ROOT / "docs"
+
+
+def saved() -> Runs:
+    return bench.load(json.loads((DOCS / bench.RESULTS).read_bytes()))
+
+
+def row(system: str, *rounds: float, load: str = "put", measure: str = "keys", unit: str = "/s") -> Row:
+    return Row(load, measure, unit, system, rounds)
+
+
+def without(run: Run, load: str) -> Run:
+    return replace(run, rows=[one for one in run.rows if one.load != load])
+
+
+class Pages(unittest.TestCase):
+    """The saved results, and the command."""
+
+    def test_the_committed_pages_and_charts_match_the_saved_results(self) -> None:
+        for path, content in bench.files(saved(), lambda path: (DOCS / path).read_text()).items():
+            self.assertEqual((DOCS / path).read_text(), content, f"{path}: run scripts/bench --render")
+
+    def test_every_table_goal_and_headline_finds_its_rows_in_the_saved_results(self) -> None:
+        runs = saved()
+        for name, run in runs.items():
+            for table in SECTIONS[name].tables:
+                self.assertTrue(render(run, table), f"{name}: {table}")
+        for goal in GOALS:
+            self.assertEqual(judge(goal, runs).is_met is None, goal.source.benchmark not in runs, goal.title)
+        self.assertEqual((headline(runs) or "").count("\n| "), len(HEADLINE))
+
+    def test_only_the_named_block_is_replaced(self) -> None:
+        page = "a\n<!-- x: written by b -->\nold\n<!-- /x -->\n<!-- y -->\nkept\n<!-- /y -->\n"
+        self.assertEqual(replace_block(page, "x", r"new\1"), page.replace("old", r"new\1"))
+        for broken in ["no markers", page + page]:
+            self.assertRaises(ValueError, replace_block, broken, "x", "")
+
+    def test_a_missing_marker_or_malformed_results_change_no_file(self) -> None:
+        for path, old, new, reason in [
+            ("results/benchmarks.md", "<!-- /redis -->", "", "results/benchmarks.md: expected one block"),
+            (bench.RESULTS, '"unit"', '"units"', "do not have the format"),
+            (bench.RESULTS, "[", "", "cannot render"),
+        ]:
+            with tempfile.TemporaryDirectory(prefix="kv-test-") as directory:
+                docs, readme = Path(directory, "docs"), Path(directory, "README.md")
+                shutil.copytree(DOCS, docs)
+                stale = replace_block((ROOT / "README.md").read_text(), "headline", "stale")
+                readme.write_text(stale)
+                (docs / path).write_text((docs / path).read_text().replace(old, new, 1))
+                command = [sys.executable, "-B", bench.__file__, "--render", "--publish", str(docs)]
+                done = subprocess.run(command, capture_output=True, text=True, check=False)
+                self.assertEqual((done.returncode, readme.read_text()), (1, stale))
+                self.assertIn(reason, done.stderr)
+
+    def test_without_results_every_block_says_so(self) -> None:
+        pages = bench.files({}, lambda path: (DOCS / path).read_text())
+        self.assertEqual(pages["results/benchmarks.md"].count("-->\nNot measured.\n"), len(SECTIONS) + 4)
+
+    def test_the_chart_has_a_bar_for_each_system_of_each_load(self) -> None:
+        svg = bench_charts.throughput(Run("etcd", [row("kv", 90_000), row("etcd", 10_000)]))
+        self.assertEqual([svg.count(f'class="{system}"') for system in ["kv", "etcd"]], [2, 2], "one is the legend")
+        self.assertIn("90,000 (9.0 x)", svg)
+
+
+class Tables(unittest.TestCase):
+    """Rounding, layout and captions."""
+
+    def test_figures_have_three_significant_digits(self) -> None:
+        figures = [number(value) for value in [35_590, 999.7, 0.04561, 12, 0.44, 0, -2.5]]
+        self.assertEqual(figures, ["35,600", "1,000", "0.0456", "12", "0.44", "0", "-2.5"])
+        self.assertEqual(significant(0.5, 2), "0.50")
+
+    def test_one_system_stands_beside_its_baseline(self) -> None:
+        latencies = [row("kv", 5, measure="p99", unit="ms"), row("etcd", 7, measure="p99", unit="ms")]
+        run = Run("", [row("kv", 9000, 12.34, 2000), row("etcd", 1000), *latencies], names={"etcd": "etcd 3"})
+        self.assertEqual(
+            render(run, Table(["keys"], ["p99"], baseline="etcd")).splitlines()[::2],
+            [
+                "| load | kv: keys/s | range | etcd 3 | ratio | p99, ms |",
+                "| put | 2,000 | 12.3 to 9,000 | 1,000 | 2.0 | 5 / 7 |",
+            ],
+        )
+
+    def test_several_systems_stand_below_their_baseline(self) -> None:
+        text = render(Run("", [row("one", 60_000), row("eight", 45_000)]), Table(["keys"], systems=(), baseline="one"))
+        self.assertEqual(text.splitlines()[2:], ["| put | one | 60,000 | 1.0 |", "| put | eight | 45,000 | 0.75 |"])
+
+    def test_a_missing_baseline_has_no_columns(self) -> None:
+        run, table = Run("", [row("kv", 3)]), Table(["keys"], baseline="etcd")
+        self.assertEqual(render(run, table), "| load | keys/s |\n|---|--:|\n| put | 3 |")
+        self.assertEqual(render(run, replace(table, needs_baseline=True)), "")
+
+    def test_the_terminal_gets_aligned_columns(self) -> None:
+        self.assertEqual(bench.for_terminal("a\n| b | c |\n|---|--:|\n| long | 100 |"), "a\nb       c\nlong  100")
+
+    def test_a_caption_states_rounds_flushes_and_failures(self) -> None:
+        rows = [row("kv", 3, 0, 0.5, measure="flushed"), row("etcd", 7, measure="failed")]
+        run = Run("x", rows, round_count=3, round_seconds=1.5, baseline_failures=["restore: `kvctl`\ntimed out"])
+        text = caption(run, names_build=False).replace("\n", " ")
+        for part in [
+            "3 rounds of 1.5 s",
+            "in 2 of kv's 3 write",
+            "7 operations failed",
+            "`restore: 'kvctl' timed out`",
+        ]:
+            self.assertIn(part, text)
+
+    def test_a_caption_names_its_build_unless_the_top_of_the_page_does(self) -> None:
+        def run(name: str, commit: str) -> Run:
+            machine = Machine(commit=commit, binary_sha256=commit)
+            return Run(name, machine=machine, conditions=Conditions(13, 44, 1), tolerance=5)
+
+        runs = {one.benchmark: one for one in [run("dev", "bbb"), run("redis", "aaa"), run("shards", "aaa")]}
+        blocks = bench.blocks(runs)["results/benchmarks.md"]
+        self.assertRegex(build(runs) or "", r"(?s)`aaa`.*multiplied\sby\s5")
+        self.assertEqual(blocks["redis"], "Measured by `redis`: one run.")
+        self.assertRegex(blocks["dev"] or "", r"(?s)`bbb`.*processes\s44")
+
+    def test_a_failure_of_the_largest_run_replaces_its_claims(self) -> None:
+        runs = saved()
+        self.assertIn("**Passed:**", section(runs["large"], True))
+        failed = replace(runs["large"], failures=["backup: no space"])
+        self.assertIn("**Failed:** `backup: no space`", section(failed, True))
+        self.assertNotIn("Passed", section(failed, True))
+        self.assertRegex(headline({**runs, "large": failed}) or "", r"\*\*failed\*\*")
+        self.assertNotIn("verified", headline({**runs, "large": failed}) or "")
+        self.assertEqual(with_derived_rows(failed).rounds(WHOLE_RUN, "failed checks"), [1])
+
+
+class Goals(unittest.TestCase):
+    """Verdicts."""
+
+    SOURCE = Source("b", "put", "keys")
+
+    def verdict(self, goal: Goal, *rows: Row, **parameters: float) -> Verdict:
+        return judge(goal, {"b": Run("b", rows, parameters=parameters)})
+
+    def test_a_ratio_compares_medians_and_needs_both_sides(self) -> None:
+        goal = versus("", self.SOURCE, "etcd", at_least=8)
+        verdict = self.verdict(goal, row("kv", 8000, 8000, 90_000), row("etcd", 1000, 1, 1000))
+        self.assertEqual(verdict, Verdict("at least 8", "8.00", "8 to 8,000", "8,000 / 1,000/s", True))
+        self.assertIs(self.verdict(goal, row("kv", 7999), row("etcd", 1000)).is_met, False)
+        self.assertIsNone(self.verdict(goal, row("kv", 8000)).is_met)
+        self.assertIsNone(self.verdict(goal, row("etcd", 1)).is_met)
+
+    def test_one_round_above_a_limit_misses_its_goal(self) -> None:
+        goal, rounds = Goal("", self.SOURCE, at_most=2), row("kv", 1, 3, 1.5)
+        self.assertIs(self.verdict(goal, rounds).is_met, False)
+        self.assertIs(self.verdict(replace(goal, judges_median=True), rounds).is_met, True)
+        self.assertIs(self.verdict(replace(goal, at_most="budget"), rounds, budget=3).is_met, True)
+        self.assertIsNone(self.verdict(replace(goal, needs=("size", 10)), rounds, size=9).is_met)
+
+    def test_a_failed_operation_on_either_side_misses_the_goal(self) -> None:
+        goal = versus("", self.SOURCE, "etcd", at_least=1)
+        for system in ["kv", "etcd"]:
+            verdict = self.verdict(goal, row("kv", 9), row("etcd", 1), row(system, 0, 1, measure="failed"))
+            self.assertEqual((verdict.measured, verdict.is_met), ("9.00, with 1 failed", False))
+
+    def test_rounded_figures_cannot_meet_a_goal_narrowly(self) -> None:
+        goal, rows = versus("", self.SOURCE, "etcd", at_most=0.5), [row("kv", 255), row("etcd", 511)]
+        self.assertEqual([self.verdict(goal, *rows, rounded=flag).is_met for flag in [0, 1]], [True, False])
+
+    def test_the_goals_are_counted_above_their_table(self) -> None:
+        runs = {"memory": Run("memory", [row("kv", 40, load="no data", measure="memory")])}
+        self.assertIn(f"1 are met, 0 are missed, and {len(GOALS) - 1} are not measured", goal_table(runs))
+        self.assertEqual(goal_table(runs, only_measured=True).count("\n| "), 2)
+
+
+def overload(completed: Sequence[float], slow_seconds: int = 0, failures_at: int = -1, capacity: float = 100) -> Run:
+    """Has these completions per window at a target of 10. After the drop, puts are slow for `slow_seconds`."""
+    rows = []
+    for phase, (target, offered, done) in enumerate(
+        [(0.5, 50, [50.0] * 5), (10, 1000, [rate for rate in completed for _ in range(5)]), (0.5, 50, [50.0] * 12)]
+    ):
+        seconds = range(len(done))
+        measures: dict[str, Sequence[float]] = {
+            "target": [target],
+            "p99": [10],
+            "offered in each second": [offered] * len(done),
+            "completed in each second": done,
+            "failures in each second": [phase == 2 and second == failures_at for second in seconds],
+            "p99 in each second": [21 if phase == 2 and second < slow_seconds else 10 for second in seconds],
+        }
+        rows += [row("kv", *rounds, load=f"phase {phase}", measure=name) for name, rounds in measures.items()]
+    return with_derived_rows(Run("overload", rows, parameters={"capacity": capacity}))
+
+
+class Overload(unittest.TestCase):
+    """The figures that follow from the seconds of the overload benchmark."""
+
+    def test_throughput_is_compared_with_the_peak_before_it(self) -> None:
+        shares = [overload(rates).rounds(WHOLE_RUN, "share of the peak") for rates in [[50, 100, 80], [0, 0, 0]]]
+        self.assertEqual(shares, [[0.8], [0]])
+        self.assertNotIn("**missed**", goal_table({"overload": overload([50, 100, 80], 5)}))
+        self.assertIn("| 0.79 | | | **missed** |", goal_table({"overload": overload([100, 79, 100])}))
+
+    def test_recovery_needs_a_whole_window_without_slow_or_failed_puts(self) -> None:
+        self.assertIn("| 6 s | | | **missed** |", goal_table({"overload": overload([100], 6)}))
+        self.assertIn("| never | | | **missed** |", goal_table({"overload": overload([100], 8)}))
+        self.assertEqual(overload([100], failures_at=3).rounds(WHOLE_RUN, "recovery"), [4])
+
+    def test_a_generator_that_falls_behind_misses_a_goal(self) -> None:
+        self.assertIn("| 0.909 | | | **missed** |", goal_table({"overload": overload([100], capacity=110)}))
+
+
+class Models(unittest.TestCase):
+    """The sizing models."""
+
+    @staticmethod
+    def bulk(name: str, mib: float, cpu_seconds: float, rate: float) -> Run:
+        rows = [row("kv", cpu_seconds, load=load, measure="CPU") for load in ["load", "remaining compactions"]]
+        rows += [row("kv", rate, load="replacing a node", measure="rate"), row("kv", 100, load="get", measure="CPU")]
+        return Run(name, rows, parameters={"data_mib": mib})
+
+    @staticmethod
+    def costs(name: str, put_us: dict[str, float]) -> Run:
+        rows = [row(system, cost, load="put-256", measure="CPU") for system, cost in put_us.items()]
+        return Run(name, rows + [row(system, 10, load="get-256", measure="CPU") for system in put_us])
+
+    def test_throughput_follows_from_the_measured_costs(self) -> None:
+        shards = self.costs("shards", {"3 nodes, 8 shards": 20, "3 nodes, 256 shards": 70})
+        runs = {"shards": shards, "on-disk": self.bulk("on-disk", 1000, 50, 100)}
+        self.assertIsNone(bench_models.throughput(runs), "an input is missing")
+        runs["nodes"] = self.costs("nodes", {"3 nodes, 18 shards": 30, "9 nodes, 18 shards": 60})
+        text = bench_models.throughput(runs) or ""
+        self.assertIn("| 3 nodes of 4 cores | computed | 300,000 | 86,000 | 600,000 | 60,000 | 120 |", text)
+        self.assertIn("| 9 nodes of 8 cores | computed | 900,000 | 260,000 | 3,600,000 |", text)
+
+    def test_the_largest_run_provides_the_bulk_costs_unless_its_replacement_failed(self) -> None:
+        large, on_disk = self.bulk("large", 8000, 100, 200), self.bulk("on-disk", 1000, 50, 100)
+        for run, expected in [(large, (25_000, 200)), (without(large, "replacing a node"), (50_000, 100))]:
+            costs = bench_models.bulk_costs({"large": run, "on-disk": on_disk})
+            self.assertEqual(costs and (costs.load_us_per_mib, costs.replace_mib_per_second), expected)
+
+    def test_repair_is_shared_by_the_other_nodes(self) -> None:
+        text = bench_models.storage({"on-disk": self.bulk("on-disk", 1000, 50, 100)}) or ""
+        self.assertIn("| 1 TB on 3 nodes | computed | 1 | 2.6 | 2.6 | 8.3 |", text)
+        self.assertIn("| 50 TB on 100 nodes | computed | 1.5 | 4 | 0.13 | 12 |", text)
