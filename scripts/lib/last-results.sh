@@ -1,46 +1,27 @@
 # shellcheck shell=bash
 # Reads the last results of the long tier. Sourced by suites.sh.
 
+# shellcheck disable=SC2034
+PROOF_PARTS=(cluster storms disks pressure failpoints simulation outside servers mutants fuzz coverage leaks soak)
 PENDING_RESULTS="$CARGO_TARGET_DIR/proof"
 
-# result_file PART: the part's latest result, which may not be published yet.
-result_file() {
-    if [[ -f "$PENDING_RESULTS/$1.json" ]]; then say "$PENDING_RESULTS/$1.json"; else say "$ROOT/tests/proof/$1.json"; fi
+# Whether `proof_results` can run. It needs no packages.
+can_read_results() {
+    python3 -S -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
 }
 
-# commit_age COMMIT: prints the days since it was made, and how many later commits changed the code. Prints nothing if the
-# clone lacks the commit.
-commit_age() {
-    local commit="${1%-dirty}" made
-    made="$(git log -1 --format=%cs "$commit" -- 2>/dev/null)" || return 0
-    say "$((($(date -ud "$(date +%F)" +%s) - $(date -ud "$made" +%s)) / 86400))" \
-        "$(git rev-list --count --no-merges "$commit..HEAD" -- "${CODE_FILES[@]}")"
+# proof_results COMMAND ARGUMENT...: reads or writes the records of the long tier (docs/testing/results.md).
+proof_results() {
+    python3 -B -S "$ROOT/scripts/results/proof.py" "$ROOT" "$PENDING_RESULTS" "$@"
 }
 
-# Prints the last result of each part of the long tier, with its commit and age.
+# Prints the last result of each part of the long tier, with its oldest commit and that commit's age.
 report_long_tier() {
-    local part file commit days changes older
     note
-    note "Last results of the long tier (scripts/proof PART), for information:"
-    for part in "${PROOF_PARTS[@]}"; do
-        file="$(result_file "$part")"
-        if [[ ! -f "$file" ]]; then
-            printf '  %-12s no result\n' "$part"
-            continue
-        fi
-        commit="$(json_text commit "$file")"
-        read -r days changes <<<"$(commit_age "$commit")"
-        older="$(json_text older_steps "$file" | wc -w)"
-        printf '  %-12s %-10s on %s at %s' "$part" "$(json_text result "$file")" "$(json_text date "$file")" "$commit"
-        [[ -z "$days" ]] || printf '; age in days: %d, in commits: %d' "$days" "$changes"
-        ((older == 0)) || printf '; stages on older commits: %d' "$older"
-        printf '\n'
-    done >&2
+    if can_read_results; then
+        note "Last results of the long tier (scripts/proof PART), for information:"
+        proof_results status "${CODE_FILES[@]}" >&2
+    else
+        note "Listing the last results of the long tier needs Python 3.11. They are also in docs/results/tests.md."
+    fi
 }
-
-# json_text FIELD FILE, of the one-line files that scripts/proof writes.
-json_text() {
-    sed -n "s/.*\"$1\":\"\([^\"]*\)\".*/\1/p" "$2"
-}
-
-PROOF_PARTS=(cluster storms disks pressure failpoints simulation outside servers mutants fuzz coverage leaks soak)

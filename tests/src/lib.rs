@@ -5,7 +5,6 @@
 //! Not here: the tests themselves (`tests/tests`); the recorder and the workloads that the simulation shares
 //! (kv-workloads).
 
-pub mod report;
 pub mod soak;
 pub mod nemesis;
 pub mod load;

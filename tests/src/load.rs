@@ -30,6 +30,7 @@ use kv_workloads::recorder::Recorder;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
+use crate::campaign::Violations;
 use crate::clients::caller::Caller;
 use crate::load::stalls::Stalls;
 use crate::wait;
@@ -168,7 +169,10 @@ impl Stopped {
         read_all(&caller, &self.recorder, |_| true).await?;
         let verdict = verdict::judge(&self.recorder.take());
         println!("{verdict}");
-        ensure!(verdict.violations.is_empty(), "the checkers found violations:\n{verdict}");
+        let count = verdict.violations.len();
+        if count > 0 {
+            return Err(anyhow::Error::msg(Violations { count, verdict: verdict.to_string() }));
+        }
         ensure!(figures.acknowledged > 0, "nothing was acknowledged: {:?}", figures.reasons);
         Ok(figures)
     }

@@ -2,7 +2,7 @@
 //!
 //! Invariants: [`record`] writes nothing unless the directory is set, so a test behaves the same in both tiers.
 //!
-//! Not here: generating the page (report).
+//! Not here: generating the page (`scripts/results`).
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -14,14 +14,15 @@ use serde_json::Value;
 /// The environment variable that names the directory. `scripts/proof` sets it.
 const DIRECTORY_VARIABLE: &str = "KV_PROOF_RUNS";
 
-/// Appends a run of this kind to `KIND.jsonl`. docs/testing/README.md describes its fields.
+/// Appends a run of this kind to `KIND.jsonl`. docs/testing/results.md describes its fields.
 pub fn record(kind: &str, mut run: Value) -> Result<()> {
     let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) else { return Ok(()) };
     run.as_object_mut().context("a run is an object")?.insert("kind".to_owned(), kind.into());
     let path = PathBuf::from(directory).join(format!("{kind}.jsonl"));
     let file = OpenOptions::new().create(true).append(true).open(&path);
     let mut file = file.with_context(|| format!("opening {}", path.display()))?;
-    Ok(writeln!(file, "{run}")?)
+    // One write, so that the lines of tests that run side by side do not mix.
+    Ok(file.write_all(format!("{run}\n").as_bytes())?)
 }
 
 /// Atomically replaces a file with these runs, for a program that updates its figures while it runs.

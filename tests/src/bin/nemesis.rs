@@ -1,4 +1,4 @@
-//! Runs a storm from a seed or a schedule file, prints schedules, and writes the report of the long tier.
+//! Runs a storm from a seed or a schedule file, and prints schedules.
 //!
 //! Not here: the storm itself (kv-tests, nemesis).
 
@@ -11,7 +11,6 @@ use clap::{Parser, Subcommand};
 use kv_tests::load::mixed::MixedLoad;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::variant::Variant;
-use kv_tests::report;
 
 #[derive(Parser)]
 #[command(about = "Injects faults into a cluster under load and checks the clients' history")]
@@ -58,11 +57,6 @@ enum Command {
         #[arg(long, default_value_t = 4)]
         nodes: usize,
     },
-    /// Writes docs/results/tests.md and the README's summary from the results of the long tier.
-    Report {
-        /// The directory with each part's `PART.json` and `PART.jsonl`: tests/proof.
-        directory: PathBuf,
-    },
 }
 
 fn length(minutes: f64) -> Result<Duration> {
@@ -86,6 +80,5 @@ async fn main() -> Result<()> {
             print!("{}", Schedule::random(seed, nodes, length(minutes)?));
             Ok(())
         }
-        Command::Report { directory } => report::write(&directory, &directory.join("../..")),
     }
 }

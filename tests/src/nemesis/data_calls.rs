@@ -123,6 +123,7 @@ pub async fn run(
         campaign.judged_by("counter", answered(&increments));
         campaign.judged_by("range", load.range_calls.load(Ordering::Relaxed));
         let violations = counter::judge(&increments);
+        campaign.count_violations(violations.len());
         ensure!(violations.is_empty(), "the counter of {}: {violations:?}", load.name);
     }
     for language in languages {

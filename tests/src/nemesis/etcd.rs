@@ -74,6 +74,7 @@ pub async fn run(schedule: Schedule) -> Result<()> {
     let (judgement, ()) = tokio::try_join!(workload, faults_and_moves)?;
 
     campaign.describe(json!({"operations": judgement.operations, "judged": judgement.checkers, "moves": moves}));
+    campaign.count_violations(judgement.violations.len());
     ensure!(judgement.violations.is_empty(), "the checker found violations:\n{}", judgement.violations.join("\n"));
     let operations_min = choose(100, 1000);
     ensure!(judgement.operations >= operations_min, "only {} responses were checked", judgement.operations);

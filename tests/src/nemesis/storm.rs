@@ -197,17 +197,14 @@ impl Storm {
             + self.workloads.values().map(|judgement| judgement.violations.len()).sum::<usize>()
     }
 
-    /// Prints and records the figures. Fails on a violation, if the cluster recovered too slowly, or if a checker or a
-    /// workload had nothing to judge.
+    /// Prints and records the figures. Fails on a violation, or if a checker or a workload had nothing to judge. If the
+    /// cluster recovered too slowly, [`Campaign::finish`] fails.
     pub fn conclude(&self, campaign: &mut Campaign) -> Result<()> {
         println!("{self}");
         campaign.describe(self.summary());
+        campaign.count_violations(self.violations());
         ensure!(self.violations() == 0, "the checkers found violations:\n{self}");
-        ensure!(
-            self.served_after <= kv_tier::limit(RECOVERY_TIME_MAX),
-            "the cluster served only after {:?}\n{self}",
-            self.served_after
-        );
+        campaign.check_time("the recovery from a storm", self.served_after, kv_tier::limit(RECOVERY_TIME_MAX));
         ensure!(self.faults() > 0, "no fault was possible");
         for (property, judged) in &self.verdict.judged {
             ensure!(*judged > 0, "{property} judged nothing\n{self}");
@@ -249,7 +246,6 @@ impl Storm {
             "skipped": self.skipped,
             "overlapping": self.overlapping,
             "judged": judged,
-            "violations": self.violations(),
             "undecided": undecided,
             "served_after_ms": milliseconds(self.served_after),
             "leader_kills": self.leader_kills.len(),

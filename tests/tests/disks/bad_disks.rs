@@ -242,7 +242,7 @@ async fn inject_faults(rounds: u64, is_encrypted: bool) -> Result<()> {
             campaign.fault(kind(fault));
         }
         let next = load().start(&nodes.cluster.client().await?);
-        campaign.judged(&std::mem::replace(&mut nodes.load, next).verify().await?);
+        campaign.judged(std::mem::replace(&mut nodes.load, next).verify().await)?;
     }
     let Nodes { cluster, load, .. } = nodes;
     load.stop().await?;

@@ -71,7 +71,7 @@ async fn cut_repeatedly(is_encrypted: bool) -> Result<()> {
         // Fails if a node refuses its disk.
         cluster.start_all().await.with_context(|| format!("after cut {cut}"))?;
         load.progress(100).await.with_context(|| format!("after cut {cut}"))?;
-        campaign.judged(&load.verify().await.with_context(|| format!("after cut {cut}"))?);
+        campaign.judged(load.verify().await).with_context(|| format!("after cut {cut}"))?;
     }
     cluster.finish_storm().await?;
     campaign.finish()

@@ -144,7 +144,7 @@ async fn a_keyspace_and_its_cluster_grow_and_shrink_without_a_failed_request() -
     }
     merge_all(&cluster).await?;
     load.progress(100).await?;
-    campaign.judged(&load.verify_unnoticed().await?);
+    campaign.judged(load.verify_unnoticed().await)?;
     let entries = client.keyspace("default").scan().prefix("fill/").stream();
     let mut entries = std::pin::pin!(entries);
     let mut found_values = 0;

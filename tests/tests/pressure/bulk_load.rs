@@ -109,8 +109,8 @@ async fn load_and_repair(budget_mib: u64, data: &DataSet) -> Result<()> {
     campaign.read_back(data.keys, data.verify(&client.keyspace(KEYSPACE), 0).await?);
     let stops = peaks.get("write_stops").with_context(|| format!("the nodes have no metric {STOPS}"))?;
     ensure!(*stops == 0, "RocksDB stopped a node's writes {stops} times");
-    ensure!(slowest_put <= limit(PUT_TIME_MAX), "a put to another keyspace took {slowest_put:?}");
-    ensure!(repair_delay <= limit(REPAIR_DELAY_MAX), "the wiped node received data only after {repair_delay:?}");
+    campaign.check_time("a put during a bulk load", slowest_put, limit(PUT_TIME_MAX));
+    campaign.check_time("the start of a repair during a bulk load", repair_delay, limit(REPAIR_DELAY_MAX));
     client.close().await;
     site.cluster.finish_storm().await?;
     campaign.finish()

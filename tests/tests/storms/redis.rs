@@ -19,6 +19,7 @@ use anyhow::{Result, ensure};
 use kv_checkers::objects::{Timed, UNKNOWN, answered, counter, lock, queue};
 use kv_tests::campaign::Campaign;
 use kv_tests::cluster::Cluster;
+use kv_tests::gate;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::storm;
 use kv_tests::ports::free_port;
@@ -293,6 +294,7 @@ async fn counters_lists_streams_and_locks_are_linearizable_in_a_storm() -> Resul
 }
 
 async fn run_storm(port: Port, length: Duration) -> Result<()> {
+    let _alone = gate::only_storm().await;
     let seed = kv_tier::seed();
     let schedule = Schedule::random(seed, 4, length);
     let mut campaign = storm::campaign(if port == Port::Cluster { "redis-cluster" } else { "redis" }, &schedule);
@@ -375,6 +377,7 @@ fn judge(seen: &Observations, campaign: &mut Campaign) -> Result<()> {
         wrong_sums,
         seen.violations.lock().clone(),
     ];
+    campaign.count_violations(found.iter().map(Vec::len).sum());
     ensure!(
         found.iter().all(Vec::is_empty),
         "{:#?}",

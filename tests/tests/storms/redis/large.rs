@@ -179,6 +179,7 @@ impl Client {
         println!("{object:?}: {writes} acknowledged writes, {unknown} with an unknown outcome, {reads} reads");
         campaign.judged_by("counter", writes + reads);
         let violations = [counter::judge(&history), self.seen.violations.lock().clone()].concat();
+        campaign.count_violations(violations.len());
         ensure!(violations.is_empty(), "{violations:#?}");
         ensure!(writes >= OPERATIONS_MIN, "too few writes to check");
 

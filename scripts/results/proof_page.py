@@ -1,0 +1,246 @@
+"""The page docs/results/tests.md. It depends on the records alone, so parts may run on different days and machines.
+
+A section without runs is left out. Not here: whether the figures reach the project's goals (proof_goals).
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from markdown import paragraph, significant, table
+from proof_records import PARTS, Outcome, Part, all_runs
+from proof_runs import STORMS, Run, Runs
+from proof_summary import missed_mutants, missed_times, summary, unexplained_stages, violations
+from proof_words import counted, listed, percent, seconds
+
+MIB = 1 << 20
+
+INTRODUCTION = """# Results of the long tests
+
+`scripts/proof report` generates this page from the [records](../testing/results.md) in `tests/proof`.
+[Testing](../testing/README.md#the-long-tier) describes the tests, and each [guarantee](../reference/guarantees.md)
+names the test that checks it. A *storm* injects kills, network partitions and clock jumps into a real cluster under
+load. Contributors compare these figures with [goals](../internals/benchmarking.md#goals-of-the-long-tests)."""
+
+KIND_TITLES = {
+    **{kind: f"storms {variant}" for kind, variant in STORMS.items()},
+    "disk": "disk faults",
+    "power-cut": "power cuts",
+    "pressure": "bulk operations under pressure",
+    "bulk-load": "bulk loads",
+    "leaks": "leak check",
+}
+
+
+def page(parts: Sequence[Part], stages: Mapping[str, Sequence[str]]) -> str:
+    """`stages` has the present stages of each part."""
+    runs = all_runs(parts)
+    sections = {
+        "Tests": tests(parts, stages),
+        "Checked operations": operations(runs),
+        "Simulation": simulation(runs.of_kind("simulation")),
+        "Pressure": pressure(runs.of_kind("pressure-operation")) + bulk_loads(runs.of_kind("bulk-load")),
+        "Soak": soak(runs.of_kind("soak-protocol")) + resources(runs.of_kind("soak-resource")),
+        "Fuzzing": fuzzing(runs.of_kind("fuzz")),
+        "Mutants": mutants(runs.of_kind("mutants")),
+        "Coverage": coverage(runs.of_kind("coverage")),
+    }
+    blocks = [block for title, blocks in sections.items() if blocks for block in (f"## {title}", *blocks)]
+    return "\n\n".join([INTRODUCTION, summary(parts), *blocks]) + "\n"
+
+
+def figures(header: Sequence[str], rows: Iterable[Sequence[str]], labels: int = 1) -> str:
+    """A table whose first `labels` columns are text, and whose other columns are numbers."""
+    return table(header, rows, range(labels, len(header)))
+
+
+def stage_names(stages: Sequence[str]) -> str:
+    """Names stages, and counts those that differ only in their argument."""
+    families = Counter(stage.partition(":")[0] for stage in stages)
+    names = {stage.partition(":")[0]: f"`{stage}`" for stage in stages}
+    return listed(names[name] if count == 1 else f"{count} `{name}` stages" for name, count in families.items())
+
+
+def result(part: Part) -> str:
+    """The part's outcome, or the failures that stand."""
+    found = []
+    if count := violations(part):
+        found.append(f"**broken guarantee**: {counted(count, 'violation')}")
+    if unexplained := unexplained_stages(part):
+        found.append(f"**unexplained failure** of {stage_names(unexplained)}")
+    if missed_times(part):
+        found.append("**missed time**")
+    if mutants := missed_mutants(part):
+        found.append(f"**missed {counted(len(mutants), 'planted bug')}**")
+    if not found:
+        return "no failure, but incomplete" if part.outcome == Outcome.INCOMPLETE else part.outcome
+    has_passed = part.outcome in (Outcome.PASSED, Outcome.INCOMPLETE)
+    return "; ".join(found) + ("; passed when repeated" if has_passed else "")
+
+
+def left_out(part: Part, stages: Sequence[str]) -> str:
+    """The checks and stages without a result. The summary gives the reason for each skipped check."""
+    omitted = [f"{counted(len(part.skipped), 'check')}, named above"] if part.skipped else []
+    if part.unfinished_stages:
+        omitted.append(f"not finished: {stage_names(part.unfinished_stages)}")
+    if added := [stage for stage in stages if stage not in part.latest]:
+        omitted.append(f"added since: {stage_names(added)}")
+    return "; ".join(omitted)
+
+
+def tests(parts: Sequence[Part], stages: Mapping[str, Sequence[str]]) -> list[str]:
+    rows = {name: [f"{title.removeprefix('the ')} (`{name}`)", "not run", "", "", ""] for name, title in PARTS.items()}
+    for part in parts:
+        committed, commit = part.tested_commits[0]
+        oldest = f"{commit}, of {committed[:10]}"
+        rows[part.name][1:] = [result(part), part.records[-1].date, oldest, left_out(part, stages.get(part.name, []))]
+    text = (
+        "A result stands for the commit that it ran on. After a fix only the affected stages are repeated, so one test "
+        "can span several commits. A failure stays here until its stage passes on changed code."
+    )
+    if machines := sorted({record.machine for part in parts for record in part.latest.values() if record.machine}):
+        text += f" The tests ran on {listed(f'`{machine}`' for machine in machines)}."
+    if shared := [f"`{part.name}`" for part in parts if part.shared_cpus]:
+        text += f" Other work shared the CPUs with {listed(shared)}."
+    return [paragraph(text), table(["test", "result", "date", "oldest commit", "left out"], rows.values())]
+
+
+def operations(runs: Runs) -> list[str]:
+    rows = []
+    for kind, each in runs.grouped("kind").items():
+        if each.checked or each.total("read_back"):
+            counts = [f"{count:,}" if count else "" for count in (each.faults, each.checked, each.total("read_back"))]
+            minutes = each.total("seconds") / 60
+            rows.append([KIND_TITLES.get(kind, kind), f"{len(each):,}", f"{minutes:.1f}", *counts])
+    if not rows:
+        return []
+    text = (
+        "An operation counts if it was answered and a checker judged its result. Failed requests, reads of one key "
+        "with unbounded staleness and the negative control do not count. Tests without a history only read values "
+        "back. The simulation's minutes are simulated."
+    )
+    header = ["test", "runs", "minutes", "faults", "operations checked", "values read back"]
+    return [paragraph(text), figures(header, sorted(rows))]
+
+
+def simulation(seeds: Runs) -> list[str]:
+    rows = [
+        [name.replace("_", " "), f"{sum(Runs([seed]).entry('workloads', name) > 0 for seed in seeds):,}", f"{count:,}"]
+        for name, count in seeds.counts("workloads").items()
+    ]
+    text = "Each seed of the [simulation](../testing/simulation.md) draws its workloads."
+    return [text, figures(["workload", "seeds", "operations checked"], rows)] if rows else []
+
+
+def memory(run: Run) -> str:
+    return f"{run.number('peak_bytes') // MIB} of {run.number('budget_bytes') // MIB}"
+
+
+def pressure(runs: Runs) -> list[str]:
+    if not runs:
+        return []
+    conditions = runs.grouped("condition")
+    names = list(dict.fromkeys(run.text("name") for run in runs))
+
+    def column(each: Runs) -> list[str]:
+        times = {run.text("name"): seconds(run.number("duration_ms")) for run in each}
+        sizes = [significant(each.total(field) / MIB) for field in ("acknowledged_bytes", "log_bytes")]
+        peak = max(each, key=lambda run: run.number("peak_bytes"))
+        return [*(times.get(name, "") for name in names), *sizes, memory(peak)]
+
+    labels = [*names, "acknowledged, MiB", "log, MiB", "peak memory, MiB"]
+    text = (
+        "Bulk operations must complete when a resource is scarce ([method](../testing/pressure.md)). Log growth and "
+        "memory are those of the node with the most, over all operations. Memory stands beside the node's budget."
+    )
+    rows = zip(labels, *map(column, conditions.values()), strict=True)
+    return [paragraph(text), figures(["operation", *conditions], rows)]
+
+
+def bulk_loads(runs: Runs) -> list[str]:
+    rows = [
+        [
+            f"{run.number('acknowledged_bytes') // MIB:,}",
+            seconds(run.number("duration_ms")),
+            memory(run),
+            f"{run.number('level0_files'):,}",
+            f"{run.number('write_stops'):,}",
+            f"{run.number('slowest_ms'):,} ms",
+            seconds(run.number("repair_delay_ms")),
+        ]
+        for run in runs
+        if run.number("duration_ms")
+    ]
+    header = ["bulk load, MiB", "time", "peak memory, MiB", "most level-0 files", "write stops"]
+    return [figures([*header, "slowest other put", "repair sends data after"], rows, labels=0)] if rows else []
+
+
+def soak(protocols: Runs) -> list[str]:
+    def row(run: Run) -> list[str]:
+        requests, length = run.number("requests"), run.number("seconds")
+        counts = [requests, requests - run.number("requests_served"), length, length - run.number("seconds_served")]
+        cells = [f"{count:,}" for count in (*counts, run.number("seconds_slow"))]
+        return [run.text("name"), *cells, seconds(run.number("slowest_ms"))]
+
+    text = (
+        "A paced load runs through an upgrade, kills, restarts, splits and backups ([method](../testing/soak.md)). A "
+        "second is served if all of its requests succeed within 5 s. Memory and open files are medians of one "
+        "process, without a restart."
+    )
+    header = [
+        "protocol",
+        "requests",
+        "not served",
+        "seconds",
+        "not served",
+        "with a request over 1 s",
+        "slowest request",
+    ]
+    return [paragraph(text), figures(header, map(row, protocols))] if protocols else []
+
+
+def resources(runs: Runs) -> list[str]:
+    def row(run: Run) -> list[str]:
+        unit, suffix = (1, "") if run.text("name") == "open files" else (MIB, " MiB")
+        amounts = [f"{run.number(field) // unit:,}{suffix}" for field in ("early", "late", "peak")]
+        name, trend = f"{run.text('name')}, node {run.number('node')}", "flat" if run.number("flat") else "**growing**"
+        return [name, trend, f"{run.number('seconds') / 60:.0f}", *amounts]
+
+    header = ["resource", "trend", "minutes", "second quarter", "last quarter", "peak"]
+    return [figures(header, map(row, runs), labels=2)] if runs else []
+
+
+def fuzzing(runs: Runs) -> list[str]:
+    if not runs:
+        return []
+    inputs = {name: each.total("inputs") for name, each in runs.grouped("name").items()}
+    fewest = min(inputs, key=inputs.__getitem__)
+    failed = [f"`{name}`" for name, each in runs.grouped("name").items() if each.total("violations")]
+    text = (
+        f"[libFuzzer](../testing/fuzzing.md) gave {counted(runs.total('inputs'), 'input')} to "
+        f"{counted(len(inputs), 'target')}, each for at least {runs.least('seconds')} s and under a memory limit. "
+        f"The slowest target, `{fewest}`, got {inputs[fewest]:,}. "
+    )
+    return [paragraph(text + (f"**Failed**: {listed(failed)}." if failed else "No target failed."))]
+
+
+def mutants(runs: Runs) -> list[str]:
+    if not runs:
+        return []
+    crates = listed(f"{len(each)} in {crate}" for crate, each in runs.grouped("crate").items())
+    text = (
+        "Each [mutant](../testing/mutants.md) is a planted bug that a test of the gate must catch. "
+        f"The tests caught {runs.total('caught')} of {len(runs)}. The mutants are {crates}."
+    )
+    if missed := [f"`{run.text('name')}`" for run in runs if run.is_missed_mutant]:
+        text += f" **Missed**: {listed(missed)}."
+    return [paragraph(text)]
+
+
+def coverage(runs: Runs) -> list[str]:
+    rows = [
+        [run.text("name"), f"{run.number('lines'):,}", percent(run.number("lines_covered"), run.number("lines"), 1)]
+        for run in runs
+    ]
+    share = percent(runs.total("lines_covered"), runs.total("lines"), 1)
+    text = f"The gate's unit and cluster tests run {share} of the product's lines, by `cargo llvm-cov`."
+    return [text, figures(["crate", "lines", "covered"], rows)] if runs else []

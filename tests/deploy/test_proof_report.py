@@ -1,0 +1,358 @@
+"""The report of the long tier: the README's summary, docs/results/tests.md and the table of goals."""
+
+import re
+import sys
+import tempfile
+import unittest
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(ROOT / "scripts/results"))
+
+from markdown import replace_block  # noqa: E402
+from proof import pages  # noqa: E402
+from proof_goals import GOALS, SIMULATED_PATHS, goals  # noqa: E402
+from proof_page import page  # noqa: E402
+from proof_records import PARTS, Part, Record, Result  # noqa: E402
+from proof_runs import Run  # noqa: E402
+from proof_store import failed_tests, parse_run, read_parts  # noqa: E402
+from proof_summary import summary  # noqa: E402
+from proof_words import seconds  # noqa: E402
+
+Fields = dict[str, Any]
+
+CUTS = {"kind": "power-cut", "faults": {"power": 20}, "operations": 12, "acknowledged": 9, "violations": 0}
+SLOW_PUT = {"kind": "bulk-load", "missed_times": [{"event": "a put", "took_ms": 623, "limit_ms": 500}]}
+ALL_CLEAR = "no lost write and no consistency violation"
+UNEXPLAINED = "is unexplained**, and may be a broken guarantee"
+
+
+def record(*runs: Fields, result: Result = Result.PASSED, **fields: Any) -> Record:  # noqa: ANN401
+    first = Record("a", result, "c1", "2026-01-01T10:00:00+00:00", "first", date="2026-01-02", machine="2 cores")
+    return replace(first, runs=list(map(Run, runs)), **fields)
+
+
+def failure(*runs: Fields, failed: int = 1) -> Record:
+    return record(*runs, result=Result.FAILED, failed_tests=failed)
+
+
+def passed(name: str, *runs: Fields) -> Part:
+    return Part(name, [record(*runs)])
+
+
+def unwrapped(text: str) -> str:
+    return re.sub(r"(?<![|\n])\n(?![|\n])", " ", text)
+
+
+def summary_of(*parts: Part) -> str:
+    return unwrapped(summary(parts))
+
+
+def page_of(*parts: Part) -> str:
+    return unwrapped(page(parts, {}))
+
+
+class CommittedFiles(unittest.TestCase):
+    """The generator agrees with the rest of the repository."""
+
+    def test_the_committed_pages_are_generated_from_the_committed_results(self) -> None:
+        for file, text in pages(ROOT).items():
+            self.assertEqual(file.read_text(), text, f"{file} is out of date: run `scripts/proof report`")
+
+    def test_the_scripts_know_the_same_parts(self) -> None:
+        self.assertIn(f"\nPROOF_PARTS=({' '.join(PARTS)})\n", (ROOT / "scripts/lib/last-results.sh").read_text())
+
+    def test_the_goal_of_the_simulation_requires_all_of_its_paths(self) -> None:
+        source = (ROOT / "tests/workloads/src/registry.rs").read_text()
+        declaration = source.partition("pub const SIMULATED_PATHS")[2].partition("\n];")[0]
+        self.assertCountEqual(re.findall(r'^ +\(?"(\w+)"', declaration, re.MULTILINE), SIMULATED_PATHS)
+
+
+class Files(unittest.TestCase):
+    """Reading records and logs."""
+
+    def read(self, name: str, text: str) -> list[Part]:
+        with tempfile.TemporaryDirectory() as directory:
+            (Path(directory) / name).write_text(text)
+            return read_parts(Path(directory))
+
+    def test_a_record_is_read_as_it_was_written(self) -> None:
+        written = record(CUTS, skipped=['a "check"; another'], shared_cpus=True, remark="on a busy machine")
+        self.assertEqual(self.read("disks.jsonl", written.line()), [Part("disks", [written])])
+        self.assertEqual(self.read("README.md", "text"), [])
+
+    def test_files_that_do_not_fit_a_part_are_refused(self) -> None:
+        line = record().line()
+        for name, text in [
+            ("disk.jsonl", line),
+            ("disks.json", line),
+            ("disks.jsonl", line.replace("passed", "fine")),
+            ("disks.jsonl", line.replace("machine", "predates")),
+            ("disks.jsonl", '{"kind":"power-cut"}\n'),
+            ("disks.jsonl", "[]\n"),
+            ("disks.jsonl", line[:20]),
+        ]:
+            with self.subTest(text), self.assertRaisesRegex(ValueError, name):
+                self.read(name, text)
+
+    def test_failed_tests_are_counted_from_the_log(self) -> None:
+        start = "    Starting 5 tests across 1 binary (700 tests skipped)\n"
+        for log, count in [
+            (f"{start}     Summary [ 220.1s] 5 tests run: 3 passed (1 slow), 1 failed, 1 timed out, 700 skipped\n", 2),
+            (f"{start}     Summary [   1.0s] 2/5 tests run: 1 passed, 1 failed\n", 4),
+            (start, 0),
+            ("Error: the storm failed\n", 1),
+        ]:
+            self.assertEqual(failed_tests(log), count, log)
+
+    def test_the_readme_keeps_the_text_around_the_summary(self) -> None:
+        once = replace_block("a\n<!-- proof -->\nold\n<!-- /proof -->\nb", "proof", summary([]))
+        self.assertEqual(once, "a\n<!-- proof -->\nThe long tests have no results.\n<!-- /proof -->\nb")
+        self.assertEqual(replace_block(once, "proof", summary([])), once)
+        self.assertRaises(ValueError, replace_block, "no marks", "proof", summary([]))
+
+
+class Findings(unittest.TestCase):
+    """A broken guarantee, an unexplained failure, a missed time and a check that did not run are told apart."""
+
+    def assert_reported(self, records: list[Record], sentence: str, cell: str, *, is_clear: bool) -> None:
+        parts = (Part("storms", records), passed("disks", CUTS))
+        self.assertIn(sentence, summary_of(*parts))
+        self.assertEqual(ALL_CLEAR in summary_of(*parts), is_clear, summary_of(*parts))
+        self.assertIn(f"(`storms`) | {cell} |", page_of(*parts))
+
+    def test_a_violation_is_a_broken_guarantee_even_if_its_stage_was_interrupted(self) -> None:
+        for result in (Result.FAILED, Result.INTERRUPTED):
+            records = [record({"kind": "cluster", "violations": 2, "aborted": 1}, result=result)]
+            sentence = "**A guarantee was broken**: 2 violations in the fault storms."
+            self.assert_reported(records, sentence, "**broken guarantee**: 2 violations", is_clear=False)
+
+    def test_a_missed_time_is_shown_with_its_worst_figure_and_its_limit(self) -> None:
+        less_slow = {"missed_times": [{"event": "a put", "took_ms": 510, "limit_ms": 500}]}
+        sentence = "**One time limit was missed**: a put took 0.62 s instead of at most 0.5 s."
+        self.assert_reported([failure(SLOW_PUT, less_slow, failed=2)], sentence, "**missed time**", is_clear=True)
+
+    def test_rounding_does_not_hide_a_miss(self) -> None:
+        self.assertEqual([seconds(took, 500) for took in (499, 500, 501)], ["0.499 s", "0.50 s", "0.501 s"])
+        self.assertEqual(seconds(10_001, 10_000), "10.001 s")
+
+    def test_a_failure_without_a_recorded_cause_is_not_harmless(self) -> None:
+        damaged = parse_run('{"kind":{"k').fields
+        for failed in (failure(), failure(CUTS), failure({"aborted": 1}), record(damaged, result=Result.INTERRUPTED)):
+            self.assert_reported([failed], UNEXPLAINED, "**unexplained failure** of `a`", is_clear=False)
+
+    def test_a_missed_time_explains_no_other_failure(self) -> None:
+        for failed in (failure(SLOW_PUT, failed=2), failure(SLOW_PUT, failed=0), failure({**SLOW_PUT, "aborted": 1})):
+            cell = "**unexplained failure** of `a`; **missed time**"
+            self.assert_reported([failed], UNEXPLAINED, cell, is_clear=False)
+
+    def test_a_mutant_that_was_not_caught_breaks_no_guarantee(self) -> None:
+        records = [failure({"kind": "mutants", "name": "one", "caught": 0})]
+        self.assert_reported(records, "**missed 1 planted bug**", "**missed 1 planted bug**", is_clear=True)
+
+    def test_a_check_that_did_not_run_is_no_failure(self) -> None:
+        for result in (Result.PASSED, Result.UNAVAILABLE):
+            records = [record(result=result, skipped=["growth: no space"])]
+            self.assert_reported(records, "; growth: no space.", "no failure, but incomplete", is_clear=True)
+
+    def test_an_unfinished_part_is_named(self) -> None:
+        records = [record(), record(stage="b", result=Result.PLANNED)]
+        self.assert_reported(records, "; some of the fault storms.", "unfinished", is_clear=True)
+        self.assertIn("| not finished: `b` |", page_of(Part("storms", records)))
+
+    def test_parts_without_a_result_are_named_and_the_readme_counts_the_rest(self) -> None:
+        parts = [passed("disks", CUTS)]
+        self.assertIn("**Not run**: the unit and cluster tests; the fault storms; ", summary_of(*parts))
+        self.assertIn("; fuzzing; line coverage; the leak check; the soak test.", summary_of(*parts))
+        self.assertTrue(unwrapped(summary(parts, 2)).endswith("; the fault storms; and 10 more."))
+        self.assertIn("| fuzzing (`fuzz`) | not run |", page_of(*parts))
+
+    def test_a_repeated_stage_keeps_its_violations_and_counts_nothing_twice(self) -> None:
+        lost = {"kind": "power-cut", "operations": 5, "acknowledged": 3, "faults": {"power": 3}, "violations": 1}
+        part = Part("disks", [failure(lost), record(CUTS)])
+        self.assertIn("include 20 power cuts. **A guarantee was broken**: 1 violation", summary_of(part))
+        self.assertIn("| power cuts | 1 | 0.0 | 20 | 12 | |", page_of(part))
+        self.assertIn("| **broken guarantee**: 1 violation; passed when repeated |", page_of(part))
+        self.assertIn(", 9 writes; a run failed in part disks | **missed** |", goals([part]))
+
+    def test_only_a_full_pass_on_changed_code_clears_a_failure(self) -> None:
+        for later, stands in [
+            (record(code="second"), False),
+            (record(code="second", result=Result.REMOVED), False),
+            (record(), True),
+            (record(result=Result.REMOVED), True),
+            (record(code="second", stage="b"), True),
+            (record(code="second", skipped=["the failed check"]), True),
+            (record(code="second", result=Result.INTERRUPTED), True),
+            (replace(failure(SLOW_PUT), code="second"), True),
+        ]:
+            part = Part("disks", [failure({"violations": 1}), later, record(stage="c")])
+            compacted = Part("disks", part.compacted())
+            self.assertEqual("A guarantee was broken" in summary_of(part), stands, later)
+            self.assertEqual((page_of(compacted), compacted.outcome), (page_of(part), part.outcome))
+
+
+class Figures(unittest.TestCase):
+    """The totals in the summary and on the page."""
+
+    def test_runs_are_added_up_by_kind(self) -> None:
+        storms = passed(
+            "storms",
+            {"kind": "cluster", "seconds": 1800, "operations": 1000, "faults": {"kill": 2}},
+            {"kind": "cluster", "seconds": 1800, "operations": 20, "faults": {"kill": 1, "pause": 1}},
+        )
+        simulation = passed(
+            "simulation",
+            {"kind": "simulation", "operations": 5, "workloads": {"stale_reads": 5}, "faults": {"split": 4}},
+            {"kind": "simulation", "workloads": {"stale_reads": 0}, "faults": {"splits_done": 7}},
+        )
+        text = page_of(storms, simulation)
+        self.assertIn("| storms at full load | 2 | 60.0 | 4 | 1,020 | |", text)
+        self.assertIn("| simulation | 2 | 0.0 | 4 | 5 | |", text)
+        self.assertIn("| stale reads | 1 | 5 |", text)
+
+    def test_only_operations_of_the_product_that_a_checker_judged_count(self) -> None:
+        storms = passed(
+            "storms",
+            {"kind": "cluster", "operations": 30, "faults": {"kill": 2}},
+            {"kind": "saturation", "operations": 0, "acknowledged": 900, "read_back": 8, "faults": {"pause": 5}},
+            {"kind": "negative-control", "operations": 70, "found": 1},
+        )
+        self.assertIn(" in 1 storm.", summary_of(storms))
+        self.assertIn("| saturation | 1 | 0.0 | 5 | | 8 |", page_of(storms))
+        self.assertNotIn("| 70 |", page_of(storms))
+        self.assertIn(" 30 checked,", goals([storms]))
+
+    def test_the_summary_gives_dates_sizes_and_the_longest_pause_after_a_leader_kill_but_no_goals(self) -> None:
+        soak = {"kind": "soak", "seconds": 120, "faults": {"kill": 1}}
+        text = summary_of(
+            passed("storms", {"kind": "cluster", "leader_kill_ms": 3333}, {"kind": "cluster", "leader_kill_ms": 900}),
+            passed("disks", CUTS, {"kind": "disk", "faults": {"eio": 6}}),
+            passed("simulation", {"kind": "simulation"}),
+            Part("soak", [record(soak, date="2026-01-01", shared_cpus=True)]),
+        )
+        self.assertEqual(
+            text.partition(" **Not run**")[0],
+            f"The latest long tests (2026-01-01 to 2026-01-02, on earlier commits) found **{ALL_CLEAR}** in 2 storms, "
+            "6 disk faults, 20 power cuts, 1 simulated run and 2 minutes of load with node kills on shared CPUs. "
+            "After a leader was killed under load, writes took up to 3.3 s to resume.",
+        )
+        self.assertNotIn("missed", text)
+
+    def test_the_summary_claims_nothing_without_fault_tests(self) -> None:
+        self.assertIn("(2026-01-02, on earlier commits) include no fault test.", summary_of(passed("cluster")))
+
+    def test_a_part_is_shown_with_its_oldest_commit(self) -> None:
+        part = Part("fuzz", [record(), record(stage="b", commit="c2", committed="2025-12-01T10:00:00+00:00")])
+        self.assertIn("(`fuzz`) | passed | 2026-01-02 | c2, of 2025-12-01 | |", page_of(part))
+
+    def test_a_new_stage_is_named_and_changes_no_result(self) -> None:
+        parts, stages = [passed("disks", CUTS)], {"disks": ["a", "lints", "etcd:x", "etcd:y"]}
+        added = "added since: `lints` and 2 `etcd` stages"
+        self.assertIn(f"(`disks`) | passed | 2026-01-02 | c1, of 2026-01-01 | {added} |", page(parts, stages))
+        self.assertEqual(page(parts, stages).replace(f" {added}", ""), page(parts, {}))
+
+    def test_fuzz_targets_mutants_and_coverage_are_listed(self) -> None:
+        parts = [
+            passed(
+                "fuzz",
+                {"kind": "fuzz", "name": "a", "seconds": 900, "inputs": 5},
+                {"kind": "fuzz", "name": "b", "seconds": 299, "inputs": 2, "violations": 1},
+            ),
+            passed(
+                "mutants",
+                {"kind": "mutants", "name": "one", "crate": "kv-raft", "caught": 1},
+                {"kind": "mutants", "name": "two", "crate": "kv-raft", "caught": 0},
+            ),
+            passed("coverage", {"kind": "coverage", "name": "kv-raft", "lines": 3000, "lines_covered": 2000}),
+        ]
+        text = page_of(*parts)
+        self.assertIn("7 inputs to 2 targets, each for at least 299 s", text)
+        self.assertIn("`b`, got 2. **Failed**: `b`.", text)
+        self.assertIn("caught 1 of 2. The mutants are 2 in kv-raft. **Missed**: `two`.", text)
+        self.assertIn("| kv-raft | 3,000 | 66.6% |", text)
+        self.assertIn("2 missed (fuzzing, mutants).", goals(parts))
+
+
+class Goals(unittest.TestCase):
+    """The verdicts for contributors."""
+
+    def test_a_goal_without_runs_is_not_met(self) -> None:
+        self.assertEqual(goals([passed("simulation")]).count("| | not run |"), len(GOALS))
+        text = goals([passed("disks", CUTS), passed("soak", {"kind": "soak", "seconds": 60})])
+        self.assertIn("goals: 1 met, 24 not run, 3 missed (encrypted disks, separated values, soak).", text)
+
+    def test_a_goal_is_met_by_its_figures_and_by_no_less(self) -> None:
+        def table(rate: int) -> str:
+            load = {"seconds": 600, "under_faults": rate * 600, "per_second": rate, "operations": 1_000_000}
+            storm = {"kind": "cluster", "leader_kills": 2, "leader_kill_ms": 2900, "served_after_ms": 10_001, **load}
+            return goals([passed("storms", storm, storm)])
+
+        self.assertIn("| 2,000/s (slowest storm 2,000/s), 2,000,000 checked, 0 undecided | met |", table(2000))
+        self.assertIn("| worst of 4: 2.9 s | met |", table(2000))
+        self.assertIn("| worst of 2: 10.001 s | **missed** |", table(2000))
+        self.assertIn("0 undecided | **missed** |", table(1999))
+
+    def test_separated_values_need_a_power_cut_and_each_disk_fault_on_blob_files(self) -> None:
+        cut = {"kind": "power-cut", "blob_faults": 1, "faults": {"power": 1}}
+        four = {"kind": "disk", "blob_faults": 4, "faults": {"eio": 1, "enospc": 1, "torn": 1, "rot": 1}}
+        fifth = {"kind": "disk", "blob_faults": 1, "faults": {"slow": 1}}
+        for runs, row in [
+            ([cut, four, fifth], "blob files | 1 power cut, 5 disk faults | met |"),
+            ([cut, four, fifth], "encrypted nodes | 0 power cuts, 0 disk faults | **missed** |"),
+            ([cut, four, four], "blob files | 1 power cut, 8 disk faults | **missed** |"),
+            ([CUTS, four, fifth], "blob files | 0 power cuts, 5 disk faults | **missed** |"),
+        ]:
+            self.assertIn(row, goals([passed("disks", *runs)]))
+
+    def test_a_part_that_failed_reaches_no_goal(self) -> None:
+        for other, end in [
+            (record(), " | met"),
+            (record(skipped=["a check"]), " | met"),
+            (failure(), "; part disks failed | **missed**"),
+            (record(result=Result.INTERRUPTED), "; part disks is unfinished | **missed**"),
+        ]:
+            self.assertIn(f", 9 writes{end} |", goals([Part("disks", [record(CUTS, stage="b"), other])]))
+
+    def test_runs_of_another_part_add_nothing_to_a_goal_but_their_failures_count(self) -> None:
+        def table(run: Fields) -> str:
+            return goals([Part("cluster", [failure(run)]), passed("disks", CUTS)])
+
+        self.assertIn("| 20 cuts (0 with encryption), 9 writes | met |", table(CUTS))
+        for field in ("violations", "aborted"):
+            self.assertIn("9 writes; a run failed in part cluster | **missed** |", table({**CUTS, field: 1}))
+
+    def test_each_protocol_and_each_resource_of_the_soak_must_reach_the_goal(self) -> None:
+        protocol = {"kind": "soak-protocol", "requests": 1_000_000, "seconds": 1000, "seconds_served": 999}
+        soak = passed(
+            "soak",
+            {**protocol, "name": "gRPC", "requests_served": 1_000_000},
+            {**protocol, "name": "Redis", "requests_served": 999_899},
+            {"kind": "soak-resource", "name": "memory", "flat": 1},
+            {"kind": "soak-resource", "name": "disk", "flat": 1},
+            {"kind": "soak-resource", "name": "disk", "flat": 0},
+        )
+        self.assertIn("| 100.000% of gRPC and 99.989% of Redis requests | **missed** |", goals([soak]))
+        self.assertIn("| 99.900% of gRPC and 99.900% of Redis seconds | met |", goals([soak]))
+        self.assertIn("| memory flat, open files undecided, disk growing | **missed** |", goals([soak]))
+        self.assertIn("| Redis | 1,000,000 | 101 | 1,000 | 1 |", page_of(soak))
+
+    def test_operations_under_pressure_reach_their_goal_only_at_full_size_and_within_their_limits(self) -> None:
+        def part(percent: int, log_mib: int) -> Part:
+            sizes = {"acknowledged_bytes": 10, "log_bytes": log_mib, "peak_bytes": 96, "budget_bytes": 128}
+            operation: Fields = {"kind": "pressure-operation", "condition": "slow", "name": "import"}
+            operation |= {"duration_ms": 1500, **{name: mib << 20 for name, mib in sizes.items()}}
+            return passed("pressure", *[operation] * 20, {"kind": "pressure", "percent": percent})
+
+        self.assertIn("| 20 operations, log 1.10 times, memory 0.75 times | met |", goals([part(100, 11)]))
+        self.assertIn("log 1.30 times, memory 0.75 times | **missed** |", goals([part(100, 13)]))
+        self.assertIn(", with 10% of the data | **missed** |", goals([part(10, 11)]))
+        rows = "| import | 1.5 s |\n| acknowledged, MiB | 200 |\n| log, MiB | 220 |\n| peak memory, MiB | 96 of 128 |"
+        self.assertIn(rows, page_of(part(100, 11)))
+
+    def test_a_leak_check_counts_only_if_its_control_found_every_kind_of_leak(self) -> None:
+        for leaks, end in ((0, "not found | **missed** |"), (1, "found | met |")):
+            run = {"kind": "memcheck", "control": {"rust_leaks": 1, "env_leaks": 1, "rocksdb_leaks": leaks}}
+            self.assertIn(f"planted leaks {end}", goals([passed("leaks", run)]))
