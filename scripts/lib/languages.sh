@@ -1,14 +1,45 @@
 # shellcheck shell=bash
 # The stages that need other languages than Rust: the Python suites and the client libraries. Sourced by suites.sh.
 
+# shellcheck source-path=SCRIPTDIR source=lint-selection.sh
+source "$ROOT/scripts/lib/lint-selection.sh"
+
 # Each language, with the program that shows that its toolchain is installed.
 LANGUAGES=(python:python3 typescript:npm go:go java:mvn)
 
+# Hooks of stages.sh.
+during_stages() { show_announcements; }
+after_stage() { show_announcements; }
+
+# Installs the dependencies of all planned stages first, so that a failure shows at once and under its own name.
 stage_tools() (
     lock_installs
+    remember_failed_installs
     install_gate_tools
     [[ "${TEST_TIER:-}" != long ]] || install_long_tier_tools
+    if [[ " ${PLAN[*]}" =~ \ (redis|etcd): ]]; then install_application_libraries; fi
+    if has_word "${PLAN[*]}" scripts || has_word "${PLAN[*]}" lints; then install_lint_tools; fi
+    if has_word "${PLAN[*]}" drivers; then install_client_tools; fi
 )
+
+is_client_chosen() {
+    [[ ",${KV_CLIENTS:-$1}," == *",$1,"* ]]
+}
+
+install_client_tools() {
+    local pair language
+    for pair in "${LANGUAGES[@]}"; do
+        language="${pair%:*}"
+        is_client_chosen "$language" || continue
+        required_in_ci install_client "$language" install
+        if is_lint_due "the $language client"; then required_in_ci install_client "$language" install-lint; fi
+    done
+}
+
+# install_client LANGUAGE COMMAND: Maven also generates code. If that fails, the stage `drivers` fails in the same way.
+install_client() {
+    "scripts/clients/$1" "$2" || (($? != INSTALL_FAILED))
+}
 
 # python_suite DIRECTORY [OPTION...]
 python_suite() {
@@ -26,32 +57,51 @@ stage_web() {
 
 # stage_redis [NAME]: all of tests/redis, or only test_NAME.py.
 stage_redis() {
-    if [[ -f "$NPM_PACKAGES/installed.json" ]]; then export NODE_PATH="$NPM_PACKAGES/node_modules"; fi
+    if is_installed "$NPM_PACKAGES"; then export NODE_PATH="$NPM_PACKAGES/node_modules"; fi
+    have_libraries_of "tests/redis/test_${1:-}.py" || return 0
     python_suite tests/redis -k "${1:+test_$1.}"
 }
 
 # stage_etcd [NAME]: all of tests/etcd, or only test_NAME.py.
 stage_etcd() {
-    if [[ -f "$ETCD_NPM_PACKAGES/installed.json" ]]; then export NODE_PATH="$ETCD_NPM_PACKAGES/node_modules"; fi
+    if is_installed "$ETCD_NPM_PACKAGES"; then export NODE_PATH="$ETCD_NPM_PACKAGES/node_modules"; fi
+    have_libraries_of "tests/etcd/test_${1:-}.py" || return 0
     python_suite tests/etcd -k "${1:+test_$1.}"
+}
+
+# have_libraries_of FILE: these tests of the long tier compile programs. They notice a missing toolchain themselves, but
+# would take a failed download for a failure of the test.
+have_libraries_of() {
+    [[ "$1" =~ /test_(large_applications|sentinel|client_libraries)\.py$ ]] || return 0
+    if command -v go >/dev/null; then have_installed "$1" "the Go modules" install_application_modules || return; fi
+    [[ "$1" != *large_applications* ]] || return 0
+    if command -v mvn >/dev/null; then have_installed "$1" "the Java libraries" install_application_jars; fi
 }
 
 # Builds and lints the clients of other languages. `KV_CLIENTS=go,java` chooses some.
 stage_drivers() {
-    local pair language step
+    local pair language client
     : >"$LOGS/languages"
     for pair in "${LANGUAGES[@]}"; do
-        language="${pair%:*}"
-        if [[ ",${KV_CLIENTS:-$language}," != *",$language,"* ]]; then
-            skip "the $language client: KV_CLIENTS leaves it out"
-        elif have "${pair#*:}" "the $language client"; then
-            for step in build lint; do
-                note "-- $language: $step"
-                "scripts/clients/$language" "$step"
-            done
+        language="${pair%:*}" client="the ${pair%:*} client"
+        if ! is_client_chosen "$language"; then
+            skip "$client: KV_CLIENTS leaves it out"
+        elif have "${pair#*:}" "$client" && client_step "$language" build "$client"; then
             say "$language" >>"$LOGS/languages"
+            if select_lint "$client"; then client_step "$language" lint "the lint of $client" || true; fi
         fi
     done
+}
+
+# client_step LANGUAGE STEP CHECK: returns 1 if a failed installation made it skip CHECK. Any other failure ends the stage.
+client_step() {
+    local status=0
+    note "-- $1: $2"
+    "scripts/clients/$1" "$2" || status=$?
+    ((status != 0)) || return 0
+    ((status == INSTALL_FAILED)) || exit "$status"
+    skip "$3: its packages cannot be installed"
+    return 1
 }
 
 # The programs that stage_drivers built, one on a line.

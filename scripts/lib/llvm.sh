@@ -8,7 +8,7 @@ llvm_tool() {
     rustup="$(rustc --print target-libdir)/.."
     conda="$TOOLS/llvm-tools-$version"
     if [[ ! -x "$rustup/bin/$1" && ! -x "$conda/bin/$1" ]]; then
-        rustup component add llvm-tools >&2 || install_conda llvm-tools "$version" ||
+        limited rustup component add llvm-tools >&2 || install_conda llvm-tools "$version" ||
             die "neither rustup nor micromamba could install $1 of LLVM $version"
     fi
     if [[ -x "$rustup/bin/$1" ]]; then say "$rustup/bin/$1"; else say "$conda/bin/$1"; fi

@@ -1,23 +1,32 @@
 # shellcheck shell=bash
-# Python with the packages that tests/compat/requirements.txt pins, in an environment of its own beside the build. Sourced,
-# never run, after common.sh.
+# Python environments in the shared cache. PYTHON has the packages that tests/compat/requirements.txt pins. Sourced, never
+# run, after common.sh.
 
-PYTHON="$CARGO_TARGET_DIR/compat/python/bin/python"
+# shellcheck source-path=SCRIPTDIR source=cache.sh
+source "$ROOT/scripts/lib/cache.sh"
 
-# Creates or updates the environment. Fails with a message if Python or the package index is unavailable.
+PIP_OPTIONS=(--quiet --disable-pip-version-check --retries 1 --timeout 20)
+PIP_REMEDY="Install Python with its module venv (Debian: python3-venv), and check that pip reaches its index."
+
+# venv_of REQUIREMENTS: prints the directory of the environment with the packages of this file.
+venv_of() {
+    say "$TOOLS/python-$(cache_key "$1")"
+}
+
+PYTHON_REQUIREMENTS="$ROOT/tests/compat/requirements.txt"
+# shellcheck disable=SC2034 # used by the files that source this one
+PYTHON="$(venv_of "$PYTHON_REQUIREMENTS")/bin/python"
+
+# create_venv DIRECTORY INTERPRETER PIP_ARGUMENT...
+create_venv() {
+    limited "$2" -m venv "$1" && limited "$1/bin/python" -m pip install "${PIP_OPTIONS[@]}" "${@:3}"
+}
+
+# install_venv REQUIREMENTS
+install_venv() {
+    install_once "$(venv_of "$1")" "the Python packages of ${1#"$ROOT"/}" "$PIP_REMEDY" create_venv python3 --requirement "$1"
+}
+
 install_python() {
-    local folder="$CARGO_TARGET_DIR/compat/python" pinned="$ROOT/tests/compat/requirements.txt"
-    # The copy records the installed versions. The import detects a replaced interpreter.
-    if cmp --quiet "$pinned" "$folder/requirements.txt" && "$PYTHON" -c 'import grpc' 2>/dev/null; then return; fi
-    if ! command -v python3 >/dev/null; then
-        note "python3 is not installed"
-        return 1
-    fi
-    note "installing Python packages"
-    if ! python3 -m venv --clear "$folder" >&2 ||
-        ! "$PYTHON" -m pip install --quiet --disable-pip-version-check --retries 1 --requirement "$pinned" >&2; then
-        note "the packages of tests/compat/requirements.txt cannot be installed"
-        return 1
-    fi
-    cp "$pinned" "$folder/requirements.txt"
+    install_venv "$PYTHON_REQUIREMENTS"
 }

@@ -20,85 +20,65 @@ CRD_DIRECTORY="$TOOLS/crds-${PROMETHEUS_OPERATOR_MODULE#*@}-${CERT_MANAGER_MODUL
 # Packages of conda-forge, as NAME-VERSION, whose programs the tests find on the PATH.
 SERVERS_ON_PATH=(kubernetes-server-1.34.3 etcd-3.4.16 minio-server-2025.01.20.14.49.07 seaweedfs-4.18 rclone-1.73.3)
 SERVERS_ON_PATH+=(kubernetes-client-1.34.3 "kubernetes-helm-$HELM_VERSION" docker-compose-5.5.1 actionlint-1.7.12)
+# Packages that conflict with those of the tests, and so have Python environments of their own.
+ETCD_REQUIREMENTS="$ETCD_CLIENTS/requirements.txt"
+PATRONI_REQUIREMENTS="$ETCD_CLIENTS/patroni/requirements.txt"
 
-# Keycloak's distribution from Maven Central, into $TOOLS/keycloak-VERSION.
-install_keycloak() {
-    local directory="$TOOLS/keycloak-$KEYCLOAK_VERSION" archive="keycloak-quarkus-dist-$KEYCLOAK_VERSION.tar.gz"
-    [[ ! -f "$directory/installed" ]] || return 0
-    command -v mvn >/dev/null || return 1
-    note "installing Keycloak $KEYCLOAK_VERSION"
-    rm -rf -- "$directory"
-    mkdir -p "$directory"
-    (cd "$directory" &&
-        mvn --batch-mode --quiet dependency:copy "-Dartifact=org.keycloak:keycloak-quarkus-dist:$KEYCLOAK_VERSION:tar.gz" -DoutputDirectory=. >&2 &&
-        tar --extract --strip-components=1 --file "$archive" && rm "$archive" && touch installed)
-}
-
-install_crds() {
-    local modules
-    [[ ! -f "$CRD_DIRECTORY/installed" ]] || return 0
-    command -v go >/dev/null || return 1
-    modules="$(go env GOMODCACHE)"
-    mkdir -p "$CRD_DIRECTORY"
-    GOWORK=off go -C "$CRD_DIRECTORY" mod download "$PROMETHEUS_OPERATOR_MODULE" "$CERT_MANAGER_MODULE" &&
-        install -m 0644 -t "$CRD_DIRECTORY" "$modules/$CERT_MANAGER_MODULE/deploy/crds/cert-manager.io_certificates.yaml" \
-            "$modules/$PROMETHEUS_OPERATOR_MODULE"/example/prometheus-operator-crd/*_{podmonitors,prometheusrules}.yaml &&
-        touch "$CRD_DIRECTORY/installed"
-}
-
-# A server that cannot be installed is left out. The tests that need it report that.
+# A server that cannot be installed is reported and left out, also with CI=true: each part needs only some of the servers,
+# and the user may have provided them. The tests that need a missing server report that.
 install_servers() {
     local package
-    for package in nginx libc-ares2 libevent-2.1-7 pgbouncer; do
-        unpack "$package" || true
-    done
+    unpack nginx libc-ares2 libevent-2.1-7 pgbouncer || true
+    command -v micromamba >/dev/null || announce "CANNOT INSTALL the servers of conda-forge: put micromamba on the PATH."
     for package in "${SERVERS_ON_PATH[@]}" "postgresql-$PSQL_VERSION" "redis-server-$REDIS_8_VERSION" "valkey-server-$VALKEY_9_VERSION"; do
         install_conda "${package%-*}" "${package##*-}" || true
     done
     install_conda prometheus "$KUBERNETES_PROMETHEUS_VERSION" || true
-    install_keycloak || true
-    install_crds || true
+    install_once "$TOOLS/keycloak-$KEYCLOAK_VERSION" "Keycloak $KEYCLOAK_VERSION" "$MAVEN_REMEDY" extract_keycloak || true
+    install_once "$CRD_DIRECTORY" "the custom resources of the Helm chart" "$GO_REMEDY" copy_crds || true
     install_bench_etcd || true
-    install_etcdctl || true
-    install_venv etcd-python "$ETCD_CLIENTS/requirements.txt" || true
-    install_venv patroni "$ROOT/tests/etcd/clients/patroni/requirements.txt" || true
+    install_etcd_programs etcdctl etcdctl:etcdctl etcdutl:etcdutl || true
+    install_venv "$ETCD_REQUIREMENTS" || true
+    install_venv "$PATRONI_REQUIREMENTS" || true
 }
 
-# build_etcd_programs NAME PROGRAM:MODULE...: builds them from etcd's own Go modules into $TOOLS/NAME-VERSION, because Debian
-# and conda-forge have old versions.
-build_etcd_programs() {
-    local directory="$TOOLS/$1-$BENCH_ETCD_VERSION" pair module
-    [[ ! -f "$directory/installed" ]] || return 0
-    command -v go >/dev/null || return 1
-    note "building $1 $BENCH_ETCD_VERSION"
-    rm -rf -- "$directory"
-    mkdir -p "$directory"
-    # `go install` refuses a module with replace directives, so an empty module depends on it.
-    GOWORK=off go -C "$directory" mod init etcd >&2 || return
-    for pair in "${@:2}"; do
-        module="go.etcd.io/etcd/${pair#*:}/v3"
-        (cd "$directory" && export GOWORK=off CGO_ENABLED=0 &&
-            go get "$module@v$BENCH_ETCD_VERSION" && go build -o "bin/${pair%:*}" "$module") >&2 || return
-    done
-    touch "$directory/installed"
+# extract_keycloak DIRECTORY: its distribution from Maven Central.
+extract_keycloak() {
+    local archive="keycloak-quarkus-dist-$KEYCLOAK_VERSION.tar.gz"
+    mkdir "$1" && cd "$1" &&
+        run_maven dependency:copy "-Dartifact=org.keycloak:keycloak-quarkus-dist:$KEYCLOAK_VERSION:tar.gz" -DoutputDirectory=. &&
+        tar --extract --strip-components=1 --file "$archive" && rm "$archive"
+}
+
+# copy_crds DIRECTORY
+copy_crds() {
+    local modules
+    mkdir "$1" && GOWORK=off limited go -C "$1" mod download "$PROMETHEUS_OPERATOR_MODULE" "$CERT_MANAGER_MODULE" || return
+    modules="$(go env GOMODCACHE)"
+    install -m 0644 -t "$1" "$modules/$CERT_MANAGER_MODULE/deploy/crds/cert-manager.io_certificates.yaml" \
+        "$modules/$PROMETHEUS_OPERATOR_MODULE"/example/prometheus-operator-crd/*_{podmonitors,prometheusrules}.yaml
 }
 
 install_bench_etcd() {
-    build_etcd_programs etcd etcd:server
+    install_etcd_programs etcd etcd:server
 }
 
-install_etcdctl() {
-    build_etcd_programs etcdctl etcdctl:etcdctl etcdutl:etcdutl
+# install_etcd_programs NAME PROGRAM:MODULE...: builds them from etcd's own Go modules into $TOOLS/NAME-VERSION, because
+# Debian and conda-forge have old versions.
+install_etcd_programs() {
+    install_once "$TOOLS/$1-$BENCH_ETCD_VERSION" "$1 $BENCH_ETCD_VERSION" "$GO_REMEDY" build_etcd_programs "${@:2}"
 }
 
-# install_venv NAME REQUIREMENTS: a Python environment in $TOOLS/NAME, for packages that conflict with those of the tests.
-install_venv() {
-    local directory="$TOOLS/$1"
-    if cmp --quiet "$2" "$directory/installed" && [[ -x "$directory/bin/python" ]]; then return; fi
-    note "installing $1"
-    python3 -m venv --clear "$directory" >&2 &&
-        "$directory/bin/python" -m pip install --quiet --disable-pip-version-check --requirement "$2" >&2 &&
-        cp "$2" "$directory/installed"
+# build_etcd_programs DIRECTORY PROGRAM:MODULE...
+build_etcd_programs() {
+    local pair module
+    export GOWORK=off CGO_ENABLED=0
+    # `go install` refuses a module with replace directives, so an empty module depends on it.
+    mkdir "$1" && cd "$1" && limited go mod init etcd || return
+    for pair in "${@:2}"; do
+        module="go.etcd.io/etcd/${pair#*:}/v3"
+        limited go get "$module@v$BENCH_ETCD_VERSION" && go build -o "bin/${pair%:*}" "$module" || return
+    done
 }
 
 # Shows the tests where the servers are. Programs and variables that the user has provided take precedence.
@@ -112,8 +92,8 @@ export_servers() {
     export ETCD_SERVER="${ETCD_SERVER:-$TOOLS/etcd-$BENCH_ETCD_VERSION/bin/etcd}"
     export ETCD_CTL="${ETCD_CTL:-$TOOLS/etcdctl-$BENCH_ETCD_VERSION/bin/etcdctl}"
     export ETCD_UTL="${ETCD_UTL:-$TOOLS/etcdctl-$BENCH_ETCD_VERSION/bin/etcdutl}"
-    export ETCD_PYTHON="${ETCD_PYTHON:-$TOOLS/etcd-python/bin/python}"
-    export PATRONI="${PATRONI:-$TOOLS/patroni/bin/patroni}"
+    export ETCD_PYTHON="${ETCD_PYTHON:-$(venv_of "$ETCD_REQUIREMENTS")/bin/python}"
+    export PATRONI="${PATRONI:-$(venv_of "$PATRONI_REQUIREMENTS")/bin/patroni}"
     export PSQL="${PSQL:-$TOOLS/postgresql-$PSQL_VERSION/bin/psql}"
     export PGBOUNCER="${PGBOUNCER:-$UNPACKED/usr/sbin/pgbouncer}"
     export REDIS_8_SERVER="${REDIS_8_SERVER:-$TOOLS/redis-server-$REDIS_8_VERSION/bin/redis-server}"

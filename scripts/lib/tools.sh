@@ -1,20 +1,22 @@
 # shellcheck shell=bash
-# The programs that tests and linters need besides Rust. Sourced after common.sh, python.sh and debian.sh.
+# The programs that tests and linters need besides Rust. Sourced after common.sh and debian.sh.
 #
-# install_* functions are best effort. The stage that needs a program asks `have`, which fails the stage with CI=true and
-# otherwise lists what did not run.
+# An install_* function reports its own failure, which `required_in_ci` makes fatal with CI=true. The stage that needs a
+# program asks a have* function, which fails the stage with CI=true and otherwise lists what did not run.
 
-TOOLS="$CACHE/tools"
-NEXTEST_VERSION=0.9.132
-DENY_VERSION=0.19.0
-PATH="$TOOLS/cargo-nextest-$NEXTEST_VERSION/bin:$TOOLS/cargo-deny-$DENY_VERSION/bin:$PATH:$UNPACKED/usr/bin"
+# shellcheck source-path=SCRIPTDIR source=python.sh
+source "$ROOT/scripts/lib/python.sh"
+# shellcheck source-path=SCRIPTDIR source=registries.sh
+source "$ROOT/scripts/lib/registries.sh"
+# shellcheck source-path=SCRIPTDIR source=cargo-tools.sh
+source "$ROOT/scripts/lib/cargo-tools.sh"
+
+PATH+=":$UNPACKED/usr/bin"
 
 APPLICATIONS="$ROOT/tests/redis/applications"
-NPM_PACKAGES="$CARGO_TARGET_DIR/npm"
 ETCD_CLIENTS="$ROOT/tests/etcd/clients"
-ETCD_NPM_PACKAGES="$CARGO_TARGET_DIR/npm-etcd"
-# They check JavaScript and the console's style sheet.
-NPM_TOOLS=(--package typescript@7.1.2 --package @biomejs/biome@2.6.11)
+# shellcheck disable=SC2034 # used by languages.sh and lints.sh
+NPM_PACKAGES="$(npm_packages_of "$APPLICATIONS")" ETCD_NPM_PACKAGES="$(npm_packages_of "$ETCD_CLIENTS")"
 
 # skip REASON: reports something that cannot run. With CI=true everything must run.
 skip() {
@@ -30,36 +32,37 @@ have() {
     return 1
 }
 
-# have_python CHECK: the same for the Python environment.
-have_python() {
-    install_python && return
-    skip "$1: the Python packages cannot be installed"
+# have_installed CHECK NAME INSTALLER...: the same for NAME, which the command INSTALLER installs if it is missing.
+have_installed() {
+    "${@:3}" && return
+    skip "$1: $2 cannot be installed"
     return 1
 }
 
-# install_conda NAME VERSION: conda-forge's package, into $TOOLS/NAME-VERSION.
-install_conda() {
-    local directory="$TOOLS/$1-$2"
-    [[ ! -f "$directory/installed" ]] || return 0
-    command -v micromamba >/dev/null || return 1
-    note "installing $1 $2"
-    rm -rf -- "$directory"
-    micromamba create --yes --quiet --prefix "$directory" --channel conda-forge "$1=$2" >&2 && touch "$directory/installed"
+# have_python CHECK
+have_python() {
+    have_installed "$1" "the Python packages" install_python
 }
 
-# install_cargo_tool NAME VERSION: conda-forge's build where micromamba is installed, which takes seconds; else from source.
-install_cargo_tool() {
-    local name="$1" version="$2" directory="$TOOLS/$1-$2"
-    [[ ! -x "$directory/bin/$name" ]] || return 0
-    install_conda "$name" "$version" && return
-    note "compiling $name once, which takes several minutes"
-    env -u CARGO_TARGET_DIR cargo install --locked --root "$directory" --version "$version" "$name" >&2
-}
-
-# have_cargo_deny CHECK: like `have`, but installs it first.
+# have_cargo_deny CHECK
 have_cargo_deny() {
     install_cargo_tool cargo-deny "$DENY_VERSION" || true
     have cargo-deny "$1"
+}
+
+# required_in_ci INSTALLER...
+required_in_ci() {
+    "$@" || [[ "${CI:-}" != true ]] || die "CI=true needs every dependency of the tests, and the one above cannot be installed"
+}
+
+# install_conda NAME VERSION: conda-forge's package, into $TOOLS/NAME-VERSION. Fails silently without micromamba.
+install_conda() {
+    is_installed "$TOOLS/$1-$2" || command -v micromamba >/dev/null || return 1
+    install_once "$TOOLS/$1-$2" "$1 $2 from conda-forge" "Check that micromamba reaches conda-forge." create_conda_prefix "$1=$2"
+}
+
+create_conda_prefix() {
+    limited micromamba create --yes --quiet --prefix "$1" --channel conda-forge "$2"
 }
 
 # install_in_ci PROGRAM:PACKAGE...: installs the Debian package of each missing program, but only with CI=true.
@@ -67,43 +70,60 @@ install_in_ci() {
     local pair
     [[ "${CI:-}" == true ]] || return 0
     for pair in "$@"; do
-        command -v "${pair%:*}" >/dev/null || install_packages "${pair#*:}" || true
+        command -v "${pair%:*}" >/dev/null || install_system_package "${pair#*:}"
     done
 }
 
-# install_npm SOURCE DIRECTORY: installs the packages that SOURCE/package-lock.json pins.
-install_npm() {
-    if cmp --quiet "$1/package-lock.json" "$2/installed.json"; then return; fi
-    rm -rf -- "$2"
-    mkdir -p "$2"
-    cp "$1"/package{,-lock}.json "$2"
-    npm ci --prefix "$2" --ignore-scripts --omit=optional --no-audit --no-fund >&2 &&
-        cp "$1/package-lock.json" "$2/installed.json"
+install_system_package() {
+    note "installing the Debian package $1"
+    required_in_ci installing "the Debian package $1" "Install it as root, or check that 'apt-get update' works." install_packages "$1"
 }
 
-# npm_tools COMMAND: runs a shell command that finds tsc and biome.
-npm_tools() {
-    npx --yes --prefer-offline "${NPM_TOOLS[@]}" --call "$1"
+install_postgresql() {
+    installing PostgreSQL "Run 'scripts/install --postgresql' as root, or put initdb and postgres on the PATH." \
+        "$ROOT/scripts/install" --postgresql
+}
+
+# unpack_for PROGRAM PACKAGE...: on a machine without apt, its own PROGRAM takes the packages' place.
+unpack_for() {
+    if command -v apt-get >/dev/null || ! command -v "$1" >/dev/null; then unpack "${@:2}"; fi
+}
+
+install_redis_npm() {
+    install_npm "$APPLICATIONS" --omit=optional
+}
+
+install_etcd_npm() {
+    install_npm "$ETCD_CLIENTS" --omit=optional
+}
+
+# The libraries of the Redis applications and the etcd clients in Go and Java.
+install_application_modules() {
+    local modules=({"$APPLICATIONS","$ETCD_CLIENTS"}/*/go.mod)
+    install_go_modules "${modules[@]%/*}"
+}
+
+install_application_jars() {
+    install_jars "$APPLICATIONS/sentinel_java" && install_jars "$ETCD_CLIENTS/java"
 }
 
 install_gate_tools() {
-    local package
-    "$ROOT/scripts/install" --postgresql || true
-    if [[ "${CI:-}" == true ]]; then python3 -c 'import ensurepip' 2>/dev/null || install_packages python3-venv || true; fi
+    required_in_ci install_postgresql
+    if [[ "${CI:-}" == true ]] && ! python3 -c 'import ensurepip' 2>/dev/null; then install_system_package python3-venv; fi
     install_in_ci npm:npm mvn:maven openssl:openssl ruby:ruby mkfs.ext4:e2fsprogs clang-tidy:clang-tidy
-    command -v shellcheck >/dev/null || unpack shellcheck || true
-    for package in "${REDIS_TOOLS[@]}" redis-server; do
-        unpack "$package" || true
-    done
-    install_python || true
-    install_npm "$APPLICATIONS" "$NPM_PACKAGES" || true
-    install_npm "$ETCD_CLIENTS" "$ETCD_NPM_PACKAGES" || true
+    required_in_ci unpack_for redis-server "${REDIS_TOOLS[@]}" redis-server
+    required_in_ci install_python
+    required_in_ci install_redis_npm
 }
 
 install_long_tier_tools() {
-    local package
     install_in_ci chromium:chromium sidekiq:ruby-sidekiq dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd ip:iproute2 curl:curl groff:groff-base
-    for package in prometheus prometheus-redis-exporter libnss-wrapper; do
-        unpack "$package" || true
-    done
+    required_in_ci unpack_for prometheus prometheus prometheus-redis-exporter libnss-wrapper
+}
+
+# For the long tier's tests of other projects' clients.
+install_application_libraries() {
+    required_in_ci install_etcd_npm
+    required_in_ci install_application_modules
+    required_in_ci install_application_jars
 }

@@ -1,6 +1,8 @@
 """Counts three nodes' instructions per put by callgrind: an earlier build, and this one without and with traces.
 
-KV_BINARIES=target/release PYTHONPATH=tests/python target/compat/python/bin/python tests/web/instructions.py EARLIER
+KV_BINARIES=target/release PYTHONPATH=tests/python python3 tests/web/instructions.py EARLIER
+
+Python needs the packages of tests/compat/requirements.txt.
 """
 
 import json
