@@ -50,7 +50,7 @@ class Table:
     words: Mapping[str, Sequence[str | bytes]] = field(default_factory=dict)
     # Reduces a command's reply to the part that is compared, for example by sorting where Redis guarantees no order.
     normalize: Callable[[Command, Reply], Reply] = lambda _, reply: reply
-    # Commands that are not sent: they block, have random results, or differ as docs/redis/README.md describes.
+    # Commands that are not sent: they block, have random results, or differ as docs/redis/compatibility.md describes.
     skips: Callable[[Command], bool] = lambda _: False
     # Whether kv's reply shows a documented difference that depends on earlier commands. The sequence then ends.
     diverges: Callable[[Command, Reply], bool] = lambda _command, _reply: False

@@ -138,8 +138,7 @@ settings! {
     redis_notifications: String = String::new(), plain "LETTERS", Live,
         "Redis keyspace notifications to publish, as in notify-keyspace-events: Ex, KEA";
     redis_version: String = String::new(), plain "VERSION", Live,
-        "Redis version to announce, by which client libraries choose their commands [default: 7.4.0, or 7.2.4 below \
-         feature level 13]";
+        "Redis version to announce, by which client libraries choose their commands [default: 7.4.0]";
 
     ["etcd"]
     etcd_listen: Vec<EtcdAddress> = Vec::new(), etcd_address "ADDRESSES", OnRestart,

@@ -147,17 +147,9 @@ fn is_commit_hash(word: &str) -> bool {
         && word.chars().any(|c| c.is_ascii_alphabetic())
 }
 
-/// Returns the page without the generated tables of settings, which repeat `kv-node --help`.
-fn without_settings(text: &str) -> String {
-    match (text.split_once("<!-- settings -->"), text.split_once("<!-- /settings -->")) {
-        (Some((before, _)), Some((_, after))) => format!("{before}{after}"),
-        _ => text.to_owned(),
-    }
-}
-
 /// Returns the commit hashes and then the numbered feature levels that a page names.
 fn named_builds(text: &str) -> Vec<String> {
-    let words = words(&without_settings(text));
+    let words = words(text);
     let mut found: Vec<String> = words.iter().filter(|word| is_commit_hash(word)).cloned().collect();
     for phrase in words.windows(3) {
         if let [first, second, number] = phrase
@@ -256,6 +248,4 @@ fn commits_and_feature_levels_are_found_across_links_and_lines() {
     assert_eq!(named_builds(old), ["07e7b54f", "feature level 17"]);
     let current = "A feature level, level 1, Ed25519, `sha256:1f0c93ab`, 1000000 defaced keys.\n```\n07e7b54f\n```\n";
     assert_eq!(named_builds(current), Vec::<String>::new());
-    let generated = "<!-- settings -->\nfeature level 13\n<!-- /settings -->\nfeature level 9";
-    assert_eq!(named_builds(generated), ["feature level 9"]);
 }

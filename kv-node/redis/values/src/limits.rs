@@ -1,4 +1,5 @@
-//! The size limits of Redis values and jobs (commands, scripts or MULTI/EXEC transactions). See `docs/redis/README.md`.
+//! The size limits of Redis values and jobs (commands, scripts or MULTI/EXEC transactions).
+//! See `docs/redis/compatibility.md`.
 
 use kv_proto::limits::{ENTRY_OVERHEAD_BYTES, VALUE_BYTES_MAX};
 
