@@ -53,7 +53,7 @@ const COVERING_SEEDS: u64 = 100;
 const BASIC: &str = "KV_SIM_BASIC";
 
 /// The environment variable that names a file to which a campaign appends one line for each seed; see
-/// docs/testing/README.md.
+/// docs/testing/results.md.
 const RUNS: &str = "KV_SIM_RUNS";
 
 const USAGE: &str = "\
@@ -211,7 +211,7 @@ impl Total {
     fn idle_workload(&self) -> Option<&str> {
         let judged = self.group("workloads.");
         let is_idle = |(name, seeds): &(&str, u64)| *seeds >= IDLE_SEEDS && judged.get(name) == Some(&0);
-        self.group("seeds.").into_iter().find(is_idle).map(|(name, _)| name)
+        self.group("seeds.").into_iter().find(is_idle)
     }
 
     fn missing_path(&self) -> Option<&'static str> {

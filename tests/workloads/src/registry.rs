@@ -26,16 +26,16 @@ use crate::context::{Context, Judgement};
 /// The share of the simulation's full seeds that run each workload.
 pub const SHARE: f64 = 0.3;
 
-/// The code paths that the simulation must take, by counter name and noun.
-pub const SIMULATED_PATHS: [(&str, &str); 8] = [
-    ("increments", "increment"),
-    ("range_tombstones", "range tombstone"),
-    ("ingested_files", "ingested file"),
-    ("ingested_snapshots", "ingested snapshot"),
-    ("delayed_writes", "delayed write"),
-    ("rejected_writes", "rejected write"),
-    ("refused_appends", "refused append"),
-    ("follower_waits", "follower wait"),
+/// The code paths that the simulation must take, by the names of their counters.
+pub const SIMULATED_PATHS: [&str; 8] = [
+    "increments",
+    "range_tombstones",
+    "ingested_files",
+    "ingested_snapshots",
+    "delayed_writes",
+    "rejected_writes",
+    "refused_appends",
+    "follower_waits",
 ];
 
 /// Runs a workload to its end.
