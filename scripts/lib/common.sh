@@ -77,8 +77,9 @@ GENERATORS+=(--config profile.dev.package.kv-bench.opt-level=3 --config profile.
 # Cargo's options for test programs and the programs that they start.
 TEST_BUILD=("${WORKSPACE[@]}" "${OPTIMISED[@]}")
 # The simulation compiles the crates that its feature changes like plain cargo, and shares the others with the optimised build.
-# shellcheck disable=SC2034
 SIMULATION=("${WORKSPACE[@]}" --config "$ROOT/.cargo/simulation.toml" --features kv-sim/sim --bin kv-sim)
+# A user's flags for a target replace those of .cargo/config.toml, but cargo joins them with these.
+SIMULATION+=(--config "target.'cfg(all())'.rustflags=['--cfg','tokio_unstable']")
 # Its modification time is the start of the last optimised build that succeeded.
 OPTIMISED_STAMP="$CARGO_TARGET_DIR/.optimised"
 

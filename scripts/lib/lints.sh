@@ -22,6 +22,8 @@ stage_scripts() {
 
 # The long tier's stage. The stage `drivers` lints the clients.
 stage_lints() {
+    # The product as packages have it. The gate's clippy checks the whole workspace, and so has failpoints.
+    RUSTFLAGS='' cargo clippy --locked --target-dir "$CARGO_TARGET_DIR/product" -p kv-node -p kvctl -- -D warnings
     stage_scripts
     lint_cpp_if_changed
 }

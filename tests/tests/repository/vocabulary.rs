@@ -132,7 +132,8 @@ fn test_names_use_standard_words() -> Result<()> {
 
 #[test]
 fn the_manual_has_the_terms_that_users_search_for() -> Result<()> {
-    let manual: String = files(&["docs/*.md", ":!docs/adr", ":!docs/testing"])?.iter().map(|(_, text)| normalized(text)).collect();
+    let manual: String =
+        files(&["docs/*.md", ":!docs/adr", ":!docs/testing"])?.iter().map(|(_, text)| normalized(text)).collect();
     for term in SEARCHED_TERMS {
         ensure!(manual.contains(term), "the manual never says {term:?}");
     }

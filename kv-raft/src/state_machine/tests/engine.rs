@@ -83,7 +83,8 @@ fn rocksdb_threads_run_at_background_priority() {
     }
     assert!(background.len() >= 3, "one for flushes and two for compactions: {background:?}");
     // Another test in this process may have started the four threads for urgent jobs.
-    assert!([0, 4].contains(&normal.len()), "{normal:?}");
+    let is_alone = std::env::var_os("NEXTEST").is_some();
+    assert!(normal.is_empty() || (!is_alone && normal.len() == 4), "{normal:?}");
 }
 
 #[test]

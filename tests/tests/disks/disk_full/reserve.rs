@@ -191,10 +191,16 @@ async fn delete_with_retention(directory: &Path) -> Result<()> {
     ensure!(refused.contains(advice), "{refused}");
     run(&endpoints, &advice.replace("NAME", "kept")).await?;
     // On a busy machine, the node may refuse deletions until it has applied the new retention.
-    let kept = client.keyspace("kept");
     for number in deleted..count {
-        let key = format!("old/{number}");
-        gate::eventually("a deletion to be accepted", || async { Ok(kept.delete(key.clone()).await?) }).await?;
+        let other_refusal = gate::eventually("a deletion to be accepted", || async {
+            let header = header().map(|header| RequestHeader { keyspace: "kept".to_owned(), ..header });
+            let response = kv.clone().delete(DeleteRequest { header, key: format!("old/{number}").into() }).await;
+            let refused = if response.is_err() { Some(raw::refusal(response)?) } else { None };
+            ensure!(!matches!(refused, Some(ServiceError::ReadOnly { .. })), "{refused:?}");
+            Ok(refused)
+        })
+        .await?;
+        ensure!(other_refusal.is_none(), "{number}: {other_refusal:?}");
     }
     await_write(&node, 1).await?;
     wait::until("all old versions to be dropped", TIMEOUT, || async {
