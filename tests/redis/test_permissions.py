@@ -1,14 +1,15 @@
 """The Redis ports of a secure cluster: authentication, permissions, and Redis databases as keyspaces in kvctl."""
 
+import shutil
 import unittest
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from redis import AuthenticationError, Redis
+from redis import AuthenticationError, BusyLoadingError, Redis
 
 from compare import contents
-from nodes import BINARIES, WAIT_SECONDS, Node, await_catalog, run
+from nodes import BINARIES, WAIT_SECONDS, Node, await_catalog, run, until
 from ports import grpc_port, redis_cluster_port, redis_port
 from support.redis_cluster import OK, connect, control, create_database, redis_cluster, reset_database, shards
 from support.wire import Connection, Reply, Word
@@ -94,6 +95,62 @@ class Authentication(SecureCluster):
         with Redis.from_url(address, username="ann", password=PASSWORD, **LONG_TIMEOUTS) as client:
             self.assertTrue(client.set("a", "x" * 100_000))
         self.assertEqual(self.admin.call("GET", "a"), bulk("x" * 100_000))
+
+
+def restart(*chosen: Node) -> None:
+    for node in chosen:
+        node.kill()
+        node.start()
+    for node in chosen:
+        node.await_probes()
+    until(lambda: change("doctor"))
+
+
+class TemporaryRefusals(SecureCluster):
+    """Client libraries give up after WRONGPASS and NOAUTH, so a node that may accept the client later says LOADING."""
+
+    def test_a_node_without_a_quorum_does_not_call_newer_credentials_wrong(self) -> None:
+        self.addCleanup(control, nodes, "user", "delete", "bob")
+        self.addCleanup(restart, *nodes)
+        nodes[2].kill()
+        variables = {**nodes[0].env, "KV_PASSWORD_FILE": str(nodes[0].directory / "password")}
+        endpoints = ",".join(f"{node.host}:{grpc_port()}" for node in nodes[:2])
+        run(BINARIES / "kvctl", f"--endpoints={endpoints}", "--timeout=60s", "user", "create", "bob", env=variables)
+        key = control(nodes[:2], "key", "create", "bob").strip()
+        nodes[0].kill()
+        nodes[1].kill()
+        nodes[2].start()
+
+        def is_told_to_retry() -> None:
+            with connect(nodes[2]) as server:
+                for credentials in (["bob", PASSWORD], ["bob", key], [key]):
+                    self.assert_error(server.call("AUTH", *credentials), "LOADING .*cannot reach the catalog")
+                self.assertEqual(server.call("AUTH", "ann", PASSWORD), OK)
+
+        until(is_told_to_retry)
+
+    @unittest.skipUnless(shutil.which("openssl"), "needs openssl")
+    def test_a_certificate_over_its_tenants_connection_limit_is_told_the_limit(self) -> None:
+        node = nodes[2]
+        ca, client = node.directory / "client-ca", node.directory / "client"
+        issue = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes"]
+        run(*issue, "-subj", "/CN=clients", "-keyout", f"{ca}.key", "-out", f"{ca}.crt")
+        issue += ["-addext", "basicConstraints=CA:FALSE", "-CA", f"{ca}.crt", "-CAkey", f"{ca}.key"]
+        run(*issue, "-subj", "/CN=carl", "-keyout", f"{client}.key", "-out", f"{client}.crt")
+        node.env["KV_TLS_CLIENT_CA"] = f"{ca}.crt"
+        restart(node)
+        change("tenant", "create", "small", "--connections=1")
+        self.addCleanup(control, nodes, "tenant", "delete", "small")
+        change("user", "create", "carl", "--tenant=small", "--no-password")
+        self.addCleanup(control, nodes, "user", "delete", "carl")
+
+        options: dict[str, Any] = {"ssl": True, "ssl_cert_reqs": "none", "ssl_check_hostname": False, "retry": None}
+        options |= LONG_TIMEOUTS | {"ssl_certfile": f"{client}.crt", "ssl_keyfile": f"{client}.key"}
+        with Redis(node.host, redis_port(), **options) as first:
+            self.assertTrue(first.ping())
+            for protocol in (2, 3):
+                with Redis(node.host, redis_port(), protocol=protocol, **options) as second:
+                    self.assertRaisesRegex(BusyLoadingError, "limit of 1 connections", second.ping)
 
 
 class Permissions(SecureCluster):
