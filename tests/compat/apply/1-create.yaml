@@ -18,14 +18,15 @@ keyspaces:
     max_age: 30d
     split: "off"
     leader_zones: [north]
+  control: {etcd: true}
 roles:
   shop:
     grants: ["read,write:orders:cart/", observe]
   reader:
     grants: ["read:sessions"]
 users:
-  ann: {roles: [admin], password_file: password}
-  web: {roles: [shop], tenant: acme, password_env: WEB_PASSWORD}
+  ann: {roles: [admin], password_file: password, etcd_keyspace: control}
+  web: {roles: [shop], tenant: acme, password_env: WEB_PASSWORD, ops: 500}
 backup_schedules:
   nightly:
     target: "@SCHEDULED@/nightly"

@@ -15,6 +15,7 @@ import features
 import keys
 import rest
 import scenario
+import storage
 import usage
 import wire
 from version import Finding, Version, parser
@@ -29,6 +30,7 @@ PARTS: dict[str, Callable[[Version], Iterator[Finding]]] = {
     "features": features.check,
     "keys": keys.check,
     "etcd": etcd_data.check,
+    "storage": storage.check,
     "apply": apply.check,
     "chart": chart.check,
     "outage": partial(scenario.check, "outage"),

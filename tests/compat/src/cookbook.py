@@ -23,6 +23,9 @@ COOKBOOK = "cookbook"
 CALLS = "calls"
 OUTPUT = "output.json"
 
+# The cookbook's page in releases up to e55afe38, and in later ones.
+PAGES = ("docs/cookbook.md", "docs/develop/cookbook.md")
+
 SOURCES = {
     "rust": "kv-client/examples/cookbook",
     "python": "kv-client/python/cookbook",
@@ -104,7 +107,7 @@ def prepare_calls(cluster: Cluster) -> str:
 
 
 def record(version: Version, release: Path) -> None:
-    """Copies the programs from the release's commit, and their output from its docs/cookbook.md."""
+    """Copies the programs from the release's commit, and their output from its cookbook page."""
     for language, sources in SOURCES.items():
         directory = release / COOKBOOK / language
         directory.mkdir(parents=True, exist_ok=True)
@@ -112,10 +115,11 @@ def record(version: Version, release: Path) -> None:
         build(version, ["git", "archive", "--output", archive, f"{release.name}:{sources}"])
         shutil.unpack_archive(archive, directory)
         archive.unlink()
-    page = build(version, ["git", "show", f"{release.name}:docs/cookbook.md"])
+    (path,) = build(version, ["git", "ls-tree", "--name-only", release.name, *PAGES]).split()
+    page = build(version, ["git", "show", f"{release.name}:{path}"])
     output = dict(re.findall(r"^## (\w+)$.*?^```text\n(.*?)^```", page, re.M | re.S))
     if not output:
-        raise RuntimeError("docs/cookbook.md shows the output of no recipe")
+        raise RuntimeError(f"{path} shows the output of no recipe")
     (release / COOKBOOK / OUTPUT).write_text(json.dumps(output, indent=1) + "\n")
     manifest = KIT / "Cargo.toml"
     for programs in (COOKBOOK, CALLS):

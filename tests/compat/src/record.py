@@ -1,6 +1,5 @@
 """Records the behaviour of a released version, so that later versions can be checked against it."""
 
-import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -13,6 +12,7 @@ import etcd_data
 import features
 import rest
 import scenario
+import storage
 import usage
 import wire
 from version import RELEASES, Version, parser
@@ -28,6 +28,7 @@ PARTS: dict[str, Callable[[Version, Path], None]] = {
     "data": data.record,
     "features": features.record,
     "etcd": etcd_data.record,
+    "storage": storage.record,
     "apply": apply.record,
     "chart": chart.record,
     "cookbook": cookbook.record,
@@ -45,10 +46,8 @@ def main() -> None:
     if not chosen.commit.isalnum():
         options.error(f"{chosen.commit} is not a commit hash")
     version = Version.chosen(chosen)
-    # The schema and the error reasons are read from the working tree. The part etcd needs only etcd's own schema.
-    has_changed = version.run(f"git diff --quiet {chosen.commit} -- {' '.join(wire.SOURCES)}").returncode != 0
-    if has_changed and chosen.parts != ["etcd"]:
-        sys.exit(f"{' and '.join(wire.SOURCES)} are not as in commit {chosen.commit}: check out the release first")
+    if version.run(f"git cat-file -e {chosen.commit}^{{commit}}").returncode != 0:
+        options.error(f"this clone does not hold commit {chosen.commit}")
     release = RELEASES / chosen.commit
     release.mkdir(exist_ok=True)
     for part, record in PARTS.items():

@@ -46,7 +46,8 @@ RESULTS = {"format", "key", "key_base64", "reply", "succeeded", "existed", "appl
 VALUES = {"value", "value_base64"}
 
 # A reason of several words is prose, which may be rewritten. Notes and gaps depend on the machine and its load.
-NOT_RECORDED = r"\.reason .* |^\.notes\.\[\]\.kind |^\.gaps\."
+# A webhook's origin has one of the run's ports.
+NOT_RECORDED = r"\.reason .* |^\.origin http|^\.notes\.\[\]\.kind |^\.gaps\."
 
 # Response headers that must stay.
 HEADERS = ("ETag", "X-Request-Id", "Allow", "WWW-Authenticate")
