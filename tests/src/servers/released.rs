@@ -18,6 +18,9 @@ pub const SECOND: &str = "10bc577";
 /// The third release, which supports feature level 15.
 pub const THIRD: &str = "07e7b54f";
 
+/// The fourth release, which supports feature level 21. It is the last one with version 0.1.0.
+pub const FOURTH: &str = "e55afe38";
+
 /// The fault that a load records if it runs on nodes of [`FIRST`], so that causality across shards is not checked.
 pub const NO_CAUSAL_TIMESTAMPS: &str =
     "clocks: nodes of the first release do not propagate the timestamp that a client has seen";

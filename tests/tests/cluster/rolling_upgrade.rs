@@ -67,16 +67,23 @@ async fn the_upgrade_stops_at_the_first_problem() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: builds release 10bc577"]
 async fn release_10bc577_is_upgraded_under_load_without_a_failed_request() -> Result<()> {
-    upgrade_under_load(released::SECOND).await
+    upgrade_under_load(released::SECOND, 10).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: builds release 07e7b54f"]
 async fn release_07e7b54f_is_upgraded_under_load_without_a_failed_request() -> Result<()> {
-    upgrade_under_load(released::THIRD).await
+    upgrade_under_load(released::THIRD, 15).await
 }
 
-async fn upgrade_under_load(release: &str) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: builds release e55afe38"]
+async fn release_e55afe38_is_upgraded_under_load_without_a_failed_request() -> Result<()> {
+    upgrade_under_load(released::FOURTH, 21).await
+}
+
+/// `level` is the feature level of the release.
+async fn upgrade_under_load(release: &str, level: u32) -> Result<()> {
     let Some(old) = released::binaries(release)? else { return Ok(()) };
     let mut cluster = Cluster::start(Settings { binaries: Some(old), ..Settings::default() }).await?;
     cluster.voters(3).await?;
@@ -94,7 +101,7 @@ async fn upgrade_under_load(release: &str) -> Result<()> {
     let once = format!("mkdir '{}/used' && {RESTART}", directory.path().display());
     let (first, messages) = run(&mut cluster, &once, &["--node-timeout=60s"], 1).await?;
     ensure!(first.len() == 1 && messages.contains("the restart command failed"), "{messages}");
-    ensure!(cluster.admin().await?.catalog().await?.feature_level < NEWEST);
+    ensure!(cluster.admin().await?.catalog().await?.feature_level == level);
     let (rest, messages) = run(&mut cluster, RESTART, &["--node-timeout=60s"], 0).await?;
     ensure!(rest.len() == 2 && rest.iter().all(|number| !first.contains(number)), "{messages}");
 

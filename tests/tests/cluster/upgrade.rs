@@ -36,14 +36,21 @@ struct Release {
     commit: &'static str,
     /// The feature level of its clusters until the upgrade is finished.
     level: u32,
-    /// Part of the error with which it refuses a data directory after the upgrade.
-    refusal: &'static str,
+    /// Part of the error with which it refuses a data directory after the upgrade. `None` if it supports the
+    /// newest feature level, so that a rollback stays possible.
+    refusal: Option<&'static str>,
 }
 
-const FIRST: Release =
-    Release { commit: released::FIRST, level: levels::BY_ITSELF, refusal: "has format 2, this program reads format 1" };
-const SECOND: Release = Release { commit: released::SECOND, level: 10, refusal: "this build knows levels up to 10" };
-const THIRD: Release = Release { commit: released::THIRD, level: 15, refusal: "this build supports levels up to 15" };
+const FIRST: Release = Release {
+    commit: released::FIRST,
+    level: levels::BY_ITSELF,
+    refusal: Some("has format 2, this program reads format 1"),
+};
+const SECOND: Release =
+    Release { commit: released::SECOND, level: 10, refusal: Some("this build knows levels up to 10") };
+const THIRD: Release =
+    Release { commit: released::THIRD, level: 15, refusal: Some("this build supports levels up to 15") };
+const FOURTH: Release = Release { commit: released::FOURTH, level: 21, refusal: None };
 
 /// Settings with which a follower needs a snapshot after a short outage.
 fn with_short_logs() -> Settings {
@@ -189,12 +196,19 @@ async fn upgrade_from(release: &Release) -> Result<()> {
     }
     ensure_holds(&verdict::judge(&recorder.take()), &["equal_replicas"])?;
 
-    // The release now refuses the data directory, and leaves it intact.
-    cluster.expect(release.refusal);
     cluster.node_mut(3).stop().await?;
     cluster.node_mut(3).set_binaries(Some(old));
-    let (_, output) = cluster.node_mut(3).start_refused().await?;
-    ensure!(output.contains(release.refusal), "{output}");
+    if let Some(refusal) = release.refusal {
+        // The release now refuses the data directory, and leaves it intact.
+        cluster.expect(refusal);
+        let (_, output) = cluster.node_mut(3).start_refused().await?;
+        ensure!(output.contains(refusal), "{output}");
+    } else {
+        cluster.restart(3).await?;
+        replicas::check_all(&cluster, &recorder).await?;
+        ensure_holds(&verdict::judge(&recorder.take()), &["equal_replicas"])?;
+        cluster.node_mut(3).stop().await?;
+    }
     restart_with(&mut cluster, 3, None).await?;
     cluster.finish().await
 }
@@ -215,6 +229,12 @@ async fn nodes_of_release_10bc577_are_replaced_one_by_one_under_load() -> Result
 #[ignore = "long tier: builds release 07e7b54f"]
 async fn nodes_of_release_07e7b54f_are_replaced_one_by_one_under_load() -> Result<()> {
     upgrade_from(&THIRD).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: builds release e55afe38"]
+async fn nodes_of_release_e55afe38_are_replaced_one_by_one_under_load() -> Result<()> {
+    upgrade_from(&FOURTH).await
 }
 
 /// The next build supports one more level, which no feature uses. Only that level may prevent a rollback.
