@@ -6,7 +6,7 @@ NPM_TOOLS=(typescript@7.1.2 @biomejs/biome@2.6.11)
 NPM_TOOLS_DIRECTORY="$TOOLS/npm-$(cache_key <<<"${NPM_TOOLS[*]}")"
 
 # The lint of C++ needs the headers that the build generates.
-NEEDS+=([lints]='build tools')
+NEEDS+=([lints]='tools build')
 
 # Lints and type-checks all that is neither Rust, C++ nor a client library.
 stage_scripts() {

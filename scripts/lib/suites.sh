@@ -21,9 +21,10 @@ CLUSTER_TESTS='binary_id(kv-tests::nodes) - test(/^repository::/)'
 # The programs that cluster tests start.
 NODE_PROGRAMS=(--bin kv-node --bin kv-node-failpoints --bin kvctl --bin kv-spec)
 
-NEEDS+=([tools]=install [build]=install [programs]=install [unit]='build tools' [cluster]='build tools' [drivers]=tools)
-NEEDS+=([compat]='programs tools' [deploy]='programs tools' [web]='programs tools' [redis]='programs tools')
-NEEDS+=([etcd]='programs tools' [clients]='programs drivers')
+# Installations come before builds, so that a run of one stage at a time reports a failed one at once.
+NEEDS+=([tools]=install [build]=install [programs]=install [unit]='tools build' [cluster]='tools build' [drivers]=tools)
+NEEDS+=([compat]='tools programs' [deploy]='tools programs' [web]='tools programs' [redis]='tools programs')
+NEEDS+=([etcd]='tools programs' [clients]='drivers programs')
 
 # A failed test shows its message, not forty frames of the test runner. Panics keep their backtraces.
 export RUST_LIB_BACKTRACE="${RUST_LIB_BACKTRACE:-0}"
