@@ -1,4 +1,4 @@
-"""The GitHub workflows and the SBOM's list of bundled libraries keep up with the project."""
+"""The GitHub workflows, the SBOM and the check for failpoints in packages keep up with the project."""
 
 import json
 import shutil
@@ -34,3 +34,9 @@ class Automation(unittest.TestCase):
 
     def test_every_linked_component_has_a_licence_text_for_the_notices(self) -> None:
         self.assertRegex(run(sys.executable, "-B", ROOT / "scripts/notices.py"), r"\nrocksdb [\d.]+: ")
+
+    def test_a_local_build_is_not_packed_because_it_contains_failpoints(self) -> None:
+        version = run(BINARIES / "kv-node", "--version").split()[1]
+        script = 'source "$0/common.sh"; source "$0/server-packages.sh"; gather() { exit; }; VERSION="$1" pack_server'
+        with self.assertRaisesRegex(AssertionError, "kv-node is a local build, which contains failpoints"):
+            run("bash", "-c", script, ROOT / "scripts/lib", version)
