@@ -1,4 +1,4 @@
-"""A secure cluster that is set up for Kubernetes as docs/etcd/README.md describes, and the faults that it must survive."""
+"""A secure cluster for Kubernetes, set up as in docs/etcd/README.md, and the faults that it must survive."""
 
 import base64
 import json

@@ -1,4 +1,4 @@
-"""Patroni manages two PostgreSQL servers through the JSON gateway of a secure cluster, as docs/etcd/README.md describes."""
+"""Patroni manages two PostgreSQL servers through the JSON gateway of a secure cluster, as in docs/etcd/README.md."""
 
 import json
 import os
