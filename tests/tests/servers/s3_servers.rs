@@ -61,6 +61,7 @@ impl Server {
         fs::create_dir(&data)?;
         let port = free_port()?;
         let mut command = Command::new(program);
+        let search_path = std::env::var_os("PATH").unwrap_or_default();
         command.env_clear().env("PATH", search_path).env("HOME", directory.path()).current_dir(directory.path());
         command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
         configure(&mut command, &data, port)?;
