@@ -99,7 +99,8 @@ def main() -> None:
             return
         runs = load(json.load(sys.stdin.buffer))
         texts = [goal_table(runs, True)] if arguments.goals else [section(run, False) for run in runs.values()]
-        print("\n" + for_terminal("\n\n".join(texts)))
+        if any(texts):
+            print("\n" + for_terminal("\n\n".join(texts)))
     except (OSError, ValueError) as error:
         sys.exit(f"scripts/bench: cannot render the results: {error}")
     except (KeyError, TypeError) as error:

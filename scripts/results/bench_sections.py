@@ -264,10 +264,17 @@ SECTIONS = {
     "limits": Section([Table(["operations"], ["p50", "p99"], systems=["machine"], titles=LIMITS)]),
 }
 
+# The comparison of two clusters in alternating rounds, which is never published.
+UNPUBLISHED = {
+    "--against": Section(
+        [Table(["keys", "p99", "CPU"], baseline=BASELINE, has_verdicts=True, titles={KV: "this", BASELINE: "other"})]
+    )
+}
+
 
 def section(run: Run, names_build: bool) -> str:
     """Returns the description, tables and caption of a run. A benchmark without a section shows all its rows."""
-    wording = SECTIONS.get(run.benchmark, Section([Table(systems=())]))
+    wording = (SECTIONS | UNPUBLISHED).get(run.benchmark, Section([Table(systems=())]))
     sizes = {name: exact(value) for name, value in run.parameters.items()}
     sentences = []
     for sentence in wording.description:

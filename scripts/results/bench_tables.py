@@ -30,6 +30,8 @@ class Table:
     loads: str = ""
     # Whether to leave out the lines that have no baseline.
     needs_baseline: bool = False
+    # Whether to judge each difference from the baseline, whose rounds must alternate with those of the system.
+    has_verdicts: bool = False
     # Replaces the names of loads, measures and systems.
     titles: Mapping[str, str] = field(default_factory=dict)
     load_header: str = "load"
@@ -57,6 +59,17 @@ def span(rounds: Sequence[float]) -> str:
 def ratio(rounds: Sequence[float], baseline: Sequence[float]) -> float | None:
     """Divides the medians, if both were measured."""
     return median(rounds) / median(baseline) if rounds and baseline and median(baseline) else None
+
+
+def verdict(row: Row | None, baseline: Sequence[float]) -> str:
+    """A difference counts only if every round shows it. More is better for a rate, and worse for any other measure."""
+    if row is None or len(row.rounds) < 2 or len(row.rounds) != len(baseline):
+        return ""
+    sign = 1 if row.unit.endswith("/s") else -1
+    gains = [sign * (one - other) for one, other in zip(row.rounds, baseline, strict=True)]
+    if min(gains) > 0:
+        return "better in every round"
+    return "WORSE in every round" if max(gains) < 0 else "the same within the noise"
 
 
 def unique(names: Iterable[str]) -> list[str]:
@@ -125,7 +138,10 @@ class _Columns:
         for title, side in sides:
             columns += [[title, *(number(median(one)) if one else "" for one in side)], ["range", *map(span, side)]]
         ratios = (ratio(*pair) for pair in zip(own, others, strict=True))
-        columns.append(["ratio", *("" if value is None else significant(value, 2) for value in ratios)])
+        digits = 3 if self.spec.has_verdicts else 2
+        columns.append(["ratio", *("" if value is None else significant(value, digits) for value in ratios)])
+        if self.spec.has_verdicts:
+            columns.append(["verdict", *map(verdict, (run.row(*line) for line in self.lines), others)])
         return columns + [self.further(name) for name in self.spec.columns]
 
     def further(self, measure: str) -> list[str]:

@@ -20,7 +20,7 @@ from bench_goals import GOALS, Goal, Verdict, goal_table, judge, versus
 from bench_results import Conditions, Machine, Row, Run, Runs, Source
 from bench_sections import SECTIONS, section
 from bench_summary import HEADLINE, build, headline
-from bench_tables import Table, caption, number, render
+from bench_tables import Table, caption, number, render, verdict
 from markdown import replace_block, significant
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -115,6 +115,17 @@ class Tables(unittest.TestCase):
         run, table = Run("", [row("kv", 3)]), Table(["keys"], baseline="etcd")
         self.assertEqual(render(run, table), "| load | keys/s |\n|---|--:|\n| put | 3 |")
         self.assertEqual(render(run, replace(table, needs_baseline=True)), "")
+
+    def test_a_difference_between_builds_counts_only_if_every_round_had_it(self) -> None:
+        self.assertEqual(verdict(row("kv", 9, 8), [10, 10]), "WORSE in every round")
+        self.assertEqual(verdict(row("kv", 9, 8, unit="µs"), [10, 10]), "better in every round")
+        for second in [10, 11]:
+            self.assertEqual(verdict(row("kv", 9, second), [10, 10]), "the same within the noise")
+        self.assertEqual(verdict(row("kv", 9), [10]), "", "one round proves nothing")
+
+    def test_a_comparison_of_builds_shows_medians_their_ratio_and_the_verdict(self) -> None:
+        text = section(Run("--against", [row("kv", 90, 116), row("baseline", 100, 100)]), names_build=False)
+        self.assertIn("| put | keys/s | 103 | 90 to 116 | 100 | 100 | 1.03 | the same within the noise |", text)
 
     def test_the_terminal_gets_aligned_columns(self) -> None:
         self.assertEqual(bench.for_terminal("a\n| b | c |\n|---|--:|\n| long | 100 |"), "a\nb       c\nlong  100")

@@ -7,14 +7,16 @@
 //! Not here: observing the machine (conditions), running and repeating benchmarks (run).
 
 use std::fs::{self, OpenOptions};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::benchmarks::{BENCHMARKS, Group, is_standalone};
 use crate::machine::Machine;
-use crate::record::{Record, median};
+use crate::results::Run;
+use crate::statistics::median;
 
 const STEAL_PERCENT_MAX: f64 = 10.0;
 pub(crate) const OTHERS_PERCENT_MAX: f64 = 5.0;
@@ -24,23 +26,23 @@ const SPREAD_PERCENT_MAX: f64 = 20.0;
 
 /// The completed attempts of one binary on one kind of machine.
 pub(crate) struct Attempts {
-    /// Oldest first. Each record has one run.
-    pub(crate) records: Vec<Record>,
+    /// Oldest first.
+    pub(crate) runs: Vec<Run>,
     /// Multiplies all limits.
     pub(crate) tolerance: f64,
 }
 
 /// Reads the journal's attempts that match `machine`. Skips a line that a crash has cut off.
-pub(crate) fn load(journal: &Path, machine: &Machine) -> Result<Vec<Record>> {
+pub(crate) fn load(journal: &Path, machine: &Machine) -> Result<Vec<Run>> {
     if !journal.exists() {
         return Ok(Vec::new());
     }
     let text = fs::read_to_string(journal).with_context(|| format!("reading {}", journal.display()))?;
-    let records = text.lines().filter_map(|line| serde_json::from_str::<Record>(line).ok());
-    Ok(records.filter(|record| record.runs.iter().all(|run| run.machine.is_comparable(machine))).collect())
+    let runs = text.lines().filter_map(|line| serde_json::from_str::<Run>(line).ok());
+    Ok(runs.filter(|run| run.machine.is_comparable(machine)).collect())
 }
 
-pub(crate) fn append(journal: &Path, attempt: &Record) -> Result<()> {
+pub(crate) fn append(journal: &Path, attempt: &Run) -> Result<()> {
     let mut file = OpenOptions::new().create(true).append(true).open(journal)?;
     // The leading newline ends a line that was cut off.
     write!(file, "\n{}", serde_json::to_string(attempt)?)?;
@@ -49,34 +51,34 @@ pub(crate) fn append(journal: &Path, attempt: &Record) -> Result<()> {
 
 impl Attempts {
     /// Returns the name, value and limit of each sign of a disturbance, in percent.
-    pub(crate) fn indicators(&self, attempt: &Record) -> [(&'static str, f64, f64); 4] {
-        let conditions_of = |record: &Record| record.runs.first().and_then(|run| run.conditions).unwrap_or_default();
-        let usual_us = median(self.records.iter().map(|record| conditions_of(record).calibration_us));
+    pub(crate) fn indicators(&self, attempt: &Run) -> [(&'static str, f64, f64); 4] {
+        let conditions_of = |run: &Run| run.conditions.unwrap_or_default();
+        let usual_us = median(self.runs.iter().map(|run| conditions_of(run).calibration_us));
         let conditions = conditions_of(attempt);
         [
             ("steal time", conditions.steal_percent, STEAL_PERCENT_MAX),
             ("other processes", conditions.others_percent, OTHERS_PERCENT_MAX),
             ("calibration drift", 100.0 * (conditions.calibration_us / usual_us - 1.0).abs(), DRIFT_PERCENT_MAX),
-            ("spread", attempt.spread_percent(), SPREAD_PERCENT_MAX),
+            ("spread", attempt.results.spread_percent(), SPREAD_PERCENT_MAX),
         ]
         .map(|(name, value, limit)| (name, value, limit * self.tolerance))
     }
 
-    pub(crate) fn is_disturbed(&self, attempt: &Record) -> bool {
+    pub(crate) fn is_disturbed(&self, attempt: &Run) -> bool {
         self.indicators(attempt).iter().any(|(_, value, limit)| value > limit)
     }
 
-    /// Returns a benchmark's latest undisturbed attempt, ignoring the first `skipped` records.
-    pub(crate) fn accepted(&self, benchmark: &str, skipped: usize) -> Option<&Record> {
-        self.records.iter().skip(skipped).rfind(|record| record.run(benchmark).is_some() && !self.is_disturbed(record))
+    /// Returns a benchmark's latest undisturbed attempt, ignoring the first `skipped` runs.
+    pub(crate) fn accepted(&self, benchmark: &str, skipped: usize) -> Option<&Run> {
+        self.runs.iter().skip(skipped).rfind(|run| run.benchmark == benchmark && !self.is_disturbed(run))
     }
 
     /// Adds the accepted attempts to the published results. Results of another build are removed, which needs the whole
     /// standard set unless `allow_missing` is set.
-    pub(crate) fn merge_into(&self, mut published: Record, allow_missing: bool) -> Result<Record> {
-        let accepted: Vec<&Record> = BENCHMARKS.iter().filter_map(|one| self.accepted(one.name, 0)).collect();
-        let new = accepted.iter().flat_map(|record| &record.runs).find(|run| !is_standalone(&run.benchmark));
-        let mut old = published.runs.iter().filter(|run| !is_standalone(&run.benchmark));
+    pub(crate) fn merge_into(&self, mut published: Vec<Run>, allow_missing: bool) -> Result<Vec<Run>> {
+        let accepted: Vec<&Run> = BENCHMARKS.iter().filter_map(|one| self.accepted(one.name, 0)).collect();
+        let new = accepted.iter().find(|run| !is_standalone(&run.benchmark));
+        let mut old = published.iter().filter(|run| !is_standalone(&run.benchmark));
         if new.is_some_and(|new| old.any(|old| !old.machine.is_comparable(&new.machine))) {
             let standard = BENCHMARKS.iter().filter(|one| one.group == Group::Standard).map(|one| one.name);
             let missing: Vec<&str> = standard.filter(|name| self.accepted(name, 0).is_none()).collect();
@@ -86,28 +88,50 @@ impl Attempts {
                 for {}: run the standard set to resume, or pass --allow-missing",
                 missing.join(", ")
             );
-            published = standalone_results(published);
+            published.retain(|run| is_standalone(&run.benchmark));
         }
-        for record in accepted {
-            let mut record = record.clone();
-            record.runs.iter_mut().for_each(|run| run.tolerance = self.tolerance);
-            published.update(record);
+        for run in accepted {
+            let run = Run { tolerance: self.tolerance, ..run.clone() };
+            match published.iter_mut().find(|old| old.benchmark == run.benchmark) {
+                // A run that is already published keeps its remark, and the tolerance that admitted it.
+                Some(old) if old.date == run.date && old.machine.is_comparable(&run.machine) => {}
+                Some(old) => *old = run,
+                None => published.push(run),
+            }
         }
         Ok(published)
     }
 }
 
-fn standalone_results(Record { mut runs, mut tables, capacity, overload, large_data, large, .. }: Record) -> Record {
-    runs.retain(|run| is_standalone(&run.benchmark));
-    tables.retain(|name, _| is_standalone(name));
-    Record { runs, tables, capacity, overload, large_data, large, ..Record::default() }
+/// A command that measures its benchmarks again, although the journal may have results for them.
+///
+/// A file beside the journal remembers where the command began, so that it resumes until it has finished once.
+pub(crate) struct Repetition {
+    file: PathBuf,
+    /// The number of attempts that precede the command's own.
+    pub(crate) skipped: usize,
+}
+
+impl Repetition {
+    /// Begins after the `saved` attempts, unless the same command is unfinished.
+    pub(crate) fn begin(journal: &Path, command: &str, saved: usize) -> Result<Self> {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(command);
+        let file = journal.with_extension(format!("{hash:016x}.unfinished"));
+        let earlier = fs::read_to_string(&file).ok().and_then(|text| text.parse().ok());
+        let skipped = earlier.unwrap_or(saved).min(saved);
+        fs::write(&file, skipped.to_string()).with_context(|| format!("writing {}", file.display()))?;
+        Ok(Self { file, skipped })
+    }
+
+    pub(crate) fn finish(self) -> Result<()> {
+        fs::remove_file(&self.file).with_context(|| format!("removing {}", self.file.display()))
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::large_data::LargeData;
-    use crate::record::{Conditions, Gap, Run, Sample, Versus};
+    use crate::results::{Conditions, KV, REQUESTS};
 
     const QUIET: Conditions = Conditions { steal_percent: 3.0, others_percent: 1.0, calibration_us: 1000.0 };
 
@@ -115,20 +139,23 @@ mod tests {
         Machine { binary_sha256: binary.to_owned(), ..Machine::default() }
     }
 
-    fn attempt(benchmark: &str, binary: &str, conditions: Conditions) -> Record {
+    fn attempt(benchmark: &str, binary: &str, conditions: Conditions) -> Run {
         let benchmark = benchmark.to_owned();
-        let run = Run { benchmark, machine: machine(binary), conditions: Some(conditions), ..Run::default() };
-        Record { runs: vec![run], ..Record::default() }
+        Run { benchmark, machine: machine(binary), conditions: Some(conditions), ..Run::default() }
     }
 
-    fn attempts(records: Vec<Record>) -> Attempts {
-        Attempts { records, tolerance: 1.0 }
+    fn attempts(runs: Vec<Run>) -> Attempts {
+        Attempts { runs, tolerance: 1.0 }
     }
 
-    fn with_rounds(rates: [f64; 3]) -> Record {
-        let kv = rates.map(|per_second| Sample { per_second, ..Sample::default() }).into();
-        let shapes = [("put-1".to_owned(), Versus { kv, etcd: Vec::new() })].into();
-        Record { shapes, ..attempt("etcd", "new", QUIET) }
+    fn with_rounds(rates: [f64; 3]) -> Run {
+        let mut run = attempt("etcd", "new", QUIET);
+        run.results.of("put-1", KV).add_all(REQUESTS, "/s", rates);
+        run
+    }
+
+    fn names(runs: Vec<Run>) -> Vec<String> {
+        runs.into_iter().map(|run| run.benchmark).collect()
     }
 
     #[test]
@@ -141,34 +168,50 @@ mod tests {
             with_rounds([50.0, 100.0, 120.0]),
         ] {
             let mut all = attempts(vec![attempt("idle", "new", QUIET), attempt("redis", "new", QUIET)]);
-            all.records.push(disturbed.clone());
-            assert!(all.merge_into(Record::default(), true).unwrap().run("etcd").is_none(), "{disturbed:?}");
-            all.records.extend([with_rounds([87.0, 100.0, 113.0]), disturbed]);
-            assert_eq!(all.merge_into(Record::default(), true).unwrap().shapes["put-1"].kv[0].per_second, 87.0);
+            all.runs.push(disturbed.clone());
+            assert_eq!(names(all.merge_into(Vec::new(), true).unwrap()), ["redis", "idle"], "{disturbed:?}");
+            all.runs.extend([with_rounds([87.0, 100.0, 113.0]), disturbed]);
+            assert_eq!(all.merge_into(Vec::new(), true).unwrap()[0].results.rounds("put-1", REQUESTS, KV)[0], 87.0);
         }
     }
 
     #[test]
     fn a_new_build_replaces_all_results_but_the_standalone_ones() {
-        let mut old = Record { failover: vec![Gap { shard: 2, ms: 1.0 }], ..attempt("failover", "old", QUIET) };
-        old.update(Record { large_data: Some(vec![LargeData::default()]), ..attempt("dev", "old", QUIET) });
-        let names = |record: Record| record.runs.into_iter().map(|run| run.benchmark).collect::<Vec<_>>();
+        let old = vec![attempt("failover", "old", QUIET), attempt("dev", "old", QUIET)];
         let merge = |name, binary, allow| attempts(vec![attempt(name, binary, QUIET)]).merge_into(old.clone(), allow);
         assert!(merge("etcd", "new", false).unwrap_err().to_string().contains("failover"));
-        assert!(merge("etcd", "new", true).unwrap().failover.is_empty());
-        assert!(merge("etcd", "new", true).unwrap().large_data.is_some());
         assert_eq!(names(merge("etcd", "new", true).unwrap()), ["dev", "etcd"]);
         assert_eq!(names(merge("etcd", "old", false).unwrap()), ["failover", "dev", "etcd"]);
         assert_eq!(names(merge("capacity", "new", false).unwrap()), ["failover", "dev", "capacity"]);
         let standard = BENCHMARKS.iter().filter(|one| one.group == Group::Standard);
         let complete = attempts(standard.map(|one| attempt(one.name, "new", QUIET)).collect());
-        assert!(complete.merge_into(old, false).unwrap().failover.is_empty());
+        let kept =
+            complete.merge_into(old, false).unwrap().into_iter().filter(|run| run.machine.binary_sha256 == "old");
+        assert_eq!(names(kept.collect()), ["dev"]);
+    }
+
+    #[test]
+    fn a_later_run_replaces_the_published_one() {
+        let on = |date: &str| Run { date: date.to_owned(), tolerance: 5.0, ..attempt("idle", "new", QUIET) };
+        for (date, tolerance) in [("Monday", 5.0), ("Tuesday", 1.0)] {
+            let merged = attempts(vec![on(date)]).merge_into(vec![on("Monday")], false).unwrap();
+            assert_eq!((merged.len(), merged[0].date.as_str(), merged[0].tolerance), (1, date, tolerance));
+        }
+    }
+
+    #[test]
+    fn a_selection_resumes_until_it_has_finished_and_is_then_measured_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let begin = |command, saved| Repetition::begin(&directory.path().join("journal"), command, saved).unwrap();
+        assert_eq!([begin("a,b", 3).skipped, begin("a,b", 4).skipped, begin("a,c", 4).skipped], [3, 3, 4]);
+        begin("a,b", 5).finish().unwrap();
+        assert_eq!(begin("a,b", 5).skipped, 5);
     }
 
     #[test]
     fn a_run_resumes_with_the_attempts_of_its_own_build() {
         let journal = tempfile::NamedTempFile::new().unwrap();
-        fs::write(journal.path(), "{\"runs\": [{\"bench").unwrap();
+        fs::write(journal.path(), "{\"bench").unwrap();
         append(journal.path(), &attempt("etcd", "new", QUIET)).unwrap();
         append(journal.path(), &attempt("idle", "old", QUIET)).unwrap();
         let resumed = attempts(load(journal.path(), &machine("new")).unwrap());

@@ -12,15 +12,15 @@ use crate::awake::Awake;
 use crate::cli::Arguments;
 use crate::etcd::{Etcd, Spread};
 use crate::machine::Machine;
+use crate::measurements::bulk::{large, large_data, on_disk};
 use crate::measurements::etcd_api::setup::Setup;
 use crate::measurements::redis::servers::{Peers, Program};
 use crate::measurements::watched::Extent;
 use crate::measurements::{
-    backups, capacity, compression, connections, etcd_api, expiring, failover, footprint, large, large_data,
-    large_data_report, large_report, limits, memory_node, on_disk, overload, overload_report, redis, scaling, security,
-    splitting, transactions, versus, watched,
+    backups, capacity, compression, connections, etcd_api, expiring, failover, footprint, limits, memory_node,
+    overload, redis, scaling, security, splitting, transactions, versus, watched,
 };
-use crate::record::{Record, Run};
+use crate::results::Run;
 use crate::shapes::{SHAPES, Shape};
 use crate::smoke::Size;
 
@@ -36,7 +36,7 @@ const QUICK_SECONDS: f64 = 2.0;
 pub(crate) enum Group {
     /// Runs by default.
     Standard,
-    /// Runs on request. Its results stand on a page of their own, which names their build.
+    /// Runs on request. Its results may come from another build than the standard set, which their caption names.
     Standalone,
 }
 
@@ -119,100 +119,85 @@ pub(crate) fn selected(arguments: &Arguments) -> Result<Vec<Benchmark>> {
 }
 
 impl Benchmark {
-    /// Runs the benchmark on new clusters. Returns its results and the description of the run.
-    pub(crate) async fn measure(&self, arguments: &Arguments, machine: &Machine) -> Result<(Record, Run)> {
+    /// Runs the benchmark on new clusters.
+    pub(crate) async fn measure(&self, arguments: &Arguments, machine: &Machine) -> Result<Run> {
         let (count, seconds) = Size { full: self.rounds.unwrap_or((1, 0.0)), smoke: (1, 0.4) }.get();
         let rounds = arguments.rounds(count, if arguments.quick { seconds.min(QUICK_SECONDS) } else { seconds })?;
         let mut run = Run::starting_now(self.name, machine);
-        let recorded_seconds = |default: f64| if default > 0.0 { rounds.duration.as_secs_f64() } else { 0.0 };
-        run.rounds = self.rounds.map(|(_, default)| (rounds.count, recorded_seconds(default)));
+        run.round_count = if self.rounds.is_some() { rounds.count } else { 1 };
+        if self.rounds.is_some_and(|(_, seconds)| seconds > 0.0) {
+            run.round_seconds = rounds.duration.as_secs_f64();
+        }
         let mut lines = arguments.lines.clone();
         if SHORT_FLUSH_INTERVAL.contains(&self.name) && !lines.iter().any(|line| line.contains("flush_interval")) {
             run.flush_seconds = rounds.flush_seconds();
             lines.extend(run.flush_seconds.map(|seconds| format!("flush_interval = \"{seconds}s\"")));
         }
         let lines = lines.as_slice();
-        let mut record = Record::default();
-        match self.name {
+        run.results = match self.name {
             "etcd" => {
-                let etcd = start_etcd(arguments, &mut run).await?;
+                let etcd = start_etcd(arguments).await?;
                 let spreads = arguments.etcd_connections.map_or(vec![Spread::Members, Spread::Leader], |one| vec![one]);
-                record.shapes = versus::compare(lines, &shapes(arguments)?, rounds, etcd.as_ref(), &spreads).await?;
+                versus::compare(lines, &shapes(arguments)?, rounds, etcd.as_ref(), &spreads).await?
             }
-            "shards" => record.shards = Some(scaling::SHARDS.measure(lines, rounds).await?),
-            "security" => record.security = Some(security::measure(lines, rounds).await?),
+            "shards" => scaling::SHARDS.measure(lines, rounds).await?,
+            "security" => security::measure(lines, rounds).await?,
             "redis" => {
                 let peers = Peers {
                     redis: Program::find(&arguments.redis, "--redis").await?,
                     kvrocks: Program::find(&arguments.kvrocks, "--kvrocks").await?,
                 };
-                record.redis = Some(redis::measure(lines, rounds, &peers).await?);
+                redis::measure(lines, rounds, &peers).await?
             }
             "failover" => {
                 let kills = Size { full: arguments.kills, smoke: 2 }.get();
-                run.rounds = Some((kills as u64, 0.0));
-                record.failover = failover::measure(lines, kills).await?;
+                run.round_count = kills as u64;
+                failover::measure(lines, kills).await?
             }
-            "transactions" => record.transactions = transactions::measure(lines, rounds).await?,
-            "nodes" => record.nodes = Some(scaling::NODES.measure(lines, rounds).await?),
-            "light" => record.light = Some(scaling::LIGHT.measure(lines, rounds).await?),
-            "limits" => {
-                for _ in 0..rounds.count {
-                    limits::round(rounds.duration, &mut record).await?;
-                }
-            }
-            "splits" => record.splitting = Some(rounds.repeat(async || splitting::measure(lines).await).await?),
-            "backups" => {
-                record.backups = Some(rounds.repeat(async || backups::measure(lines, rounds.duration).await).await?)
-            }
+            "transactions" => rounds.repeat(async || transactions::measure(lines, rounds).await).await?,
+            "nodes" => scaling::NODES.measure(lines, rounds).await?,
+            "light" => scaling::LIGHT.measure(lines, rounds).await?,
+            "limits" => rounds.repeat(async || limits::round(rounds.duration).await).await?,
+            "splits" => rounds.repeat(async || splitting::measure(lines).await).await?,
+            "backups" => rounds.repeat(async || backups::measure(lines, rounds.duration).await).await?,
             "watches" => {
                 let streams = Size { full: arguments.streams, smoke: 10 }.get();
                 let round = async || {
-                    let etcd = start_etcd(arguments, &mut run).await?;
+                    let etcd = start_etcd(arguments).await?;
                     watched::measure(lines, Extent { streams, round: rounds.duration }, etcd.as_ref()).await
                 };
-                record.watched = Some(rounds.repeat(round).await?);
+                rounds.repeat(round).await?
             }
-            "expiry" => record.expiring = Some(rounds.repeat(async || expiring::measure(lines).await).await?),
-            "memory" => record.memory = Some(rounds.repeat(async || footprint::memory(lines).await).await?),
-            "idle" => record.idle = Some(rounds.repeat(async || footprint::idle(lines).await).await?),
-            "connections" => record.connections = Some(rounds.repeat(async || connections::idle(lines).await).await?),
-            "reconnects" => record.reconnects = Some(rounds.repeat(async || connections::storms(lines).await).await?),
-            "on-disk" => record.on_disk = Some(on_disk::measure(lines, arguments.budget_mib, rounds).await?),
-            "capacity" => record.capacity = Some(rounds.repeat(async || capacity::measure(lines).await).await?),
-            "overload" => {
-                let results = overload::measure(lines).await?;
-                eprintln!("{}", overload_report::tables(&results));
-                record.overload = Some(results);
-            }
+            "expiry" => rounds.repeat(async || expiring::measure(lines).await).await?,
+            "memory" => rounds.repeat(async || footprint::memory(lines).await).await?,
+            "idle" => rounds.repeat(async || footprint::idle(lines).await).await?,
+            "connections" => rounds.repeat(async || connections::idle(lines).await).await?,
+            "reconnects" => rounds.repeat(async || connections::storms(lines).await).await?,
+            "on-disk" => on_disk::measure(lines, arguments.budget_mib, rounds).await?,
+            "capacity" => rounds.repeat(async || capacity::measure(lines).await).await?,
+            "overload" => overload::measure(lines).await?,
             large_data::NAME => {
                 let round = async || {
                     let kvrocks = Program::find(&arguments.kvrocks, "--kvrocks").await?;
                     large_data::measure(&arguments.large_data(), kvrocks).await
                 };
-                let results = rounds.repeat(round).await?;
-                println!("\n{}", large_data_report::tables(&results));
-                record.large_data = Some(results);
+                rounds.repeat(round).await?
             }
-            "dev" => record.tables = [(self.name.to_owned(), memory_node::measure(rounds).await?.into())].into(),
-            "compression" => {
-                record.tables = [(self.name.to_owned(), compression::measure(rounds).await?.into())].into()
-            }
+            "dev" => memory_node::measure(rounds).await?,
+            "compression" => compression::measure(rounds).await?,
             large::NAME => {
                 let gib = Size { full: arguments.gib, smoke: large::GIB_MIN }.get();
-                let results = large::measure(lines, gib).await?;
-                println!("\n{}", large_report::section(&results));
-                record.large = Some(results);
+                large::measure(lines, gib).await?
             }
             name if etcd_api::includes(name) => {
                 let etcd = (arguments.etcd != "none").then(|| Path::new(&arguments.etcd));
                 let against = arguments.against.as_deref();
                 let setup = Setup { options: arguments.etcd_api.sized(), rounds, lines, etcd, against };
-                record.tables = [(name.to_owned(), etcd_api::measure(name, &setup).await?)].into();
+                etcd_api::measure(name, &setup).await?
             }
             name => bail!("the benchmark {name} is listed, but not implemented"),
-        }
-        Ok((record, run))
+        };
+        Ok(run)
     }
 }
 
@@ -234,12 +219,10 @@ fn shapes(arguments: &Arguments) -> Result<Vec<Shape>> {
     Ok(shapes)
 }
 
-/// Starts etcd unless it is skipped, and notes its version.
-async fn start_etcd(arguments: &Arguments, run: &mut Run) -> Result<Option<Etcd>> {
+/// Starts etcd unless it is skipped.
+async fn start_etcd(arguments: &Arguments) -> Result<Option<Etcd>> {
     if arguments.etcd == "none" {
         return Ok(None);
     }
-    let etcd = Etcd::start(Path::new(&arguments.etcd)).await?;
-    run.etcd = etcd.version().await?;
-    Ok(Some(etcd))
+    Etcd::start(Path::new(&arguments.etcd)).await.map(Some)
 }

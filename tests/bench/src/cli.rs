@@ -8,8 +8,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use crate::etcd::Spread;
-use crate::measurements::large_data::{self, Selectable, Values};
-use crate::measurements::{etcd_api, failover, large};
+use crate::measurements::bulk::large;
+use crate::measurements::bulk::large_data::{self, Selectable, Values};
+use crate::measurements::{etcd_api, failover};
 use crate::ours::Guard;
 use crate::rounds::Rounds;
 use crate::smoke::Size;
@@ -107,7 +108,8 @@ pub(crate) struct Arguments {
     /// plus the duration of etcd-hour]
     #[arg(long)]
     pub(crate) minutes: Option<u32>,
-    /// Replace the figures of another build even if benchmarks are missing, and show these as not measured
+    /// Replace the figures of another build even if benchmarks are missing, and show these as not measured.
+    /// Implied by --smoke
     #[arg(long)]
     pub(crate) allow_missing: bool,
     /// Multiply the limits for disturbances, also for saved attempts; the page states the factor
@@ -119,7 +121,7 @@ pub(crate) struct Arguments {
     /// The commit of kv-node, if its --version names none
     #[arg(long)]
     pub(crate) commit: Option<String>,
-    /// Regenerate the pages and plot from the saved results, without measuring
+    /// Regenerate the pages and charts from the saved results, without measuring
     #[arg(long, requires = "publish")]
     pub(crate) render: bool,
     /// Run the echo server for the limits benchmark

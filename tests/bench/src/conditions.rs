@@ -11,8 +11,9 @@ use anyhow::{Context as _, Result};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::record::{Conditions, median, rounded};
+use crate::results::Conditions;
 use crate::smoke::Size;
+use crate::statistics::{median, rounded};
 
 const CALIBRATION_DURATION: Size<Duration> = Size { full: Duration::from_millis(500), smoke: Duration::ZERO };
 const CALIBRATION_NUMBERS: usize = 1 << 16;

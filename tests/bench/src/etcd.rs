@@ -62,10 +62,10 @@ impl Etcd {
         Ok(etcd)
     }
 
-    /// The version the members report.
+    /// The product and the version that the members report, such as "etcd 3.7.5".
     pub(crate) async fn version(&self) -> Result<String> {
         let address = self.addresses.first().context("there are members")?;
-        Ok(status(connect(address).await?).await?.version)
+        Ok(format!("etcd {}", status(connect(address).await?).await?.version))
     }
 
     /// HOST:PORT of each member, for clients.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::record::rounded;
+use crate::statistics::rounded;
 use crate::storage::MEBIBYTE;
 
 const THREAD_PREFIX: &str = "rocksdb:";

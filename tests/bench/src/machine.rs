@@ -1,8 +1,7 @@
 //! Describes the build under test and the machine that it runs on.
 //!
-//! Not here: results (record).
+//! Not here: the figures (results).
 
-use std::fmt;
 use std::fs;
 use std::process::Command;
 
@@ -19,7 +18,6 @@ pub(crate) struct Machine {
     /// Identifies kv-node. Empty if unknown.
     pub(crate) binary_sha256: String,
     pub(crate) commit: String,
-    #[serde(alias = "processor")]
     pub(crate) cpu: String,
     pub(crate) cores: usize,
     pub(crate) memory_gib: f64,
@@ -60,16 +58,6 @@ impl Machine {
             && self.cpu == other.cpu
             && self.cores == other.cores
             && self.file_system == other.file_system
-    }
-}
-
-impl fmt::Display for Machine {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} build", self.build)?;
-        if !self.commit.is_empty() {
-            write!(formatter, " of commit `{}`", self.commit)?;
-        }
-        write!(formatter, " on {} cores of {}", self.cores, self.cpu.replace(" Processor", ""))
     }
 }
 

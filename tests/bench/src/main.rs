@@ -4,10 +4,10 @@
 //!
 //! Not here: load on an existing cluster (`kvctl bench`), correctness tests (`tests/tests`).
 
-// Modules: the run, reports, benchmarks, then result types.
+// Modules: the run, the benchmarks, then their results.
 mod run;
 mod attempts;
-mod pages;
+mod renderer;
 
 mod benchmarks;
 mod cli;
@@ -22,8 +22,9 @@ mod shapes;
 mod rounds;
 
 mod conditions;
-mod markdown;
-mod record;
+mod sample;
+mod results;
+mod statistics;
 mod machine;
 mod smoke;
 

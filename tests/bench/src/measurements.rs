@@ -1,11 +1,7 @@
-//! The benchmarks, one in each module, and the reports that three of them print.
+//! The benchmarks. Each returns its figures as rows (results).
 
-pub(crate) mod overload_report;
 pub(crate) mod overload;
-pub(crate) mod large;
-pub(crate) mod large_report;
-pub(crate) mod large_data_report;
-pub(crate) mod large_data;
+pub(crate) mod bulk;
 pub(crate) mod etcd_api;
 pub(crate) mod capacity;
 pub(crate) mod compression;
@@ -13,7 +9,6 @@ pub(crate) mod against;
 pub(crate) mod security;
 pub(crate) mod redis;
 pub(crate) mod scaling;
-pub(crate) mod on_disk;
 pub(crate) mod versus;
 pub(crate) mod limits;
 pub(crate) mod connections;

@@ -1,10 +1,12 @@
 //! Repeats a measurement and keeps the result of every round, so that a table can show their median and range.
 //!
-//! Not here: formatting the range (markdown), repeating a disturbed benchmark (run).
+//! Not here: formatting the range (renderer), repeating a disturbed benchmark (run).
 
 use std::time::Duration;
 
 use anyhow::Result;
+
+use crate::results::Results;
 
 /// A round without writes has no flush to wait for.
 pub(crate) const READ_DURATION_MAX: Duration = Duration::from_secs(5);
@@ -21,12 +23,14 @@ pub(crate) struct Rounds {
 }
 
 impl Rounds {
-    /// Returns the result of each round.
-    pub(crate) async fn repeat<T>(self, mut round: impl AsyncFnMut() -> Result<T>) -> Result<Vec<T>> {
-        let mut results = Vec::new();
+    /// Runs every round, and merges their rows.
+    pub(crate) async fn repeat(self, mut round: impl AsyncFnMut() -> Result<Results>) -> Result<Results> {
+        let mut results = Results::default();
         for number in 1..=self.count {
             eprintln!("round {number} of {}", self.count);
-            results.push(Box::pin(round()).await?);
+            let measured = Box::pin(round()).await?;
+            measured.log();
+            results.merge(measured);
         }
         Ok(results)
     }
@@ -43,12 +47,6 @@ impl Rounds {
     }
 }
 
-/// Turns the rows of each round into the rounds of each row.
-pub(crate) fn by_row<T: Clone>(rounds: &[Vec<T>]) -> Vec<Vec<T>> {
-    let rows = rounds.first().map_or(0, Vec::len);
-    (0..rows).map(|row| rounds.iter().filter_map(|round| round.get(row).cloned()).collect()).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -62,9 +60,16 @@ mod tests {
         let mut number = 0;
         let round = async || {
             number += 1;
-            Ok(vec![number, 10 * number])
+            let mut results = Results::default();
+            results.of("put", "kv").add("p99", "ms", number.into());
+            results.of("put", "etcd").add("p99", "ms", (10 * number).into());
+            results.failures.extend((number == 2).then(|| "no space".to_owned()));
+            Ok(results)
         };
-        assert_eq!(by_row(&rounds(0.0).repeat(round).await.unwrap()), [[1, 2, 3], [10, 20, 30]]);
+        let results = rounds(0.0).repeat(round).await.unwrap();
+        assert_eq!(results.rounds("put", "p99", "kv"), [1.0, 2.0, 3.0]);
+        assert_eq!(results.rounds("put", "p99", "etcd"), [10.0, 20.0, 30.0]);
+        assert_eq!(results.failures, ["no space"]);
     }
 
     #[test]

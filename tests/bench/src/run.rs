@@ -11,23 +11,22 @@ use kv_tests::files::copy_directory;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-use crate::attempts::{self, Attempts, OTHERS_PERCENT_MAX};
+use crate::attempts::{self, Attempts, OTHERS_PERCENT_MAX, Repetition};
 use crate::benchmarks::{self, BENCHMARKS, Benchmark, Group};
 use crate::cli::Arguments;
 use crate::conditions::{self, Observer};
 use crate::machine::Machine;
 use crate::measurements::against::Builds;
+use crate::measurements::bulk::large_data;
 use crate::measurements::redis::loads::LOADS;
-use crate::measurements::{connections, etcd_api, large_data, limits};
-use crate::pages::goals::goals;
-use crate::pages::{page, table};
-use crate::record::Record;
-use crate::record::large_data::LargeData;
+use crate::measurements::{connections, etcd_api, limits};
+use crate::renderer;
+use crate::results::{self, Run};
 use crate::shapes::SHAPES;
 use crate::smoke::{self, Size};
 
 /// The published results and the journal of attempts, below the docs directory.
-const RESULTS: &str = "bench/latest.json";
+const RESULTS: &str = "bench/results.json";
 const JOURNAL: &str = "bench/attempts.jsonl";
 const ATTEMPTS_MAX: Size<usize> = Size { full: 3, smoke: 1 };
 /// A benchmark counts as hanging after this multiple of its expected duration.
@@ -72,6 +71,7 @@ fn list() {
 async fn dispatch(arguments: &Arguments) -> Result<()> {
     arguments.check()?;
     let selected = benchmarks::selected(arguments)?;
+    renderer::check()?;
     if let Some(directory) = &arguments.against
         && !arguments.names(large_data::NAME)
         && !arguments.names_etcd_api()
@@ -82,7 +82,7 @@ async fn dispatch(arguments: &Arguments) -> Result<()> {
         return against(arguments, Builds::with_and_without_encryption(&arguments.lines).await?).await;
     }
     if let (true, Some(docs)) = (arguments.render, &arguments.publish) {
-        return page::publish(&Record::load(&docs.join(RESULTS))?, docs);
+        return renderer::publish(docs);
     }
     let mut machine = Machine::detect(&arguments.build, arguments.commit.as_deref())?;
     if let Some(directory) = &arguments.smoke {
@@ -105,8 +105,14 @@ async fn against(arguments: &Arguments, builds: Builds) -> Result<()> {
     let asked = |name: &str, usual| if arguments.only.is_empty() { usual } else { arguments.names(name) };
     let shapes: Vec<_> = SHAPES.into_iter().filter(|shape| asked(shape.name, shape.against)).collect();
     let loads: &[_] = if asked("redis", false) { &LOADS } else { &[] };
-    println!("\n{}", builds.compare(&shapes, loads, arguments.rounds(6, 2.0)?, asked("idle", true)).await?);
-    Ok(())
+    let rounds = arguments.rounds(6, 2.0)?;
+    renderer::print_tables(&Run {
+        benchmark: "--against".to_owned(),
+        round_count: rounds.count,
+        round_seconds: rounds.duration.as_secs_f64(),
+        results: builds.compare(&shapes, loads, rounds, asked("idle", true)).await?,
+        ..Run::default()
+    })
 }
 
 /// Copies the README and the docs of the working directory, unless an earlier smoke test has done so.
@@ -123,32 +129,25 @@ fn scratch_docs(directory: &Path) -> Result<PathBuf> {
 }
 
 async fn measure_and_print(arguments: &Arguments, selected: &[Benchmark], machine: &Machine) -> Result<()> {
-    let mut attempts = Attempts { records: Vec::new(), tolerance: arguments.tolerance };
-    let mut results = Record::default();
+    let mut attempts = Attempts { runs: Vec::new(), tolerance: arguments.tolerance };
     let mut failed = Vec::new();
     for benchmark in selected {
         match attempt(benchmark, arguments, machine, &mut attempts).await {
-            Ok(record) => results.update(record),
+            Ok(run) => renderer::print_tables(&run)?,
             Err(error) => {
                 eprintln!("{} FAILED: {error:#}", benchmark.name);
                 failed.push(benchmark.name);
             }
         }
     }
-    println!("\n{}", table::text(&goals(&results)));
+    renderer::print_goals(&attempts.runs)?;
     ensure!(failed.is_empty(), "{} failed: the reasons are printed above", failed.join(", "));
-    check_phases(&results)
+    attempts.runs.iter().try_for_each(check_failures)
 }
 
 /// Fails if a benchmark has recorded a failure. The failures of a baseline are results like any other.
-fn check_phases(results: &Record) -> Result<()> {
-    let has_failed = results.large_data.iter().flatten().any(LargeData::has_failed);
-    ensure!(!has_failed, "a phase of large-data failed: the reasons are listed below its tables");
-    let has_failed = results.large.as_ref().is_some_and(|large| !large.failures().is_empty());
-    ensure!(!has_failed, "large failed: the reasons are listed below its tables");
-    for (name, table) in &results.tables {
-        ensure!(!table.has_failed, "a final check of {name} failed: the reason is printed above");
-    }
+fn check_failures(run: &Run) -> Result<()> {
+    ensure!(run.results.failures.is_empty(), "{} failed: {}", run.benchmark, run.results.failures.join("; "));
     Ok(())
 }
 
@@ -161,12 +160,18 @@ async fn measure_and_publish(
 ) -> Result<()> {
     let deadline = Instant::now() + arguments.time_limit();
     // Finds a missing page or marker before any time is spent.
-    page::publish(&Record::load(&docs.join(RESULTS))?, docs)?;
+    renderer::publish(docs)?;
     let journal = docs.join(JOURNAL);
+    journal.parent().map(fs::create_dir_all).transpose()?;
     let tolerance = arguments.tolerance * Size { full: 1.0, smoke: SMOKE_TOLERANCE }.get();
-    let mut attempts = Attempts { records: attempts::load(&journal, machine)?, tolerance };
+    let mut attempts = Attempts { runs: attempts::load(&journal, machine)?, tolerance };
     // A benchmark that --only names is measured again.
-    let skipped = if arguments.only.is_empty() { 0 } else { attempts.records.len() };
+    let begin = || Repetition::begin(&journal, &format!("{arguments:?} {machine:?}"), attempts.runs.len());
+    let repetition = (!arguments.only.is_empty()).then(begin).transpose()?;
+    let skipped = repetition.as_ref().map_or(0, |repetition| repetition.skipped);
+    for run in selected.iter().filter_map(|benchmark| attempts.accepted(benchmark.name, skipped)) {
+        eprintln!("{}: using the saved result of {}", run.benchmark, run.date);
+    }
     for benchmark in std::iter::repeat_n(selected, ATTEMPTS_MAX.get()).flatten() {
         if attempts.accepted(benchmark.name, skipped).is_some()
             || !is_quiet_in_time(benchmark, deadline, tolerance).await?
@@ -178,21 +183,31 @@ async fn measure_and_publish(
             limit = limit.min(benchmark.expected_duration * HANG_FACTOR);
         }
         match timeout(limit, attempt(benchmark, arguments, machine, &mut attempts)).await {
-            Ok(Ok(record)) => attempts::append(&journal, &record)?,
+            Ok(Ok(run)) => {
+                attempts::append(&journal, &run)?;
+                renderer::print_tables(&run)?;
+            }
             Ok(Err(error)) => eprintln!("{} FAILED: {error:#}", benchmark.name),
             Err(_) => eprintln!("{} FAILED: it did not finish within {limit:.0?}", benchmark.name),
         }
     }
     // Another run may have published in the meantime.
-    attempts.records = attempts::load(&journal, machine)?;
-    let results = attempts.merge_into(Record::load(&docs.join(RESULTS))?, arguments.allow_missing)?;
-    results.save(&docs.join(RESULTS))?;
-    page::publish(&results, docs)?;
-    println!("\n{}\n\nThese are the published results in {}.", table::text(&goals(&results)), docs.display());
+    attempts.runs = attempts::load(&journal, machine)?;
     let names = selected.iter().map(|benchmark| benchmark.name);
     let missing: Vec<&str> = names.filter(|name| attempts.accepted(name, skipped).is_none()).collect();
+    if let Some(repetition) = repetition
+        && missing.is_empty()
+    {
+        repetition.finish()?;
+    }
+    let allow_missing = arguments.allow_missing || arguments.smoke.is_some();
+    let published = attempts.merge_into(results::load(&docs.join(RESULTS))?, allow_missing)?;
+    results::save(&docs.join(RESULTS), &published)?;
+    renderer::publish(docs)?;
+    renderer::print_goals(&published)?;
+    println!("\nThese are the published results in {}.", docs.display());
     ensure!(missing.is_empty(), "no undisturbed result for {}: run the command again", missing.join(", "));
-    selected.iter().filter_map(|benchmark| attempts.accepted(benchmark.name, skipped)).try_for_each(check_phases)
+    selected.iter().filter_map(|benchmark| attempts.accepted(benchmark.name, skipped)).try_for_each(check_failures)
 }
 
 /// Waits until other processes leave the CPUs alone. Returns false once the benchmark would miss the deadline.
@@ -214,20 +229,15 @@ async fn attempt(
     arguments: &Arguments,
     machine: &Machine,
     attempts: &mut Attempts,
-) -> Result<Record> {
+) -> Result<Run> {
     eprintln!("{}", benchmark.name);
     let began = Instant::now();
     let observer = Observer::start()?;
-    let (mut record, mut run) = Box::pin(benchmark.measure(arguments, machine)).await?;
-    record.tables.values().for_each(|table| println!("\n{}", table.text));
+    let mut run = Box::pin(benchmark.measure(arguments, machine)).await?;
     run.conditions = Some(observer.finish()?);
-    run.failed = record.series().flatten().map(|sample| sample.failed).sum();
-    run.flushed_mib = record.series().flatten().filter_map(|sample| sample.flushed_mib).collect();
-    record.runs.push(run);
-    attempts.records.push(record.clone());
-    let verdict = if attempts.is_disturbed(&record) { " and was DISTURBED" } else { "" };
-    let signs =
-        attempts.indicators(&record).map(|(name, value, limit)| format!("{name} {value:.1} % (limit {limit:.0})"));
+    attempts.runs.push(run.clone());
+    let verdict = if attempts.is_disturbed(&run) { " and was DISTURBED" } else { "" };
+    let signs = attempts.indicators(&run).map(|(name, value, limit)| format!("{name} {value:.1} % (limit {limit:.0})"));
     eprintln!("{} took {:.0?}{verdict}: {}", benchmark.name, began.elapsed(), signs.join(", "));
-    Ok(record)
+    Ok(run)
 }

@@ -1,7 +1,7 @@
 //! Measures the disk writes and file sizes of storage servers, waits for their compactions, and evicts their files from
 //! the page cache.
 //!
-//! Not here: the benchmarks that need this (`on_disk`, `large_data`, large), memory use (footprint).
+//! Not here: the benchmarks that need this (bulk, `etcd_api`), memory use (footprint).
 
 use std::convert::Infallible;
 use std::fs::{self, File};

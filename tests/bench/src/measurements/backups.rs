@@ -19,7 +19,7 @@ use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use tokio::task::JoinSet;
 
-use crate::record::{Backups, rounded};
+use crate::results::{KV, Results};
 use crate::smoke::Size;
 
 const KEYS: Size<u64> = Size { full: 1_000_000, smoke: 2000 };
@@ -62,7 +62,7 @@ impl<T: Send + 'static> BackgroundTask<T> {
 }
 
 /// Runs one round. The puts last for `duration` each: alone, during backups, and while changes are archived.
-pub(crate) async fn measure(lines: &[String], duration: Duration) -> Result<Backups> {
+pub(crate) async fn measure(lines: &[String], duration: Duration) -> Result<Results> {
     let cluster = Cluster::start(Settings { lines: lines.to_vec(), ..Settings::default() }).await?;
     let client = cluster.client().await?;
     let endpoints = cluster.endpoints();
@@ -103,33 +103,17 @@ pub(crate) async fn measure(lines: &[String], duration: Duration) -> Result<Back
     let behind = archiving.end().await?;
     client.close().await;
     cluster.discard().await?;
-    let [alone, during, archived] = [alone, during, archived].map(|mut all: Vec<f64>| {
-        all.sort_unstable_by(f64::total_cmp);
-        all
-    });
-    let at = |sorted: &[f64], part: usize| {
-        sorted.get(sorted.len() * part / 100).copied().map(rounded).context("no samples were recorded")
-    };
-    let per_second = |took: Duration| rounded(KEYS.get() as f64 / took.as_secs_f64());
-    let found = Backups {
-        keys: KEYS.get(),
-        loaded_per_second: per_second(loaded),
-        copied_per_second: per_second(copied),
-        restored_per_second: per_second(came_back),
-        alone_p50_ms: at(&alone, 50)?,
-        alone_p99_ms: at(&alone, 99)?,
-        during_p50_ms: at(&during, 50)?,
-        during_p99_ms: at(&during, 99)?,
-        archived_p50_ms: at(&archived, 50)?,
-        archived_p99_ms: at(&archived, 99)?,
-        behind_seconds: behind
-            .into_iter()
-            .map(rounded)
-            .reduce(f64::max)
-            .context("the archive did not advance twice")?,
-    };
-    eprintln!("  {found:?}");
-    Ok(found)
+    let mut results = Results::default();
+    results.set_parameter("keys", KEYS.get() as f64);
+    for (system, latencies) in [("alone", alone), ("backing up", during), ("archiving", archived)] {
+        results.of("put", system).add_percentiles("ms", latencies)?;
+    }
+    for (load, duration) in [("load", loaded), ("backup", copied), ("restore", came_back)] {
+        results.of(load, KV).add("keys", "/s", KEYS.get() as f64 / duration.as_secs_f64());
+    }
+    let lag_seconds = behind.into_iter().reduce(f64::max).context("the archive did not advance twice")?;
+    results.of("archive", KV).add("longest lag", "s", lag_seconds);
+    Ok(results)
 }
 
 /// Loads the keys in sequential batches, and returns the elapsed time.

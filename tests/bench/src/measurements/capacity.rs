@@ -1,7 +1,7 @@
 //! Checks the CPU predictions of `kvctl capacity`: predicts from a paced load, then runs the multiplied load, and then
 //! the first load without the node that the report names.
 //!
-//! Not here: the model (kv-view); the sizing tables of docs/sizing.md (`sizing`).
+//! Not here: the model (kv-view); the sizing model (`scripts/results/bench_models.py`).
 
 use std::slice;
 use std::time::{Duration, Instant};
@@ -14,11 +14,9 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::http;
 use serde_json::Value;
 
-use crate::markdown::{decimals, header, line, spread_of};
 use crate::measurements::footprint::usages;
 use crate::measurements::scaling::{GET, PUT, shape};
-use crate::record::{Prediction, whole};
-use crate::rounds::by_row;
+use crate::results::Results;
 use crate::smoke::Size;
 
 /// The name, workload and rate of each load from which a prediction is made.
@@ -35,8 +33,8 @@ const SCENARIO_DURATION: Size<Duration> = Size { full: Duration::from_secs(8), s
 const WARM_UP: Duration = Duration::from_secs(3);
 
 /// Runs one round.
-pub(crate) async fn measure(lines: &[String]) -> Result<Vec<Prediction>> {
-    let mut predictions = Vec::new();
+pub(crate) async fn measure(lines: &[String]) -> Result<Results> {
+    let mut results = Results::default();
     for (name, workload, rate) in LOADS.into_iter().take(Size { full: LOADS.len(), smoke: 1 }.get()) {
         let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(SHARDS) };
         let mut cluster = Cluster::start(settings).await?;
@@ -65,18 +63,16 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Vec<Prediction>> {
         ] {
             let nodes = cpu_figure(&report, scenario)?.get("nodes").and_then(Value::as_array).context("no nodes")?;
             let busiest = |field: &str| nodes.iter().filter_map(|node| node.get(field)?.as_f64()).fold(0.0, f64::max);
-            predictions.push(Prediction {
-                load: format!("{} {name}/s", whole(rate)),
-                scenario: title,
-                per_second,
-                expected_cores: busiest("used"),
-                max_cores: busiest("used_max"),
-                measured_cores,
-            });
+            let load = format!("{rate} {name}/s: {title}");
+            results
+                .of(&load, "expected")
+                .add("CPU", "cores", busiest("used"))
+                .add("up to", "cores", busiest("used_max"))
+                .add("served", "/s", per_second);
+            results.of(&load, "measured").add("CPU", "cores", measured_cores);
         }
     }
-    eprintln!("{}", table(slice::from_ref(&predictions)));
-    Ok(predictions)
+    Ok(results)
 }
 
 /// Returns the achieved rate, and the cores that the busiest node used according to the kernel.
@@ -107,28 +103,4 @@ async fn kill(cluster: &mut Cluster, figure: &Value) -> Result<()> {
     let address = record.pointer("/nodes/0/address").and_then(Value::as_str).context("the node has no address")?;
     let number = cluster.nodes().find(|node| node.advertised() == address).context("the node is unknown")?.number();
     cluster.node_mut(number).kill().await
-}
-
-/// Formats the results for docs/sizing.md.
-pub(crate) fn table(rounds: &[Vec<Prediction>]) -> String {
-    let titles = ["load", "scenario", "requests/s served", "expected cores", "up to", "measured cores", "error"];
-    let mut text = header(2, &titles);
-    for row in by_row(rounds) {
-        let Some(first) = row.first() else { continue };
-        let cells = [
-            first.load.clone(),
-            first.scenario.clone(),
-            spread_of(&row, |one| one.per_second, whole),
-            spread_of(&row, |one| one.expected_cores, decimals::<2>),
-            spread_of(&row, |one| one.max_cores, decimals::<2>),
-            spread_of(&row, |one| one.measured_cores, decimals::<2>),
-            spread_of(
-                &row,
-                |one| one.expected_cores / one.measured_cores - 1.0,
-                |error| format!("{:+.0} %", 100.0 * error),
-            ),
-        ];
-        line(&mut text, &cells);
-    }
-    text
 }

@@ -13,10 +13,9 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::load::documents::{Documents, await_standby, leave_behind, spread_over_zones, with_short_log};
 use kv_tests::wait;
 
-use crate::markdown::{decimals, header, line, spread_of, tenth};
 use crate::measurements::footprint::cpu_seconds;
-use crate::record::{median, whole};
-use crate::rounds::{Rounds, by_row};
+use crate::results::Results;
+use crate::rounds::Rounds;
 use crate::smoke::Size;
 
 const KEYS: Size<usize> = Size { full: 100_000, smoke: 2000 };
@@ -35,50 +34,34 @@ struct Cost {
     cpu_ms: f64,
 }
 
-/// One round of one mode.
-#[derive(Clone, Debug)]
-struct Row {
-    costs: Vec<Cost>,
-    keys_per_second: f64,
-}
-
-/// Returns a Markdown table with a row for each data set and mode.
-pub(crate) async fn measure(rounds: Rounds) -> Result<String> {
-    let titles = ["Values", "Mode", "Appends", "Scan responses", "Replication", "Snapshot", "Writes, keys/s"];
-    let mut table = header(2, &titles);
-    for (name, documents) in [("JSON", Documents::json(KEYS.get())), ("random", Documents::random(KEYS.get()))] {
-        let results = rounds.repeat(async || round(&documents).await).await?;
-        for (mode, row) in MODES.into_iter().zip(by_row(&results)) {
-            let mut cells = vec![name.to_owned(), format!("`{mode}`")];
-            for costs in by_row(&row.iter().map(|round| round.costs.clone()).collect::<Vec<_>>()) {
-                let percent = decimals::<0>(median(costs.iter().map(|cost| cost.wire_percent)));
-                cells.push(format!("{percent} %, {} ms", spread_of(&costs, |cost| cost.cpu_ms, tenth)));
-            }
-            cells.push(spread_of(&row, |round| round.keys_per_second, whole));
-            line(&mut table, &cells);
-        }
+/// Runs the benchmark. Each data set is a load, and each mode a system.
+pub(crate) async fn measure(rounds: Rounds) -> Result<Results> {
+    let mut results = Results::default();
+    for (load, documents) in [("JSON", Documents::json(KEYS.get())), ("random", Documents::random(KEYS.get()))] {
+        results.merge(rounds.repeat(async || round(load, &documents).await).await?);
     }
-    Ok(table)
+    Ok(results)
 }
 
-async fn round(documents: &Documents) -> Result<Vec<Row>> {
-    let mut rows = Vec::new();
+async fn round(load: &str, documents: &Documents) -> Result<Results> {
+    let mut results = Results::default();
     for mode in MODES {
         let setting = format!("compression = {mode:?}");
         let mut cluster = Cluster::start(with_short_log().line(&setting).breakable()).await?;
         spread_over_zones(&cluster).await?;
-        let costs = vec![
-            appends(&cluster, documents).await?,
-            responses(&cluster, documents).await?,
-            replication(&cluster, documents, &setting).await?,
-            snapshot(&mut cluster, documents).await?,
-        ];
+        let mut rows = results.of(load, mode);
+        for (traffic, cost) in [
+            ("appends", appends(&cluster, documents).await?),
+            ("scan responses", responses(&cluster, documents).await?),
+            ("replication", replication(&cluster, documents, &setting).await?),
+            ("snapshot", snapshot(&mut cluster, documents).await?),
+        ] {
+            rows.add(traffic, "%", cost.wire_percent).add(&format!("{traffic} CPU"), "ms/MiB", cost.cpu_ms);
+        }
         cluster.discard().await?;
-        let row = Row { costs, keys_per_second: throughput(documents, &setting).await? };
-        eprintln!("  {mode}: {row:.1?}");
-        rows.push(row);
+        rows.add("writes", "/s", throughput(documents, &setting).await?);
     }
-    Ok(rows)
+    Ok(results)
 }
 
 fn cost(data_bytes: u64, wire_bytes: u64, cpu_seconds: f64) -> Cost {

@@ -18,9 +18,9 @@ use tokio::time::sleep;
 
 use self::clients::{ClientPlan, ClientProcess};
 use crate::measurements::footprint::{cpu_seconds, leaders};
-use crate::record::connections::{IdleConnections, Latency, ReconnectStorm};
-use crate::record::rounded;
+use crate::results::{KV, Recorder, Results};
 use crate::smoke::Size;
+use crate::statistics::rounded;
 
 /// The descriptors that a node keeps for storage and peers, and a few for the active client.
 const RESERVED_FILES: u64 = 5600;
@@ -62,25 +62,23 @@ struct Deployment {
 }
 
 /// Measures each kind of connection on one node, and Redis connections on a cluster.
-pub(crate) async fn idle(lines: &[String]) -> Result<Vec<IdleConnections>> {
+pub(crate) async fn idle(lines: &[String]) -> Result<Results> {
     let most = connections_per_node_max()?;
-    let mut rows = measure_levels(&[REDIS, UNARY, STREAM], 1, &[0, 1000, 10_000, most], lines).await?;
+    let mut results = measure_levels(&[REDIS, UNARY, STREAM], 1, &[0, 1000, 10_000, most], lines).await?;
     // Fewer, because each handshake costs the client process milliseconds.
-    rows.extend(measure_levels(&[REDIS_TLS, STREAM_TLS], 1, &[0, 4000], lines).await?);
-    rows.extend(measure_levels(&[REDIS], CLUSTER_NODES, &[0, most], lines).await?);
-    Ok(rows)
+    results.merge(measure_levels(&[REDIS_TLS, STREAM_TLS], 1, &[0, 4000], lines).await?);
+    results.merge(measure_levels(&[REDIS], CLUSTER_NODES, &[0, most], lines).await?);
+    Ok(results)
 }
 
 /// Measures a reconnect storm for each protocol, without and with TLS.
-pub(crate) async fn storms(lines: &[String]) -> Result<Vec<ReconnectStorm>> {
-    let mut rows = Vec::new();
+pub(crate) async fn storms(lines: &[String]) -> Result<Results> {
+    let mut results = Results::default();
     // gRPC handshakes have a timeout, within which one client process completes only a few hundred.
     for (scenario, connections) in [(REDIS, 10_000), (STREAM, 10_000), (REDIS_TLS, 10_000), (STREAM_TLS, 300)] {
-        let row = Deployment::start(scenario, 3, lines).await?.storm(connections / DIVISOR.get()).await?;
-        eprintln!("  {row:?}");
-        rows.push(row);
+        results.merge(Deployment::start(scenario, 3, lines).await?.storm(connections / DIVISOR.get()).await?);
     }
-    Ok(rows)
+    Ok(results)
 }
 
 fn connections_per_node_max() -> Result<usize> {
@@ -90,17 +88,12 @@ fn connections_per_node_max() -> Result<usize> {
 }
 
 /// Measures each number of connections per node, starting with 0. The deployments share their idle windows.
-async fn measure_levels(
-    scenarios: &[Scenario],
-    nodes: usize,
-    levels: &[usize],
-    lines: &[String],
-) -> Result<Vec<IdleConnections>> {
+async fn measure_levels(scenarios: &[Scenario], nodes: usize, levels: &[usize], lines: &[String]) -> Result<Results> {
     let mut deployments = Vec::new();
     for scenario in scenarios {
         deployments.push(Deployment::start(*scenario, nodes, lines).await?);
     }
-    let mut rows = Vec::new();
+    let mut results = Results::default();
     for level in levels {
         for deployment in &mut deployments {
             deployment.grow_to(level / DIVISOR.get()).await?;
@@ -108,16 +101,13 @@ async fn measure_levels(
         let windows = deployments.iter().map(Deployment::idle_cpu_percent);
         let percents = futures::future::try_join_all(windows).await?;
         for (deployment, percent) in deployments.iter_mut().zip(percents) {
-            let row = deployment.sample(percent).await?;
-            eprintln!("  {row:?}");
-            rows.push(row);
+            results.merge(deployment.sample(percent).await?);
         }
     }
     for deployment in deployments {
         deployment.cluster.discard().await?;
     }
-    rows.sort_by(|one, other| one.clients.cmp(&other.clients));
-    Ok(rows)
+    Ok(results)
 }
 
 impl Deployment {
@@ -178,7 +168,7 @@ impl Deployment {
         Ok(rounded(100.0 * seconds / IDLE_WINDOW.get().as_secs_f64()))
     }
 
-    async fn sample(&mut self, node_percent: f64) -> Result<IdleConnections> {
+    async fn sample(&mut self, node_percent: f64) -> Result<Results> {
         let nodes = self.addresses.len();
         let connections = nodes * self.connections_per_node;
         let open = self.cluster.counter_total("kv_connections").await?;
@@ -188,20 +178,20 @@ impl Deployment {
             self.resident_bytes_without_clients = resident_bytes;
         }
         let grown_kib = resident_bytes.saturating_sub(self.resident_bytes_without_clients) as f64 / 1024.0;
-        let connection_kib = rounded(grown_kib / connections.max(1) as f64);
         let (latency, ()) = self.latency_during(sleep(LATENCY_WINDOW)).await?;
-        Ok(IdleConnections {
-            clients: self.scenario.title.to_owned(),
-            nodes,
-            connections,
-            connection_kib,
-            node_percent,
-            latency,
-        })
+        let title = self.scenario.title;
+        let load = if nodes == 1 { title.to_owned() } else { format!("{title}, {nodes} nodes") };
+        let system = connections.to_string();
+        let mut results = Results::default();
+        let mut rows = results.of(&load, &system);
+        rows.add_all("memory per connection", "KiB", (connections > 0).then(|| grown_kib / connections as f64));
+        rows.add("idle CPU per node", "%", node_percent);
+        record_gets(rows, &latency);
+        Ok(results)
     }
 
     /// Kills the leader, and then connects all clients to its successor at once.
-    async fn storm(mut self, connections: usize) -> Result<ReconnectStorm> {
+    async fn storm(mut self, connections: usize) -> Result<Results> {
         // A leader transfer would count as an election.
         self.active.admin().latest().set_balance(SetBalanceRequest { paused: true }).await?;
         let failed = self.leader().await?;
@@ -217,25 +207,24 @@ impl Deployment {
         let began = Instant::now();
         let (during, clients) = self.latency_during(plan.connect()).await?;
         let clients = clients?;
-        let row = ReconnectStorm {
-            clients: self.scenario.title.to_owned(),
-            connections,
-            seconds: rounded(began.elapsed().as_secs_f64()),
-            failed_attempts: clients.failed_attempts,
-            elections: self.cluster.counter_total(ELECTIONS).await? - elections_before,
-            before,
-            during,
-        };
+        let seconds = began.elapsed().as_secs_f64();
+        let elections = self.cluster.counter_total(ELECTIONS).await? - elections_before;
+        let mut results = Results::default();
+        let mut rows = results.of(self.scenario.title, KV);
+        rows.add("connections", "", connections as f64).add("time", "s", seconds);
+        rows.add("failed attempts", "", clients.failed_attempts as f64).add("elections", "", elections as f64);
+        record_gets(results.of(self.scenario.title, "before"), &before);
+        record_gets(results.of(self.scenario.title, "during"), &during);
         self.cluster.discard().await?;
-        Ok(row)
+        Ok(results)
     }
 
     async fn leader(&self) -> Result<usize> {
         Ok(*leaders(&self.cluster, "default").await?.first().context("the shard has no leader")? as usize)
     }
 
-    /// Sends one get after another until `work` completes. Fails if a get fails.
-    async fn latency_during<T>(&self, work: impl Future<Output = T>) -> Result<(Latency, T)> {
+    /// Sends one get after another until `work` completes, and returns their microseconds. Fails if a get fails.
+    async fn latency_during<T>(&self, work: impl Future<Output = T>) -> Result<(Histogram<u64>, T)> {
         let keyspace = self.active.keyspace("default");
         keyspace.put("active", "value").await?;
         let mut micros = Histogram::<u64>::new(3)?;
@@ -245,10 +234,14 @@ impl Deployment {
             keyspace.get("active").await?;
             micros.record(began.elapsed().as_micros() as u64)?;
             if let std::task::Poll::Ready(output) = futures::poll!(&mut work) {
-                let [p50_us, p99_us, max_us] =
-                    [0.5, 0.99, 1.0].map(|quantile| micros.value_at_quantile(quantile) as f64);
-                return Ok((Latency { p50_us, p99_us, max_us }, output));
+                return Ok((micros, output));
             }
         }
+    }
+}
+
+fn record_gets(mut rows: Recorder<'_>, micros: &Histogram<u64>) {
+    for (measure, quantile) in [("get p50", 0.5), ("get p99", 0.99), ("slowest get", 1.0)] {
+        rows.add(measure, "µs", micros.value_at_quantile(quantile) as f64);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - every benchmark has its own servers, ports and directories;
-//! - a result states the sizes and durations of its run. The README selects figures by the titles of their rows.
+//! - a result states the sizes and durations of its run.
 //!
 //! Not here: kv's native API beside etcd (versus), the workloads and their checks (`tests/bench/etcd-load`).
 
@@ -10,13 +10,13 @@ mod speed;
 mod size;
 mod churn;
 pub(crate) mod setup;
-mod table;
+mod series;
 mod generator;
 
 use anyhow::{Result, bail};
 
 use self::setup::Setup;
-use crate::record::SavedTable;
+use crate::results::Results;
 
 pub(crate) const HOUR: &str = "etcd-hour";
 /// The benchmarks whose baseline is etcd or another build.
@@ -27,7 +27,7 @@ pub(crate) fn includes(name: &str) -> bool {
     name.starts_with("etcd-")
 }
 
-pub(crate) async fn measure(name: &str, setup: &Setup<'_>) -> Result<SavedTable> {
+pub(crate) async fn measure(name: &str, setup: &Setup<'_>) -> Result<Results> {
     match name {
         "etcd-requests" => speed::requests(setup).await,
         "etcd-list" => speed::list(setup).await,

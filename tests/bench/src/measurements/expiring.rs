@@ -6,7 +6,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use kv_client::Client;
 use kv_tests::cluster::Cluster;
@@ -14,8 +14,9 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::files::files_below;
 use kv_tests::wait;
 
-use crate::record::{Expiring, rounded};
+use crate::results::{KV, Results};
 use crate::smoke::Size;
+use crate::statistics::rounded;
 
 const KEYS: Size<u64> = Size { full: 1_000_000, smoke: 2000 };
 const BATCH: u64 = 500;
@@ -31,7 +32,7 @@ const PUTS_AT_ONCE: usize = 16;
 const MEBIBYTE: f64 = 1024.0 * 1024.0;
 
 /// Runs the benchmark.
-pub(crate) async fn measure(lines: &[String]) -> Result<Expiring> {
+pub(crate) async fn measure(lines: &[String]) -> Result<Results> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
     let cluster = Cluster::start(settings).await?;
     let client = cluster.client().await?;
@@ -63,39 +64,30 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Expiring> {
     let left_mib = mebibytes(&cluster)?;
     client.close().await;
     cluster.discard().await?;
-    eprintln!(
-        "  gone {gone_after_seconds} s after the last expired; puts {before:?} us before, {during:?} us meanwhile"
-    );
-    eprintln!("  {loaded_mib} MiB with them, {left_mib} MiB later");
-    let [before_p50_us, before_p99_us] = before;
-    let [during_p50_us, during_p99_us] = during;
-    Ok(Expiring {
-        keys: KEYS.get(),
-        gone_after_seconds,
-        loaded_mib,
+    let mut results = Results::default();
+    results.set_parameter("keys", KEYS.get() as f64);
+    results.of("put", "alone").add_percentiles("µs", before)?;
+    results.of("put", "keys expire").add_percentiles("µs", during)?;
+    results.of("removal", KV).add("time", "s", gone_after_seconds).add("stored before", "MiB", loaded_mib).add(
+        "stored afterwards",
+        "MiB",
         left_mib,
-        before_p50_us,
-        before_p99_us,
-        during_p50_us,
-        during_p99_us,
-    })
+    );
+    Ok(results)
 }
 
-/// Writes until the deadline, and returns the median and p99 latency in microseconds.
-async fn puts(client: &Client, until: Instant) -> Result<[f64; 2]> {
+/// Writes until the deadline, and returns each put's latency in microseconds.
+async fn puts(client: &Client, until: Instant) -> Result<Vec<f64>> {
     let workers = (0..PUTS_AT_ONCE).map(|worker| async move {
         let mut took = Vec::new();
         while Instant::now() < until {
             let begun = Instant::now();
             client.put(format!("kept/{worker}/{}", took.len() % 1000), [b'v'; 128]).await?;
-            took.push(begun.elapsed());
+            took.push(begun.elapsed().as_secs_f64() * 1e6);
         }
         Ok::<_, kv_client::Error>(took)
     });
-    let mut took = futures::future::try_join_all(workers).await?.concat();
-    took.sort_unstable();
-    let at = |part: usize| took.get(took.len() * part / 100).context("there were puts");
-    Ok([rounded(at(50)?.as_secs_f64() * 1e6), rounded(at(99)?.as_secs_f64() * 1e6)])
+    Ok(futures::future::try_join_all(workers).await?.concat())
 }
 
 /// Returns the largest node's data size on disk.

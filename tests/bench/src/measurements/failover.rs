@@ -15,7 +15,7 @@ use kv_tests::wait;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-use crate::record::{Gap, rounded};
+use crate::results::{KV, Results};
 
 /// The default number of kills. Each kills the node that leads the most shards.
 pub(crate) const KILLS: usize = 20;
@@ -37,24 +37,23 @@ struct Pulse {
 /// The progress of each shard.
 type Pulses = BTreeMap<u64, Mutex<Pulse>>;
 
-/// Kills and restarts nodes under load. Returns one gap for each shard that lost its leader.
-pub(crate) async fn measure(lines: &[String], kills: usize) -> Result<Vec<Gap>> {
+/// Kills and restarts nodes under load. Records one pause for each shard that lost its leader.
+pub(crate) async fn measure(lines: &[String], kills: usize) -> Result<Results> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(3) };
     let mut cluster = Cluster::start(settings).await?;
     let client = cluster.client().await?;
     let load = Load::start(&client).await?;
-    let mut gaps = Vec::new();
-    for number in 0..kills {
-        let of_kill = kill(&mut cluster, &load.pulses).await?;
-        for gap in &of_kill {
-            eprintln!("  kill {:>2}  shard {:<3} {:>6.0} ms", number + 1, gap.shard, gap.ms);
+    let mut results = Results::default();
+    for number in 1..=kills {
+        for (shard, pause_ms) in kill(&mut cluster, &load.pulses).await? {
+            eprintln!("  kill {number:>2}  shard {shard:<3} {pause_ms:>6.0} ms");
+            results.of("leader killed", KV).add("pause of writes", "ms", pause_ms);
         }
-        gaps.extend(of_kill);
     }
     load.stop().await;
     client.close().await;
     cluster.discard().await?;
-    Ok(gaps)
+    Ok(results)
 }
 
 /// Writers that keep running through failures.
@@ -104,8 +103,8 @@ async fn write(keyspace: Keyspace, key: String, shard: u64, pulses: Arc<Pulses>,
     }
 }
 
-/// Kills the node that leads most shards, measures, and starts it again.
-async fn kill(cluster: &mut Cluster, pulses: &Pulses) -> Result<Vec<Gap>> {
+/// Kills the node that leads most shards, and starts it again. Returns the pause of each of its shards in ms.
+async fn kill(cluster: &mut Cluster, pulses: &Pulses) -> Result<BTreeMap<u64, f64>> {
     tokio::time::sleep(STEADY).await;
     let (node, shards) = busiest(cluster).await?;
     for pulse in pulses.values() {
@@ -124,10 +123,10 @@ async fn kill(cluster: &mut Cluster, pulses: &Pulses) -> Result<Vec<Gap>> {
     })
     .await?;
     tokio::time::sleep(AFTERWARDS).await;
-    let mut gaps = Vec::new();
+    let mut gaps = BTreeMap::new();
     for shard in shards {
         let pulse = pulses.get(&shard).context("a shard without writers")?.lock().await;
-        gaps.push(Gap { shard, ms: rounded(pulse.longest.as_secs_f64() * 1e3) });
+        gaps.insert(shard, pulse.longest.as_secs_f64() * 1e3);
     }
     cluster.restart(usize::try_from(node)?).await?;
     Ok(gaps)

@@ -1,8 +1,7 @@
 //! Benchmarks the nodes' memory use and idle CPU use.
 //!
-//! Not here: data larger than memory (large).
+//! Not here: data larger than memory (bulk).
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -15,11 +14,11 @@ use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::servers::node::NodeProcess;
 use kv_tests::wait;
-use tokio::time::{MissedTickBehavior, interval};
 
-use crate::record::{Idle, Memory, rounded};
+use crate::results::{KV, Recorder, Results};
 use crate::shapes::{KEY_BYTES, VALUE_BYTES};
 use crate::smoke::Size;
+use crate::statistics::{most, rounded};
 
 /// The number of idle shards, each with a replica on all three nodes.
 const SHARDS: Size<u32> = Size { full: 1000, smoke: 12 };
@@ -45,7 +44,7 @@ const LOAD_BATCH: u64 = 500;
 const KIBIBYTE: f64 = 1024.0;
 
 /// A thousand idle shards, first alone and then with a watch that covers all of them.
-pub(crate) async fn idle(lines: &[String]) -> Result<Idle> {
+pub(crate) async fn idle(lines: &[String]) -> Result<Results> {
     let cluster = Cluster::start(Settings { lines: lines.to_vec(), ..Settings::default().shards(1) }).await?;
     tokio::time::sleep(SETTLE.get()).await;
     let empty = usages(&cluster)?;
@@ -60,7 +59,9 @@ pub(crate) async fn idle(lines: &[String]) -> Result<Idle> {
     .await?;
     // A leader that moved woke its shard.
     asleep(&cluster, SHARDS.get()).await?;
-    let (node_percent, replica_kib) = idle_cost(&cluster, &empty).await?;
+    let mut results = Results::default();
+    results.set_parameter("shards", SHARDS.get());
+    idle_cost(&cluster, &empty, results.of("unwatched", KV)).await?;
 
     let client = cluster.client().await?;
     let keyspace = client.keyspace("wide");
@@ -68,10 +69,10 @@ pub(crate) async fn idle(lines: &[String]) -> Result<Idle> {
     let mut watch = keyspace.watch().prefix("key").timeout(WATCH_TIMEOUT).await?;
     let watched = async {
         tokio::time::sleep(2 * SETTLE.get()).await;
-        idle_cost(&cluster, &empty).await
+        idle_cost(&cluster, &empty, results.of("watched", KV)).await
     };
-    let (watched_node_percent, watched_replica_kib) = tokio::select! {
-        cost = watched => cost?,
+    tokio::select! {
+        measured = watched => measured?,
         event = watch.next() => bail!("the watch of idle shards returned {event:?}"),
     };
     keyspace.put("key", "value").await?;
@@ -80,11 +81,11 @@ pub(crate) async fn idle(lines: &[String]) -> Result<Idle> {
     drop(watch);
     client.close().await;
     cluster.discard().await?;
-    Ok(Idle { shards: SHARDS.get(), node_percent, replica_kib, watched_node_percent, watched_replica_kib })
+    Ok(results)
 }
 
-/// Returns each node's CPU use in percent of a core, and its memory growth since `empty` in KiB per replica.
-async fn idle_cost(cluster: &Cluster, empty: &[Usage]) -> Result<(Vec<f64>, Vec<f64>)> {
+/// Records the worst node's CPU use, and its memory growth since `empty` per replica.
+async fn idle_cost(cluster: &Cluster, empty: &[Usage], mut rows: Recorder<'_>) -> Result<()> {
     let began = usages(cluster)?;
     tokio::time::sleep(WINDOW.get()).await;
     let ended = usages(cluster)?;
@@ -97,7 +98,8 @@ async fn idle_cost(cluster: &Cluster, empty: &[Usage]) -> Result<(Vec<f64>, Vec<
     let percents: Vec<f64> = began.iter().zip(&ended).map(percent).collect();
     let replica_kib: Vec<f64> = empty.iter().zip(&ended).map(grown).collect();
     eprintln!("  {percents:?} % of a core, {replica_kib:?} KiB per replica");
-    Ok((percents, replica_kib))
+    rows.add("CPU", "% of a core", most(&percents)).add("memory per replica", "KiB", most(&replica_kib));
+    Ok(())
 }
 
 /// Returns the ids of the nodes that lead a keyspace's shards, in key order.
@@ -162,7 +164,7 @@ async fn asleep(cluster: &Cluster, count: u32) -> Result<()> {
 }
 
 /// Measures the memory of nodes without data, and then with a million keys.
-pub(crate) async fn memory(lines: &[String]) -> Result<Memory> {
+pub(crate) async fn memory(lines: &[String]) -> Result<Results> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
     let cluster = Cluster::start(settings).await?;
     tokio::time::sleep(SETTLE.get()).await;
@@ -179,7 +181,10 @@ pub(crate) async fn memory(lines: &[String]) -> Result<Memory> {
     raise(&mut peak, million.clone());
     client.close().await;
     cluster.discard().await?;
-    Ok(Memory { empty_mib: empty, million_mib: million, million_peak_mib: peak })
+    let mut results = Results::default();
+    results.of("no data", KV).add("memory", "MiB", most(&empty));
+    results.of("a million keys", KV).add("memory", "MiB", most(&million)).add("peak memory", "MiB", most(&peak));
+    Ok(results)
 }
 
 /// Puts a million keys from one client.
@@ -205,20 +210,6 @@ pub(crate) fn plan() -> Plan {
 pub(crate) fn raise(peak: &mut [f64], now: Vec<f64>) {
     for (peak, now) in peak.iter_mut().zip(now) {
         *peak = peak.max(now);
-    }
-}
-
-/// Tracks peak memory. Returns only on failure, such as a node's exit.
-pub(crate) async fn watch_memory(pids: &[u32], peak: &Mutex<Vec<f64>>) -> anyhow::Error {
-    let mut look = interval(Duration::from_millis(250));
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        look.tick().await;
-        match (resident(pids), peak.lock()) {
-            (Ok(now), Ok(mut peak)) => raise(&mut peak, now),
-            (Err(error), _) => return error.context("a node ended under the load"),
-            (Ok(_), Err(_)) => return anyhow::anyhow!("the peak memory lock is poisoned"),
-        }
     }
 }
 

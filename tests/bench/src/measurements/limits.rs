@@ -11,27 +11,25 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use hdrhistogram::Histogram;
 
-use crate::record::{Limit, Record, rounded};
+use crate::results::Results;
+use crate::statistics::rounded;
 
-/// Each microbenchmark's name, the most similar workload of kv, and its description, in display order.
-pub(crate) const LIMITS: [(&str, &str, &str); 7] = [
-    ("fdatasync-append", "put-1", "fdatasync after an append of 512 B, one file"),
-    ("fdatasync-preallocated", "put-1", "fdatasync after a write of 512 B into preallocated space"),
-    ("rocksdb-64", "put-256", "RocksDB, synced puts of 128 B from 64 threads of one process"),
-    ("rocksdb-batch", "batch-1", "RocksDB, puts in synced batches of 64 from one thread"),
-    ("echo-unary-1", "get-1", "tonic, unary echo of 128 B, one at a time"),
-    ("echo-unary-256", "get-256", "tonic, unary echo of 128 B, 256 at a time over three connections"),
-    ("echo-stream", "get-256", "tonic, echo over one stream, 256 messages of 128 B in flight"),
-];
+/// One round of a microbenchmark.
+struct Limit {
+    per_second: f64,
+    p50_us: f64,
+    p99_us: f64,
+}
 
 /// Measures all limits once, each for this long.
-pub(crate) async fn round(each: Duration, record: &mut Record) -> Result<()> {
-    let mut keep = |name: &str, limit: Limit| {
-        eprintln!(
-            "  {name:<24} {:>9.0}/s  p50 {:>7.0} us  p99 {:>7.0} us",
-            limit.per_second, limit.p50_us, limit.p99_us
-        );
-        record.limits.entry(name.to_owned()).or_default().push(limit);
+pub(crate) async fn round(each: Duration) -> Result<Results> {
+    let mut results = Results::default();
+    let mut keep = |load: &str, Limit { per_second, p50_us, p99_us }| {
+        results
+            .of(load, "machine")
+            .add("operations", "/s", per_second)
+            .add("p50", "µs", p50_us)
+            .add("p99", "µs", p99_us);
     };
     keep("fdatasync-append", disk::append(each)?);
     keep("fdatasync-preallocated", disk::overwrite(each)?);
@@ -41,7 +39,7 @@ pub(crate) async fn round(each: Duration, record: &mut Record) -> Result<()> {
     keep("echo-unary-1", server.unary(1, each).await?);
     keep("echo-unary-256", server.unary(256, each).await?);
     keep("echo-stream", server.stream(each).await?);
-    Ok(())
+    Ok(results)
 }
 
 /// No single step takes longer than this.

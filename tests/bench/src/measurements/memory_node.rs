@@ -15,24 +15,15 @@ use kv_tests::servers::dev_node::DevNode;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::markdown::{header, line, number, spread};
 use crate::measurements::footprint::{self, raise, resident};
-use crate::record::most;
-use crate::rounds::{Rounds, by_row};
+use crate::results::{BASELINE, FAILED, KV, Results};
+use crate::rounds::Rounds;
 use crate::smoke::Size;
+use crate::statistics::{median, most};
 
 const STARTS: Size<u64> = Size { full: 21, smoke: 3 };
 const KEYS: u64 = 100_000;
 const CLIENTS: usize = 64;
-/// The titles of the figures of [`first_writes`], and then of [`overwrites`].
-const ROWS: [&str; 6] = [
-    "first gRPC write, ms",
-    "first Redis write, ms",
-    "memory when empty, MiB",
-    "peak memory under puts, MiB",
-    "puts per second",
-    "failed puts",
-];
 
 #[derive(Clone, Copy)]
 enum Storage {
@@ -48,23 +39,33 @@ struct Node {
     started: Instant,
 }
 
-/// Returns the results as a Markdown table.
-pub(crate) async fn measure(rounds: Rounds) -> Result<String> {
-    let memory = column(Storage::Memory, rounds).await?;
-    let disk = column(Storage::Disk, rounds).await?;
-    let mut table = header(1, &["measure", "`--dev`", "one node on disk"]);
-    for ((title, memory), disk) in ROWS.into_iter().zip(memory).zip(disk) {
-        line(&mut table, &[title, &spread(&memory, number), &spread(&disk, number)]);
-    }
-    Ok(table)
+/// The measurements of one start. The times count from the start of the process.
+struct Start {
+    grpc_ms: f64,
+    redis_ms: f64,
+    empty_mib: f64,
 }
 
-/// Returns the rounds of each row. The rounds of puts share a node, so that their range shows any growth of its memory.
-async fn column(storage: Storage, rounds: Rounds) -> Result<Vec<Vec<f64>>> {
-    let starts = Rounds { count: STARTS.get(), ..rounds };
-    let starts = starts.repeat(async || with_node(storage, first_writes).await).await?;
-    let puts = with_node(storage, async |node| rounds.repeat(async || overwrites(&node, rounds).await).await).await?;
-    Ok([by_row(&starts), by_row(&puts)].concat())
+/// Runs the benchmark. The rounds of puts share a node, so that their range shows any growth of its memory.
+pub(crate) async fn measure(rounds: Rounds) -> Result<Results> {
+    let mut results = Results::default();
+    for (system, storage) in [(KV, Storage::Memory), (BASELINE, Storage::Disk)] {
+        let mut starts = Vec::new();
+        for _ in 0..STARTS.get() {
+            starts.push(with_node(storage, first_writes).await?);
+        }
+        let (grpc_ms, redis_ms): (Vec<_>, Vec<_>) = starts.iter().map(|start| (start.grpc_ms, start.redis_ms)).unzip();
+        for (load, times) in [("first gRPC write", grpc_ms), ("first Redis write", redis_ms)] {
+            results
+                .of(load, system)
+                .add(&format!("median of {} starts", times.len()), "ms", median(times.iter().copied()))
+                .add("slowest start", "ms", most(&times));
+        }
+        results.of("empty", system).add("memory", "MiB", median(starts.iter().map(|start| start.empty_mib)));
+        let puts = async |node| rounds.repeat(async || overwrites(system, &node, rounds).await).await;
+        results.merge(with_node(storage, puts).await?);
+    }
+    Ok(results)
 }
 
 /// Runs `work` on a new node.
@@ -91,22 +92,30 @@ async fn with_node<T>(storage: Storage, work: impl AsyncFnOnce(Node) -> Result<T
     }
 }
 
-async fn first_writes(node: Node) -> Result<Vec<f64>> {
+async fn first_writes(node: Node) -> Result<Start> {
     let empty_mib = most(&resident(&node.pids)?);
     node.client.put("key", "value").await?;
     let grpc_ms = node.started.elapsed().as_millis() as f64;
     let mut connection = TcpStream::connect(&node.redis_address).await?;
     connection.write_all(b"SET key value\r\n").await?;
     ensure!(connection.read_u8().await? == b'+', "SET failed");
-    Ok(vec![grpc_ms, node.started.elapsed().as_millis() as f64, empty_mib])
+    Ok(Start { grpc_ms, redis_ms: node.started.elapsed().as_millis() as f64, empty_mib })
 }
 
-async fn overwrites(node: &Node, rounds: Rounds) -> Result<Vec<f64>> {
+async fn overwrites(system: &str, node: &Node, rounds: Rounds) -> Result<Results> {
     let targets = [ClusterTarget::new(node.client.keyspace("default"), Consistency::Linearizable)];
     let chooser = Chooser::new(Distribution::Uniform, KEYS);
     let plan = Plan { chooser, keys: KEYS, clients: CLIENTS, duration: rounds.duration, ..footprint::plan() };
     let mut peak = resident(&node.pids)?;
     let sample = |_, _| raise(&mut peak, resident(&node.pids).unwrap_or_default());
     let report = kv_load::run(plan, &targets, &node.pids, sample).await?;
-    Ok(vec![most(&peak), report.per_second(report.all().done), report.all().failed as f64])
+    let puts = report.all();
+    let mut results = Results::default();
+    results
+        .of("put", system)
+        .add("peak memory", "MiB", most(&peak))
+        .add("count", "", puts.done as f64)
+        .add("throughput", "/s", report.per_second(puts.done))
+        .add(FAILED, "", puts.failed as f64);
+    Ok(results)
 }

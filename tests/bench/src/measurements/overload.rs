@@ -4,7 +4,7 @@
 //! scheduled time. kv-load cannot do that, because its clients each have one operation at a time. The nodes get a CPU
 //! limit, so that a generator on the same machine can offer ten times their capacity.
 //!
-//! Not here: the goals, the table and the chart (`overload_report`).
+//! Not here: the goals, the table and the chart (renderer).
 
 use std::time::Duration;
 
@@ -21,10 +21,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::measurements::footprint::pids;
-use crate::record::overload::{Overload, Phase, Second};
-use crate::record::rounded;
+use crate::results::{KV, Results};
 use crate::shapes::KEY_BYTES;
 use crate::smoke::Size;
+use crate::statistics::rounded;
 
 const CORES: f64 = 0.1;
 /// Large, so that the generator needs few requests to overload the nodes.
@@ -50,6 +50,19 @@ struct Put {
     completed: Option<Duration>,
 }
 
+/// One second of a phase.
+#[derive(Clone, Default)]
+struct Second {
+    /// The puts that were handed to a client in this second.
+    offered: u32,
+    /// The offered puts that failed, in this second or later.
+    failed: u32,
+    /// The latencies of the offered puts that succeeded.
+    latencies: Vec<Duration>,
+    /// The puts that succeeded in this second, whenever they began.
+    completed: u32,
+}
+
 struct Load {
     clients: Vec<Client>,
     /// Incompressible.
@@ -57,7 +70,7 @@ struct Load {
 }
 
 /// Runs the benchmark.
-pub(crate) async fn measure(lines: &[String]) -> Result<Overload> {
+pub(crate) async fn measure(lines: &[String]) -> Result<Results> {
     let cluster = Cluster::start(Settings { lines: lines.to_vec(), ..Settings::default() }).await?;
     let mut load = Load { clients: Vec::new(), values: Vec::new() };
     for _ in 0..CLIENTS {
@@ -73,8 +86,12 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Overload> {
     let puts = load.offer(capacity).await?;
     drop(limits);
     cluster.discard().await?;
-    let phases = phases(&puts, PHASE_SECONDS.get());
-    Ok(Overload { cores: CORES, value_bytes: VALUE_BYTES, capacity: rounded(capacity), phases })
+    let mut results = phases(&puts, PHASE_SECONDS.get());
+    results
+        .set_parameter("cores", CORES)
+        .set_parameter("value_bytes", VALUE_BYTES as f64)
+        .set_parameter("capacity", rounded(capacity));
+    Ok(results)
 }
 
 impl Load {
@@ -143,26 +160,34 @@ impl Load {
 }
 
 /// Sorts the puts into phases and seconds.
-fn phases(puts: &[Put], phase_seconds: u32) -> Vec<Phase> {
+fn phases(puts: &[Put], phase_seconds: u32) -> Results {
     let phase_seconds = phase_seconds as usize;
-    let mut seconds = vec![(Second::default(), Vec::new()); FACTORS.len() * phase_seconds];
+    let mut seconds = vec![Second::default(); FACTORS.len() * phase_seconds];
     for put in puts {
-        if let Some((second, latencies)) = seconds.get_mut(put.began.as_secs() as usize) {
+        if let Some(second) = seconds.get_mut(put.began.as_secs() as usize) {
             second.offered += 1;
-            second.failed += u64::from(put.completed.is_none());
-            latencies.extend(put.completed.map(|completed| completed.saturating_sub(put.scheduled)));
+            second.failed += u32::from(put.completed.is_none());
+            second.latencies.extend(put.completed.map(|completed| completed.saturating_sub(put.scheduled)));
         }
-        if let Some((second, _)) = put.completed.and_then(|completed| seconds.get_mut(completed.as_secs() as usize)) {
+        if let Some(second) = put.completed.and_then(|completed| seconds.get_mut(completed.as_secs() as usize)) {
             second.completed += 1;
         }
     }
-    let phase = |(factor, seconds): (f64, &mut [(Second, Vec<Duration>)])| {
-        let mut all: Vec<Duration> = seconds.iter().flat_map(|(_, latencies)| latencies).copied().collect();
-        let seconds = seconds.iter_mut().map(|(second, own)| Second { p99_ms: percentile_ms(own, 99), ..*second });
-        let [p50_ms, p99_ms] = [50, 99].map(|percent| percentile_ms(&mut all, percent));
-        Phase { factor, p50_ms, p99_ms, seconds: seconds.collect() }
-    };
-    FACTORS.into_iter().zip(seconds.chunks_mut(phase_seconds)).map(phase).collect()
+    let mut results = Results::default();
+    for ((number, factor), seconds) in (1..).zip(FACTORS).zip(seconds.chunks_mut(phase_seconds)) {
+        let load = format!("phase {number}");
+        let mut rows = results.of(&load, KV);
+        let mut all: Vec<Duration> = seconds.iter().flat_map(|second| &second.latencies).copied().collect();
+        rows.add("target", "x capacity", factor);
+        rows.add("p50", "ms", percentile_ms(&mut all, 50)).add("p99", "ms", percentile_ms(&mut all, 99));
+        for second in seconds {
+            rows.add("offered in each second", "", second.offered.into());
+            rows.add("completed in each second", "", second.completed.into());
+            rows.add("failures in each second", "", second.failed.into());
+            rows.add("p99 in each second", "ms", percentile_ms(&mut second.latencies, 99));
+        }
+    }
+    results
 }
 
 /// Returns 0 if there are no latencies.
@@ -180,10 +205,13 @@ mod tests {
         let at = Duration::from_millis;
         let late = Put { scheduled: at(900), began: at(1100), completed: Some(at(2400)) };
         let failed = Put { scheduled: at(1200), began: at(1200), completed: None };
-        let phases = phases(&[late, failed], 2);
-        let second = phases[0].seconds[1];
-        assert_eq!((second.offered, second.failed, second.completed, second.p99_ms), (2, 1, 0, 1500.0));
-        assert_eq!((phases[1].seconds[0].offered, phases[1].seconds[0].completed), (0, 1));
-        assert_eq!((phases[0].p50_ms, phases[1].p50_ms), (1500.0, 0.0));
+        let results = phases(&[late, failed], 2);
+        let second = |phase, index: usize| {
+            ["offered", "failures", "completed", "p99"]
+                .map(|measure| results.rounds(phase, &format!("{measure} in each second"), KV)[index])
+        };
+        assert_eq!(second("phase 1", 1), [2.0, 1.0, 0.0, 1500.0]);
+        assert_eq!(second("phase 2", 0), [0.0, 0.0, 1.0, 0.0]);
+        assert_eq!(["phase 1", "phase 2"].map(|phase| results.rounds(phase, "p50", KV)), [[1500.0], [0.0]]);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariants: every RESP server gets the same keys and values from the same code.
 //!
-//! Not here: Redis compatibility (`tests/redis`), evaluating results (goals).
+//! Not here: Redis compatibility (`tests/redis`), evaluating results (renderer).
 
 pub(crate) mod servers;
 mod generator;
@@ -21,14 +21,46 @@ use crate::flushes;
 use crate::measurements::footprint::pids;
 use crate::measurements::versus;
 use crate::ours::{Guard, KvCluster};
-use crate::record::{Redis, Sample, Served};
+use crate::results::{KV, Results};
 use crate::rounds::Rounds;
+use crate::sample::Sample;
 use crate::shapes::{Keyspace, SHAPES, Shape};
 
 /// The keyspace of Redis database 0.
 const KEYSPACE: &str = "redis0";
 /// Gives Redis as many copies as the kv cluster has.
 const REPLICAS: usize = 2;
+
+/// A system in the Redis benchmark.
+#[derive(Clone, Copy, Debug)]
+enum Served {
+    /// The kv cluster, through its Redis port.
+    Resp,
+    /// The kv cluster, through kv-client.
+    Grpc,
+    /// One redis-server.
+    Single,
+    /// A redis-server with two replicas that every write waits for.
+    Replicated,
+    /// One Kvrocks server.
+    Kvrocks,
+}
+
+impl Served {
+    /// In the order they are shown.
+    const ALL: [Self; 5] = [Self::Resp, Self::Grpc, Self::Single, Self::Replicated, Self::Kvrocks];
+
+    /// Returns the name in the results.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Resp => KV,
+            Self::Grpc => "kv grpc",
+            Self::Single => "redis",
+            Self::Replicated => "redis+2",
+            Self::Kvrocks => "kvrocks",
+        }
+    }
+}
 
 /// The systems under test. The Redis servers are optional.
 pub(crate) struct Systems<'o> {
@@ -41,37 +73,38 @@ pub(crate) struct Systems<'o> {
 }
 
 /// Runs the benchmark. All systems stay up and receive load in turn.
-pub(crate) async fn measure(lines: &[String], rounds: Rounds, peers: &Peers) -> Result<Redis> {
+pub(crate) async fn measure(lines: &[String], rounds: Rounds, peers: &Peers) -> Result<Results> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(1) };
     let mut ours = KvCluster::start(settings, Guard::Insecure).await?;
-    let found = compare(&mut ours, rounds, peers).await;
+    let results = compare(&mut ours, rounds, peers).await;
     ours.cluster.discard().await?;
-    found
+    results
 }
 
-async fn compare(ours: &mut KvCluster, rounds: Rounds, peers: &Peers) -> Result<Redis> {
+async fn compare(ours: &mut KvCluster, rounds: Rounds, peers: &Peers) -> Result<Results> {
     let mut systems = Systems::of(ours).await?;
-    let mut found = Redis::default();
+    let mut results = Results::default();
     if let Some(program) = &peers.redis {
-        found.version.clone_from(&program.version);
+        results.set_name(Served::Single.name(), &program.version);
+        results.set_name(Served::Replicated.name(), &format!("{} with two replicas", program.version));
         systems.single = Some(Servers::start(program, 0).await?);
         systems.replicated = Some(Servers::start(program, REPLICAS).await?);
     }
     if let Some(program) = &peers.kvrocks {
-        found.kvrocks_version.clone_from(&program.version);
+        results.set_name(Served::Kvrocks.name(), &program.version);
         systems.kvrocks = Some(Servers::start(program, 0).await?);
     }
     systems.fill(rounds).await.context("loading the keys")?;
     for round in 0..rounds.count {
         eprintln!("round {} of {}", round + 1, rounds.count);
         for load in &LOADS {
-            systems.round(load, rounds, round, &mut found).await?;
+            systems.round(load, rounds, round, &mut results).await?;
         }
     }
     for servers in [systems.single, systems.replicated, systems.kvrocks].into_iter().flatten() {
         servers.stop().await?;
     }
-    Ok(found)
+    Ok(results)
 }
 
 fn grpc_shape(load: &Load) -> Option<Shape> {
@@ -119,11 +152,11 @@ impl<'o> Systems<'o> {
     }
 
     /// Runs one round of a load on each system that takes it; every other round goes through them backwards.
-    async fn round(&self, load: &Load, rounds: Rounds, round: u64, found: &mut Redis) -> Result<()> {
+    async fn round(&self, load: &Load, rounds: Rounds, round: u64, results: &mut Results) -> Result<()> {
         for served in versus::turns(Served::ALL, round) {
             let sample = self.sample(served, load, rounds, round).await;
             if let Some(sample) = sample.with_context(|| format!("{} on {}", load.name, served.name()))? {
-                found.loads.entry(load.name.to_owned()).or_default().entry(served).or_default().push(sample);
+                sample.record(results.of(load.name, served.name()));
             }
         }
         Ok(())

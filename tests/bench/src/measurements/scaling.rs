@@ -3,9 +3,10 @@
 //! Invariants: each layout has its own cluster, so no layout is charged for another's background work; one system is
 //! under load at a time, and every round measures all systems.
 //!
-//! Not here: the tables (`scale_tables`), extrapolating to larger clusters (sizing).
+//! Not here: the tables and the extrapolation to larger clusters (renderer).
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::slice;
 use std::time::Duration;
 
@@ -19,14 +20,14 @@ use kv_tests::wait;
 
 use crate::measurements::footprint::{leaders, pids};
 use crate::measurements::versus::{run_round, turns};
-use crate::record::{Layout, LayoutSamples, LoadSamples, Scaling};
+use crate::results::Results;
 use crate::rounds::Rounds;
 use crate::shapes::{SHAPES, Shape};
 
 /// The names of the workloads in [`SHAPES`].
 pub(crate) const PUT: &str = "put-256";
 pub(crate) const GET: &str = "get-256";
-pub(crate) const MIXED: &str = "mixed-256";
+const MIXED: &str = "mixed-256";
 
 const KEYSPACE: &str = "scaling";
 /// Keys per batch while preloading kv. Each of several hundred shards still gets several keys per log entry.
@@ -35,10 +36,29 @@ const PRELOAD_BATCH: u64 = 2000;
 const TURN_DELAY: Duration = Duration::from_millis(1500);
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The size of a cluster and of the keyspace under load.
+#[derive(Clone, Copy, Debug)]
+struct Layout {
+    nodes: usize,
+    shards: u32,
+}
+
+impl Layout {
+    const fn new(nodes: usize, shards: u32) -> Self {
+        Self { nodes, shards }
+    }
+}
+
+impl fmt::Display for Layout {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} nodes, {} shard{}", self.nodes, self.shards, if self.shards == 1 { "" } else { "s" })
+    }
+}
+
 /// Layouts that get the same workloads.
 pub(crate) struct Comparison {
     /// The first is the baseline.
-    pub(crate) layouts: &'static [Layout],
+    layouts: &'static [Layout],
     /// Reads come first, so that they do not pay for flushing the writes.
     loads: &'static [&'static str],
     /// Operations per second, or `None` for a closed loop.
@@ -60,40 +80,41 @@ pub(crate) const NODES: Comparison =
 pub(crate) const LIGHT: Comparison =
     Comparison { layouts: &[Layout::new(3, 1), Layout::new(3, 300)], loads: &[GET], rate: Some(1000.0) };
 
-/// A preloaded cluster and its results so far.
+/// A preloaded cluster.
 struct System {
     cluster: Cluster,
     /// Lasts through all rounds, so that its routes and connections stay warm.
     target: ClusterTarget,
-    results: LayoutSamples,
+    layout: Layout,
 }
 
 impl Comparison {
     /// Measures every layout.
-    pub(crate) async fn measure(&self, lines: &[String], rounds: Rounds) -> Result<Scaling> {
+    pub(crate) async fn measure(&self, lines: &[String], rounds: Rounds) -> Result<Results> {
         let preload = self.plan(&shape(PUT)?, rounds, 0);
         let mut systems = Vec::new();
         for layout in self.layouts {
             systems.push(System::start(lines, *layout, &preload).await.with_context(|| format!("preparing {layout}"))?);
         }
+        let mut results = Results::default();
+        if let Some(rate) = self.rate {
+            results.set_parameter("rate", rate);
+        }
         for round in 0..rounds.count {
             eprintln!("round {} of {}", round + 1, rounds.count);
-            for system in turns(&mut systems, round) {
+            for system in turns(&systems, round) {
                 tokio::time::sleep(TURN_DELAY).await;
                 for load in self.loads {
-                    system.measure(load, self.plan(&shape(load)?, rounds, round)).await?;
+                    system.measure(load, self.plan(&shape(load)?, rounds, round), &mut results).await?;
                 }
             }
         }
-        let mut scaling = Scaling::default();
-        for System { cluster, results, .. } in systems {
+        for System { cluster, layout, .. } in systems {
             let shards = cluster.admin().await?.shards(KEYSPACE).await?.len();
             cluster.discard().await?;
-            let layout = results.layout;
             ensure!(shards == layout.shards as usize, "{layout} split into {shards} shards: use shorter rounds");
-            scaling.kv.push(results);
         }
-        Ok(scaling)
+        Ok(results)
     }
 
     fn plan(&self, shape: &Shape, rounds: Rounds, round: u64) -> Plan {
@@ -115,13 +136,13 @@ impl System {
         .await?;
         let target = ClusterTarget::new(cluster.client().await?.keyspace(KEYSPACE), Consistency::Linearizable);
         kv_load::load_keys(preload, &target, PRELOAD_BATCH, |_| ()).await?;
-        Ok(Self { cluster, target, results: LayoutSamples { layout, loads: LoadSamples::new() } })
+        Ok(Self { cluster, target, layout })
     }
 
-    async fn measure(&mut self, load: &str, plan: Plan) -> Result<()> {
-        let name = format!("{:<19}", self.results.layout.to_string());
+    async fn measure(&self, load: &str, plan: Plan, results: &mut Results) -> Result<()> {
+        let name = format!("{:<19}", self.layout.to_string());
         let sample = run_round(&name, load, plan, slice::from_ref(&self.target), &pids(&self.cluster)).await?;
-        self.results.loads.entry(load.to_owned()).or_default().push(sample);
+        sample.record(results.of(load, name.trim_end()));
         Ok(())
     }
 }

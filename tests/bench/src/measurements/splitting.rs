@@ -12,7 +12,7 @@ use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceKind, ListActionsR
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 
-use crate::record::{Splitting, rounded};
+use crate::results::{KV, Results};
 use crate::smoke::Size;
 
 /// The number of splits.
@@ -37,7 +37,7 @@ fn key(number: u64) -> String {
 }
 
 /// Runs the benchmark.
-pub(crate) async fn measure(lines: &[String]) -> Result<Splitting> {
+pub(crate) async fn measure(lines: &[String]) -> Result<Results> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(0) };
     let cluster = Cluster::start(settings).await?;
     let client = cluster.client().await?;
@@ -82,28 +82,17 @@ pub(crate) async fn measure(lines: &[String]) -> Result<Splitting> {
     // Baseline: an equally long period just before each split.
     let calm: Vec<_> =
         cuts.iter().map(|(begun, ended)| (*begun - (*ended - *begun).min(SPLIT_INTERVAL), *begun)).collect();
-    let [moved, stayed, calm] = [(&cuts, true), (&cuts, false), (&calm, true)].map(|(times, moves)| {
-        let mut longest: Vec<f64> = times.iter().map(|cut| longest(&writes, *cut, moves)).collect();
-        longest.sort_unstable_by(f64::total_cmp);
-        longest
-    });
-    let at = |sorted: &[f64], part: usize| {
-        sorted.get(sorted.len() * part / 100).copied().map(rounded).context("no splits were recorded")
-    };
-    let found = Splitting {
-        cuts: SPLITS.get(),
-        writes_per_second: rounded(
-            writes.len() as f64 / cuts.first().context("no splits were recorded")?.0.elapsed().as_secs_f64(),
-        ),
-        moved_p50_ms: at(&moved, 50)?,
-        moved_p99_ms: at(&moved, 99)?,
-        stayed_p50_ms: at(&stayed, 50)?,
-        stayed_p99_ms: at(&stayed, 99)?,
-        calm_p50_ms: at(&calm, 50)?,
-        calm_p99_ms: at(&calm, 99)?,
-    };
-    eprintln!("  {found:?}");
-    Ok(found)
+    let mut results = Results::default();
+    results.set_parameter("splits", SPLITS.get() as f64);
+    for (system, periods, moves) in
+        [("before the split", &calm, true), ("the key moves", &cuts, true), ("the key stays", &cuts, false)]
+    {
+        let slowest = periods.iter().map(|period| longest(&writes, *period, moves)).collect();
+        results.of("slowest put", system).add_percentiles("ms", slowest)?;
+    }
+    let seconds = cuts.first().context("no splits were recorded")?.0.elapsed().as_secs_f64();
+    results.of("put", KV).add("throughput", "/s", writes.len() as f64 / seconds);
+    Ok(results)
 }
 
 /// Prints the numbers of the splits with the longest pauses. A number that recurs between runs is not noise.

@@ -17,8 +17,8 @@ use tokio::task::JoinSet;
 
 use crate::flushes;
 use crate::measurements::footprint::pids;
-use crate::record::{Sample, Transactions, rounded};
-use crate::rounds::{Rounds, by_row};
+use crate::results::{FLUSHED, REQUESTS, Results};
+use crate::rounds::Rounds;
 
 const SHARDS: u32 = 8;
 /// Keys to choose from in each shard.
@@ -34,25 +34,14 @@ struct Setup {
     pids: Vec<u32>,
 }
 
-/// Returns the rounds of every row, in the order of the page.
-pub(crate) async fn measure(lines: &[String], rounds: Rounds) -> Result<Vec<Transactions>> {
-    let merge = |mut row: Transactions, next: Transactions| {
-        row.attempts.extend(next.attempts);
-        row.rounds.extend(next.rounds);
-        row
-    };
-    let rows = by_row(&rounds.repeat(async || round(lines, rounds).await).await?);
-    Ok(rows.into_iter().filter_map(|rounds| rounds.into_iter().reduce(merge)).collect())
-}
-
 /// Runs every load once, on a new cluster.
-async fn round(lines: &[String], rounds: Rounds) -> Result<Vec<Transactions>> {
+pub(crate) async fn measure(lines: &[String], rounds: Rounds) -> Result<Results> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(SHARDS) };
     let cluster = Cluster::start(settings).await?;
     let client = cluster.client().await?;
     let setup = &Setup { rounds, pids: pids(&cluster) };
     let keys = keys(&client).await?;
-    let mut rows = Vec::new();
+    let mut results = Results::default();
     for clients in [1, 64] {
         for (what, shards, each) in [
             ("put of one key", 1, 1),
@@ -74,7 +63,7 @@ async fn round(lines: &[String], rounds: Rounds) -> Result<Vec<Transactions>> {
                     Ok(1)
                 }
             };
-            rows.push(run(setup, what, clients, write).await?);
+            results.merge(run(setup, what, clients, write).await?);
         }
     }
     for clients in [3, 64] {
@@ -83,14 +72,14 @@ async fn round(lines: &[String], rounds: Rounds) -> Result<Vec<Transactions>> {
             let client = client.clone();
             async move { client.batch().put("hot/0", VALUE).put("hot/3", VALUE).await.map(|_| 1) }
         };
-        rows.push(run(setup, "the same two keys in two shards", clients, write).await?);
+        results.merge(run(setup, "the same two keys in two shards", clients, write).await?);
     }
     let bank = client.clone();
-    rows.push(run(setup, "payment between two of ten accounts", 64, move || pay(bank.clone())).await?);
-    rows.extend(snapshots(setup, &client, &keys).await?);
+    results.merge(run(setup, "payment between two of ten accounts", 64, move || pay(bank.clone())).await?);
+    results.merge(snapshots(setup, &client, &keys).await?);
     client.close().await;
     cluster.discard().await?;
-    Ok(rows)
+    Ok(results)
 }
 
 type Keys = Arc<Vec<Vec<String>>>;
@@ -145,7 +134,7 @@ async fn pay(bank: Client) -> Result<u64, Error> {
 }
 
 /// Measures writers alone, writers with concurrent snapshots, and the snapshots themselves.
-async fn snapshots(setup: &Setup, client: &Client, keys: &Keys) -> Result<Vec<Transactions>> {
+async fn snapshots(setup: &Setup, client: &Client, keys: &Keys) -> Result<Results> {
     let put = || {
         let client = client.clone();
         let keys = Arc::clone(keys);
@@ -160,7 +149,7 @@ async fn snapshots(setup: &Setup, client: &Client, keys: &Keys) -> Result<Vec<Tr
             }
         }
     };
-    let alone = run(setup, "put of one key", 256, put()).await?;
+    let mut results = run(setup, "put of one key", 256, put()).await?;
     let taker = client.clone();
     let take = move || {
         let taker = taker.clone();
@@ -170,7 +159,9 @@ async fn snapshots(setup: &Setup, client: &Client, keys: &Keys) -> Result<Vec<Tr
         run(setup, "put of one key, during snapshots", 256, put()),
         run_every(setup, SNAPSHOT_INTERVAL, "snapshot of eight shards", 1, take)
     );
-    Ok(vec![alone, writers?, snapshots?])
+    results.merge(writers?);
+    results.merge(snapshots?);
+    Ok(results)
 }
 
 /// Runs `one` in a closed loop on each client. `one` returns its number of attempts.
@@ -179,7 +170,7 @@ async fn run<F>(
     what: &str,
     clients: usize,
     one: impl Fn() -> F + Clone + Send + 'static,
-) -> Result<Transactions>
+) -> Result<Results>
 where
     F: Future<Output = Result<u64, Error>> + Send,
 {
@@ -193,7 +184,7 @@ async fn run_every<F>(
     what: &str,
     clients: usize,
     one: impl Fn() -> F + Clone + Send + 'static,
-) -> Result<Transactions>
+) -> Result<Results>
 where
     F: Future<Output = Result<u64, Error>> + Send,
 {
@@ -210,7 +201,7 @@ where
                 let begun = Instant::now();
                 let ran = one().await?;
                 if begun >= begin {
-                    took.push(begun.elapsed());
+                    took.push(begun.elapsed().as_secs_f64() * 1e6);
                     runs += ran;
                 }
                 if !pause.is_zero() {
@@ -229,14 +220,16 @@ where
         took.extend(of_client);
         runs += ran;
     }
-    took.sort_unstable();
-    let at = |part: f64| took.get(((took.len() as f64 * part) as usize).min(took.len().saturating_sub(1)));
-    let micros = |part| rounded(at(part).map_or(0.0, |took| took.as_secs_f64() * 1e6));
-    let count = took.len().max(1) as f64;
-    let per_second = rounded(took.len() as f64 / duration.as_secs_f64());
-    let [p50_us, p99_us] = [0.5, 0.99].map(micros);
-    let attempts = rounded(runs as f64 / count);
-    eprintln!("    {per_second:.0}/s, median {p50_us:.0} us, p99 {p99_us:.0} us, {attempts:.2} attempts");
-    let sample = Sample { per_second, p50_us, p99_us, flushed_mib, ..Sample::default() };
-    Ok(Transactions { what: what.to_owned(), clients, attempts: vec![attempts], rounds: vec![sample] })
+    let commits = took.len() as f64;
+    // The table compares the kinds of transactions at each number of clients.
+    let load = if pause.is_zero() { clients.to_string() } else { format!("{clients}, paced") };
+    let mut results = Results::default();
+    let mut rows = results.of(&load, what);
+    rows.add(REQUESTS, "/s", commits / duration.as_secs_f64());
+    // Under contention, no transaction may begin within a short round.
+    if !took.is_empty() {
+        rows.add_percentiles("µs", took)?.add("attempts per commit", "", runs as f64 / commits);
+    }
+    rows.add_all(FLUSHED, "MiB", flushed_mib);
+    Ok(results)
 }

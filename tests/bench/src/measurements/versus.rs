@@ -1,8 +1,6 @@
 //! Runs workloads on kv and etcd in alternating rounds, so that background noise affects both equally.
 //!
-//! Not here: workload definitions (shapes), evaluating results (goals).
-
-use std::collections::BTreeMap;
+//! Not here: workload definitions (shapes), evaluating results (renderer).
 
 use anyhow::Result;
 use kv_load::{Kind, Plan, Report, Target};
@@ -15,9 +13,11 @@ use crate::conditions::settle;
 use crate::etcd::{Etcd, Spread};
 use crate::flushes;
 use crate::ours::{Guard, KvCluster};
-use crate::record::{Sample, Versus, rate};
+use crate::results::{KV, Results};
 use crate::rounds::Rounds;
+use crate::sample::Sample;
 use crate::shapes::{Keyspace, SPREAD_SHARDS, Shape};
+use crate::statistics::median;
 
 /// Keys written at once while loading: etcd takes at most 128 in one transaction.
 const LOAD_BATCH: u64 = 100;
@@ -45,7 +45,7 @@ pub(crate) async fn compare(
     rounds: Rounds,
     etcd: Option<&Etcd>,
     spreads: &[Spread],
-) -> Result<BTreeMap<String, Versus>> {
+) -> Result<Results> {
     let settings = Settings { lines: lines.to_vec(), ..Settings::default().shards(1) };
     let kv = KvCluster::start(settings, Guard::Insecure).await?;
     for keyspace in [Keyspace::Default, Keyspace::Spread] {
@@ -73,12 +73,18 @@ pub(crate) async fn compare(
         }
     }
     kv.cluster.discard().await?;
-    let mut results = BTreeMap::new();
+    let mut results = Results::default();
+    if let Some(etcd) = etcd {
+        results.set_name("etcd", &etcd.version().await?);
+    }
+    let rate = |samples: &[Sample]| median(samples.iter().map(|sample| sample.keys_per_second));
     for (shape, contenders) in workloads {
         let mut series = contenders.into_iter().map(|(_, samples)| samples);
         let kv = series.next().unwrap_or_default();
         let fastest = series.reduce(|best, next| if rate(&next) > rate(&best) { next } else { best });
-        results.insert(shape.name.to_owned(), Versus { kv, etcd: fastest.unwrap_or_default() });
+        for (system, samples) in [(KV, kv), ("etcd", fastest.unwrap_or_default())] {
+            samples.iter().for_each(|sample| sample.record(results.of(shape.name, system)));
+        }
     }
     Ok(results)
 }

@@ -27,7 +27,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::etcd::{Etcd, Spread};
 use crate::etcd_client;
 use crate::measurements::footprint::{pids, raise, resident};
-use crate::record::{Watched, WatchedSystem, rounded};
+use crate::results::{KV, Results};
 
 /// Watches per stream.
 const WATCHES: u64 = 100;
@@ -101,7 +101,7 @@ fn key(number: u64) -> String {
 }
 
 /// Runs one round. Both systems stay up and receive load in turn.
-pub(crate) async fn measure(lines: &[String], extent: Extent, etcd: Option<&Etcd>) -> Result<Watched> {
+pub(crate) async fn measure(lines: &[String], extent: Extent, etcd: Option<&Etcd>) -> Result<Results> {
     let cluster = Cluster::start(Settings { lines: lines.to_vec(), ..Settings::default() }).await?;
     let client = cluster.client().await?;
     let target = ClusterTarget::new(client.keyspace("default"), Consistency::Linearizable);
@@ -121,10 +121,16 @@ pub(crate) async fn measure(lines: &[String], extent: Extent, etcd: Option<&Etcd
     }
     client.close().await;
     cluster.discard().await?;
-    let etcd = other.map(System::found).transpose()?;
-    let found = Watched { watches: extent.keys(), stalled: extent.stalled() * WATCHES, kv: kv.found()?, etcd };
-    eprintln!("  {found:?}");
-    Ok(found)
+    let mut results = Results::default();
+    results
+        .set_parameter("watches", extent.keys() as f64)
+        .set_parameter("stalled", (extent.stalled() * WATCHES) as f64);
+    kv.record(KV, &mut results)?;
+    if let Some((etcd, other)) = etcd.zip(other) {
+        results.set_name("etcd", &etcd.version().await?);
+        other.record("etcd", &mut results)?;
+    }
+    Ok(results)
 }
 
 impl<T: Target> System<T> {
@@ -236,27 +242,18 @@ impl<T: Target> System<T> {
         }
     }
 
-    fn found(self) -> Result<WatchedSystem> {
-        let sorted = |mut all: Vec<f64>| {
-            all.sort_unstable_by(f64::total_cmp);
-            all
-        };
-        let [alone, watched, deliveries] = [self.alone, self.watched, self.deliveries].map(sorted);
-        let at = |sorted: &[f64], part: usize| {
-            sorted.get(sorted.len() * part / 100).copied().map(rounded).context("no samples were recorded")
-        };
-        let grown = self.before.iter().zip(&self.most).map(|(before, most)| rounded(most - before));
-        Ok(WatchedSystem {
-            writes_per_second: rounded(watched.len() as f64 / self.extent.round.as_secs_f64()),
-            alone_p50_ms: at(&alone, 50)?,
-            alone_p99_ms: at(&alone, 99)?,
-            watched_p50_ms: at(&watched, 50)?,
-            watched_p99_ms: at(&watched, 99)?,
-            events: u64::try_from(deliveries.len())?,
-            delivery_p50_ms: at(&deliveries, 50)?,
-            delivery_p99_ms: at(&deliveries, 99)?,
-            node_mib: grown.fold(0.0, f64::max),
-        })
+    fn record(self, system: &str, results: &mut Results) -> Result<()> {
+        let rate = self.watched.len() as f64 / self.extent.round.as_secs_f64();
+        let events = self.deliveries.len() as f64;
+        let grown_mib = self.before.iter().zip(&self.most).map(|(before, most)| most - before).fold(0.0, f64::max);
+        results.of("put without watches", system).add_percentiles("ms", self.alone)?;
+        results.of("put with watches", system).add_percentiles("ms", self.watched)?.add("throughput", "/s", rate).add(
+            "memory growth of a node",
+            "MiB",
+            grown_mib,
+        );
+        results.of("from put to event", system).add_percentiles("ms", self.deliveries)?.add("events", "", events);
+        Ok(())
     }
 }
 

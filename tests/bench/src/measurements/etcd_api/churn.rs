@@ -5,17 +5,12 @@ use futures::future::try_join_all;
 
 use super::generator::LoadResult;
 use super::setup::{Options, Setup, System};
-use super::table::Goal::AtMost;
-use crate::markdown::{header, line, number};
-use crate::record::{SavedTable, most};
+use crate::results::{BASELINE, FAILED, KV, Results, WHOLE_RUN};
 use crate::smoke::Size;
+use crate::statistics::most;
 
 const OBJECTS: Size<u32> = Size { full: 10_000, smoke: 100 };
 const SAMPLES_PER_PERIOD: u32 = 20;
-/// Disk use counts as flat up to this [`growth`].
-const GROWTH_MAX: f64 = 1.1;
-/// A longer request counts as a pause.
-const REQUEST_MS_MAX: f64 = 500.0;
 
 /// The samples and the result of one system.
 struct Timeline {
@@ -24,50 +19,34 @@ struct Timeline {
     total: LoadResult,
 }
 
-pub(super) async fn measure(setup: &Setup<'_>) -> Result<SavedTable> {
+pub(super) async fn measure(setup: &Setup<'_>) -> Result<Results> {
     let Options { compact_seconds, compact_periods, write_rate, .. } = setup.options;
-    let minutes = |periods: u32| number(f64::from(periods * compact_seconds) / 60.0);
+    let minutes = |periods: u32| f64::from(periods * compact_seconds) / 60.0;
     let pair = setup.start_pair(2 * u64::from(compact_seconds)).await?;
     let timelines = try_join_all(pair.systems().map(|system| sample(setup, system))).await?;
 
-    let (subject, baseline) = timelines.split_first().context("no system was measured")?;
-    let mut table = pair.table();
-    let mut row = |title, figure: fn(&Timeline) -> f64, goal| {
-        table.row(title, &[figure(subject)], baseline.first().map(figure).as_slice(), goal);
-    };
-    row("peak disk use: last third / middle third", |run| growth(&run.disk_mib), Some(AtMost(GROWTH_MAX)));
-    row("peak disk use of a server, MiB", |run| most(&run.disk_mib), None);
-    row("longest update, ms", |run| run.total.max_ms, Some(AtMost(REQUEST_MS_MAX)));
-    row("update: p99, ms", |run| run.total.p99_ms, None);
-    row("update: server CPU, µs", |run| run.total.server_us(), None);
-    row("compactions", |run| run.total.compactions, None);
-    row("failed requests", |run| run.total.errors, Some(AtMost(0.0)));
-    let mut by_period = |title, samples: fn(&Timeline) -> &Vec<f64>| {
-        let baseline = baseline.first().map(|run| period_peaks(samples(run))).unwrap_or_default();
-        table.row(title, &period_peaks(samples(subject)), &baseline, None);
-    };
-    by_period("peak disk use in a period, MiB", |run| &run.disk_mib);
-    by_period("longest update in a period, ms", |run| &run.longest_ms);
-
-    let ends: Vec<String> = (1..=compact_periods).map(minutes).collect();
-    let titles: Vec<&str> = ["period ending at minute"].into_iter().chain(ends.iter().map(String::as_str)).collect();
-    let mut periods = header(1, &titles);
-    for (system, timeline) in pair.systems().zip(&timelines) {
-        for (title, samples) in [("peak disk, MiB", &timeline.disk_mib), ("longest update, ms", &timeline.longest_ms)] {
-            let mut cells = vec![format!("{}: {title}", system.name)];
-            cells.extend(period_peaks(samples).into_iter().map(number));
-            line(&mut periods, &cells);
-        }
-    }
+    let mut results = pair.results();
     pair.stop().await?;
-    let [duration, period, retention] = [compact_periods, 1, 2].map(minutes);
-    let description = format!(
-        "{duration} minutes of {write_rate} updates per second on {} objects of 2 KiB, with a Compact every {period} \
-        minutes. kv's retention is {retention} minutes. The ranges are over the periods of this one run.",
-        number(OBJECTS.get().into()),
-    );
-    let table = table.finish(OBJECTS.get().into(), &description);
-    Ok(SavedTable { text: format!("{}\n{periods}", table.text), ..table })
+    results
+        .set_parameter("minutes", minutes(compact_periods))
+        .set_parameter("period_minutes", minutes(1))
+        .set_parameter("objects", OBJECTS.get())
+        .set_parameter("rate", write_rate);
+    for (system, Timeline { disk_mib, longest_ms, total }) in [KV, BASELINE].into_iter().zip(timelines) {
+        results
+            .of("disk", system)
+            .add("peak of the last third / of the middle third", "", growth(&disk_mib))
+            .add("peak of a server", "MiB", most(&disk_mib))
+            .add_all("peak in a period", "MiB", period_peaks(&disk_mib));
+        results
+            .of("update", system)
+            .add("max", "ms", total.max_ms)
+            .add("p99", "ms", total.p99_ms)
+            .add("server CPU", "µs", total.server_us())
+            .add_all("max in a period", "ms", period_peaks(&longest_ms));
+        results.of(WHOLE_RUN, system).add("compactions", "", total.compactions).add(FAILED, "", total.errors);
+    }
+    Ok(results)
 }
 
 fn period_peaks(samples: &[f64]) -> Vec<f64> {

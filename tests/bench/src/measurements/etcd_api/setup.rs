@@ -11,13 +11,14 @@ use kv_tests::cluster::settings::Settings;
 use kv_tests::servers::node::NodeProcess;
 
 use super::generator::{Generator, LoadResult};
-use super::table::{Series, Table};
+use super::series::Series;
 use crate::conditions::settle;
 use crate::etcd::Etcd;
 use crate::measurements::footprint::{high_water_mib, pids};
-use crate::record::most;
+use crate::results::{BASELINE, KV, Results};
 use crate::rounds::Rounds;
 use crate::smoke::Size;
+use crate::statistics::most;
 use crate::storage::allocated_mib;
 
 /// Selects the default retention of an etcd keyspace.
@@ -170,8 +171,13 @@ impl Pair {
         std::iter::once(&self.subject).chain(&self.baseline)
     }
 
-    pub(super) fn table(&self) -> Table {
-        Table::new(&self.subject.name, self.baseline.as_ref().map_or("no baseline", |system| &system.name))
+    /// Returns results that name both systems, and have no rows yet.
+    pub(super) fn results(&self) -> Results {
+        let mut results = Results::default();
+        for (role, system) in [KV, BASELINE].into_iter().zip(self.systems()) {
+            results.set_name(role, &system.name);
+        }
+        results
     }
 
     pub(super) async fn stop(self) -> Result<()> {
@@ -197,7 +203,7 @@ impl Setup<'_> {
             }
             (None, Some(binary)) => {
                 let etcd = Etcd::start(binary).await?;
-                Some(System { name: format!("etcd {}", etcd.version().await?), servers: Servers::Etcd(etcd) })
+                Some(System { name: etcd.version().await?, servers: Servers::Etcd(etcd) })
             }
             (None, None) => None,
         };

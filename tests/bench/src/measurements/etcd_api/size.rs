@@ -5,12 +5,10 @@ use futures::future::try_join_all;
 use kv_tests::cluster::settings::Settings;
 
 use super::generator::{Generator, LoadResult};
+use super::series::{Series, record_failed};
 use super::setup::{DEFAULT_RETENTION, Options, Pair, Setup, System};
-use super::table::Goal::{AtMost, RatioAtMost};
-use super::table::{Series, Table};
 use crate::conditions::settle;
-use crate::markdown::number;
-use crate::record::SavedTable;
+use crate::results::{KV, Results, WHOLE_RUN};
 use crate::smoke::Size;
 use crate::storage::{QUIET_INTERVAL, check_disk_space, compactions_finished};
 
@@ -27,7 +25,7 @@ fn budgeted_settings(setup: &Setup<'_>) -> Settings {
     setup.settings().line(format!("memory_budget = \"{}MiB\"", setup.options.store_budget_mib))
 }
 
-pub(super) async fn large_store(setup: &Setup<'_>) -> Result<SavedTable> {
+pub(super) async fn large_store(setup: &Setup<'_>) -> Result<Results> {
     let Options { store_mib, random_percent, store_budget_mib, write_rate, .. } = setup.options;
     check_disk_space((u64::from(store_mib) << 20) * u64::from(random_percent) / 100 * DISK_PERCENT / 100)?;
     let objects = store_mib * OBJECTS_PER_MIB;
@@ -40,11 +38,10 @@ pub(super) async fn large_store(setup: &Setup<'_>) -> Result<SavedTable> {
     let pair = Pair { subject, baseline: Some(empty) };
     let puts = setup.series(&pair, &format!("{shape} -rate {write_rate} put")).await?;
     // A failure is a result from here on, so that it does not discard the figures above.
-    let mut has_failed = false;
+    let mut results = pair.results();
     let mut check = async |workload: &str| {
         setup.run(&pair.subject, &format!("{shape} {workload}")).await.unwrap_or_else(|error| {
-            eprintln!("  FAILED: {error:#}");
-            has_failed = true;
+            results.failures.push(format!("{error:#}"));
             LoadResult { errors: 1.0, ..LoadResult::default() }
         })
     };
@@ -56,32 +53,32 @@ pub(super) async fn large_store(setup: &Setup<'_>) -> Result<SavedTable> {
     let seconds = |series: &Series| -> Vec<f64> {
         series.subject.iter().filter(|result| result.errors == 0.0).map(|result| result.seconds).collect()
     };
-    let peak_mib = pair.subject.peak_mib().inspect_err(|error| eprintln!("  FAILED: {error:#}")).ok();
-    has_failed |= peak_mib.is_none();
+    let peak_mib = pair.subject.peak_mib().map_err(|error| results.failures.push(format!("{error:#}"))).ok();
 
-    let mut table = pair.table();
-    table.row("peak memory of a node, MiB", peak_mib.as_slice(), &[], Some(AtMost(store_budget_mib.into())));
-    table.row("disk use of a node, MiB", &[pair.subject.disk_mib()], &[], None);
-    table.compare("put: p50, ms", &puts, |round| round.p50_ms, None);
-    table.compare("put: p99, ms", &puts, |round| round.p99_ms, Some(RatioAtMost(2.0)));
-    table.row("verifying all objects by key ranges, s", &seconds(&verified), &[], None);
-    table.row("counting all objects, s", &seconds(&counts), &[], None);
-    let failure = if seconds(&verified).is_empty() { " **The final verification failed.**" } else { "" };
-    table.failures(&[puts, verified, counts]);
-    pair.stop().await?;
-    let store_gib = f64::from(store_mib) / 1024.0;
-    let [objects, gib, budget, seconds, retries] =
-        [objects.into(), store_gib, store_budget_mib.into(), fill.seconds, fill.errors].map(number);
-    let description = format!(
-        "{gib} GiB in {objects} objects of 4 KiB, on three replicas with a `memory_budget` of {budget} MiB each. Of \
-        each value, {random_percent} % is random and the rest is zeros. Filling took {seconds} s, with {retries} \
-        retries. The rounds have {write_rate} puts per second.{failure}"
+    results
+        .set_parameter("gib", f64::from(store_mib) / 1024.0)
+        .set_parameter("objects", objects)
+        .set_parameter("budget_mib", store_budget_mib)
+        .set_parameter("random_percent", random_percent)
+        .set_parameter("rate", write_rate);
+    results.of("fill", KV).add("time", "s", fill.seconds).add("retries", "", fill.errors);
+    results.of(WHOLE_RUN, KV).add_all("peak memory", "MiB", peak_mib).add(
+        "disk use of a node",
+        "MiB",
+        pair.subject.disk_mib(),
     );
-    Ok(SavedTable { has_failed, ..table.finish(store_gib, &description) })
+    puts.record(&mut results, "put", |rows, round| {
+        rows.add("p50", "ms", round.p50_ms).add("p99", "ms", round.p99_ms);
+    });
+    results.of("verifying all objects by key ranges", KV).add_all("time", "s", seconds(&verified));
+    results.of("counting all objects", KV).add_all("time", "s", seconds(&counts));
+    record_failed(&mut results, &[puts, verified, counts]);
+    pair.stop().await?;
+    Ok(results)
 }
 
 /// The default store is the quiet one.
-pub(super) async fn many_stores(setup: &Setup<'_>) -> Result<SavedTable> {
+pub(super) async fn many_stores(setup: &Setup<'_>) -> Result<Results> {
     let Options { stores, store_budget_mib, .. } = setup.options;
     let others: Vec<String> = (1..stores).map(|index| format!("store-{index}")).collect();
     let settings = others.iter().fold(budgeted_settings(setup), |settings, store| settings.etcd_port(store));
@@ -98,7 +95,7 @@ pub(super) async fn many_stores(setup: &Setup<'_>) -> Result<SavedTable> {
     idle_watches.next_result().await?;
 
     let quiet = format!("{shape} -rate {QUIET_PUTS_PER_SECOND} put");
-    let mut table = Table::new("during", "before");
+    let mut results = Results::default();
     let mut all = Vec::new();
     for (name, rate) in [("fixed rate", BUSY_UPDATES_PER_SECOND), ("saturated", 0)] {
         let updates = format!("{shape} -clients {CLIENTS_PER_BUSY_STORE} -watches 3 -rate {rate} -background update");
@@ -112,25 +109,25 @@ pub(super) async fn many_stores(setup: &Setup<'_>) -> Result<SavedTable> {
             puts.subject.push(setup.run(&system, &quiet).await?);
             load.subject.push(total(&try_join_all(generators.into_iter().map(Generator::finish)).await?));
         }
-        table.compare(&format!("{name}: updates per second of all busy stores"), &load, |round| round.rate, None);
-        table.compare(&format!("{name}: quiet store's p50, ms"), &puts, |round| round.p50_ms, None);
-        table.compare(&format!("{name}: quiet store's p99, ms"), &puts, |round| round.p99_ms, Some(RatioAtMost(2.0)));
-        let budget = Some(AtMost(store_budget_mib.into()));
-        table.row(&format!("{name}: peak memory of a node, MiB"), &[system.peak_mib()?], &[], budget);
+        results.of(name, KV).add_all("updates of all busy stores", "/s", load.subject.iter().map(|round| round.rate));
+        puts.record(&mut results, name, |rows, round| {
+            rows.add("quiet store's p50", "ms", round.p50_ms).add("quiet store's p99", "ms", round.p99_ms);
+        });
+        results.of(name, KV).add("peak memory", "MiB", system.peak_mib()?);
         all.extend([puts, load]);
     }
-    table.failures(&all);
+    record_failed(&mut results, &all);
     idle_watches.finish().await?;
     system.stop().await?;
-    let description = format!(
-        "{stores} stores with {} objects of 2 KiB each, on three nodes with a `memory_budget` of {} MiB. The quiet store \
-        gets {QUIET_PUTS_PER_SECOND} puts per second. Each of {} busy stores gets either {BUSY_UPDATES_PER_SECOND} \
-        updates per second, or as many as {CLIENTS_PER_BUSY_STORE} clients can send.",
-        number(OBJECTS_PER_STORE.get().into()),
-        number(store_budget_mib.into()),
-        busy.len()
-    );
-    Ok(table.finish(stores.into(), &description))
+    results
+        .set_parameter("stores", stores)
+        .set_parameter("objects", OBJECTS_PER_STORE.get())
+        .set_parameter("budget_mib", store_budget_mib)
+        .set_parameter("quiet_rate", QUIET_PUTS_PER_SECOND)
+        .set_parameter("busy_stores", busy.len() as f64)
+        .set_parameter("busy_rate", BUSY_UPDATES_PER_SECOND)
+        .set_parameter("busy_clients", CLIENTS_PER_BUSY_STORE);
+    Ok(results)
 }
 
 /// Adds the rates and errors of concurrent workloads.

@@ -9,9 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use crate::record::Limit;
-
-use super::Watch;
+use super::{Limit, Watch};
 
 /// About the size of one put in the log.
 const RECORD: [u8; 512] = [7; 512];

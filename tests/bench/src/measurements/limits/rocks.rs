@@ -8,10 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use rocksdb::{DB, Options, WriteBatch, WriteOptions};
 
-use crate::record::Limit;
 use crate::shapes::{KEYS, VALUE_BYTES};
 
-use super::Watch;
+use super::{Limit, Watch};
 
 const THREADS: u64 = 64;
 const BATCH: u32 = 64;

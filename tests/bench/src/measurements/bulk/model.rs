@@ -1,8 +1,7 @@
-//! The expected contents of the benchmark's two keyspaces, and the checks of reads against them. No I/O.
+//! The expected contents of a benchmark's keyspaces, the batches that write them, and the checks of reads. No I/O.
 //!
-//! Both keyspaces have the same numbered keys. Every ninth key has 32 KiB of base64 and the others 1 KiB of text, so
-//! large values are four fifths of the data. A value is a slice of a pool, chosen by its keyspace, key and version, so
-//! generating one costs nothing. Only the puts after the load are remembered.
+//! All keyspaces have the same numbered keys. A value is a slice of a pool, chosen by its keyspace, key and version, so
+//! generating one costs nothing. Only the puts of the mixed load are remembered one by one.
 //!
 //! Invariants: a read must return the last version that was acknowledged before it began, or a later one that was sent.
 //!
@@ -18,14 +17,37 @@ use kv_tests::load::data_set::DataSet;
 
 use crate::storage::MEBIBYTE;
 
-const LARGE_VALUE_BYTES: usize = 32 << 10;
-/// One in this many keys has a large value.
-const GROUP_KEYS: u64 = 9;
-const GROUP_BYTES: u64 = 40 << 10;
-/// About 280 KiB.
-const BATCH_KEYS: u64 = 7 * GROUP_KEYS;
+/// A batch has the fewest whole groups of keys that reach this size.
+const BATCH_BYTES: u64 = 256 << 10;
+const SAMPLES: u64 = 1000;
 
-/// One of the two keyspaces.
+/// The values of a data set.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Content {
+    /// 1 KiB of compressible text.
+    Small,
+    /// 4 KiB of base64.
+    Medium,
+    /// 32 KiB of base64.
+    Large,
+    /// Every ninth value is large and the others are small, so large values are four fifths of the data.
+    Mixed,
+}
+
+impl Content {
+    /// Returns the pool of each key in a group of consecutive keys.
+    fn pools(self) -> Vec<DataSet> {
+        let base64 = |bytes| DataSet::random_bytes(0).with_value_bytes(bytes);
+        match self {
+            Self::Small => vec![DataSet::text_bytes(0)],
+            Self::Medium => vec![base64(4 << 10)],
+            Self::Large => vec![base64(32 << 10)],
+            Self::Mixed => [Self::Large.pools(), vec![DataSet::text_bytes(0); 8]].concat(),
+        }
+    }
+}
+
+/// A keyspace, named after its kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Space {
     Range,
@@ -59,10 +81,17 @@ pub(super) struct ReadStart {
 
 /// The expected content.
 pub(super) struct Model {
-    /// Its number of keys is that of each keyspace.
-    text: DataSet,
-    large: DataSet,
-    /// The positions of the scattered order that have been loaded into both keyspaces.
+    spaces: &'static [Space],
+    /// The number of keys in each keyspace.
+    keys: u64,
+    /// By a key's position in its group. Never empty.
+    pools: Vec<DataSet>,
+    group_bytes: u64,
+    /// Whether the keys with even numbers have new values.
+    is_overwritten: Cell<bool>,
+    /// The keys below this number are deleted.
+    first: Cell<u64>,
+    /// The positions of the scattered order that have been loaded into all keyspaces.
     loaded: Cell<u64>,
     /// For each put of a key, its position among all acknowledged puts. The last is `None` while its outcome is
     /// unknown.
@@ -74,39 +103,86 @@ pub(super) struct Model {
 
 impl Model {
     /// Describes at most `data_bytes` of values, none of which is loaded yet.
-    pub(super) fn new(data_bytes: u64) -> Self {
-        let mut text = DataSet::text_bytes(0);
-        text.keys = data_bytes / 2 / GROUP_BYTES * GROUP_KEYS;
+    pub(super) fn new(spaces: &'static [Space], content: Content, data_bytes: u64) -> Self {
+        let mut pools = content.pools();
+        let group_bytes = pools.iter().map(|pool| pool.value_bytes as u64).sum();
+        let keys = data_bytes / spaces.len() as u64 / group_bytes * pools.len() as u64;
+        pools.iter_mut().for_each(|pool| pool.keys = keys);
         Self {
-            is_verified: RefCell::new(vec![false; 2 * text.keys as usize]),
-            text,
-            large: DataSet::random_bytes(0).with_value_bytes(LARGE_VALUE_BYTES),
+            spaces,
+            keys,
+            pools,
+            group_bytes,
+            is_overwritten: Cell::new(false),
+            first: Cell::new(0),
+            is_verified: RefCell::new(vec![false; Space::ALL.len() * keys as usize]),
             loaded: Cell::new(0),
             puts: RefCell::default(),
             acknowledged_puts: Cell::new(0),
         }
     }
 
-    /// The number of keys in both keyspaces.
+    pub(super) fn spaces(&self) -> &'static [Space] {
+        self.spaces
+    }
+
+    /// The number of keys that are loaded into each keyspace.
+    pub(super) fn keys(&self) -> u64 {
+        self.keys
+    }
+
+    /// The mean size of a value.
+    pub(super) fn value_bytes(&self) -> u64 {
+        self.group_bytes / self.pools.len() as u64
+    }
+
+    /// The number of keys that are loaded into all keyspaces.
     pub(super) fn total_keys(&self) -> u64 {
-        2 * self.text.keys
+        self.spaces.len() as u64 * self.keys
     }
 
-    /// The size of the values in both keyspaces.
+    /// The size of the values in all keyspaces.
     pub(super) fn mib(&self) -> f64 {
-        (self.total_keys() / GROUP_KEYS * GROUP_BYTES) as f64 / MEBIBYTE
+        (self.total_keys() / self.pools.len() as u64 * self.group_bytes) as f64 / MEBIBYTE
     }
 
-    /// Divides the positions of the scattered order into the batches of the load.
+    /// Divides the positions of the scattered order into the batches of the load, or of the overwrite.
     pub(super) fn batches(&self) -> impl Iterator<Item = Range<u64>> + use<> {
-        let keys = self.text.keys;
-        (0..keys).step_by(BATCH_KEYS as usize).map(move |first| first..keys.min(first + BATCH_KEYS))
+        let keys = self.keys;
+        let batch_keys = BATCH_BYTES.div_ceil(self.group_bytes) * self.pools.len() as u64;
+        let positions = if self.is_overwritten.get() { 2 * batch_keys } else { batch_keys };
+        (0..keys).step_by(positions as usize).map(move |first| first..keys.min(first + positions))
     }
 
-    /// Returns the entries that the load writes for these positions.
+    /// Returns the entries that the load writes for these positions, or the new ones after [`Model::overwrite_half`].
     pub(super) fn entries(&self, space: Space, positions: Range<u64>) -> Vec<(Bytes, Bytes)> {
-        let numbers = positions.map(|position| self.text.scattered(position));
-        numbers.map(|number| (DataSet::key(number).into(), self.value(Key { space, number }, 0))).collect()
+        let numbers = positions.map(|position| self.scattered(position));
+        let written = numbers.filter(|number| !self.is_overwritten.get() || self.has_new_value(*number));
+        written.map(|number| (DataSet::key(number).into(), self.value(Key { space, number }, 0))).collect()
+    }
+
+    /// Gives every other key a new value. Reads cannot be checked until the new batches are written.
+    pub(super) fn overwrite_half(&self) {
+        self.is_overwritten.set(true);
+    }
+
+    /// Deletes the first nine tenths of the keys.
+    pub(super) fn delete_most(&self) {
+        self.first.set(self.keys * 9 / 10);
+    }
+
+    /// Returns the lowest key that is not deleted.
+    pub(super) fn first_key(&self) -> String {
+        DataSet::key(self.first.get())
+    }
+
+    /// Returns the keys for a quick verification: evenly spaced ones, and those at the ends of the remaining range.
+    pub(super) fn samples(&self) -> impl Iterator<Item = Key> {
+        // An odd step reaches both overwritten and unchanged keys.
+        let step = (self.keys / SAMPLES) | 1;
+        let ends = [self.first.get().saturating_sub(1), self.first.get(), self.keys - 1];
+        let numbers = (0..self.keys).step_by(step as usize).chain(ends);
+        numbers.flat_map(|number| self.spaces.iter().map(move |space| Key { space: *space, number }))
     }
 
     /// Records that all positions below `end` are loaded.
@@ -115,12 +191,12 @@ impl Model {
     }
 
     pub(super) fn loaded_keys(&self) -> u64 {
-        2 * self.loaded.get()
+        self.spaces.len() as u64 * self.loaded.get()
     }
 
     /// Maps a random number to the number of a loaded key, if there is one.
     pub(super) fn choose(&self, random: u64) -> Option<u64> {
-        Some(self.text.scattered(random.checked_rem(self.loaded.get())?))
+        Some(self.scattered(random.checked_rem(self.loaded.get())?))
     }
 
     /// Returns the key's next value, or `None` while the outcome of its last put is unknown.
@@ -142,12 +218,16 @@ impl Model {
     }
 
     pub(super) fn begin_read(&self) -> ReadStart {
-        ReadStart { acknowledged_puts: self.acknowledged_puts.get(), is_loaded: self.loaded.get() == self.text.keys }
+        ReadStart { acknowledged_puts: self.acknowledged_puts.get(), is_loaded: self.loaded.get() == self.keys }
     }
 
     /// Fails unless a read of a loaded key may return `found`.
     pub(super) fn check(&self, start: ReadStart, key: Key, found: Option<&[u8]>) -> Result<()> {
         let name = || format!("the key {} of {}", DataSet::key(key.number), key.space.name());
+        if key.number < self.first.get() {
+            ensure!(found.is_none(), "{} was not deleted", name());
+            return Ok(());
+        }
         let found = found.with_context(|| format!("{} is missing", name()))?;
         let puts = self.puts.borrow();
         let puts = puts.get(&key).map_or(&[][..], Vec::as_slice);
@@ -168,7 +248,7 @@ impl Model {
             numbers.push(number);
         }
         let is_right = if start.is_loaded {
-            numbers.iter().copied().eq(first..self.text.keys.min(first + limit))
+            numbers.iter().copied().eq(first..self.keys.min(first + limit))
         } else {
             numbers.first() == Some(&first) && numbers.is_sorted_by(|left, right| left < right)
         };
@@ -191,29 +271,43 @@ impl Model {
         self.is_verified.borrow().iter().filter(|is_verified| **is_verified).count() as u64
     }
 
-    /// Fails unless [`Model::verify`] has accepted every key.
+    /// Fails unless [`Model::verify`] has accepted every key that is not deleted.
     pub(super) fn check_all_verified(&self) -> Result<()> {
-        let missing = self.total_keys() - self.verified_keys();
-        ensure!(missing == 0, "{missing} of {} keys are missing", self.total_keys());
+        let expected = self.spaces.len() as u64 * (self.keys - self.first.get());
+        let missing = expected - self.verified_keys();
+        ensure!(missing == 0, "{missing} of {expected} keys are missing");
         Ok(())
     }
 
     /// The inverse of [`DataSet::key`].
     fn number(&self, key: &[u8]) -> Result<u64> {
         let number = str::from_utf8(key).ok().and_then(|key| key.strip_prefix('k')?.parse().ok());
-        let number = number.filter(|number| *number < self.text.keys && DataSet::key(*number).as_bytes() == key);
+        let number = number.filter(|number| *number < self.keys && DataSet::key(*number).as_bytes() == key);
         number.with_context(|| format!("the key {} was never written", key.escape_ascii()))
     }
 
-    /// Numbers the keys of both keyspaces.
+    /// Numbers the keys of all keyspaces.
     fn index(&self, key: Key) -> u64 {
-        key.space as u64 * self.text.keys + key.number
+        key.space as u64 * self.keys + key.number
     }
 
-    /// The load writes version 0.
+    fn scattered(&self, position: u64) -> u64 {
+        self.pool(0).scattered(position)
+    }
+
+    #[expect(clippy::indexing_slicing, reason = "the index is reduced to its range")]
+    fn pool(&self, number: u64) -> &DataSet {
+        &self.pools[number as usize % self.pools.len()]
+    }
+
+    fn has_new_value(&self, number: u64) -> bool {
+        self.is_overwritten.get() && number.is_multiple_of(2)
+    }
+
+    /// The batches write version 0, and each put of the mixed load the next one.
     fn value(&self, key: Key, version: usize) -> Bytes {
-        let pool = if key.number.is_multiple_of(GROUP_KEYS) { &self.large } else { &self.text };
-        pool.value(version as u64 * self.total_keys() + self.index(key))
+        let writes = version as u64 + u64::from(self.has_new_value(key.number));
+        self.pool(key.number).value(writes * self.total_keys() + self.index(key))
     }
 }
 
@@ -226,16 +320,20 @@ mod tests {
     const KEY: Key = Key { space: Space::Hash, number: 9 };
 
     fn loaded() -> (Model, Store) {
-        let model = Model::new(5 << 20);
+        let model = Model::new(&Space::ALL, Content::Mixed, 5 << 20);
         let mut store = Store::new();
+        write(&model, &mut store);
+        (model, store)
+    }
+
+    fn write(model: &Model, store: &mut Store) {
         for positions in model.batches() {
-            for space in Space::ALL {
+            for &space in model.spaces() {
                 let entries = model.entries(space, positions.clone());
                 store.extend(entries.into_iter().map(|(key, value)| ((space, key), value)));
             }
             model.set_loaded(positions.end);
         }
-        (model, store)
     }
 
     fn verify(model: &Model, store: &Store) -> Result<()> {
@@ -248,6 +346,46 @@ mod tests {
     fn assert_fails(outcome: Result<()>, reason: &str) {
         let error = outcome.unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
+    }
+
+    #[test]
+    fn the_load_and_the_overwrite_have_full_batches_in_scattered_order() {
+        let model = Model::new(&[Space::Range], Content::Medium, 16 << 20);
+        for keys in [4096, 2048] {
+            let batches: Vec<_> = model.batches().map(|positions| model.entries(Space::Range, positions)).collect();
+            assert!(batches.iter().all(|batch| batch.len() == 64 && !batch.is_sorted()));
+            assert_eq!((64 * batches.len(), BTreeMap::from_iter(batches.concat()).len()), (keys, keys));
+            model.overwrite_half();
+        }
+    }
+
+    #[test]
+    fn the_samples_detect_a_lost_load_overwrite_or_deletion() {
+        let model = Model::new(&[Space::Range], Content::Small, 4 << 20);
+        let sample = |store: &Store| {
+            model.samples().try_for_each(|key| {
+                let found = store.get(&(key.space, DataSet::key(key.number).into()));
+                model.check(model.begin_read(), key, found.map(|value| &**value))
+            })
+        };
+        let mut store = Store::new();
+        assert_fails(sample(&store), "is missing");
+        write(&model, &mut store);
+        sample(&store).unwrap();
+
+        model.overwrite_half();
+        assert_fails(sample(&store), "a wrong value");
+        write(&model, &mut store);
+        sample(&store).unwrap();
+
+        model.delete_most();
+        assert_fails(sample(&store), "not deleted");
+        let mut store = store.split_off(&(Space::Range, model.first_key().into()));
+        assert_eq!(store.len(), 410);
+        sample(&store).unwrap();
+        verify(&model, &store).unwrap();
+        store.pop_first();
+        assert_fails(sample(&store), "is missing");
     }
 
     #[test]

@@ -17,7 +17,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Written to /proc/PID/clear_refs, resets the high-water mark to the current resident memory.
 const RESET_PEAK: &str = "5";
 
-/// The peaks of all nodes since [`Memory::take_peaks`].
+/// The peaks of all nodes since [`Memory::reset`].
 #[derive(Default)]
 pub(super) struct Memory {
     /// By node number.
@@ -70,16 +70,15 @@ impl Memory {
         self.nodes.borrow().values().map(|tracked| tracked.peak_mib).collect()
     }
 
-    /// Returns each node's peak in MiB, and starts a new period.
-    pub(super) fn take_peaks(&self) -> Vec<f64> {
-        let take = |tracked: &mut Tracked| {
+    /// Starts a new period.
+    pub(super) fn reset(&self) {
+        for tracked in self.nodes.borrow_mut().values_mut() {
             if let Some(pid) = tracked.pid {
                 // Without the reset, later periods report the peak since the process started, which is never lower.
                 let _ = fs::write(format!("/proc/{pid}/clear_refs"), RESET_PEAK);
             }
-            std::mem::take(&mut tracked.peak_mib)
-        };
-        self.nodes.borrow_mut().values_mut().map(take).collect()
+            tracked.peak_mib = 0.0;
+        }
     }
 }
 
@@ -96,7 +95,8 @@ mod tests {
         assert_eq!(memory.sample().unwrap_err().to_string(), "node 1 has exited");
         memory.expect_exit(1);
         memory.sample().unwrap();
-        assert!(memory.take_peaks()[0] > 1.0);
+        assert!(memory.peaks()[0] > 1.0);
+        memory.reset();
         assert_eq!(memory.peaks(), [0.0]);
     }
 }

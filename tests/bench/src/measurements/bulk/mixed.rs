@@ -14,13 +14,14 @@ use kv_client::{Client, Keyspace};
 use kv_load::Stats;
 use kv_tests::load::data_set::DataSet;
 use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::model::{Key, Model, Space};
-use crate::record::large::Requests;
-use crate::record::rounded;
+use crate::results::{FAILED, Results};
+use crate::statistics::rounded;
 
 /// Includes the client's retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,18 +64,18 @@ impl<'a> MixedLoad<'a> {
         Ok(Self { range, hash, model, interval: Duration::from_secs(1) / per_second, random })
     }
 
-    /// Sends requests while `work` runs, and waits for the last ones. Returns their results by kind.
-    pub(super) async fn during<T>(&self, work: impl Future<Output = T>) -> (T, Vec<Requests>) {
+    /// Sends requests while `work` runs, and waits for the last ones. Each kind of request is a system of `load`.
+    pub(super) async fn during<T>(&self, load: &str, work: impl Future<Output = T>) -> (T, Results) {
         let ended = Notify::new();
         let work = async {
             let output = work.await;
             ended.notify_one();
             output
         };
-        tokio::join!(work, self.send_until(ended.notified()))
+        tokio::join!(work, self.send_until(load, ended.notified()))
     }
 
-    async fn send_until(&self, ended: impl Future<Output = ()>) -> Vec<Requests> {
+    async fn send_until(&self, load: &str, ended: impl Future<Output = ()>) -> Results {
         let due_times = stream::iter(std::iter::successors(Some(Instant::now()), |due| Some(*due + self.interval)));
         let due_times = due_times.then(|due| async move {
             sleep_until(due).await;
@@ -108,16 +109,20 @@ impl<'a> MixedLoad<'a> {
         }
         // The last interval is incomplete.
         let complete = ..began.elapsed().as_secs() / INTERVAL_SECONDS;
-        let p99_ms =
-            intervals.values().map(|all| all.range(complete).map(|(_, stats)| percentile_ms(stats, 99.0)).collect());
-        by_kind.into_iter().zip(p99_ms).map(|((kind, stats), p99_ms)| summarise(kind, stats, p99_ms)).collect()
+        let mut results = Results::default();
+        for ((kind, stats), intervals) in by_kind.into_iter().zip(intervals.values()) {
+            record(&mut results, load, kind, &stats);
+            let p99_ms = intervals.range(complete).map(|(_, stats)| percentile_ms(stats, 99.0));
+            results.of(load, kind.name()).add_all("p99 in each interval", "ms", p99_ms);
+        }
+        results
     }
 
     /// Returns `None` until the first keys are loaded. Scans use the range keyspace, which keeps keys in order.
     fn draw(&self) -> Option<(Kind, Key)> {
         let mut random = self.random.borrow_mut();
         let number = self.model.choose(random.random())?;
-        let space = if random.random() { Space::Range } else { Space::Hash };
+        let space = *self.model.spaces().choose(&mut *random)?;
         Some(match random.random_range(0..10) {
             0 => (Kind::Scan, Key { space: Space::Range, number }),
             1 | 2 => (Kind::Put, Key { space, number }),
@@ -154,16 +159,29 @@ fn percentile_ms(stats: &Stats, percentile: f64) -> f64 {
     rounded(stats.latency.value_at_percentile(percentile) as f64 / 1e3)
 }
 
-fn summarise(kind: Kind, stats: Stats, interval_p99_ms: Vec<f64>) -> Requests {
-    let [p50_ms, p99_ms, max_ms] = [50.0, 99.0, 100.0].map(|percentile| percentile_ms(&stats, percentile));
-    Requests {
-        kind: kind.name().to_owned(),
-        count: stats.latency.len(),
-        failed: stats.failed,
-        first_failure: stats.failure,
-        p50_ms,
-        p99_ms,
-        max_ms,
-        interval_p99_ms,
+/// The latencies include those of failed requests. A failed request fails the run.
+fn record(results: &mut Results, load: &str, kind: Kind, stats: &Stats) {
+    let (kind, count, failed) = (kind.name(), stats.latency.len(), stats.failed);
+    let mut rows = results.of(load, kind);
+    rows.add("count", "", count as f64).add(FAILED, "", failed as f64);
+    for (measure, percentile) in [("p50", 50.0), ("p99", 99.0), ("max", 100.0)] {
+        rows.add(measure, "ms", percentile_ms(stats, percentile));
+    }
+    if let Some(first) = &stats.failure {
+        results.failures.push(format!("{load}: {failed} of {count} {kind}s failed, the first with: {first}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_request_fails_the_run() {
+        let mut stats = Stats { failed: 1, failure: Some("a wrong value".to_owned()), ..Stats::default() };
+        stats.latency.record_n(1000, 70).unwrap();
+        let mut results = Results::default();
+        record(&mut results, "backup", Kind::Get, &stats);
+        assert_eq!(results.failures, ["backup: 1 of 70 gets failed, the first with: a wrong value"]);
     }
 }
