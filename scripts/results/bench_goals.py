@@ -79,7 +79,7 @@ def _background_work() -> Iterator[Goal]:
     pause = Source("failover", "leader killed", "pause of writes")
     yield Goal("failover: median pause of writes", pause, at_most=1000, judges_median=True)
     yield Goal("failover: worst pause of writes", pause, at_most=2000)
-    yield Goal("expiry: removal after the last expiry", Source("expiry", "removal", "time"), at_most=15)
+    yield Goal("expiry: seconds from the last expiry to its removal", Source("expiry", "removal", "time"), at_most=15)
     source = Source("expiry", "put", "p99", "keys expire")
     yield versus("expiry: p99 of other puts / without expiry", source, "alone", at_most=2)
     # The p99 of 100 splits is the worst split.
