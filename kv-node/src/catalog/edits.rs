@@ -9,19 +9,21 @@
 //! Not here: executing actions (`cluster::controller::actions`).
 
 pub mod access;
-pub mod actions;
-pub mod bootstrap;
 pub mod keyspaces;
-pub mod levels;
-pub mod merges;
-pub mod nodes;
-pub mod splits;
 pub mod tenants;
+pub mod nodes;
+pub mod merges;
+pub mod splits;
+pub mod actions;
+pub mod voters;
 pub mod balance;
 pub mod backups;
 pub mod settings;
-pub mod voters;
 pub mod webhook;
+pub mod bootstrap;
+pub mod levels;
+mod named_records;
+mod node_records;
 
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::limits::NAME_BYTES_MAX;

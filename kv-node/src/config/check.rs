@@ -9,7 +9,7 @@ use kv_proto::limits::{KEYSPACE_SHARDS_MAX, MESSAGE_BYTES_MAX};
 use kv_proto::placement::zone_error;
 use kv_values::version::RedisVersion;
 
-use super::layers::SettingError;
+use super::errors::SettingError;
 use super::{Config, Memory};
 
 /// More threads than any machine has cores; a larger value is a typo.

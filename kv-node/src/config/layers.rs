@@ -2,7 +2,6 @@
 //! and flags. Collects all errors, each with its source.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
@@ -10,47 +9,12 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::check::check;
+use super::errors::{ConfigErrors, SettingError};
 use super::file::{self, FileEntry};
 use super::in_memory;
 use super::settings::{SETTINGS, Setting};
 use super::{Config, MemoryLimit, StorageKind};
 use crate::version;
-
-/// An error in one setting.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct SettingError {
-    pub(super) key: String,
-    origin: String,
-    pub(super) what: String,
-}
-
-impl SettingError {
-    pub(super) fn new(key: impl Into<String>, what: impl Into<String>) -> Self {
-        Self { key: key.into(), origin: String::new(), what: what.into() }
-    }
-
-    fn from(mut self, origin: impl Into<String>) -> Self {
-        self.origin = origin.into();
-        self
-    }
-}
-
-/// All errors of a configuration, displayed one per line.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub struct ConfigErrors(Vec<SettingError>);
-
-impl fmt::Display for ConfigErrors {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the configuration has {} error{}:", self.0.len(), if self.0.len() == 1 { "" } else { "s" })?;
-        for SettingError { key, origin, what } in &self.0 {
-            write!(f, "\n  {key}: {what}")?;
-            if !origin.is_empty() {
-                write!(f, " ({origin})")?;
-            }
-        }
-        Ok(())
-    }
-}
 
 /// Returns the definition of the node's command line.
 #[must_use]

@@ -10,30 +10,33 @@
 //!
 //! Not here: the node's persistent ids (`identity`).
 
-mod check;
-mod connections;
-mod file;
 #[doc(hidden)]
 pub mod fuzzing;
-mod in_memory;
 mod layers;
 pub mod live;
+mod check;
+mod errors;
+mod file;
+mod in_memory;
 pub(crate) mod log_filter;
+mod connections;
 mod memory;
+mod settings;
 mod memory_limit;
 mod cpu_quota;
 mod cgroups;
-mod settings;
 pub mod etcd_address;
 mod units;
 
 use kv_proto::limits::KEYSPACE_SHARDS_MAX;
 
 pub(crate) use cpu_quota::CpuQuota;
-pub use layers::{ConfigErrors, RECOVER, command, load, load_with_warnings, print, subcommand_of};
+pub use errors::ConfigErrors;
+pub use layers::{RECOVER, command, load, load_with_warnings, print, subcommand_of};
 pub use memory::Memory;
 pub use memory_limit::MemoryLimit;
 pub use settings::Config;
+pub use units::{LogFormat, StorageKind};
 
 /// Threads that one busy shard uses across the cluster: about two on the leader, and two on the followers together.
 const THREADS_PER_SHARD: u32 = 4;
@@ -46,24 +49,6 @@ const BACKGROUND_THREADS_MIN: u16 = 3;
 
 /// Limits the disk bandwidth that compactions take from the Raft log.
 const BACKGROUND_THREADS_MAX: u16 = 8;
-
-/// The format of log lines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogFormat {
-    /// Human-readable text.
-    Text,
-    /// One JSON object per line.
-    Json,
-}
-
-/// Where a node stores its data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StorageKind {
-    /// Durably, in the data directory.
-    RocksDb,
-    /// In the memory of the process.
-    Memory,
-}
 
 impl Config {
     /// Returns whether this is a memory node.

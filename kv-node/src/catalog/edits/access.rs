@@ -3,16 +3,17 @@
 //! Not here: hashing passwords and generating API keys. Requests arrive with the hashes.
 
 use kv_proto::errors::{ServiceError, Violation};
-use kv_proto::levels::{ACCESS, CALLER_RATE_LIMITS, USER_ETCD_KEYSPACES};
-use kv_proto::limits::{NAME_BYTES_MAX, USER_NAME_BYTES_MAX};
+use kv_proto::levels::{CALLER_RATE_LIMITS, USER_ETCD_KEYSPACES};
+use kv_proto::limits::USER_NAME_BYTES_MAX;
 use kv_proto::pb::access::v1::{
     CreateKeyRequest, Grant, Key, NamedGrant, Role, SaveRoleRequest, SaveUserRequest, SecurityMode, UpdateKeyRequest,
     User, Verb,
 };
-use kv_proto::pb::admin::v1::{Cluster, KeyspaceState};
+use kv_proto::pb::admin::v1::KeyspaceState;
 use kv_proto::redis_rows;
 
-use super::{check_level, keyspace_name_error, levels, require_level, tenants};
+use super::named_records::{exists, missing, next_id, ready};
+use super::{check_level, keyspace_name_error, levels, tenants};
 use crate::catalog::access::ADMIN;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};
@@ -264,17 +265,6 @@ pub fn set_security(records: &Records, mode: SecurityMode) -> Result<Change, Ser
     Ok(change)
 }
 
-/// Requires the feature level of access control: earlier builds cannot read a catalog with these records.
-pub(super) fn ready(records: &Records) -> Result<Cluster, ServiceError> {
-    require_level(records, ACCESS, "users and roles")
-}
-
-pub(super) fn next_id(cluster: &mut Cluster) -> u64 {
-    let id = cluster.next_access_id.max(1);
-    cluster.next_access_id = id + 1;
-    id
-}
-
 fn grant(records: &Records, named: &NamedGrant, change: &mut Change) -> Result<Grant, ServiceError> {
     let keyspace_id = if named.keyspace.is_empty() {
         0
@@ -305,15 +295,6 @@ fn grant(records: &Records, named: &NamedGrant, change: &mut Change) -> Result<G
     Ok(Grant { verbs: named.verbs.clone(), keyspace_id, prefix: named.prefix.clone() })
 }
 
-pub(super) fn check_name(name: &str) -> Result<(), ServiceError> {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@+".contains(&byte);
-    if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(is_allowed) {
-        let why = format!("must be 1 to {NAME_BYTES_MAX} characters from a-z, A-Z, 0-9 and -_.@+");
-        return Err(ServiceError::invalid("name", why));
-    }
-    Ok(())
-}
-
 /// Users and roles have the names that identity providers give them, such as `system:serviceaccount:shop:web` or
 /// `/staff`.
 fn check_principal_name(name: &str) -> Result<(), ServiceError> {
@@ -334,16 +315,9 @@ fn check_room(count: usize, what: &str) -> Result<(), ServiceError> {
     }
 }
 
-pub(super) fn exists(what: &str, name: &str) -> ServiceError {
-    ServiceError::AlreadyExists { what: what.to_owned(), name: name.to_owned() }
-}
-
-pub(super) fn missing(what: &str, name: &str) -> ServiceError {
-    ServiceError::NotFound { what: what.to_owned(), name: name.to_owned() }
-}
-
 #[cfg(test)]
 mod tests {
+    use kv_proto::levels::ACCESS;
     use kv_proto::pb::admin::v1::{Keyspace, Node};
     use kv_proto::timestamp::Timestamp;
 

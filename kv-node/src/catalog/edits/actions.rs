@@ -16,7 +16,7 @@ use kv_proto::pb::admin::v1::{
     PromoteLearnerRequest, RemoveReplicaRequest, ReplicaRole, Shard,
 };
 
-use super::nodes::{ended, find, state_name};
+use super::node_records::{find, state_name};
 use super::voters::{reset_voter_override, set_voter_override};
 use super::{FORCE_QUORUM, check_force, cluster, forced, replica_on, voter_nodes};
 use crate::catalog::change::Change;
@@ -236,4 +236,11 @@ fn check_voters(records: &Records, shard: &Shard, left: &BTreeSet<u64>, force: &
 
 fn no_replica(shard: &Shard, node_id: u64) -> ServiceError {
     ServiceError::NotFound { what: "replica".into(), name: format!("of shard {} on node {node_id}", shard.shard_id) }
+}
+
+/// Returns the action in a final state.
+#[must_use]
+pub fn ended(action: &Action, state: ActionState, progress: &str, now_ms: u64) -> Action {
+    let percent = if state == ActionState::Done { 100 } else { action.percent };
+    Action { state: state.into(), progress: progress.to_owned(), percent, ended_ms: now_ms, ..action.clone() }
 }

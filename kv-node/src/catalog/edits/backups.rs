@@ -7,8 +7,8 @@ use kv_proto::levels::SCHEDULES;
 use kv_proto::limits::EXPIRES_MS_MAX;
 use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
 
-use super::access::{check_name, exists, missing};
 use super::bootstrap::SYSTEM_NAME;
+use super::named_records::{check_name, exists, missing};
 use super::require_level;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};

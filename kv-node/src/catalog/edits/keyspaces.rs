@@ -17,8 +17,8 @@ use kv_proto::pb::admin::v1::{
 use kv_proto::placement;
 
 pub use self::settings_check::{check_create, check_request, check_update};
-use super::access::ready;
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
+use super::named_records::ready;
 use super::{REPLICAS_DEFAULT, REPLICAS_MAX, cluster, keyspace_name_error, require_level, tenants};
 use crate::catalog::change::Change;
 use crate::catalog::placement::{PlacementCounts, ShardPlacement};

@@ -11,7 +11,7 @@ use kv_proto::pb::admin::v1::Cluster;
 use kv_proto::words;
 
 use super::cluster;
-use super::nodes::is_present;
+use super::node_records::is_present;
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, Records};
 use crate::refusals::refused;

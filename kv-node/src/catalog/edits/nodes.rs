@@ -9,7 +9,10 @@ use kv_proto::pb::admin::v1::{Action, ActionState, Node, NodeState, UpdateNodeRe
 use kv_proto::pb::raft::v1::JoinRequest;
 use kv_proto::placement::{WEIGHT_MAX, zone_error};
 
+pub use super::actions::ended;
 use super::actions::{self, Caller};
+pub use super::node_records::state_name;
+use super::node_records::{find, is_present};
 use super::{
     BY_DRAIN, FORCE_NOT_DRAINED, FORCE_QUORUM, check_force, cluster, forced, levels, replica_on, require_level,
 };
@@ -291,34 +294,4 @@ fn with_placement(mut node: Node, zone: Option<&str>, weight: Option<u32>) -> Re
 pub fn holds(records: &Records, node_id: u64) -> Vec<u64> {
     let shards = records.shards.values().filter(|shard| replica_on(shard, node_id).is_some());
     shards.map(|shard| shard.shard_id).collect()
-}
-
-/// Returns the action in a final state.
-#[must_use]
-pub fn ended(action: &Action, state: ActionState, progress: &str, now_ms: u64) -> Action {
-    let percent = if state == ActionState::Done { 100 } else { action.percent };
-    Action { state: state.into(), progress: progress.to_owned(), percent, ended_ms: now_ms, ..action.clone() }
-}
-
-pub(super) fn find(records: &Records, node_id: u64) -> Result<&Node, ServiceError> {
-    let missing = || ServiceError::NotFound { what: "node".into(), name: node_id.to_string() };
-    records.nodes.get(&node_id).ok_or_else(missing)
-}
-
-/// Whether the node is neither lost nor removed.
-pub(super) fn is_present(node: &Node) -> bool {
-    crate::catalog::view::is_member(node)
-}
-
-/// Returns the node's state for use in messages.
-#[must_use]
-pub fn state_name(node: &Node) -> &'static str {
-    match node.state() {
-        NodeState::Active => "active",
-        NodeState::Draining => "draining",
-        NodeState::Drained => "drained",
-        NodeState::Removed => "removed",
-        NodeState::Lost => "lost",
-        NodeState::Unspecified => "in an unknown state",
-    }
 }

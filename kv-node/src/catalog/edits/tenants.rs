@@ -9,8 +9,8 @@ use kv_proto::errors::ServiceError;
 use kv_proto::levels::KEPT_TENANT_KEYS;
 use kv_proto::pb::access::v1::{RecordTenantKeyUseRequest, SaveTenantRequest, Tenant};
 
-use super::access::{check_name, exists, missing, next_id, ready};
 use super::levels;
+use super::named_records::{check_name, exists, missing, next_id, ready};
 use crate::catalog::change::Change;
 use crate::catalog::records::{Record, RecordKey, Records};
 use crate::refusals::refused;
