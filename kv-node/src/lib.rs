@@ -1,45 +1,62 @@
 //! The server: one node of a cluster, which hosts shard replicas and serves gRPC, REST, Redis and etcd clients.
 //!
-//! Modules are declared in the order in which a request passes through them. Each imports only modules declared after
-//! it.
+//! This crate joins the layers of ARCHITECTURE.md into a process, and exports their modules under one name.
+//!
+//! May use: every layer. The local build does not optimise this crate, nor the generic and `async` functions that it
+//! instantiates (docs/adr/0008).
 //!
 //! Not here: consensus and storage of one replica (kv-raft), client-side routing and retries (kv-client).
 
 #[cfg(not(feature = "sim"))]
 pub mod run;
-pub mod listen;
-mod etcd;
-pub mod redis;
-pub mod services;
-pub mod serve;
-pub mod watch;
-pub mod requests;
+
 #[cfg(not(feature = "sim"))]
-pub mod backups;
-#[cfg(not(feature = "sim"))]
-mod webhook;
-pub mod node;
-pub mod cluster;
-mod unary;
-pub mod connections;
-pub mod admission;
-pub mod contention;
-pub mod disk_reads;
-pub mod errors;
-pub mod router;
-pub mod observe;
-pub mod security;
-pub mod catalog;
-mod refusals;
-pub mod identity;
-pub mod data_path;
-pub mod telemetry;
-pub mod config;
-pub mod atomic_file;
-pub mod open_files;
-mod panics;
-pub mod time;
-pub mod version;
+pub use kv_node_admin::backups;
+pub use kv_node_base::{atomic_file, config, data_path, identity, open_files, telemetry, time, version};
+pub use kv_node_serving::{redis, requests, serve, watch};
+pub use kv_node_state::{admission, connections, contention, disk_reads, errors, node, observe, router, security};
+
+/// The network listeners, and the order of the graceful shutdown.
+pub mod listen {
+    #[doc(hidden)]
+    pub use kv_node_listeners::fuzzing;
+    #[cfg(not(feature = "sim"))]
+    pub use kv_node_listeners::http;
+    pub use kv_node_listeners::{Listener, stop};
+    pub use kv_node_serving::listen::{etcd, redis};
+
+    /// The gRPC listener.
+    pub mod grpc {
+        #[doc(hidden)]
+        pub use kv_node_listeners::grpc::decompress_request;
+        pub use kv_node_serving::listen::grpc::{Grpc, Services};
+    }
+}
+
+/// The gRPC services.
+pub mod services {
+    pub use kv_node_admin::services::{access, activity, admin, node_routes};
+    pub use kv_node_listeners::{malformed, receipts};
+    pub use kv_node_serving::services::{kv, pipeline};
+    pub use kv_node_state::services::peer;
+}
+
+/// Cluster management.
+pub mod cluster {
+    pub use kv_node_state::cluster::{editor, host, membership, peers};
+
+    /// The placement controller.
+    pub mod controller {
+        pub use kv_node_planner::controller::*;
+        pub use kv_node_state::cluster::controller::run;
+    }
+}
+
+/// The cluster's replicated metadata, and its edits.
+pub mod catalog {
+    pub use kv_node_catalog::*;
+    pub use kv_node_planner::{edits, placement, zones};
+}
 
 // The paths of these modules in earlier releases.
 #[doc(hidden)]

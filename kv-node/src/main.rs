@@ -18,13 +18,10 @@ use kv_node::run;
 use kv_node::run::full_disk;
 use kv_node::run::{Ended, RunError};
 use kv_node::telemetry;
+use kv_node_allocator as _;
 use kv_proto::ids::{NodeId, ShardId};
 use rustix::fs::Mode;
 use rustix::process::umask;
-
-/// RocksDB uses jemalloc too, because the enabled crate feature replaces `malloc` itself.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Exit code for an invalid configuration.
 const EXIT_CONFIG: u8 = 2;

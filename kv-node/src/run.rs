@@ -20,6 +20,23 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use futures::future::LocalBoxFuture;
 use kv_net::listen::{BindError, share};
+use kv_node_admin::{backups, services, webhook};
+use kv_node_base::config::Config;
+use kv_node_base::open_files::OpenFiles;
+use kv_node_base::panics::supervise;
+use kv_node_base::version;
+use kv_node_listeners::http::{Http, Status};
+use kv_node_serving::listen::etcd::EtcdPorts;
+use kv_node_serving::listen::grpc::{Grpc, Services};
+use kv_node_serving::listen::redis::RedisPorts;
+use kv_node_serving::requests;
+use kv_node_serving::serve::Server;
+use kv_node_state::admission::Admission;
+use kv_node_state::connections::port::Port;
+use kv_node_state::node::{Node, StartError, StartParts, catch_up, monitors};
+use kv_node_state::observe::metrics::Telemetry;
+use kv_node_state::observe::readiness::{Check, Readiness};
+use kv_node_state::security::keyring::{Keyring, KeyringError};
 use kv_raft::log_store::LogMetrics;
 use kv_raft::panics::{Scope, contain};
 use kv_raft::tasks::SpawnBoxed as _;
@@ -28,25 +45,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::ports::Ports;
-use crate::admission::Admission;
-use crate::config::Config;
-use crate::connections::port::Port;
-use crate::listen;
-use crate::listen::etcd::EtcdPorts;
-use crate::listen::grpc::{Grpc, Services};
-use crate::listen::http::{Http, Status};
-use crate::listen::redis::RedisPorts;
-use crate::node::disk;
-use crate::node::{Node, StartError, StartParts, catch_up, forecast, history, spans};
-use crate::observe::metrics::Telemetry;
-use crate::observe::readiness::{Check, Readiness};
-use crate::open_files::OpenFiles;
-use crate::panics::supervise;
-use crate::requests;
-use crate::security::keyring::{Keyring, KeyringError};
-use crate::serve::Server;
-use crate::services;
-use crate::version;
 
 /// Why a run ended other than by a signal.
 #[derive(Debug, thiserror::Error)]
@@ -139,7 +137,7 @@ pub enum Ended {
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs a node until a stop signal or a fatal error. The future is boxed here, or every binary that calls this would
-/// compile half of the node again.
+/// compile it again.
 #[must_use]
 pub fn run(config: Config) -> LocalBoxFuture<'static, Result<Ended, RunError>> {
     Box::pin(run_to_end(config))
@@ -239,31 +237,9 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     let etcd = EtcdPorts::start(&server, &grpc, etcd_ports, port);
     drop(server);
     status.started(Arc::clone(&shared), &grpc);
-    watchers.spawn_boxed(supervise("disk forecast", Arc::clone(&shared), serving.clone(), forecast::follow));
-    watchers.spawn_boxed(supervise("trace export", Arc::clone(&shared), serving.clone(), spans::export));
-    watchers.spawn_boxed(supervise("activity", Arc::clone(&shared), serving.clone(), history::follow));
-    watchers.spawn_boxed(supervise("alert webhook", Arc::clone(&shared), serving.clone(), crate::webhook::follow));
-    let report_disk = move |room, shortage: Option<_>| {
-        let (why, read_only) = shortage.unzip();
-        shared.host.context().set_room(room);
-        shared.host.set_disk(why);
-        shared.admission.set_read_only(read_only);
-    };
-    watchers.spawn_boxed(supervise(
-        "key files",
-        (keyring, Arc::clone(&config)),
-        cancel.clone(),
-        |(keyring, config), until| async move {
-            keyring.follow(&config, until).await;
-        },
-    ));
-    let measured = Arc::clone(node.shared());
-    let measure = move || disk::measure(&measured);
-    // A memory node measures its engines, which close during the shutdown.
-    let until = if config.is_in_memory() { serving.clone() } else { cancel.clone() };
-    watchers.spawn_boxed(disk::watch(Arc::clone(&config), measure, Arc::clone(&readiness), until, report_disk));
-    #[cfg(not(feature = "sim"))]
-    watchers.spawn_boxed(crate::backups::follow(Arc::clone(node.shared()), serving.clone()));
+    monitors::spawn(&node, keyring, &watchers, &serving, &cancel);
+    watchers.spawn_boxed(supervise("alert webhook", shared, serving.clone(), webhook::follow));
+    watchers.spawn_boxed(backups::follow(Arc::clone(node.shared()), serving.clone()));
     tracing::info!(listen = %config.listen, http = %config.http_listen, "serving");
     if config.is_in_memory() {
         watchers
@@ -289,7 +265,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     readiness.set("node", Check::Failed("it is stopping".to_owned()));
     let stopping = async {
         serving.cancel();
-        listen::stop(node, &[&redis, &etcd, &grpc, &http]).await;
+        kv_node_listeners::stop(node, &[&redis, &etcd, &grpc, &http]).await;
         cancel.cancel();
         watchers.close();
         watchers.wait().await;

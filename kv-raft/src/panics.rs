@@ -101,7 +101,7 @@ mod tests {
 
     use super::*;
 
-    const HANDLER: &str = "kv-node/src/serve.rs";
+    const HANDLER: &str = "kv-node/serving/src/serve.rs";
 
     #[test]
     fn a_scope_ends_with_its_work_even_if_that_panics() {

@@ -69,8 +69,11 @@ try_lock_tests() {
 
 # Any other choice of packages gives dependencies other features, and so compiles them again (docs/adr/0008).
 WORKSPACE=(--locked --workspace)
-# kv-node is the largest crate and the last, so it gets a codegen unit for each core.
-OPTIMISED=(--config "$ROOT/.cargo/optimised.toml" --config "profile.dev.package.kv-node.codegen-units=$((CORES < 16 ? CORES : 16))")
+OPTIMISED=(--config "$ROOT/.cargo/optimised.toml")
+# The largest layers of the node are the last to compile, so they get a codegen unit for each core.
+CODEGEN_UNITS=$((CORES < 16 ? CORES : 16))
+OPTIMISED+=(--config "profile.dev.package.kv-node-serving.codegen-units=$CODEGEN_UNITS")
+OPTIMISED+=(--config "profile.dev.package.kv-node-state.codegen-units=$CODEGEN_UNITS")
 # Load generators must be able to saturate the nodes.
 GENERATORS=(--config profile.dev.package.kv-tests.opt-level=1 --config profile.dev.package.kv-workloads.opt-level=1)
 GENERATORS+=(--config profile.dev.package.kv-bench.opt-level=3 --config profile.dev.package.kv-bench.incremental=false)

@@ -13,6 +13,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use kv_node_base::log;
+use kv_node_state::node::NodeShared;
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_raft::background;
 use kv_raft::panics::{Scope, contain};
@@ -22,8 +25,6 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::node::NodeShared;
-
 /// Interval between checks whether this node leads the catalog shard.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -31,46 +32,49 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the backup schedules whenever this node leads the catalog shard, until cancelled.
-pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
-    loop {
-        if cancel.run_until_cancelled(ticks::sleep(LEADER_POLL_INTERVAL)).await.is_none() {
-            return;
-        }
-        if !is_responsible(&shared) {
-            shared.backup_runs.abandon_waiting();
-            continue;
-        }
-        let leadership = cancel.child_token();
-        let (ended, mut end) = oneshot::channel::<()>();
-        let worker_shared = Arc::clone(&shared);
-        let until = leadership.clone();
-        let node_runtime = Handle::current();
-        let begun = background::spawn(move || {
-            // After a panic, the next iteration starts a new thread.
-            let _ = contain(Scope::Job, || work::run(worker_shared, node_runtime, &until));
-            drop(ended);
-        });
-        if let Err(error) = begun {
-            tracing::warn!(%error, "cannot start the thread for scheduled backups");
-            continue;
-        }
-        let mut late = pin!(async {
-            cancel.cancelled().await;
-            sleep(SHUTDOWN_TIMEOUT).await;
-        });
+#[must_use]
+pub fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
         loop {
-            tokio::select! {
-                _ = &mut end => break,
-                // A network file system may hang forever, and must not block shutdown.
-                () = &mut late => return,
-                () = ticks::sleep(LEADER_POLL_INTERVAL) => {
-                    if !is_responsible(&shared) {
-                        leadership.cancel();
+            if cancel.run_until_cancelled(ticks::sleep(LEADER_POLL_INTERVAL)).await.is_none() {
+                return;
+            }
+            if !is_responsible(&shared) {
+                shared.backup_runs.abandon_waiting();
+                continue;
+            }
+            let leadership = cancel.child_token();
+            let (ended, mut end) = oneshot::channel::<()>();
+            let worker_shared = Arc::clone(&shared);
+            let until = leadership.clone();
+            let node_runtime = Handle::current();
+            let begun = background::spawn(move || {
+                // After a panic, the next iteration starts a new thread.
+                let _ = contain(Scope::Job, || work::run(worker_shared, node_runtime, &until));
+                drop(ended);
+            });
+            if let Err(error) = begun {
+                log::warn!(%error, "cannot start the thread for scheduled backups");
+                continue;
+            }
+            let mut late = pin!(async {
+                cancel.cancelled().await;
+                sleep(SHUTDOWN_TIMEOUT).await;
+            });
+            loop {
+                tokio::select! {
+                    _ = &mut end => break,
+                    // A network file system may hang forever, and must not block shutdown.
+                    () = &mut late => return,
+                    () = ticks::sleep(LEADER_POLL_INTERVAL) => {
+                        if !is_responsible(&shared) {
+                            leadership.cancel();
+                        }
                     }
                 }
             }
         }
-    }
+    })
 }
 
 fn is_responsible(shared: &NodeShared) -> bool {

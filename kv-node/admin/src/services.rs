@@ -1,35 +1,28 @@
-//! The node's gRPC services. Each handler decodes a request, calls the layer below and encodes the response.
+//! The node's administrative gRPC services. Each handler decodes a request, calls the layer below and encodes the
+//! response.
 //!
-//! Not here: request logic (`serve`, `catalog`); listeners and middleware (`listen`).
+//! Not here: deciding on catalog edits (kv-node-planner); listeners and middleware (kv-node-listeners).
 
-pub mod kv;
-
-pub mod pipeline;
-
-pub mod receipts;
-
+mod frontends;
 pub mod access;
-
 pub mod activity;
 mod query_stats;
 pub mod admin;
 
-pub mod peer;
-
-pub mod malformed;
-
 use std::sync::Arc;
 
+use kv_node_state::node::Node;
+use kv_node_state::services::peer_routes;
+use kv_node_state::unary::{SMALL_REQUEST_BYTES_MAX, add_service};
 use kv_proto::encoded;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use tonic::service::Routes;
 
-use crate::node::Node;
-use crate::unary::{SMALL_REQUEST_BYTES_MAX, add_service};
-
-/// Returns all services except the key-value API: administration, node-to-node calls and the Raft transport.
+/// Returns all services except the key-value API: administration, node-to-node calls and the Raft transport. Also
+/// makes administration available to the Redis and etcd frontends.
 #[must_use]
 pub fn node_routes(node: &Node) -> Routes {
+    node.shared().administration.get_or_init(|| &frontends::FrontendCalls);
     let shared = || Arc::clone(node.shared());
     let admin = || admin::AdminApi::new(shared());
     let services = [
@@ -38,8 +31,7 @@ pub fn node_routes(node: &Node) -> Routes {
         (encoded::settings_service(admin()), SMALL_REQUEST_BYTES_MAX),
         (encoded::alert_service(admin()), SMALL_REQUEST_BYTES_MAX),
         (encoded::activity_service(activity::ActivityApi(shared())), SMALL_REQUEST_BYTES_MAX),
-        (encoded::peer_service(peer::PeerApi::new(shared())), MESSAGE_BYTES_MAX),
     ];
-    let routes = Routes::new(node.transport().service());
+    let routes = peer_routes(node);
     services.into_iter().fold(routes, |routes, (service, limit)| add_service(routes, service, limit))
 }

@@ -15,17 +15,17 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
+use kv_node_base::time::now_ms;
+use kv_node_base::{atomic_file, log};
+use kv_node_state::node::NodeShared;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::admin::v1::{AlertList, AlertWebhook, ExchangeAlertsRequest};
 use kv_raft::blocking::spawn_blocking;
 use prost::Message as _;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-
-use crate::atomic_file;
-use crate::node::NodeShared;
-use crate::time::now_ms;
 
 /// The node's copy of the alerts in its data directory, for a restart of all nodes.
 const FILE: &str = "alerts";
@@ -37,37 +37,40 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 const TAKEOVER_RANK_MAX: u32 = 8;
 
 /// Serves the webhook that the catalog names, until cancelled.
-pub(crate) async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
-    let mut version = shared.current.watch();
-    loop {
-        let webhook = configured(&shared);
-        shared.alerts.lock().select_webhook(webhook.as_ref().map_or(0, |webhook| webhook.webhook_id));
-        let changed = async {
-            while version.changed().await.is_ok() {
-                if configured(&shared) != webhook {
-                    return true;
+#[must_use]
+pub fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut version = shared.current.watch();
+        loop {
+            let webhook = configured(&shared);
+            shared.alerts.lock().select_webhook(webhook.as_ref().map_or(0, |webhook| webhook.webhook_id));
+            let changed = async {
+                while version.changed().await.is_ok() {
+                    if configured(&shared) != webhook {
+                        return true;
+                    }
                 }
+                false
+            };
+            let serve = async {
+                let Some(webhook) = &webhook else { return std::future::pending::<Infallible>().await };
+                let hold = Duration::from_secs(webhook.hold_seconds.max(1).into());
+                let interval = (hold / 4).min(HEARTBEAT_INTERVAL_MAX);
+                tokio::select! {
+                    never = keep_file(&shared, interval) => never,
+                    never = send_in_turn(&shared, webhook, hold, interval) => never,
+                }
+            };
+            let goes_on = tokio::select! {
+                () = cancel.cancelled() => false,
+                is_changed = changed => is_changed,
+                never = serve => match never {},
+            };
+            if !goes_on {
+                return;
             }
-            false
-        };
-        let serve = async {
-            let Some(webhook) = &webhook else { return std::future::pending::<Infallible>().await };
-            let hold = Duration::from_secs(webhook.hold_seconds.max(1).into());
-            let interval = (hold / 4).min(HEARTBEAT_INTERVAL_MAX);
-            tokio::select! {
-                never = keep_file(&shared, interval) => never,
-                never = send_in_turn(&shared, webhook, hold, interval) => never,
-            }
-        };
-        let goes_on = tokio::select! {
-            () = cancel.cancelled() => false,
-            is_changed = changed => is_changed,
-            never = serve => match never {},
-        };
-        if !goes_on {
-            return;
         }
-    }
+    })
 }
 
 /// Returns the webhook, unless this node is no longer a member.
@@ -98,7 +101,7 @@ async fn send_in_turn(
             sleep(interval).await;
             continue;
         }
-        tracing::info!("this node now sends the alerts");
+        log::info!("this node now sends the alerts");
         // Another node may know of deliveries that this one has missed.
         exchange(shared).await;
         let heartbeats = async {
@@ -109,7 +112,7 @@ async fn send_in_turn(
         };
         tokio::select! {
             biased;
-            () = heartbeats => tracing::info!("another node now sends the alerts"),
+            () = heartbeats => log::info!("another node now sends the alerts"),
             never = diagnosis::run(shared, hold) => match never {},
             never = delivery::run(shared, webhook, interval) => match never {},
         }
@@ -151,7 +154,7 @@ async fn keep_file(shared: &NodeShared, interval: Duration) -> Infallible {
         let content = list.encode_to_vec();
         match spawn_blocking(move || target.replace(&content, atomic_file::DEFAULT_MODE)).await {
             Ok(Ok(())) => stored = list,
-            failed => tracing::debug!(?failed, "cannot store the alerts"),
+            failed => log::debug!(?failed, "cannot store the alerts"),
         }
     }
 }

@@ -125,6 +125,7 @@ impl Identity {
 
     /// Returns the node id; 0 while joining.
     #[must_use]
+    #[inline]
     pub fn node(&self) -> NodeId {
         NodeId(self.node_id)
     }

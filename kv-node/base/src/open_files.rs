@@ -7,6 +7,8 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::log;
+
 /// Descriptors reserved for the Raft log, locks, snapshots in transit, compaction output and the runtime.
 const RESERVED: u64 = 128;
 
@@ -81,7 +83,7 @@ impl OpenFiles {
 pub fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!(%error, ?limit, "cannot raise the open file limit");
+        log::warn!(%error, ?limit, "cannot raise the open file limit");
     }
 }
 

@@ -20,6 +20,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
+use crate::log;
 use crate::version;
 
 /// Resolving a backtrace is slow, and a client may repeat a request that panics. So at most one is logged per interval.
@@ -47,7 +48,7 @@ fn counter(scope: Scope) -> Counter {
 }
 
 /// Registers `kv_panics_total`. Every series starts at zero, so that an alert sees the first increase.
-pub(crate) fn register(registry: &mut Registry) {
+pub fn register(registry: &mut Registry) {
     for scope in [Scope::Request, Scope::Redis, Scope::Job] {
         counter(scope);
     }
@@ -59,7 +60,7 @@ pub(crate) fn hook(info: &PanicHookInfo<'_>) {
     let version = version::current();
     let Some(scope) = info.location().and_then(|location| containing_scope(location.file())) else {
         let backtrace = Backtrace::force_capture();
-        tracing::error!(%info, %backtrace, version, "panic: the process aborts; a restart replays the log");
+        log::error!(%info, %backtrace, version, "panic: the process aborts; a restart replays the log");
         // In case logging is not set up yet, or the line is filtered out.
         let _ = writeln!(std::io::stderr(), "kv-node {version}: {info}");
         std::process::abort();
@@ -67,7 +68,7 @@ pub(crate) fn hook(info: &PanicHookInfo<'_>) {
     counter(scope).inc();
     let backtrace = is_backtrace_due().then(|| tracing::field::display(Backtrace::force_capture()));
     let scope = label(scope);
-    tracing::error!(%info, scope, backtrace, version, "panic: one request or job fails, and the node continues");
+    log::error!(%info, scope, backtrace, version, "panic: one request or job fails, and the node continues");
 }
 
 fn is_backtrace_due() -> bool {
@@ -81,7 +82,7 @@ fn is_backtrace_due() -> bool {
 
 /// The error of a request whose handler panicked. The handler may have proposed a write before, so the outcome is
 /// unknown.
-pub(crate) fn error(panicked: Panicked) -> ServiceError {
+pub fn error(panicked: Panicked) -> ServiceError {
     ServiceError::Internal { why: panicked.to_string(), outcome: Outcome::Unknown }
 }
 
@@ -89,7 +90,7 @@ pub(crate) fn error(panicked: Panicked) -> ServiceError {
 ///
 /// A job that reads the catalog may panic on every node and after every restart. The backoff keeps such a job cheap
 /// until an operator has corrected the record.
-pub(crate) async fn supervise<S: Clone, F: Future<Output = ()>>(
+pub async fn supervise<S: Clone, F: Future<Output = ()>>(
     name: &'static str,
     state: S,
     cancel: CancellationToken,
@@ -109,7 +110,7 @@ pub(crate) async fn supervise<S: Clone, F: Future<Output = ()>>(
         if began.elapsed() > RESTART_DELAY_MAX {
             delay = RESTART_DELAY_MIN;
         }
-        tracing::warn!(job = name, ?delay, "a background job is restarted after a panic");
+        log::warn!(job = name, ?delay, "a background job is restarted after a panic");
         if cancel.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
             return;
         }

@@ -7,16 +7,16 @@ use std::time::Duration;
 use kv_proto::errors::ServiceError;
 
 /// Returns the error for a request that the cluster's state does not allow, and that cannot be forced.
-pub(crate) fn refused(why: impl Into<String>) -> ServiceError {
+pub fn refused(why: impl Into<String>) -> ServiceError {
     refused_unless_forced(why, "")
 }
 
 /// Returns the error for a request that failed a safety check, which `--force CHECK` overrides.
-pub(crate) fn refused_unless_forced(why: impl Into<String>, check: &str) -> ServiceError {
+pub fn refused_unless_forced(why: impl Into<String>, check: &str) -> ServiceError {
     ServiceError::Refused { why: why.into(), force: check.to_owned() }
 }
 
 /// Returns the error for a request that the client should retry after a pause, or at another node.
-pub(crate) fn not_ready(why: impl Into<String>, retry_after: Duration) -> ServiceError {
+pub fn not_ready(why: impl Into<String>, retry_after: Duration) -> ServiceError {
     ServiceError::NotReady { why: why.into(), retry_after }
 }

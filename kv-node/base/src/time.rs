@@ -20,6 +20,7 @@ pub fn install(clock: &Clock) {
 
 /// The node's time in milliseconds since the Unix epoch, or the wall clock while the node has no time.
 #[must_use]
+#[inline]
 pub fn now_ms() -> u64 {
     CLOCK.load().as_deref().map_or_else(kv_proto::timestamp::now_ms, Clock::millis_or_wall)
 }

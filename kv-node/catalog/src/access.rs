@@ -102,18 +102,21 @@ impl Access {
 
     /// Whether clients must authenticate.
     #[must_use]
+    #[inline]
     pub fn is_required(&self) -> bool {
         self.mode == SecurityMode::Required
     }
 
     /// Whether any user or API key has a rate limit.
     #[must_use]
+    #[inline]
     pub fn has_rate_limits(&self) -> bool {
         self.has_rate_limits
     }
 
     /// Looks up a user by id.
     #[must_use]
+    #[inline]
     pub fn user(&self, id: u64) -> Option<&Arc<Principal>> {
         self.users.get(&id)
     }
@@ -137,6 +140,7 @@ impl Access {
 
     /// Looks up an API key and its user.
     #[must_use]
+    #[inline]
     pub fn key(&self, key_id: &str) -> Option<(&Arc<Principal>, &Key)> {
         let principal = self.user(*self.by_key.get(key_id)?)?;
         Some((principal, principal.user.keys.iter().find(|key| key.key_id == key_id)?))

@@ -6,10 +6,9 @@
 use std::io;
 use std::sync::Arc;
 
+use kv_node_base::data_path::DataPath;
+use kv_node_base::identity::{IdentityError, read_if_there, write_atomically};
 use kv_proto::pb::admin::v1::Catalog;
-
-use crate::data_path::DataPath;
-use crate::identity::{IdentityError, read_if_there, write_atomically};
 
 /// Encrypts the cache file.
 pub trait CatalogCipher: Send + Sync {
@@ -53,10 +52,8 @@ impl CacheFile {
     }
 }
 
-#[cfg(test)]
 pub(super) struct Plaintext;
 
-#[cfg(test)]
 impl CatalogCipher for Plaintext {
     fn prepare(&self, _: &Catalog) -> io::Result<()> {
         Ok(())

@@ -10,6 +10,9 @@ use std::io;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use kv_node_base::data_path::DataPath;
+use kv_node_base::identity::IdentityError;
+use kv_node_base::log;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::admin::v1::Catalog;
 use kv_proto::pb::raft::v1::{CatalogDifference, FetchCatalogRequest, FetchCatalogResponse};
@@ -21,8 +24,6 @@ use super::difference::{self, ChangeHistory, EncodedCatalog};
 use super::records::RecordKey;
 use super::split_children::SplitChild;
 use super::view::{CatalogView, ViewError};
-use crate::data_path::DataPath;
-use crate::identity::IdentityError;
 use kv_raft::failpoint;
 
 /// Length of the checksum before the records.
@@ -68,7 +69,7 @@ impl CurrentCatalog {
         let (view, checksum) = match file.read()?.map(|bytes| decode(&bytes)) {
             Some(Ok(known)) => known,
             Some(Err(why)) => {
-                tracing::warn!(file = %file.path, why, "the cached catalog is not readable; it will be fetched again");
+                log::warn!(file = %file.path, why, "the cached catalog is not readable; it will be fetched again");
                 (CatalogView::unknown(is_secured), 0)
             }
             None => (CatalogView::unknown(is_secured), 0),
@@ -79,8 +80,8 @@ impl CurrentCatalog {
         Ok(Self { view, version, file, publishing: tokio::sync::Mutex::default(), history })
     }
 
-    /// Opens a cache file that is never encrypted.
-    #[cfg(test)]
+    /// Opens a cache file that is never encrypted. For tests, also those of other crates.
+    #[doc(hidden)]
     pub fn open(file: impl Into<DataPath>, is_secured: bool) -> Result<Self, IdentityError> {
         Self::open_with(file.into(), is_secured, Arc::new(super::cache_file::Plaintext))
     }
@@ -115,7 +116,7 @@ impl CurrentCatalog {
         let _alone = self.history.lock();
         let Some(view) = self.view.load().with_moved(node, address) else { return };
         self.view.store(Arc::new(view));
-        tracing::info!(%node, address, "found a node at a different address than the catalog lists");
+        log::info!(%node, address, "found a node at a different address than the catalog lists");
     }
 
     /// Adds shards that local replicas have split off to the view, until the catalog lists them.
@@ -175,11 +176,11 @@ impl CurrentCatalog {
         let saved = saved.await.map_err(PublishError::from).and_then(|saved| saved);
         let SavedCatalog { view, changed, checksum } = saved.inspect_err(|error| match error {
             PublishError::Known | PublishError::DeltaMismatch => {
-                tracing::debug!(version, %error, "ignored a catalog update")
+                log::debug!(version, %error, "ignored a catalog update")
             }
-            PublishError::Unusable(_) => tracing::error!(%error, "a newer catalog cannot be used"),
+            PublishError::Unusable(_) => log::error!(%error, "a newer catalog cannot be used"),
             PublishError::NotSaved(_) | PublishError::Stopped(_) => {
-                tracing::warn!(%error, "cannot save a newer catalog; this node keeps its current version");
+                log::warn!(%error, "cannot save a newer catalog; this node keeps its current version");
             }
         })?;
         {
@@ -188,7 +189,7 @@ impl CurrentCatalog {
             self.view.store(Arc::new(view.following(&self.view.load())));
         }
         self.version.send_replace(version);
-        tracing::debug!(version, "catalog");
+        log::debug!(version, "catalog");
         Ok(())
     }
 }

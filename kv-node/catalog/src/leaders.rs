@@ -32,6 +32,7 @@ pub struct Leaders {
 impl Leaders {
     /// Returns the shard's last known leader.
     #[must_use]
+    #[inline]
     pub fn leader(&self, shard: ShardId) -> Option<LeaderRecord> {
         self.table.read().get(&shard).copied()
     }

@@ -5,16 +5,15 @@
 //! - a node's view never returns to an older version, even after a restart, because the cache file is written first;
 //! - the data path reads the cached view and never waits for shard 1.
 //!
-//! Not here: acting on the catalog (`cluster::controller`), the replicas that a node runs (`cluster::host`).
+//! May use: kv-node-base.
+//!
+//! Not here: deciding on changes (kv-node-planner), the replicas that a node runs (kv-node-state, `cluster::host`).
 
 pub mod store;
-pub mod edits;
-pub mod placement;
-pub mod zones;
 pub mod change;
 pub mod current;
 pub mod cache_file;
-mod difference;
+pub mod difference;
 pub mod view;
 pub mod split_children;
 pub mod access;

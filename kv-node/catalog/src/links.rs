@@ -9,10 +9,9 @@
 
 use std::collections::BTreeMap;
 
+use kv_node_base::refusals::refused;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{Keyspace, KeyspaceLink, LinkRole};
-
-use crate::refusals::refused;
 
 /// The links of all linked keyspaces, by keyspace id.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -30,6 +29,7 @@ impl Links {
 
     /// Whether no keyspace is linked.
     #[must_use]
+    #[inline]
     pub fn is_none(&self) -> bool {
         self.by_keyspace.is_empty()
     }

@@ -51,12 +51,14 @@ impl Policies {
 
     /// Whether any keyspace has a policy.
     #[must_use]
+    #[inline]
     pub fn is_any(&self) -> bool {
         !self.by_keyspace.is_empty()
     }
 
     /// Returns a keyspace's policy.
     #[must_use]
+    #[inline]
     pub fn of(&self, keyspace: u32) -> Option<&Policy> {
         self.by_keyspace.get(&keyspace)
     }
@@ -68,6 +70,7 @@ impl Policies {
 
     /// Looks up a tenant by id.
     #[must_use]
+    #[inline]
     pub fn tenant(&self, id: u64) -> Option<&Arc<Tenant>> {
         self.tenants.get(&id)
     }

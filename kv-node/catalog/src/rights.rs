@@ -58,6 +58,7 @@ impl Permissions {
 
     /// Whether the verb is allowed on a key.
     #[must_use]
+    #[inline]
     pub fn allow_key(&self, verb: Verb, keyspace: u32, key: &[u8]) -> bool {
         last_from(self.ranges(verb, keyspace), key).is_some_and(|range| range.contains(key))
     }

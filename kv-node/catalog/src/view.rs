@@ -38,18 +38,21 @@ pub struct ShardInfo {
 impl ShardInfo {
     /// Returns the shard's id.
     #[must_use]
+    #[inline]
     pub fn id(&self) -> ShardId {
         ShardId(self.descriptor.shard_id)
     }
 
     /// Returns the version of the shard's descriptor.
     #[must_use]
+    #[inline]
     pub fn epoch(&self) -> Epoch {
         Epoch(self.descriptor.epoch)
     }
 
     /// Returns the shard's keyspace.
     #[must_use]
+    #[inline]
     pub fn keyspace(&self) -> KeyspaceId {
         KeyspaceId(self.descriptor.keyspace_id)
     }
@@ -177,6 +180,7 @@ impl CatalogView {
 
     /// Returns the active and the pending feature level. They are equal unless an upgrade is being finished.
     #[must_use]
+    #[inline]
     pub fn feature_levels(&self) -> (u32, u32) {
         levels::of_catalog(self.catalog.feature_level, self.catalog.next_feature_level)
     }
@@ -222,24 +226,28 @@ impl CatalogView {
 
     /// The cluster's id; empty before any catalog is known.
     #[must_use]
+    #[inline]
     pub fn cluster_id(&self) -> &str {
         &self.catalog.cluster_id
     }
 
     /// Looks up a keyspace by name.
     #[must_use]
+    #[inline]
     pub fn keyspace(&self, name: &str) -> Option<&Keyspace> {
         self.keyspaces.get(name)
     }
 
     /// Looks up a keyspace by id.
     #[must_use]
+    #[inline]
     pub fn keyspace_by_id(&self, id: KeyspaceId) -> Option<&Keyspace> {
         self.catalog.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == id.0)
     }
 
     /// Looks up a shard by id.
     #[must_use]
+    #[inline]
     pub fn shard(&self, id: ShardId) -> Option<&Arc<ShardInfo>> {
         self.shards.get(&id)
     }
@@ -263,6 +271,7 @@ impl CatalogView {
 
     /// The shard that holds an encoded key.
     #[must_use]
+    #[inline]
     pub fn shard_of_key(&self, encoded: &[u8]) -> Option<&Arc<ShardInfo>> {
         let up_to = (Bound::Unbounded, Bound::Included(encoded));
         let (_, info) = self.by_start.range::<[u8], _>(up_to).next_back()?;
@@ -346,6 +355,7 @@ pub fn is_member(node: &Node) -> bool {
 
 /// Returns the keyspace's key encoding.
 #[must_use]
+#[inline]
 pub fn layout(keyspace: &Keyspace) -> Layout {
     match keyspace.kind() {
         KeyspaceKind::Hash | KeyspaceKind::Unspecified => Layout::Hash,
@@ -355,6 +365,7 @@ pub fn layout(keyspace: &Keyspace) -> Layout {
 
 /// Whether the keyspace accepts requests. False once its deletion has begun.
 #[must_use]
+#[inline]
 pub fn serves(keyspace: &Keyspace) -> bool {
     match keyspace.state() {
         KeyspaceState::Creating | KeyspaceState::Ready => true,

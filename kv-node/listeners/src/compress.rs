@@ -11,11 +11,11 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use kv_net::compression::grpc::{ENCODING, RESPONSE_ENCODING, compress_body};
 use kv_net::compression::{Compression, Compressor, Encoding};
+use kv_node_state::node::NodeShared;
 use kv_raft::metrics::CompressionMetrics;
 
 use super::decompress::ACCEPT_ENCODING;
 use super::gate;
-use crate::node::NodeShared;
 
 /// Returns the format in which to compress the response to this request, if any.
 pub(super) fn negotiate(shared: &NodeShared, request: &Request) -> Option<Encoding> {

@@ -20,6 +20,8 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use futures::{StreamExt as _, stream};
 use kv_net::compression::Encoding;
 use kv_net::compression::grpc::{COMPRESSED, ENCODING, PREFIX_BYTES, REQUEST_ENCODING};
+use kv_node_state::admission::DecompressionBudget;
+use kv_node_state::errors::overloaded;
 use kv_proto::errors::ServiceError;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_raft::blocking::spawn_blocking;
@@ -29,8 +31,6 @@ use tonic::metadata::MetadataValue;
 
 use super::elements::ElementCounter;
 use super::partial_messages::is_of_client;
-use crate::admission::DecompressionBudget;
-use crate::errors::overloaded;
 
 pub(super) const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 const ACCEPTED: &str = "gzip,zstd,identity";

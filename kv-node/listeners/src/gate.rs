@@ -14,20 +14,19 @@ use axum::http::header::AUTHORIZATION;
 use axum::middleware::Next;
 use axum::response::Response;
 use kv_net::tls::authority::Holder;
+use kv_node_base::time::now_ms;
+use kv_node_state::connections::limits::Peer;
+use kv_node_state::node::NodeShared;
+use kv_node_state::security::access::caller::{Caller, CallerPermissions, unknown};
+use kv_node_state::security::access::credentials::{self, UserCredential};
+use kv_node_state::security::access::jwt::is_jwt;
+use kv_node_state::security::access::methods::{AccessRule, access_rule, word};
+use kv_node_state::security::access::permission_guard::PermissionGuard;
+use kv_node_state::security::audit::chain::Event;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::{GetCallerRequest, SecurityMode};
 use kv_proto::rpc::Rpc as _;
 use tonic::Status;
-
-use crate::connections::limits::Peer;
-use crate::node::NodeShared;
-use crate::security::access::caller::{Caller, CallerPermissions, unknown};
-use crate::security::access::credentials::{self, UserCredential};
-use crate::security::access::jwt::is_jwt;
-use crate::security::access::methods::{AccessRule, access_rule, word};
-use crate::security::access::permission_guard::PermissionGuard;
-use crate::security::audit::chain::Event;
-use crate::time::now_ms;
 
 /// Passes an authorized request on with its caller attached. Rejects any other request, and audits it unless it is a
 /// login check.
@@ -54,12 +53,7 @@ pub(super) async fn admit(State(shared): State<Arc<NodeShared>>, mut request: Re
 
 /// Identifies the caller of a request that is not for one of kv's services, by its token or else by its certificate. A
 /// refusal is audited as the action `does`.
-pub(super) fn authenticate(
-    shared: &NodeShared,
-    peer: &Peer,
-    token: Option<&str>,
-    does: &str,
-) -> Result<Caller, ServiceError> {
+pub fn authenticate(shared: &NodeShared, peer: &Peer, token: Option<&str>, does: &str) -> Result<Caller, ServiceError> {
     let audit = |who: &Caller, error: &ServiceError| audit_refusal(shared, who, Some(peer), does, error);
     let shown = token.map(|text| of_token(shared, text, Peer::is_remote_plaintext(Some(peer)))).transpose();
     let shown = shown.inspect_err(|error| audit(&Caller::Anonymous, error))?;
@@ -154,7 +148,7 @@ fn caller(shared: &NodeShared, peer: Option<&Peer>, request: &Request) -> Result
 }
 
 /// Returns the caller that the connection's client certificate identifies.
-pub(super) fn proven(peer: &Peer) -> Option<Caller> {
+pub fn proven(peer: &Peer) -> Option<Caller> {
     Some(match peer.proven.clone()? {
         Holder::Node => Caller::Node,
         Holder::Operator => Caller::Operator,
@@ -163,7 +157,7 @@ pub(super) fn proven(peer: &Peer) -> Option<Caller> {
 }
 
 /// Returns the caller that the `Authorization` header identifies.
-pub(super) fn shown(shared: &NodeShared, headers: &HeaderMap, is_plaintext: bool) -> Result<Caller, ServiceError> {
+pub fn shown(shared: &NodeShared, headers: &HeaderMap, is_plaintext: bool) -> Result<Caller, ServiceError> {
     let Some(shown) = headers.get(AUTHORIZATION) else { return Ok(Caller::Anonymous) };
     of_token(shared, shown.to_str().ok().and_then(bearer_token).unwrap_or_default(), is_plaintext)
 }
@@ -190,7 +184,7 @@ fn of_token(shared: &NodeShared, text: &str, is_plaintext: bool) -> Result<Calle
 }
 
 /// The token in an `Authorization` header. The name of the scheme is case-insensitive (RFC 9110, 11.1).
-pub(super) fn bearer_token(header: &str) -> Option<&str> {
+pub fn bearer_token(header: &str) -> Option<&str> {
     let (scheme, token) = header.trim().split_once(' ')?;
     scheme.eq_ignore_ascii_case("Bearer").then(|| token.trim())
 }

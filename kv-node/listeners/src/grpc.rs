@@ -5,7 +5,7 @@
 //!
 //! Not here: request handlers (`services`); node-wide request budgets (`admission`).
 
-pub(super) mod http2;
+pub mod http2;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +13,13 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
-use kv_proto::limits::MESSAGE_BYTES_MAX;
-use kv_proto::pb::v1::kv_service_server::KvServiceServer;
+use futures::future::BoxFuture;
+use kv_node_base::config::Config;
+use kv_node_base::{log, panics};
+use kv_node_state::connections::port::{Port, Serving};
+use kv_node_state::connections::{incoming, limits};
+use kv_node_state::node::NodeShared;
+use kv_node_state::observe::readiness::Readiness;
 use kv_raft::metrics::CompressionMetrics;
 use kv_raft::panics::{Scope, contain_future};
 use kv_raft::tasks::SpawnBoxed as _;
@@ -27,18 +32,9 @@ use tonic_health::server::HealthReporter;
 #[doc(hidden)] // Public for tests/fuzz.
 pub use super::decompress::request as decompress_request;
 use super::{Listener, compress, decompress, gate, overdue};
-use crate::config::Config;
-use crate::connections::port::{Port, Serving};
-use crate::connections::{incoming, limits};
-use crate::listen::partial_messages::PartialMessages;
-use crate::listen::unsent::UnsentResponses;
-use crate::node::NodeShared;
-use crate::observe::readiness::Readiness;
-use crate::panics::{self, supervise};
-use crate::serve::Server;
-use crate::services::kv::KvApi;
-use crate::services::malformed;
-use crate::watch::Feeds;
+use crate::malformed;
+use crate::partial_messages::PartialMessages;
+use crate::unsent::UnsentResponses;
 
 /// Service names for health checks: the empty name, which probes use for the whole node, and the client-facing
 /// services.
@@ -47,60 +43,62 @@ const HEALTH_OF: [&str; 3] = ["", "kv.v1.KvService", "kv.admin.v1.AdminService"]
 /// How long streams, and then connections, may take to end once the node stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Creates the services of a listener, given the owner of its tasks.
+pub type MakeServices = Box<dyn FnOnce(&Serving) -> Routes + Send>;
+
+/// The long-lived streams of the services, which the listener drains at shutdown.
+#[derive(Default)]
+pub struct Streams {
+    /// The tasks that serve the streams.
+    pub tasks: TaskTracker,
+    /// Tells the streams to complete their pending requests and end.
+    pub stop: CancellationToken,
+}
+
 /// The running gRPC listener.
-pub struct Grpc {
+pub struct GrpcListener {
     serving: Serving,
-    streams: TaskTracker,
-    stop_streams: CancellationToken,
+    streams: Streams,
     health: HealthReporter,
-    pub(super) message_budgets: http2::MessageBudgets,
+    /// The budgets for partly received messages, which the etcd ports share.
+    pub message_budgets: http2::MessageBudgets,
     /// All services behind the authentication middleware, for in-process calls from other protocols.
     pub routes: axum::Router,
     /// The connection limiter that all protocols share.
     pub limits: Arc<limits::ConnectionLimiter>,
-    /// The change feeds that all watches share.
-    pub feeds: Arc<Feeds>,
 }
 
-/// The services that the gRPC listener exposes.
-pub struct Services {
-    /// The request server behind the key-value API.
-    pub server: Server,
-    /// The other services of the node: admin, peers, Raft.
-    pub others: Routes,
-}
+impl GrpcListener {
+    /// Starts serving on `port`. `services` returns the services to expose, and may spawn their tasks on the listener.
+    #[must_use]
+    pub fn start<'a>(
+        port: Port,
+        shared: Arc<NodeShared>,
+        config: &'a Config,
+        streams: Streams,
+        services: MakeServices,
+    ) -> BoxFuture<'a, Self> {
+        Box::pin(Self::serve(port, shared, config, streams, services))
+    }
 
-impl Grpc {
-    /// Starts serving on `port`.
-    pub async fn start(port: Port, services: Services, config: &Config) -> Self {
+    async fn serve(
+        port: Port,
+        shared: Arc<NodeShared>,
+        config: &Config,
+        streams: Streams,
+        services: MakeServices,
+    ) -> Self {
         let readiness = Arc::clone(&port.readiness);
+        let compression = port.metrics.compression.clone();
         let (health, health_service) = tonic_health::server::health_reporter();
         let serving = Serving::default();
         let (connections, limits) = incoming(port, config, &serving);
-        let streams = TaskTracker::new();
-        let stop_streams = CancellationToken::new();
-        let api = KvApi::new(services.server.clone(), streams.clone(), stop_streams.clone());
         let routes = axum::Router::new();
-        let feeds = Arc::clone(api.feeds());
         let message_budgets = http2::MessageBudgets::new(config);
-        let mut grpc = Self { serving, limits, routes, feeds, streams, stop_streams, health, message_budgets };
-        let shared = Arc::clone(services.server.shared());
+        let mut grpc = Self { serving, limits, routes, streams, health, message_budgets };
         shared.connection_limiter.get_or_init(|| Arc::clone(&grpc.limits)).set_clients_max(shared.connection_limit());
         let admission = Arc::clone(&shared.admission);
-        let compression = services.server.metrics().compression.clone();
-        let tasks = grpc.serving.tasks();
-        let stop = grpc.serving.stop();
-        tasks.spawn_boxed(supervise(
-            "transaction recovery",
-            services.server.clone(),
-            stop.clone(),
-            Server::resolve_transactions,
-        ));
-        tasks.spawn_boxed(supervise("lease cleanup", services.server, stop.clone(), Server::end_leases));
-        let api = KvServiceServer::new(api)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let routes = with_reflection(services.others.add_service(api).add_service(health_service));
+        let routes = with_reflection(services(&grpc.serving).add_service(health_service));
         let unsent = UnsentResponses::default();
         grpc.serving
             .tasks()
@@ -137,7 +135,7 @@ impl Grpc {
 }
 
 #[tonic::async_trait]
-impl Listener for Grpc {
+impl Listener for GrpcListener {
     /// Sends GOAWAY. Open streams continue: requests in flight, and the Raft messages that leader transfer needs.
     async fn stop_accepting(&self) {
         set_serving(&self.health, false).await;
@@ -146,10 +144,10 @@ impl Listener for Grpc {
 
     /// Closes pipelined streams once their pending requests have completed.
     async fn drain(&self) {
-        self.stop_streams.cancel();
-        self.streams.close();
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.streams.wait()).await.is_err() {
-            tracing::info!(streams = self.streams.len(), "aborting streams that did not finish in time");
+        self.streams.stop.cancel();
+        self.streams.tasks.close();
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.streams.tasks.wait()).await.is_err() {
+            log::info!(streams = self.streams.tasks.len(), "aborting streams that did not finish in time");
         }
     }
 
@@ -211,7 +209,7 @@ fn with_reflection(routes: Routes) -> Routes {
     match (schemas().build_v1(), schemas().build_v1alpha()) {
         (Ok(service), Ok(older)) => routes.add_service(service).add_service(older),
         (Err(error), _) | (_, Err(error)) => {
-            tracing::warn!(%error, "cannot serve gRPC reflection");
+            log::warn!(%error, "cannot serve gRPC reflection");
             routes
         }
     }

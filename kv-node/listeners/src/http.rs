@@ -24,6 +24,14 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use kv_net::tls::acceptor::Acceptor;
+use kv_node_base::refusals::not_ready;
+use kv_node_base::time::now_ms;
+use kv_node_state::connections::limits::ConnectionLimiter;
+use kv_node_state::connections::port::Serving;
+use kv_node_state::errors::overloaded;
+use kv_node_state::node::NodeShared;
+use kv_node_state::observe::metrics::Telemetry;
+use kv_node_state::observe::readiness::{Check, Readiness};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::Verb;
 use kv_web::{Problem, Web};
@@ -32,16 +40,8 @@ use tokio::net::TcpListener;
 use self::bridge::Bridge;
 use self::connections::{ConnectionHandle, LimitedListener};
 use self::exposition::Format;
-use super::grpc::Grpc;
+use super::grpc::GrpcListener;
 use super::{Listener, gate, is_kept_out};
-use crate::connections::limits::ConnectionLimiter;
-use crate::connections::port::Serving;
-use crate::errors::overloaded;
-use crate::node::NodeShared;
-use crate::observe::metrics::Telemetry;
-use crate::observe::readiness::{Check, Readiness};
-use crate::refusals::not_ready;
-use crate::time::now_ms;
 
 /// How long shutdown waits for requests in flight. A scrape takes milliseconds.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ impl Status {
     }
 
     /// Marks the node as started, and enables REST and the console.
-    pub fn started(&self, node: Arc<NodeShared>, grpc: &Grpc) {
+    pub fn started(&self, node: Arc<NodeShared>, grpc: &GrpcListener) {
         let bridge =
             Bridge { routes: grpc.routes.clone(), shared: Arc::clone(&node), telemetry: Arc::clone(&self.telemetry) };
         let web = Web::new(Arc::new(bridge), node.config.memory().requests);
@@ -232,11 +232,11 @@ fn report(ready: bool, checks: &[(&str, Check)], verbose: bool) -> String {
 mod tests {
     use std::net::SocketAddr;
 
+    use kv_node_base::config::Config;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
 
     use super::*;
-    use crate::config::Config;
 
     async fn ask(address: SocketAddr, path: &str) -> String {
         try_ask(address, path).await.unwrap()

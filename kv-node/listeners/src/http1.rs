@@ -8,10 +8,13 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use kv_node_base::log;
+use kv_node_state::connections::Connection;
 use kv_raft::panics::{Scope, contain_future};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
@@ -19,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service as _;
 use tonic::transport::server::Connected as _;
 
-use super::SHUTDOWN_TIMEOUT;
-use crate::connections::Connection;
+/// How long connections may take to finish their requests at shutdown.
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a connection may wait for a request's headers. It exceeds the idle timeouts of common client pools.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -32,35 +35,38 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const BUFFER_BYTES: usize = 16 << 10;
 
 /// Serves one connection. After `closing` it takes no further request, and soon after `stop` it is dropped.
-pub(super) async fn serve(
+#[must_use]
+pub fn serve(
     connection: Connection,
     routes: axum::Router,
     closing: CancellationToken,
     stop: CancellationToken,
-) {
-    let peer = connection.connect_info();
-    let mut builder = builder();
-    builder.keep_alive(!peer.permit.is_overflow());
-    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
-        request.extensions_mut().insert(peer.clone());
-        routes.clone().call(request.map(axum::body::Body::new))
-    });
-    let running = async {
-        let mut served = pin!(builder.serve_connection(TokioIo::new(MonitoredStream::new(connection)), service));
-        if let Some(ended) = closing.run_until_cancelled(served.as_mut()).await {
-            return ended;
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let peer = connection.connect_info();
+        let mut builder = builder();
+        builder.keep_alive(!peer.permit.is_overflow());
+        let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+            request.extensions_mut().insert(peer.clone());
+            routes.clone().call(request.map(axum::body::Body::new))
+        });
+        let running = async {
+            let mut served = pin!(builder.serve_connection(TokioIo::new(MonitoredStream::new(connection)), service));
+            if let Some(ended) = closing.run_until_cancelled(served.as_mut()).await {
+                return ended;
+            }
+            served.as_mut().graceful_shutdown();
+            tokio::select! {
+                biased;
+                ended = served => ended,
+                () = async { stop.cancelled().await; sleep(SHUTDOWN_TIMEOUT).await } => Ok(()),
+            }
+        };
+        // Streamed responses run their handler's code in this task.
+        if let Ok(Err(error)) = contain_future(Scope::Request, Box::pin(running)).await {
+            log::debug!(%error, "an HTTP/1.1 connection to an etcd port failed");
         }
-        served.as_mut().graceful_shutdown();
-        tokio::select! {
-            biased;
-            ended = served => ended,
-            () = async { stop.cancelled().await; sleep(SHUTDOWN_TIMEOUT).await } => Ok(()),
-        }
-    };
-    // Streamed responses run their handler's code in this task.
-    if let Ok(Err(error)) = contain_future(Scope::Request, Box::pin(running)).await {
-        tracing::debug!(%error, "an HTTP/1.1 connection to an etcd port failed");
-    }
+    })
 }
 
 fn builder() -> Builder {

@@ -1,28 +1,31 @@
-//! A node's network listeners (gRPC, HTTP, Redis and etcd), and the order of its graceful shutdown.
+//! A node's gRPC and HTTP servers with their middleware, and the order of its graceful shutdown.
 //!
-//! Not here: accepting and limiting connections (`connections`); request handlers (`services`).
+//! May use: kv-node-state and the layers below it. Services arrive as routes, and servers return boxed futures, so a
+//! change of a request handler does not compile hyper's and axum's generic code again (docs/adr/0008).
+//!
+//! Not here: accepting and limiting connections (kv-node-state); request handlers (kv-node-serving, kv-node-admin).
 
 #[doc(hidden)]
 pub mod fuzzing;
-pub mod etcd;
-pub mod grpc;
-mod compress;
-mod gate;
 #[cfg(not(feature = "sim"))]
 pub mod http;
-pub mod redis;
-mod decompress;
+pub mod http1;
+pub mod grpc;
+mod compress;
+pub mod gate;
+pub mod decompress;
 mod partial_messages;
 mod elements;
 mod overdue;
-mod unsent;
+pub mod unsent;
+pub mod receipts;
+pub mod malformed;
 
 use std::net::IpAddr;
 
 use futures::future::join_all;
-
-use crate::config::Config;
-use crate::node::Node;
+use kv_node_base::config::Config;
+use kv_node_state::node::Node;
 
 /// A running server for one protocol.
 #[tonic::async_trait]
@@ -39,13 +42,13 @@ pub trait Listener: Send + Sync {
 
 /// Returns whether a remote client of an insecure cluster must be rejected. The HTTP port may be exposed more widely
 /// than gRPC just for metrics, and operators do not expect an unauthenticated Redis or etcd port on the network.
-fn is_kept_out(caller: IpAddr, is_secure: bool, config: &Config) -> bool {
+pub fn is_kept_out(caller: IpAddr, is_secure: bool, config: &Config) -> bool {
     !(is_secure || config.open_to_the_network || caller.to_canonical().is_loopback())
 }
 
 /// Returns whether HTTP requests may address this node by a host name.
 #[cfg(not(feature = "sim"))]
-fn answers_to(shared: &crate::node::NodeShared, host: &str) -> bool {
+pub fn answers_to(shared: &kv_node_state::node::NodeShared, host: &str) -> bool {
     let config = &shared.config;
     let own =
         [&config.http_advertise, &config.advertise].into_iter().filter_map(|address| Some(address.rsplit_once(':')?.0));

@@ -12,11 +12,10 @@ use std::time::Duration;
 use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::Response;
+use kv_node_state::errors;
+use kv_node_state::timeouts::{GrpcTimeout, due, grpc_timeout};
 use kv_proto::errors::Outcome;
 use tonic::Status;
-
-use crate::errors;
-use crate::requests::validate::{GrpcTimeout, due, grpc_timeout};
 
 /// Runs a call within its `grpc-timeout`.
 pub(super) async fn answer(request: Request, next: Next) -> Response {

@@ -20,14 +20,14 @@ use axum::http::Uri;
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use kv_net::compression::grpc::{COMPRESSED, PREFIX_BYTES};
+use kv_node_state::errors::overloaded;
+use kv_node_state::security::access::methods::{AccessRule, access_rule};
 use kv_proto::errors::ServiceError;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 
 use super::elements::{ElementCounter, UNCOUNTED_BYTES_MAX};
-use crate::errors::overloaded;
-use crate::security::access::methods::{AccessRule, access_rule};
 
 /// The part of a message that is not charged. A client must also send this much per [`STALL_TIMEOUT`].
 const FREE_BYTES: u64 = 64 << 10;

@@ -9,13 +9,12 @@
 
 use std::time::Duration;
 
+use kv_node_state::admission::Permit;
 use kv_proto::pb::v1::PipelineResponse;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
-
-use crate::admission::Permit;
 
 /// The request metadata with which a `Pipeline` stream asks for receipts.
 pub const METADATA: &str = "kv-receipts";

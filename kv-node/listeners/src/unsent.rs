@@ -22,13 +22,12 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
 use http_body::Frame;
+use kv_node_base::{log, panics};
+use kv_node_state::admission::Permit;
 use kv_raft::panics::{Panicked, Scope, contain};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-
-use crate::admission::Permit;
-use crate::panics;
 
 /// Size of the chunks passed to the transport: one HTTP/2 frame.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -38,7 +37,7 @@ const STALL_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Registry of all responses that are being sent. Cheap to clone.
 #[derive(Clone, Default)]
-pub(super) struct UnsentResponses(Arc<Mutex<ResponseRegistry>>);
+pub struct UnsentResponses(Arc<Mutex<ResponseRegistry>>);
 
 #[derive(Default)]
 struct ResponseRegistry {
@@ -79,7 +78,7 @@ struct NotRead;
 
 impl UnsentResponses {
     /// Registers a response and wraps its body to track progress.
-    pub(super) fn watch(&self, response: Response) -> Response {
+    pub fn watch(&self, response: Response) -> Response {
         let (mut parts, body) = response.into_parts();
         let permit = parts.extensions.remove::<Arc<Permit>>();
         if body.is_end_stream() {
@@ -96,11 +95,11 @@ impl UnsentResponses {
     }
 
     /// Drops stalled responses whenever the response budget is low, until `stop` is cancelled.
-    pub(super) async fn run(self, is_budget_low: impl Fn() -> bool, stop: CancellationToken) {
+    pub async fn run(self, is_budget_low: impl Fn() -> bool, stop: CancellationToken) {
         while stop.run_until_cancelled(tokio::time::sleep(STALL_POLL_INTERVAL)).await.is_some() {
             let dropped = self.drop_stalled(is_budget_low());
             if dropped > 0 {
-                tracing::warn!(answers = dropped, "dropped unread responses to free memory");
+                log::warn!(answers = dropped, "dropped unread responses to free memory");
             }
         }
     }
@@ -206,9 +205,9 @@ impl Drop for TrackedBody {
 mod tests {
     use axum::body::to_bytes;
     use futures::{FutureExt as _, StreamExt as _};
+    use kv_node_state::admission::Admission;
 
     use super::*;
-    use crate::admission::Admission;
 
     const LONG: usize = 3 * CHUNK_BYTES + 1;
 

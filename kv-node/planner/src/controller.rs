@@ -9,43 +9,42 @@
 //! - a Raft group's membership changes one safe step at a time: add a learner, catch up, joint consensus, remove;
 //! - a replica is removed from the catalog, and thus destroyed, only after its group has committed its removal.
 //!
-//! Not here: validating admin requests (`catalog::edits`), creating and destroying replicas on a node (`host`).
+//! Not here: validating admin requests (`edits`); the loop itself, and creating and destroying replicas on a node
+//! (kv-node-state, `cluster`).
 
-pub mod run;
 pub mod plan;
 pub mod outlook;
-mod balance;
-mod repair;
-mod copies;
-mod resize;
-mod split_size;
-mod recovered;
+pub mod balance;
+pub mod repair;
+pub mod copies;
+pub mod resize;
+pub mod split_size;
+pub mod recovered;
 pub mod actions;
-mod load;
+pub mod load;
 pub mod merge;
 pub mod split;
-mod cluster_state;
-mod levels;
+pub mod cluster_state;
+pub mod levels;
 pub mod step;
 pub mod observed;
 pub mod downtime;
-mod transfers;
-mod reports;
+pub mod transfers;
 
 #[cfg(test)]
-mod tests;
+pub mod tests;
 
 #[cfg(test)]
-mod size_tests;
+pub mod size_tests;
 
 #[cfg(test)]
-mod copy_tests;
+pub mod copy_tests;
 
 #[cfg(test)]
-mod scripts;
+pub mod scripts;
 
 #[cfg(test)]
-mod world;
+pub mod world;
 
 #[cfg(test)]
-mod costs;
+pub mod costs;

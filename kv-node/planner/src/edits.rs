@@ -25,12 +25,11 @@ pub mod levels;
 mod named_records;
 mod node_records;
 
+use kv_node_base::refusals::refused;
+use kv_node_catalog::records::Records;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::limits::NAME_BYTES_MAX;
 use kv_proto::pb::admin::v1::{Cluster, Replica, ReplicaRole, Shard};
-
-use super::records::Records;
-use crate::refusals::refused;
 
 /// Default replication factor: the smallest that survives the loss of a node.
 const REPLICAS_DEFAULT: u32 = 3;

@@ -9,9 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kv_node_catalog::records::Records;
 use kv_proto::pb::admin::v1::{Node, NodeState, Replica, ReplicaRole, Shard};
 
-use super::records::Records;
 use super::zones::Zones;
 
 /// Default node weight.

@@ -6,11 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kv_node_base::refusals::refused;
+use kv_node_catalog::records::Records;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{Node, NodeState, Shard};
-
-use super::records::Records;
-use crate::refusals::refused;
 
 /// Maps each node to its zone, which is identified by the smallest node id in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

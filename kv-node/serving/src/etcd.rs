@@ -15,6 +15,14 @@ use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Buf as _;
 use futures::future::{BoxFuture, join_all};
 use kv_etcd::node::{Identity, Quota};
+use kv_node_base::config::etcd_address::{self, EtcdAddress};
+use kv_node_base::refusals::refused;
+use kv_node_base::time::now_ms;
+use kv_node_catalog::access::Access;
+use kv_node_state::connections::port::Serving;
+use kv_node_state::node::shared::TenantConnection;
+use kv_node_state::router::creating;
+use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_proto::errors::ServiceError;
 use kv_proto::etcd::{DEFAULT_KEYSPACE, Selection};
 use kv_proto::ids::NodeId;
@@ -29,18 +37,9 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::catalog::access::Access;
-use crate::config::etcd_address::{self, EtcdAddress};
-use crate::connections::port::Serving;
-use crate::node::shared::TenantConnection;
-use crate::refusals::refused;
 use crate::requests::etcd::scope;
 use crate::requests::local::check_level;
-use crate::router::creating;
-use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::serve::Server;
-use crate::services::admin::AdminApi;
-use crate::time::now_ms;
 
 /// How long MemberList waits for another node's addresses.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -172,7 +171,7 @@ impl kv_etcd::node::Node for ServedKeyspace {
         }
         let shared = self.server.shared();
         check_level(shared, &shared.view.load(), ETCD)?;
-        let why = match AdminApi::new(Arc::clone(shared)).create_on_first_use(&self.name, true).await? {
+        let why = match shared.administration()?.create_on_first_use(Arc::clone(shared), &self.name, true).await? {
             Some(status) if is_permanent(&ServiceError::from_status(&status)) => {
                 return Err(refused(format!("keyspace {:?} cannot be created: {}", self.name, status.message())));
             }

@@ -36,6 +36,11 @@ mod tasks;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use kv_node_base::config::live::REDIS_VERSION;
+use kv_node_base::panics::supervise;
+use kv_node_base::refusals::{not_ready, refused};
+use kv_node_state::admission::{Admission, Permit};
+use kv_node_state::node::NodeShared;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_redis::{BufferBudgets, Frontend};
@@ -47,11 +52,6 @@ use self::execute::Executor;
 use self::stalled_shards::StalledShards;
 use self::submit::Submitter;
 use self::tasks::Tasks;
-use crate::admission::{Admission, Permit};
-use crate::config::live::REDIS_VERSION;
-use crate::node::NodeShared;
-use crate::panics::supervise;
-use crate::refusals::{not_ready, refused};
 use crate::serve::Server;
 use crate::watch::Feeds;
 

@@ -40,6 +40,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_node_base::refusals::refused;
+use kv_node_catalog::ShardInfo;
+use kv_node_state::errors::{self, internal, overloaded};
+use kv_node_state::router::{ReplicaRequirement, RoutingState, Space};
+use kv_node_state::security::access::caller::KeyScope;
+use kv_node_state::security::access::denial::AccessError;
+use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{LeaseId, ShardId};
 use kv_proto::keys::Layout;
@@ -56,20 +63,14 @@ use kv_raft::command::{Command, Condition, EncodedCommand, Operation, Reply, Ver
 use kv_raft::transaction::Prepared;
 
 pub use self::page_patches::PageEncoding;
-use crate::catalog::ShardInfo;
-use crate::errors::{self, internal, overloaded};
-use crate::refusals::refused;
 use crate::requests::convert::{
     condition, condition_bytes, entry_bytes, expiry, key_value, level_of, level_of_condition, put,
 };
 use crate::requests::key_writes::{KeyWrite, KeyWrites};
 use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
-use crate::requests::validate::{GrpcTimeout, Violations};
+use crate::requests::validate::Violations;
 use crate::requests::writes::Writes;
-use crate::router::{ReplicaRequirement, RoutingState, Space};
-use crate::security::access::caller::KeyScope;
-use crate::security::access::denial::AccessError;
 
 /// Behaviour that every kind of request implements.
 trait Kind {

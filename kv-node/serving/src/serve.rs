@@ -32,6 +32,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use kv_node_base::refusals::not_ready;
+use kv_node_catalog::{CatalogView, LeaderRecord, ShardInfo};
+use kv_node_state::admission::Permit;
+use kv_node_state::errors;
+use kv_node_state::node::NodeShared;
+use kv_node_state::observe::metrics::EdgeMetrics;
+use kv_node_state::router::{RoutePlan, Space};
+use kv_node_state::security::access::caller::{Caller, CallerPermissions};
+use kv_node_state::security::access::denial::AccessError;
+use kv_node_state::security::tenants::cipher::TenantCipher;
+use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::access::v1::Verb;
@@ -49,19 +60,8 @@ use self::queries::QueryOrigin;
 use self::redis_deadlines::RedisDeadlines;
 use self::txn::resolve::Coordinator;
 use self::txn::wait::Waiter;
-use crate::admission::Permit;
-use crate::catalog::{CatalogView, LeaderRecord, ShardInfo};
-use crate::errors;
-use crate::node::NodeShared;
-use crate::observe::metrics::EdgeMetrics;
-use crate::refusals::not_ready;
 use crate::requests::lease_access::LeaseCheck;
-use crate::requests::validate::GrpcTimeout;
 use crate::requests::{self, Keys, PageEncoding, local};
-use crate::router::{RoutePlan, Space};
-use crate::security::access::caller::{Caller, CallerPermissions};
-use crate::security::access::denial::AccessError;
-use crate::security::tenants::cipher::TenantCipher;
 
 /// Routing attempts per request on one node. This allows for one leader change and one stale leader hint.
 const ATTEMPTS: usize = 3;
@@ -359,7 +359,7 @@ impl Server {
                 Ok(RouteStep::Local(LocalTarget { view, space, shard, replica }, keys))
             }
             // The replica went away between the plan and now.
-            (RoutePlan::Serve, None) => Err(crate::router::no_leader(&shard)),
+            (RoutePlan::Serve, None) => Err(kv_node_state::router::no_leader(&shard)),
         }
     }
 

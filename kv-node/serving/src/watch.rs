@@ -23,6 +23,9 @@ mod read_limit;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kv_node_state::node::NodeShared;
+use kv_node_state::observe::metrics::EdgeMetrics;
+use kv_node_state::router::NO_LEADER_RETRY;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::keys::Layout;
@@ -35,9 +38,6 @@ use tokio_util::task::TaskTracker;
 
 use self::feed::Feed;
 use self::read_limit::ReadLimit;
-use crate::node::NodeShared;
-use crate::observe::metrics::EdgeMetrics;
-use crate::router::NO_LEADER_RETRY;
 
 /// The change feeds of a node, one per watched shard.
 pub struct Feeds {

@@ -13,15 +13,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_node_base::config::Config;
+use kv_node_base::open_files::OpenFiles;
+use kv_node_listeners::Listener as _;
+use kv_node_listeners::http::{Http, Status};
+use kv_node_state::observe::readiness::{Check, Readiness};
 use kv_raft::disk_space;
 use rustix::io::Errno;
 
-use crate::config::Config;
-
-use crate::listen::Listener as _;
-use crate::listen::http::{Http, Status};
-use crate::observe::readiness::{Check, Readiness};
-use crate::open_files::OpenFiles;
 use crate::run::ports::listen;
 use crate::run::{RunError, Signals};
 

@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use kv_net::listen::{BindError, TcpListener, bind, bind_socket};
+use kv_node_base::config::Config;
+use kv_node_base::config::etcd_address::EtcdAddress;
+use kv_node_state::node::shared::NodeShared;
 use kv_redis::Port as Clients;
 use socket2::SockRef;
 use tokio::net::TcpSocket;
 
 use super::RunError;
-use crate::config::Config;
-use crate::config::etcd_address::EtcdAddress;
-use crate::node::shared::NodeShared;
 
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 

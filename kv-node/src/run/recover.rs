@@ -17,19 +17,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::LocalBoxFuture;
+use kv_node_base::config::Config;
+use kv_node_base::data_path::DataPath;
+use kv_node_base::identity::{DataDirectory, IdentityError, Stage, starts};
+use kv_node_catalog::current::CurrentCatalog;
+use kv_node_state::node::start::{StartError, open_engines};
+use kv_node_state::security::keyring::Keyring;
+use kv_node_state::security::storage_encryption::{KEY_FILE, StorageEncryption};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::words::list;
 use kv_raft::log_store::LogMetrics;
 use kv_raft::recovery::{RecoveryError, RecoveryReport, force_sole_voter};
 use kv_raft::transaction::UnresolvedTransaction;
-
-use crate::catalog::current::CurrentCatalog;
-use crate::config::Config;
-use crate::data_path::DataPath;
-use crate::identity::{DataDirectory, IdentityError, Stage, starts};
-use crate::node::start::{StartError, open_engines};
-use crate::security::keyring::Keyring;
-use crate::security::storage_encryption::{KEY_FILE, StorageEncryption};
 
 /// Why a shard recovery failed.
 #[derive(Debug, thiserror::Error)]

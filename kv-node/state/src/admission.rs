@@ -88,9 +88,9 @@ enum Charge {
 #[derive(Clone, Debug)]
 pub struct DecompressionBudget {
     /// A permit for each byte by which requests are expanded.
-    pub(crate) bytes: Arc<Semaphore>,
+    pub bytes: Arc<Semaphore>,
     /// A permit for each blocking thread that decompresses.
-    pub(crate) threads: Arc<Semaphore>,
+    pub threads: Arc<Semaphore>,
 }
 
 impl DecompressionBudget {
@@ -124,6 +124,7 @@ impl Admission {
     }
 
     /// Admits a request of `cost` bytes, or rejects it without waiting.
+    #[inline]
     pub fn admit(self: &Arc<Self>, cost: u64) -> Result<Permit, ServiceError> {
         self.admit_within(cost, self.requests_max.load(Ordering::Relaxed), self.bytes_max)
     }
@@ -150,12 +151,12 @@ impl Admission {
     }
 
     /// Returns whether requests hold more than half of their byte budget.
-    pub(crate) fn is_half_full(&self) -> bool {
+    pub fn is_half_full(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) > self.bytes_max / 2
     }
 
     /// The budget for decompressing requests.
-    pub(crate) fn decompression(&self) -> &DecompressionBudget {
+    pub fn decompression(&self) -> &DecompressionBudget {
         &self.decompression
     }
 
@@ -165,6 +166,7 @@ impl Admission {
     }
 
     /// Fails if the node has too little disk space for a write. Calls `disk_use` only on a read-only node.
+    #[inline]
     pub fn admit_write(&self, disk_use: impl FnOnce() -> DiskUse) -> Result<(), ServiceError> {
         match self.read_only.load().as_deref().filter(|read_only| disk_use() >= read_only.refuses_from) {
             None => Ok(()),
@@ -175,6 +177,7 @@ impl Admission {
     }
 
     /// Fails if the response budget is exhausted. Applies to requests that may return values.
+    #[inline]
     pub fn admit_answer(&self) -> Result<(), ServiceError> {
         if self.held_answers() < self.bytes_max { Ok(()) } else { Err(response_budget_full()) }
     }
@@ -224,6 +227,7 @@ impl Permit {
     ///
     /// Fails if that exceeds the response budget. The caller must then drop the response to a read, but still send the
     /// response to a write.
+    #[inline]
     pub fn answered(&mut self, bytes: usize) -> Result<(), ServiceError> {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX).saturating_add(REQUEST_OVERHEAD);
         let admission = &self.admission;
@@ -234,6 +238,7 @@ impl Permit {
 }
 
 impl Drop for Permit {
+    #[inline]
     fn drop(&mut self) {
         self.admission.release(self.held);
     }

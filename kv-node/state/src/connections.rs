@@ -22,6 +22,9 @@ use kv_net::pacer::Pacer;
 use kv_net::tls::TlsStream;
 use kv_net::tls::acceptor::{Acceptor, is_tls};
 use kv_net::tls::authority::PeerIdentity;
+use kv_node_base::config::Config;
+use kv_node_base::log;
+use kv_node_base::open_files::OpenFiles;
 use kv_raft::panics::{Scope, contain_future};
 use kv_raft::tasks::SpawnBoxed as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -31,11 +34,9 @@ use tokio_util::either::Either;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
 
-use crate::config::Config;
 use crate::connections::limits::{ConnectionLimiter, ConnectionPermit, Peer};
 use crate::connections::port::{Port, Serving};
 use crate::observe::metrics::EdgeMetrics;
-use crate::open_files::OpenFiles;
 
 /// Capacity of the queue of established connections that the server has not taken yet.
 const ACCEPT_QUEUE_CAPACITY: usize = 64;
@@ -138,7 +139,7 @@ pub fn accept(
                 Ok(accepted) => accepted,
                 Err(error) => {
                     if !std::mem::replace(&mut has_warned, true) {
-                        tracing::warn!(%error, "cannot accept a connection; retrying");
+                        log::warn!(%error, "cannot accept a connection; retrying");
                     }
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                     continue;
@@ -224,7 +225,7 @@ pub async fn begins(mut stream: TcpStream, tls: &Acceptor) -> Option<(Stream, Op
     match Box::pin(tls.accept(stream)).await {
         Ok((secured, proven)) => Some((Either::Right(Box::new(secured)), proven)),
         Err(error) => {
-            tracing::debug!(%error, "TLS handshake failed");
+            log::debug!(%error, "TLS handshake failed");
             None
         }
     }

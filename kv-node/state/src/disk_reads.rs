@@ -63,7 +63,7 @@ impl<Get: Send + 'static, Found: Send + 'static> DiskReads<Get, Found> {
     }
 
     /// Runs a read on a blocking thread of its own. Returns `None` if the read panicked or the runtime is stopping.
-    pub(crate) async fn alone<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    pub async fn alone<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
         let read = move || {
             let _permit = permit;
@@ -73,7 +73,7 @@ impl<Get: Send + 'static, Found: Send + 'static> DiskReads<Get, Found> {
     }
 
     /// Reads a key in the next batch. Returns `None` if the runtime is stopping.
-    pub(crate) async fn batched(&self, get: Get) -> Option<Found> {
+    pub async fn batched(&self, get: Get) -> Option<Found> {
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
         let (result, found) = oneshot::channel();
         let is_first = {

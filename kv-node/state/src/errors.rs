@@ -11,14 +11,15 @@ use std::time::Duration;
 
 use kv_client::connection::ConnectionError;
 use kv_client::latest::CallFailure;
+use kv_node_base::log;
+use kv_node_base::refusals::not_ready;
+use kv_node_catalog::ShardInfo;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::DataError;
 use kv_raft::replica::{ProposeError, ReadError};
 
-use crate::catalog::ShardInfo;
-use crate::refusals::not_ready;
 use crate::router::{NO_LEADER_RETRY, RoutingState, no_leader};
 
 /// A full queue empties within tens of milliseconds, or stays full.
@@ -150,7 +151,7 @@ pub fn overloaded(queue: &str) -> ServiceError {
 /// Logs a bug and returns it as an internal error.
 #[must_use]
 pub fn internal(why: &str, outcome: Outcome) -> ServiceError {
-    tracing::error!(why, "a request ended in an internal error");
+    log::error!(why, "a request ended in an internal error");
     ServiceError::Internal { why: why.to_owned(), outcome }
 }
 
@@ -168,13 +169,13 @@ fn stopped() -> ServiceError {
 mod tests {
     use std::sync::Arc;
 
+    use kv_node_catalog::{CatalogView, Leaders};
     use kv_proto::ids::{NodeId, ReplicaId};
     use kv_proto::key_range::KeyRange;
     use kv_proto::pb::admin::v1::Shard;
     use kv_raft::types::LeaderInfo;
 
     use super::*;
-    use crate::catalog::{CatalogView, Leaders};
 
     fn with<T>(look: impl FnOnce(&RoutingState<'_>, &ShardInfo) -> T) -> T {
         let (view, leaders) = (CatalogView::default(), Leaders::default());

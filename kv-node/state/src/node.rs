@@ -1,10 +1,11 @@
 //! A running node: its shared state, background jobs, startup and graceful shutdown.
 //!
 //! Invariants: a node refuses to start on another node's data directory and leaves it unchanged. The shutdown order is
-//! defined only in [`stop`](crate::listen::stop) and, from the controller on, in [`Node::shutdown`].
+//! defined only in `kv_node_listeners::stop` and, from the controller on, in [`Node::shutdown`].
 //!
-//! Not here: listeners and request handlers (`listen`, `services`).
+//! Not here: listeners and request handlers (kv-node-listeners, kv-node-serving).
 
+pub mod monitors;
 pub mod catch_up;
 pub mod clock;
 pub mod disk;
@@ -27,11 +28,16 @@ pub mod status;
 mod resources;
 pub mod tenants;
 pub mod shared;
+pub mod administration;
 pub mod backup_runs;
 
 use std::future::Future;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
+use kv_node_base::identity::DataDirectory;
+use kv_node_base::log;
+use kv_node_base::time::now_ms;
 use kv_raft::failpoint;
 use kv_raft::tasks::SpawnBoxed as _;
 use kv_raft::transport::Transport;
@@ -41,9 +47,7 @@ use tokio_util::task::TaskTracker;
 pub use shared::NodeShared;
 pub use start::{StartError, StartParts};
 
-use crate::identity::DataDirectory;
 use crate::security::audit::chain::Event;
-use crate::time::now_ms;
 
 /// Leader transfers at shutdown may take `shutdown_timeout` divided by this.
 const LEADER_TRANSFER_DIVISOR: u32 = 3;
@@ -76,7 +80,7 @@ impl TaskGroup {
         S: Clone + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        self.spawn(|cancel| crate::panics::supervise(name, state, cancel, job));
+        self.spawn(|cancel| kv_node_base::panics::supervise(name, state, cancel, job));
     }
 
     async fn stop(&self) {
@@ -112,35 +116,38 @@ impl Node {
 
     /// Transfers leadership while the replicas and network still run, so that clients need not wait for elections. Call
     /// after the listeners stop accepting connections and before [`Node::shutdown`].
-    pub(crate) async fn hand_over(&self) {
-        tracing::info!("stopping: transferring leadership");
+    pub async fn hand_over(&self) {
+        log::info!("stopping: transferring leadership");
         failpoint!("stop.hand_over");
         self.shared.host.hand_over(self.shared.config.shutdown_timeout / LEADER_TRANSFER_DIVISOR).await;
     }
 
     /// Stops the controller, the replicas and the network, then flushes and closes the engines. Call after the last
     /// request has completed.
-    pub(crate) async fn shutdown(self) {
-        let host = &self.shared.host;
-        let context = host.context().clone();
-        self.shared.audit.record_durably(Event::of_node(now_ms(), "Stop")).await;
-        tracing::info!("stopping: controller and replicas");
-        failpoint!("stop.controller");
-        self.controller.stop().await;
-        self.background.stop().await;
-        host.stop().await;
-        context.shutdown().await;
-        failpoint!("stop.network");
-        self.transport.shutdown().await;
-        self.shared.pool.close().await;
-        tracing::info!("stopping: engines");
-        failpoint!("stop.flush");
-        if let Err(error) = context.data().flush().await {
-            tracing::warn!(%error, "the data was not flushed; the log still holds it");
-        }
-        context.data().close().await;
-        failpoint!("stop.log");
-        context.log().close().await;
-        tracing::info!("stopped");
+    #[must_use]
+    pub fn shutdown(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let host = &self.shared.host;
+            let context = host.context().clone();
+            self.shared.audit.record_durably(Event::of_node(now_ms(), "Stop")).await;
+            log::info!("stopping: controller and replicas");
+            failpoint!("stop.controller");
+            self.controller.stop().await;
+            self.background.stop().await;
+            host.stop().await;
+            context.shutdown().await;
+            failpoint!("stop.network");
+            self.transport.shutdown().await;
+            self.shared.pool.close().await;
+            log::info!("stopping: engines");
+            failpoint!("stop.flush");
+            if let Err(error) = context.data().flush().await {
+                log::warn!(%error, "the data was not flushed; the log still holds it");
+            }
+            context.data().close().await;
+            failpoint!("stop.log");
+            context.log().close().await;
+            log::info!("stopped");
+        })
     }
 }

@@ -13,16 +13,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_node_base::refusals::{not_ready, refused};
+use kv_node_catalog::view::{layout, serves};
+use kv_node_catalog::{CatalogView, Leaders, ShardInfo};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{Epoch, KeyspaceId, NodeId, SYSTEM_KEYSPACE, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
 use kv_proto::limits::HOPS_MAX;
 use kv_proto::pb::v1::{RequestHeader, RouteHint, WrongNode};
-
-use crate::catalog::view::{layout, serves};
-use crate::catalog::{CatalogView, Leaders, ShardInfo};
-use crate::refusals::{not_ready, refused};
 
 /// Retry delay while a shard has no leader. Elections end within a second, and faster retries only add load.
 pub const NO_LEADER_RETRY: Duration = Duration::from_millis(100);
@@ -43,6 +42,7 @@ pub struct Space {
 impl Space {
     /// Converts a user key to its stored form.
     #[must_use]
+    #[inline]
     pub fn encode(&self, key: &[u8]) -> Bytes {
         keys::encode(self.id, self.layout, key)
     }
@@ -110,6 +110,7 @@ pub struct RoutingState<'a> {
 
 impl RoutingState<'_> {
     /// Resolves the keyspace that a header names.
+    #[inline]
     pub fn space(&self, header: &RequestHeader) -> Result<Space, ServiceError> {
         let shard = self.named_shard(header)?;
         let name = header.keyspace.as_str();
@@ -157,6 +158,7 @@ impl RoutingState<'_> {
     }
 
     /// Returns the shard of an encoded key. Fails if the shard or epoch in the header is stale.
+    #[inline]
     pub fn shard_of(&self, header: &RequestHeader, encoded: &[u8]) -> Result<&Arc<ShardInfo>, ServiceError> {
         let holder = self.view.shard_of_key(encoded);
         let Some(named) = self.named_shard(header)? else {
@@ -208,6 +210,7 @@ impl RoutingState<'_> {
 
     /// Decides how to handle a request for `shard`. `tried` lists the nodes that turned out not to lead it.
     #[must_use]
+    #[inline]
     pub fn plan(
         &self,
         header: &RequestHeader,

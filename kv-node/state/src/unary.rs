@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status, client, server};
 
 /// The request limit of services whose requests are small. It is gRPC's default.
-pub(crate) const SMALL_REQUEST_BYTES_MAX: usize = 4 << 20;
+pub const SMALL_REQUEST_BYTES_MAX: usize = 4 << 20;
 
 /// A catalog of a thousand keyspaces with a thousand shards each still fits.
 const CATALOG_BYTES_MAX: usize = 32 * MESSAGE_BYTES_MAX;
@@ -36,7 +36,7 @@ const CATALOG_METHODS: [&str; 7] = [
 ];
 
 /// Adds a service to `routes`.
-pub(crate) fn add_service(routes: Routes, service: Service, request_bytes_max: usize) -> Routes {
+pub fn add_service(routes: Routes, service: Service, request_bytes_max: usize) -> Routes {
     let path = format!("/{}/{{*method}}", service.name);
     let service = Arc::new(service);
     let serve = async move |request: axum::extract::Request| match service.method(request.uri().path()) {
@@ -49,16 +49,12 @@ pub(crate) fn add_service(routes: Routes, service: Service, request_bytes_max: u
 }
 
 /// Calls another node.
-pub(crate) async fn call<M: Rpc>(channel: Channel, request: Request<M>) -> Result<M::Response, Status> {
+pub async fn call<M: Rpc>(channel: Channel, request: Request<M>) -> Result<M::Response, Status> {
     decode(call_encoded(channel, M::PATH, request.map(|message| encode(&message))).await?.into_inner())
 }
 
 /// Calls the method at `path` of another node with an encoded request.
-pub(crate) fn call_encoded(
-    channel: Channel,
-    path: &'static str,
-    request: Request<Bytes>,
-) -> PendingResponse<'static, Bytes> {
+pub fn call_encoded(channel: Channel, path: &'static str, request: Request<Bytes>) -> PendingResponse<'static, Bytes> {
     Box::pin(async move {
         let response_bytes_max = if CATALOG_METHODS.contains(&path) { CATALOG_BYTES_MAX } else { MESSAGE_BYTES_MAX };
         let mut grpc = client::Grpc::new(channel).max_decoding_message_size(response_bytes_max);

@@ -73,8 +73,9 @@ pub(crate) fn chosen(of: &[Trigger], in_gate: usize) -> Result<Vec<(String, Trig
 #[test]
 fn the_table_lists_exactly_the_failpoints_in_the_code() -> Result<()> {
     let mut named = BTreeSet::new();
-    for krate in ["kv-raft", "kv-node"] {
-        for file in files_below(&workspace().join(krate).join("src"))? {
+    for directory in ["kv-raft/src", "kv-node"] {
+        let files = files_below(&workspace().join(directory))?;
+        for file in files.into_iter().filter(|file| file.extension().is_some_and(|kind| kind == "rs")) {
             let text = fs::read_to_string(&file)?;
             for part in text.split("failpoint!(\"").skip(1) {
                 let name = part.split('"').next().unwrap_or_default();

@@ -1,4 +1,4 @@
-# Generated from the node's table of settings: WRITE_DOCS=1 cargo test -p kv-node chart
+# Generated from the node's table of settings: WRITE_DOCS=1 cargo test -p kv-node-base chart
 data_dir: { type: list }
 storage: { type: choice, words: ["memory", "rocksdb"] }
 listen: { type: list }

@@ -27,6 +27,14 @@ use kv_backup::resume::unfinished_restores;
 use kv_backup::target::Target;
 use kv_client::latest::as_maintenance;
 use kv_client::{Client, Timestamp};
+use kv_node_base::log;
+use kv_node_base::panics::supervise;
+use kv_node_base::time::now_ms;
+use kv_node_catalog::Records;
+use kv_node_planner::edits::backups::note;
+use kv_node_state::cluster::editor::EditOptions;
+use kv_node_state::connections::limits::NODE_AGENT;
+use kv_node_state::node::NodeShared;
 use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
 use kv_proto::words::short_list;
 use kv_raft::panic_failpoint;
@@ -38,13 +46,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::due::{BackupDue, due, due_now, latest_state};
 use super::target_check;
-use crate::catalog::Records;
-use crate::catalog::edits::backups::note;
-use crate::cluster::editor::EditOptions;
-use crate::connections::limits::NODE_AGENT;
-use crate::node::NodeShared;
-use crate::panics::supervise;
-use crate::time::now_ms;
 
 /// Interval between reads of the schedules from the catalog.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,7 +70,7 @@ pub(super) fn run(shared: Arc<NodeShared>, node_runtime: Handle, until: &Cancell
     let contain_thread = || std::mem::forget(panics::enter(Some(Scope::Job)));
     let runtime = match Builder::new_current_thread().enable_all().on_thread_start(contain_thread).build() {
         Ok(runtime) => runtime,
-        Err(error) => return tracing::warn!(%error, "cannot start the runtime for scheduled backups"),
+        Err(error) => return log::warn!(%error, "cannot start the runtime for scheduled backups"),
     };
     runtime.block_on(async {
         let mut builder = Client::builder().endpoints([shared.config.advertise.clone()]).user_agent(NODE_AGENT);
@@ -80,7 +81,7 @@ pub(super) fn run(shared: Arc<NodeShared>, node_runtime: Handle, until: &Cancell
                 _ = until.run_until_cancelled(as_maintenance(worker.follow())).await;
                 worker.client.close().await;
             }
-            Err(error) => tracing::warn!(%error, "cannot create the client for scheduled backups"),
+            Err(error) => log::warn!(%error, "cannot create the client for scheduled backups"),
         }
     });
 }
@@ -218,19 +219,19 @@ impl Worker {
         let _guard = self.backup_lock.lock().await;
         let running = self.shared.backup_runs.start(schedule.schedule_id);
         let begun_ms = now_ms();
-        tracing::info!(schedule = schedule.name, is_incremental, "a backup started");
+        log::info!(schedule = schedule.name, is_incremental, "a backup started");
         let made = match available {
             Ok(()) => contained(self.make(&schedule, is_incremental)).await,
             Err(error) => Err(error),
         };
         match &made {
             Ok(Completed { manifest, warning }) => {
-                tracing::info!(schedule = schedule.name, backup = manifest.id, "a backup is done");
+                log::info!(schedule = schedule.name, backup = manifest.id, "a backup is done");
                 if !warning.is_empty() {
-                    tracing::warn!(schedule = schedule.name, warning, "a backup has copied an unfinished restore");
+                    log::warn!(schedule = schedule.name, warning, "a backup has copied an unfinished restore");
                 }
             }
-            Err(error) => tracing::warn!(schedule = schedule.name, %error, "a backup failed"),
+            Err(error) => log::warn!(schedule = schedule.name, %error, "a backup failed"),
         }
         let node_id = self.shared.node().0;
         let edit = |state: &mut BackupState| {
@@ -266,7 +267,7 @@ impl Worker {
             let from = now_ms().saturating_sub(schedule.keep_seconds.saturating_mul(1000));
             // Prune first, to free space for the new backup.
             if let Err(error) = prune(&target, Timestamp::from_millis(from), Some(self.shared.cluster_id())).await {
-                tracing::warn!(schedule = schedule.name, %error, "cannot delete old backups");
+                log::warn!(schedule = schedule.name, %error, "cannot delete old backups");
             }
         }
         let existing: Vec<String> = serving(&self.client).await?.into_iter().map(|one| one.name).collect();
@@ -319,9 +320,9 @@ impl Worker {
     async fn archive(&self, schedule: &BackupSchedule, archived: &ArchiveState) {
         let reached_ms = Cell::new(0);
         let report = |made: Result<Manifest>| match made {
-            Ok(baseline) => tracing::info!(schedule = schedule.name, baseline = baseline.id, "a baseline is done"),
+            Ok(baseline) => log::info!(schedule = schedule.name, baseline = baseline.id, "a baseline is done"),
             Err(error) => {
-                tracing::warn!(schedule = schedule.name, %error, "a baseline failed, so the next backup is due now");
+                log::warn!(schedule = schedule.name, %error, "a baseline failed, so the next backup is due now");
                 archived.gap_ms.set(now_ms());
             }
         };
@@ -332,14 +333,14 @@ impl Worker {
             }
             ArchiveEvent::Begins(keyspace, at) => {
                 baselines.request(keyspace, at);
-                tracing::info!(schedule = schedule.name, keyspace, from = at.millis(), "started archiving changes");
+                log::info!(schedule = schedule.name, keyspace, from = at.millis(), "started archiving changes");
             }
             ArchiveEvent::Gone(keyspace) => {
                 baselines.cancel(keyspace);
-                tracing::info!(keyspace, "stopped archiving a deleted keyspace");
+                log::info!(keyspace, "stopped archiving a deleted keyspace");
             }
             ArchiveEvent::Trouble(error) => {
-                tracing::warn!(schedule = schedule.name, %error, "some changes cannot be archived right now");
+                log::warn!(schedule = schedule.name, %error, "some changes cannot be archived right now");
                 archived.has_begun.set(true);
             }
         };
@@ -360,7 +361,7 @@ impl Worker {
                 reached_ms.set(0);
                 archived.has_begun.set(true);
                 if let Err(error) = ended {
-                    tracing::warn!(schedule = schedule.name, %error, "archiving failed; retrying");
+                    log::warn!(schedule = schedule.name, %error, "archiving failed; retrying");
                     let failure = error.to_string();
                     self.note(schedule, |state| state.archive_failure.clone_from(&failure)).await;
                 }
@@ -393,7 +394,7 @@ impl Worker {
             edit.as_mut().poll(context)
         });
         if let Err(error) = noted.await {
-            tracing::info!(%error, schedule = schedule.name, "cannot save the state of a backup schedule");
+            log::info!(%error, schedule = schedule.name, "cannot save the state of a backup schedule");
         }
     }
 }

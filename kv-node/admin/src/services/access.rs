@@ -15,6 +15,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kv_net::tls::authority::Authority;
+use kv_node_base::refusals::refused;
+use kv_node_base::time::now_ms;
+use kv_node_catalog::access::admin_role;
+use kv_node_catalog::{CatalogView, Records};
+use kv_node_planner::edits::access;
+use kv_node_state::connections::limits::Peer;
+use kv_node_state::security::access::caller::{Caller, CallerPermissions, unknown};
+use kv_node_state::security::access::credentials::{
+    self, Claims, JoinToken, NewApiKey, PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, UserCredential, hash_password,
+    is_password_hash,
+};
+use kv_node_state::security::access::denial::AccessError;
+use kv_node_state::security::audit::chain::Event;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::KeyspaceId;
 use kv_proto::limits::USER_NAME_BYTES_MAX;
@@ -37,19 +50,6 @@ use tonic::{Request, Response, Status};
 
 use self::passwords::PasswordQueue;
 use super::admin::{AdminApi, AuditSubject, Decide, version_of};
-use crate::catalog::access::admin_role;
-use crate::catalog::edits::access;
-use crate::catalog::{CatalogView, Records};
-use crate::connections::limits::Peer;
-use crate::refusals::refused;
-use crate::security::access::caller::{Caller, CallerPermissions, unknown};
-use crate::security::access::credentials::{
-    self, Claims, JoinToken, NewApiKey, PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, UserCredential, hash_password,
-    is_password_hash,
-};
-use crate::security::access::denial::AccessError;
-use crate::security::audit::chain::Event;
-use crate::time::now_ms;
 
 /// Lifetime of a login token.
 const LOGIN_TOKEN_TTL: Duration = Duration::from_secs(3600);

@@ -10,6 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kv_node_base::config::live;
+use kv_node_base::time::now_ms;
+use kv_node_state::node::NodeShared;
+use kv_node_state::node::history::COPIED_MS;
+use kv_node_state::observe::activity::explain::{NodeEvents, explain, window};
+use kv_node_state::observe::activity::record::RequestId;
+use kv_node_state::observe::activity::series::{self, STEPS, TICK_MS, TICKS_MAX, Window};
+use kv_node_state::observe::activity::{attempts, events};
+use kv_node_state::security::access::caller::Caller;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{KeyspaceId, NodeId, ShardId};
 use kv_proto::levels;
@@ -24,15 +33,6 @@ use kv_proto::rpc::Rpc;
 use tonic::{Request, Response, Status};
 
 use super::query_stats;
-use crate::config::live;
-use crate::node::NodeShared;
-use crate::node::history::COPIED_MS;
-use crate::observe::activity::explain::{NodeEvents, explain, window};
-use crate::observe::activity::record::RequestId;
-use crate::observe::activity::series::{self, STEPS, TICK_MS, TICKS_MAX, Window};
-use crate::observe::activity::{attempts, events};
-use crate::security::access::caller::Caller;
-use crate::time::now_ms;
 
 /// Default and maximum number of records in a response.
 const LIMIT: u32 = 20;

@@ -24,6 +24,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::refusals::refused;
+use kv_node_base::time::now_ms;
+use kv_node_base::version;
+use kv_node_catalog::records::runs;
+use kv_node_catalog::{CatalogView, Records};
+use kv_node_planner::edits::{actions, keyspaces, levels, nodes};
+use kv_node_state::node::NodeShared;
+use kv_node_state::node::status::node_status;
+use kv_node_state::services::peer::lost;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
 use kv_proto::pb::admin::v1::admin_service_server::AdminService;
@@ -51,15 +60,6 @@ use tonic::{Request, Response, Status};
 pub(super) use self::at_leader::{Decide, refuse_dry, version_of};
 use self::at_leader::{needs_settings_check, until};
 pub(super) use self::subjects::AuditSubject;
-use super::peer::lost;
-use crate::catalog::edits::{actions, keyspaces, levels, nodes};
-use crate::catalog::records::runs;
-use crate::catalog::{CatalogView, Records};
-use crate::node::NodeShared;
-use crate::node::status::node_status;
-use crate::refusals::refused;
-use crate::time::now_ms;
-use crate::version;
 
 /// Maximum time that `CreateKeyspace` waits for the new shards to elect leaders.
 const KEYSPACE_READY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,18 +7,17 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 
+use kv_node_catalog::CatalogView;
+use kv_node_catalog::view::layout;
+use kv_node_state::node::NodeShared;
+use kv_node_state::observe::activity::queries::{TICK_SECONDS, WINDOW_SECONDS_MAX, merge};
+use kv_node_state::security::access::caller::{CallerPermissions, KeyScope, NamedKeyspace};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{KeyspaceId, NodeId};
 use kv_proto::keys::Layout;
 use kv_proto::levels;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::admin::v1::{GetQueryStatsResponse, KeyspaceTraffic, QueryGroup};
-
-use crate::catalog::CatalogView;
-use crate::catalog::view::layout;
-use crate::node::NodeShared;
-use crate::observe::activity::queries::{TICK_SECONDS, WINDOW_SECONDS_MAX, merge};
-use crate::security::access::caller::{CallerPermissions, KeyScope, NamedKeyspace};
 
 /// Validates a requested window, and rounds it up to whole ticks.
 pub(super) fn window(seconds: u32) -> Result<u32, ServiceError> {

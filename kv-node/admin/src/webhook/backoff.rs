@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use crate::observe::alerts::ledger::{AlertId, Notification};
+use kv_node_state::observe::alerts::ledger::{AlertId, Notification};
 
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 

@@ -6,15 +6,16 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use kv_backup::JsonPoster;
+use kv_node_base::log;
+use kv_node_base::time::now_ms;
+use kv_node_state::node::NodeShared;
+use kv_node_state::observe::alerts::ledger::Notification;
 use kv_proto::pb::admin::v1::{Alert, AlertWebhook};
 use kv_raft::blocking::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::backoff::Backoff;
 use super::payload::{self, Source};
-use crate::node::NodeShared;
-use crate::observe::alerts::ledger::Notification;
-use crate::time::now_ms;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -36,7 +37,7 @@ pub(super) async fn run(shared: &NodeShared, webhook: &AlertWebhook, interval: D
         let failure = backoff.failure().unwrap_or_default();
         let previous = std::mem::replace(&mut shared.alerts.lock().failure, failure.to_owned());
         if previous != failure && !failure.is_empty() {
-            tracing::warn!(why = failure, waiting, "cannot deliver alerts to the webhook: retrying");
+            log::warn!(why = failure, waiting, "cannot deliver alerts to the webhook: retrying");
         }
         sleep(interval).await;
     }

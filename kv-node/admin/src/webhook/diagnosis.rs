@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use kv_node_base::log;
+use kv_node_base::time::now_ms;
+use kv_node_state::cluster::peers::STATUS_TIMEOUT;
+use kv_node_state::node::NodeShared;
+use kv_node_state::observe::alerts::hold::{Hold, Observation};
+use kv_node_state::unary::call_encoded;
 use kv_web::Observer;
 use tonic::{Request, Status};
-
-use crate::cluster::peers::STATUS_TIMEOUT;
-use crate::node::NodeShared;
-use crate::observe::alerts::hold::{Hold, Observation};
-use crate::time::now_ms;
-use crate::unary::call_encoded;
 
 /// A diagnosis asks every node for the status of all its replicas.
 const INTERVAL_MAX: Duration = Duration::from_secs(10);
@@ -29,7 +29,7 @@ pub(super) async fn run(shared: &Arc<NodeShared>, hold_time: Duration) -> Infall
                 let observation = Observation { alerts, has_quorum, at: Instant::now(), at_ms: now_ms() };
                 hold.observe(&mut shared.alerts.lock().ledger, observation);
             }
-            Err(error) => tracing::warn!(error, "cannot diagnose the cluster for the alert webhook"),
+            Err(error) => log::warn!(error, "cannot diagnose the cluster for the alert webhook"),
         }
         tokio::time::sleep((hold_time / 3).min(INTERVAL_MAX)).await;
     }

@@ -4,10 +4,9 @@
 
 use std::collections::BTreeMap;
 
+use kv_node_state::observe::alerts::ledger::Notification;
 use kv_proto::datetime::format_unix_millis;
 use serde_json::{Value, json};
-
-use crate::observe::alerts::ledger::Notification;
 
 /// Go's zero time, which Alertmanager sends as the end of an alert that fires.
 const NO_END: &str = "0001-01-01T00:00:00Z";

@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use super::Config;
 use super::settings::{SETTINGS, Setting};
 
-const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/helm/kv/schemas/settings.yaml");
-const HEADER: &str = "# Generated from the node's table of settings: WRITE_DOCS=1 cargo test -p kv-node chart\n";
+const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/helm/kv/schemas/settings.yaml");
+const HEADER: &str = "# Generated from the node's table of settings: WRITE_DOCS=1 cargo test -p kv-node-base chart\n";
 
 /// Describes a setting with a type of the chart's `templates/_values.tpl`.
 fn describe(setting: &Setting) -> String {

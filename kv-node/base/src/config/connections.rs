@@ -1,6 +1,6 @@
 //! Derives the limit on client connections from `connections_max`, the memory budget and the open file limit.
 //!
-//! Not here: enforcing the limit (`crate::connections`); the other shares of the budget (`memory`).
+//! Not here: enforcing the limit (`kv_node_state::connections`); the other shares of the budget (`memory`).
 
 use super::Config;
 use crate::open_files::OpenFiles;

@@ -11,15 +11,16 @@ use std::path::{Path, PathBuf};
 use super::cgroups::{self, text_of};
 
 /// The CPU time that the processes of a cgroup can use together.
-pub(crate) struct CpuQuota {
-    pub(crate) cores: f64,
+pub struct CpuQuota {
+    /// The number of cores, which may be fractional.
+    pub cores: f64,
     /// The cgroup's directory.
-    pub(crate) cgroup: PathBuf,
+    pub cgroup: PathBuf,
 }
 
 impl CpuQuota {
     /// Reads the quota from the file system at `root`.
-    pub(crate) fn below(root: &Path) -> Option<Self> {
+    pub fn below(root: &Path) -> Option<Self> {
         let quotas = cgroups::of_process(root, "cpu").into_iter().flat_map(|cgroup| {
             let files: &[&str] = if cgroup.is_v2 { &["cpu.max"] } else { &["cpu.cfs_quota_us", "cpu.cfs_period_us"] };
             cgroup.directories.into_iter().filter_map(move |directory| Self::read(directory, files))

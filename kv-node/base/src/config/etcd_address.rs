@@ -18,7 +18,7 @@ pub struct EtcdAddress {
 
 impl EtcdAddress {
     /// Returns the host and port that clients dial, given the node's advertised gRPC address.
-    pub(crate) fn advertised(&self, grpc: &str) -> String {
+    pub fn advertised(&self, grpc: &str) -> String {
         match grpc.rsplit_once(':').filter(|_| self.address.ip().is_unspecified()) {
             Some((host, _)) => format!("{host}:{}", self.address.port()),
             None => self.address.to_string(),
@@ -34,7 +34,7 @@ impl fmt::Display for EtcdAddress {
 }
 
 /// Parses entries that are separated by commas.
-pub(crate) fn parse(text: &str) -> Result<Vec<EtcdAddress>, String> {
+pub fn parse(text: &str) -> Result<Vec<EtcdAddress>, String> {
     let parse_entry = |entry: &String| {
         let Some((address, keyspace)) = entry.split_once('=') else {
             return Ok(EtcdAddress { address: socket::parse(entry)?, keyspace: None });

@@ -48,25 +48,25 @@ impl Config {
 
     /// Returns the memory that concurrent large Redis commands and scripts may use, with all copies of their data. With
     /// an automatic budget, it comes from the other half of the limit.
-    pub(crate) fn large_command_budget(&self) -> u64 {
+    pub fn large_command_budget(&self) -> u64 {
         let budget = self.memory_budget();
         if self.memory_budget == 0 { (budget / 4).max(budget.min(FALLBACK_BUDGET_BYTES)) } else { budget }
     }
 
     /// Returns the memory for the responses and watches of etcd clients. Like a large Redis command, an unpaged list is
     /// a short peak. Most responses exist twice while they are encoded.
-    pub(crate) fn etcd_budget(&self) -> u64 {
+    pub fn etcd_budget(&self) -> u64 {
         self.large_command_budget() / 2
     }
 
     /// Returns the part of the budget that replaces the disk of a memory node.
-    pub(crate) fn memory_file_bytes(&self) -> u64 {
+    pub fn memory_file_bytes(&self) -> u64 {
         self.memory_budget() / 2
     }
 
     /// Returns the growth of the Raft log that triggers a flush. Larger flushes mean larger levels, and so fewer
     /// rewrites. On a memory node, the log takes space from the data.
-    pub(crate) fn flush_log_bytes(&self) -> u64 {
+    pub fn flush_log_bytes(&self) -> u64 {
         let shares = self.memory();
         if self.is_in_memory() {
             return FLUSH_BYTES_DEFAULT.min(shares.log / 2);

@@ -30,7 +30,7 @@ mod units;
 
 use kv_proto::limits::KEYSPACE_SHARDS_MAX;
 
-pub(crate) use cpu_quota::CpuQuota;
+pub use cpu_quota::CpuQuota;
 pub use errors::ConfigErrors;
 pub use layers::{RECOVER, command, load, load_with_warnings, print, subcommand_of};
 pub use memory::Memory;
@@ -76,7 +76,7 @@ impl Config {
     }
 
     /// Returns the number of threads for flushes and compactions: one per worker thread, if the budget allows.
-    pub(crate) fn background_threads(&self) -> u16 {
+    pub fn background_threads(&self) -> u16 {
         let threads = (self.memory_budget() / BUDGET_BYTES_PER_BACKGROUND_THREAD).min(self.worker_threads() as u64);
         u16::try_from(threads).unwrap_or(u16::MAX).clamp(BACKGROUND_THREADS_MIN, BACKGROUND_THREADS_MAX)
     }
@@ -93,7 +93,7 @@ impl Config {
     }
 
     /// Returns whether `log_bytes_held` grows with the shards. A size other than the default is always a strict limit.
-    pub(crate) fn log_bytes_held_grows(&self) -> bool {
+    pub fn log_bytes_held_grows(&self) -> bool {
         self.log_bytes_held_grows && self.log_bytes_held == Self::default().log_bytes_held
     }
 

@@ -320,7 +320,7 @@ fn the_manual_is_up_to_date_with_every_setting() {
     let groups = settings::SETTINGS.chunk_by(|setting, next| setting.subject == next.subject);
     let tables = groups.map(section).collect::<Vec<String>>().join("\n");
 
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
     let page = std::fs::read_to_string(path).unwrap();
     let (before, rest) = page.split_once(MARKS.0).unwrap();
     let (written, after) = rest.split_once(MARKS.1).unwrap();

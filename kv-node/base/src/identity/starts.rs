@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{IdentityError, read_if_there, write_atomically};
 use crate::data_path::DataPath;
+use crate::log;
 
 const FORMAT: u32 = 1;
 
@@ -73,7 +74,7 @@ pub fn begin(path: DataPath, position: Arc<AtomicU64>) -> Result<KnownStarts, Id
         }
         // Report no history, like a build that keeps none. Otherwise a later process, whose history lacks this start,
         // would appear to run on an outdated copy.
-        tracing::warn!(%error, "cannot record this start");
+        log::warn!(%error, "cannot record this start");
         reported = Vec::new();
     }
     let file = StartsFile {
@@ -142,7 +143,7 @@ impl StartStore for StartsFile {
             if let Err(error) = &written
                 && !failed_before
             {
-                tracing::warn!(%error, "cannot save the start history of peers; retrying");
+                log::warn!(%error, "cannot save the start history of peers; retrying");
             }
             written.is_ok()
         });

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use hyper::Request;
@@ -19,6 +20,10 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kv_net::pacer::Pacer;
 use kv_net::tls::authority::Holder;
 use kv_net::watchdog::{Watchdog, ping_timeout};
+use kv_node_base::config::Config;
+use kv_node_base::log;
+use kv_node_state::connections::Connection;
+use kv_node_state::connections::keepalive::Keepalive;
 use kv_raft::transport::ArrivalProgress;
 use kv_raft::transport::STREAM_WINDOW_BYTES;
 use tokio::task::JoinSet;
@@ -28,11 +33,8 @@ use tonic::codegen::Service as _;
 use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 
-use crate::config::Config;
-use crate::connections::Connection;
-use crate::connections::keepalive::Keepalive;
-use crate::listen::partial_messages::PartialMessages;
-use crate::services::receipts::{self, Receipts};
+use crate::partial_messages::PartialMessages;
+use crate::receipts::{self, Receipts};
 
 /// The path of the stream on which another node sends Raft messages.
 const RAFT_EXCHANGE: &str = "/kv.raft.v1.TransportService/Exchange";
@@ -61,7 +63,7 @@ const CONNECTIONS_PER_ROUND: usize = 16;
 const BUSY_CALLS_MIN: usize = 3;
 
 /// The HTTP/2 server of the gRPC port or an etcd port. Dropping it closes its connections.
-pub(in crate::listen) struct Http2Server {
+pub struct Http2Server {
     routes: Routes,
     builder: Builder<TokioExecutor>,
     keepalive: Keepalive,
@@ -73,7 +75,7 @@ pub(in crate::listen) struct Http2Server {
 
 /// The budgets for partly received messages, which all ports of a node share.
 #[derive(Clone)]
-pub(in crate::listen) struct MessageBudgets {
+pub struct MessageBudgets {
     client_messages: Arc<PartialMessages>,
     /// The budget for nodes without a certificate. It is separate, because a refusal ends the stream that carries all
     /// requests which a node forwards. It is limited, because a client can claim to be such a node.
@@ -88,7 +90,8 @@ impl MessageBudgets {
 }
 
 impl Http2Server {
-    pub(in crate::listen) fn new(routes: Routes, config: &Config, budgets: MessageBudgets) -> Self {
+    /// Creates a server without connections.
+    pub fn new(routes: Routes, config: &Config, budgets: MessageBudgets) -> Self {
         let keepalive = Keepalive::new(config);
         let mut builder = Builder::new(TokioExecutor::new());
         builder
@@ -114,23 +117,26 @@ impl Http2Server {
     }
 
     /// Serves connections until `incoming` ends. Then sends GOAWAY, and waits for the connections to close.
-    pub(in crate::listen) async fn serve(
+    #[must_use]
+    pub fn serve(
         mut self,
         mut incoming: BoxStream<'static, io::Result<Connection>>,
-    ) -> io::Result<()> {
-        loop {
-            tokio::select! {
-                biased;
-                Some(_) = self.connections.join_next() => {}
-                accepted = incoming.next() => match accepted {
-                    Some(connection) => self.spawn(connection?),
-                    None => break,
-                },
+    ) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(async move {
+            loop {
+                tokio::select! {
+                    biased;
+                    Some(_) = self.connections.join_next() => {}
+                    accepted = incoming.next() => match accepted {
+                        Some(connection) => self.spawn(connection?),
+                        None => break,
+                    },
+                }
             }
-        }
-        self.closing.cancel();
-        while self.connections.join_next().await.is_some() {}
-        Ok(())
+            self.closing.cancel();
+            while self.connections.join_next().await.is_some() {}
+            Ok(())
+        })
     }
 
     fn spawn(&mut self, connection: Connection) {
@@ -201,7 +207,7 @@ impl Http2Server {
                 }
             };
             if let Err(error) = ended {
-                tracing::debug!(%error, "a gRPC connection failed");
+                log::debug!(%error, "a gRPC connection failed");
             }
         });
     }

@@ -8,13 +8,13 @@ use axum::http::uri::PathAndQuery;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use kv_net::compression::{Compression, Compressor, Encoding};
+use kv_node_state::node::NodeShared;
+use kv_node_state::observe::metrics::Telemetry;
 use kv_proto::codec::BytesCodec;
 use tonic::client::Grpc;
 use tonic::{Request, Status};
 
 use super::scrape;
-use crate::node::NodeShared;
-use crate::observe::metrics::Telemetry;
 
 pub(super) struct Bridge {
     pub(super) routes: Router,
@@ -62,6 +62,6 @@ impl kv_web::Node for Bridge {
     }
 
     fn answers_to(&self, host: &str) -> bool {
-        crate::listen::answers_to(&self.shared, host)
+        crate::answers_to(&self.shared, host)
     }
 }

@@ -22,6 +22,8 @@ use axum::serve::IncomingStream;
 use futures::future::BoxFuture;
 use kv_net::listen::canonical;
 use kv_net::tls::acceptor::Acceptor;
+use kv_node_state::connections::limits::{ConnectionLimiter, ConnectionPermit, Peer};
+use kv_node_state::connections::{Stream, begins};
 use kv_proto::limits::TIMEOUT_MS_MAX;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -30,9 +32,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 use tokio_util::either::Either;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
-
-use crate::connections::limits::{ConnectionLimiter, ConnectionPermit, Peer};
-use crate::connections::{Stream, begins};
 
 /// Idle timeout. It exceeds the longest request, and the idle timeouts of common HTTP client pools.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(2 * TIMEOUT_MS_MAX as u64);

@@ -6,6 +6,9 @@
 use std::fmt;
 use std::sync::atomic::AtomicU64;
 
+use kv_node_base::log;
+use kv_node_base::time::now_ms;
+use kv_node_state::node::{NodeShared, disk};
 use kv_proto::pb::admin::v1::BackupSchedule;
 use kv_raft::types::{ReplicaState, Role};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
@@ -13,10 +16,6 @@ use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
-
-use crate::node::NodeShared;
-use crate::node::disk;
-use crate::time::now_ms;
 
 type ShardLabel = [(&'static str, String); 1];
 type RoleLabels = [(&'static str, String); 2];
@@ -29,7 +28,7 @@ const LOADS_MAX: usize = 32;
 pub(super) fn text(counted: &Registry, node: Option<&NodeShared>) -> String {
     let mut text = String::new();
     if let Err(error) = write(&mut text, counted, node) {
-        tracing::warn!(%error, "cannot encode the metrics");
+        log::warn!(%error, "cannot encode the metrics");
     }
     text
 }

@@ -11,16 +11,16 @@
 
 use std::collections::BTreeSet;
 
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, RecordKey, Records};
 use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState, Replica, ReplicaRole, Shard};
 
 use super::observed::{Group, Observed};
 use super::step::{GroupCheck, GroupStep, GroupStepKind, Step};
 use super::{merge, split};
-use crate::catalog::change::Change;
-use crate::catalog::edits::nodes::ended;
-use crate::catalog::edits::{learner_nodes, replica_on, voter_nodes};
-use crate::catalog::placement::preferred_among;
-use crate::catalog::records::{Record, RecordKey, Records};
+use crate::edits::nodes::ended;
+use crate::edits::{learner_nodes, replica_on, voter_nodes};
+use crate::placement::preferred_among;
 
 /// The desired membership of a shard, by node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,7 +142,7 @@ impl ActionDriver<'_> {
         };
         let mut added = added.into_iter().filter(|node| !replica_on(self.shard, *node).is_some_and(votes));
         added.find_map(|node| {
-            if !self.records.nodes.get(&node).is_some_and(crate::catalog::view::is_member) {
+            if !self.records.nodes.get(&node).is_some_and(kv_node_catalog::view::is_member) {
                 return Some((node, format!("node {node} is no longer a member")));
             }
             let is_gone = !self.observed.alive.contains(&node) && self.observed.silent.is_gone(node);

@@ -20,6 +20,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, runs};
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::levels::SPLITS;
 use kv_proto::pb::admin::v1::{Action, BalanceStep, LoadShift, NodeState, Replica, Shard};
@@ -30,13 +32,11 @@ use super::copies::STARTS_PER_ROUND_MAX;
 use super::load::{Cost, RELIEF_MIN, ResourceUsage, describe_imbalance, relief};
 use super::observed::Group;
 use super::step::{AutoSplit, GroupStepKind, Step, catalog};
-use crate::catalog::change::Change;
-use crate::catalog::edits::actions::{Caller, movement, watch};
-use crate::catalog::edits::levels::of_cluster;
-use crate::catalog::edits::{replica_on, voter_nodes};
-use crate::catalog::placement::{Load, PlacementCounts, is_for_leaders};
-use crate::catalog::records::{Record, runs};
-use crate::catalog::zones::{self, others};
+use crate::edits::actions::{Caller, movement, watch};
+use crate::edits::levels::of_cluster;
+use crate::edits::{replica_on, voter_nodes};
+use crate::placement::{Load, PlacementCounts, is_for_leaders};
+use crate::zones::{self, others};
 
 /// Maximum number of moves planned per round. A leader transfer leaves its shard leaderless for a few heartbeats.
 /// A large cluster plans more replica moves, whose concurrency is limited per node (`copies`).

@@ -2,14 +2,14 @@
 //!
 //! Not here: the planners (`plan`, `repair`, `balance`).
 
+use kv_node_catalog::records::Records;
 use kv_proto::limits::REPLICAS_ROOM;
 use kv_proto::pb::admin::v1::{ActionState, KeyspaceState, Node, NodeState, Replica, Shard};
 
 use super::observed::{Group, Observed};
 use super::step::{GroupStep, GroupStepKind, Step};
-use crate::catalog::edits::voters::is_forced_by_operator;
-use crate::catalog::records::Records;
-use crate::catalog::zones::Zones;
+use crate::edits::voters::is_forced_by_operator;
+use crate::zones::Zones;
 
 /// The desired and observed state from which a plan is made.
 #[derive(Clone, Copy)]

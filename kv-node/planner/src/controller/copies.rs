@@ -12,13 +12,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kv_node_catalog::records::runs;
 use kv_proto::pb::admin::v1::{Action, ActionKind, NodeState, Replica, ReplicaRole, Shard};
 use kv_raft::transport::{SNAPSHOTS_RECEIVED_AT_ONCE, SNAPSHOTS_SENT_AT_ONCE};
 
 use super::actions::DesiredMembership;
 use super::cluster_state::ClusterState;
-use crate::catalog::edits::{replica_on, voter_nodes};
-use crate::catalog::records::runs;
+use crate::edits::{replica_on, voter_nodes};
 
 /// The most actions that one round starts, which bounds the size of their catalog change.
 pub(super) const STARTS_PER_ROUND_MAX: usize = 128;

@@ -4,12 +4,12 @@
 
 use std::collections::BTreeMap;
 
+use kv_node_catalog::records::runs;
 use kv_proto::pb::admin::v1::{Action, CreateKeyspaceRequest, KeyspaceKind, MoveReplicaRequest, NodeState};
 
 use super::plan::awaits_nodes;
 use super::world::World;
-use crate::catalog::edits::{actions, keyspaces, replica_on};
-use crate::catalog::records::runs;
+use crate::edits::{actions, keyspaces, replica_on};
 
 const GIB: u64 = 1 << 30;
 

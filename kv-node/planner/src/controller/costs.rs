@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use kv_node_catalog::records::Records;
+
 use super::observed::{Cores, Group, Machine};
 use super::transfers::Transfers;
-use crate::catalog::records::Records;
 
 /// CPU cores of every node.
 const CORES: u32 = 4;

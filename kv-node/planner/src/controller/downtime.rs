@@ -15,10 +15,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use kv_node_catalog::Records;
+use kv_node_catalog::view::is_member;
 use kv_proto::pb::admin::v1::{Node, NodeSilence};
-
-use crate::catalog::Records;
-use crate::catalog::view::is_member;
 
 /// A longer gap between two polls is not counted: the controller itself may have been paused.
 const POLL_GAP_MAX: Duration = Duration::from_secs(60);

@@ -6,15 +6,15 @@
 //!
 //! Not here: the operator's request to finish an upgrade (`catalog::edits::levels`).
 
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::Record;
+use kv_node_catalog::view::is_member;
 use kv_proto::levels::BY_ITSELF;
 
 use super::cluster_state::ClusterState;
 use super::observed::Levels;
 use super::step::{Step, catalog};
-use crate::catalog::change::Change;
-use crate::catalog::edits::levels::of_cluster;
-use crate::catalog::records::Record;
-use crate::catalog::view::is_member;
+use crate::edits::levels::of_cluster;
 
 impl ClusterState<'_> {
     /// Returns the next step towards a higher feature level, if one is due.

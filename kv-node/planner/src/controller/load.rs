@@ -10,13 +10,13 @@
 
 use std::collections::BTreeMap;
 
+use kv_node_catalog::records::runs;
 use kv_proto::pb::admin::v1::{LoadShift, Node, Shard};
 
 use super::cluster_state::ClusterState;
 use super::observed::{Cores, Machine};
-use crate::catalog::edits::replica_on;
-use crate::catalog::placement::weight;
-use crate::catalog::records::runs;
+use crate::edits::replica_on;
+use crate::placement::weight;
 
 /// The fraction of its capacity by which a step must relieve the busier of its two nodes.
 pub(super) const RELIEF_MIN: f64 = 0.1;

@@ -8,17 +8,17 @@
 //! Not here: choosing shards to merge (`resize`), moving the data (kv-raft).
 
 use bytes::Bytes;
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, RecordKey, Records};
+use kv_node_catalog::view::layout;
 use kv_proto::keys::Layout;
 use kv_proto::pb::admin::v1::{Action, ActionState, Shard};
 
 use super::observed::Observed;
 use super::split::report;
 use super::step::{GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
-use crate::catalog::change::Change;
-use crate::catalog::edits::merges::reshaped;
-use crate::catalog::edits::nodes::ended;
-use crate::catalog::records::{Record, RecordKey, Records};
-use crate::catalog::view::layout;
+use crate::edits::merges::reshaped;
+use crate::edits::nodes::ended;
 
 /// No further chunk is started after this time. Keys that have moved stay in the target.
 const TIMEOUT_MS: u64 = 600_000;

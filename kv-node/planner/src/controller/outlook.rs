@@ -2,15 +2,15 @@
 //!
 //! Invariants: the steps come from the real planner, run on the controller's latest observation.
 
+use kv_node_catalog::records::Records;
+use kv_node_catalog::view::is_member;
 use kv_proto::levels::SPLITS;
 use kv_proto::pb::admin::v1::{GetBalanceResponse, Node, NodeLoad};
 
 use super::cluster_state::ClusterState;
 use super::observed::Observed;
-use crate::catalog::edits::levels::of_cluster;
-use crate::catalog::records::Records;
-use crate::catalog::view::is_member;
-use crate::catalog::zones::Zones;
+use crate::edits::levels::of_cluster;
+use crate::zones::Zones;
 
 /// Builds the report. `observed` is `None` until the controller has polled the nodes.
 #[must_use]

@@ -7,6 +7,10 @@
 //!
 //! Not here: choosing new actions (`repair`, `balance`), the steps of one action (`actions`).
 
+use kv_node_base::log;
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, Records, runs};
+use kv_node_catalog::view::is_member;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{Action, KeyspaceState, MergeShardsRequest, Node, NodeState, Shard};
 
@@ -14,13 +18,10 @@ use super::actions;
 use super::cluster_state::ClusterState;
 use super::observed::{Group, Observed};
 use super::step::{GroupStepKind, Step, catalog};
-use crate::catalog::change::Change;
-use crate::catalog::edits::merges::{self, reshaped};
-use crate::catalog::edits::nodes::holds;
-use crate::catalog::edits::{keyspaces, levels};
-use crate::catalog::records::{Record, Records, runs};
-use crate::catalog::view::is_member;
-use crate::catalog::zones::Zones;
+use crate::edits::merges::{self, reshaped};
+use crate::edits::nodes::holds;
+use crate::edits::{keyspaces, levels};
+use crate::zones::Zones;
 
 /// Maximum number of ended actions kept for operators to inspect.
 const ENDED_KEPT: usize = 100;
@@ -30,7 +31,7 @@ const STARTUP_MS: u64 = 10_000;
 
 /// Whether nodes are about to make progress that only a poll reveals, and for which a caller or a repair waits: a node
 /// that has just joined starts, or reachable nodes elect a new shard's leader or persist a pending feature level.
-pub(super) fn awaits_nodes(records: &Records, observed: &Observed) -> bool {
+pub fn awaits_nodes(records: &Records, observed: &Observed) -> bool {
     let members = || records.nodes.values().filter(|node| is_member(node));
     let has_answered = |node: &Node| observed.alive.contains(&node.node_id);
     let is_starting = |node: &Node| !has_answered(node) && observed.now_ms.abs_diff(node.joined_ms) < STARTUP_MS;
@@ -116,7 +117,7 @@ impl ClusterState<'_> {
                 catalog(change, "finds the default keyspace created already")
             }
             Err(error) => {
-                tracing::error!(%error, "the default keyspace cannot be created");
+                log::error!(%error, "the default keyspace cannot be created");
                 None
             }
         }
@@ -241,7 +242,7 @@ impl ClusterState<'_> {
         let needed = |action: &Action| self.state(action.from_node_id) == NodeState::Draining;
         let mut change = Change::default();
         for action in ended.into_iter().take(surplus).filter(|action| !needed(action)) {
-            change.delete(crate::catalog::RecordKey::Action(action.action_id));
+            change.delete(kv_node_catalog::RecordKey::Action(action.action_id));
         }
         catalog(change, "deletes old actions")
     }

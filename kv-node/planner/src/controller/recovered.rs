@@ -11,14 +11,14 @@
 
 use std::collections::BTreeSet;
 
+use kv_node_catalog::change::Change;
+use kv_node_catalog::lineage;
+use kv_node_catalog::records::Record;
 use kv_proto::pb::admin::v1::{ReplicaRole, Shard};
 
 use super::cluster_state::ClusterState;
 use super::observed::Group;
 use super::step::{Step, catalog};
-use crate::catalog::change::Change;
-use crate::catalog::lineage;
-use crate::catalog::records::Record;
 
 impl ClusterState<'_> {
     /// Starts a new generation of each keyspace with a recovered shard that the catalog has not recorded yet.

@@ -12,18 +12,18 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::Record;
 use kv_proto::ids::SYSTEM_SHARD;
 use kv_proto::pb::admin::v1::{Action, NodeState, Replica, ReplicaRole, Shard};
 
 use super::cluster_state::ClusterState;
 use super::copies::{CopySlots, STARTS_PER_ROUND_MAX, Urgency};
 use super::step::{Step, catalog};
-use crate::catalog::change::Change;
-use crate::catalog::edits::actions::{Caller, movement, removal, voters, watch};
-use crate::catalog::edits::{BY_CHECK, BY_DRAIN, FORCE_QUORUM, replica_on, voter_nodes};
-use crate::catalog::placement::PlacementCounts;
-use crate::catalog::records::Record;
-use crate::catalog::zones::others;
+use crate::edits::actions::{Caller, movement, removal, voters, watch};
+use crate::edits::{BY_CHECK, BY_DRAIN, FORCE_QUORUM, replica_on, voter_nodes};
+use crate::placement::PlacementCounts;
+use crate::zones::others;
 
 /// The load of the nodes that could receive a replica.
 struct Targets {

@@ -20,8 +20,8 @@ use super::cluster_state::ClusterState;
 use super::observed::Observed;
 use super::split_size::SplitSizes;
 use super::step::{AutoSplit, Step};
-use crate::catalog::edits::levels::of_cluster;
-use crate::catalog::edits::merges;
+use crate::edits::levels::of_cluster;
+use crate::edits::merges;
 
 /// The unit of sizes in messages.
 const MEBIBYTE: u64 = 1 << 20;

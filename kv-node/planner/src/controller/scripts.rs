@@ -22,6 +22,8 @@
 use std::error::Error;
 
 use goldenscript::{ArgumentConsumer, Command, Context};
+use kv_node_catalog::Change;
+use kv_node_catalog::records::{Record, runs};
 use kv_proto::levels::NEWEST;
 use kv_proto::pb::admin::v1::{
     AddLearnerRequest, ChangeVotersRequest, CreateKeyspaceRequest, KeyspaceKind, LeaderZones, MergeShardsRequest,
@@ -34,9 +36,7 @@ use super::downtime::DowntimeTracker;
 use super::observed::Levels;
 use super::plan::plan;
 use super::world::{POLL_INTERVAL_SECONDS, SILENCE_MAX, ScriptResult, World};
-use crate::catalog::Change;
-use crate::catalog::edits::{actions, balance, keyspaces, levels, merges, nodes, splits};
-use crate::catalog::records::{Record, runs};
+use crate::edits::{actions, balance, keyspaces, levels, merges, nodes, splits};
 
 impl World {
     fn act(&mut self, name: &str, shard_id: u64, arguments: &mut ArgumentConsumer<'_>) -> ScriptResult {
@@ -303,7 +303,7 @@ impl goldenscript::Runner for World {
 
 /// Runs a script, and fails if the output differs from the recorded output.
 pub(super) fn run(script: &str) {
-    let path = format!("{}/src/cluster/controller/scripts/{script}", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/src/controller/scripts/{script}", env!("CARGO_MANIFEST_DIR"));
     let mut world = World { silences: DowntimeTracker::new(SILENCE_MAX), ..World::default() };
     goldenscript::run(&mut world, path).unwrap();
 }

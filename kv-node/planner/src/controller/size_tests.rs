@@ -2,6 +2,7 @@
 //!
 //! Not here: the split size itself (`split_size`), golden scripts (`tests`).
 
+use kv_node_catalog::records::runs;
 use kv_proto::levels::NEWEST;
 use kv_proto::pb::admin::v1::{Action, CreateKeyspaceRequest, KeyspaceKind, NodeState};
 use kv_raft::replica::Replica;
@@ -10,8 +11,7 @@ use super::merge;
 use super::plan::plan;
 use super::step::Step;
 use super::world::World;
-use crate::catalog::edits::{keyspaces, voter_nodes};
-use crate::catalog::records::runs;
+use crate::edits::{keyspaces, voter_nodes};
 
 const GIB: u64 = 1 << 30;
 const HOUR_SECONDS: u64 = 3600;

@@ -8,14 +8,14 @@
 //!
 //! Not here: choosing shards to split (`resize`, `balance`), applying the split (kv-raft).
 
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, RecordKey};
 use kv_proto::pb::admin::v1::{Action, ActionState, Shard};
 
 use super::observed::{Group, Observed};
 use super::step::{GroupStep, GroupStepKind, Step};
-use crate::catalog::change::Change;
-use crate::catalog::edits::merges::reshaped;
-use crate::catalog::edits::nodes::ended;
-use crate::catalog::records::{Record, RecordKey};
+use crate::edits::merges::reshaped;
+use crate::edits::nodes::ended;
 
 /// A split is aborted after this time. It takes milliseconds once the shard has a leader and no pending transactions.
 const TIMEOUT_MS: u64 = 60_000;

@@ -6,8 +6,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use bytes::Bytes;
-
-use crate::catalog::change::Change;
+use kv_node_catalog::change::Change;
 
 /// One conditional step.
 #[derive(Clone, Debug, PartialEq)]

@@ -12,14 +12,14 @@ const SETTLING_TIME: Duration = Duration::from_secs(30);
 
 /// The last observed leader of each shard, and the time since one changed.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Transfers {
+pub struct Transfers {
     leaders: BTreeMap<u64, u64>,
     quiet: Duration,
 }
 
 impl Transfers {
     /// Adds the time since the last poll. Returns whether no leader has moved for [`SETTLING_TIME`].
-    pub(super) fn note(&mut self, groups: &BTreeMap<u64, Group>, passed: Duration) -> bool {
+    pub fn note(&mut self, groups: &BTreeMap<u64, Group>, passed: Duration) -> bool {
         let has_moved = |(shard, group): (&u64, &Group)| {
             self.leaders.get(shard).is_some_and(|leader_node| *leader_node != group.leader_node)
         };

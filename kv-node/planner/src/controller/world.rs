@@ -8,6 +8,8 @@ use std::error::Error;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use kv_node_catalog::Change;
+use kv_node_catalog::records::{Record, Records};
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::FIRST;
 use kv_proto::pb::access::v1::SecurityMode;
@@ -21,9 +23,7 @@ use super::observed::{Group, Levels, Observed};
 use super::outlook::outlook;
 use super::plan::plan;
 use super::step::{AutoSplit, GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
-use crate::catalog::Change;
-use crate::catalog::edits::{bootstrap, levels, nodes, splits};
-use crate::catalog::records::{Record, Records};
+use crate::edits::{bootstrap, levels, nodes, splits};
 
 const LAST_INDEX: u64 = 1000;
 pub(super) const POLL_INTERVAL_SECONDS: u64 = 10;
@@ -149,7 +149,7 @@ impl World {
     }
 
     pub(super) fn observe(&mut self) -> Observed {
-        let active = self.records.nodes.values().filter(|node| crate::catalog::view::is_member(node));
+        let active = self.records.nodes.values().filter(|node| kv_node_catalog::view::is_member(node));
         let alive: BTreeSet<u64> = active.map(|node| node.node_id).filter(|node| self.is_up(*node)).collect();
         let silent = self.silences.note(&self.records, &alive, Duration::ZERO);
         let measured = self.costs.transfers.note(&self.groups, Duration::ZERO);

@@ -2,6 +2,10 @@
 //!
 //! Not here: hashing passwords and generating API keys. Requests arrive with the hashes.
 
+use kv_node_base::refusals::refused;
+use kv_node_catalog::access::ADMIN;
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, RecordKey, Records};
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::levels::{CALLER_RATE_LIMITS, USER_ETCD_KEYSPACES};
 use kv_proto::limits::USER_NAME_BYTES_MAX;
@@ -14,10 +18,6 @@ use kv_proto::redis_rows;
 
 use super::named_records::{exists, missing, next_id, ready};
 use super::{check_level, keyspace_name_error, levels, tenants};
-use crate::catalog::access::ADMIN;
-use crate::catalog::change::Change;
-use crate::catalog::records::{Record, RecordKey, Records};
-use crate::refusals::refused;
 
 /// Maximum number of API keys per user. More applications need more users.
 const KEYS_MAX: usize = 64;

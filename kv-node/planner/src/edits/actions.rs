@@ -9,6 +9,9 @@
 
 use std::collections::BTreeSet;
 
+use kv_node_base::refusals::{refused, refused_unless_forced};
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, RecordKey, Records, runs};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::pb::admin::v1::{
@@ -19,10 +22,7 @@ use kv_proto::pb::admin::v1::{
 use super::node_records::{find, state_name};
 use super::voters::{reset_voter_override, set_voter_override};
 use super::{FORCE_QUORUM, check_force, cluster, forced, replica_on, voter_nodes};
-use crate::catalog::change::Change;
-use crate::catalog::records::{Record, RecordKey, Records, runs};
-use crate::catalog::zones::check_move;
-use crate::refusals::{refused, refused_unless_forced};
+use crate::zones::check_move;
 
 type StartResult = Result<(Change, Action), ServiceError>;
 

@@ -2,6 +2,9 @@
 //!
 //! Not here: deciding when a backup is due (`backups`).
 
+use kv_node_base::refusals::refused;
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, RecordKey, Records};
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::levels::SCHEDULES;
 use kv_proto::limits::EXPIRES_MS_MAX;
@@ -10,9 +13,6 @@ use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
 use super::bootstrap::SYSTEM_NAME;
 use super::named_records::{check_name, exists, missing};
 use super::require_level;
-use crate::catalog::change::Change;
-use crate::catalog::records::{Record, RecordKey, Records};
-use crate::refusals::refused;
 
 /// Maximum number of schedules. All of them may run a backup at the same time.
 const SCHEDULES_MAX: usize = 16;

@@ -2,12 +2,12 @@
 //!
 //! Not here: the balancer (`cluster::controller::balance`).
 
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, Records};
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::SPLITS;
 
 use super::require_level;
-use crate::catalog::change::Change;
-use crate::catalog::records::{Record, Records};
 
 /// Pauses or resumes balancing.
 pub fn pause(records: &Records, paused: bool) -> Result<Change, ServiceError> {

@@ -1,14 +1,13 @@
 //! The initial catalog records of a new cluster.
 
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{FORMAT, Record};
 use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::keys;
 use kv_proto::pb::access::v1::SecurityMode;
 use kv_proto::pb::admin::v1::{
     Cluster, Keyspace, KeyspaceKind, KeyspaceState, Node, Replica, ReplicaRole, Setting, Shard,
 };
-
-use crate::catalog::change::Change;
-use crate::catalog::records::{FORMAT, Record};
 
 /// Name of the catalog's own keyspace.
 pub const SYSTEM_NAME: &str = "system";

@@ -4,6 +4,11 @@ mod settings_check;
 mod etcd;
 
 use bytes::Bytes;
+use kv_node_base::refusals::refused;
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, RecordKey, Records};
+use kv_node_catalog::view::is_member;
+use kv_node_catalog::{lineage, links};
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::ids::KeyspaceId;
 use kv_proto::key_range::KeyRange;
@@ -20,12 +25,7 @@ pub use self::settings_check::{check_create, check_request, check_update};
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
 use super::named_records::ready;
 use super::{REPLICAS_DEFAULT, REPLICAS_MAX, cluster, keyspace_name_error, require_level, tenants};
-use crate::catalog::change::Change;
-use crate::catalog::placement::{PlacementCounts, ShardPlacement};
-use crate::catalog::records::{Record, RecordKey, Records};
-use crate::catalog::view::is_member;
-use crate::catalog::{lineage, links};
-use crate::refusals::refused;
+use crate::placement::{PlacementCounts, ShardPlacement};
 
 /// Maximum MVCC history retention: ten years. Longer history belongs in backups.
 const RETENTION_SECONDS_MAX: u64 = 10 * 366 * 24 * 3600;

@@ -5,6 +5,9 @@
 //!
 //! Not here: the second phase (`cluster::controller::levels`), the features of each level (`kv_proto::levels`).
 
+use kv_node_base::refusals::refused;
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, Records};
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::of_catalog;
 use kv_proto::pb::admin::v1::Cluster;
@@ -12,9 +15,6 @@ use kv_proto::words;
 
 use super::cluster;
 use super::node_records::is_present;
-use crate::catalog::change::Change;
-use crate::catalog::records::{Record, Records};
-use crate::refusals::refused;
 
 /// Returns the active and the pending feature level; see [`of_catalog`].
 #[must_use]

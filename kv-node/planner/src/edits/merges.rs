@@ -4,6 +4,9 @@
 //!
 //! Not here: executing the merge (`cluster::controller::merge`).
 
+use kv_node_base::refusals::refused;
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{RecordKey, Records};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::levels::SPLITS;
@@ -11,9 +14,6 @@ use kv_proto::pb::admin::v1::{Action, ActionKind, MergeShardsRequest, Shard};
 
 use super::actions::{Caller, idle_shard, start};
 use super::require_level;
-use crate::catalog::change::Change;
-use crate::catalog::records::{RecordKey, Records};
-use crate::refusals::refused;
 
 /// Starts merging the next shard into the requested one. `reason` is empty unless the merge is automatic.
 pub fn merge(

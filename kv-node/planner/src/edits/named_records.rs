@@ -1,12 +1,12 @@
 //! The checks, ids and errors that the edits of users, roles, tenants and backup schedules share.
 
+use kv_node_catalog::records::Records;
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::ACCESS;
 use kv_proto::limits::NAME_BYTES_MAX;
 use kv_proto::pb::admin::v1::Cluster;
 
 use super::require_level;
-use crate::catalog::records::Records;
 
 /// Requires the feature level of access control: earlier builds cannot read a catalog with these records.
 pub(super) fn ready(records: &Records) -> Result<Cluster, ServiceError> {

@@ -1,9 +1,8 @@
 //! Finds and describes the record of a node, for the edits of nodes, actions and feature levels.
 
+use kv_node_catalog::records::Records;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{Node, NodeState};
-
-use crate::catalog::records::Records;
 
 pub(super) fn find(records: &Records, node_id: u64) -> Result<&Node, ServiceError> {
     let missing = || ServiceError::NotFound { what: "node".into(), name: node_id.to_string() };
@@ -12,7 +11,7 @@ pub(super) fn find(records: &Records, node_id: u64) -> Result<&Node, ServiceErro
 
 /// Whether the node is neither lost nor removed.
 pub(super) fn is_present(node: &Node) -> bool {
-    crate::catalog::view::is_member(node)
+    kv_node_catalog::view::is_member(node)
 }
 
 /// Returns the node's state for use in messages.

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use kv_node_base::refusals::{refused, refused_unless_forced};
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, Records, runs};
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::levels::{FIRST, SPLITS};
 use kv_proto::pb::admin::v1::{Action, ActionState, Node, NodeState, UpdateNodeRequest};
@@ -16,11 +19,8 @@ use super::node_records::{find, is_present};
 use super::{
     BY_DRAIN, FORCE_NOT_DRAINED, FORCE_QUORUM, check_force, cluster, forced, levels, replica_on, require_level,
 };
-use crate::catalog::change::Change;
-use crate::catalog::placement::PlacementCounts;
-use crate::catalog::records::{Record, Records, runs};
-use crate::catalog::zones::others;
-use crate::refusals::{refused, refused_unless_forced};
+use crate::placement::PlacementCounts;
+use crate::zones::others;
 
 /// Admits a new node, or updates the address of a member, which is recognized by its instance id. A new node at a
 /// member's address replaces that member, whose data is presumed gone and which is marked lost.

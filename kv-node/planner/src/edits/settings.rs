@@ -2,15 +2,16 @@
 //!
 //! Not here: which settings can be changed, and their validation (`config::live`).
 
+use kv_node_base::config::{Config, live};
+use kv_node_base::log;
+use kv_node_base::refusals::refused;
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, Records};
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::{ENCRYPTION_AT_REST, LIVE_LIMITS, SETTINGS};
 use kv_proto::pb::admin::v1::{Cluster, RotateStorageKeysResponse, UpdateSettingsRequest, UpdateSettingsResponse};
 
 use super::require_level;
-use crate::catalog::change::Change;
-use crate::catalog::records::{Record, Records};
-use crate::config::{Config, live};
-use crate::refusals::refused;
 
 /// Sets and resets cluster settings. The response lists the effect on a node that was started with `own`.
 pub fn update(
@@ -31,7 +32,7 @@ pub fn update(
         require_level(records, LIVE_LIMITS, "changes of redis_version without a restart")?;
     }
     for warning in live::warnings(request) {
-        tracing::warn!("{warning}");
+        log::warn!("{warning}");
     }
     let mut change = Change::default();
     if settings != cluster.settings {

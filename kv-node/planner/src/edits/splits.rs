@@ -5,6 +5,10 @@
 //! Not here: executing the split (`cluster::controller::split`).
 
 use bytes::Bytes;
+use kv_node_base::refusals::refused;
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, Records};
+use kv_node_catalog::view::layout;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{KeyspaceId, SYSTEM_KEYSPACE, ShardId};
 use kv_proto::keys::{self, Layout};
@@ -15,10 +19,6 @@ use kv_proto::slot::Slot;
 
 use super::actions::{Caller, idle_shard, start};
 use super::require_level;
-use crate::catalog::change::Change;
-use crate::catalog::records::{Record, Records};
-use crate::catalog::view::layout;
-use crate::refusals::refused;
 
 /// Starts splitting a shard at a user key. `reason` is empty unless the split is automatic.
 pub fn split(

@@ -5,15 +5,15 @@
 //!
 //! Invariants: only [`erase`] leads to the destruction of keys; at most one record of each name is encrypted.
 
+use kv_node_base::refusals::refused;
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, RecordKey, Records};
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::KEPT_TENANT_KEYS;
 use kv_proto::pb::access::v1::{RecordTenantKeyUseRequest, SaveTenantRequest, Tenant};
 
 use super::levels;
 use super::named_records::{check_name, exists, missing, next_id, ready};
-use crate::catalog::change::Change;
-use crate::catalog::records::{Record, RecordKey, Records};
-use crate::refusals::refused;
 
 /// Maximum number of tenants, including deleted ones: every node indexes them by keyspace.
 const TENANTS_MAX: usize = 10_000;

@@ -1,4 +1,5 @@
 use bytes::Bytes;
+use kv_node_catalog::records::Records;
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::{FIRST, SPLITS};
 use kv_proto::pb::access::v1::SecurityMode;
@@ -10,7 +11,6 @@ use kv_proto::pb::raft::v1::JoinRequest;
 use kv_proto::timestamp::Timestamp;
 
 use super::{actions, balance, bootstrap, keyspaces, nodes};
-use crate::catalog::records::Records;
 
 fn one_node() -> Records {
     let node = Node { node_id: 1, address: "a:1".into(), instance_id: vec![1; 16].into(), ..active() };

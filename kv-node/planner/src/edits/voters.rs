@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, Records};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{Action, Shard};
 
 use super::{BY_CHECK, BY_DRAIN, FORCE_QUORUM, REPLICAS_DEFAULT, voter_nodes};
-use crate::catalog::change::Change;
-use crate::catalog::records::{Record, Records};
 
 /// Adds the new voter count to the change that starts an operator's action.
 pub(super) fn set_voter_override(

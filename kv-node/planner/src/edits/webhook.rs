@@ -4,13 +4,13 @@
 
 use axum::http::Uri;
 use kv_net::tls::pem;
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, Records};
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::ALERT_WEBHOOK;
 use kv_proto::pb::admin::v1::{AlertWebhook, Cluster, SetAlertWebhookRequest};
 
 use super::{cluster, require_level};
-use crate::catalog::change::Change;
-use crate::catalog::records::{Record, Records};
 
 /// Every catalog update carries the webhook, so its fields are small.
 const URL_BYTES_MAX: usize = 2048;

@@ -3,7 +3,6 @@
 //!
 //! Not here: authenticating and answering a request (`service`); the etcd API itself (kv-etcd).
 
-mod http1;
 mod service;
 mod gateway;
 mod auth;
@@ -12,26 +11,23 @@ mod stores;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt as _;
 use kv_etcd::gateway::UploadBudget;
 use kv_etcd::{Budget, Settings};
 use kv_net::listen::TcpListener;
+use kv_node_listeners::Listener;
+use kv_node_listeners::grpc::http2::Http2Server;
+use kv_node_listeners::http1::{self, SHUTDOWN_TIMEOUT};
+use kv_node_listeners::unsent::UnsentResponses;
+use kv_node_state::connections::port::{Port, Serving};
+use kv_node_state::connections::{Connection, accept};
 use kv_raft::tasks::SpawnBoxed as _;
 
 use self::service::EtcdService;
 use self::stores::{Stores, follow_catalog};
-use super::Listener;
 use super::grpc::Grpc;
-use super::grpc::http2::Http2Server;
-use super::unsent::UnsentResponses;
-use crate::connections::port::{Port, Serving};
-use crate::connections::{Connection, accept};
 use crate::serve::Server;
-
-/// How long connections may take to finish their requests at shutdown.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The running etcd ports, of which there may be none.
 pub struct EtcdPorts {

@@ -10,6 +10,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use kv_net::listen::TcpListener;
+use kv_node_base::log;
+use kv_node_listeners::{Listener, is_kept_out};
+use kv_node_state::connections::port::{Port, Serving};
+use kv_node_state::connections::{Connection, accept};
 use kv_raft::tasks::SpawnBoxed as _;
 use kv_redis::{Frontend, Port as Clients};
 use tokio::io::AsyncWriteExt as _;
@@ -18,9 +22,6 @@ use tonic::transport::server::Connected as _;
 
 use self::caller::ConnectionCaller;
 use super::grpc::Grpc;
-use super::{Listener, is_kept_out};
-use crate::connections::port::{Port, Serving};
-use crate::connections::{Connection, accept};
 use crate::redis::{Redis, service};
 use crate::serve::Server;
 
@@ -59,7 +60,7 @@ impl RedisPorts {
     /// Cancels all commands without answering them, when the node fails. Must complete before the runtime shuts down.
     pub async fn abort(&self) {
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.redis.stop()).await.is_err() {
-            tracing::info!("timed out waiting for Redis commands to stop");
+            log::info!("timed out waiting for Redis commands to stop");
         }
     }
 
@@ -70,6 +71,11 @@ impl RedisPorts {
         ports: Vec<(Clients, SocketAddr, TcpListener)>,
         port: impl Fn(TcpListener) -> Port,
     ) {
+        self.serve(grpc, ports, &port);
+    }
+
+    /// Not generic, so that this crate compiles the connections' tasks, and not its unoptimised caller.
+    fn serve(&self, grpc: &Grpc, ports: Vec<(Clients, SocketAddr, TcpListener)>, port: &dyn Fn(TcpListener) -> Port) {
         self.redis.start(Arc::clone(&grpc.feeds), Arc::clone(&self.frontend));
         for (clients, address, listener) in ports {
             let mut connections =
@@ -118,7 +124,7 @@ impl Listener for RedisPorts {
 
     async fn drain(&self) {
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.serving.close()).await.is_err() {
-            tracing::info!("closing Redis connections that did not finish in time");
+            log::info!("closing Redis connections that did not finish in time");
         }
         self.redis.stop().await;
     }

@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
+use kv_node_state::node::shared::NodeShared;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::pb::admin::v1::NodeState;
 use kv_redis::node::Availability;
-
-use crate::node::shared::NodeShared;
 
 /// How long a silent node is not given up, because either side may only have stalled.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);

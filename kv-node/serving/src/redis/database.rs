@@ -10,6 +10,13 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kv_client::latest::{LocalRetry, RetryPolicy, WriteSequencer};
+use kv_node_base::refusals::refused;
+use kv_node_state::errors::internal;
+use kv_node_state::node::NodeShared;
+use kv_node_state::router::{Space, creating};
+use kv_node_state::security::access::caller::Caller;
+use kv_node_state::security::tenants::cipher::TenantCipher;
+use kv_node_state::timeouts::grpc_timeout;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::keys::{self, Layout};
@@ -30,17 +37,9 @@ use tokio::time::{Instant, sleep};
 use super::large_rounds::{LargeRoundClaim, LargeRounds};
 use super::tasks::Tasks;
 use super::{LARGE_JOB_TIMEOUT, unknown};
-use crate::errors::internal;
-use crate::node::NodeShared;
-use crate::refusals::refused;
 use crate::requests::scan::{cursor, ranges::Bounds};
-use crate::requests::validate::grpc_timeout;
 use crate::requests::{self};
-use crate::router::{Space, creating};
-use crate::security::access::caller::Caller;
-use crate::security::tenants::cipher::TenantCipher;
 use crate::serve::Server;
-use crate::services::admin::AdminApi;
 
 /// The timeout of one attempt, which bounds the wait for a hung node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -134,7 +133,8 @@ impl Databases {
     }
 
     async fn create(&self, name: &str) -> Result<Space, ServiceError> {
-        let refusal = AdminApi::new(Arc::clone(self.shared())).create_on_first_use(name, false).await?;
+        let refusal =
+            self.shared().administration()?.create_on_first_use(Arc::clone(self.shared()), name, false).await?;
         let why = refusal.as_ref().map_or("its shards are electing leaders", tonic::Status::message);
         self.space(name.to_owned()).map_err(|_| creating(&format!("keyspace {name:?} is being created: {why}")))
     }

@@ -13,6 +13,9 @@ pub(super) mod rows;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
+use kv_node_state::errors::no_time;
+use kv_node_state::node::NodeShared;
+use kv_node_state::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::LARGE_REDIS;
 use kv_proto::pb::redis::v1::Publication;
@@ -31,9 +34,6 @@ use super::database::{Database, Databases};
 use super::queues::Queues;
 use super::tasks::Tasks;
 use super::{announced_version, known_leader, notifications, stopping};
-use crate::errors::no_time;
-use crate::node::NodeShared;
-use crate::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
 use crate::serve::Server;
 
 /// One response per job of a batch. `None` means that the job was not evaluated and must be sent again.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_node_state::admission::DiskUse;
 use kv_proto::pb::redis::v1::{Command, Job};
 use kv_proto::slot::Slot;
 use kv_redis::Frontend;
@@ -23,7 +24,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{COMMAND_TIMEOUT, Redis};
-use crate::admission::DiskUse;
 
 /// The most hashes that are purged at once, in all shards together.
 const HASHES_AT_ONCE: usize = 512;

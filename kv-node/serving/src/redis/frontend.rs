@@ -6,6 +6,12 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use futures::{FutureExt as _, future};
+use kv_node_base::config::live;
+use kv_node_base::version;
+use kv_node_catalog::ShardInfo;
+use kv_node_state::cluster::peers::STATUS_TIMEOUT;
+use kv_node_state::node::status::{Process, resident_bytes};
+use kv_node_state::security::access::caller::Caller;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{KeyspaceId, NodeId, ShardId};
 use kv_proto::keys::{self, SLOT_PREFIX_BYTES};
@@ -30,12 +36,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{COMMAND_TIMEOUT, Redis, announced_version, availability, known_leader};
-use crate::catalog::ShardInfo;
-use crate::cluster::peers::STATUS_TIMEOUT;
-use crate::config::live;
-use crate::node::status::{Process, resident_bytes};
-use crate::security::access::caller::Caller;
-use crate::version;
 use crate::watch::stream::{UNSENT, run};
 
 struct NodeAdapter {

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_proto::ids::{KeyspaceId, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout, SLOT_PREFIX_BYTES};
@@ -29,7 +30,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::Redis;
 use super::blocking::spawn_blocking;
 use super::local_shards::LocalShard;
-use crate::security::tenants::cipher::TenantCipher;
 
 /// How often the node looks for shards that need a search.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -9,13 +9,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use kv_node_state::node::status::resident_bytes;
 use kv_raft::blocking::off_async_threads;
 use kv_values::limits::LARGE_ROUND_BYTES;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
-
-use crate::node::status::resident_bytes;
 
 /// The memory of one permit.
 const PERMIT_BYTES: usize = 4 << 20;

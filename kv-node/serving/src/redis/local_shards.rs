@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kv_node_catalog::ShardInfo;
+use kv_node_state::router::Space;
 use kv_proto::ids::ShardId;
 use kv_raft::replica::Replica;
 use kv_values::rows::{DATABASES, keyspace};
 
 use super::Redis;
-use crate::catalog::ShardInfo;
-use crate::router::Space;
 
 /// A shard of which this node has a replica.
 pub(super) struct LocalShard {

@@ -3,6 +3,7 @@
 //! A job carries the caller's permitted key ranges to the node that evaluates it, because the keys that it accesses are
 //! known only once it runs.
 
+use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::redis::v1::{Job, Rights};
@@ -12,7 +13,6 @@ use kv_values::round::may_write;
 use kv_values::rows::keyspace;
 
 use super::Redis;
-use crate::security::access::caller::{Caller, CallerPermissions};
 use crate::serve::RequestUsage;
 
 impl Redis {

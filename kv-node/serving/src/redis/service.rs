@@ -6,6 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use kv_node_base::refusals::{not_ready, refused};
+use kv_node_base::time::now_ms;
+use kv_node_state::errors::{deadline, internal};
+use kv_node_state::router::NO_LEADER_RETRY;
+use kv_node_state::security::access::caller::{Caller, CallerPermissions};
+use kv_node_state::timeouts::{GrpcTimeout, grpc_timeout};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::redis::v1::redis_peer_service_server::{RedisPeerService, RedisPeerServiceServer};
@@ -28,13 +34,8 @@ use tonic::{Request, Response, Status};
 use super::large_messages::{self, LargeMessages};
 use super::submit::{job_bytes, slot_of};
 use super::{LARGE_JOB_TIMEOUT, Redis};
-use crate::errors::{deadline, internal};
-use crate::refusals::{not_ready, refused};
-use crate::requests::validate::{self, GrpcTimeout, Violations, grpc_timeout};
-use crate::router::NO_LEADER_RETRY;
-use crate::security::access::caller::{Caller, CallerPermissions};
+use crate::requests::validate::{self, Violations};
 use crate::services::kv::client_address;
-use crate::time::now_ms;
 
 /// Large enough for one largest element. A request is decoded before it is charged to a memory budget.
 const EXECUTE_REQUEST_BYTES_MAX: usize = ENTRY_BYTES_MAX + (1 << 20);

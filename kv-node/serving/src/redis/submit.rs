@@ -10,6 +10,10 @@ mod deliver;
 
 use std::sync::Arc;
 
+use kv_node_base::refusals::not_ready;
+use kv_node_state::admission::{Admission, Permit};
+use kv_node_state::node::NodeShared;
+use kv_node_state::router::NO_LEADER_RETRY;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_redis::node::ShardQueueId;
 use kv_values::limits::LARGE_REQUEST_BYTES;
@@ -21,10 +25,6 @@ use super::execute::Executor;
 use super::queues::Queues;
 use super::tasks::Tasks;
 use super::{LARGE_REQUESTS_FACTOR, check_size};
-use crate::admission::{Admission, Permit};
-use crate::node::NodeShared;
-use crate::refusals::not_ready;
-use crate::router::NO_LEADER_RETRY;
 use crate::serve::Server;
 
 /// Sends the jobs of this node's clients to the nodes that evaluate them.

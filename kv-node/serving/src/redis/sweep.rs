@@ -14,6 +14,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::log;
+use kv_node_catalog::ShardInfo;
 use kv_proto::ids::ShardId;
 use kv_proto::keys::{self, SLOT_PREFIX_BYTES};
 use kv_proto::redis_rows::ValueId;
@@ -26,7 +28,6 @@ use super::local_shards::LocalShard;
 use super::stalled_shards::STALL_PAUSE;
 use super::sweep_workers::{Swept, Workers};
 use super::{COMMAND_TIMEOUT, Redis};
-use crate::catalog::ShardInfo;
 
 /// The interval between the sweeps of a shard that changes.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
@@ -88,7 +89,7 @@ async fn collect_slots(workers: &Workers, slots: &RangeInclusive<Slot>) -> bool 
         let listed = workers.run(Some(slots.clone()), move |rows, _| garbage_keys(rows, from.as_ref())).await;
         let Ok((keys, next)) = listed.result else { return false };
         if workers.run_each(keys, collect).await.iter().any(|(_, collected)| collected.is_err()) {
-            tracing::debug!("a Redis sweep was interrupted; the next one will continue");
+            log::debug!("a Redis sweep was interrupted; the next one will continue");
             return false;
         }
         if next.is_none() {

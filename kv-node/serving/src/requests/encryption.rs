@@ -3,6 +3,8 @@
 //! Invariants: the matches are exhaustive, so a new kind of request does not compile until its values are handled here.
 
 use bytes::Bytes;
+use kv_node_state::errors::internal;
+use kv_node_state::security::tenants::cipher::{ENCRYPTION_OVERHEAD_BYTES, TenantCipher};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::limits::VALUE_BYTES_MAX;
 use kv_proto::pb::v1::condition::Expected;
@@ -10,9 +12,6 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{Condition, KeyValue, WriteOperation};
-
-use crate::errors::internal;
-use crate::security::tenants::cipher::{ENCRYPTION_OVERHEAD_BYTES, TenantCipher};
 
 /// Encrypts all values in a request.
 pub fn encrypt(request: &mut Request, cipher: &TenantCipher) -> Result<(), ServiceError> {

@@ -6,6 +6,7 @@
 
 pub(super) mod read;
 
+use kv_node_base::refusals::refused;
 use kv_proto::errors::ServiceError;
 use kv_proto::etcd::{
     LEASE_SECONDS_MAX, Selection, TXN_DEPTH_MAX, TXN_ELEMENTS_MAX, VALUE_BYTES_MAX, WRITE_BYTES_MAX, is_hidden,
@@ -29,7 +30,6 @@ use super::{
     AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, KeyWrites, Keys, Kind, KindResponse, RouteInput,
     Routed, Verb, Write, key_writes,
 };
-use crate::refusals::refused;
 use crate::requests::local::Call;
 use crate::requests::validate::{Violations, header_of};
 
@@ -272,7 +272,7 @@ pub(super) fn command(request: &EtcdRequest, call: &Call<'_>) -> Result<EncodedC
 /// keyspace, because its revisions are then unrelated to those that clients know.
 fn serving_generation(call: &Call<'_>) -> Result<u64, ServiceError> {
     let view = call.shared.view.load();
-    let Some(keyspace) = view.keyspace_by_id(call.space.id) else { return Err(crate::errors::range_changed()) };
+    let Some(keyspace) = view.keyspace_by_id(call.space.id) else { return Err(kv_node_state::errors::range_changed()) };
     let state = keyspace.etcd.unwrap_or_default();
     let restoring = "a restore or import into it is unfinished: repeat `kvctl backup restore` or `kvctl import` to \
                      finish it, or delete the keyspace";

@@ -5,6 +5,9 @@
 //! Not here: queueing and proposing them (`serve::counters`); applying each one once (kv-raft).
 
 use bytes::Bytes;
+use kv_node_base::refusals::refused;
+use kv_node_state::errors::internal;
+use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::LeaseId;
 use kv_proto::levels::COUNTERS;
@@ -20,10 +23,7 @@ use super::{
     AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb,
     Write, expiry, kind_mismatch,
 };
-use crate::errors::internal;
-use crate::refusals::refused;
 use crate::requests::validate::{self, Violations};
-use crate::security::tenants::cipher::TenantCipher;
 
 impl Kind for IncrementRequest {
     fn check(&self, violations: &mut Violations) {

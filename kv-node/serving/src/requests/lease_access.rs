@@ -19,6 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_node_catalog::access::{Access, Principal};
+use kv_node_state::security::access::caller::{CallerPermissions, KeyScope, NamedKeyspace};
+use kv_node_state::security::access::denial::AccessError;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{CONSUMER_PREFIX, LEASE_PREFIX, LOCK_PREFIX, LeaseId};
 use kv_proto::key_range::KeyRange;
@@ -33,9 +36,6 @@ use kv_raft::command::{Condition, Expected, Expiry, NO_OWNER, Operation};
 use super::key_writes::KeyWrite;
 use super::scan::ranges::below;
 use super::{Changes, header_mut, is_write, key_writes, kind};
-use crate::catalog::access::{Access, Principal};
-use crate::security::access::caller::{CallerPermissions, KeyScope, NamedKeyspace};
-use crate::security::access::denial::AccessError;
 
 /// The owner of leases that were created with the cluster secret. Ids of users count up from 1, or have the highest bit
 /// set.

@@ -8,6 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_node_base::refusals::{not_ready, refused};
+use kv_node_catalog::{CatalogView, ShardInfo};
+use kv_node_state::errors::{self, internal};
+use kv_node_state::node::NodeShared;
+use kv_node_state::router::{RoutingState, Space};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -21,11 +26,6 @@ use kv_raft::transaction::TransactionId;
 use tokio::time::{Instant, timeout_at};
 
 use super::key_value;
-use crate::catalog::{CatalogView, ShardInfo};
-use crate::errors::{self, internal};
-use crate::node::NodeShared;
-use crate::refusals::{not_ready, refused};
-use crate::router::{RoutingState, Space};
 
 /// Retry delay while the node activates a new feature level from the catalog.
 const LEVEL_ACTIVATION_RETRY: Duration = Duration::from_millis(20);

@@ -4,6 +4,8 @@
 //!
 //! Not here: Redis commands (`redis::submit`); whose requests count (`serve::queries`).
 
+use kv_node_state::observe::activity::observation::{LARGE_VALUE_BYTES, Observation, common_prefix};
+use kv_node_state::router::ReplicaRequirement;
 use kv_proto::ids::LEASE_PREFIX;
 use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -13,8 +15,6 @@ use rand::seq::IndexedRandom as _;
 
 use super::delete_range::deletion::is_kept;
 use super::{audit_keys, is_write, key_writes, kind, need, response_bytes};
-use crate::observe::activity::observation::{LARGE_VALUE_BYTES, Observation, common_prefix};
-use crate::router::ReplicaRequirement;
 
 /// Returns whether a response calls for [`observe`], even if its request is small and not sampled.
 #[inline]

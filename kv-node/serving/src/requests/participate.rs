@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use kv_node_state::router::creating;
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::{SCHEDULES, STAGED_TRANSACTIONS, TRANSACTIONS};
 use kv_proto::limits::{
@@ -23,7 +24,6 @@ use super::{
     TransactionReply, Verb, Write, entry_bytes, key_value,
 };
 use crate::requests::validate::Violations;
-use crate::router::creating;
 
 /// How long a finish step may wait to share a log entry, unless a request is blocked on the transaction.
 const FINISH_BATCH_DELAY: Duration = Duration::from_millis(1);

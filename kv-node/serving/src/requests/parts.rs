@@ -11,6 +11,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kv_node_state::errors::{internal, yielded};
+use kv_node_state::router::{RoutingState, Space, no_shard};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
@@ -27,8 +29,6 @@ use kv_raft::transaction::Commit;
 
 use super::kind;
 use super::writes::{Writes, end_of_range};
-use crate::errors::{internal, yielded};
-use crate::router::{RoutingState, Space, no_shard};
 
 /// One shard's part of a cross-shard transaction.
 #[derive(Clone, Debug, Default, PartialEq)]

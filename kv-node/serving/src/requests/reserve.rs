@@ -5,6 +5,7 @@
 //!
 //! Not here: measuring the disk (`node::disk`); compacting after deletions (`node::reclaim`).
 
+use kv_node_state::admission::DiskUse;
 use kv_proto::bookmark::{KEY, ROLLBACK_SUFFIX};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -14,7 +15,6 @@ use kv_proto::pb::v1::{BatchWriteRequest, PutOperation};
 use super::copies::copied_values;
 use super::local::Call;
 use super::{header, header_mut, kind};
-use crate::admission::DiskUse;
 
 /// Sets `uses_disk_reserve` in a request that a client has sent, whatever the client put there.
 pub fn mark(request: &mut Request, may_manage: impl FnOnce() -> bool) {

@@ -9,6 +9,8 @@ pub mod ranges;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_node_state::errors::range_changed;
+use kv_node_state::router::no_shard;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::Layout;
@@ -22,11 +24,9 @@ use tokio::time::Instant;
 use super::{
     AccessCheck, AccessError, ExpiryVisitor, KeyScope, Keys, Kind, KindResponse, RouteInput, Routed, Verb, entry_bytes,
 };
-use crate::errors::range_changed;
 use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::validate::{self, Violations};
-use crate::router::no_shard;
 
 /// Estimated bytes per entry, for admission control before the page is read.
 const ENTRY_ESTIMATE: usize = 4 << 10;

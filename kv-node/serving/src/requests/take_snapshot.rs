@@ -1,5 +1,6 @@
 //! The `TakeSnapshot` request: pins one MVCC timestamp at which all shards of a keyspace can be read consistently.
 
+use kv_node_state::router::no_shard;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::keys;
@@ -16,7 +17,6 @@ use super::{
     Write,
 };
 use crate::requests::validate::Violations;
-use crate::router::no_shard;
 
 impl Kind for TakeSnapshotRequest {
     fn check(&self, violations: &mut Violations) {

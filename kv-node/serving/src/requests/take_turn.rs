@@ -57,7 +57,7 @@ pub(super) async fn read(turn: &TakeTurnRequest, call: &Call<'_>) -> Result<Take
     } else {
         let keys: Vec<Bytes> = turn.keys.iter().map(|key| call.space.encode(key)).collect();
         if !call.shared.retry_queue.take(owner, keys, call.deadline).await {
-            return Err(crate::errors::locked(call.shard.id()));
+            return Err(kv_node_state::errors::locked(call.shard.id()));
         }
     }
     Ok(TakeTurnResponse { header: Some(call.header()) })

@@ -10,9 +10,9 @@
 //! not UTF-8.
 
 use std::fmt::Display;
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
+pub use kv_node_state::timeouts::{GrpcTimeout, due, grpc_timeout};
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::ids::{ClientId, Sequence};
 use kv_proto::limits::{
@@ -29,10 +29,6 @@ use kv_raft::command::SessionTag;
 /// Maximum number of violations listed in one error, matching the capacity in `kv_proto::errors`. Further ones are only
 /// counted.
 pub const VIOLATIONS_MAX: usize = 24;
-
-/// Bounds of the margin by which a response precedes the client's timeout. The margin is a tenth of the timeout. The
-/// lower bound lets timers fire in order.
-const RESPONSE_MARGIN: RangeInclusive<Duration> = Duration::from_millis(2)..=Duration::from_millis(50);
 
 /// The header of a request that came without one.
 static NO_HEADER: RequestHeader = RequestHeader {
@@ -54,17 +50,6 @@ static NO_HEADER: RequestHeader = RequestHeader {
     uses_disk_reserve: false,
     ingest: false,
 };
-
-/// The parsed `grpc-timeout` header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GrpcTimeout {
-    /// The request has no such header.
-    Absent,
-    /// The value violates the gRPC specification.
-    Malformed,
-    /// The client's timeout.
-    Given(Duration),
-}
 
 /// Returns the request's header, or an empty header if it has none.
 #[must_use]
@@ -107,13 +92,6 @@ fn timeout(header: &RequestHeader, grpc: GrpcTimeout, violations: &mut Violation
         (Some(asked), GrpcTimeout::Given(given)) => Some(asked.min(due(given))),
         (None, GrpcTimeout::Given(given)) => Some(due(given.min(most))),
     }
-}
-
-/// Returns the server's timeout for a client timeout of `given`. It is slightly shorter, so that the client receives a
-/// reason and an outcome instead of the transport's bare `CANCELLED`.
-#[must_use]
-pub fn due(given: Duration) -> Duration {
-    given.saturating_sub((given / 10).clamp(*RESPONSE_MARGIN.start(), *RESPONSE_MARGIN.end()))
 }
 
 /// Collects the validation errors of one request.
@@ -301,29 +279,6 @@ impl Violations {
             self.add(field, format!("holds {count}; at most {BATCH_OPERATIONS_MAX}"));
         }
     }
-}
-
-/// Reads a `grpc-timeout` value: at most eight digits and a unit.
-#[must_use]
-pub fn grpc_timeout(value: Option<&[u8]>) -> GrpcTimeout {
-    let Some(value) = value else { return GrpcTimeout::Absent };
-    let parsed = || {
-        let (unit, digits) = value.split_last()?;
-        if digits.is_empty() || digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
-            return None;
-        }
-        let number: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
-        match unit {
-            b'H' => Some(Duration::from_secs(number * 3600)),
-            b'M' => Some(Duration::from_secs(number * 60)),
-            b'S' => Some(Duration::from_secs(number)),
-            b'm' => Some(Duration::from_millis(number)),
-            b'u' => Some(Duration::from_micros(number)),
-            b'n' => Some(Duration::from_nanos(number)),
-            _ => None,
-        }
-    };
-    parsed().map_or(GrpcTimeout::Malformed, GrpcTimeout::Given)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! `Participate` requests share.
 
 use bytes::Bytes;
+use kv_node_state::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
@@ -18,7 +19,6 @@ use super::{
     condition_bytes, expiry, kind_mismatch, level_of, level_of_condition, put,
 };
 use crate::requests::validate::Violations;
-use crate::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
 
 /// A batch: its conditions, the operations to apply if all hold, and those to apply otherwise.
 pub(super) struct Writes<'a> {

@@ -12,6 +12,7 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_node_state::errors::{self, internal};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -26,7 +27,6 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::{LocalTarget, Server, check_write};
-use crate::errors::{self, internal};
 use crate::requests::increment::Counter;
 use crate::requests::{self, local};
 

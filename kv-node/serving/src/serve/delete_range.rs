@@ -5,6 +5,7 @@
 //!
 //! Not here: choosing the scans and writes (`requests::delete_range::deletion`).
 
+use kv_node_state::errors::internal;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::levels::RANGE_CALLS;
@@ -14,7 +15,6 @@ use kv_proto::pb::v1::{DeleteRangeRequest, DeleteRangeResponse, ResponseHeader};
 use tokio::time::Instant;
 
 use super::Server;
-use crate::errors::internal;
 use crate::requests::delete_range::deletion::{Deletion, Phase};
 use crate::requests::{local, validate};
 

@@ -4,6 +4,9 @@
 
 use std::time::Duration;
 
+use kv_node_state::errors::internal;
+use kv_node_state::security::access::caller::Caller;
+use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::limits::TIMEOUT_MS_MAX;
 use kv_proto::pb::etcd::shard::{Call, Reply};
@@ -13,9 +16,6 @@ use kv_proto::pb::v1::{EtcdRequest, EtcdResponse, RequestHeader};
 use tokio::time::Instant;
 
 use super::Server;
-use crate::errors::internal;
-use crate::requests::validate::GrpcTimeout;
-use crate::security::access::caller::Caller;
 
 impl Server {
     /// Serves the first call of a client's request, with authorization, quotas, auditing and admission.

@@ -5,6 +5,8 @@
 //!
 //! Not here: choosing the target (`router`); the connection (kv-client).
 
+use kv_node_catalog::ShardInfo;
+use kv_node_state::router::{LocalLeadership, ReplicaRequirement, RoutePlan};
 use kv_proto::ids::NodeId;
 use kv_proto::pb::v1::RequestHeader;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -12,9 +14,7 @@ use kv_raft::replica::Replica;
 use tokio::time::Instant;
 
 use super::Server;
-use crate::catalog::ShardInfo;
 use crate::requests;
-use crate::router::{LocalLeadership, ReplicaRequirement, RoutePlan};
 
 impl Server {
     /// Routes an operation to the shard's leader, excluding the nodes in `tried`.

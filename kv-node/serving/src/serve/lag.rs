@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_catalog::ShardInfo;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_raft::replica::Replica;
 use tokio::time::Instant;
 
 use super::Server;
-use crate::catalog::ShardInfo;
 
 /// How long a request waits for this node's catalog to catch up: a few refresh rounds. After an immediate error the
 /// client would only retry here.

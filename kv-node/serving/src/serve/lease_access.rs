@@ -9,6 +9,13 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use futures::future::try_join_all;
+use kv_node_base::time::now_ms;
+use kv_node_catalog::CatalogView;
+use kv_node_state::errors::internal;
+use kv_node_state::security::access::caller::{Caller, CallerPermissions, NamedKeyspace};
+use kv_node_state::security::access::denial::AccessError;
+use kv_node_state::security::audit::chain::Event;
+use kv_node_state::security::audit::keyed;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{LeaseId, NodeId};
 use kv_proto::levels::LEASE_OWNERS;
@@ -18,18 +25,11 @@ use kv_proto::pb::v1::{GetRequest, RequestHeader, ScanRequest, ScanResponse};
 use tokio::time::Instant;
 
 use super::Server;
-use crate::catalog::CatalogView;
-use crate::errors::internal;
 use crate::requests::lease_access::{LeaseCheck, permit_operator, permit_user};
 use crate::requests::scan::page::counted;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::scan::{cursor, entries_max, needed_level};
 use crate::requests::{self, local, validate};
-use crate::security::access::caller::{Caller, CallerPermissions, NamedKeyspace};
-use crate::security::access::denial::AccessError;
-use crate::security::audit::chain::Event;
-use crate::security::audit::keyed;
-use crate::time::now_ms;
 
 /// Leases whose owners are read concurrently for one write.
 const CONCURRENT_READS: usize = 64;

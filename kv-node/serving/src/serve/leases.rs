@@ -14,6 +14,9 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use kv_node_base::log;
+use kv_node_catalog::view::layout;
+use kv_node_state::errors::internal;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{LeaseId, ShardId};
 use kv_proto::keys;
@@ -26,8 +29,6 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::Server;
-use crate::catalog::view::layout;
-use crate::errors::internal;
 
 /// The poll interval grows with the number of leases, which bounds its share of the CPU: one second up to 50,000
 /// leases.
@@ -133,7 +134,7 @@ impl Server {
                     parts.extend([one, other]);
                 }
                 Err(error) => {
-                    tracing::debug!(shard = %lease_shard, %error, "could not check leases; the next poll retries");
+                    log::debug!(shard = %lease_shard, %error, "could not check leases; the next poll retries");
                     break;
                 }
             }

@@ -10,21 +10,22 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_node_base::time::now_ms;
+use kv_node_catalog::CatalogView;
+use kv_node_catalog::policies::Policy;
+use kv_node_state::security::access::caller::Caller;
+use kv_node_state::security::audit::chain::Event;
+use kv_node_state::security::tenants::caller_rates::LimitOwner;
+use kv_node_state::security::tenants::cipher::TenantCipher;
+use kv_node_state::security::tenants::quotas::RateDecision;
+use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::AuditLevel;
 use kv_proto::pb::v1::pipeline_call::Request;
 
 use super::Server;
-use crate::catalog::CatalogView;
-use crate::catalog::policies::Policy;
-use crate::requests::validate::{GrpcTimeout, Violations};
+use crate::requests::validate::Violations;
 use crate::requests::{self, encryption, max_age};
-use crate::security::access::caller::Caller;
-use crate::security::audit::chain::Event;
-use crate::security::tenants::caller_rates::LimitOwner;
-use crate::security::tenants::cipher::TenantCipher;
-use crate::security::tenants::quotas::RateDecision;
-use crate::time::now_ms;
 
 /// Retry delay at the storage quota: roughly the time for deletions to free space and for nodes to report it.
 const STORAGE_QUOTA_RETRY: Duration = Duration::from_secs(10);
@@ -168,7 +169,8 @@ impl Server {
             return;
         }
         let secrets = self.shared.keyring.secrets();
-        let keys = (used.keys)().into_iter().map(|key| crate::security::audit::keyed(secrets.first(), key)).collect();
+        let keys =
+            (used.keys)().into_iter().map(|key| kv_node_state::security::audit::keyed(secrets.first(), key)).collect();
         self.shared.audit.record(Event {
             time_ms: now_ms(),
             who: caller.name(view.access()),

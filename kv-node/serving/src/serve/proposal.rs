@@ -2,6 +2,7 @@
 //!
 //! Not here: routing and waiting (`serve`); the commands of each request kind (`requests`).
 
+use kv_node_state::errors;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -9,7 +10,6 @@ use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{ParticipateRequest, TransactionState, TransactionStep};
 use kv_raft::replica::{ProposeResult, ResultSlot};
 
-use crate::errors;
 use crate::requests::{self, Keys, PageEncoding, local, validate};
 
 /// Makes the last checks before a write enters the Raft log.

@@ -8,16 +8,16 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use kv_node_catalog::access::Principal;
+use kv_node_state::observe::activity::observation::LARGE_VALUE_BYTES;
+use kv_node_state::observe::activity::queries::describe_client;
+use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::redis_rows::{database, is_internal};
 
 use super::{Served, Server};
-use crate::catalog::access::Principal;
-use crate::observe::activity::observation::LARGE_VALUE_BYTES;
-use crate::observe::activity::queries::describe_client;
 use crate::requests::{self, observations};
-use crate::security::access::caller::{Caller, CallerPermissions};
 
 /// The facts from a request's admission that the statistics need when it completes.
 pub(super) struct QueryOrigin {

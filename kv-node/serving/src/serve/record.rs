@@ -2,6 +2,10 @@
 //!
 //! Not here: storing and expiring these records (`observe::activity`).
 
+use kv_node_state::observe::activity::DetailReasons;
+use kv_node_state::observe::activity::record::{DetailedRecord, Record, Stages};
+use kv_node_state::observe::activity::series::{Part, RequestClass};
+use kv_node_state::security::access::denial::AccessError;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::keys::{self, Layout};
@@ -12,11 +16,7 @@ use kv_raft::timeline::micros;
 use tokio::time::Instant;
 
 use super::{Served, Server};
-use crate::observe::activity::DetailReasons;
-use crate::observe::activity::record::{DetailedRecord, Record, Stages};
-use crate::observe::activity::series::{Part, RequestClass};
 use crate::requests::{self, Keys};
-use crate::security::access::denial::AccessError;
 
 impl Server {
     /// Records a completed request, and returns whether it is one of the sampled requests.

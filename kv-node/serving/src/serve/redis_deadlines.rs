@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_proto::pb::v1::BatchWriteRequest;
 use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::write_operation::Operation;
@@ -15,8 +16,6 @@ use kv_values::deadlines::{HashKey, HeadDeadlines, PagedValue, Schedule, Subject
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-
-use crate::security::tenants::cipher::TenantCipher;
 
 /// The shares of the memory budget that the schedules may take, as divisors.
 const HASHES_BUDGET_DIVISOR: u64 = 32;

@@ -1,12 +1,13 @@
 //! Lists the shards of a keyspace for clients that route requests themselves.
 
+use kv_node_state::security::access::caller::{Caller, KeyScope, NamedKeyspace};
+use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::{ListRoutesRequest, ListRoutesResponse};
 
 use super::Server;
-use crate::requests::validate::{self, GrpcTimeout};
-use crate::security::access::caller::{Caller, KeyScope, NamedKeyspace};
+use crate::requests::validate;
 
 impl Server {
     /// The shards of a keyspace with their leaders.

@@ -1,3 +1,5 @@
+use kv_node_catalog::Leaders;
+use kv_node_state::router::RoutingState;
 use kv_proto::ids::KeyspaceId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys;
@@ -5,11 +7,9 @@ use kv_proto::pb::admin::v1::{Catalog, Keyspace, KeyspaceKind, KeyspaceState, Sh
 use kv_proto::pb::v1::ScanRequest;
 
 use super::*;
-use crate::catalog::Leaders;
 use crate::requests::scan::cursor;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::validate;
-use crate::router::RoutingState;
 
 /// Two keyspaces in key order: `ours`, and `theirs`, which is split at a key that tells something.
 fn view() -> CatalogView {

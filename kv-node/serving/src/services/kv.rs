@@ -9,6 +9,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::{Stream, StreamExt as _};
+use kv_node_base::panics;
+use kv_node_base::time::now_ms;
+use kv_node_listeners::malformed::described;
+use kv_node_listeners::receipts::Receipts;
+use kv_node_state::admission::Permit;
+use kv_node_state::connections::limits::Peer;
+use kv_node_state::security::access::caller::{Caller, CallerPermissions};
+use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::v1::kv_service_server::KvService;
 use kv_proto::pb::v1::pipeline_call::Request as Call;
@@ -30,17 +38,11 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::pipeline::{self, MESSAGES_UNSENT, ReplyStream, Serve, StreamLimits};
-use super::receipts::Receipts;
-use crate::admission::Permit;
-use crate::connections::limits::Peer;
-use crate::requests::validate::{self, GrpcTimeout};
-use crate::security::access::caller::{Caller, CallerPermissions};
+use crate::requests;
+use crate::requests::validate;
 use crate::serve::{PendingCall, RequestFuture, Served, Server, Write};
-use crate::services::malformed::described;
-use crate::time::now_ms;
 use crate::watch::stream::UNSENT;
 use crate::watch::{self, Feeds};
-use crate::{panics, requests};
 
 /// The response header of a `Pipeline` stream that identifies the user whose sessions its writes belong to; 0 without a
 /// user.

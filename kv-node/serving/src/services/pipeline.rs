@@ -22,6 +22,8 @@ use std::task::{Context, Poll, ready};
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, Stream, StreamExt as _};
+use kv_node_base::panics;
+use kv_node_state::observe::metrics::EdgeMetrics;
 use kv_proto::errors::ServiceError;
 use kv_proto::limits::{ANSWER_BYTES_MAX, PIPELINE_CALLS_MAX};
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -37,9 +39,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use self::write_window::WriteWindow;
-use crate::observe::metrics::EdgeMetrics;
+use crate::requests;
 use crate::serve::{PendingCall, Served};
-use crate::{panics, requests};
 
 /// Capacity of the queue to the transport: one message is sent while the next is assembled.
 pub const MESSAGES_UNSENT: usize = 2;

@@ -10,6 +10,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_node_base::refusals::refused;
+use kv_node_state::errors::internal;
+use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_proto::bookmark::RESTORE_MARKER_KEY;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::key_range::KeyRange;
@@ -24,9 +27,6 @@ use tokio::sync::MutexGuard;
 use super::feed::ChangeBatch;
 use super::read_limit::ReadLimit;
 use super::watcher::Watcher;
-use crate::errors::internal;
-use crate::refusals::refused;
-use crate::security::tenants::cipher::TenantCipher;
 
 /// Maximum size of a message, unless a single change is larger.
 const MESSAGE_BYTES: usize = 1 << 20;

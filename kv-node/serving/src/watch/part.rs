@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::refusals::not_ready;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::limits::BATCH_BYTES_MAX;
@@ -22,7 +23,6 @@ use tonic::Streaming;
 
 use super::feed::{ChangeBatch, Feed};
 use super::watcher::Watcher;
-use crate::refusals::not_ready;
 
 /// Backoff before a part is reopened, so that the catalog and the local replica can agree on the range.
 const REOPEN_BACKOFF: Duration = Duration::from_millis(20);

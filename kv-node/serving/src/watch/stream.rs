@@ -8,6 +8,10 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
+use kv_node_base::panics;
+use kv_node_base::refusals::refused;
+use kv_node_state::errors::overloaded;
+use kv_node_state::security::access::caller::Caller;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
@@ -32,12 +36,8 @@ use tonic::Status;
 use super::part::ResumePoints;
 use super::watcher::{self, WatchOptions, Watcher, span};
 use super::{Feeds, marker};
-use crate::errors::overloaded;
-use crate::panics;
-use crate::refusals::refused;
 use crate::requests::local::check_level;
 use crate::requests::validate::{Violations, header_of};
-use crate::security::access::caller::Caller;
 
 /// Maximum number of watches per stream.
 const WATCHES_MAX: usize = 16_384;

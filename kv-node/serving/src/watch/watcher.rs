@@ -14,6 +14,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{self, FuturesUnordered};
 use futures::{StreamExt as _, TryStreamExt as _};
+use kv_node_base::refusals::not_ready;
+use kv_node_catalog::ShardInfo;
+use kv_node_state::errors;
+use kv_node_state::router::{Space, no_leader};
+use kv_node_state::security::access::caller::{Caller, KeyScope, NamedKeyspace};
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::ids::NodeId;
 use kv_proto::key_range::KeyRange;
@@ -41,12 +46,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::Feeds;
 use super::marker::{self, FIRST_POSITION};
 use super::part::{Remote, ResumePoints, Source, WatchPart};
-use crate::catalog::ShardInfo;
-use crate::errors;
-use crate::refusals::not_ready;
 use crate::requests::scan::ranges::below;
-use crate::router::{Space, no_leader};
-use crate::security::access::caller::{Caller, KeyScope, NamedKeyspace};
 
 /// Timeout for opening a part, long enough for a shard to replace a lost leader.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
+use kv_node_catalog::store::{self, StoreError};
+use kv_node_catalog::{CatalogView, Change, Leaders, Records};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::catalog::store::{self, StoreError};
-use crate::catalog::{CatalogView, Change, Leaders, Records};
 use crate::cluster::host::Host;
 use crate::errors::cause;
 

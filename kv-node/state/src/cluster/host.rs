@@ -22,6 +22,9 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream;
+use kv_node_base::log;
+use kv_node_catalog::current::CurrentCatalog;
+use kv_node_catalog::{CatalogView, LeaderRecord, Leaders, SplitChild};
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
 use kv_raft::data_engine::ReplicaRecord;
 use kv_raft::failpoint;
@@ -30,8 +33,6 @@ use kv_raft::types::SplitOrigin;
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
-use crate::catalog::current::CurrentCatalog;
-use crate::catalog::{CatalogView, LeaderRecord, Leaders, SplitChild};
 use clocks::ClockVerdict;
 use leading::LeadershipBlockers;
 use reconcile::{HostStep, initial_voters, plan};
@@ -78,6 +79,7 @@ impl Host {
 
     /// The running replica of a shard.
     #[must_use]
+    #[inline]
     pub fn replica(&self, shard: ShardId) -> Option<Arc<Replica>> {
         self.replicas.read().get(&shard).cloned()
     }
@@ -90,6 +92,7 @@ impl Host {
 
     /// Returns the storage engines and transport that the replicas share.
     #[must_use]
+    #[inline]
     pub fn context(&self) -> &RaftContext {
         &self.context
     }
@@ -145,7 +148,7 @@ impl Host {
                 if let Err(error) = self.start(spec(&view, record)).await
                     && !matches!(error, StartError::Running(_))
                 {
-                    tracing::error!(%shard, %error, "cannot start the replica of a shard that was split off");
+                    log::error!(%shard, %error, "cannot start the replica of a shard that was split off");
                 }
             }
             self.publish_split_children(current);
@@ -202,7 +205,7 @@ impl Host {
         let (shard, result) = match step {
             HostStep::Create(spec) => (spec.shard, self.start(spec).await.map(drop)),
             HostStep::Destroy { shard, replica } => {
-                tracing::info!(%shard, %replica, "the catalog no longer assigns this replica to the node: destroying it");
+                log::info!(%shard, %replica, "the catalog no longer assigns this replica to the node: destroying it");
                 let held = self.replicas.read().get(&shard).cloned();
                 let held = held.or_else(|| self.half_destroyed.lock().get(&shard).cloned());
                 // Track the replica until it is destroyed, so that it is not started again.
@@ -216,7 +219,7 @@ impl Host {
             && !matches!(error, StartError::Running(_))
         {
             let source = std::error::Error::source(error).map(ToString::to_string);
-            tracing::warn!(%shard, %error, source, "cannot create or destroy a replica as the catalog requires");
+            log::warn!(%shard, %error, source, "cannot create or destroy a replica as the catalog requires");
         }
         result.is_ok()
     }
@@ -303,8 +306,8 @@ impl Host {
         let was_trusted = refusals.clock == ClockVerdict::Trusted;
         set(&mut refusals);
         match (before, refusals.reason()) {
-            (None, Some(why)) => tracing::warn!(why, "this node refuses to lead"),
-            (Some(_), None) => tracing::info!("this node may lead again"),
+            (None, Some(why)) => log::warn!(why, "this node refuses to lead"),
+            (Some(_), None) => log::info!("this node may lead again"),
             (None, None) if was_trusted => return,
             (None, None) | (Some(_), Some(_)) => {}
         }
@@ -336,11 +339,11 @@ impl Host {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "timed out".to_owned(),
             };
-            tracing::info!(shard = %replica.shard(), error, "leader transfer failed");
+            log::info!(shard = %replica.shard(), error, "leader transfer failed");
         })
         .await;
         if left > 0 {
-            tracing::info!(shards = left, ?within, "leader transfers did not finish before the shutdown deadline");
+            log::info!(shards = left, ?within, "leader transfers did not finish before the shutdown deadline");
         }
         for replica in self.replicas() {
             replica.set_may_lead(false);

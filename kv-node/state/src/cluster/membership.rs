@@ -13,15 +13,15 @@ pub mod waiting;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kv_node_base::config::Config;
+use kv_node_base::identity::Identity;
+use kv_node_base::{log, version};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::raft::v1::{JoinRequest, JoinResponse};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::peers::Peers;
-use crate::config::Config;
-use crate::identity::Identity;
 use crate::security::keyring::Keyring;
-use crate::version;
 use kv_raft::failpoint;
 
 /// Timeout of one join request. The member may have to wait for an election.
@@ -62,9 +62,9 @@ pub async fn join(
                 Ok(response) => return Ok(response),
                 Err(error) if is_final(&error) => return Err(JoinError::Refused(error)),
                 Err(error) if round.is_multiple_of(ROUNDS_QUIET) => {
-                    tracing::info!(address, %error, "waiting to join the cluster");
+                    log::info!(address, %error, "waiting to join the cluster");
                 }
-                Err(error) => tracing::debug!(address, %error, "join attempt failed"),
+                Err(error) => log::debug!(address, %error, "join attempt failed"),
             }
         }
         if cancel.run_until_cancelled(tokio::time::sleep(RETRY_BACKOFF)).await.is_none() {

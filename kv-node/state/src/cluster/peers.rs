@@ -15,6 +15,9 @@ use kv_client::connection::ConnectionError;
 use kv_client::connection::NodePool;
 use kv_net::dial::{DialError, Settings, dial};
 use kv_net::tls::connector::Connector;
+use kv_node_base::config::Config;
+use kv_node_base::refusals::not_ready;
+use kv_node_catalog::CatalogView;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::NodeId;
 use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeStatus, ShardLoad};
@@ -29,9 +32,6 @@ use tokio::time::Instant;
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::catalog::CatalogView;
-use crate::config::Config;
-use crate::refusals::not_ready;
 use crate::unary;
 
 /// Timeout of a status request: longer than a disk's garbage collection stall, but short enough for interactive use.

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use crate::config::Config;
+use kv_node_base::config::Config;
 
 /// The number of connections that get the configured interval.
 const UNSCALED_CONNECTIONS: u64 = 512;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use kv_net::listen::TcpListener;
 use kv_net::tls::acceptor::Acceptor;
+use kv_node_base::log;
 use kv_raft::tasks::SpawnBoxed as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -76,9 +77,9 @@ impl Serving {
             };
             tokio::select! {
                 served = server => if let Err(error) = served {
-                    tracing::error!(%error, "{name} ended");
+                    log::error!(%error, "{name} ended");
                 },
-                () = grace_expired => tracing::info!("abandoning connections of {name} that did not close in time"),
+                () = grace_expired => log::info!("abandoning connections of {name} that did not close in time"),
             }
         });
     }

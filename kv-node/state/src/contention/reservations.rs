@@ -51,6 +51,7 @@ pub struct Reservations {
 impl Reservations {
     /// Returns whether nothing is reserved.
     #[must_use]
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.count.load(Ordering::Acquire) == 0
     }

@@ -4,11 +4,10 @@
 //! Invariants: the text claims only what this node observes. A peer may be unreachable from this node alone, so the
 //! text names both nodes.
 
+use kv_node_catalog::ShardInfo;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD, ShardId};
 use kv_proto::pb::admin::v1::ReplicaRole;
 use kv_proto::words::nodes;
-
-use crate::catalog::ShardInfo;
 
 /// Explains why a shard has no leader. `answers` reports whether a node is reachable from this node, `own`.
 #[must_use]

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeStatus};
@@ -33,9 +34,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 const SILENT_ROUNDS_MAX: u64 = 10;
 
 /// Fails the readiness check immediately, and returns a future that passes it once the node has caught up.
-pub fn check(shared: Arc<NodeShared>, cancel: CancellationToken) -> impl Future<Output = ()> {
+pub fn check(shared: Arc<NodeShared>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     shared.readiness.set(CHECK, Check::Failed("it is checking whether its replicas are up to date".to_owned()));
-    async move {
+    Box::pin(async move {
         let waits = async {
             caught_up(&shared).await;
             redundancy::formed(&shared, CHECK).await;
@@ -43,7 +44,7 @@ pub fn check(shared: Arc<NodeShared>, cancel: CancellationToken) -> impl Future<
         if cancel.run_until_cancelled(waits).await.is_some() {
             shared.readiness.set(CHECK, Check::Passed);
         }
-    }
+    })
 }
 
 async fn caught_up(shared: &NodeShared) {

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::log;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::{Clock, TimeBasis};
@@ -100,16 +101,16 @@ fn set_basis(clock: &Clock, basis: TimeBasis, max_offset: Duration) {
     if let Some((old, new)) = before.origin().zip(basis.origin())
         && u128::from(old.abs_diff(new)) > max_offset.as_millis()
     {
-        tracing::info!(step_ms = new.saturating_sub(old), "the node's time follows a step of the clocks");
+        log::info!(step_ms = new.saturating_sub(old), "the node's time follows a step of the clocks");
     }
     if std::mem::discriminant(&before) == std::mem::discriminant(&basis) {
         return;
     }
     match basis {
-        TimeBasis::Unknown => tracing::info!("the node has no time until its peers confirm one"),
-        TimeBasis::Assumed(_) => tracing::info!("no peer is reachable: the node uses its unconfirmed wall clock"),
+        TimeBasis::Unknown => log::info!("the node has no time until its peers confirm one"),
+        TimeBasis::Assumed(_) => log::info!("no peer is reachable: the node uses its unconfirmed wall clock"),
         TimeBasis::SingleNode(_) => {}
-        TimeBasis::Wall(_) => tracing::info!("the wall clock is confirmed"),
-        TimeBasis::Monotonic(_) => tracing::info!("the wall clock is off: the node uses the cluster's time"),
+        TimeBasis::Wall(_) => log::info!("the wall clock is confirmed"),
+        TimeBasis::Monotonic(_) => log::info!("the wall clock is off: the node uses the cluster's time"),
     }
 }

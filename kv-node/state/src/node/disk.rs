@@ -19,6 +19,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::config::Config;
+use kv_node_base::log;
 use kv_proto::limits::disk_resume_level;
 use kv_raft::disk_space::{Space, space};
 use kv_raft::replica::DiskSpace;
@@ -27,7 +29,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
 use crate::admission::{DiskUse, ReadOnly};
-use crate::config::Config;
 use crate::observe::readiness::{Check, Readiness};
 
 /// Upper bound on the bytes per second that the log, flushes and compactions write together.
@@ -166,7 +167,7 @@ pub async fn watch(
         let measured = match kv_raft::blocking::spawn_blocking(measure.clone()).await {
             Ok(Ok(measured)) => measured,
             Ok(Err(error)) => {
-                tracing::warn!(folder = %config.data_dir.display(), %error, "cannot determine the free disk space");
+                log::warn!(folder = %config.data_dir.display(), %error, "cannot determine the free disk space");
                 continue;
             }
             Err(_) => continue,
@@ -186,12 +187,12 @@ pub async fn watch(
         if room != was {
             let why = why.as_deref().unwrap_or_default();
             match room {
-                DiskSpace::Plenty => tracing::info!("the {medium} has free space again: the node accepts writes"),
-                DiskSpace::Low => tracing::error!(why, "the {medium} is nearly full: the node refuses writes"),
+                DiskSpace::Plenty => log::info!("the {medium} has free space again: the node accepts writes"),
+                DiskSpace::Low => log::error!(why, "the {medium} is nearly full: the node refuses writes"),
                 DiskSpace::Critical => {
-                    tracing::error!(why, "the {medium} is full: the node also refuses replicated entries");
+                    log::error!(why, "the {medium} is full: the node also refuses replicated entries");
                 }
-                DiskSpace::None => tracing::error!(why, "the {medium} is full: the node has used up its reserve"),
+                DiskSpace::None => log::error!(why, "the {medium} is full: the node has used up its reserve"),
             }
         }
         if room != was || room != DiskSpace::Plenty {

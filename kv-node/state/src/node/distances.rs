@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::log;
 use kv_proto::ids::NodeId;
 use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
@@ -30,10 +31,10 @@ pub async fn watch_distances(shared: Arc<NodeShared>, cancel: CancellationToken)
             let problem = too_far(&shared.config, round_trip);
             match (should_log(&mut seen, node, problem.is_some()), problem) {
                 (true, Some(problem)) => {
-                    tracing::warn!(peer = %node, ?round_trip, problem, "the round-trip time to a peer is too long");
+                    log::warn!(peer = %node, ?round_trip, problem, "the round-trip time to a peer is too long");
                 }
                 (true, None) => {
-                    tracing::info!(peer = %node, ?round_trip, "the round-trip time to a peer is acceptable again")
+                    log::info!(peer = %node, ?round_trip, "the round-trip time to a peer is acceptable again")
                 }
                 (false, _) => {}
             }

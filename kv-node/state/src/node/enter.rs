@@ -9,6 +9,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use kv_node_base::config::Config;
+use kv_node_base::identity::{DataDirectory, Identity, random_id};
+use kv_node_base::log;
+use kv_node_catalog::current::CurrentCatalog;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::raft::v1::{Hello, IntroduceRequest, IntroduceResponse};
@@ -18,16 +22,13 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::start::StartError;
-use crate::catalog::current::CurrentCatalog;
 use crate::cluster::membership::bootstrap::FIRST_NODE;
 use crate::cluster::membership::members::{self, Members};
 use crate::cluster::membership::seeds::{self, JoinMode};
 use crate::cluster::membership::waiting::{Introduce, StartupServer};
 use crate::cluster::membership::{self, JoinError};
 use crate::cluster::peers::Peers;
-use crate::config::Config;
 use crate::connections::port::Port;
-use crate::identity::{DataDirectory, Identity, random_id};
 use crate::observe::readiness::{Check, Readiness};
 use crate::security::keyring::Keyring;
 use crate::security::storage_encryption::StorageEncryption;
@@ -137,7 +138,7 @@ impl JoinContext<'_> {
             if seeds::meet(peers, &identity, config, list, waits, cancel).await? == JoinMode::Begin {
                 let identity = identity.into_first(random_id(), FIRST_NODE);
                 directory.write_identity(&identity)?;
-                tracing::info!(cluster = identity.cluster_id, "every node in the join list is new: creating a cluster");
+                log::info!(cluster = identity.cluster_id, "every node in the join list is new: creating a cluster");
                 return Ok(identity);
             }
         }
@@ -160,7 +161,7 @@ impl JoinContext<'_> {
         if let Some(catalog) = answer.catalog {
             current.publish(catalog).await;
         }
-        tracing::info!(node = %identity.node(), cluster = identity.cluster_id, "joined");
+        log::info!(node = %identity.node(), cluster = identity.cluster_id, "joined");
         Ok(identity)
     }
 }

@@ -10,6 +10,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::log;
+use kv_node_catalog::current::CurrentCatalog;
+use kv_node_catalog::{CatalogView, store};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::pb::admin::v1::{Node, NodeState};
@@ -19,8 +22,6 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
-use crate::catalog::current::CurrentCatalog;
-use crate::catalog::{CatalogView, store};
 use crate::observe::readiness::Check;
 
 /// Interval between polls of the local replica of shard 1. A poll takes microseconds.
@@ -94,7 +95,7 @@ fn update_catalog_check(shared: &NodeShared, said: &mut bool) {
         && shared.view.load().version() > 0
         && !std::mem::replace(said, true)
     {
-        tracing::warn!(node = %shared.node(), why, "this node is no longer a member");
+        log::warn!(node = %shared.node(), why, "this node is no longer a member");
     }
     shared.readiness.set("catalog", check);
 }
@@ -113,8 +114,8 @@ async fn read_local(shared: &Arc<NodeShared>, applied: &mut Option<u64>) {
             shared.current.publish(records.into_catalog()).await;
             *applied = now;
         }
-        Ok(Err(error)) => tracing::error!(%error, "the catalog cannot be read from shard 1"),
-        Err(error) => tracing::debug!(%error, "the catalog was not read"),
+        Ok(Err(error)) => log::error!(%error, "the catalog cannot be read from shard 1"),
+        Err(error) => log::debug!(%error, "the catalog was not read"),
     }
 }
 
@@ -171,7 +172,7 @@ async fn ask(shared: &Arc<NodeShared>, node: NodeId, wait_ms: u32) -> bool {
             true
         }
         Err(error) => {
-            tracing::debug!(%node, %error, "catalog fetch failed");
+            log::debug!(%node, %error, "catalog fetch failed");
             false
         }
     }
@@ -224,7 +225,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let catalog = |version, ids: &[u64]| {
             let node = |id: &u64| Node { node_id: *id, ..Default::default() };
-            let format = crate::catalog::records::FORMAT;
+            let format = kv_node_catalog::records::FORMAT;
             Catalog { format, version, nodes: ids.iter().map(node).collect(), ..Default::default() }
         };
         let open = |name: &str| CurrentCatalog::open(dir.path().join(name), false).unwrap();
@@ -248,7 +249,7 @@ mod tests {
     fn a_removed_node_is_not_ready_and_reports_the_remedy() {
         let view = |state: NodeState| {
             let node = Node { node_id: 4, state: state.into(), ..Default::default() };
-            let format = crate::catalog::records::FORMAT;
+            let format = kv_node_catalog::records::FORMAT;
             CatalogView::new(Catalog { format, version: 1, nodes: vec![node], ..Default::default() }).unwrap()
         };
         let check = |state| catalog_check(&view(state), NodeId(4));

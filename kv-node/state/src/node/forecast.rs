@@ -8,15 +8,15 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::data_path::DataPath;
+use kv_node_base::time::now_ms;
+use kv_node_base::{atomic_file, log};
 use kv_proto::pb::admin::v1::DiskForecast;
 use kv_raft::disk_space::Space;
 use tokio_util::sync::CancellationToken;
 
 use super::disk::node_space;
 use super::shared::NodeShared;
-use crate::atomic_file;
-use crate::data_path::DataPath;
-use crate::time::now_ms;
 
 /// The history file in the data directory. Each line has the hours since the Unix epoch and the bytes in use.
 const FILE: &str = "disk-history";
@@ -39,7 +39,7 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
         .await
         {
             Ok(Ok(found)) => *shared.forecast.lock() = found,
-            failed => tracing::debug!(?failed, "cannot record the disk usage"),
+            failed => log::debug!(?failed, "cannot record the disk usage"),
         }
         should_record = true;
         if cancel.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_none() {

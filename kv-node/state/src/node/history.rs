@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use kv_node_base::time::now_ms;
+use kv_node_base::version;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::levels;
 use kv_proto::pb::admin::v1::{ActivityPoint, ClusterEvent, EventKind, FetchHistoryRequest, NodeState};
@@ -21,8 +23,6 @@ use super::status::{cpu_time, resident_bytes, storage_status};
 use crate::observe::activity::events::{self, Description};
 use crate::observe::activity::history;
 use crate::observe::activity::series::TICK_MS;
-use crate::time::now_ms;
-use crate::version;
 
 /// The time after the end of a tick at which every node has closed it.
 const CLOSED_MS: u64 = 500;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kv_keys::backup_key;
+use kv_node_base::log;
 use kv_proto::ids::NodeId;
 use kv_proto::words;
 use kv_raft::ticks;
@@ -47,7 +48,7 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
         loop {
             ticks::sleep(POLL_INTERVAL).await;
             if let Err(error) = pass(&shared, &mut progress).await {
-                tracing::error!(%error, "cannot update the key files: do not retire a cluster secret now");
+                log::error!(%error, "cannot update the key files: do not retire a cluster secret now");
             }
         }
     };
@@ -60,9 +61,7 @@ async fn pass(shared: &Arc<NodeShared>, progress: &mut Progress) -> io::Result<(
         let unconfirmed = finish_rotation(shared).await?;
         if unconfirmed != progress.unconfirmed && !unconfirmed.is_empty() {
             let nodes = words::nodes(&unconfirmed);
-            tracing::info!(
-                "removed cluster secrets still open the key files, until the rotation is confirmed by {nodes}"
-            );
+            log::info!("removed cluster secrets still open the key files, until the rotation is confirmed by {nodes}");
         }
         progress.unconfirmed = unconfirmed;
     }
@@ -99,7 +98,7 @@ async fn finish_rotation(shared: &Arc<NodeShared>) -> io::Result<Vec<u64>> {
             stores(shared).iter().try_for_each(|store| store.retire_secrets(&secrets)).map_err(io::Error::other)
         };
         shared.blocking(retire).await?;
-        tracing::info!("all nodes have confirmed the rotation: removed cluster secrets no longer open the key files");
+        log::info!("all nodes have confirmed the rotation: removed cluster secrets no longer open the key files");
     }
     Ok(unconfirmed)
 }

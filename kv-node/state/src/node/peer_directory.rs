@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
+use kv_node_catalog::current::CurrentCatalog;
 use kv_proto::ids::NodeId;
 use kv_raft::transport::Directory;
-
-use crate::catalog::current::CurrentCatalog;
 
 pub(super) struct PeerDirectory(pub(super) Arc<CurrentCatalog>);
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join;
+use kv_node_base::log;
 use kv_proto::ids::ShardId;
 use kv_raft::blocking::spawn_blocking;
 use kv_raft::ticks;
@@ -80,7 +81,7 @@ async fn collect_blobs(shared: &Arc<NodeShared>) {
             if let Err(error) = &step
                 && failure != last_failure
             {
-                tracing::warn!(%error, "cannot collect the garbage of blob files");
+                log::warn!(%error, "cannot collect the garbage of blob files");
             }
             last_failure = failure;
             // A lack of space is cheap to detect, and may end at any time.
@@ -129,7 +130,7 @@ async fn is_exhausted(shared: &Arc<NodeShared>) -> bool {
 async fn pause_automatic_compactions(shared: &NodeShared, is_paused: bool) {
     let data = shared.host.context().data().clone();
     if let Err(error) = spawn_blocking(move || data.pause_automatic_compactions(is_paused)).await {
-        tracing::debug!(%error, is_paused, "the automatic compactions were not switched");
+        log::debug!(%error, is_paused, "the automatic compactions were not switched");
     }
 }
 
@@ -138,10 +139,10 @@ async fn pause_automatic_compactions(shared: &NodeShared, is_paused: bool) {
 async fn shrink_log(shared: &Arc<NodeShared>, should_flush: bool) {
     // Each engine reports its own failure.
     if should_flush && let Err(error) = shared.host.context().flush().await {
-        tracing::debug!(%error, "the data was not flushed");
+        log::debug!(%error, "the data was not flushed");
     }
     if let Err(error) = shared.blocking(|shared| shared.host.context().log().shrink_step()).await {
-        tracing::debug!(%error, "the log was not shrunk");
+        log::debug!(%error, "the log was not shrunk");
     }
 }
 
@@ -162,7 +163,7 @@ async fn compact_orphans(shared: &Arc<NodeShared>) {
     let node = Arc::clone(shared);
     let compact = move || node.host.context().data().compact_orphaned(compaction_free_min(&node));
     if let Ok(Err(error)) = spawn_blocking(compact).await {
-        tracing::debug!(%error, "the rows of deleted replicas were not compacted");
+        log::debug!(%error, "the rows of deleted replicas were not compacted");
     }
 }
 
@@ -179,7 +180,7 @@ async fn compact(shared: &Arc<NodeShared>, schedule: &mut Schedule, due: Vec<Sha
             Ok(Ok((churn, true))) => schedule.note_compacted(shard, churn, Instant::now()),
             Ok(Ok((churn, false))) => {
                 if schedule.note_aborted(shard, churn, Instant::now()) {
-                    tracing::warn!(
+                    log::warn!(
                         %shard,
                         "too little disk space to compact a replica, so its deleted data stays: grow the disk or \
                          remove other files until 200 MiB are free, or delete more data"
@@ -187,8 +188,8 @@ async fn compact(shared: &Arc<NodeShared>, schedule: &mut Schedule, due: Vec<Sha
                 }
             }
             // The replica was removed, or the engine failed, which the engine reports.
-            Ok(Err(error)) => tracing::debug!(%shard, %error, "a replica was not compacted"),
-            Err(error) => tracing::debug!(%shard, %error, "a compaction was cancelled"),
+            Ok(Err(error)) => log::debug!(%shard, %error, "a replica was not compacted"),
+            Err(error) => log::debug!(%shard, %error, "a compaction was cancelled"),
         }
         if start.elapsed() >= PASS_DURATION_MAX {
             break;

@@ -11,14 +11,14 @@
 
 use std::time::Duration;
 
+use kv_node_base::config::Config;
+use kv_node_planner::edits::bootstrap::{DEFAULT_NAME, SYSTEM_REPLICAS};
+use kv_node_planner::edits::voter_nodes;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::pb::admin::v1::{Catalog, KeyspaceState, NodeState};
 use tokio::time::{Instant, timeout};
 
 use super::shared::NodeShared;
-use crate::catalog::edits::bootstrap::{DEFAULT_NAME, SYSTEM_REPLICAS};
-use crate::catalog::edits::voter_nodes;
-use crate::config::Config;
 use crate::observe::readiness::Check;
 
 /// The smallest number of voters whose majority survives the failure of one.

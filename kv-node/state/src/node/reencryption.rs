@@ -10,6 +10,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::log;
+use kv_node_base::time::now_ms;
 use kv_proto::pb::admin::v1::EncryptionStatus;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -18,7 +20,6 @@ use super::shared::NodeShared;
 use crate::security::audit::chain::Event;
 use crate::security::backup_keys;
 use crate::security::storage_encryption::EncryptionTarget;
-use crate::time::now_ms;
 
 /// Interval between passes while there is nothing to rewrite.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -64,7 +65,7 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
         let problem = passed.as_ref().err().map(ToString::to_string).unwrap_or_default();
         shared.encryption.report(target, |status| {
             if !problem.is_empty() && status.problem != problem {
-                tracing::warn!(problem, "re-encryption is interrupted, and will be retried");
+                log::warn!(problem, "re-encryption is interrupted, and will be retried");
             }
             status.problem = problem;
         });
@@ -109,7 +110,7 @@ impl Reencryption {
         if shared.blocking(destroy).await? && self.had_work {
             let on =
                 target.key.map_or("plaintext".to_owned(), |(generation, _)| format!("key_generation={generation}"));
-            tracing::info!(files = on, "re-encryption has finished");
+            log::info!(files = on, "re-encryption has finished");
             shared.audit.record_durably(Event { on, ..Event::of_node(now_ms(), "FinishReencryption") }).await;
         }
         shared.encryption.report(target, |status| status.is_finished = true);

@@ -6,10 +6,10 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use kv_node_base::config::CpuQuota;
 use kv_proto::pb::admin::v1::NodeResources;
 
 use super::shared::NodeShared;
-use crate::config::CpuQuota;
 
 /// Returns the node's limits. Blocking: reads /proc and the cgroup files.
 pub(super) fn node_resources(shared: &NodeShared) -> NodeResources {

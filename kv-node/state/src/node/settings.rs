@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
+use kv_node_base::config::live;
+use kv_node_base::{log, telemetry};
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
-use crate::config::live;
-use crate::telemetry;
 
 /// Applies the settings of each new catalog version until cancelled.
 pub(super) async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
@@ -26,7 +26,7 @@ pub(super) async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
             shared.host.context().set_rates(config.snapshot_bytes_per_second, config.check_bytes_per_second);
             shared.activity.configure(&config);
             let said: Vec<_> = settings.iter().map(|setting| format!("{}={}", setting.name, setting.value)).collect();
-            tracing::info!(settings = said.join(" "), "applied the cluster settings");
+            log::info!(settings = said.join(" "), "applied the cluster settings");
             applied = settings;
         }
         if !matches!(cancel.run_until_cancelled(version.changed()).await, Some(Ok(()))) {

@@ -8,6 +8,15 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use kv_client::connection::NodePool;
+use kv_node_base::config::{Config, live};
+use kv_node_base::data_path::DataPath;
+use kv_node_base::identity::Identity;
+use kv_node_base::refusals::{not_ready, refused};
+use kv_node_base::time::now_ms;
+use kv_node_catalog::current::CurrentCatalog;
+use kv_node_catalog::{CatalogView, Leaders};
+use kv_node_planner::controller::observed::SharedObservation;
+use kv_node_planner::edits::keyspaces::default_replicas;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::access::v1::Tenant;
@@ -19,28 +28,21 @@ use kv_raft::replica::Replica;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 
+use super::administration::Administration;
 use super::backup_runs::BackupRuns;
 use crate::admission::Admission;
-use crate::catalog::current::CurrentCatalog;
-use crate::catalog::edits::keyspaces::default_replicas;
-use crate::catalog::{CatalogView, Leaders};
-use crate::cluster::controller::observed::SharedObservation;
 use crate::cluster::editor::Editor;
 use crate::cluster::host::Host;
 use crate::cluster::peers::Peers;
-use crate::config::{Config, live};
 use crate::connections::limits::ConnectionLimiter;
 use crate::contention::lock_queue::LockQueue;
 use crate::contention::reservations::Reservations;
 use crate::contention::retry_queue::RetryQueue;
-use crate::data_path::DataPath;
 use crate::disk_reads::DiskReads;
 use crate::errors::cause;
-use crate::identity::Identity;
 use crate::observe::activity::Activity;
 use crate::observe::alerts::AlertState;
 use crate::observe::readiness::Readiness;
-use crate::refusals::{not_ready, refused};
 use crate::router::RoutingState;
 use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::access::caller::{Caller, CallerPermissions};
@@ -51,7 +53,6 @@ use crate::security::keys::store::KeyStore;
 use crate::security::storage_encryption::StorageEncryption;
 use crate::security::tenants::cipher::TenantCipher;
 use crate::security::tenants::quotas::Quotas;
-use crate::time::now_ms;
 
 /// Retry hint for a tenant at its connection limit: another connection may close soon.
 const CONNECTION_RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -125,6 +126,8 @@ pub struct NodeShared {
     pub followed: Mutex<Vec<u64>>,
     /// The backups that users requested while this node led the catalog shard.
     pub backup_runs: BackupRuns,
+    /// Set when the administrative services are created, before any listener serves clients.
+    pub administration: OnceLock<&'static dyn Administration<Self>>,
 }
 
 /// Counts a connection towards its tenant's limit until dropped.
@@ -152,14 +155,21 @@ fn ready<T>(tenant: &Tenant, made: Option<T>) -> Result<T, ServiceError> {
 }
 
 impl NodeShared {
+    /// Returns the administrative services, or an error if the node runs without them.
+    pub fn administration(&self) -> Result<&'static dyn Administration<Self>, ServiceError> {
+        self.administration.get().copied().ok_or_else(|| refused("this node runs no administrative services"))
+    }
+
     /// Returns the input for routing a request with this catalog view.
     #[must_use]
+    #[inline]
     pub fn routing<'a>(&'a self, view: &'a CatalogView) -> RoutingState<'a> {
         RoutingState { view, leaders: &self.leaders, node: self.node() }
     }
 
     /// Returns the timestamp to send to the client, or 0 if it is too far ahead of this node's clock.
     #[must_use]
+    #[inline]
     pub fn response_timestamp(&self, seen: Timestamp) -> u64 {
         if self.clock.observe(seen).is_ok() { seen.0 } else { 0 }
     }
@@ -186,6 +196,7 @@ impl NodeShared {
     ///
     /// A node that is partitioned from the catalog cannot distinguish new credentials from deleted ones. It returns
     /// [`AccessError::Unchecked`] for both.
+    #[inline]
     pub fn authenticate(&self, caller: &Caller, view: &CatalogView) -> Result<CallerPermissions, AccessError> {
         caller.permissions(view.access(), now_ms).map_err(|refusal| {
             if !self.editor.lacks_quorum(view) || !caller.may_be_newer_than(view.access()) {
@@ -197,7 +208,7 @@ impl NodeShared {
 
     /// Returns the replica count for a keyspace that is created on first use, or `None` until the initial nodes have
     /// joined. The count is explicit, because the default of earlier releases is 1 while one of three nodes is down.
-    pub(crate) fn first_use_replicas(&self) -> Option<u32> {
+    pub fn first_use_replicas(&self) -> Option<u32> {
         let view = self.view.load();
         let replicas = default_replicas(view.members().count());
         // The keyspace `default` is created once the initial nodes have joined.
@@ -253,12 +264,14 @@ impl NodeShared {
 
     /// This node's id.
     #[must_use]
+    #[inline]
     pub fn node(&self) -> NodeId {
         self.identity.node()
     }
 
     /// The cluster's id.
     #[must_use]
+    #[inline]
     pub fn cluster_id(&self) -> &str {
         &self.identity.cluster_id
     }

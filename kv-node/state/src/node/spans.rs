@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use axum::http::uri::PathAndQuery;
 use kv_net::dial::{Settings, dial};
+use kv_node_base::config::live;
+use kv_node_base::log;
 use kv_raft::ticks;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -17,7 +19,6 @@ use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
 use super::shared::NodeShared;
-use crate::config::live;
 use crate::observe::activity::otlp::{self, Export};
 
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,7 +44,7 @@ pub async fn export(shared: Arc<NodeShared>, cancel: CancellationToken) {
         match sent.unwrap_or_else(|late| Err(late.to_string())) {
             Ok(channel) => collector = Some((address, channel)),
             Err(why) if !fails => {
-                tracing::warn!(address, why, "cannot export spans: they are dropped until the collector accepts them")
+                log::warn!(address, why, "cannot export spans: they are dropped until the collector accepts them")
             }
             Err(_) => {}
         }

@@ -13,7 +13,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures::future::BoxFuture;
 use kv_client::connection::{ConnectionOptions, NodePool};
+use kv_node_base::config::Config;
+use kv_node_base::data_path::DataPath;
+use kv_node_base::identity::{DataDirectory, Identity, IdentityError, Stage, random_id, starts};
+use kv_node_base::log;
+use kv_node_base::open_files::OpenFiles;
+use kv_node_base::time::now_ms;
+use kv_node_catalog::current::CurrentCatalog;
+use kv_node_catalog::{Leaders, ShardInfo};
+use kv_node_planner::controller::observed::SharedObservation;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::admin::v1::{Replica, ReplicaRole};
 use kv_raft::clock::{Clock, TimeBasis};
@@ -40,9 +50,6 @@ use super::shared::NodeShared;
 use super::{Node, TaskGroup};
 use super::{key_upkeep, reclaim, reencryption, settings, tenants};
 use crate::admission::Admission;
-use crate::catalog::current::CurrentCatalog;
-use crate::catalog::{Leaders, ShardInfo};
-use crate::cluster::controller::observed::SharedObservation;
 use crate::cluster::controller::run::Controller;
 use crate::cluster::editor::Editor;
 use crate::cluster::host::Host;
@@ -50,18 +57,14 @@ use crate::cluster::membership::JoinError;
 use crate::cluster::membership::bootstrap::{self, BootstrapError, FIRST_NODE};
 use crate::cluster::membership::members::Members;
 use crate::cluster::peers::Peers;
-use crate::config::Config;
 use crate::connections::limits::NODE_AGENT;
 use crate::connections::port::Port;
 use crate::contention::lock_queue::LockQueue;
 use crate::contention::reservations::Reservations;
 use crate::contention::retry_queue::RetryQueue;
-use crate::data_path::DataPath;
 use crate::disk_reads::DiskReads;
-use crate::identity::{DataDirectory, Identity, IdentityError, Stage, random_id, starts};
 use crate::observe::activity::Activity;
 use crate::observe::readiness::{Check, Readiness};
-use crate::open_files::OpenFiles;
 use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::audit::Audit;
 use crate::security::audit::chain::Event;
@@ -69,7 +72,6 @@ use crate::security::keyring::{Keyring, KeyringError};
 use crate::security::keys::store::{KeyStore, KeyStoreError};
 use crate::security::storage_encryption::{EncryptionError, StorageEncryption};
 use crate::security::tenants::quotas::Quotas;
-use crate::time::now_ms;
 
 /// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
@@ -155,7 +157,12 @@ pub struct Engines {
 impl Node {
     /// Starts a node; returns once its replicas run, which does not need any other node. Only a node that joins for
     /// the first time waits for the cluster.
-    pub async fn start(parts: StartParts) -> Result<Self, StartError> {
+    #[must_use]
+    pub fn start(parts: StartParts) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::open_and_start(parts))
+    }
+
+    async fn open_and_start(parts: StartParts) -> Result<Self, StartError> {
         let started = Instant::now();
         let StartParts { config, readiness, raft_metrics, log_metrics, admission, connections, keyring, early, cancel } =
             parts;
@@ -203,7 +210,7 @@ impl Node {
         if identity.stage != Stage::Bootstrapping {
             clock.set_basis(TimeBasis::Unknown);
         }
-        crate::time::install(&clock);
+        kv_node_base::time::install(&clock);
         let transport = transport(&identity, &config, &keyring, past, &current, &clock, &raft_metrics);
         if !is_new && identity.stage == Stage::Member {
             entry.rejoin(&identity, &transport, early).await?;
@@ -257,6 +264,7 @@ impl Node {
             admission,
             connections,
             connection_limiter: std::sync::OnceLock::new(),
+            administration: std::sync::OnceLock::new(),
             retry_queue: RetryQueue::default(),
             reservations: Reservations::default(),
             lock_queue: LockQueue::default(),
@@ -285,7 +293,7 @@ impl Node {
         };
         node.begin(changed);
         node.shared.audit.record(Event::of_node(now_ms(), "Start"));
-        tracing::info!(node = %node.shared.node(), cluster = node.shared.cluster_id(), "node started");
+        log::info!(node = %node.shared.node(), cluster = node.shared.cluster_id(), "node started");
         for name in ["clock", "disk"] {
             readiness.set_if_new(name, Check::Passed);
         }

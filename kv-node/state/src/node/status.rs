@@ -6,6 +6,9 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::config::Config;
+use kv_node_base::time::now_ms;
+use kv_node_base::version;
 use kv_proto::ids::Epoch;
 use kv_proto::pb::admin::v1::{
     GetNodeStatusRequest, NodeStatus, PeerStatus, RefusedProcess, ReplicaStatus, StorageStatus,
@@ -20,9 +23,6 @@ use super::resources::node_resources;
 use super::shared::NodeShared;
 use crate::cluster::host::distance::too_far;
 use crate::cluster::host::report::replica_status;
-use crate::config::Config;
-use crate::time::now_ms;
-use crate::version;
 
 /// A peer's clock sample is ignored once it is this old.
 pub(super) const CLOCK_AGE_MAX: Duration = Duration::from_secs(5);
@@ -166,14 +166,17 @@ fn read_proc(path: &str) -> String {
 
 /// This process's resource use from /proc; zero where unavailable, and in the deterministic simulation.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Process {
+pub struct Process {
     pub(crate) resident_bytes: u64,
-    pub(crate) user_seconds: f64,
-    pub(crate) system_seconds: f64,
+    /// CPU time in user mode.
+    pub user_seconds: f64,
+    /// CPU time in the kernel.
+    pub system_seconds: f64,
 }
 
 impl Process {
-    pub(crate) fn read() -> Self {
+    /// Reads the current values.
+    pub fn read() -> Self {
         Self::parse(&read_proc("/proc/self/statm"), &read_proc("/proc/self/stat"))
     }
 

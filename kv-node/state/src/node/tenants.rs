@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kv_keys::backup_key;
+use kv_node_base::log;
+use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_proto::bookmark::UNDO_PREFIX;
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::access::v1::Tenant;
@@ -16,7 +18,6 @@ use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
-use crate::catalog::{CatalogView, ShardInfo};
 
 /// Interval between passes. A new catalog version triggers one sooner.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,7 +82,7 @@ fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<
         if unknown.entry(tenant).or_insert_with(Instant::now).elapsed() > UNKNOWN_TENANT_GRACE
             && let Err(error) = shared.key_store.drop_owner(tenant, &shared.keyring.secrets())
         {
-            tracing::error!(%error, tenant, "the keys of an unknown tenant are not destroyed yet");
+            log::error!(%error, tenant, "the keys of an unknown tenant are not destroyed yet");
         }
     }
 }
@@ -103,7 +104,7 @@ async fn follow_keys(shared: &NodeShared, tenant: &Tenant) {
     let secrets = shared.keyring.secrets();
     if tenant.is_erased {
         if let Err(error) = shared.key_store.drop_owner(tenant.tenant_id, &secrets) {
-            tracing::error!(%error, tenant = tenant.name, "the keys of an erased tenant are not destroyed yet");
+            log::error!(%error, tenant = tenant.name, "the keys of an erased tenant are not destroyed yet");
         }
         return;
     }
@@ -116,7 +117,7 @@ async fn follow_keys(shared: &NodeShared, tenant: &Tenant) {
         match shared.key_store.keep(&keys, &secrets) {
             Ok(()) if shared.key_store.has(tenant.tenant_id, &tenant.key_ids) => return,
             Ok(()) => {}
-            Err(error) => tracing::error!(%error, tenant = tenant.name, "cannot store the tenant's encryption keys"),
+            Err(error) => log::error!(%error, tenant = tenant.name, "cannot store the tenant's encryption keys"),
         }
     }
 }

@@ -20,6 +20,7 @@ pub mod record;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
+use kv_node_base::config::Config;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::admin::v1::ActivityPoint;
 use kv_raft::timeline::{keep, micros, now_us};
@@ -31,7 +32,6 @@ use self::history::History;
 use self::queries::QueryLog;
 use self::record::{DetailedRecord, Record, RequestId};
 use self::series::{HEAT_ONE_IN, HeatSamples, RequestClass, TICK_MS, Tally};
-use crate::config::Config;
 
 /// Number of short records kept: at most 1 MiB, which fits in the CPU cache.
 const RECENT_MAX: usize = 16_384;
@@ -253,7 +253,7 @@ impl Activity {
     /// Ends an interval of the time series at each tick, until cancelled. Ticks are aligned to the clock on all nodes.
     pub async fn tick(&self, node: NodeId, cancel: CancellationToken) {
         loop {
-            let now_ms = crate::time::now_ms();
+            let now_ms = kv_node_base::time::now_ms();
             let pause = tokio::time::sleep(Duration::from_millis(TICK_MS - now_ms % TICK_MS));
             let Some(()) = cancel.run_until_cancelled(pause).await else { return };
             let tally = std::mem::take(&mut self.recent.lock().tally);

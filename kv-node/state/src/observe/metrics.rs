@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::version;
 use kv_raft::metrics::{CompressionMetrics, RaftMetrics};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -17,7 +18,6 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::named_locks::NamedLockWaits;
-use crate::version;
 
 /// Latency buckets from 50 µs to 13 s, like those of kv-raft's stages.
 const BUCKETS: u16 = 19;
@@ -193,6 +193,7 @@ impl EdgeMetrics {
     }
 
     /// Records a completed call. `kind` is an index into the labels passed to [`EdgeMetrics::new`].
+    #[inline]
     pub fn answered(&self, kind: usize, within: Duration, failure: Option<&'static str>) {
         let Some(handles) = self.calls.get(kind) else { return };
         handles.seconds.observe(within.as_secs_f64());
@@ -219,7 +220,7 @@ impl Telemetry {
     pub fn new(kinds: &[&'static str]) -> Self {
         let mut registry = Registry::default();
         registry.register("kv_build", "Version of this build", Info::new([("version", version::current())]));
-        crate::panics::register(&mut registry);
+        kv_node_base::panics::register(&mut registry);
         let raft = Arc::new(RaftMetrics::new(&mut registry));
         let edge = Arc::new(EdgeMetrics::new(&mut registry, kinds));
         Self { registry, raft, edge }

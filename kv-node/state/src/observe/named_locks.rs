@@ -13,14 +13,13 @@ use std::mem;
 use std::time::Duration;
 
 use kv_client::latest::stored::locks;
+use kv_node_base::time::now_ms;
 use kv_proto::ids::LOCK_PREFIX;
 use kv_proto::pb::v1::{ScanRequest, ScanResponse};
 use kv_proto::timestamp::Timestamp;
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
-
-use crate::time::now_ms;
 
 /// Buckets from 1 ms to 70 minutes.
 const BUCKETS: u16 = 23;

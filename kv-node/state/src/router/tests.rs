@@ -8,10 +8,10 @@ use std::error::Error;
 use std::path::Path;
 
 use goldenscript::{Command, Context};
+use kv_node_catalog::LeaderRecord;
 use kv_proto::pb::admin::v1::{Catalog, Keyspace, KeyspaceKind, KeyspaceState, Node, NodeState, Replica, Shard};
 
 use super::*;
-use crate::catalog::LeaderRecord;
 
 #[derive(Default)]
 struct Runner {

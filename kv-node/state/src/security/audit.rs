@@ -22,13 +22,14 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::hmac;
 use kv_net::tls::secret::ClusterSecret;
+use kv_node_base::data_path::DataPath;
+use kv_node_base::log;
 use kv_proto::pb::access::v1::AuditMark;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use self::chain::Event;
 use self::files::AuditFiles;
-use crate::data_path::DataPath;
 
 /// Capacity of the queue to the writer thread. Further events are dropped and counted.
 const QUEUE_CAPACITY: usize = 8192;
@@ -186,7 +187,7 @@ fn write(waiting: &Receiver<QueuedEvent>, directory: &Mutex<AuditFiles>, mark: &
         if let Err(error) = appended.map(|newest| *mark.lock() = newest) {
             lost.fetch_add(before + done.len() as u64, Ordering::Relaxed);
             if !std::mem::replace(&mut has_warned, true) {
-                tracing::error!(%error, "the audit log cannot be written: events are dropped and counted");
+                log::error!(%error, "the audit log cannot be written: events are dropped and counted");
             }
         } else {
             has_warned = false;

@@ -22,13 +22,13 @@ use kv_net::tls::authority::{Authority, Holder, IssueError};
 use kv_net::tls::connector::{Connector, SetupError, Trust};
 use kv_net::tls::fingerprint::Fingerprint;
 use kv_net::tls::secret::{ClusterSecret, SecretError};
+use kv_node_base::config::Config;
+use kv_node_base::data_path::DataPath;
+use kv_node_base::{atomic_file, log};
+use kv_node_catalog::CatalogView;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::atomic_file;
-use crate::catalog::CatalogView;
-use crate::config::Config;
-use crate::data_path::DataPath;
 use crate::security::access::credentials::JoinToken;
 use crate::security::access::jwt::{ClaimSettings, Provider};
 
@@ -217,14 +217,14 @@ impl Keyring {
         while cancel.run_until_cancelled(tokio::time::sleep(RELOAD_INTERVAL)).await.is_some() {
             let why = self.reload(config).map_or_else(|error| error.to_string(), |()| String::new());
             if why != last_warning && !why.is_empty() {
-                tracing::warn!(why, "cannot reload the key files; the previous keys stay in use");
+                log::warn!(why, "cannot reload the key files; the previous keys stay in use");
             }
             last_warning = why;
         }
     }
 
     /// Reads the files, and puts them in force if they have changed or the node's own certificate is due for renewal.
-    pub(crate) fn reload(&self, config: &Config) -> Result<(), KeyringError> {
+    pub fn reload(&self, config: &Config) -> Result<(), KeyringError> {
         // Locked first, so that a concurrent reload cannot put older contents in force.
         let mut loaded = self.loaded.lock();
         let result = self.load(config, &mut loaded);
@@ -245,7 +245,7 @@ impl Keyring {
             let provider = provider.map_err(|why| KeyringError::Provider { path: config.jwks_file.clone(), why })?;
             self.take(config, secrets, &files)?;
             if let Some(Err(why)) = provider.as_ref().map(Provider::check_keys) {
-                tracing::warn!(path = %config.jwks_file.display(), "{why}");
+                log::warn!(path = %config.jwks_file.display(), "{why}");
             }
             self.provider.store(provider.map(Arc::new));
             self.join_token.lock().clear();
@@ -292,7 +292,7 @@ impl Keyring {
         self.connector.renew(Trust::Peers(trusted), Some(own))?;
         self.secrets.store(Arc::new(secrets.to_vec()));
         self.expires_ms.store(expires_ms, Ordering::Relaxed);
-        tracing::info!(authority = %authority.fingerprint(), "TLS certificates loaded");
+        log::info!(authority = %authority.fingerprint(), "TLS certificates loaded");
         Ok(())
     }
 }

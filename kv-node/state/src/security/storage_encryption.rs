@@ -17,6 +17,9 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, LessSafeKey, Nonce, UnboundKey};
+use kv_node_base::config::{Config, live};
+use kv_node_base::data_path::DataPath;
+use kv_node_catalog::cache_file::CatalogCipher;
 use kv_proto::levels::{ENCRYPTION_AT_REST, of_catalog};
 use kv_proto::pb::admin::v1::{Catalog, EncryptionStatus};
 use kv_proto::pb::raft::v1::TenantKey;
@@ -26,9 +29,6 @@ use parking_lot::Mutex;
 
 use super::keyring::Keyring;
 use super::keys::store::{KeyStore, KeyStoreError};
-use crate::catalog::cache_file::CatalogCipher;
-use crate::config::{Config, live};
-use crate::data_path::DataPath;
 
 /// The file of the storage keys in the data directory.
 pub const KEY_FILE: &str = "storage-keys";

@@ -13,6 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use kv_net::tls::authority::Holder;
+use kv_node_base::log;
+use kv_node_base::refusals::{not_ready, refused};
+use kv_node_base::time::now_ms;
+use kv_node_catalog::{CatalogView, Records, ShardInfo};
+use kv_node_planner::edits::nodes;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
 use kv_proto::pb::admin::v1::{CheckShardResponse, ContentDigest, Node, ReplicaStatus};
@@ -28,8 +33,6 @@ use kv_raft::replica::{CheckOutcome, Listing, MembershipError, Replica};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::catalog::edits::nodes;
-use crate::catalog::{CatalogView, Records, ShardInfo};
 use crate::cluster::editor::{EditOptions, ForwardError};
 use crate::cluster::host::report::{led_shard, replica_status};
 use crate::cluster::membership::members;
@@ -37,11 +40,9 @@ use crate::connections::limits::Peer;
 use crate::node::NodeShared;
 use crate::node::loads::led_here;
 use crate::node::status::status_since;
-use crate::refusals::{not_ready, refused};
 use crate::security::access::caller::{Caller, unknown};
 use crate::security::access::credentials::JoinToken;
 use crate::security::keys::store::KeyStoreError;
-use crate::time::now_ms;
 
 /// Maximum duration of a long poll for a newer catalog.
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -143,7 +144,7 @@ impl PeerApi {
             response.cluster_secret = secrets.iter().map(|secret| secret.reveal() + "\n").collect();
         }
         if version > 0 {
-            tracing::info!(node = response.node_id, address = request.address, "node is a member");
+            log::info!(node = response.node_id, address = request.address, "node is a member");
         }
         Ok(response)
     }
@@ -364,7 +365,7 @@ fn membership(shard: ShardId, error: MembershipError, not_leader: &impl Fn() -> 
 }
 
 /// Converts the error of a cancelled task, which occurs only while the runtime shuts down.
-pub(super) fn lost(error: &tokio::task::JoinError) -> ServiceError {
+pub fn lost(error: &tokio::task::JoinError) -> ServiceError {
     ServiceError::Internal { why: error.to_string(), outcome: Outcome::Unknown }
 }
 

@@ -5,6 +5,10 @@
 use kv_keys::backup_key::OWNER;
 use kv_keys::export::KeyExport;
 use kv_keys::key::key_id;
+use kv_node_base::refusals::refused;
+use kv_node_state::node::key_upkeep::fetch_backup_keys;
+use kv_node_state::security::backup_keys::store_derived;
+use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::ENCRYPTION_AT_REST;
 use kv_proto::pb::access::v1::{ImportTenantKeysRequest, OpenDataKeyRequest, OpenDataKeyResponse};
@@ -12,10 +16,6 @@ use kv_proto::pb::raft::v1::TenantKey;
 use tonic::Request;
 
 use super::AccessApi;
-use crate::node::key_upkeep::fetch_backup_keys;
-use crate::refusals::refused;
-use crate::security::backup_keys::store_derived;
-use crate::security::tenants::cipher::TenantCipher;
 
 impl AccessApi {
     /// Stores the backup keys of the node's secrets, and returns the id of the current one.

@@ -5,15 +5,16 @@
 
 use std::time::Duration;
 
+use kv_node_base::log;
+use kv_node_catalog::Records;
+use kv_node_planner::edits::tenants;
+use kv_node_state::cluster::peers::timed;
+use kv_node_state::security::access::caller::Caller;
 use kv_proto::levels::KEPT_TENANT_KEYS;
 use kv_proto::pb::access::v1::{RecordTenantKeyUseRequest, RecordTenantKeyUseResponse, Tenant};
 use tonic::{Request, Response, Status};
 
 use super::AccessApi;
-use crate::catalog::Records;
-use crate::catalog::edits::tenants;
-use crate::cluster::peers::timed;
-use crate::security::access::caller::Caller;
 use crate::services::admin::AuditSubject;
 
 /// How long a backup or an export waits for the catalog.
@@ -46,7 +47,7 @@ impl AccessApi {
         let mut request = timed(RecordTenantKeyUseRequest { tenant_id: tenant.tenant_id, ..message }, RECORD_TIMEOUT);
         request.extensions_mut().insert(Caller::Node);
         if let Err(error) = self.commit_key_use(request).await {
-            tracing::warn!(tenant = tenant.name, error = error.message(), "cannot record the use of the tenant's keys");
+            log::warn!(tenant = tenant.name, error = error.message(), "cannot record the use of the tenant's keys");
         }
     }
 

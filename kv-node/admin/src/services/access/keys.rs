@@ -9,6 +9,10 @@
 use aws_lc_rs::rand;
 use futures::FutureExt as _;
 use kv_keys::export::{self, ExportError, Format, KeyExport};
+use kv_node_base::refusals::refused;
+use kv_node_state::connections::limits::Peer;
+use kv_node_state::security::access::credentials::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
+use kv_node_state::security::backup_keys;
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::{KEPT_TENANT_KEYS, SCHEDULES};
 use kv_proto::pb::access::v1::{
@@ -20,10 +24,6 @@ use kv_proto::pb::raft::v1::TenantKey;
 use tonic::{Request, Response, Status};
 
 use super::{AccessApi, no_randomness};
-use crate::connections::limits::Peer;
-use crate::refusals::refused;
-use crate::security::access::credentials::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
-use crate::security::backup_keys;
 use crate::services::admin::refuse_dry;
 
 impl AccessApi {

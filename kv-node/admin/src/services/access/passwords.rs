@@ -11,12 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use aws_lc_rs::hmac;
+use kv_node_state::errors::overloaded;
+use kv_node_state::security::access::credentials::{PASSWORD_BYTES_MAX, is_password};
 use kv_proto::errors::{Outcome, ServiceError};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::errors::overloaded;
-use crate::security::access::credentials::{PASSWORD_BYTES_MAX, is_password};
 
 /// Maximum number of concurrent hashes. Each occupies a CPU for tens of milliseconds, so more would delay requests.
 const CONCURRENT_HASHES: usize = 2;
@@ -114,9 +113,9 @@ impl PasswordQueue {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use kv_node_state::security::access::credentials::hash_password;
 
     use super::*;
-    use crate::security::access::credentials::hash_password;
 
     #[tokio::test]
     async fn only_the_current_password_is_remembered_and_it_never_skips_the_queue() {

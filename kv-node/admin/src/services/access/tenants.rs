@@ -9,6 +9,12 @@ use std::time::Instant;
 use aws_lc_rs::rand;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
+use kv_node_base::refusals::refused;
+use kv_node_catalog::Records;
+use kv_node_planner::edits::tenants;
+use kv_node_state::cluster::peers::Peers;
+use kv_node_state::connections::limits::Peer;
+use kv_node_state::security::access::caller::Caller;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::access::v1::{
@@ -20,12 +26,6 @@ use kv_proto::words;
 use tonic::{Request, Response, Status};
 
 use super::{AccessApi, no_randomness, with};
-use crate::catalog::Records;
-use crate::catalog::edits::tenants;
-use crate::cluster::peers::Peers;
-use crate::connections::limits::Peer;
-use crate::refusals::refused;
-use crate::security::access::caller::Caller;
 use crate::services::admin::refuse_dry;
 
 impl AccessApi {

@@ -4,6 +4,10 @@
 
 use std::time::{Duration, Instant};
 
+use kv_node_base::refusals::refused;
+use kv_node_base::time::now_ms;
+use kv_node_catalog::Records;
+use kv_node_planner::edits::webhook;
 use kv_proto::pb::admin::v1::alert_service_server::AlertService;
 use kv_proto::pb::admin::v1::{
     DeleteAlertWebhookRequest, DeleteAlertWebhookResponse, ExchangeAlertsRequest, ExchangeAlertsResponse,
@@ -14,10 +18,6 @@ use tonic::{Request, Response, Status};
 
 use super::AdminApi;
 use super::at_leader::{refuse_dry, until};
-use crate::catalog::Records;
-use crate::catalog::edits::webhook;
-use crate::refusals::refused;
-use crate::time::now_ms;
 
 /// A test ends this long before the client's deadline, so that the client learns why it failed.
 const TEST_MARGIN: Duration = Duration::from_millis(250);

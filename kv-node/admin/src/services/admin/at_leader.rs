@@ -11,6 +11,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use kv_node_base::log;
+use kv_node_base::refusals::refused;
+use kv_node_base::time::now_ms;
+use kv_node_catalog::{Change, Records};
+use kv_node_state::cluster::editor::{EditOptions, ForwardError};
+use kv_node_state::cluster::peers::timed;
+use kv_node_state::connections::limits::Peer;
+use kv_node_state::security::access::caller::Caller;
+use kv_node_state::security::access::permission_guard::PermissionGuard;
+use kv_node_state::security::audit::chain::Event;
+use kv_node_state::timeouts::{GrpcTimeout, due, grpc_timeout};
+use kv_node_state::unary::call_encoded;
 use kv_proto::encoded::{decode, encode};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
@@ -23,17 +35,6 @@ use tonic::{Code, Extensions, Request, Response, Status};
 
 use super::subjects::AuditSubject;
 use super::{AdminApi, RETRY_DELAY};
-use crate::catalog::{Change, Records};
-use crate::cluster::editor::{EditOptions, ForwardError};
-use crate::cluster::peers::timed;
-use crate::connections::limits::Peer;
-use crate::refusals::refused;
-use crate::requests::validate::{GrpcTimeout, due, grpc_timeout};
-use crate::security::access::caller::Caller;
-use crate::security::access::permission_guard::PermissionGuard;
-use crate::security::audit::chain::Event;
-use crate::time::now_ms;
-use crate::unary::call_encoded;
 
 /// Timeout if the client sets none: enough for an election in shard 1 and the change itself.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -352,7 +353,7 @@ pub(in crate::services) fn version_of<T>(response: &Response<T>) -> u64 {
 
 /// Returns the error for a broken connection, a timeout or a malformed response, after which the leader may have made the change.
 fn outcome_unknown(status: &Status) -> ServiceError {
-    tracing::info!(%status, "a forwarded administrative request got no usable response");
+    log::info!(%status, "a forwarded administrative request got no usable response");
     ServiceError::OutcomeUnknown { shard: SYSTEM_SHARD, retry_after: RETRY_DELAY }
 }
 

@@ -8,6 +8,10 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
+use kv_node_state::cluster::peers::timed;
+use kv_node_state::security::audit::chain::{ChainVerifier, Event, Line};
+use kv_node_state::security::audit::keyed;
+use kv_node_state::unary;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::NodeId;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
@@ -19,10 +23,6 @@ use tonic::transport::Channel;
 
 use super::AdminApi;
 use super::subjects::changes_keyspace;
-use crate::cluster::peers::timed;
-use crate::security::audit::chain::{ChainVerifier, Event, Line};
-use crate::security::audit::keyed;
-use crate::unary;
 
 /// Timeout for a node to read its log. The full 256 MiB take a few seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);

@@ -2,6 +2,10 @@
 //!
 //! Not here: running the backups (`crate::backups`).
 
+use kv_node_base::time::now_ms;
+use kv_node_catalog::{Change, Records};
+use kv_node_planner::edits::backups;
+use kv_node_state::node::backup_runs::waiting_run;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::{
     CreateBackupScheduleRequest, CreateBackupScheduleResponse, DeleteBackupScheduleRequest,
@@ -11,10 +15,6 @@ use kv_proto::pb::admin::v1::{
 use tonic::{Request, Response, Status};
 
 use super::AdminApi;
-use crate::catalog::edits::backups;
-use crate::catalog::{Change, Records};
-use crate::node::backup_runs::waiting_run;
-use crate::time::now_ms;
 
 type RpcResult<T> = Result<Response<T>, Status>;
 

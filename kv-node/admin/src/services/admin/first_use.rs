@@ -1,13 +1,13 @@
 //! Creates the keyspace that a Redis or etcd client uses for the first time, with the node's own permissions.
 
+use kv_node_state::router::creating;
+use kv_node_state::security::access::caller::Caller;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::admin::v1::CreateKeyspaceRequest;
 use kv_proto::pb::admin::v1::admin_service_server::AdminService as _;
 use tonic::{Request, Status};
 
 use super::AdminApi;
-use crate::router::creating;
-use crate::security::access::caller::Caller;
 
 impl AdminApi {
     /// Returns the catalog's refusal, if any, which may only mean that another node created the keyspace first. Fails

@@ -8,16 +8,15 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream;
+use kv_node_catalog::view::is_member;
+use kv_node_catalog::{CatalogView, ShardInfo};
+use kv_node_state::node::NodeShared;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{KeyspaceId, NodeId, ShardId};
 use kv_proto::pb::admin::v1::{
     GetNodeStatusRequest, ListShardsRequest, NodeListing, NodeStatus, ReplicaStatus, ShardListing,
 };
 use tokio::time::Instant;
-
-use crate::catalog::view::is_member;
-use crate::catalog::{CatalogView, ShardInfo};
-use crate::node::NodeShared;
 
 /// Maximum number of nodes queried concurrently.
 pub(super) const CONCURRENT_QUERIES: usize = 64;

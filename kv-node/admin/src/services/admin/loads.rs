@@ -9,6 +9,11 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream;
+use kv_node_catalog::CatalogView;
+use kv_node_catalog::view::layout;
+use kv_node_state::node::NodeShared;
+use kv_node_state::node::loads::by_load;
+use kv_node_state::security::access::caller::{CallerPermissions, KeyScope, NamedKeyspace};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, SYSTEM_KEYSPACE, ShardId};
 use kv_proto::keys;
@@ -17,11 +22,6 @@ use kv_proto::pb::admin::v1::{KeyLoad, Keyspace, ListLoadsRequest, ShardLoad};
 use kv_proto::pb::raft::v1::FetchLoadsRequest;
 
 use super::gather::CONCURRENT_QUERIES;
-use crate::catalog::CatalogView;
-use crate::catalog::view::layout;
-use crate::node::NodeShared;
-use crate::node::loads::by_load;
-use crate::security::access::caller::{CallerPermissions, KeyScope, NamedKeyspace};
 
 /// Default number of shards in a response.
 const SHARDS: u32 = 20;
@@ -98,14 +98,14 @@ fn advice(shard: &ShardLoad) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use kv_node_catalog::access::Access;
+    use kv_node_catalog::records::FORMAT;
     use kv_proto::ids::KeyspaceId;
     use kv_proto::keys::Layout;
     use kv_proto::pb::access::v1::{Grant, Role, SecurityMode, User};
     use kv_proto::pb::admin::v1::{Catalog, KeyspaceKind, ReplicaLoad, Shard};
 
     use super::*;
-    use crate::catalog::access::Access;
-    use crate::catalog::records::FORMAT;
 
     fn view() -> CatalogView {
         let keyspace = |id: KeyspaceId, name: &str, kind: KeyspaceKind| Keyspace {

@@ -4,6 +4,11 @@
 //! Not here: carrying out these changes (`cluster::controller`).
 
 use bytes::Bytes;
+use kv_node_base::time::now_ms;
+use kv_node_catalog::view::layout;
+use kv_node_catalog::{Change, Records};
+use kv_node_planner::controller::outlook::outlook;
+use kv_node_planner::edits::{balance, merges, nodes, splits};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::keys::{self, Layout};
@@ -19,11 +24,6 @@ use tonic::{Request, Response, Status};
 
 use super::at_leader::until;
 use super::{AdminApi, gather, loads};
-use crate::catalog::edits::{balance, merges, nodes, splits};
-use crate::catalog::view::layout;
-use crate::catalog::{Change, Records};
-use crate::cluster::controller::outlook::outlook;
-use crate::time::now_ms;
 
 type RpcResult<T> = Result<Response<T>, Status>;
 

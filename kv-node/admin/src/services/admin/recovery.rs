@@ -6,15 +6,15 @@
 //! Not here: updating the catalog (`cluster::controller`); the rules for a removal (`catalog::edits::nodes`).
 
 use futures::future::join_all;
+use kv_node_base::refusals::not_ready;
+use kv_node_catalog::{CatalogView, ShardInfo};
+use kv_node_planner::edits::voter_nodes;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::admin::v1::GetNodeStatusRequest;
 use tokio::time::Instant;
 
 use super::{AdminApi, RETRY_DELAY};
-use crate::catalog::edits::voter_nodes;
-use crate::catalog::{CatalogView, ShardInfo};
-use crate::refusals::not_ready;
 
 impl AdminApi {
     /// Waits while the catalog wrongly shows that a recovered shard needs `node` for a quorum.

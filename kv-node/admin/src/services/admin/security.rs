@@ -5,6 +5,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kv_node_base::config::live;
+use kv_node_base::refusals::{refused, refused_unless_forced};
+use kv_node_base::time::now_ms;
+use kv_node_catalog::view::is_member;
+use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::access::v1::{SecurityMode, SetSecurityRequest, Verb};
@@ -14,11 +19,6 @@ use tokio::time::Instant;
 use tonic::Request;
 
 use super::{AdminApi, gather};
-use crate::catalog::view::is_member;
-use crate::config::live;
-use crate::refusals::{refused, refused_unless_forced};
-use crate::security::access::caller::{Caller, CallerPermissions};
-use crate::time::now_ms;
 
 /// Maximum wait for a catalog change to reach all nodes. It normally takes a few round trips.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);

@@ -3,6 +3,9 @@
 //!
 //! Not here: the definitions of the settings (`config`).
 
+use kv_node_base::config::live;
+use kv_node_catalog::Records;
+use kv_node_planner::edits::settings;
 use kv_proto::pb::admin::v1::settings_service_server::SettingsService;
 use kv_proto::pb::admin::v1::{
     ListSettingsRequest, ListSettingsResponse, RotateStorageKeysRequest, RotateStorageKeysResponse,
@@ -11,9 +14,6 @@ use kv_proto::pb::admin::v1::{
 use tonic::{Request, Response, Status};
 
 use super::AdminApi;
-use crate::catalog::Records;
-use crate::catalog::edits::settings;
-use crate::config::live;
 
 #[tonic::async_trait]
 impl SettingsService for AdminApi {

@@ -2,6 +2,7 @@
 
 mod values;
 
+use kv_node_state::security::audit::chain::Event;
 use kv_proto::pb::access::v1::{
     CreateKeyRequest, DeleteKeyRequest, DeleteRoleRequest, DeleteTenantRequest, DeleteUserRequest, EraseTenantRequest,
     RotateTenantKeyRequest, SaveRoleRequest, SaveTenantRequest, SaveUserRequest, SetSecurityRequest, UpdateKeyRequest,
@@ -16,7 +17,6 @@ use kv_proto::pb::admin::v1::{
 };
 
 use self::values::pairs;
-use crate::security::audit::chain::Event;
 
 /// A request that changes the cluster.
 pub(in crate::services) trait AuditSubject {

@@ -5,6 +5,8 @@
 //!
 //! Not here: raising the revisions for a new generation (kv-raft); refusing a split (`edits::splits`).
 
+use kv_node_base::refusals::refused;
+use kv_node_catalog::records::Records;
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::etcd::DEFAULT_RETENTION_SECONDS;
 use kv_proto::levels::ETCD;
@@ -13,9 +15,7 @@ use kv_proto::pb::admin::v1::{
 };
 use kv_proto::redis_rows;
 
-use crate::catalog::edits::{check_level, cluster, levels, tenants};
-use crate::catalog::records::Records;
-use crate::refusals::refused;
+use crate::edits::{check_level, cluster, levels, tenants};
 
 const ONE_SHARD: &str = "must not be set for an etcd keyspace, which has one shard: create further etcd keyspaces to \
     spread the load";

@@ -1,12 +1,12 @@
 //! Refuses keyspace settings that earlier releases accepted, but that would not work.
 
+use kv_node_catalog::view::CatalogView;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::AuditLevel;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, Keyspace, KeyspaceState, UpdateKeyspaceRequest};
 use kv_proto::redis_rows::BlockingSetting;
 
 use super::etcd::check_etcd_level;
-use crate::catalog::view::CatalogView;
 
 /// Checks a creation on the node that receives it. The catalog's leader may run an earlier release, which would create
 /// an ordinary keyspace instead of an etcd keyspace.

@@ -9,18 +9,17 @@ use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use kv_etcd::{Body, Error, unauthenticated};
+use kv_node_base::config::Config;
+use kv_node_listeners::{gate, is_kept_out};
+use kv_node_state::connections::limits::Peer;
+use kv_node_state::node::NodeShared;
+use kv_node_state::security::access::caller::{Caller, CallerPermissions};
+use kv_node_state::security::access::credentials::{self, UserCredential};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::access_service_client::AccessServiceClient;
 use kv_proto::pb::access::v1::{LoginRequest, SecurityMode};
 use kv_proto::pb::etcd::etcdserverpb::{AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader};
 use tonic::Code;
-
-use crate::config::Config;
-use crate::connections::limits::Peer;
-use crate::listen::{gate, is_kept_out};
-use crate::node::NodeShared;
-use crate::security::access::caller::{Caller, CallerPermissions};
-use crate::security::access::credentials::{self, UserCredential};
 
 const REMOTE_DENIED: &str = "this cluster is insecure, so it accepts etcd clients only from localhost: run `kvctl \
  security enable`, or start its nodes with --open-to-the-network";

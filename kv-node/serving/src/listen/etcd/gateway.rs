@@ -19,15 +19,15 @@ use futures::stream::{self, Fuse};
 use futures::{StreamExt as _, TryStreamExt as _};
 use kv_etcd::gateway::{JsonResponse, UploadBudget, error_body, http_status, route, to_json, to_protobuf};
 use kv_etcd::{Budget, Error, Method};
+use kv_node_base::panics;
+use kv_node_listeners::unsent::UnsentResponses;
+use kv_node_state::timeouts::{GrpcTimeout, grpc_timeout};
 use kv_raft::panics::{Scope, contain_future};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Status};
 
 use super::stores::Store;
-use crate::listen::unsent::UnsentResponses;
-use crate::panics;
-use crate::requests::validate::{GrpcTimeout, grpc_timeout};
 use crate::serve::Server;
 
 const JSON: &str = "application/json";
@@ -92,7 +92,7 @@ impl Gateway<'_> {
     /// Returns the method and its deadline.
     fn check_head(&self, head: &Parts) -> Result<(Method, Option<Instant>), Error> {
         #[cfg(not(feature = "sim"))]
-        kv_web::check_origin(head, &|host| crate::listen::answers_to(self.server.shared(), host))
+        kv_web::check_origin(head, &|host| kv_node_listeners::answers_to(self.server.shared(), host))
             .map_err(|why| Error::Other(Code::PermissionDenied, why))?;
         let method = route(head.method.as_str(), head.uri.path())?;
         let header = head.headers.get("grpc-timeout").map(HeaderValue::as_bytes);

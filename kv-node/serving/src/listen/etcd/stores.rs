@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use kv_etcd::{Frontend, Settings};
+use kv_node_state::connections::port::Serving;
+use kv_node_state::security::access::caller::Caller;
 use kv_proto::etcd::DEFAULT_KEYSPACE;
 
-use crate::connections::port::Serving;
 use crate::etcd::{ChosenBy, ServedKeyspace, keyspace_of};
-use crate::security::access::caller::Caller;
 use crate::serve::Server;
 
 /// A keyspace with its frontend.

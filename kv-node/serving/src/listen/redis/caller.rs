@@ -9,25 +9,23 @@ use std::sync::Arc;
 use axum::Router;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
+use kv_node_base::time::now_ms;
+use kv_node_catalog::access::admin_role;
+use kv_node_listeners::gate;
+use kv_node_state::connections::limits::Peer;
+use kv_node_state::node::shared::TenantConnection;
+use kv_node_state::security::access::caller::{Caller, CallerPermissions, unknown};
+use kv_node_state::security::access::credentials::UserCredential;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::access_service_client::AccessServiceClient;
 use kv_proto::pb::access::v1::{LoginRequest, User, Verb};
-use kv_proto::pb::admin::v1::settings_service_server::SettingsService as _;
 use kv_proto::pb::admin::v1::{Setting, UpdateSettingsRequest};
 use kv_proto::pb::redis::v1::{Job, Rights};
 use kv_redis::node;
 use kv_values::rows::keyspace;
 use tonic::Request;
 
-use crate::catalog::access::admin_role;
-use crate::connections::limits::Peer;
-use crate::listen::gate;
-use crate::node::shared::TenantConnection;
 use crate::redis::{NOTIFICATIONS, Redis};
-use crate::security::access::caller::{Caller, CallerPermissions, unknown};
-use crate::security::access::credentials::UserCredential;
-use crate::services::admin::AdminApi;
-use crate::time::now_ms;
 
 pub(super) struct ConnectionCaller {
     redis: Arc<Redis>,
@@ -153,7 +151,8 @@ impl node::Caller for ConnectionCaller {
         self.current_permissions()?.may(Verb::Manage, "change settings: the manage permission is required")?;
         let set = vec![Setting { name: NOTIFICATIONS.to_owned(), value: flags.to_owned() }];
         let request = self.request(UpdateSettingsRequest { set, reset: Vec::new() });
-        let changed = AdminApi::new(Arc::clone(self.redis.shared())).update_settings(request).await;
-        changed.map(drop).map_err(|status| ServiceError::from_status(&status))
+        let shared = self.redis.shared();
+        let changed = shared.administration()?.update_settings(Arc::clone(shared), request).await;
+        changed.map_err(|status| ServiceError::from_status(&status))
     }
 }

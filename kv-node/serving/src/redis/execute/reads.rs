@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use kv_node_state::errors::deadline;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::ReadMode;
@@ -29,7 +30,6 @@ use super::rows::{LocalReplica, RowReader};
 use super::serial_reads::leading_round;
 use super::threads::guard;
 use super::{Executor, JobResponses};
-use crate::errors::deadline;
 
 /// The number of keys per job that decide whether reading locally is worth a try.
 const PROBED_KEYS_MAX: usize = 16;

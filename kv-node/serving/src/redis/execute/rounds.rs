@@ -15,6 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use kv_node_base::refusals::not_ready;
+use kv_node_state::errors::{internal, locked, overloaded};
+use kv_node_state::router::NO_LEADER_RETRY;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::redis::v1::Publication;
 use kv_proto::timestamp::Timestamp;
@@ -33,11 +36,8 @@ use super::rows::{LocalReplica, RowReader};
 use super::threads::guard;
 use super::validation::{RowSources, validate};
 use super::{Executor, JobResponses, RoundFailure};
-use crate::errors::{internal, locked, overloaded};
 use crate::redis::database::Database;
 use crate::redis::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, ROUND_TIMEOUT_MIN, stopping, unknown};
-use crate::refusals::not_ready;
-use crate::router::NO_LEADER_RETRY;
 
 /// The most job batches in one round.
 const ROUND_JOB_BATCHES_MAX: usize = 256;

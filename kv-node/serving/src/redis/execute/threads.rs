@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use kv_node_base::refusals::refused;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::redis::v1::Job;
 use kv_raft::panic_failpoint;
@@ -15,7 +16,6 @@ use tokio::sync::Semaphore;
 
 use crate::redis::blocking::spawn_blocking;
 use crate::redis::stopping;
-use crate::refusals::refused;
 
 /// The limit on concurrent evaluations of one kind. Each may occupy a blocking thread, and wait for a read that needs
 /// another.

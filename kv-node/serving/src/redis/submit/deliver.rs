@@ -11,6 +11,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_catalog::ShardInfo;
+use kv_node_state::cluster::peers::{STATUS_TIMEOUT, timed};
+use kv_node_state::errors::deadline;
+use kv_node_state::router::RoutePlan;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::redis::v1::EvaluateRequest;
@@ -22,14 +26,10 @@ use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Submitter;
-use crate::catalog::ShardInfo;
-use crate::cluster::peers::{STATUS_TIMEOUT, timed};
-use crate::errors::deadline;
 use crate::redis::database::check_level;
 use crate::redis::execute::JobResponses;
 use crate::redis::large_messages::{self, LargeMessages};
 use crate::redis::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, known_leader, unknown};
-use crate::router::RoutePlan;
 
 /// The delay between attempts. Polling for a leader change uses a multiple of it.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
@@ -71,7 +71,7 @@ impl Submitter {
                     let sent = last_seen;
                     let answered = tokio::select! {
                         answered = self.forward(queue_id, &job_batch, &address, until) => answered,
-                        () = self.replaced(&shard, node, until, &mut last_seen) => Err(crate::errors::outcome_unknown(shard.id())),
+                        () = self.replaced(&shard, node, until, &mut last_seen) => Err(kv_node_state::errors::outcome_unknown(shard.id())),
                     };
                     if matches!(answered, Err(ServiceError::OutcomeUnknown { .. })) {
                         // The time that the leader worked before it failed does not count against the failover.
@@ -123,7 +123,11 @@ impl Submitter {
             Ok(Err(status)) => {
                 let error = ServiceError::from_status(&status);
                 let is_broken = matches!(error, ServiceError::Foreign { .. });
-                Err(if is_broken { crate::errors::outcome_unknown(ShardId(queue_id.shard.to_wire())) } else { error })
+                Err(if is_broken {
+                    kv_node_state::errors::outcome_unknown(ShardId(queue_id.shard.to_wire()))
+                } else {
+                    error
+                })
             }
             Err(_) => Err(deadline("forward", Outcome::Unknown)),
         }

@@ -7,6 +7,9 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use kv_node_base::panics;
+use kv_node_state::admission::Permit;
+use kv_node_state::errors::deadline;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::redis::v1::Job;
 use kv_raft::panics::{Scope, contain_future};
@@ -17,9 +20,6 @@ use tokio::time::{Instant, sleep};
 
 use super::Submitter;
 use super::progress::Progress;
-use crate::admission::Permit;
-use crate::errors::deadline;
-use crate::panics;
 use crate::redis::ROUND_TIMEOUT_MIN;
 
 /// The limits of one job batch, which roughly match the capacity of an execution round.

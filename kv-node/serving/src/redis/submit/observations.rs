@@ -7,6 +7,9 @@
 use std::slice;
 
 use bytes::Bytes;
+use kv_node_state::observe::activity::observation::{LARGE_VALUE_BYTES, Observation};
+use kv_node_state::observe::activity::queries::describe_client;
+use kv_node_state::observe::activity::series::HEAT_ONE_IN;
 use kv_proto::ids::KeyspaceId;
 use kv_proto::keys::{self, Layout};
 use kv_proto::pb::redis::v1::{Command, Job};
@@ -17,9 +20,6 @@ use kv_values::rows::keyspace;
 use rand::seq::IndexedRandom as _;
 
 use super::Submitter;
-use crate::observe::activity::observation::{LARGE_VALUE_BYTES, Observation};
-use crate::observe::activity::queries::describe_client;
-use crate::observe::activity::series::HEAT_ONE_IN;
 
 /// EXEC does not say which watched key changed, so a conflict counts for each of the first few.
 const WATCHED_KEYS_MAX: usize = 4;

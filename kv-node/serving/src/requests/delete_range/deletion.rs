@@ -20,6 +20,7 @@
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
+use kv_node_state::router::Space;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::levels::RANGE_TOMBSTONES;
@@ -38,7 +39,6 @@ use super::tombstone;
 use crate::requests::scan::cursor::{self, Fingerprint};
 use crate::requests::scan::ranges::{Bounds, user_keys};
 use crate::requests::validate;
-use crate::router::Space;
 
 /// After this many conflicts with concurrent writes, the deletion gives up atomicity.
 const CONFLICTS_MAX: u32 = 5;

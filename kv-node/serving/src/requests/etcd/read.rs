@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use kv_node_state::admission::DiskUse;
+use kv_node_state::errors;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::etcd::shard::call::Kind as CallKind;
 use kv_proto::pb::etcd::shard::{self, EventsRequest, Status};
@@ -15,8 +17,6 @@ use kv_raft::replica::{ProposeResults, ReadError};
 use tokio::time::{Instant, timeout_at};
 
 use super::{ANY_REPLICA, NO_CALL, call_of, serving_generation};
-use crate::admission::DiskUse;
-use crate::errors;
 use crate::requests::Kind as _;
 use crate::requests::local::Call;
 

@@ -1,3 +1,6 @@
+use kv_node_base::refusals::refused;
+use kv_node_state::security::access::caller::Caller;
+use kv_node_state::security::access::credentials::UserCredential;
 use kv_proto::ids::KeyspaceId;
 use kv_proto::pb::access::v1::{Grant, Role, SecurityMode, User};
 use kv_proto::pb::v1::write_operation::Operation as WireOperation;
@@ -7,10 +10,7 @@ use kv_proto::pb::v1::{
 };
 
 use super::*;
-use crate::refusals::refused;
 use crate::requests::header;
-use crate::security::access::caller::Caller;
-use crate::security::access::credentials::UserCredential;
 
 const SPACE: u32 = 3;
 const KEYSPACE: NamedKeyspace<'static> = NamedKeyspace { id: SPACE, name: "x" };

@@ -12,6 +12,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use kv_node_state::errors::{cause, deadline as late, internal, no_time, outcome_unknown, range_changed, yielded};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::levels::TRANSACTIONS;
@@ -28,7 +29,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::reference::TransactionRef;
 use super::resolve::Resolution;
-use crate::errors::{cause, deadline as late, internal, no_time, outcome_unknown, range_changed, yielded};
 use crate::requests;
 use crate::requests::parts::{
     TransactionPart, Verdict, combine_snapshot_votes, combine_votes, parts, parts_of_snapshot, response,
@@ -381,8 +381,9 @@ pub(super) fn abort_error(error: ServiceError, began: Timestamp) -> ServiceError
 
 #[cfg(test)]
 mod tests {
+    use kv_node_base::refusals::not_ready;
+
     use super::*;
-    use crate::refusals::not_ready;
 
     #[test]
     fn a_transaction_that_a_merge_aborted_is_repeated_under_a_new_sequence() {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kv_client::latest::Lane;
+use kv_node_base::log;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::pb::v1::{ParticipateRequest, ParticipateResponse, TransactionState, TransactionStep};
@@ -163,7 +164,7 @@ impl Server {
         let server = self.clone();
         self.coordinator.spawn(async move {
             if let Ok(Err(error)) = contain_future(Scope::Job, server.resolve(&transaction, resolution)).await {
-                tracing::debug!(transaction = %id, %error, "cannot resolve a transaction yet");
+                log::debug!(transaction = %id, %error, "cannot resolve a transaction yet");
             }
             server.coordinator.resolving.lock().remove(&id);
         });

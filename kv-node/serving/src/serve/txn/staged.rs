@@ -15,6 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kv_node_state::errors::{internal, no_time, outcome_unknown, yielded};
+use kv_node_state::security::access::caller::Caller;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ClientId;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -27,9 +29,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::coordinator::{abort_error, after_all_votes, after_one_vote};
 use super::reference::{TransactionRef, shard_of};
 use super::resolve::Resolution;
-use crate::errors::{internal, no_time, outcome_unknown, yielded};
 use crate::requests::{self, validate};
-use crate::security::access::caller::Caller;
 use crate::serve::Server;
 
 /// How often a transaction starts if it is aborted by an older transaction, a split or a merge.

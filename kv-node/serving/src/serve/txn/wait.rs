@@ -15,6 +15,9 @@
 use std::time::Duration;
 use std::{iter, mem};
 
+use kv_node_state::contention::lock_queue::{LockTicket, TransactionAge};
+use kv_node_state::contention::reservations::RESERVATION_TTL;
+use kv_node_state::errors;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::pb::v1::TransactionStep;
@@ -28,9 +31,6 @@ use kv_raft::transaction::{UnresolvedTransaction, is_staged};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::heartbeats::is_heartbeat;
-use crate::contention::lock_queue::{LockTicket, TransactionAge};
-use crate::contention::reservations::RESERVATION_TTL;
-use crate::errors;
 use crate::requests::{self, Keys, validate};
 use crate::serve::{LocalTarget, Server, pacing};
 

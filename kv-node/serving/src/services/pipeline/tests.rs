@@ -437,7 +437,7 @@ async fn the_answer_to_a_call_that_panicked_reaches_no_other_call() {
 async fn a_write_that_flow_control_refuses_does_not_limit_the_other_writes_of_its_stream() {
     let (sender, mut receiver) = mpsc::channel(MESSAGES_UNSENT);
     let inbound = futures::stream::iter([message([get(1)])]);
-    let serve = async |_: Request| -> Served<()> { Err(crate::errors::overloaded("the backlog").into()) };
+    let serve = async |_: Request| -> Served<()> { Err(kv_node_state::errors::overloaded("the backlog").into()) };
     within(run(inbound, sender, Each(serve), LIMITS, &metrics(), CancellationToken::new())).await;
     let response = receiver.recv().await.unwrap().0.unwrap();
     assert!(matches!(response.replies[..], [PipelineReply { response: Some(Response::Failure(_)), .. }]));

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use futures::StreamExt as _;
 use futures::stream;
+use kv_node_base::log;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::NodeId;
 use kv_proto::levels;
@@ -45,7 +46,7 @@ impl Reports {
         let ask = |node: u64| async move { (node, known.ask(peers, node, without_sizes).await) };
         let answers: Vec<_> = stream::iter(nodes).map(ask).buffer_unordered(NODES_AT_ONCE).collect().await;
         let responses = answers.into_iter().filter_map(|(node, answer)| {
-            let response = answer.inspect_err(|error| tracing::debug!(node, %error, "status request failed"));
+            let response = answer.inspect_err(|error| log::debug!(node, %error, "status request failed"));
             Some((node, response.ok()?))
         });
         self.update(responses);
@@ -116,8 +117,11 @@ mod tests {
     fn an_earlier_release_with_the_same_version_number_is_asked_for_its_whole_status() {
         let mut reports = Reports::default();
         let response = |known_feature_level| {
-            let status =
-                NodeStatus { version: crate::version::current().to_owned(), known_feature_level, ..Default::default() };
+            let status = NodeStatus {
+                version: kv_node_base::version::current().to_owned(),
+                known_feature_level,
+                ..Default::default()
+            };
             FetchStatusResponse { status: Some(status), replicas_version: 0 }
         };
         reports.update([(1, response(15)), (2, response(levels::NEWEST))]);

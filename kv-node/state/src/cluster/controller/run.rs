@@ -13,6 +13,20 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream;
+use kv_node_base::config::{Config, live};
+use kv_node_base::log;
+use kv_node_base::time::now_ms;
+use kv_node_catalog::current::CurrentCatalog;
+use kv_node_catalog::{Records, store, view};
+use kv_node_planner::controller::downtime::DowntimeTracker;
+use kv_node_planner::controller::merge::{self, MergeBoundary};
+use kv_node_planner::controller::observed::{Observed, SharedObservation, Sizes};
+use kv_node_planner::controller::plan::{awaits_nodes, plan};
+use kv_node_planner::controller::step::{
+    AutoSplit, GroupCheck, GroupStep, GroupStepKind, Merge, MergeParticipant, Step,
+};
+use kv_node_planner::controller::transfers::Transfers;
+use kv_node_planner::edits::splits;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::keys::SLOT_PREFIX_BYTES;
@@ -29,21 +43,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::downtime::DowntimeTracker;
-use super::merge::{self, MergeBoundary};
-use super::observed::{Observed, SharedObservation, Sizes};
-use super::plan::{awaits_nodes, plan};
 use super::reports::Reports;
-use super::step::{AutoSplit, GroupCheck, GroupStep, GroupStepKind, Merge, MergeParticipant, Step};
-use super::transfers::Transfers;
-use crate::catalog::current::CurrentCatalog;
-use crate::catalog::edits::splits;
-use crate::catalog::store;
-use crate::catalog::{Records, view};
 use crate::cluster::host::Host;
 use crate::cluster::peers::Peers;
-use crate::config::{Config, live};
-use crate::time::now_ms;
 
 /// Minimum interval between idle rounds, and so the delay in noticing an imbalance or the end of an outage.
 const IDLE_INTERVAL_MIN: Duration = Duration::from_secs(2);
@@ -179,7 +181,7 @@ impl Controller {
                 self.reports = Reports::default();
                 (self.transfers, self.sizes) = (Transfers::default(), None);
                 self.observation.store(None);
-                tracing::info!(leads, "placement controller");
+                log::info!(leads, "placement controller");
             }
             let begun = Instant::now();
             let next_round = match replica {
@@ -234,13 +236,13 @@ impl Controller {
         let observed = Arc::new(observed);
         self.observation.store(Some(Arc::clone(&observed)));
         if plan(&records, &observed).is_empty() {
-            return records.actions.values().any(crate::catalog::records::runs) || awaits_nodes(&records, &observed);
+            return records.actions.values().any(kv_node_catalog::records::runs) || awaits_nodes(&records, &observed);
         }
         // There is work to do, so plan again from a linearizable read.
         let records = match store::read(replica).await {
             Ok(records) => records,
             Err(error) => {
-                tracing::info!(%error, "the catalog cannot be read now");
+                log::info!(%error, "the catalog cannot be read now");
                 return true;
             }
         };
@@ -272,7 +274,7 @@ impl Controller {
         let view = match self.host.context().data().view(SYSTEM_SHARD) {
             Ok(view) => view,
             Err(error) => {
-                tracing::warn!(%error, "the catalog cannot be read");
+                log::warn!(%error, "the catalog cannot be read");
                 return None;
             }
         };
@@ -289,7 +291,7 @@ impl Controller {
                 Some(records)
             }
             Ok(Err(error)) => {
-                tracing::warn!(%error, "the catalog cannot be read");
+                log::warn!(%error, "the catalog cannot be read");
                 None
             }
             Err(_) => None,
@@ -332,17 +334,17 @@ impl Controller {
         if let Some(check) = check
             && let Err(reason) = self.check(&check).await
         {
-            tracing::info!(shard = check.shard, why, reason, "catalog change postponed");
+            log::info!(shard = check.shard, why, reason, "catalog change postponed");
             return true;
         }
         match store::apply(replica, records, &change).await {
             Ok(_) => {
-                tracing::info!(why, "catalog changed");
+                log::info!(why, "catalog changed");
                 self.changed.notify_one();
                 true
             }
             Err(error) => {
-                tracing::info!(why, %error, "the catalog was not changed");
+                log::info!(why, %error, "the catalog was not changed");
                 false
             }
         }
@@ -363,7 +365,7 @@ impl Controller {
                 Some(Step::Catalog { change, why, check: None })
             }
             Err(error) => {
-                tracing::info!(shard = split.shard, %error, "cannot split the shard now");
+                log::info!(shard = split.shard, %error, "cannot split the shard now");
                 self.unsplittable.insert(split.shard, Instant::now());
                 None
             }
@@ -382,7 +384,7 @@ impl Controller {
             // The source resumed with all its keys, or was never frozen.
             Err(ServiceError::Refused { why, .. }) => Some(merge::refused(action, &why, now_ms())),
             Err(error) => {
-                tracing::info!(shard = target.shard_id, giver = source.shard_id, %error, "merge step failed; the next round retries");
+                log::info!(shard = target.shard_id, giver = source.shard_id, %error, "merge step failed; the next round retries");
                 None
             }
         }
@@ -444,10 +446,10 @@ impl Controller {
     async fn group(&self, step: Step) -> Option<u64> {
         let Step::Group(step) = step else { return None };
         let GroupStep { shard, epoch, leader_node, .. } = step;
-        tracing::info!(%step, "step");
+        log::info!(%step, "step");
         let request = self.request(shard, epoch, wire(&step.kind));
         if let Err(error) = self.peers.replica_step(NodeId(leader_node), request, self.step_timeout()).await {
-            tracing::info!(%step, %error, "step failed; the next round retries");
+            log::info!(%step, %error, "step failed; the next round retries");
             return matches!(step.kind, GroupStepKind::TransferLeader { .. }).then_some(shard);
         }
         None

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use crate::config::Config;
+use kv_node_base::config::Config;
 
 /// The recommended election timeout as a multiple of the round-trip time.
 const ROUND_TRIPS: u32 = 3;

@@ -5,13 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::admin::v1::Keyspace;
 use kv_raft::data_engine::ReplicaRecord;
 use kv_raft::replica::ReplicaSpec;
-
-use crate::catalog::{CatalogView, ShardInfo};
 
 /// One replica to create or destroy.
 #[derive(Clone, Debug, PartialEq, Eq)]

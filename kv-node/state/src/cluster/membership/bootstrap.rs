@@ -11,6 +11,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::config::{Config, live};
+use kv_node_base::identity::Identity;
+use kv_node_base::time::now_ms;
+use kv_node_base::{log, version};
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, Records};
+use kv_node_catalog::store::{self, StoreError};
+use kv_node_planner::edits::bootstrap::{InitialSizes, first_records};
+use kv_node_planner::edits::keyspaces::create_default;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, ReplicaId, SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::keys;
@@ -19,16 +28,7 @@ use kv_proto::pb::admin::v1::{Keyspace, Node, NodeState};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::{Replica, ReplicaSpec, StartError};
 
-use crate::catalog::change::Change;
-use crate::catalog::edits::bootstrap::{InitialSizes, first_records};
-use crate::catalog::edits::keyspaces::create_default;
-use crate::catalog::records::{Record, Records};
-use crate::catalog::store::{self, StoreError};
 use crate::cluster::host::Host;
-use crate::config::{Config, live};
-use crate::identity::Identity;
-use crate::time::now_ms;
-use crate::version;
 
 /// The id of the node that creates a cluster.
 pub const FIRST_NODE: NodeId = NodeId(1);
@@ -137,6 +137,6 @@ async fn write(replica: &Replica, identity: &Identity, config: &Config) -> Resul
         complete_for_one_node(&mut change).map_err(BootstrapError::DefaultKeyspace)?;
     }
     store::apply(replica, &records, &change).await?;
-    tracing::info!(cluster = identity.cluster_id, "cluster created");
+    log::info!(cluster = identity.cluster_id, "cluster created");
     Ok(())
 }

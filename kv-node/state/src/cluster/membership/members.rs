@@ -14,6 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use kv_node_base::config::Config;
+use kv_node_base::identity::Identity;
+use kv_node_base::log;
+use kv_node_catalog::CatalogView;
+use kv_node_catalog::current::CurrentCatalog;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::raft::v1::{IntroduceRequest, IntroduceResponse, Refusal};
 use kv_raft::ticks;
@@ -21,11 +26,7 @@ use kv_raft::transport::Transport;
 use tokio_util::sync::CancellationToken;
 
 use super::JoinError;
-use crate::catalog::CatalogView;
-use crate::catalog::current::CurrentCatalog;
 use crate::cluster::peers::Peers;
-use crate::config::Config;
-use crate::identity::Identity;
 
 /// Default advice for a process that its peers reject.
 const EMPTY_DIRECTORY_HELP: &str = "start it with an empty data directory, and it joins as a new node";
@@ -116,7 +117,7 @@ impl Members<'_> {
                 let is_brief = !refusal.outdated && taken < FAST_RETRIES_MAX;
                 taken += 1;
                 if !is_brief && why != said {
-                    tracing::error!(node = %own, why, help, "this process is excluded from the cluster");
+                    log::error!(node = %own, why, help, "this process is excluded from the cluster");
                     said = why;
                 }
                 let pause = if is_brief { FAST_RETRY_INTERVAL } else { REJECTED_RETRY_INTERVAL };
@@ -239,11 +240,11 @@ fn locate_members(
 
 #[cfg(test)]
 mod tests {
+    use kv_node_base::identity::Stage;
     use kv_proto::pb::admin::v1::{Catalog, Node};
     use kv_proto::pb::raft::v1::Hello;
 
     use super::*;
-    use crate::identity::Stage;
 
     /// Nodes 1 to 3 at a:1, b:1 and c:1, seen by node 1.
     fn cluster() -> (CatalogView, Identity) {
@@ -256,7 +257,7 @@ mod tests {
             ..Default::default()
         };
         let nodes = [(1, "a:1"), (2, "b:1"), (3, "c:1")].map(node).to_vec();
-        let format = crate::catalog::records::FORMAT;
+        let format = kv_node_catalog::records::FORMAT;
         (CatalogView::new(Catalog { format, version: 1, nodes, ..Default::default() }).unwrap(), own)
     }
 

@@ -14,14 +14,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kv_node_base::config::Config;
+use kv_node_base::identity::Identity;
+use kv_node_base::log;
 use kv_proto::pb::raft::v1::IntroduceResponse;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::{JoinError, RETRY_BACKOFF};
 use crate::cluster::peers::Peers;
-use crate::config::Config;
-use crate::identity::Identity;
 
 /// Timeout of one request to a seed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -82,7 +83,7 @@ pub async fn meet(
         match decide(own, &answers) {
             Ok(way) => return Ok(way),
             Err(why) if why != said => {
-                tracing::info!(why, "waiting for the other nodes in the join list");
+                log::info!(why, "waiting for the other nodes in the join list");
                 waits(&why);
                 said = why;
             }

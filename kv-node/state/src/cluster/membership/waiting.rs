@@ -8,6 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::config::Config;
+use kv_node_base::refusals::not_ready;
 use kv_proto::encoded;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::raft::v1::peer_service_server::PeerService;
@@ -21,11 +23,9 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-use crate::config::Config;
 use crate::connections::port::{Port, Serving};
 use crate::connections::{incoming, limits};
 use crate::observe::readiness::Readiness;
-use crate::refusals::not_ready;
 use crate::unary::{SMALL_REQUEST_BYTES_MAX, add_service};
 
 /// Retry hint for clients: the node may be admitted at any time.

@@ -7,15 +7,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_node_base::config::Config;
+use kv_node_base::{log, version};
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::pb::admin::v1::Node;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::membership::{self, JoinError};
-use crate::config::Config;
 use crate::node::shared::NodeShared;
-use crate::version;
 
 /// Minimum interval between two announcements.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -78,12 +78,12 @@ async fn announce_once(shared: &NodeShared, cancel: &CancellationToken) -> Optio
             if let Some(catalog) = answer.catalog {
                 shared.current.publish(catalog).await;
             }
-            tracing::info!(address = shared.config.advertise, "announced this node's address to the cluster");
+            log::info!(address = shared.config.advertise, "announced this node's address to the cluster");
             Some(record)
         }
         Err(JoinError::Stopped) => None,
         Err(JoinError::Refused(error)) => {
-            tracing::error!(%error, "the cluster refuses this node");
+            log::error!(%error, "the cluster refuses this node");
             None
         }
     }

@@ -6,12 +6,12 @@
 //! Not here: sending the spans (`node::spans`).
 
 use bytes::Bytes;
+use kv_node_base::version;
+use kv_node_catalog::CatalogView;
 use kv_proto::ids::NodeId;
 use prost::Message;
 
 use super::record::DetailedRecord;
-use crate::catalog::CatalogView;
-use crate::version;
 
 /// The gRPC method that accepts an [`Export`].
 pub const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";

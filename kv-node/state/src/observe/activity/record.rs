@@ -4,13 +4,12 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Instant;
 
+use kv_node_catalog::CatalogView;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::admin::v1::{RequestRecord, RequestStage};
 use kv_proto::pb::v1::TraceContext;
 use kv_raft::timeline::{EntryTiming, micros, now_us};
-
-use crate::catalog::CatalogView;
 
 /// The short record that is kept of every request.
 #[derive(Clone, Copy, Debug)]

@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 
+use kv_node_catalog::access::{Access, Principal};
+use kv_node_catalog::rights::Permissions;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{CONSUMER_PREFIX, LOCK_PREFIX};
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::access::v1::{Key, User, Verb};
 
-use crate::catalog::access::{Access, Principal};
-use crate::catalog::rights::Permissions;
 use crate::security::access::credentials::{UserCredential, is_same};
 use crate::security::access::denial::{AccessError, KeyDenial};
 
@@ -111,6 +111,7 @@ impl Caller {
 
     /// Returns the caller's permissions under this version of the catalog. Fails if its credentials are missing or no
     /// longer valid.
+    #[inline]
     pub fn permissions(&self, access: &Access, now_ms: fn() -> u64) -> Result<CallerPermissions, ServiceError> {
         match self {
             Self::Node | Self::Operator => Ok(CallerPermissions::Free),

@@ -4,9 +4,8 @@
 
 use std::time::Duration;
 
+use kv_node_base::refusals::not_ready;
 use kv_proto::errors::ServiceError;
-
-use crate::refusals::not_ready;
 
 /// Why a request was not admitted.
 #[derive(Clone, Debug)]

@@ -78,7 +78,7 @@ impl Provider {
 
     /// The subject of a token with its roles, or why the token is refused.
     pub fn read(&self, text: &str) -> Result<UserCredential, String> {
-        self.read_at(text.trim(), Duration::from_millis(crate::time::now_ms()).as_secs_f64())
+        self.read_at(text.trim(), Duration::from_millis(kv_node_base::time::now_ms()).as_secs_f64())
     }
 
     fn read_at(&self, token: &str, now_seconds: f64) -> Result<UserCredential, String> {

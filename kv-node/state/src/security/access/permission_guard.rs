@@ -5,12 +5,12 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use kv_node_catalog::access::Access;
+use kv_node_catalog::{Change, RecordKey, Records};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::{SecurityMode, Verb};
 
 use super::caller::{CallerPermissions, unknown};
-use crate::catalog::access::Access;
-use crate::catalog::{Change, RecordKey, Records};
 
 /// The permission under which a request was admitted. The catalog leader checks it again when it commits the change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader, Read};
 
+use kv_node_base::data_path::{DataFile, DataPath};
 use kv_proto::pb::access::v1::AuditMark;
 
 use super::chain::{Event, Line};
-use crate::data_path::{DataFile, DataPath};
 
 /// File size at which the log rotates.
 const FILE_BYTES: u64 = 16 << 20;

@@ -20,12 +20,12 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use kv_keys::key::EncryptionKey;
 use kv_net::tls::secret::ClusterSecret;
+use kv_node_base::data_path::DataPath;
+use kv_node_base::identity::{IdentityError, read_if_there, write_atomically};
 use kv_proto::pb::raft::v1::TenantKey;
 use parking_lot::Mutex;
 
 use super::wrapping::{KEY_BYTES, KeyName, Keys, WrappedKeys};
-use crate::data_path::DataPath;
-use crate::identity::{IdentityError, read_if_there, write_atomically};
 use crate::security::tenants::cipher::TenantCipher;
 
 /// Why a key file cannot be used.

@@ -6,11 +6,10 @@
 //! Not here: which fields are recorded (`subjects`).
 
 use bytes::Bytes;
+use kv_node_state::security::access::denial::quoted_key;
+use kv_node_state::security::access::methods::word;
 use kv_proto::pb::access::v1::{AuditLevel, NamedGrant, SecurityMode};
 use kv_proto::pb::admin::v1::{BackupSchedule, LeaderZones, Setting, SplitMode};
-
-use crate::security::access::denial::quoted_key;
-use crate::security::access::methods::word;
 
 /// The value of a field in the audit log.
 pub(super) trait AuditValue {

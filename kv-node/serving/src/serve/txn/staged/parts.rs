@@ -4,12 +4,11 @@
 //! one part, in their original order, so no part waits for the locks of another.
 
 use bytes::Bytes;
+use kv_node_state::router::no_shard;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::limits::{BATCH_OPERATIONS_MAX, STAGED_PARTS_MAX, TRANSACTION_SHARDS_MAX};
 use kv_proto::pb::v1::{BatchWriteRequest, Condition, WriteOperation};
-
-use crate::router::no_shard;
 
 /// A part ends once it reaches this size. The shard's other writes wait behind one part at a time. The simulation's
 /// batches are small, and need several parts in a shard too.

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::*;
 
 fn recorded(provider: &str) -> Value {
-    let path = format!("{}/../tests/identity/{provider}.json", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/../../tests/identity/{provider}.json", env!("CARGO_MANIFEST_DIR"));
     serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
 }
 

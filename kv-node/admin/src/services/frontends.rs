@@ -1,0 +1,34 @@
+//! Serves the administrative calls of the Redis and etcd frontends, which do not depend on this crate.
+
+use std::sync::Arc;
+
+use kv_node_state::node::NodeShared;
+use kv_node_state::node::administration::Administration;
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::admin::v1::UpdateSettingsRequest;
+use kv_proto::pb::admin::v1::settings_service_server::SettingsService as _;
+use tonic::{Request, Status};
+
+use super::admin::AdminApi;
+
+pub(super) struct FrontendCalls;
+
+#[tonic::async_trait]
+impl Administration<NodeShared> for FrontendCalls {
+    async fn create_on_first_use(
+        &self,
+        node: Arc<NodeShared>,
+        name: &str,
+        etcd: bool,
+    ) -> Result<Option<Status>, ServiceError> {
+        AdminApi::new(node).create_on_first_use(name, etcd).await
+    }
+
+    async fn update_settings(
+        &self,
+        node: Arc<NodeShared>,
+        request: Request<UpdateSettingsRequest>,
+    ) -> Result<(), Status> {
+        AdminApi::new(node).update_settings(request).await.map(drop)
+    }
+}
