@@ -16,6 +16,7 @@ pub mod cache_file;
 pub mod difference;
 pub mod view;
 pub mod split_children;
+mod shard_info;
 pub mod access;
 pub mod policies;
 pub mod links;

@@ -13,7 +13,7 @@ use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::admin::v1::Shard;
 
-use super::view::ShardInfo;
+use super::shard_info::ShardInfo;
 
 /// A shard that was created by a split.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,4 +1,5 @@
-//! Validates admin requests and turns each into a [`Change`](super::Change) of the cluster metadata, or a refusal.
+//! Validates admin requests and turns each into a [`Change`](kv_node_catalog::Change) of the cluster metadata, or a
+//! refusal.
 //! Deterministic: edits use no clock, randomness, disk or network.
 //!
 //! Invariants:
