@@ -106,7 +106,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = DataPath::from(folder.path()).join(FILE);
         let space = Space { free: 1, total: 2, files: None };
-        std::fs::write(&file, "torn\n99999 1\n").unwrap();
+        std::fs::write(file.name(), "torn\n99999 1\n").unwrap();
         assert!((0..46).all(|half| sample_and_forecast(&file, space, 0, half / 2, true).unwrap().is_none()));
         assert!(sample_and_forecast(&file, space, 0, 23, true).unwrap().is_some());
     }

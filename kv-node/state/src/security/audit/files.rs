@@ -175,8 +175,8 @@ mod tests {
         directory.append(vec![event("a"), event("b")], 0).unwrap();
         drop(directory);
         let path = name(&dir.path().into(), 1);
-        let whole = fs::read(&path).unwrap();
-        fs::write(&path, &whole[..whole.len() - 9]).unwrap();
+        let whole = fs::read(path.name()).unwrap();
+        fs::write(path.name(), &whole[..whole.len() - 9]).unwrap();
         let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
         assert_eq!(directory.mark().number, 1);
         directory.append(vec![event("c")], 3).unwrap();
@@ -189,8 +189,8 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             AuditFiles::open(dir.path(), 1).unwrap().append(vec![event("a"), event("b")], 0).unwrap();
             let path = name(&dir.path().into(), 1);
-            let whole = fs::read(&path).unwrap();
-            fs::write(&path, [&whole[..whole.len() - lost_bytes], &[0; 5_000][..]].concat()).unwrap();
+            let whole = fs::read(path.name()).unwrap();
+            fs::write(path.name(), [&whole[..whole.len() - lost_bytes], &[0; 5_000][..]].concat()).unwrap();
             let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
             directory.append(vec![event("c")], 0).unwrap();
             let (who, wrong) = read(&directory);
@@ -208,10 +208,10 @@ mod tests {
         // The next event needs a new file, and a directory has that file's name.
         directory.lock().bytes = FILE_BYTES;
         let next = name(&dir.path().into(), 2);
-        fs::create_dir(&next).unwrap();
+        fs::create_dir(next.name()).unwrap();
         audit.record_durably(event("lost")).await;
         audit.record_durably(event("lost too")).await;
-        fs::remove_dir(&next).unwrap();
+        fs::remove_dir(next.name()).unwrap();
         audit.record_durably(event("after")).await;
 
         assert_eq!(read(&directory.lock()), (vec!["before".to_owned(), "after".to_owned()], None));
@@ -233,7 +233,7 @@ mod tests {
         let again = AuditFiles::open(dir.path(), 1).unwrap();
         assert_eq!(again.mark(), directory.mark());
         // A file that was begun, and nothing written to it.
-        fs::write(name(&dir.path().into(), directory.mark().number + 1), "{\"num").unwrap();
+        fs::write(name(&dir.path().into(), directory.mark().number + 1).name(), "{\"num").unwrap();
         let mut again = AuditFiles::open(dir.path(), 1).unwrap();
         assert_eq!(again.mark(), directory.mark());
         again.append(vec![event("next")], 0).unwrap();
