@@ -3,7 +3,7 @@
 //! Invariants: one node at a time runs the schedules, on a low-priority thread that yields the CPU to requests. A
 //! cluster without schedules has no such thread.
 //!
-//! Not here: creating a backup (kv-backup); storing schedules (`catalog::edits`).
+//! Not here: creating a backup (kv-backup); storing schedules (kv-node-planner).
 
 mod work;
 pub mod due;

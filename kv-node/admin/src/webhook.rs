@@ -4,7 +4,7 @@
 //! Invariants: nothing here needs a quorum or a successful write to disk; without a webhook, the job only waits for a
 //! new catalog; no log line contains the URL or the token.
 //!
-//! Not here: the decisions (`observe::alerts`); the rules (kv-view, `doctor`); storing the webhook (`catalog::edits`).
+//! Not here: the decisions (`observe::alerts`); the rules (kv-view, `doctor`); storing the webhook (kv-node-planner).
 
 pub(crate) mod delivery;
 mod backoff;

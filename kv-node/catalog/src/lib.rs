@@ -13,7 +13,7 @@ pub mod store;
 pub mod change;
 pub mod current;
 pub mod cache_file;
-pub mod difference;
+mod difference;
 pub mod view;
 pub mod split_children;
 mod shard_info;

@@ -14,37 +14,37 @@
 
 pub mod plan;
 pub mod outlook;
-pub mod balance;
-pub mod repair;
-pub mod copies;
-pub mod resize;
-pub mod split_size;
-pub mod recovered;
+mod balance;
+mod repair;
+mod copies;
+mod resize;
+mod split_size;
+mod recovered;
 pub mod actions;
-pub mod load;
+mod load;
 pub mod merge;
 pub mod split;
-pub mod cluster_state;
-pub mod levels;
+mod cluster_state;
+mod levels;
 pub mod step;
 pub mod observed;
 pub mod downtime;
 pub mod transfers;
 
 #[cfg(test)]
-pub mod tests;
+mod tests;
 
 #[cfg(test)]
-pub mod size_tests;
+mod size_tests;
 
 #[cfg(test)]
-pub mod copy_tests;
+mod copy_tests;
 
 #[cfg(test)]
-pub mod scripts;
+mod scripts;
 
 #[cfg(test)]
-pub mod world;
+mod world;
 
 #[cfg(test)]
-pub mod costs;
+mod costs;

@@ -12,7 +12,7 @@
 //! - dropping a [`Permit`] releases all of its charge, however the request ended.
 //!
 //! Not here: a request's cost (`requests`); a replica's queues (kv-raft); limits per connection or stream
-//! (`listen::grpc`, `services::pipeline`); how long a response keeps its permit (`listen::unsent`).
+//! (kv-node-listeners, `services::pipeline`); how long a response keeps its permit (kv-node-listeners).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -135,6 +135,7 @@ impl Admission {
         self.admit_within(cost, requests_max, self.bytes_max.saturating_add(RESERVED_BYTES))
     }
 
+    #[inline]
     fn admit_within(self: &Arc<Self>, cost: u64, requests_max: u64, bytes_max: u64) -> Result<Permit, ServiceError> {
         if self.requests.fetch_add(1, Ordering::Relaxed) >= requests_max {
             self.requests.fetch_sub(1, Ordering::Relaxed);
@@ -211,6 +212,7 @@ impl Admission {
         self.answer_bytes.load(Ordering::Relaxed)
     }
 
+    #[inline]
     fn release(&self, held: Charge) {
         match held {
             Charge::Request { bytes } => {

@@ -3,7 +3,7 @@
 //! Invariants: a connection keeps its permit until it is dropped; a connection reaches the server only after it has
 //! sent data.
 //!
-//! Not here: HTTP/2, its pings and its limits (`listen::grpc`); connection limits (`limits`).
+//! Not here: HTTP/2, its pings and its limits (kv-node-listeners); connection limits (`limits`).
 
 pub mod keepalive;
 pub mod limits;

@@ -3,7 +3,7 @@
 //! Invariants: only the node that the client contacted sees a password or an API key. It forwards and stores only a
 //! hash.
 //!
-//! Not here: the catalog changes (`catalog::edits::access`); access rules for methods (`security::access::methods`).
+//! Not here: the catalog changes (kv-node-planner); access rules for methods (`security::access::methods`).
 
 mod tenants;
 mod keys;

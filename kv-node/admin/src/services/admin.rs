@@ -5,7 +5,7 @@
 //!
 //! Invariants: the handlers contain no policy.
 //!
-//! Not here: validating changes (`catalog::edits`); carrying them out (`cluster::controller`).
+//! Not here: validating changes (kv-node-planner); carrying them out (`cluster::controller`).
 
 mod first_use;
 mod at_leader;

@@ -4,7 +4,7 @@
 //! does not support it. A level that all have persisted is activated even if the catalog lost it in
 //! `kv-node unsafe-recover-shard`.
 //!
-//! Not here: the operator's request to finish an upgrade (`catalog::edits::levels`).
+//! Not here: the operator's request to finish an upgrade (`edits::levels`).
 
 use kv_node_catalog::change::Change;
 use kv_node_catalog::records::Record;

@@ -3,7 +3,7 @@
 //!
 //! Invariants: only the leader of shard 1 decides, and a decision is applied to exactly the records it was made from.
 //!
-//! Not here: the decisions (`catalog::edits`), the controller's own changes (`controller`).
+//! Not here: the decisions (kv-node-planner), the controller's own changes (`controller`).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //! Invariants: the node retries until it is admitted or permanently refused; its instance id makes the request
 //! idempotent.
 //!
-//! Not here: admitting a node (`catalog::edits::nodes`).
+//! Not here: admitting a node (kv-node-planner).
 
 pub mod bootstrap;
 pub mod members;

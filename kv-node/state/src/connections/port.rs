@@ -1,6 +1,6 @@
 //! A listening socket, and the lifecycle of the tasks that serve it.
 //!
-//! Not here: the protocols, and the shutdown order of a node (`listen`).
+//! Not here: the protocols, and the shutdown order of a node (kv-node-listeners).
 
 use std::fmt::Display;
 use std::sync::Arc;

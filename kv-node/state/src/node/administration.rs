@@ -8,7 +8,7 @@ use kv_proto::pb::admin::v1::UpdateSettingsRequest;
 use tonic::{Request, Status};
 
 /// The administrative services of a node `N`. Each call is given the node, so the node can hold an implementation
-/// without a reference cycle.
+/// without a reference cycle. `N` is always `NodeShared`, whose module imports this one.
 #[tonic::async_trait]
 pub trait Administration<N>: Send + Sync {
     /// Creates a keyspace with the node's own permissions. Returns the catalog's refusal, if any, which may only mean

@@ -3,7 +3,7 @@
 //! Invariants: labels never contain data keys or client ids. Handles are resolved once, so a successful request takes
 //! no lock to find its series.
 //!
-//! Not here: Raft and storage metrics (kv-raft), gauges computed at scrape time (`listen::http::scrape`).
+//! Not here: Raft and storage metrics (kv-raft), gauges computed at scrape time (kv-node-listeners).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,7 +5,7 @@
 //! - methods without an access rule are denied;
 //! - permissions come from the node's newest catalog, even on streams that are already open.
 //!
-//! Not here: the permissions of roles (`catalog`); certificates (`keyring`, kv-net); the middleware (`listen::gate`).
+//! Not here: the permissions of roles (`catalog`); certificates (`keyring`, kv-net); middleware (kv-node-listeners).
 
 pub mod permission_guard;
 pub mod caller;

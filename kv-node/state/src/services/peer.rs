@@ -4,7 +4,7 @@
 //! Invariants: only nodes of this cluster are served; a step runs only on the shard's leader, and only at the exact
 //! shard epoch that it was planned for.
 //!
-//! Not here: Raft messages (`kv_raft::transport`); the catalog change for a join (`catalog::edits`).
+//! Not here: Raft messages (`kv_raft::transport`); the catalog change for a join (kv-node-planner).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 //! A recovery changes only the Raft group. Until the controller has updated the catalog, a recovered shard seems to
 //! need its lost voters for a quorum, and their removal would be refused.
 //!
-//! Not here: updating the catalog (`cluster::controller`); the rules for a removal (`catalog::edits::nodes`).
+//! Not here: updating the catalog (`cluster::controller`); the rules for a removal (kv-node-planner).
 
 use futures::future::join_all;
 use kv_node_base::refusals::not_ready;

@@ -2,7 +2,7 @@
 //!
 //! Invariants: every call checks the credentials against the newest catalog, so a revocation also affects open streams.
 //!
-//! Not here: parsing and verifying credentials (`listen::gate`, `credentials`).
+//! Not here: parsing and verifying credentials (kv-node-listeners, `credentials`).
 
 use std::sync::Arc;
 
