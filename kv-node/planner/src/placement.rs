@@ -203,10 +203,10 @@ pub fn preferred_among(records: &Records, shard: &Shard) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use kv_node_catalog::records::Record;
     use kv_proto::pb::admin::v1::Node;
     use kv_proto::timestamp::Timestamp;
 
-    use super::super::records::Record;
     use super::*;
 
     fn loads(nodes: u64) -> PlacementCounts {
