@@ -105,26 +105,39 @@ impl Attempts {
 
 /// A command that measures its benchmarks again, although the journal may have results for them.
 ///
-/// A file beside the journal remembers where the command began, so that it resumes until it has finished once.
+/// For each benchmark, a file beside the journal remembers the command and where it began, so that the command resumes
+/// until it has finished once. Another command overwrites the file, because its attempts may have other options.
 pub(crate) struct Repetition {
-    file: PathBuf,
+    files: Vec<PathBuf>,
     /// The number of attempts that precede the command's own.
     pub(crate) skipped: usize,
 }
 
 impl Repetition {
-    /// Begins after the `saved` attempts, unless the same command is unfinished.
-    pub(crate) fn begin(journal: &Path, command: &str, saved: usize) -> Result<Self> {
+    /// Begins after the `saved` attempts, unless this command is unfinished and was the last to name its benchmarks.
+    pub(crate) fn begin(journal: &Path, benchmarks: &[String], command: &str, saved: usize) -> Result<Self> {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(command);
-        let file = journal.with_extension(format!("{hash:016x}.unfinished"));
-        let earlier = fs::read_to_string(&file).ok().and_then(|text| text.parse().ok());
-        let skipped = earlier.unwrap_or(saved).min(saved);
-        fs::write(&file, skipped.to_string()).with_context(|| format!("writing {}", file.display()))?;
-        Ok(Self { file, skipped })
+        let prefix = format!("{hash:016x} ");
+        let mut files = Vec::new();
+        let mut skipped: usize = 0;
+        for benchmark in benchmarks {
+            let file = journal.with_extension(format!("{benchmark}.unfinished"));
+            let text = fs::read_to_string(&file).unwrap_or_default();
+            let earlier = text.strip_prefix(prefix.as_str()).and_then(|count| count.parse::<usize>().ok());
+            skipped = skipped.max(earlier.unwrap_or(saved).min(saved));
+            files.push(file);
+        }
+        for file in &files {
+            fs::write(file, format!("{prefix}{skipped}")).with_context(|| format!("writing {}", file.display()))?;
+        }
+        Ok(Self { files, skipped })
     }
 
     pub(crate) fn finish(self) -> Result<()> {
-        fs::remove_file(&self.file).with_context(|| format!("removing {}", self.file.display()))
+        for file in self.files.iter().filter(|file| file.exists()) {
+            fs::remove_file(file).with_context(|| format!("removing {}", file.display()))?;
+        }
+        Ok(())
     }
 }
 
@@ -202,8 +215,12 @@ mod tests {
     #[test]
     fn a_selection_resumes_until_it_has_finished_and_is_then_measured_again() {
         let directory = tempfile::tempdir().unwrap();
-        let begin = |command, saved| Repetition::begin(&directory.path().join("journal"), command, saved).unwrap();
-        assert_eq!([begin("a,b", 3).skipped, begin("a,b", 4).skipped, begin("a,c", 4).skipped], [3, 3, 4]);
+        let begin = |command: &str, saved: usize| {
+            let benchmarks: Vec<String> = command.split(',').map(str::to_owned).collect();
+            Repetition::begin(&directory.path().join("journal"), &benchmarks, command, saved).unwrap()
+        };
+        assert_eq!([begin("a,b", 2).skipped, begin("c", 3).skipped, begin("a,b", 3).skipped], [2, 3, 2]);
+        assert_eq!([begin("b", 3).skipped, begin("a,b", 4).skipped], [3, 4], "another command has measured b");
         begin("a,b", 5).finish().unwrap();
         assert_eq!(begin("a,b", 5).skipped, 5);
     }

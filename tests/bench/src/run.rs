@@ -166,12 +166,15 @@ async fn measure_and_publish(
     let tolerance = arguments.tolerance * Size { full: 1.0, smoke: SMOKE_TOLERANCE }.get();
     let mut attempts = Attempts { runs: attempts::load(&journal, machine)?, tolerance };
     // A benchmark that --only names is measured again.
-    let begin = || Repetition::begin(&journal, &format!("{arguments:?} {machine:?}"), attempts.runs.len());
+    let command = format!("{arguments:?} {machine:?}");
+    let begin = || Repetition::begin(&journal, &arguments.only, &command, attempts.runs.len());
     let repetition = (!arguments.only.is_empty()).then(begin).transpose()?;
     let skipped = repetition.as_ref().map_or(0, |repetition| repetition.skipped);
     for run in selected.iter().filter_map(|benchmark| attempts.accepted(benchmark.name, skipped)) {
         eprintln!("{}: using the saved result of {}", run.benchmark, run.date);
     }
+    // A failed check fails the command even if its attempt was disturbed and the repetition passes.
+    let mut measured: Vec<Run> = Vec::new();
     for benchmark in std::iter::repeat_n(selected, ATTEMPTS_MAX.get()).flatten() {
         if attempts.accepted(benchmark.name, skipped).is_some()
             || !is_quiet_in_time(benchmark, deadline, tolerance).await?
@@ -186,6 +189,7 @@ async fn measure_and_publish(
             Ok(Ok(run)) => {
                 attempts::append(&journal, &run)?;
                 renderer::print_tables(&run)?;
+                measured.push(run);
             }
             Ok(Err(error)) => eprintln!("{} FAILED: {error:#}", benchmark.name),
             Err(_) => eprintln!("{} FAILED: it did not finish within {limit:.0?}", benchmark.name),
@@ -206,6 +210,7 @@ async fn measure_and_publish(
     renderer::publish(docs)?;
     renderer::print_goals(&published)?;
     println!("\nThese are the published results in {}.", docs.display());
+    measured.iter().try_for_each(check_failures)?;
     ensure!(missing.is_empty(), "no undisturbed result for {}: run the command again", missing.join(", "));
     selected.iter().filter_map(|benchmark| attempts.accepted(benchmark.name, skipped)).try_for_each(check_failures)
 }
