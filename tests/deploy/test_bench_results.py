@@ -153,6 +153,37 @@ class Tables(unittest.TestCase):
         self.assertEqual(blocks["redis"], "Measured by `redis`: one run.")
         self.assertRegex(blocks["dev"] or "", r"(?s)`bbb`.*processes\s44")
 
+    def test_each_ratio_of_the_headline_has_the_baseline_of_its_own_benchmark(self) -> None:
+        def puts(name: str, rates: dict[str, float]) -> Run:
+            return Run(name, [row(system, rate, load="put-256", measure="requests") for system, rate in rates.items()])
+
+        runs = {"etcd": puts("etcd", {"kv": 30_000, "etcd": 5000})}
+        self.assertNotIn("256 shards", headline(runs) or "")
+        runs["shards"] = puts("shards", {"3 nodes, 1 shard": 60_000, "3 nodes, 256 shards": 45_000})
+        text = headline(runs) or ""
+        self.assertIn("| Durable puts | 30,000/s | etcd | 5,000/s | 6.0 |", text)
+        self.assertIn("| Puts on 256 shards | 45,000/s | 1 shard | 60,000/s | 0.75 |", text)
+
+    def test_a_comparison_renders_without_its_other_systems(self) -> None:
+        runs = saved()
+        for name in ["etcd", "redis", "watches", "large-data", "etcd-requests"]:
+            alone = replace(runs[name], rows=[one for one in runs[name].rows if one.system == "kv"])
+            self.assertIn("| ratio |", section(runs[name], False), name)
+            self.assertNotIn("| ratio |", section(alone, False), name)
+            bench.files({**runs, name: alone}, lambda path: (DOCS / path).read_text())
+
+    def test_large_data_shows_the_other_build_beside_each_ratio(self) -> None:
+        rates = {"kv": 90, "baseline": 30}
+        rows = [row(system, rate, load="small values: load", measure="rate") for system, rate in rates.items()]
+        text = section(Run("large-data", rows, names={"baseline": "release 1"}), False)
+        self.assertIn("| release 1 | ratio |", text)
+        self.assertIn("| small values: load | 90 | 30 | 3.0 |", text)
+
+    def test_the_largest_run_shows_its_worst_interval_even_if_the_phase_failed(self) -> None:
+        rows = [row("get", 5, 70, 9, load="load", measure="p99 in each interval", unit="ms")]
+        run = with_derived_rows(Run("large", rows, failures=["load: no space"]))
+        self.assertIn("| load | get | 70 |", section(run, False))
+
     def test_a_failure_of_the_largest_run_replaces_its_claims(self) -> None:
         runs = saved()
         self.assertIn("**Passed:**", section(runs["large"], True))
