@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kv_tests::files::copy_directory;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
@@ -173,8 +173,8 @@ async fn measure_and_publish(
     for run in selected.iter().filter_map(|benchmark| attempts.accepted(benchmark.name, skipped)) {
         eprintln!("{}: using the saved result of {}", run.benchmark, run.date);
     }
-    // A failed check fails the command even if its attempt was disturbed and the repetition passes.
-    let mut measured: Vec<Run> = Vec::new();
+    // A failed attempt fails the command even if its repetition passes, because it may have found wrong data.
+    let mut first_failure = Ok(());
     for benchmark in std::iter::repeat_n(selected, ATTEMPTS_MAX.get()).flatten() {
         if attempts.accepted(benchmark.name, skipped).is_some()
             || !is_quiet_in_time(benchmark, deadline, tolerance).await?
@@ -185,15 +185,16 @@ async fn measure_and_publish(
         if arguments.has_default_sizes() {
             limit = limit.min(benchmark.expected_duration * HANG_FACTOR);
         }
-        match timeout(limit, attempt(benchmark, arguments, machine, &mut attempts)).await {
+        let outcome = match timeout(limit, attempt(benchmark, arguments, machine, &mut attempts)).await {
             Ok(Ok(run)) => {
                 attempts::append(&journal, &run)?;
                 renderer::print_tables(&run)?;
-                measured.push(run);
+                check_failures(&run)
             }
-            Ok(Err(error)) => eprintln!("{} FAILED: {error:#}", benchmark.name),
-            Err(_) => eprintln!("{} FAILED: it did not finish within {limit:.0?}", benchmark.name),
-        }
+            Ok(Err(error)) => Err(error.context(format!("{} FAILED", benchmark.name))),
+            Err(_) => Err(anyhow!("{} FAILED: it did not finish within {limit:.0?}", benchmark.name)),
+        };
+        first_failure = first_failure.and(outcome.inspect_err(|error| eprintln!("{error:#}")));
     }
     // Another run may have published in the meantime.
     attempts.runs = attempts::load(&journal, machine)?;
@@ -210,7 +211,7 @@ async fn measure_and_publish(
     renderer::publish(docs)?;
     renderer::print_goals(&published)?;
     println!("\nThese are the published results in {}.", docs.display());
-    measured.iter().try_for_each(check_failures)?;
+    first_failure?;
     ensure!(missing.is_empty(), "no undisturbed result for {}: run the command again", missing.join(", "));
     selected.iter().filter_map(|benchmark| attempts.accepted(benchmark.name, skipped)).try_for_each(check_failures)
 }
