@@ -211,12 +211,12 @@ impl Total {
     fn idle_workload(&self) -> Option<&str> {
         let judged = self.group("workloads.");
         let is_idle = |(name, seeds): &(&str, u64)| *seeds >= IDLE_SEEDS && judged.get(name) == Some(&0);
-        self.group("seeds.").into_iter().find(is_idle)
+        self.group("seeds.").into_iter().find(is_idle).map(|(name, _)| name)
     }
 
     fn missing_path(&self) -> Option<&'static str> {
         let paths = self.group("paths.");
-        SIMULATED_PATHS.into_iter().map(|(name, _)| name).find(|name| paths.get(name).is_none_or(|count| *count == 0))
+        SIMULATED_PATHS.into_iter().find(|name| paths.get(name).is_none_or(|count| *count == 0))
     }
 
     fn has_failed(&self) -> bool {
