@@ -36,13 +36,17 @@ impl ImageDisk {
     /// where that is not allowed.
     pub fn mount(at: &Path) -> Result<Option<Self>> {
         fs::create_dir_all(at)?;
+        if !rustix::process::geteuid().is_root() {
+            kv_tier::skip("a power cut needs root")?;
+            return Ok(None);
+        }
         let disk = Self { image: at.with_extension("ext4"), at: at.to_owned() };
         File::create(&disk.image)?.set_len(IMAGE_BYTES)?;
         let made = run(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&disk.image)).and_then(|()| disk.attach());
         match made {
             Ok(()) => Ok(Some(disk)),
             Err(reason) => {
-                kv_tier::skip(format!("a power cut needs root, loop devices, mkfs.ext4 and perl: {reason:#}"))?;
+                kv_tier::skip(format!("a power cut needs loop devices, mkfs.ext4 and perl: {reason:#}"))?;
                 Ok(None)
             }
         }
