@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 21;
+pub const NEWEST: u32 = 22;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -115,6 +115,12 @@ pub const ETCD: u32 = 20;
 /// Users may name the etcd keyspace that serves them.
 pub const USER_ETCD_KEYSPACES: u32 = 21;
 
+/// The catalog records which keyspaces hold Redis rows, whatever their names are.
+pub const REDIS_KEYSPACES: u32 = 22;
+
+/// A pinned snapshot may be released before it expires.
+pub const SNAPSHOT_RELEASE: u32 = 22;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]
@@ -135,6 +141,7 @@ const _: () = assert!(KEPT_TENANT_KEYS <= NEWEST && LIVE_LIMITS <= NEWEST);
 const _: () = assert!(CALLER_RATE_LIMITS <= NEWEST && ALERT_WEBHOOK <= NEWEST && BOUNDED_ENTRIES <= NEWEST);
 const _: () = assert!(HISTORY <= NEWEST && QUERY_STATS <= NEWEST && TRANSIENT_REDIS_REFUSALS <= NEWEST);
 const _: () = assert!(BLOB_FILES <= NEWEST && RANGE_TOMBSTONES <= NEWEST && INGESTION <= NEWEST && PATCHES <= NEWEST);
+const _: () = assert!(REDIS_KEYSPACES <= NEWEST && SNAPSHOT_RELEASE <= NEWEST);
 
 impl crate::pb::access::v1::ListTenantsResponse {
     /// Returns whether the cluster keeps the encryption keys of a tenant that is deleted. A node of an earlier release
