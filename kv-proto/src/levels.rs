@@ -121,6 +121,9 @@ pub const REDIS_KEYSPACES: u32 = 22;
 /// A pinned snapshot may be released before it expires.
 pub const SNAPSHOT_RELEASE: u32 = 22;
 
+/// The state of a backup schedule lists the restorable time range of each keyspace.
+pub const RESTORABLE_RANGES: u32 = 22;
+
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
 #[must_use]

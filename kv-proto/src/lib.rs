@@ -34,6 +34,7 @@ pub mod placement;
 pub mod program_version;
 pub mod words;
 pub mod levels;
+pub mod schedules;
 mod expiry;
 mod operation;
 mod reply;
