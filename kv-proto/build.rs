@@ -3,20 +3,28 @@
 use prost::Message as _;
 use protox::prost_reflect::prost_types::ServiceDescriptorProto;
 
-const FILES: [&str; 8] = [
+const FILES: [&str; 9] = [
     "kv/v1/kv.proto",
     "kv/access/v1/access.proto",
     "kv/admin/v1/admin.proto",
     "kv/admin/v1/activity.proto",
     "kv/admin/v1/alerts.proto",
+    "kv/admin/v1/disk.proto",
     "kv/admin/v1/settings.proto",
     "kv/redis/v1/redis.proto",
     "kv/raft/v1/raft.proto",
 ];
 
 /// The services that get a function in the module `encoded`. All their methods are unary.
-const ENCODED_SERVICES: [&str; 6] =
-    ["AccessService", "ActivityService", "AdminService", "AlertService", "PeerService", "SettingsService"];
+const ENCODED_SERVICES: [&str; 7] = [
+    "AccessService",
+    "ActivityService",
+    "AdminService",
+    "AlertService",
+    "DiskService",
+    "PeerService",
+    "SettingsService",
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");

@@ -283,6 +283,12 @@ calls! {
         Reads get_activity(GetActivityRequest) -> GetActivityResponse;
         /// Returns statistics of the costliest recent requests.
         Reads get_query_stats(GetQueryStatsRequest) -> GetQueryStatsResponse;
+        /// Reports what occupies the nodes' data directories.
+        Reads get_disk_usage(GetDiskUsageRequest) -> GetDiskUsageResponse;
+        /// Makes nodes reclaim all garbage now, and returns before they finish. Idempotent.
+        Reads compact(CompactRequest) -> CompactResponse;
+        /// Reports the progress of compactions.
+        Reads get_compaction(GetCompactionRequest) -> GetCompactionResponse;
     }
 }
 

@@ -118,6 +118,9 @@ pub const USER_ETCD_KEYSPACES: u32 = 21;
 /// The catalog records which keyspaces hold Redis rows, whatever their names are.
 pub const REDIS_KEYSPACES: u32 = 22;
 
+/// Builds that know this level report their disk usage, and compact on request. The level need not be active.
+pub const DISK_USAGE: u32 = 22;
+
 /// A pinned snapshot may be released before it expires.
 pub const SNAPSHOT_RELEASE: u32 = 22;
 
@@ -133,7 +136,7 @@ pub fn of_catalog(level: u32, next: u32) -> (u32, u32) {
 }
 
 const _: () = assert!(FIRST <= BY_ITSELF && BY_ITSELF <= NEWEST);
-const _: () = assert!(LEASE_OWNERS <= NEWEST);
+const _: () = assert!(LEASE_OWNERS <= NEWEST && DISK_USAGE <= NEWEST);
 const _: () = assert!(SNAPSHOT_FIELDS <= NEWEST && EXPIRY <= NEWEST && TRANSACTIONS <= NEWEST && ACCESS <= NEWEST);
 const _: () = assert!(SPLITS <= NEWEST && LEASES <= NEWEST && SCHEDULES <= NEWEST && SETTINGS <= NEWEST);
 const _: () = assert!(REDIS <= NEWEST && ETCD <= USER_ETCD_KEYSPACES && USER_ETCD_KEYSPACES <= NEWEST);

@@ -13,3 +13,6 @@ pub const CIRCUIT_OPEN: &str = "failed recently";
 
 /// Follows [`CIRCUIT_OPEN`], and precedes the delay until the next attempt to connect.
 pub const CIRCUIT_RETRY: &str = "; retrying it";
+
+/// The name of the background job that reclaims space and re-encrypts files.
+pub const REWRITE_JOB: &str = "file rewriting";

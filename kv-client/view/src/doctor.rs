@@ -32,6 +32,7 @@ mod backups;
 mod disks;
 mod distance;
 mod few_replicas;
+mod jobs;
 mod leaders;
 mod memory;
 mod nodes;
@@ -261,6 +262,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         }
         findings.extend(nodes::findings(&cluster));
         findings.extend(storage::findings(&cluster));
+        findings.extend(jobs::findings(&cluster));
         findings.extend(distance::findings(&cluster));
         findings.extend(security::findings(&cluster));
         findings.extend(shards::findings(&cluster));

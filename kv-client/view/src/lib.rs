@@ -14,6 +14,7 @@ pub mod nodes;
 pub mod shards;
 pub mod keyspaces;
 pub mod loads;
+pub mod disk;
 pub mod activity;
 pub mod webhook;
 pub mod settings;

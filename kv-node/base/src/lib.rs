@@ -13,6 +13,7 @@ pub mod config;
 pub mod atomic_file;
 pub mod open_files;
 pub mod panics;
+pub mod stalls;
 pub mod log;
 pub mod time;
 pub mod version;

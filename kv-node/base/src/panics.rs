@@ -21,6 +21,7 @@ use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use crate::log;
+use crate::stalls;
 use crate::version;
 
 /// Resolving a backtrace is slow, and a client may repeat a request that panics. So at most one is logged per interval.
@@ -110,6 +111,7 @@ pub async fn supervise<S: Clone, F: Future<Output = ()>>(
         if began.elapsed() > RESTART_DELAY_MAX {
             delay = RESTART_DELAY_MIN;
         }
+        stalls::record(name, Some("it keeps panicking; the node's log has the details"));
         log::warn!(job = name, ?delay, "a background job is restarted after a panic");
         if cancel.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
             return;

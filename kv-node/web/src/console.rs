@@ -12,6 +12,7 @@ mod map;
 mod shards;
 mod nodes;
 mod capacity;
+mod disk;
 mod events;
 mod coordination;
 mod keys;
@@ -101,6 +102,7 @@ async fn page(name: &str, context: &PageContext) -> PageResult {
         "shards" => shards::page(context),
         "nodes" => nodes::page(context).await,
         "capacity" => capacity::page(context).await,
+        "disk" => disk::page(context).await,
         "events" => events::page(context).await,
         "locks" => Ok(coordination::locks(context).await),
         "leases" => Ok(coordination::leases(context).await),
@@ -122,6 +124,7 @@ async fn form(name: &str, context: &PageContext) -> PageResult {
     let form = match name.split_once('/').unwrap_or_default() {
         ("shard", verb) => shards::form(verb, context)?,
         ("node", verb) => nodes::form(verb, context)?,
+        ("disk", "compact") => Some(disk::compact_form(context)),
         ("key", verb) => keys::form(verb, context).await?,
         ("keyspace", verb) => keyspaces::form(verb, context),
         ("setting", verb) => settings::form(verb, context).await?,

@@ -14,9 +14,9 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::cli::help;
-use crate::commands::cluster::{action, balance, keyspace, node, settings, shard, upgrade, webhook};
+use crate::commands::cluster::{action, balance, compact, keyspace, node, settings, shard, upgrade, webhook};
 use crate::commands::data::{batch, cas, consumer, expiry, incr, lease, lock, put_get_del, scan, txn, watch};
-use crate::commands::diagnose::{advise, bench, capacity, debug, doctor, slow, status};
+use crate::commands::diagnose::{advise, bench, capacity, debug, disk, doctor, slow, status};
 use crate::commands::security::{
     api_key, audit, authentication, cluster_secret, encryption, login, role, tenant, user,
 };
@@ -239,6 +239,18 @@ pub(crate) enum Command {
     Doctor(doctor::DoctorArgs),
     /// Show the headroom, and the nodes needed for more load
     Capacity(capacity::CapacityArgs),
+    /// Show what uses the disks, by node and keyspace
+    ///
+    /// LIVE is current values, RETAINED is old versions within the retention, PINNED is old versions that only a
+    /// snapshot keeps, and GARBAGE can be reclaimed. These four are estimates, and omit writes that are only in the LOG
+    /// so far. OTHER is the rest of the data directory. A keyspace counts its replicas on all listed nodes.
+    Disk(disk::DiskArgs),
+    /// Reclaim disk space now (exit code 0 or 5)
+    ///
+    /// Nodes reclaim space by themselves. This command makes them reclaim all garbage without pauses, and shrink their
+    /// logs, so requests may be slower meanwhile. It keeps retained and pinned versions, and works on read-only nodes.
+    /// The exit code is 5 if a node stalls, restarts, is unavailable or runs an older build.
+    Compact(compact::CompactArgs),
     /// Collect a support bundle
     #[command(subcommand)]
     Debug(debug::DebugCommand),

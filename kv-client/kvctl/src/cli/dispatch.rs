@@ -100,6 +100,8 @@ impl Context {
             Command::Health => self.health().await,
             Command::Doctor(args) => self.doctor(args).await,
             Command::Capacity(args) => self.capacity(args).await,
+            Command::Disk(args) => self.disk(args).await,
+            Command::Compact(args) => self.compact(args).await,
             Command::Debug(command) => self.debug(command).await,
             Command::Slow(args) => self.slow(args).await,
             Command::Explain(args) => self.explain(args).await,

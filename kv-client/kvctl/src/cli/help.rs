@@ -16,7 +16,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("WATCHES AND COORDINATION", &["watch", "consumer", "lock", "elect", "lease"]),
     ("IMPORT AND EXPORT", &["import", "export", "mirror"]),
     ("BACKUP AND DISASTER RECOVERY", &["backup", "replicate"]),
-    ("CLUSTER", &["keyspace", "node", "shard", "balance", "action", "settings", "apply", "upgrade"]),
+    ("CLUSTER", &["keyspace", "node", "shard", "balance", "action", "compact", "settings", "apply", "upgrade"]),
     (
         "SECURITY",
         &[
@@ -35,7 +35,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "DIAGNOSTICS",
-        &["status", "health", "doctor", "webhook", "capacity", "debug", "slow", "explain", "advise", "bench"],
+        &["status", "health", "doctor", "webhook", "capacity", "disk", "debug", "slow", "explain", "advise", "bench"],
     ),
     ("SHELL", &["shell", "completions", "man"]),
 ];

@@ -5,6 +5,7 @@ pub(crate) mod upgrade;
 pub(crate) mod settings;
 pub(crate) mod webhook;
 pub(crate) mod balance;
+pub(crate) mod compact;
 pub(crate) mod node;
 pub(crate) mod node_view;
 pub(crate) mod shard;

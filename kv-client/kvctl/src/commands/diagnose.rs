@@ -2,6 +2,7 @@
 
 pub(crate) mod capacity;
 pub(crate) mod debug;
+pub(crate) mod disk;
 pub(crate) mod doctor;
 pub(crate) mod health;
 pub(crate) mod status;

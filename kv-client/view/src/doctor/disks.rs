@@ -2,10 +2,11 @@
 //!
 //! Not here: other rules for reachable nodes (`nodes`).
 
+use kv_proto::levels::DISK_USAGE;
 use kv_proto::limits::disk_resume_level;
 use kv_proto::pb::admin::v1::NodeStatus;
 
-use super::{ClusterState, Finding, Severity, drain, finding, old_versions, shared_finding};
+use super::{ClusterState, Finding, Help, Severity, drain, finding, help, old_versions, shared_finding};
 use crate::human;
 
 /// Doctor warns when free space is below this multiple of the minimum that a node needs to accept writes.
@@ -77,7 +78,8 @@ pub(super) fn filling(cluster: &ClusterState<'_>) -> Vec<Finding> {
         let daily = human::size(forecast.bytes_per_day.unsigned_abs());
         let when = crate::nodes::forecast(status);
         let what = format!("the disk of {} fills by {daily} a day, and is {when}", cluster.name(id));
-        let found = finding(Severity::Warning, "disk-filling", "", what).of_nodes(&[id]);
+        let found =
+            finding(Severity::Warning, "disk-filling", "", what).of_nodes(&[id]).help_all(usage_steps(cluster, &[id]));
         Some(found.help("find the largest shards", "kvctl shard list").help("add a node", cluster.add_node()))
     });
     found.collect()
@@ -88,15 +90,24 @@ fn is_one_disk(one: &NodeStatus, other: &NodeStatus) -> bool {
     total == other.disk_total_bytes && one.disk_free_bytes.abs_diff(other.disk_free_bytes) <= total / SAME_FRACTION
 }
 
+/// Returns the commands that show and reclaim the space of these nodes, unless a node's build lacks them.
+fn usage_steps(cluster: &ClusterState<'_>, ids: &[u64]) -> Vec<Help> {
+    if ids.iter().filter_map(|id| cluster.status(*id)).any(|status| status.known_feature_level < DISK_USAGE) {
+        return Vec::new();
+    }
+    let nodes = ids.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
+    vec![
+        help("see what uses the disk", format!("kvctl disk --node {nodes}")),
+        help("reclaim the garbage and shrink the log now", format!("kvctl compact --node {nodes}")),
+    ]
+}
+
 /// Describes deleted values that still occupy a full disk.
 fn pending(garbage_bytes: u64) -> String {
     if garbage_bytes == 0 {
         return String::new();
     }
-    format!(
-        "; deleted values still take {}, and freeing them can need 200 MiB of free space",
-        human::size(garbage_bytes)
-    )
+    format!("; deleted values still take {}", human::size(garbage_bytes))
 }
 
 /// Describes the shortage of `ids`, which are all or one of the disk's nodes.
@@ -132,14 +143,14 @@ fn finding_of(cluster: &ClusterState<'_>, disk: &LowDisk<'_>, ids: &[u64]) -> Fi
                 format!("{names} {refuse} disk is full: {space}{}", pending(garbage)),
             )
             .help("free disk space on its machine; writes resume automatically", df_command)
-            .help(
-                "or delete keys or a keyspace, which may free nothing until 200 MiB are free; see the largest",
-                "kvctl shard list",
-            )
+            .help_all(usage_steps(cluster, ids))
+            .help("or delete keys or a keyspace; see the largest", "kvctl shard list")
         }
         Shortage::Near => {
             let what = format!("{names} will soon refuse writes for lack of disk space: {space}");
-            finding(Severity::Warning, "disk-low", "", what).help("free space on its machine", df_command)
+            finding(Severity::Warning, "disk-low", "", what)
+                .help("free space on its machine", df_command)
+                .help_all(usage_steps(cluster, ids))
         }
         Shortage::MostlyUsed => {
             let what = format!("the disk of {names} is mostly used: {space}");
@@ -167,6 +178,16 @@ mod tests {
         assert!(!text(&facts, "disk-full").0.contains("deleted values"));
         status(&mut facts, 2).storage = Some(StorageStatus { blob_garbage_bytes: 3 << 30, ..Default::default() });
         assert!(text(&facts, "disk-full").0.contains("deleted values still take 3.0 GiB"));
+    }
+
+    #[test]
+    fn a_full_disk_suggests_disk_and_compact_if_the_node_has_them() {
+        let mut facts = healthy();
+        status(&mut facts, 2).read_only = true;
+        status(&mut facts, 2).known_feature_level = super::DISK_USAGE;
+        assert_eq!(text(&facts, "disk-full").1[1..3], ["kvctl disk --node 2", "kvctl compact --node 2"]);
+        status(&mut facts, 2).known_feature_level -= 1;
+        assert!(!text(&facts, "disk-full").1.concat().contains("compact"));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_node_base::config::Config;
+use kv_node_base::stalls;
 use kv_node_base::time::now_ms;
 use kv_node_base::version;
 use kv_proto::ids::Epoch;
@@ -50,6 +51,8 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         disk_free_bytes,
         disk_forecast: *shared.forecast.lock(),
         in_memory: shared.config.is_in_memory(),
+        // Simulated nodes share one process, and so its record of failures.
+        stalled_jobs: if cfg!(feature = "sim") { Vec::new() } else { stalls::current() },
         read_only: shared.is_read_only(),
         clock_offset_ms: furthest_clock(&peers),
         may_lead: may_not_lead.is_none(),

@@ -22,6 +22,7 @@ const PAGES: [(&str, &[(&str, &str)]); 4] = [
             ("nodes", "Nodes"),
             ("shards", "Shards"),
             ("capacity", "Capacity"),
+            ("disk", "Disk usage"),
         ],
     ),
     ("Data", &[("keys", "Keys"), ("keyspaces", "Keyspaces"), ("slow", "Slow requests"), ("backups", "Backups")]),

@@ -1,5 +1,6 @@
 //! REST routes for the whole cluster: health, capacity, settings, balancing, backup schedules and upgrades.
 
+mod disk;
 mod encryption;
 mod webhook;
 
@@ -61,6 +62,7 @@ pub(super) fn routes() -> Vec<Route> {
         route("POST /v1/upgrade/finish", finish_upgrade, "FinishUpgrade", "Raise the feature level (irreversible)")
             .is(Kind::Previewed),
     ];
+    routes.extend(disk::routes());
     routes.extend(encryption::routes());
     routes.extend(webhook::routes());
     routes

@@ -133,6 +133,10 @@ const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
         ],
     ),
     (
+        "kv.admin.v1.DiskService",
+        &[("GetDiskUsage", Cluster(Observe)), ("Compact", Cluster(Operate)), ("GetCompaction", Cluster(Observe))],
+    ),
+    (
         "kv.admin.v1.ActivityService",
         &[
             ("ListRequests", Cluster(Observe)),
