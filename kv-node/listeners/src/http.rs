@@ -29,7 +29,7 @@ use kv_node_base::time::now_ms;
 use kv_node_state::connections::limits::ConnectionLimiter;
 use kv_node_state::connections::port::Serving;
 use kv_node_state::errors::overloaded;
-use kv_node_state::node::NodeShared;
+use kv_node_state::node::{NodeShared, quorum};
 use kv_node_state::observe::metrics::Telemetry;
 use kv_node_state::observe::readiness::{Check, Readiness};
 use kv_proto::errors::ServiceError;
@@ -201,12 +201,17 @@ fn may_observe(node: &NodeShared, headers: &HeaderMap, is_plaintext: bool) -> Re
 }
 
 async fn readyz(State(status): State<Arc<Status>>, Query(query): Query<HashMap<String, String>>) -> Response {
+    let needs_quorum = match query.get("quorum").map(String::as_str) {
+        None | Some("false" | "0") => false,
+        Some("true" | "1" | "") => true,
+        Some(_) => return (StatusCode::BAD_REQUEST, "quorum must be true or false\n").into_response(),
+    };
     let mut checks = status.readiness.report();
-    let started = status.node.get().is_some();
-    if !started {
-        checks.push(("listener", Check::Failed("it does not serve requests yet".to_owned())));
+    match status.node.get() {
+        None => checks.push(("listener", Check::Failed("it does not serve requests yet".to_owned()))),
+        Some(node) => checks.extend(needs_quorum.then(|| ("quorum", quorum::check(node)))),
     }
-    let ready = started && status.readiness.is_ready();
+    let ready = !checks.iter().any(|(_, check)| matches!(check, Check::Failed(_)));
     let code = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (code, report(ready, &checks, query.contains_key("verbose"))).into_response()
 }

@@ -7,6 +7,7 @@
 
 pub mod monitors;
 pub mod catch_up;
+pub mod quorum;
 pub mod clock;
 pub mod disk;
 pub mod distances;
