@@ -33,7 +33,7 @@ use kv_node_serving::requests;
 use kv_node_serving::serve::Server;
 use kv_node_state::admission::Admission;
 use kv_node_state::connections::port::Port;
-use kv_node_state::node::{Node, StartError, StartParts, catch_up, monitors};
+use kv_node_state::node::{Node, StartError, StartParts, catch_up, monitors, secret_check};
 use kv_node_state::observe::metrics::Telemetry;
 use kv_node_state::observe::readiness::{Check, Readiness};
 use kv_node_state::security::keyring::{Keyring, KeyringError};
@@ -84,7 +84,11 @@ impl RunError {
     /// Returns whether the error must be fixed in the configuration.
     #[must_use]
     pub fn is_of_config(&self) -> bool {
-        matches!(self, Self::Keyring(_) | Self::Start(StartError::WhichCluster(_) | StartError::Open(_)))
+        matches!(
+            self,
+            Self::Keyring(_)
+                | Self::Start(StartError::WhichCluster(_) | StartError::Open(_) | StartError::MissingSecret)
+        )
     }
 }
 
@@ -229,6 +233,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
     let shared = Arc::clone(node.shared());
     let serving = cancel.child_token();
     watchers.spawn_boxed(catch_up::check(Arc::clone(&shared), serving.clone()));
+    watchers.spawn_boxed(secret_check::check(Arc::clone(&shared), serving.clone()));
     let server = Server::new(Arc::clone(&shared), Arc::clone(&telemetry.edge));
     let redis = RedisPorts::new(server.clone());
     let services = Services { server: server.clone(), others: redis.add_services(services::node_routes(&node)) };

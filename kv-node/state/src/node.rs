@@ -8,6 +8,7 @@
 pub mod monitors;
 pub mod catch_up;
 pub mod quorum;
+pub mod secret_check;
 pub mod clock;
 pub mod disk;
 pub mod distances;

@@ -75,6 +75,10 @@ impl JoinContext<'_> {
         // Clients that connect now wait, as they do during log replay. Only other starting nodes need an early
         // response.
         let asked = members.ask_all(self.cancel).await?;
+        // A peer responds to a node without the secret if security was disabled while this node was down.
+        if current.load().access().is_required() && self.keyring.secrets().is_empty() && !asked.has_response() {
+            return Err(StartError::MissingSecret);
+        }
         if asked.is_accepted() {
             return Ok(());
         }

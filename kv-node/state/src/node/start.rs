@@ -92,6 +92,12 @@ pub enum StartError {
          pass --open-to-the-network"
     )]
     Open(SocketAddr),
+    /// A member of a secure cluster was started without the cluster secret.
+    #[error(
+        "this node belongs to a secure cluster, but has no cluster secret: start it with --cluster-secret-file \
+         (the setting cluster_secret_file)"
+    )]
+    MissingSecret,
     /// Joining the cluster failed.
     #[error(transparent)]
     Join(#[from] JoinError),

@@ -74,6 +74,12 @@ pub struct Introductions {
 }
 
 impl Introductions {
+    /// Whether any node has responded, which shows that it accepts this process's credentials.
+    #[must_use]
+    pub fn has_response(&self) -> bool {
+        !self.answered.is_empty()
+    }
+
     /// Whether no request timed out and no node rejects this process.
     #[must_use]
     pub fn is_accepted(&self) -> bool {
