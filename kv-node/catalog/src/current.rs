@@ -8,6 +8,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwap;
 use kv_node_base::data_path::DataPath;
@@ -38,6 +39,7 @@ pub struct CurrentCatalog {
     publishing: tokio::sync::Mutex<()>,
     /// The recent changes up to the current view. The lock also serializes read-modify-write updates of the view.
     history: parking_lot::Mutex<ChangeHistory>,
+    is_stuck: AtomicBool,
 }
 
 /// Why a catalog was not published.
@@ -77,7 +79,14 @@ impl CurrentCatalog {
         let (version, _) = watch::channel(view.version());
         let history = parking_lot::Mutex::new(ChangeHistory::none(view.version(), checksum));
         let view = Arc::new(ArcSwap::from_pointee(view));
-        Ok(Self { view, version, file, publishing: tokio::sync::Mutex::default(), history })
+        Ok(Self {
+            view,
+            version,
+            file,
+            publishing: tokio::sync::Mutex::default(),
+            history,
+            is_stuck: AtomicBool::new(false),
+        })
     }
 
     /// Opens a cache file that is never encrypted. For tests, also those of other crates.
@@ -103,6 +112,12 @@ impl CurrentCatalog {
     #[must_use]
     pub fn load(&self) -> Arc<CatalogView> {
         self.view.load_full()
+    }
+
+    /// Returns whether the last newer catalog could not be saved or used, as on a full disk.
+    #[must_use]
+    pub fn is_stuck(&self) -> bool {
+        self.is_stuck.load(Ordering::Relaxed)
     }
 
     /// Returns a receiver that is notified of each new version.
@@ -178,6 +193,8 @@ impl CurrentCatalog {
             PublishError::Known | PublishError::DeltaMismatch => {
                 log::debug!(version, %error, "ignored a catalog update")
             }
+            // Every poll offers the catalog again, so only the first failure is reported.
+            _ if self.is_stuck.swap(true, Ordering::Relaxed) => log::debug!(version, %error, "still no newer catalog"),
             PublishError::Unusable(_) => log::error!(%error, "a newer catalog cannot be used"),
             PublishError::NotSaved(_) | PublishError::Stopped(_) => {
                 log::warn!(%error, "cannot save a newer catalog; this node keeps its current version");
@@ -189,6 +206,9 @@ impl CurrentCatalog {
             self.view.store(Arc::new(view.following(&self.view.load())));
         }
         self.version.send_replace(version);
+        if self.is_stuck.swap(false, Ordering::Relaxed) {
+            log::info!(version, "saved a newer catalog again");
+        }
         log::debug!(version, "catalog");
         Ok(())
     }
@@ -234,6 +254,17 @@ mod tests {
         assert!(current.publish(catalog(7)).await);
         assert!(!current.publish(catalog(6)).await, "an older one is not taken");
         assert_eq!(CurrentCatalog::open(file, false).unwrap().load().version(), 7);
+    }
+
+    #[tokio::test]
+    async fn a_failure_to_save_is_remembered_until_a_catalog_is_saved() {
+        let dir = tempfile::tempdir().unwrap();
+        let missing = dir.path().join("missing");
+        let current = CurrentCatalog::open(missing.join("catalog.bin"), false).unwrap();
+        assert!(!current.publish(catalog(0)).await && !current.is_stuck());
+        assert!(!current.publish(catalog(7)).await && current.is_stuck());
+        std::fs::create_dir(missing).unwrap();
+        assert!(current.publish(catalog(7)).await && !current.is_stuck());
     }
 
     fn with_shards(version: u64, shards: &[u64]) -> Catalog {

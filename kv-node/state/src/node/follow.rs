@@ -50,7 +50,9 @@ pub async fn follow_catalog(shared: Arc<NodeShared>, changed: Arc<Notify>, cance
         } else {
             turn = turn.wrapping_add(1);
             let fetched = cancel.run_until_cancelled(fetch(&shared, turn)).await;
-            tokio::time::Instant::now() + if fetched == Some(true) { Duration::ZERO } else { FETCH_BACKOFF }
+            // A long poll returns at once while this node cannot save the newer catalog.
+            let is_current = fetched == Some(true) && !shared.current.is_stuck();
+            tokio::time::Instant::now() + if is_current { Duration::ZERO } else { FETCH_BACKOFF }
         };
         tokio::select! {
             () = cancel.cancelled() => return,
