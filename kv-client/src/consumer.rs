@@ -11,6 +11,7 @@
 //! Not here: the change stream (`requests::watch`) and the locks that assign parts (`lock`).
 
 pub(crate) mod stored;
+mod backlog;
 mod state;
 mod part;
 mod member;
@@ -29,6 +30,7 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
+pub use self::backlog::{ConsumerBacklog, ConsumerCheckpoints};
 pub use self::delivery::Delivery;
 use self::keys::{Definition, Keys};
 use self::member::{Member, PartAssignment, watch_part};

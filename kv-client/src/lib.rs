@@ -74,7 +74,10 @@ pub use kv_proto::timestamp::Timestamp;
 pub use crate::admin::Admin;
 pub use crate::cached::{CacheRequest, Cached};
 pub use crate::client::{Client, ClientBuilder};
-pub use crate::consumer::{Consumer, ConsumerListing, ConsumerPart, ConsumerRequest, ConsumerState, Delivery};
+pub use crate::consumer::{
+    Consumer, ConsumerBacklog, ConsumerCheckpoints, ConsumerListing, ConsumerPart, ConsumerRequest, ConsumerState,
+    Delivery,
+};
 pub use crate::data::{Consistency, Data, Entry, TimeToLive};
 pub use crate::election::{Election, Leader};
 pub use crate::error::{Error, Result};

@@ -92,7 +92,7 @@ impl ConsumerRequest {
             let position = entries.iter().find(|entry| entry.key == key).map(position).transpose();
             async move {
                 let waiting = match position? {
-                    Some(position) => self.waiting(definition, part, position, &now).await,
+                    Some(position) => self.waiting(definition, part, position, Some(&now)).await,
                     None => Ok(None),
                 };
                 match waiting {
@@ -108,18 +108,19 @@ impl ConsumerRequest {
         Ok(Some(ConsumerState { prefix: definition.prefix, members: claims(&entries, &keys.members()), parts }))
     }
 
-    /// The first change after a position and up to now.
-    async fn waiting(
+    /// The first change after a position. Returns early once it has reached `now` without finding one.
+    pub(super) async fn waiting(
         &self,
         definition: &Definition,
         part: u16,
         position: WatchPosition,
-        now: &WatchPosition,
+        now: Option<&WatchPosition>,
     ) -> Result<Option<Timestamp>> {
         let mut changes = watch_part(&self.scope, definition, part)?.keys_only().after(position).await?;
         let until = Instant::now() + BACKLOG_TIMEOUT;
-        while !changes.position().reaches(now) && Instant::now() < until {
-            let Ok(next) = timeout(BACKLOG_POLL_INTERVAL, changes.try_next()).await else { continue };
+        let interval = if now.is_some() { BACKLOG_POLL_INTERVAL } else { BACKLOG_TIMEOUT };
+        while !now.is_some_and(|now| changes.position().reaches(now)) && Instant::now() < until {
+            let Ok(next) = timeout(interval, changes.try_next()).await else { continue };
             let Some(commit) = next? else { break };
             if let Some(first) = commit.events.iter().find(|event| !is_consumer_state(event.key())) {
                 return Ok(Some(first.version()));
@@ -165,12 +166,12 @@ impl ConsumerRequest {
 }
 
 /// Returns whether a node refused a position: as compacted, or as invalid because its keyspace was deleted.
-fn is_refused_position(error: &Error) -> bool {
+pub(super) fn is_refused_position(error: &Error) -> bool {
     error.is_position_collected() || matches!(error.service(), Some(ServiceError::Invalid { .. }))
 }
 
 /// Returns the claims of the lock with this key.
-fn claims(entries: &[Entry], lock: &str) -> Vec<LockClaim> {
+pub(super) fn claims(entries: &[Entry], lock: &str) -> Vec<LockClaim> {
     let own = |entry: &&Entry| entry.key.strip_prefix(lock.as_bytes()).is_some_and(|rest| rest.starts_with(b":"));
     read_claims(&entries.iter().filter(own).cloned().collect::<Vec<_>>())
 }

@@ -29,6 +29,7 @@ use crate::shards::leader_of;
 mod actions;
 pub mod alerts;
 mod backups;
+mod consumers;
 mod disks;
 mod distance;
 mod few_replicas;
@@ -274,6 +275,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(tenants::unexported_keys(&facts.tenants));
         findings.extend(redis_keyspaces::findings(facts));
         findings.extend(backups::findings(&cluster));
+        findings.extend(consumers::findings(&cluster));
         findings.extend(standbys::findings(&cluster));
     }
     findings.sort_by_key(|finding| (finding.severity, !finding.is_outage()));

@@ -29,6 +29,17 @@ pub fn shorten(text: &str, longest: usize) -> String {
     text.chars().take(longest.saturating_sub(1)).chain(['…']).collect()
 }
 
+/// Quotes one argument of a printed command for a shell, if it needs that. Never returns a control character.
+pub fn shell_word(word: &str) -> String {
+    if !word.is_empty() && word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/:._-+".contains(letter)) {
+        word.to_owned()
+    } else if word.chars().all(is_harmless) {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    } else {
+        format!("$'{}'", word.as_bytes().escape_ascii())
+    }
+}
+
 /// Returns whether text is safe to print to a terminal. Line breaks and tabs are allowed.
 pub fn is_harmless_text(text: &str) -> bool {
     text.chars().all(|character| matches!(character, '\n' | '\t') || is_harmless(character))

@@ -1,4 +1,4 @@
-//! A node's administrative services, scheduled backups and alert webhook.
+//! A node's administrative services, scheduled backups, consumer monitor and alert webhook.
 //!
 //! May use: kv-node-state and the layers below it, but not kv-node-serving. The local build does not optimise this
 //! crate, so work for each request, heartbeat or stored byte belongs in another one.
@@ -10,3 +10,5 @@ pub mod services;
 pub mod backups;
 #[cfg(not(feature = "sim"))]
 pub mod webhook;
+#[cfg(not(feature = "sim"))]
+pub mod consumers;

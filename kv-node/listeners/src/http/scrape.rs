@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 use kv_node_base::log;
 use kv_node_base::time::now_ms;
 use kv_node_state::node::{NodeShared, disk};
-use kv_proto::pb::admin::v1::BackupSchedule;
+use kv_proto::pb::admin::v1::{BackupSchedule, ConsumerStatus};
 use kv_raft::types::{ReplicaState, Role};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -44,6 +44,7 @@ fn write(text: &mut String, counted: &Registry, node: Option<&NodeShared>) -> fm
         let states: Vec<ReplicaState> = node.host.replicas().iter().map(|replica| replica.status()).collect();
         of_replicas(&mut now, &states);
         of_loads(&mut now, &states);
+        of_consumers(&mut now, &node.consumers.lock());
         of_backups(&mut now, &node.view.load().catalog().backup_schedules);
         encode_registry(text, &now)?;
     }
@@ -203,6 +204,21 @@ fn of_loads(now: &mut Registry, states: &[ReplicaState]) {
     loads.sort_by(|(_, left), (_, right)| right.total_cmp(left));
     for (shard, used) in loads.into_iter().take(LOADS_MAX) {
         cores.get_or_create(&[("shard", shard.to_string())]).set(used);
+    }
+}
+
+/// Exports the consumer groups that this node monitors.
+fn of_consumers(now: &mut Registry, groups: &[ConsumerStatus]) {
+    let [members, lag, lost] = [(); 3].map(|()| Family::<[(&'static str, String); 2], Gauge>::default());
+    now.register("kv_consumer_members", "Members of a consumer group", members.clone());
+    let help = "Age of the oldest change that a consumer group has not acknowledged; 0 if there is none";
+    now.register("kv_consumer_lag_seconds", help, lag.clone());
+    now.register("kv_consumer_lost", "1 if a consumer group has lost its position and must be reset", lost.clone());
+    for group in groups.iter().filter(|group| group.error.is_empty()) {
+        let labels = [("keyspace", group.keyspace.clone()), ("consumer", group.name.clone())];
+        members.get_or_create(&labels).set(group.members.into());
+        lag.get_or_create(&labels).set(signed(group.lag_ms.unwrap_or(0) / 1000));
+        lost.get_or_create(&labels).set(group.is_lost.into());
     }
 }
 

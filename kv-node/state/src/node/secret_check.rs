@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use kv_net::tls::connector::NOT_TRUSTED;
 use kv_node_base::log;
+use kv_node_base::refusals::not_ready;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::NodeId;
 use kv_proto::words;

@@ -20,7 +20,7 @@ use kv_node_planner::edits::keyspaces::default_replicas;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::access::v1::Tenant;
-use kv_proto::pb::admin::v1::DiskForecast;
+use kv_proto::pb::admin::v1::{ConsumerStatus, DiskForecast};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
 use kv_raft::opaque::Opaque;
@@ -104,6 +104,8 @@ pub struct NodeShared {
     pub activity: Activity,
     /// The alerts of the webhook.
     pub alerts: Mutex<AlertState>,
+    /// The consumer groups that this node monitors.
+    pub consumers: Mutex<Vec<ConsumerStatus>>,
     /// The prediction of when the disk will be full.
     pub forecast: Mutex<Option<DiskForecast>>,
     /// This node's audit log.

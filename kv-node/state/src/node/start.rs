@@ -257,6 +257,7 @@ impl Node {
         let disk_reads = Arc::new(DiskReads::new(multi_get, config.worker_threads()));
         let shared = Arc::new(NodeShared {
             activity: Activity::new(&config),
+            consumers: parking_lot::Mutex::default(),
             forecast: parking_lot::Mutex::default(),
             directory: directory.path().clone(),
             identity,

@@ -1,0 +1,202 @@
+//! Finds the consumer groups in the shards that this node leads.
+//!
+//! Invariants: a search reads only the keys of the local replica, with one seek per occupied hash slot; a shard that has
+//! not changed is not searched again; long searches take a hundredth of one thread's time.
+//!
+//! Not here: whether the keys that were found hold a valid group (kv-client).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_node_base::time::now_ms;
+use kv_node_catalog::view::{layout, serves};
+use kv_node_state::node::NodeShared;
+use kv_proto::ids::{CONSUMER_PREFIX, KeyspaceId, SYSTEM_SHARD, ShardId};
+use kv_proto::key_range::KeyRange;
+use kv_proto::keys::{self, Layout};
+use kv_proto::pb::admin::v1::{Keyspace, LinkRole};
+use kv_proto::slot::Slot;
+use kv_proto::timestamp::Timestamp;
+use kv_raft::blocking::spawn_blocking;
+use kv_raft::data_engine::{ReadView, ScanAction, ScanSpec};
+use kv_raft::replica::{ReadMode, Replica};
+use kv_raft::ticks;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+/// How often the node looks for shards to search. It looks more often just after its start, while it gains leaders.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
+
+/// A search drains the shard's write buffer, so it waits for such a pause in the writes, up to [`BUSY_INTERVAL`].
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
+const BUSY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A step ends after this many keys, including deleted ones.
+const STEP_KEYS_MAX: usize = 512;
+
+/// The pause after a step, as a multiple of its duration. A step that took very long has waited for the CPU or disk.
+const PAUSE_FACTOR: u32 = 100;
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// A shard with no more keys than this is searched without a pause.
+const UNPACED_KEYS_MAX: usize = 32;
+
+/// The most groups that a node monitors, which bounds its status and its time series.
+const GROUPS_MAX: usize = 1000;
+
+/// The end of the key of a group's first position. Applications are far likelier to use the key of its definition.
+const FIRST_PART_SUFFIX: &str = "}:part:0";
+
+/// Identifies a consumer group.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Group {
+    pub(super) keyspace: String,
+    pub(super) name: String,
+    /// The keyspace's generation. A forced recovery changes it, which invalidates earlier measurements.
+    generation: u64,
+}
+
+/// The last search of a shard.
+struct Search {
+    /// The shard's last commit and range at that time; `None` before the first search.
+    covered: Option<(Timestamp, KeyRange)>,
+    at: Instant,
+    names: Vec<String>,
+}
+
+/// Publishes the groups whenever they change. Runs until it is dropped.
+pub(super) async fn run(shared: &NodeShared, found: watch::Sender<BTreeSet<Group>>) {
+    let mut searches = BTreeMap::<ShardId, Search>::new();
+    loop {
+        ticks::sleep((shared.started.elapsed() / 16).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
+        let view = shared.view.load_full();
+        let mut earlier = std::mem::take(&mut searches);
+        let mut groups = BTreeSet::new();
+        for replica in shared.host.replicas() {
+            let id = replica.shard();
+            let Some(shard) = view.shard(id).filter(|_| id != SYSTEM_SHARD && replica.is_leader()) else { continue };
+            let keyspace = view.keyspace_by_id(KeyspaceId(shard.descriptor.keyspace_id));
+            let Some(keyspace) = keyspace.filter(|keyspace| may_have_groups(keyspace)) else { continue };
+            let mut search =
+                earlier.remove(&id).unwrap_or_else(|| Search { covered: None, at: Instant::now(), names: Vec::new() });
+            let commit = replica.last_commit();
+            let covered = Some((commit, shard.range.clone()));
+            let quiet_for = Duration::from_millis(now_ms().saturating_sub(commit.millis()));
+            let is_due =
+                quiet_for >= QUIET_PERIOD.min(shared.started.elapsed()) || search.at.elapsed() >= BUSY_INTERVAL;
+            if search.covered != covered
+                && is_due
+                && let Some(names) = names_in(&replica, KeyspaceId(keyspace.keyspace_id), layout(keyspace)).await
+            {
+                search = Search { covered, at: Instant::now(), names };
+            }
+            let generation = keyspace.lineage.as_ref().map_or(0, |lineage| lineage.generation);
+            for name in search.names.iter().take(GROUPS_MAX.saturating_sub(groups.len())) {
+                groups.insert(Group { keyspace: keyspace.name.clone(), name: name.clone(), generation });
+            }
+            searches.insert(id, search);
+        }
+        if *found.borrow() != groups {
+            found.send_replace(groups);
+        }
+    }
+}
+
+/// An etcd keyspace refuses groups, and nobody can read a group in a standby.
+fn may_have_groups(keyspace: &Keyspace) -> bool {
+    serves(keyspace)
+        && keyspace.etcd.is_none()
+        && keyspace.link.as_ref().is_none_or(|link| link.role() != LinkRole::Follows)
+}
+
+/// Returns the names of a replica's groups, or `None` if the replica cannot be read now.
+async fn names_in(replica: &Replica, keyspace: KeyspaceId, layout: Layout) -> Option<Vec<String>> {
+    let mut names = Vec::new();
+    let mut next = Some(Bytes::new());
+    while names.len() < GROUPS_MAX
+        && let Some(from) = next.take()
+    {
+        let view = replica.read(ReadMode::Stale { max_staleness: None }).await.ok()?.without_caching();
+        let view = if from.is_empty() { view } else { view.without_recent_writes() };
+        let step = spawn_blocking(move || step(&view, keyspace, layout, from)).await.ok()??;
+        names.extend(step.names);
+        next = step.next;
+        sleep(step.pause).await;
+    }
+    Some(names)
+}
+
+/// The result of one step of a search.
+struct Step {
+    names: Vec<String>,
+    next: Option<Bytes>,
+    pause: Duration,
+}
+
+/// Searches the next keys. Blocking.
+fn step(view: &ReadView, keyspace: KeyspaceId, layout: Layout, from: Bytes) -> Option<Step> {
+    let began = std::time::Instant::now();
+    let range = KeyRange::new(from, Bytes::new())?;
+    let spec = ScanSpec {
+        range,
+        limit_entries: STEP_KEYS_MAX,
+        limit_bytes: usize::MAX,
+        keys_only: true,
+        at: None,
+        reverse: false,
+    };
+    let mut visited = 0;
+    let page = view.scan_some(&spec, &mut |key, work| {
+        visited += 1;
+        if visited > 1 && visited + work.skipped > STEP_KEYS_MAX {
+            return ScanAction::Pause(key.clone());
+        }
+        visit(keyspace, layout, key)
+    });
+    let page = page.ok()?;
+    let names = page.entries.iter().filter_map(|entry| group_name(&keys::decode(layout, &entry.key)?)).collect();
+    let is_small = visited <= UNPACED_KEYS_MAX && page.next.is_none();
+    let pause = if is_small { Duration::ZERO } else { (began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX) };
+    Some(Step { names, next: page.next, pause })
+}
+
+/// Takes the first position of each group, and seeks past the keys outside the groups' prefix.
+fn visit(keyspace: KeyspaceId, layout: Layout, encoded: &Bytes) -> ScanAction {
+    let prefix = CONSUMER_PREFIX.as_bytes();
+    let key = keys::decode(layout, encoded).unwrap_or_default();
+    if key.starts_with(prefix) {
+        return if group_name(&key).is_some() { ScanAction::Take } else { ScanAction::Leave };
+    }
+    let slot = keys::slot_of(encoded).filter(|_| layout == Layout::Hash);
+    if *key < *prefix {
+        return ScanAction::Skip(keys::encode_at(keyspace, slot, prefix));
+    }
+    let next_slot = slot.and_then(|slot| Slot::new(slot.get() + 1));
+    next_slot.map_or(ScanAction::End, |slot| ScanAction::Skip(keys::encode_at(keyspace, Some(slot), prefix)))
+}
+
+fn group_name(key: &[u8]) -> Option<String> {
+    Some(std::str::from_utf8(key).ok()?.strip_prefix(CONSUMER_PREFIX)?.strip_suffix(FIRST_PART_SUFFIX)?.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_search_for_groups_seeks_past_other_keys() {
+        let id = KeyspaceId(7);
+        let prefix = |slot| ScanAction::Skip(keys::encode_at(id, slot, b"consumer:{"));
+        for (layout, slot, behind) in
+            [(Layout::Hash, Slot::new(5), prefix(Slot::new(6))), (Layout::Range, None, ScanAction::End)]
+        {
+            let action = |key: &str| visit(id, layout, &keys::encode_at(id, slot, key.as_bytes()));
+            assert_eq!(action("cart"), prefix(slot));
+            assert_eq!(action("consumer:{42}:email"), ScanAction::Leave);
+            assert_eq!(action("consumer:{mails}:part:0"), ScanAction::Take);
+            assert_eq!(action("order"), behind);
+        }
+    }
+}
