@@ -18,8 +18,8 @@ use crate::error::{Error, Result};
 use crate::lease::{self, LeaseInfo, LeaseRequest};
 use crate::lock::LockRequest;
 use crate::requests::{
-    Batch, BatchGet, CompareAndSet, Delete, DeleteRange, Expire, Get, GetTimeToLive, Increment, Put, RunTransaction,
-    Scan, Snapshot, TakeSnapshot, Watch, after, at,
+    Batch, BatchGet, CompareAndSet, Delete, DeleteRange, Expire, Get, GetTimeToLive, Increment, Put, ReleaseSnapshot,
+    RunTransaction, Scan, Snapshot, SnapshotGuard, TakeSnapshot, Watch, after, at,
 };
 use crate::routes::Routes;
 use crate::scope::Scope;
@@ -131,6 +131,21 @@ impl Keyspace {
     /// Takes a snapshot for consistent reads at one timestamp; see [`TakeSnapshot`].
     pub fn snapshot(&self) -> TakeSnapshot {
         TakeSnapshot::new(&self.0)
+    }
+
+    /// Returns a guard that takes snapshots for a [purpose](TakeSnapshot::purpose), and releases them when it is dropped.
+    pub fn snapshot_guard(&self, purpose: &'static str) -> SnapshotGuard {
+        SnapshotGuard::new(&self.0, purpose)
+    }
+
+    /// Releases this user's snapshot with a [`Snapshot::pin_id`].
+    pub fn release_snapshot(&self, pin_id: u64) -> ReleaseSnapshot {
+        ReleaseSnapshot::new(&self.0, Some(pin_id))
+    }
+
+    /// Releases the snapshots of all users, which fails their running backups and exports. Needs the manage permission.
+    pub fn release_all_snapshots(&self) -> ReleaseSnapshot {
+        ReleaseSnapshot::new(&self.0, None)
     }
 
     /// Reads the keyspace at a past timestamp, which must be covered by its retention or by an earlier snapshot.

@@ -88,8 +88,9 @@ pub use crate::redis::{Redis, RedisError, Reply};
 pub use crate::requests::{
     Batch, BatchGet, BatchResult, CasResult, Commit, CompareAndSet, ConditionalWrite, Cursor, Delete, DeleteRange,
     DeleteRangeError, Deleted, Either, EitherResult, Event, Expecting, Expire, Get, GetTimeToLive, Increment,
-    Incremented, Page, Put, RangeDeleted, RunTransaction, Scan, ScanPageRequest, ScanStream, Snapshot, SpreadBatch,
-    SpreadPart, TakeSnapshot, Transaction, TransactionScan, Watch, WatchPosition, WatchStream,
+    Incremented, Page, Put, RangeDeleted, ReleaseSnapshot, RunTransaction, Scan, ScanPageRequest, ScanStream, Snapshot,
+    SnapshotGuard, SpreadBatch, SpreadPart, TakeSnapshot, Transaction, TransactionScan, Watch, WatchPosition,
+    WatchStream,
 };
 pub use crate::routes::{ReplicaRoute, Routes, ShardRoute};
 pub use crate::service_error::ServiceError;

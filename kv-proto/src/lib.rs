@@ -26,6 +26,7 @@ pub mod watch_index;
 pub mod address;
 pub mod datetime;
 pub mod duration;
+pub mod pin_id;
 pub mod glob;
 pub mod limits;
 pub mod phrases;

@@ -18,6 +18,7 @@ impl Response {
             Self::Scan(response) => &response.header,
             Self::Participate(response) => &response.header,
             Self::TakeSnapshot(response) => &response.header,
+            Self::ReleaseSnapshot(response) => &response.header,
             Self::TakeTurn(response) => &response.header,
             Self::Etcd(response) => &response.header,
             Self::Transact(response) => &response.header,

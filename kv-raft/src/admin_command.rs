@@ -66,6 +66,34 @@ pub enum AdminCommand {
     /// As [`AdminCommand::Absorb`], and the shard also takes over the recent changes of those keys. From feature level
     /// [`kv_proto::levels::MERGED_JOURNALS`] on.
     AbsorbWithJournal(MergePiece, PieceJournal),
+    /// As [`AdminCommand::AbsorbWithJournal`], with the holder of each of the piece's pins. From feature level
+    /// [`kv_proto::levels::SNAPSHOT_RELEASE`] on.
+    AbsorbWithHolders(MergePiece, PieceJournal, Vec<PinHolder>),
+}
+
+/// Identifies the pins of a snapshot and of its renewals in all shards.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PinId {
+    /// The id of the user that took the snapshot, or 0 without a user.
+    pub user: u64,
+    /// The number that the client chose. A pin with 0 cannot be released by its id.
+    pub number: u64,
+}
+
+/// The holder of a pinned snapshot. The default is an unknown holder.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PinHolder {
+    /// The id that releases the pin.
+    pub id: PinId,
+    /// The purpose and the user, for display.
+    pub name: String,
+}
+
+impl PinHolder {
+    /// Encodes the holders of a piece's pins, to be appended to the encoded journal.
+    pub(crate) fn list_to_bytes(holders: &[Self]) -> Bytes {
+        bincode::encode_to_vec(holders, bincode_config()).expect("encoding into a Vec cannot fail").into()
+    }
 }
 
 /// The parameters of a shard split.
@@ -133,7 +161,7 @@ impl PieceJournal {
 }
 
 impl AdminCommand {
-    /// Decodes a piece, with or without a journal, into the command that absorbs it. Returns `None` for invalid bytes.
+    /// Decodes a piece, with its optional parts, into the command that absorbs it. Returns `None` for invalid bytes.
     #[must_use]
     pub fn absorbing(bytes: &[u8]) -> Option<Self> {
         let (piece, read) = bincode::decode_from_slice(bytes, bincode_config()).ok()?;
@@ -142,7 +170,26 @@ impl AdminCommand {
             return Some(Self::Absorb(piece));
         }
         let (journal, read) = bincode::decode_from_slice(rest, bincode_config()).ok()?;
-        (read == rest.len()).then_some(Self::AbsorbWithJournal(piece, journal))
+        let rest = rest.get(read..)?;
+        if rest.is_empty() {
+            return Some(Self::AbsorbWithJournal(piece, journal));
+        }
+        let (holders, read): (Vec<PinHolder>, _) = bincode::decode_from_slice(rest, bincode_config()).ok()?;
+        (read == rest.len() && !holders.is_empty()).then_some(Self::AbsorbWithHolders(piece, journal, holders))
+    }
+
+    /// Returns the journal that a merge step carries.
+    pub(crate) fn piece_journal(&self) -> Option<&PieceJournal> {
+        if let Self::AbsorbWithJournal(_, journal) | Self::AbsorbWithHolders(_, journal, _) = self {
+            Some(journal)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the holders of the pins that a merge step carries.
+    pub(crate) fn pin_holders(&self) -> &[PinHolder] {
+        if let Self::AbsorbWithHolders(_, _, holders) = self { holders } else { &[] }
     }
 
     /// Returns the log index of the failed check if this command quarantines `replica`.

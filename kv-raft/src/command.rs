@@ -21,7 +21,7 @@ use kv_proto::timestamp::Timestamp;
 
 pub use self::etcd::{EtcdOperation, KeyRevisions};
 pub use self::reply::{Replies, Reply, Versioned};
-use crate::admin_command::{AdminCommand, bincode_config};
+use crate::admin_command::{AdminCommand, PinId, bincode_config};
 use crate::transaction::{Step, TransactionId};
 
 /// Format of encoded batches: the first byte of each. Changing the encoding takes a new number and an ADR.
@@ -288,6 +288,19 @@ pub enum Operation<'a> {
     },
     /// An operation on an etcd keyspace. Must be the only operation.
     Etcd(EtcdOperation<'a>),
+    /// Names the holder of an [`Operation::PinSnapshot`]. This variant and the next require feature level
+    /// [`kv_proto::levels::SNAPSHOT_RELEASE`].
+    HeldBy {
+        /// The id that releases the pin.
+        id: PinId,
+        /// The purpose and the user, for display.
+        name: &'a str,
+    },
+    /// Releases pinned snapshots before they expire.
+    Unpin {
+        /// `None` releases the pins of all holders.
+        only: Option<PinId>,
+    },
 }
 
 impl<'a> Operation<'a> {
@@ -307,6 +320,8 @@ impl<'a> Operation<'a> {
             | Self::Otherwise
             | Self::PinSnapshot { .. }
             | Self::Since { .. }
+            | Self::HeldBy { .. }
+            | Self::Unpin { .. }
             | Self::Ingest
             | Self::Etcd(_) => None,
         }

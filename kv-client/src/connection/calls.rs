@@ -85,6 +85,7 @@ pub(super) fn header_mut(request: &mut wire::pipeline_call::Request) -> Option<&
         Request::Scan(request) => request.header.as_mut(),
         Request::Participate(request) => request.header.as_mut(),
         Request::TakeSnapshot(request) => request.header.as_mut(),
+        Request::ReleaseSnapshot(request) => request.header.as_mut(),
         Request::TakeTurn(request) => request.header.as_mut(),
         Request::Etcd(request) => request.header.as_mut(),
         Request::Transact(request) => request.header.as_mut(),
@@ -120,6 +121,7 @@ impl From<wire::pipeline_reply::Response> for pipeline_reply::Response {
             wire::pipeline_reply::Response::Scan(response) => Self::Scan(response),
             wire::pipeline_reply::Response::Participate(_)
             | wire::pipeline_reply::Response::TakeSnapshot(_)
+            | wire::pipeline_reply::Response::ReleaseSnapshot(_)
             | wire::pipeline_reply::Response::TakeTurn(_)
             | wire::pipeline_reply::Response::Etcd(_)
             | wire::pipeline_reply::Response::DeleteRange(_)

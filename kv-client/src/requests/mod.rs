@@ -18,7 +18,9 @@ mod increment;
 mod put;
 mod scan;
 mod scan_plan;
+mod snapshot_guard;
 mod snapshot;
+mod release_snapshot;
 mod transaction;
 mod watch;
 
@@ -33,8 +35,10 @@ pub(crate) use expiry::{after, at, leased};
 pub use get::Get;
 pub use increment::{Increment, Incremented};
 pub use put::Put;
+pub use release_snapshot::ReleaseSnapshot;
 pub use scan::{Cursor, Page, Scan, ScanPageRequest, ScanStream};
 pub use snapshot::{Snapshot, TakeSnapshot};
+pub use snapshot_guard::SnapshotGuard;
 pub use transaction::{RunTransaction, Transaction, TransactionScan};
 pub(crate) use watch::DisconnectedSince;
 pub use watch::{Commit, Event, Watch, WatchPosition, WatchStream};
@@ -60,6 +64,7 @@ pub(crate) fn unexpected(response: &Response) -> Error {
         Response::Scan(_) => "scan",
         Response::Participate(_) => "participate",
         Response::TakeSnapshot(_) => "take_snapshot",
+        Response::ReleaseSnapshot(_) => "release_snapshot",
         Response::TakeTurn(_) => "take_turn",
         Response::Etcd(_) => "etcd",
         Response::Transact(_) => "transact",

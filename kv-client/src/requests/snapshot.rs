@@ -11,6 +11,7 @@ use kv_proto::timestamp::Timestamp;
 
 use super::batch_get::BatchGet;
 use super::get::Get;
+use super::release_snapshot::ReleaseSnapshot;
 use super::scan::Scan;
 use super::watch::Watch;
 use crate::data::{Consistency, Data};
@@ -41,12 +42,24 @@ pub struct TakeSnapshot {
     scope: Arc<Scope>,
     keep: Duration,
     since: Option<Timestamp>,
+    /// `None` chooses a new id when the request runs, so that clones of the request do not share one.
+    pin_id: Option<u64>,
+    purpose: &'static str,
     timeout: Option<Duration>,
 }
 
 impl TakeSnapshot {
     pub(crate) fn new(scope: &Arc<Scope>) -> Self {
-        Self { scope: scope.clone(), keep: KEEP, since: None, timeout: None }
+        Self { scope: scope.clone(), keep: KEEP, since: None, pin_id: None, purpose: "", timeout: None }
+    }
+
+    pub(super) fn with_pin(self, pin_id: u64) -> Self {
+        Self { pin_id: Some(pin_id), ..self }
+    }
+
+    /// Tells operators what holds the snapshot: up to 32 ASCII letters, digits, spaces and hyphens.
+    pub fn purpose(self, purpose: &'static str) -> Self {
+        Self { purpose, ..self }
     }
 
     /// Sets how long the snapshot stays readable. Default one minute, at most one hour.
@@ -56,10 +69,10 @@ impl TakeSnapshot {
     }
 
     /// Also extends an earlier snapshot that is still readable to the same lifetime. Repeat this to read for more than
-    /// an hour. Requires feature level 8.
+    /// an hour. The two snapshots share a pin, so releasing one releases both. Requires feature level 8.
     pub fn prolonging(mut self, snapshot: &Snapshot) -> Self {
         self.since = Some(snapshot.at);
-        self
+        self.with_pin(snapshot.pin_id)
     }
 
     fn maintenance_timeout(&self) -> Option<Duration> {
@@ -70,7 +83,17 @@ impl TakeSnapshot {
     async fn run(self) -> Result<Snapshot> {
         let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX).clamp(1, SNAPSHOT_MS_MAX);
         let since = self.since.map_or(0, |since| since.0);
-        let message = |header| Request::TakeSnapshot(pb::TakeSnapshotRequest { header: Some(header), keep_ms, since });
+        let pin_id = self.pin_id.unwrap_or_else(new_pin_id);
+        let pin =
+            Box::new(pb::SnapshotPin { id: pin_id, purpose: self.purpose.to_owned(), ..pb::SnapshotPin::default() });
+        let message = |header| {
+            Request::TakeSnapshot(pb::TakeSnapshotRequest {
+                header: Some(header),
+                keep_ms,
+                since,
+                pin: Some(pin.clone()),
+            })
+        };
         // Any node can coordinate a snapshot.
         let anywhere = Bytes::new();
         let operation = Operation {
@@ -81,22 +104,33 @@ impl TakeSnapshot {
         };
         let answer = self.scope.execute(operation).await?;
         let taken = super::response!(answer.response, TakeSnapshot)?;
-        Ok(Snapshot { scope: self.scope, at: Timestamp(taken.snapshot_timestamp) })
+        Ok(Snapshot { scope: self.scope, at: Timestamp(taken.snapshot_timestamp), pin_id, purpose: self.purpose })
     }
 }
 
 super::request!(TakeSnapshot -> Snapshot);
+
+/// Returns a random pin id, which is never 0.
+pub(super) fn new_pin_id() -> u64 {
+    rand::random::<u64>() | 1
+}
 
 /// A read-only view of all shards of a keyspace at one timestamp. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     scope: Arc<Scope>,
     at: Timestamp,
+    pin_id: u64,
+    purpose: &'static str,
 }
 
 impl Snapshot {
     pub(crate) fn new(scope: &Arc<Scope>, at: Timestamp) -> Self {
-        Self { scope: scope.clone(), at }
+        Self::with_pin(scope, at, new_pin_id(), "")
+    }
+
+    pub(super) fn with_pin(scope: &Arc<Scope>, at: Timestamp, pin_id: u64, purpose: &'static str) -> Self {
+        Self { scope: scope.clone(), at, pin_id, purpose }
     }
 
     /// Returns the snapshot's timestamp, for [`Consistency::Snapshot`].
@@ -108,7 +142,19 @@ impl Snapshot {
     /// Keeps this snapshot readable for `keep` from now, unless it has expired. The request returns a snapshot of the
     /// present; see [`TakeSnapshot::prolonging`].
     pub fn renew(&self, keep: Duration) -> TakeSnapshot {
-        TakeSnapshot::new(&self.scope).keep(keep).prolonging(self)
+        TakeSnapshot::new(&self.scope).keep(keep).purpose(self.purpose).prolonging(self)
+    }
+
+    /// Releases this snapshot and its renewals before they expire; see [`ReleaseSnapshot`].
+    pub fn release(&self) -> ReleaseSnapshot {
+        ReleaseSnapshot::new(&self.scope, Some(self.pin_id))
+    }
+
+    /// Returns the id with which another process of the same user can [release](crate::Keyspace::release_snapshot) the
+    /// snapshot.
+    #[must_use]
+    pub fn pin_id(&self) -> u64 {
+        self.pin_id
     }
 
     fn consistency(&self) -> Consistency {

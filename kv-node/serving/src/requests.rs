@@ -15,6 +15,7 @@ mod key_writes;
 mod page_patches;
 mod participate;
 mod put;
+mod release_snapshot;
 mod take_snapshot;
 mod take_turn;
 mod transact;
@@ -32,6 +33,7 @@ pub mod local;
 pub mod max_age;
 pub mod observations;
 pub mod parts;
+pub mod pins;
 pub mod validate;
 mod convert;
 
@@ -50,13 +52,11 @@ use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{LeaseId, ShardId};
 use kv_proto::keys::Layout;
-use kv_proto::levels::{FIRST, INGESTION, LEASE_OWNERS, PATCHES};
+use kv_proto::levels::{FIRST, INGESTION, LEASE_OWNERS, PATCHES, SNAPSHOT_RELEASE};
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::pb::v1::{
-    Consistency, EtcdResponse, Expiry as WireExpiry, ReadOptions, RequestHeader, ResponseHeader, ScanStreamRequest,
-};
+use kv_proto::pb::v1::{Consistency, EtcdResponse, Expiry as WireExpiry, ReadOptions, RequestHeader, ResponseHeader};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
 use kv_raft::command::{Command, Condition, EncodedCommand, Operation, Reply, Versioned};
@@ -261,6 +261,7 @@ kinds! {
     DeleteRange "delete_range",
     Increment "increment",
     Etcd "etcd",
+    ReleaseSnapshot "release_snapshot",
 }
 
 /// The encoded keys of a request.
@@ -352,21 +353,6 @@ pub fn mix_session(request: &mut Request, mask: &[u8; 16]) {
     let Some(session) = &mut header_mut(request).session else { return };
     let mixed: Vec<u8> = session.client_id.iter().zip(mask).map(|(byte, mask)| byte ^ mask).collect();
     session.client_id = mixed.into();
-}
-
-/// Validates a streaming scan and returns the timeout for each page.
-pub fn check_stream(
-    request: &ScanStreamRequest,
-    cluster_id: &str,
-    grpc: GrpcTimeout,
-) -> Result<Duration, ServiceError> {
-    let mut violations = Violations::default();
-    match &request.scan {
-        Some(scan) => scan::check(scan, "scan.", &mut violations),
-        None => violations.add("scan", "is required"),
-    }
-    let header = request.scan.as_ref().map_or(&None, |scan| &scan.header);
-    violations.finish(validate::header_of(header), cluster_id, grpc)
 }
 
 /// Returns the bytes to charge to the admission budget while the request runs.
@@ -484,7 +470,11 @@ pub fn command(
     let is_batch = matches!(request, Request::BatchWrite(_));
     let mut deltas = Vec::new();
     let session = validate::session_tag(header(request));
+    let holder = pins::holder(request).filter(|_| context.level() >= SNAPSHOT_RELEASE);
     let mut changes = changes(request, keys)?;
+    if let Some(holder) = &holder {
+        changes.1.push(Operation::HeldBy { id: holder.id, name: &holder.name });
+    }
     if let Some(caller) = &header(request).lease_caller {
         lease_access::enforce(caller, layout, keys.as_slice(), &mut changes);
     }

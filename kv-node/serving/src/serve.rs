@@ -23,6 +23,7 @@ mod proposal;
 mod queries;
 mod record;
 mod redis_deadlines;
+mod release_snapshot;
 mod routes;
 mod txn;
 

@@ -89,6 +89,7 @@ pub use self::lease_ends::LeaseEnds;
 pub(crate) use self::leased::LeaseIndex;
 pub use self::multi_get::{PointRead, multi_get};
 pub(crate) use self::mvcc::gc::SafepointGuard;
+pub use self::mvcc::pinned_snapshots::PinnedSnapshot;
 pub(crate) use self::mvcc::pinned_snapshots::PinnedSnapshots;
 pub use self::options::DataOptions;
 pub(crate) use self::options::Table;

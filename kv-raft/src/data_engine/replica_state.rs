@@ -89,6 +89,8 @@ pub(crate) struct Progress {
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: Arc<StoredMembership>,
     pub(crate) last_commit: Timestamp,
+    /// No key has changed after this commit. It is only an upper bound, which may differ between replicas.
+    pub(crate) last_change: Timestamp,
     pub(crate) safepoint: Timestamp,
     pub(crate) session_clock: SessionClock,
     pub(crate) pins: PinnedSnapshots,
@@ -119,29 +121,11 @@ impl Progress {
         self.split_origin.is_some() && self.applied == Some(BIRTH)
     }
 
-    /// Whether the shard has had no entry for `idle_ms`, and keeps old versions that no snapshot needs at `now`. A
-    /// snapshot keeps old versions even without retention, until the first commit after its end.
-    pub(crate) fn is_idle_with_old_versions(&self, now: Timestamp, idle_ms: u64) -> bool {
-        let is_idle = now.millis().saturating_sub(self.session_clock.last_stamp()) > idle_ms;
-        is_idle && self.safepoint < self.last_commit && self.pins.first(now).is_none()
-    }
-
-    /// Returns the safepoint after the last commit: the start of the retention, the oldest pinned snapshot, or the
-    /// released revision, whichever is first. It never decreases.
-    pub(crate) fn next_safepoint(&self, retention: Duration, pins: &PinnedSnapshots) -> Timestamp {
-        let retained = match retention {
-            Duration::ZERO => self.last_commit,
-            retention => Timestamp::from_millis(self.last_commit.millis().saturating_sub(millis(retention))),
-        };
-        let pinned = pins.first(self.last_commit).unwrap_or(Timestamp::MAX);
-        let released = self.revisions.as_ref().map_or(Timestamp::MAX, |revisions| Timestamp(revisions.released_at));
-        self.safepoint.max(retained.min(pinned).min(released))
-    }
-
     pub(crate) fn applied_row(&self) -> AppliedRow {
         AppliedRow {
             applied: self.applied.map(LogIdRow::from),
             last_commit: self.last_commit.0,
+            last_change: Some(self.last_change.0),
             safepoint: self.safepoint.0,
             session_time: self.session_clock.now().0,
             session_stamp: self.session_clock.last_stamp(),
@@ -233,7 +217,7 @@ impl LocalReplicaState {
         let membership = row(keys::meta_membership(shard))?.ok_or_else(|| damaged("replica without membership"))?;
         let membership = rows::decode::<MembershipRow>(&membership, "membership")?.restore()?;
         let range = record.range()?;
-        let progress = Progress {
+        let mut progress = Progress {
             areas: Areas::load(&record.areas, &range, extents)?,
             journal: extents.journal(JournalId(record.journal)),
             range,
@@ -243,6 +227,7 @@ impl LocalReplicaState {
             applied: applied.applied.map(LogId::from),
             membership: Arc::new(membership),
             last_commit: Timestamp(applied.last_commit),
+            last_change: applied.unchanged_since(),
             safepoint: Timestamp(applied.safepoint),
             session_clock: applied.session_clock(),
             pins: PinnedSnapshots::load(&applied.pins),
@@ -252,6 +237,7 @@ impl LocalReplicaState {
             idle_periods: IdlePeriods::load(&applied.idle_periods),
             revisions: applied.revisions,
         };
+        progress.drop_obsolete_journals();
         let retention = Duration::from_millis(record.retention_ms);
         let replica_state = Self::new(shard, ReplicaId(record.replica), retention, progress);
         replica_state.set_retention(record.retention_ms, record.retention_epoch);

@@ -63,6 +63,7 @@ impl DataEngine {
             applied: None,
             membership: Arc::new(StoredMembership::default()),
             last_commit: Timestamp(0),
+            last_change: Timestamp(0),
             safepoint: Timestamp(0),
             session_clock: SessionClock::default(),
             pins: PinnedSnapshots::default(),

@@ -7,12 +7,12 @@
 //! Not here: applying the entries (`state_machine::merge`); sequencing the steps (kv-node, `cluster::controller`).
 
 use bytes::Bytes;
-use kv_proto::levels::MERGED_JOURNALS;
+use kv_proto::levels::{MERGED_JOURNALS, SNAPSHOT_RELEASE};
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 
 use super::split::TRIES;
 use super::{MembershipError, Replica};
-use crate::admin_command::AdminCommand;
+use crate::admin_command::{AdminCommand, PinHolder};
 use crate::data_engine::{DataEngine, DataError};
 use crate::failpoint;
 
@@ -45,8 +45,7 @@ impl Replica {
                 let unit = if together > 0 { "hash slot, which includes a whole Redis value," } else { "key" };
                 return Err(MembershipError::Refused(format!(
                     "{}: one {unit} may have {}. Both shards keep serving. To merge them, delete the large keys at \
-                     the start of this shard and wait a minute, or shorten the keyspace's retention and then write \
-                     to this shard",
+                     the start of this shard and wait a minute, or shorten the keyspace's retention",
                     Self::MERGE_STEP_TOO_LARGE,
                     DataEngine::piece_limits()
                 )));
@@ -74,7 +73,11 @@ impl Replica {
                 return Ok(Some(bytes));
             }
             let journal = data.piece_journal(shard, &piece, room)?;
-            Ok(Some([bytes, journal.to_bytes()].concat().into()))
+            // The pins of a frozen shard do not change, so these are the holders of the piece's pins.
+            let holders = data.replica_state(shard)?.progress().pins.holders();
+            let has_holders = data.level() >= SNAPSHOT_RELEASE && !holders.is_empty();
+            let holders = if has_holders { PinHolder::list_to_bytes(&holders) } else { Bytes::new() };
+            Ok(Some([bytes, journal.to_bytes(), holders].concat().into()))
         };
         let read = crate::blocking::spawn_blocking(read).await;
         read.unwrap_or_else(|stopped| Err(DataError::Failed(stopped.to_string())))

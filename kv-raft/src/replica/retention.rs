@@ -2,13 +2,12 @@
 //! Raft log, so all replicas switch together.
 //!
 //! A version becomes garbage only when a commit is a full retention period later than its replacement. The leader of an
-//! idle shard therefore commits a final no-op. Otherwise its old versions would stay forever, as would those of a busy
-//! shard that shares its storage after a split.
+//! idle shard therefore commits no-ops until its last old version is garbage.
 //!
 //! In an etcd keyspace, the leader also compacts to the last revision that is older than the retention. The safepoint
 //! never passes that revision, so an idle store can still be watched from its current one.
 //!
-//! Not here: computing the safepoint (`data_engine::replica_state`); the setting itself (kv-node, `catalog`).
+//! Not here: computing the safepoint (`data_engine::mvcc::safepoint`); the setting itself (kv-node, `catalog`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,12 +23,6 @@ use crate::blocking::spawn_blocking;
 use crate::clock::millis;
 use crate::tasks::SpawnBoxed as _;
 
-/// A shard that was written to within this time is not idle.
-const IDLE_MS: u64 = 60_000;
-
-/// The same on a nearly full disk, where writes wait for the space of old versions.
-const LOW_DISK_IDLE_MS: u64 = 1000;
-
 /// An etcd keyspace is compacted ten times per retention, but at most every second and at least every minute.
 fn compaction_interval_ms(retention_ms: u64) -> u64 {
     (retention_ms / 10).clamp(1000, 60_000)
@@ -41,8 +34,6 @@ pub(super) struct DesiredRetention {
     /// The retention in milliseconds and its keyspace epoch. `None` until it is set.
     retention: Mutex<Option<(u64, u64)>>,
     is_changing: AtomicBool,
-    /// The commit timestamp of this leader's last no-op for releasing old versions.
-    last: AtomicU64,
     /// When this replica last looked for a revision to compact to, in Unix milliseconds.
     compacted_ms: AtomicU64,
 }
@@ -86,10 +77,9 @@ impl Replica {
         {
             return Some(RetentionWork::Compact(Timestamp::from_millis(at.millis().saturating_sub(before_ms))));
         }
-        let is_done = progress.last_commit.0 == self.retention.last.load(Ordering::Relaxed);
         let transport = &self.context.transport;
-        let idle_ms = if transport.has_room(transport.node()) { IDLE_MS } else { LOW_DISK_IDLE_MS };
-        (progress.is_idle_with_old_versions(at, before_ms.max(idle_ms)) && !is_done).then_some(RetentionWork::Release)
+        let is_disk_low = !transport.has_room(transport.node());
+        progress.is_release_due(at, replica_state.retention(), is_disk_low).then_some(RetentionWork::Release)
     }
 
     /// On the leader, starts a pending retention change, or releases the old versions of an idle shard.
@@ -106,6 +96,7 @@ impl Replica {
     async fn change_retention(self: Arc<Self>, work: RetentionWork, now: Timestamp) {
         if let RetentionWork::Change(admin) = work {
             let changed = self.stopping.run_until_cancelled(self.commit_admin(&admin)).await;
+            self.retention.compacted_ms.store(0, Ordering::Relaxed);
             tracing::info!(shard = %self.shard, order = ?admin, ?changed, "proposed a retention change");
         } else if let RetentionWork::Compact(until) = work {
             self.retention.compacted_ms.store(now.millis(), Ordering::Relaxed);
@@ -115,10 +106,9 @@ impl Replica {
                 let result = self.stopping.run_until_cancelled(self.propose(release.command())).await;
                 tracing::debug!(shard = %self.shard, ?release, ?result, "proposed a compaction");
             }
-        } else if let Some(Ok(())) = self.stopping.run_until_cancelled(self.reach(now)).await
-            && let Ok(view) = self.view()
-        {
-            self.retention.last.store(view.last_commit().0, Ordering::Relaxed);
+        } else {
+            let result = self.stopping.run_until_cancelled(self.reach(now)).await;
+            tracing::debug!(shard = %self.shard, ?result, "proposed a no-op to release old versions");
         }
         self.retention.is_changing.store(false, Ordering::Release);
     }

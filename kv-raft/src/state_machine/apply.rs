@@ -294,6 +294,7 @@ impl Core {
         let Applier { mut overlay, etcd, mut progress, effects, .. } = applier;
         let Effects { mut changed, copies, followed, commits_staged, .. } = effects;
         progress.pins = std::mem::take(overlay.pins_mut());
+        progress.drop_obsolete_journals();
         changed.sessions = self.sessions.take_changed();
         progress.session_clock = self.sessions.clock();
         let quarantined = changed.quarantined;

@@ -158,7 +158,10 @@ impl<'a> Applier<'a, '_> {
             ends.push((commit, changed.latest.len()));
         }
         let retention = self.replica_state.retention();
-        progress.idle_periods.record(progress.last_commit, commit, retention);
+        progress.idle_periods.record(progress.last_change, commit, retention);
+        if has_changed {
+            progress.last_change = commit;
+        }
         progress.last_commit = commit;
         progress.safepoint = progress.next_safepoint(retention, overlay.pins_mut());
         Ok((reply, held_bytes))

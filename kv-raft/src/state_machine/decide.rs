@@ -13,6 +13,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_proto::ids::{LeaseId, ShardId};
@@ -23,6 +24,7 @@ use kv_proto::timestamp::Timestamp;
 use super::session::{Admission, Outcome, Sessions, StoredReply};
 use super::transactions::Transactions;
 use super::{counter, steps};
+use crate::admin_command::{PinHolder, PinId};
 use crate::command::{
     Command, Condition, Expected, Expiry, FINGERPRINT_BYTES, KeyRevisions, LEASED, Lifetime, NO_OWNER, Operation,
     Reply, SessionTag, encrypted_fingerprint,
@@ -79,7 +81,9 @@ pub(crate) enum Edit<'a> {
     /// Records the write's outcome in its session. `None` records only a retry.
     Settle { tag: SessionTag, outcome: Option<Outcome> },
     /// Pins a snapshot at this commit, or from `since` on.
-    PinSnapshot { keep_ms: u64, since: Option<Timestamp> },
+    PinSnapshot { keep_ms: u64, since: Option<Timestamp>, holder: Arc<PinHolder> },
+    /// Releases the pins with this id, or all pins.
+    Unpin { only: Option<PinId> },
     /// Sets or deletes a transaction's record.
     SetTransaction { id: TransactionId, txn_record: Option<Box<TransactionRecord>> },
 }
@@ -150,17 +154,19 @@ pub(crate) fn decide<'a, V: View>(
 
 /// Returns the edit that pins a snapshot, if the command requests one.
 pub(super) fn snapshot_pin<'a>(command: &Command<'_>) -> Option<Edit<'a>> {
-    let since = command
-        .operations
-        .iter()
-        .find_map(|operation| if let Operation::Since { at } = operation { Some(*at) } else { None });
-    command.operations.iter().find_map(|operation| {
-        if let Operation::PinSnapshot { keep_ms } = operation {
-            Some(Edit::PinSnapshot { keep_ms: *keep_ms, since })
-        } else {
-            None
+    let mut lifetime_ms = None;
+    let mut since = None;
+    let mut holder = None;
+    for operation in &command.operations {
+        if let Operation::PinSnapshot { keep_ms } = *operation {
+            lifetime_ms = Some(keep_ms);
+        } else if let Operation::Since { at } = *operation {
+            since = Some(at);
+        } else if let Operation::HeldBy { id, name } = *operation {
+            holder = Some(Arc::new(PinHolder { id, name: name.to_owned() }));
         }
-    })
+    }
+    lifetime_ms.map(|keep_ms| Edit::PinSnapshot { keep_ms, since, holder: holder.unwrap_or_default() })
 }
 
 /// Returns the reply to a command that names a lease which its user does not own. No other condition may be evaluated
@@ -232,11 +238,13 @@ pub(super) fn operate<'a, V: View>(
                 if view.transactions().is_locked(key, Access::Write) => {}
             Operation::Collect { key, expired } => changes.collect(key, expired, None)?,
             Operation::Release { key, lease } => changes.collect(key, LEASED, Some(lease))?,
+            Operation::Unpin { only } => changes.edits.push(Edit::Unpin { only }),
             // `range_deletion`, `patches` and `etcd` replace these with deletions and puts.
             Operation::DeleteRange { .. } | Operation::Patch { .. } | Operation::Etcd(_) => {}
             Operation::Step(_)
             | Operation::PinSnapshot { .. }
             | Operation::Since { .. }
+            | Operation::HeldBy { .. }
             | Operation::Otherwise
             | Operation::Ingest => {}
         }

@@ -77,7 +77,8 @@ pub(super) fn put<'a>(
                 changed.once.push((Table::Meta, keys::meta_attachment(at.areas.of(key), lease, key), row));
             }
             Edit::Settle { tag, outcome } => overlay.sessions_mut().settle(&tag, outcome),
-            Edit::PinSnapshot { keep_ms, since } => overlay.pins_mut().keep_since(since, commit, keep_ms),
+            Edit::PinSnapshot { keep_ms, since, holder } => overlay.pins_mut().keep(since, commit, keep_ms, holder),
+            Edit::Unpin { only } => overlay.pins_mut().release(only),
             Edit::SetTransaction { id, txn_record } => {
                 let row = txn_record.as_deref().map(TransactionRecord::encode);
                 changed.once.push((Table::Meta, keys::meta_transaction(at.journal, id), row));

@@ -15,9 +15,9 @@ use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 
 use super::apply::Core;
-use crate::admin_command::{MergePiece, PieceJournal};
+use crate::admin_command::{AdminCommand, MergePiece, PieceJournal};
 use crate::command::Lifetime;
-use crate::data_engine::rows::{PinnedSnapshotRow, VersionHeader, read_version, version};
+use crate::data_engine::rows::{VersionHeader, read_version, version};
 use crate::data_engine::session_clock::SessionTime;
 use crate::data_engine::{Batch, DataError, IdlePeriods, PinnedSnapshots, Progress, RowKind, Table, keys};
 
@@ -52,7 +52,7 @@ impl Core {
         &mut self,
         progress: &mut Progress,
         piece: &MergePiece,
-        journal: Option<&PieceJournal>,
+        admin: &AdminCommand,
         stamp: Timestamp,
         batch: &mut Batch,
     ) -> Result<(), DataError> {
@@ -64,11 +64,9 @@ impl Core {
         let (Some(keys), Some(wider)) = (keys, wider.filter(|_| is_next && !progress.frozen)) else { return Ok(()) };
         let last_commit = progress.last_commit.max(Timestamp(piece.last_commit));
         let safepoint = progress.safepoint.max(Timestamp(piece.safepoint));
-        let pins: Vec<PinnedSnapshotRow> =
-            piece.pins.iter().map(|(at, until)| PinnedSnapshotRow { at: *at, until: *until }).collect();
         // An idle shard's last commit is old, and by that time its pins would never expire.
         let now = last_commit.max(stamp);
-        let pins = progress.pins.with(&PinnedSnapshots::load(&pins), now);
+        let pins = progress.pins.with(&PinnedSnapshots::of_piece(&piece.pins, admin.pin_holders()), now);
         if pins.first(now).is_some_and(|pin| pin < safepoint) {
             return Ok(());
         }
@@ -101,10 +99,11 @@ impl Core {
         (progress.last_commit, progress.safepoint, progress.pins) = (last_commit, safepoint, pins);
         // The absorbed keys may have changed while this shard was idle.
         progress.idle_periods = IdlePeriods::default();
-        match journal {
+        match admin.piece_journal() {
             Some(journal) => self.absorb_journal(progress, journal, batch),
             None => progress.joined_at = last_commit,
         }
+        progress.last_change = progress.last_commit;
         Ok(())
     }
 

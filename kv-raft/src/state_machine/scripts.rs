@@ -273,8 +273,9 @@ impl Model {
                     };
                     writeln!(out, "  {what} write {} of client {}", tag.sequence, tag.client)
                 }
-                Edit::PinSnapshot { keep_ms, since: None } => writeln!(out, "  pin a snapshot for {keep_ms} ms"),
-                Edit::PinSnapshot { keep_ms, since: Some(at) } => {
+                Edit::Unpin { only } => writeln!(out, "  release the pins of {only:?}"),
+                Edit::PinSnapshot { keep_ms, since: None, .. } => writeln!(out, "  pin a snapshot for {keep_ms} ms"),
+                Edit::PinSnapshot { keep_ms, since: Some(at), .. } => {
                     writeln!(out, "  keep all since {} for {keep_ms} ms", at.0)
                 }
                 Edit::SetTransaction { id, txn_record } => {

@@ -217,6 +217,7 @@ fn announced(
         applied,
         membership: Arc::new(membership),
         last_commit: Timestamp(state.last_commit),
+        last_change: state.unchanged_since(),
         safepoint: Timestamp(state.safepoint),
         session_clock: state.session_clock(),
         pins: PinnedSnapshots::load(&state.pins),

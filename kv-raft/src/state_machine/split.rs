@@ -67,10 +67,10 @@ impl Core {
             }
             AdminCommand::Freeze { range_epoch } => self.freeze(&mut progress, *range_epoch),
             AdminCommand::Thaw { range_epoch, start } => self.thaw(&mut progress, *range_epoch, start),
-            AdminCommand::Absorb(piece) | AdminCommand::AbsorbWithJournal(piece, _) => {
-                let journal =
-                    if let AdminCommand::AbsorbWithJournal(_, journal) = admin { Some(journal) } else { None };
-                self.absorb(&mut progress, piece, journal, stamp, &mut batch)?;
+            AdminCommand::Absorb(piece)
+            | AdminCommand::AbsorbWithJournal(piece, _)
+            | AdminCommand::AbsorbWithHolders(piece, ..) => {
+                self.absorb(&mut progress, piece, admin, stamp, &mut batch)?;
                 let keys = KeyRange::new(piece.start.clone(), piece.end.clone());
                 let is_taken = progress.range_epoch > before.range_epoch;
                 taken = keys.filter(|_| is_taken).map(|keys| (keys, Timestamp(piece.last_commit)));
@@ -82,6 +82,7 @@ impl Core {
             }
             AdminCommand::Check { .. } | AdminCommand::Verdict { .. } => {}
         }
+        progress.drop_obsolete_journals();
         replica_state.put_rows(&store, &progress, &mut batch);
         self.put_sessions(&progress, &mut batch);
         replica_state.raise_floor(progress.safepoint);
@@ -149,7 +150,7 @@ impl Core {
             // The child inherits no change history.
             (InheritedChanges::default(), parent.last_commit)
         };
-        let progress = Progress {
+        let mut progress = Progress {
             areas: parent.areas.part(range),
             journal: engine.allot_journal()?,
             inherited,
@@ -160,6 +161,7 @@ impl Core {
             membership: Arc::new(StoredMembership::new(Some(BIRTH), membership.clone())),
             ..Progress::clone(parent)
         };
+        progress.drop_obsolete_journals();
         let store = engine.store();
         for (client, row) in self.sessions_mut().rows() {
             store.put(batch, Table::Meta, keys::meta_session(progress.journal.id(), client), row);

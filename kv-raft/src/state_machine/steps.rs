@@ -53,7 +53,10 @@ fn is_same(prepared: &[u8], command: &Command<'_>) -> bool {
         if let Some(Step::Prepare { participants, .. }) = command.step() { participants.to_vec() } else { Vec::new() }
     };
     let is_change = |operation: &&Operation<'_>| {
-        !matches!(operation, Operation::Step(_) | Operation::PinSnapshot { .. } | Operation::Since { .. })
+        !matches!(
+            operation,
+            Operation::Step(_) | Operation::PinSnapshot { .. } | Operation::Since { .. } | Operation::HeldBy { .. }
+        )
     };
     Command::decode(prepared).is_ok_and(|before| {
         let changes = before.operations.iter().filter(is_change);

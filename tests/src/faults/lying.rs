@@ -195,6 +195,13 @@ impl KvService for Service {
         self.node.clone().take_snapshot(request.into_inner()).await
     }
 
+    async fn release_snapshot(
+        &self,
+        request: Request<pb::ReleaseSnapshotRequest>,
+    ) -> Result<Response<pb::ReleaseSnapshotResponse>, Status> {
+        self.node.clone().release_snapshot(request.into_inner()).await
+    }
+
     async fn scan(&self, request: Request<pb::ScanRequest>) -> Result<Response<pb::ScanResponse>, Status> {
         self.node.clone().scan(request.into_inner()).await
     }

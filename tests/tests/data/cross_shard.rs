@@ -158,7 +158,7 @@ async fn a_snapshot_that_an_outage_blocks_does_not_block_batches_of_available_sh
         anyhow::Ok(())
     };
     tokio::select! {
-        answer = kv.take_snapshot(TakeSnapshotRequest { header, keep_ms: 1, since: 0 }) => {
+        answer = kv.take_snapshot(TakeSnapshotRequest { header, keep_ms: 1, since: 0, pin: None }) => {
             bail!("the batches waited for the end of the snapshot: {answer:?}")
         }
         written = writes => written?,

@@ -164,7 +164,7 @@ async fn snapshot(cluster: &Cluster, is_needed: bool) -> Result<u64> {
     if !is_needed {
         return Ok(0);
     }
-    let request = kv_proto::pb::v1::TakeSnapshotRequest { header: raw::header(), keep_ms: 60_000, since: 0 };
+    let request = kv_proto::pb::v1::TakeSnapshotRequest { header: raw::header(), keep_ms: 60_000, since: 0, pin: None };
     Ok(raw::kv(&cluster.node(1).address()).await?.take_snapshot(request).await?.into_inner().snapshot_timestamp)
 }
 

@@ -118,7 +118,7 @@ async fn doctor_and_the_console_name_a_full_tenant_until_its_quota_is_raised() -
         .await
         .err()
         .context("a write above the quota succeeded")?;
-    ensure!(refusal.to_string().contains("snapshot of any recent export or backup"), "{refusal}");
+    ensure!(refusal.to_string().contains("a snapshot, such as that of a backup, holds them"), "{refusal}");
 
     expect(&endpoints, &["tenant", "update", "tight", "--bytes", "1GiB"], 0).await?;
     tight.put("small", "x").await?;

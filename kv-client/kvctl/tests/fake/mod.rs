@@ -196,6 +196,7 @@ impl Fake {
                 let snapshot_timestamp = next + state.snapshots;
                 Reply::TakeSnapshot(pb::TakeSnapshotResponse { header, snapshot_timestamp })
             }
+            Call::ReleaseSnapshot(_) => Reply::ReleaseSnapshot(pb::ReleaseSnapshotResponse { header }),
             Call::TakeTurn(_) => Reply::TakeTurn(pb::TakeTurnResponse { header }),
             Call::Etcd(_) => Reply::Etcd(pb::EtcdResponse { header, reply: None }),
             Call::DeleteRange(delete) => {
@@ -417,6 +418,13 @@ impl KvService for Fake {
         _: Request<pb::TakeSnapshotRequest>,
     ) -> Result<Response<pb::TakeSnapshotResponse>, Status> {
         unknown("take snapshot")
+    }
+
+    async fn release_snapshot(
+        &self,
+        _: Request<pb::ReleaseSnapshotRequest>,
+    ) -> Result<Response<pb::ReleaseSnapshotResponse>, Status> {
+        unknown("release snapshot")
     }
 
     async fn scan(&self, _: Request<pb::ScanRequest>) -> Result<Response<pb::ScanResponse>, Status> {

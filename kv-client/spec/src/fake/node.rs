@@ -74,6 +74,7 @@ fn parts(call: &Call) -> (&'static str, pb::RequestHeader) {
         Call::Scan(request) => ("scan", &request.header),
         Call::Participate(request) => ("participate", &request.header),
         Call::TakeSnapshot(request) => ("take_snapshot", &request.header),
+        Call::ReleaseSnapshot(request) => ("release_snapshot", &request.header),
         Call::TakeTurn(request) => ("take_turn", &request.header),
         Call::Etcd(request) => ("etcd", &request.header),
         Call::DeleteRange(request) => ("delete_range", &request.header),
@@ -102,6 +103,7 @@ fn served(node_id: u64, timestamp: u64, mut reply: Reply) -> Reply {
         | Reply::Scan(_)
         | Reply::Participate(_)
         | Reply::TakeSnapshot(_)
+        | Reply::ReleaseSnapshot(_)
         | Reply::TakeTurn(_)
         | Reply::Etcd(_)
         | Reply::Transact(_)
@@ -282,6 +284,13 @@ impl KvService for Node {
         &self,
         _: Request<pb::TakeSnapshotRequest>,
     ) -> Result<Response<pb::TakeSnapshotResponse>, Status> {
+        Err(Status::unimplemented("only pipelined"))
+    }
+
+    async fn release_snapshot(
+        &self,
+        _: Request<pb::ReleaseSnapshotRequest>,
+    ) -> Result<Response<pb::ReleaseSnapshotResponse>, Status> {
         Err(Status::unimplemented("only pipelined"))
     }
 

@@ -105,7 +105,7 @@ impl Store {
             }
             Call::Scan(request) => Reply::Scan(self.scan(hashed, range, &request)),
             Call::Participate(_) => unreachable!("clients send no steps of transactions"),
-            Call::TakeSnapshot(_) => {
+            Call::TakeSnapshot(_) | Call::ReleaseSnapshot(_) => {
                 let why = "this node keeps no snapshots".to_owned();
                 Reply::Failure(ServiceError::Refused { why, force: String::new() }.to_failure())
             }

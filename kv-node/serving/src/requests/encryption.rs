@@ -35,6 +35,7 @@ pub fn encrypt(request: &mut Request, cipher: &TenantCipher) -> Result<(), Servi
         | Request::BatchGet(_)
         | Request::Scan(_)
         | Request::TakeSnapshot(_)
+        | Request::ReleaseSnapshot(_)
         | Request::Etcd(_)
         | Request::TakeTurn(_) => {}
         // The leader computes and encrypts the new value.
@@ -97,6 +98,7 @@ pub fn decrypt(response: &mut Response, cipher: &TenantCipher) -> Result<(), Ser
         | Response::Transact(_)
         | Response::Participate(_)
         | Response::TakeSnapshot(_)
+        | Response::ReleaseSnapshot(_)
         | Response::TakeTurn(_)
         | Response::Etcd(_)
         | Response::Failure(_) => return Ok(()),

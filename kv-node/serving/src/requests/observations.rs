@@ -32,6 +32,7 @@ pub fn is_noteworthy(response: &Response) -> bool {
         | Response::Increment(_)
         | Response::Participate(_)
         | Response::TakeSnapshot(_)
+        | Response::ReleaseSnapshot(_)
         | Response::TakeTurn(_)
         | Response::Etcd(_)
         | Response::Failure(_) => false,

@@ -21,8 +21,8 @@ use kv_proto::limits::TRANSACTION_SHARDS_MAX;
 use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::{
-    BatchWriteResponse, Condition, KeptRange, KeyValue, ParticipateResponse, ResponseHeader, TakeSnapshotRequest,
-    TransactionState, WriteOperation,
+    BatchWriteResponse, Condition, KeptRange, KeyValue, ParticipateResponse, ResponseHeader, SnapshotPin,
+    TakeSnapshotRequest, TransactionState, WriteOperation,
 };
 use kv_proto::timestamp::Timestamp;
 use kv_raft::transaction::Commit;
@@ -46,6 +46,8 @@ pub struct TransactionPart {
     pub since: u64,
     /// The key range that the snapshot must cover.
     pub kept: Option<KeptRange>,
+    /// The holder of the snapshot.
+    pub pin: Option<Box<SnapshotPin>>,
 }
 
 /// Divides a batch into its parts, with the primary shard first.
@@ -119,13 +121,19 @@ fn no_others(space: &Space, range: &KeyRange) -> Condition {
 /// Returns the parts of a snapshot: one for each shard of the keyspace.
 #[must_use]
 pub fn parts_of_snapshot(
-    &TakeSnapshotRequest { keep_ms, since, .. }: &TakeSnapshotRequest,
+    snapshot: &TakeSnapshotRequest,
     routing: &RoutingState<'_>,
     space: &Space,
 ) -> Vec<(ShardId, TransactionPart)> {
     let shards = routing.view.shards_of(space.id);
     let kept = |range: &KeyRange| Some(KeptRange { start: range.start().clone(), end: range.end().clone() });
-    let part = |range: &KeyRange| TransactionPart { keep_ms, since, kept: kept(range), ..TransactionPart::default() };
+    let part = |range: &KeyRange| TransactionPart {
+        keep_ms: snapshot.keep_ms,
+        since: snapshot.since,
+        kept: kept(range),
+        pin: snapshot.pin.clone(),
+        ..TransactionPart::default()
+    };
     shards.iter().map(|shard| (shard.id(), part(&shard.range))).collect()
 }
 

@@ -11,12 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_node_state::errors::range_changed;
 use kv_node_state::router::no_shard;
+use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::Layout;
 use kv_proto::levels::{FIRST, RANGE_CALLS};
 use kv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PATTERN_BYTES_MAX, VALUE_BYTES_MAX};
-use kv_proto::pb::v1::{ReadOptions, ScanRequest, ScanResponse};
+use kv_proto::pb::v1::{ReadOptions, ScanRequest, ScanResponse, ScanStreamRequest};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::data_engine::{DataError, ReadKeys};
 use tokio::time::Instant;
@@ -111,6 +112,21 @@ fn is_bulk_page(scan: &ScanRequest, at: Option<Timestamp>) -> bool {
 #[must_use]
 pub fn needed_level(scan: &ScanRequest) -> u32 {
     if scan.reverse || scan.count_only { RANGE_CALLS } else { FIRST }
+}
+
+/// Validates a streaming scan and returns the timeout for each page.
+pub fn check_stream(
+    request: &ScanStreamRequest,
+    cluster_id: &str,
+    grpc: GrpcTimeout,
+) -> Result<Duration, ServiceError> {
+    let mut violations = Violations::default();
+    match &request.scan {
+        Some(scan) => check(scan, "scan.", &mut violations),
+        None => violations.add("scan", "is required"),
+    }
+    let header = request.scan.as_ref().map_or(&None, |scan| &scan.header);
+    violations.finish(validate::header_of(header), cluster_id, grpc)
 }
 
 /// Validates a scan. `path` prefixes the field names in violations.

@@ -23,6 +23,9 @@ impl Kind for TakeSnapshotRequest {
         if !(1..=SNAPSHOT_MS_MAX).contains(&self.keep_ms) {
             violations.add("keep_ms", format!("is {}; between 1 and {SNAPSHOT_MS_MAX}", self.keep_ms));
         }
+        if let Some(pin) = &self.pin {
+            super::pins::check(pin, violations);
+        }
     }
 
     fn bytes(&self) -> usize {

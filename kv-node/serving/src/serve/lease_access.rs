@@ -47,6 +47,7 @@ impl Server {
     ) -> Result<(CallerPermissions, Option<Box<LeaseCheck>>), AccessError> {
         let check_level = || local::check_level(&self.shared, view, LEASE_OWNERS);
         let permitted = self.shared.authenticate(caller, view).and_then(|permissions| {
+            requests::pins::permit(request, caller, &permissions)?;
             if matches!(permissions, CallerPermissions::Free) {
                 if matches!(caller, Caller::Operator) {
                     permit_operator(request, &check_level);

@@ -142,8 +142,7 @@ impl Server {
         if used.adds && self.shared.quotas.is_full(tenant, now) {
             let message = format!(
                 "the storage space of tenant {:?} has reached its quota of {}: raise it with `kvctl tenant \
-                 update`, or delete keys (deleted keys count until the snapshot of any recent export or backup \
-                 has expired)",
+                 update`, or delete keys (deleted keys count while a snapshot, such as that of a backup, holds them)",
                 tenant.name,
                 bytesize::ByteSize(tenant.bytes)
             );

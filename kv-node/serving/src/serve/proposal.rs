@@ -7,7 +7,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::pb::v1::{ParticipateRequest, TransactionState, TransactionStep};
+use kv_proto::pb::v1::{ParticipateRequest, ReleaseSnapshotRequest, TransactionState, TransactionStep};
 use kv_raft::replica::{ProposeResult, ResultSlot};
 
 use crate::requests::{self, Keys, PageEncoding, local, validate};
@@ -55,6 +55,12 @@ pub(super) fn response(
     // A snapshot must cover the whole range that it was routed for, or be taken again.
     if matches!(request, Request::TakeSnapshot(_)) && !call.holds(&call.shard.range) {
         return Err(errors::range_changed());
+    }
+    // The shard that took over keys also has their pins. `STALE_ROUTE` would only make this node repeat the same part.
+    if let Request::ReleaseSnapshot(ReleaseSnapshotRequest { kept: Some(kept), .. }) = request
+        && !KeyRange::new(kept.start.clone(), kept.end.clone()).is_some_and(|range| call.holds(&range))
+    {
+        return Err(ServiceError::ShardNotFound { shard: call.shard.id() });
     }
     if let (Request::Participate(ParticipateRequest { kept: Some(kept), .. }), Response::Participate(answer)) =
         (request, &mut response)

@@ -25,9 +25,9 @@ use kv_proto::pb::v1::{
     BatchGetRequest, BatchGetResponse, BatchWriteRequest, BatchWriteResponse, CompareAndSetRequest,
     CompareAndSetResponse, DeleteRangeRequest, DeleteRangeResponse, DeleteRequest, DeleteResponse, GetRequest,
     GetResponse, IncrementRequest, IncrementResponse, ListRoutesRequest, ListRoutesResponse, PipelineRequest,
-    PipelineResponse, PutRequest, PutResponse, ScanRequest, ScanResponse, ScanStreamRequest, ScanStreamResponse,
-    TakeSnapshotRequest, TakeSnapshotResponse, TraceContext, TransactRequest, TransactResponse, WatchRequest,
-    WatchResponse,
+    PipelineResponse, PutRequest, PutResponse, ReleaseSnapshotRequest, ReleaseSnapshotResponse, ScanRequest,
+    ScanResponse, ScanStreamRequest, ScanStreamResponse, TakeSnapshotRequest, TakeSnapshotResponse, TraceContext,
+    TransactRequest, TransactResponse, WatchRequest, WatchResponse,
 };
 use kv_raft::panics::{Scope, contain_future};
 use kv_raft::replica::{ProposeResult, ProposeResults};
@@ -182,6 +182,13 @@ impl KvService for KvApi {
         answer!(self, request, TakeSnapshot)
     }
 
+    async fn release_snapshot(
+        &self,
+        request: Request<ReleaseSnapshotRequest>,
+    ) -> Result<Response<ReleaseSnapshotResponse>, Status> {
+        answer!(self, request, ReleaseSnapshot)
+    }
+
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
         answer!(self, request, Scan)
     }
@@ -194,7 +201,7 @@ impl KvService for KvApi {
         let caller = caller(&request);
         let server = self.server.for_client(client_address(&request));
         let request = request.into_inner();
-        requests::check_stream(&request, self.server.shared().cluster_id(), grpc)?;
+        requests::scan::check_stream(&request, self.server.shared().cluster_id(), grpc)?;
         let first = Pages {
             server,
             caller,

@@ -1,7 +1,9 @@
 //! REST routes for multiple keys: batches, transactions and snapshots.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use kv_proto::errors::ServiceError;
@@ -9,6 +11,7 @@ use kv_proto::limits::BATCH_GET_BYTES_MAX;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::write_operation::Operation as Does;
+use kv_proto::pin_id;
 use kv_view::entries::EntryView;
 
 use super::keys::refused;
@@ -34,6 +37,13 @@ pub(super) fn routes() -> Vec<Route> {
             take_snapshot,
             "TakeSnapshot",
             "Pin a snapshot for consistent reads across shards",
+        )
+        .is(Kind::Write),
+        route(
+            "DELETE /v1/keyspaces/{keyspace}/snapshots/{pin}",
+            release_snapshot,
+            "ReleaseSnapshot",
+            "Release a snapshot before it expires",
         )
         .is(Kind::Write),
     ]
@@ -97,6 +107,11 @@ inputs! {
         /// How long the snapshot stays readable. Defaults to 10m; at most 1h.
         keep: Option<String>,
     }
+    struct SnapshotPin {
+        keyspace: String,
+        /// The pin that was returned with the snapshot, or all for the snapshots of all users.
+        pin: String,
+    }
 }
 
 outputs! {
@@ -121,6 +136,12 @@ outputs! {
     struct Snapshot {
         /// The version to pass as consistency=snapshot:VERSION.
         snapshot: String,
+        /// The id with which the same user can release the snapshot.
+        pin: String,
+    }
+    struct ReleasedSnapshot {
+        /// The pin, which now holds no snapshot of this user.
+        released: String,
     }
 }
 
@@ -238,6 +259,29 @@ async fn one_by_one(
 
 async fn take_snapshot(call: Arc<Call>, input: SnapshotOptions) -> RestResult<Snapshot> {
     let keep_ms = fields::millis("keep", input.keep.as_deref().unwrap_or("10m"))?;
-    let taken = call.write(&input.keyspace, |header| pb::TakeSnapshotRequest { header, keep_ms, since: 0 }).await?;
-    Ok(Snapshot { snapshot: taken.snapshot_timestamp.to_string() })
+    let id = new_pin_id(call.header("idempotency-key"), keep_ms);
+    let request = |header: Option<pb::RequestHeader>| {
+        // The request without a header is hashed into the session of an idempotency key, which older builds must share.
+        let pin = header.is_some().then(|| Box::new(pb::SnapshotPin { id, ..pb::SnapshotPin::default() }));
+        pb::TakeSnapshotRequest { header, keep_ms, since: 0, pin }
+    };
+    let taken = call.write(&input.keyspace, request).await?;
+    Ok(Snapshot { snapshot: taken.snapshot_timestamp.to_string(), pin: pin_id::format(id) })
+}
+
+/// Returns a nonzero id. A retry with an idempotency key gets the same snapshot, and so needs the same id.
+fn new_pin_id(idempotency_key: Option<&str>, keep_ms: u64) -> u64 {
+    let of_key = idempotency_key.and_then(|key| {
+        let hash = digest(&SHA256, format!("{} {keep_ms}", key.trim_matches('"')).as_bytes());
+        hash.as_ref().first_chunk().copied().map(u64::from_be_bytes)
+    });
+    of_key.unwrap_or_else(|| RandomState::new().hash_one(keep_ms)) | 1
+}
+
+async fn release_snapshot(call: Arc<Call>, input: SnapshotPin) -> RestResult<ReleasedSnapshot> {
+    let all = input.pin == "all";
+    let pin_id = if all { 0 } else { pin_id::parse(&input.pin).map_err(|why| invalid("pin", why))? };
+    call.write(&input.keyspace, |header| pb::ReleaseSnapshotRequest { header, pin_id, all, user: 0, kept: None })
+        .await?;
+    Ok(ReleasedSnapshot { released: input.pin })
 }

@@ -1,4 +1,4 @@
-//! Records the long periods in which a shard had no commit, so that the watch positions issued in them stay valid.
+//! Records the long periods in which no key of a shard changed, so that the watch positions issued in them stay valid.
 //!
 //! A watcher's position is the shard's last commit, however old. With a retention of one hour and commits at 9:00 and
 //! 12:00, the second commit moves the safepoint to 11:00. A watcher that left at 11:59 has position 9:00, but has lost
@@ -7,7 +7,7 @@
 //! Invariants: no change of the shard's keys lies strictly inside a period. Forgetting a period is always safe, so the
 //! periods need no feature level, and replica checksums omit them.
 //!
-//! Not here: the safepoint, which also limits snapshot reads (`replica_state`).
+//! Not here: the safepoint, which also limits snapshot reads (`mvcc::safepoint`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const PERIODS_MAX: u8 = 16;
 pub(crate) struct IdlePeriods(Arc<BTreeMap<u64, u64>>);
 
 impl IdlePeriods {
-    /// Records the period between two consecutive commits if it is long.
+    /// Records the period from the last change to a commit if it is long. Later commits extend it, up to the next change.
     pub(crate) fn record(&mut self, previous: Timestamp, commit: Timestamp, retention: Duration) {
         let idle = Duration::from_millis(commit.millis().saturating_sub(previous.millis()));
         if retention.is_zero() || idle <= retention / u32::from(PERIODS_MAX) {

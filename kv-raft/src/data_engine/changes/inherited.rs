@@ -35,6 +35,13 @@ impl InheritedChanges {
         Self(self.0.iter().cloned().chain([last]).filter(|entry| entry.until > safepoint).collect())
     }
 
+    /// Drops the journals whose inherited entries end by `position`.
+    pub(crate) fn drop_until(&mut self, position: Timestamp) {
+        if self.0.first().is_some_and(|oldest| oldest.until <= position) {
+            self.0 = self.0.iter().filter(|entry| entry.until > position).cloned().collect();
+        }
+    }
+
     pub(crate) fn load(rows: &[InheritedJournalRow], extents: &Extents) -> Self {
         let entry = |row: &InheritedJournalRow| InheritedJournal {
             journal: extents.journal(JournalId(row.journal)),

@@ -109,6 +109,7 @@ impl From<&AppliedRow> for rows::AppliedRow {
             merges: Vec::new(),
             idle_periods: [].into(),
             revisions: None,
+            last_change: None,
         }
     }
 }

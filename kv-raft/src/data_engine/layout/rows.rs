@@ -342,24 +342,39 @@ pub(crate) struct AppliedRow {
     /// The timestamps under which merges stored the journal entries that they carried over. From feature level 12 on.
     #[prost(uint64, repeated, tag = "8")]
     pub(crate) merges: Vec<u64>,
-    /// The start and end of long periods without a commit. Older builds drop the field.
+    /// The start and end of long periods without a change. Older builds drop the field.
     #[prost(btree_map = "uint64, uint64", tag = "9")]
     pub(crate) idle_periods: BTreeMap<u64, u64>,
     /// Present in an etcd keyspace. From feature level 20 on.
     #[prost(message, optional, tag = "10")]
     pub(crate) revisions: Option<Revisions>,
+    /// The last commit that changed a key. Older builds drop the field.
+    #[prost(uint64, optional, tag = "11")]
+    pub(crate) last_change: Option<u64>,
 }
 
 /// A pinned snapshot: `at` stays readable until `until`.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct PinnedSnapshotRow {
     #[prost(uint64, tag = "1")]
     pub(crate) at: u64,
     #[prost(uint64, tag = "2")]
     pub(crate) until: u64,
+    /// This field and the next two are the pin's holder. From feature level 22 on.
+    #[prost(uint64, tag = "3")]
+    pub(crate) user: u64,
+    #[prost(uint64, tag = "4")]
+    pub(crate) number: u64,
+    #[prost(string, tag = "5")]
+    pub(crate) holder: String,
 }
 
 impl AppliedRow {
+    /// Returns a timestamp after which no key has changed.
+    pub(crate) fn unchanged_since(&self) -> Timestamp {
+        Timestamp(self.last_change.unwrap_or(self.last_commit))
+    }
+
     /// Returns the timestamp after which the journal is complete, subject to the safepoint.
     pub(crate) fn journal_complete_since(&self) -> Timestamp {
         Timestamp(self.joined_at.unwrap_or(self.last_commit))

@@ -3,3 +3,4 @@
 pub(super) mod pinned_snapshots;
 pub(super) mod gc;
 mod period;
+mod safepoint;

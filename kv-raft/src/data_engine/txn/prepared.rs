@@ -150,6 +150,8 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
         | Operation::Step(_)
         | Operation::PinSnapshot { .. }
         | Operation::Since { .. }
+        | Operation::HeldBy { .. }
+        | Operation::Unpin { .. }
         | Operation::Ingest
         | Operation::Etcd(_)
         | Operation::Otherwise => None,

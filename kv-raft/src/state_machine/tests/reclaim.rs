@@ -53,25 +53,23 @@ async fn an_idle_shard_needs_one_commit_to_drop_the_old_versions_of_an_ended_sna
     let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
     let at = |second: u64| Timestamp::from_millis(second * 1000);
     let command = |operations| Command { session: None, conditions: Vec::new(), operations };
-    let is_due = |second, idle_ms| {
-        engine.replica_state(SHARD).unwrap().progress().is_idle_with_old_versions(at(second), idle_ms)
-    };
+    let is_due =
+        |second| engine.replica_state(SHARD).unwrap().progress().is_release_due(at(second), Duration::ZERO, false);
     let value = incompressible(&mut Dice(1));
     let keys: [&[u8]; 4] = [b"a", b"b", b"c", b"d"];
     apply(&mut machine, &[batch(1, at(1), &keys.map(|key| put(key, &value)))]).await;
-    assert!(!is_due(200, 60_000), "without a snapshot there are no old versions");
+    assert!(!is_due(200), "without a snapshot there are no old versions");
 
     let snapshot = command(vec![Operation::PinSnapshot { keep_ms: 100_000 }]);
     let delete = command(keys.map(|key| Operation::Delete { key }).to_vec());
     apply(&mut machine, &[batch(2, at(2), &[snapshot]), batch(3, at(3), &[delete])]).await;
     engine.compact(SHARD).unwrap();
     assert!(engine.estimated_bytes(SHARD) > 2 * VALUE_BYTES);
-    assert!(!is_due(90, 60_000), "the snapshot is still readable");
-    assert!(!is_due(200, 300_000), "the shard is not idle");
-    assert!(is_due(200, 60_000));
+    assert!(!is_due(101), "the snapshot is still readable");
+    assert!(is_due(102));
 
     apply(&mut machine, &[batch(4, at(200), &[command(Vec::new())])]).await;
-    assert!(!is_due(400, 60_000));
+    assert!(!is_due(400));
     engine.compact(SHARD).unwrap();
     assert!(engine.estimated_bytes(SHARD) < VALUE_BYTES);
 }

@@ -66,6 +66,9 @@ impl Server {
         if let Request::DeleteRange(range) = request {
             return Box::pin(self.delete_range(range, deadline)).await;
         }
+        if let Request::ReleaseSnapshot(release) = request {
+            return Box::pin(self.release_snapshot(release, deadline)).await;
+        }
         let mut header = requests::header(request).clone();
         loop {
             match Box::pin(self.span_once(request, &header, deadline)).await {
@@ -197,6 +200,7 @@ impl Server {
                 keep_ms: if part.keep_ms == 0 { 0 } else { part.keep_ms + ahead },
                 kept: part.kept.clone().map(Box::new),
                 since: part.since,
+                pin: part.pin.clone(),
                 ..transaction.step(*shard, TransactionStep::Prepare)
             };
             let mut request = Request::Participate(request);

@@ -36,6 +36,7 @@ const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
             ("BatchWrite", Authenticated),
             ("Transact", Authenticated),
             ("TakeSnapshot", Authenticated),
+            ("ReleaseSnapshot", Authenticated),
             ("Scan", Authenticated),
             ("ScanStream", Authenticated),
             ("Pipeline", PerMessage),
