@@ -91,10 +91,11 @@ impl Attempts {
             published.retain(|run| is_standalone(&run.benchmark));
         }
         for run in accepted {
-            let run = Run { tolerance: self.tolerance, ..run.clone() };
+            let run = Run { tolerance: self.tolerance, options: String::new(), ..run.clone() };
             match published.iter_mut().find(|old| old.benchmark == run.benchmark) {
-                // A run that is already published keeps its remark, and the tolerance that admitted it.
-                Some(old) if old.date == run.date && old.machine.is_comparable(&run.machine) => {}
+                // A run that is already published keeps its remark, and the tolerance that admitted it. A newer one
+                // may be of another binary. Dates are in RFC 3339, so they compare as text.
+                Some(old) if old.date >= run.date => {}
                 Some(old) => *old = run,
                 None => published.push(run),
             }
@@ -209,6 +210,16 @@ mod tests {
         for (date, tolerance) in [("Monday", 5.0), ("Tuesday", 1.0)] {
             let merged = attempts(vec![on(date)]).merge_into(vec![on("Monday")], false).unwrap();
             assert_eq!((merged.len(), merged[0].date.as_str(), merged[0].tolerance), (1, date, tolerance));
+        }
+    }
+
+    #[test]
+    fn the_saved_attempt_of_an_older_binary_does_not_replace_a_newer_result() {
+        let on = |date: &str, binary| Run { date: date.to_owned(), ..attempt("dev", binary, QUIET) };
+        let (old, new) = (on("2026-12-28", "old"), on("2026-12-28T08:44:50Z", "new"));
+        for (saved, published) in [(old.clone(), new.clone()), (new, old)] {
+            let merged = attempts(vec![saved]).merge_into(vec![published], false).unwrap();
+            assert_eq!(merged[0].machine.binary_sha256, "new");
         }
     }
 

@@ -197,6 +197,20 @@ impl Arguments {
         self.rounds.is_none() && self.seconds.is_none() && self.against.is_none() && has_default_data
     }
 
+    /// Describes the options that affect the published figures of a benchmark.
+    pub(crate) fn options_of(&self, benchmark: &str) -> String {
+        let own = match benchmark {
+            "etcd" | "watches" => self.etcd.clone(),
+            "redis" => format!("{} {}", self.redis, self.kvrocks),
+            "on-disk" => self.budget_mib.to_string(),
+            large::NAME => self.gib.to_string(),
+            large_data::NAME => format!("{:?}", (self.data_mib, self.larger_mib, &self.against, &self.kvrocks)),
+            name if etcd_api::includes(name) => format!("{} {:?}", self.etcd, self.etcd_api),
+            _ => String::new(),
+        };
+        format!("rounds {:?}, seconds {:?}, {own}", self.rounds, self.seconds)
+    }
+
     /// Returns whether `--only` has this name.
     pub(crate) fn names(&self, name: &str) -> bool {
         self.only.iter().any(|only| only == name)

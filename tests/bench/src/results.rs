@@ -44,6 +44,9 @@ pub(crate) struct Run {
     pub(crate) benchmark: String,
     pub(crate) date: String,
     pub(crate) machine: Machine,
+    /// The options that affected the figures. Only the journal has them, because they include local paths.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) options: String,
     pub(crate) round_count: u64,
     /// 0 if a round does a fixed amount of work.
     pub(crate) round_seconds: f64,

@@ -170,13 +170,12 @@ async fn measure_and_publish(
     let begin = || Repetition::begin(&journal, &arguments.only, &command, attempts.runs.len());
     let repetition = (!arguments.only.is_empty()).then(begin).transpose()?;
     let skipped = repetition.as_ref().map_or(0, |repetition| repetition.skipped);
-    for run in selected.iter().filter_map(|benchmark| attempts.accepted(benchmark.name, skipped)) {
+    for run in selected.iter().filter_map(|benchmark| saved_result(&attempts, arguments, benchmark.name, skipped)) {
         eprintln!("{}: using the saved result of {}", run.benchmark, run.date);
     }
-    // A failed attempt fails the command even if its repetition passes, because it may have found wrong data.
-    let mut first_failure = Ok(());
+    let mut outcomes = Vec::new();
     for benchmark in std::iter::repeat_n(selected, ATTEMPTS_MAX.get()).flatten() {
-        if attempts.accepted(benchmark.name, skipped).is_some()
+        if saved_result(&attempts, arguments, benchmark.name, skipped).is_some()
             || !is_quiet_in_time(benchmark, deadline, tolerance).await?
         {
             continue;
@@ -194,12 +193,16 @@ async fn measure_and_publish(
             Ok(Err(error)) => Err(error.context(format!("{} FAILED", benchmark.name))),
             Err(_) => Err(anyhow!("{} FAILED: it did not finish within {limit:.0?}", benchmark.name)),
         };
-        first_failure = first_failure.and(outcome.inspect_err(|error| eprintln!("{error:#}")));
+        outcomes.push(outcome.inspect_err(|error| eprintln!("{error:#}")));
     }
     // Another run may have published in the meantime.
     attempts.runs = attempts::load(&journal, machine)?;
     let names = selected.iter().map(|benchmark| benchmark.name);
-    let missing: Vec<&str> = names.filter(|name| attempts.accepted(name, skipped).is_none()).collect();
+    let missing: Vec<&str> =
+        names.clone().filter(|name| saved_result(&attempts, arguments, name, skipped).is_none()).collect();
+    outcomes.extend(names.filter_map(|name| saved_result(&attempts, arguments, name, skipped)).map(check_failures));
+    // An attempt with other options must not stand in for a missing result.
+    attempts.runs.retain(|run| !missing.contains(&run.benchmark.as_str()) || has_options(run, arguments));
     if let Some(repetition) = repetition
         && missing.is_empty()
     {
@@ -211,9 +214,24 @@ async fn measure_and_publish(
     renderer::publish(docs)?;
     renderer::print_goals(&published)?;
     println!("\nThese are the published results in {}.", docs.display());
-    first_failure?;
+    conclude(outcomes, &missing)
+}
+
+/// Returns a benchmark's latest undisturbed attempt after the `skipped` ones, if it had the options of this command.
+fn saved_result<'a>(attempts: &'a Attempts, arguments: &Arguments, benchmark: &str, skipped: usize) -> Option<&'a Run> {
+    attempts.accepted(benchmark, skipped).filter(|run| has_options(run, arguments))
+}
+
+fn has_options(run: &Run, arguments: &Arguments) -> bool {
+    run.options == arguments.options_of(&run.benchmark)
+}
+
+/// Returns the result of the command. A failed attempt fails it even if the repetition passed, because the attempt may
+/// have found wrong data.
+fn conclude(outcomes: Vec<Result<()>>, missing: &[&str]) -> Result<()> {
+    outcomes.into_iter().collect::<Result<()>>()?;
     ensure!(missing.is_empty(), "no undisturbed result for {}: run the command again", missing.join(", "));
-    selected.iter().filter_map(|benchmark| attempts.accepted(benchmark.name, skipped)).try_for_each(check_failures)
+    Ok(())
 }
 
 /// Waits until other processes leave the CPUs alone. Returns false once the benchmark would miss the deadline.
@@ -240,10 +258,49 @@ async fn attempt(
     let began = Instant::now();
     let observer = Observer::start()?;
     let mut run = Box::pin(benchmark.measure(arguments, machine)).await?;
+    run.options = arguments.options_of(benchmark.name);
     run.conditions = Some(observer.finish()?);
     attempts.runs.push(run.clone());
     let verdict = if attempts.is_disturbed(&run) { " and was DISTURBED" } else { "" };
     let signs = attempts.indicators(&run).map(|(name, value, limit)| format!("{name} {value:.1} % (limit {limit:.0})"));
     eprintln!("{} took {:.0?}{verdict}: {}", benchmark.name, began.elapsed(), signs.join(", "));
     Ok(run)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[test]
+    fn a_saved_attempt_is_reused_only_with_the_options_that_affect_it() {
+        let parse = |line: &str| Arguments::parse_from(["kv-bench"].into_iter().chain(line.split_whitespace()));
+        let machine = Machine { binary_sha256: "binary".to_owned(), ..Machine::default() };
+        for (name, line, is_reused) in [
+            ("idle", "--only idle --minutes 5 --tolerance 2 --etcd none", true),
+            ("idle", "--rounds 1", false),
+            ("etcd", "--seconds 1", false),
+            ("etcd", "--etcd none", false),
+            ("on-disk", "--budget-mib 256", false),
+            ("etcd-list", "--list-objects 5", false),
+        ] {
+            let journal = tempfile::NamedTempFile::new().unwrap();
+            let run = Run { options: parse(line).options_of(name), ..Run::starting_now(name, &machine) };
+            attempts::append(journal.path(), &run).unwrap();
+            let saved = Attempts { runs: attempts::load(journal.path(), &machine).unwrap(), tolerance: 1.0 };
+            assert!(saved_result(&saved, &parse(line), name, 0).is_some(), "{line}");
+            assert_eq!(saved_result(&saved, &parse(""), name, 0).is_some(), is_reused, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_failed_attempt_fails_the_command_although_its_repetition_passed() {
+        let mut failed = Run { benchmark: "large".to_owned(), ..Run::default() };
+        failed.results.failures.push("wrong data".to_owned());
+        let error = conclude(vec![check_failures(&failed), Ok(())], &[]).unwrap_err();
+        assert_eq!(error.to_string(), "large failed: wrong data");
+        assert!(conclude(vec![Ok(())], &["idle"]).unwrap_err().to_string().contains("result for idle"));
+        conclude(vec![Ok(())], &[]).unwrap();
+    }
 }
