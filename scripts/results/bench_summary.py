@@ -1,5 +1,6 @@
 """The texts that span several benchmarks: the README's headline, and the build that most results share."""
 
+import re
 from collections import Counter
 from dataclasses import replace
 from statistics import mean, median
@@ -64,7 +65,7 @@ def build(runs: Runs) -> str | None:
     return paragraph(text)
 
 
-def headline(runs: Runs) -> str | None:
+def headline(runs: Runs, results_page: str = "") -> str | None:
     """The README's table, its conditions, and the largest verified size."""
     lines, quoted = [], []
     for title, source, system, system_title in HEADLINE:
@@ -92,11 +93,24 @@ def headline(runs: Runs) -> str | None:
         conditions += " **Some operations failed.**"
     pipelining = (
         "**The large lead over etcd comes from pipelining:** the 256 clients share one client object, which packs "
-        f"their requests into shared messages. [Separate clients]({RESULTS}#separate-clients) get two to three times "
-        "etcd's requests per CPU second."
+        "their requests into shared messages."
     )
     parts = [table(["", "kv", "baseline", "its figure", "ratio"], lines, right={1, 3, 4}), paragraph(conditions)]
-    return "\n\n".join([*parts, paragraph(" ".join(filter(None, [pipelining, _largest_size(runs)])))])
+    notes = [pipelining, _separate_clients(results_page), _largest_size(runs)]
+    return "\n\n".join([*parts, paragraph(" ".join(filter(None, notes)))])
+
+
+def _separate_clients(results_page: str) -> str:
+    """Quotes the page's table of CPU time per put and get, which no benchmark generates."""
+    ours, etcd = (
+        re.search(rf"^\| {title}[^|]*\| ([\d.]+) \| ([\d.]+) \|$", results_page, re.MULTILINE)
+        for title in ("have a connection each", "the same on etcd")
+    )
+    if not ours or not etcd:
+        return ""
+    ratios = sorted(float(etcd[column]) / float(ours[column]) for column in (1, 2))
+    times = " to ".join(unique(significant(value, 2) for value in ratios))
+    return f"[Separate clients]({RESULTS}#separate-clients) get {times} times etcd's requests per CPU second."
 
 
 def _largest_size(runs: Runs) -> str:

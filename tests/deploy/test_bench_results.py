@@ -164,6 +164,11 @@ class Tables(unittest.TestCase):
         self.assertIn("| Durable puts | 30,000/s | etcd | 5,000/s | 6.0 |", text)
         self.assertIn("| Puts on 256 shards | 45,000/s | 1 shard | 60,000/s | 0.75 |", text)
 
+    def test_the_lead_of_separate_clients_follows_its_table(self) -> None:
+        page = "| have a connection each | 100 | 50 |\n| the same on etcd 3.7 | 150 | 200 |\n"
+        self.assertIn("get 1.5 to 4.0 times", " ".join((headline(saved(), page) or "").split()))
+        self.assertIn("#separate-clients", headline(saved(), (DOCS / "results/benchmarks.md").read_text()) or "")
+
     def test_a_comparison_renders_without_its_other_systems(self) -> None:
         runs = saved()
         for name in ["etcd", "redis", "watches", "large-data", "etcd-requests"]:
