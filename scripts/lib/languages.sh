@@ -18,9 +18,13 @@ stage_tools() (
     install_gate_tools
     [[ "${TEST_TIER:-}" != long ]] || install_long_tier_tools
     if [[ " ${PLAN[*]}" =~ \ (redis|etcd): ]]; then install_application_libraries; fi
-    if has_word "${PLAN[*]}" scripts || has_word "${PLAN[*]}" lints; then install_lint_tools; fi
-    if has_word "${PLAN[*]}" drivers; then install_client_tools; fi
+    if needs_tools_of scripts || needs_tools_of lints; then install_lint_tools; fi
+    if needs_tools_of drivers; then install_client_tools; fi
 )
+
+needs_tools_of() {
+    [[ "${TEST_TOOLS:-}" == all ]] || has_word "${PLAN[*]}" "$1"
+}
 
 is_client_chosen() {
     [[ ",${KV_CLIENTS:-$1}," == *",$1,"* ]]

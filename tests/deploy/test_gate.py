@@ -24,6 +24,15 @@ class Stages(ScriptSandbox):
     def test_ci_installs_the_tools_before_it_builds(self) -> None:
         self.assertEqual(self.started(CI="true"), ["install", "tools", "build", "unit", "cluster"])
 
+    def test_ci_installs_the_packages_of_the_clients_before_it_builds(self) -> None:
+        shutil.copytree(ROOT / ".ci", self.root / ".ci")
+        with (self.root / "scripts/lib/lints.sh").open("a") as last_library:
+            last_library.write('before_stage() { [[ "$1" == tools ]] || exit 0; }\n')
+            for kind in ("gate", "lint", "client"):
+                last_library.write(f"install_{kind}_tools() {{ note installed {kind}; }}\n")
+        self.commit()
+        self.assertRegex(self.bash(".ci/run"), r"(?s)installed lint.*installed client.*== build\n")
+
     def test_the_plain_command_and_the_rest_are_the_whole_gate(self) -> None:
         self.assertEqual({*self.started(), *self.started("rest")}, set(self.started("all")))
 
