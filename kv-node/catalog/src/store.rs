@@ -4,10 +4,13 @@
 //! Invariants: a change applies atomically, or not at all if a record changed since it was read. The version returned
 //! with records is never newer than the records.
 //!
+//! The futures are boxed, so that they are compiled here and not again in each layer that awaits them.
+//!
 //! Not here: finding the leader (`cluster::editor`, `cluster::controller`).
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::keys;
@@ -55,11 +58,14 @@ impl StoreError {
 }
 
 /// Reads all records linearizably. Requires the leader.
-pub async fn read(replica: &Replica) -> Result<Records, StoreError> {
-    let view = replica.read(ReadMode::Linearizable).await.map_err(read_error)?;
-    kv_raft::blocking::spawn_blocking(move || load(&view))
-        .await
-        .map_err(|error| StoreError::Refused(error.to_string()))?
+#[must_use]
+pub fn read(replica: &Replica) -> BoxFuture<'_, Result<Records, StoreError>> {
+    Box::pin(async move {
+        let view = replica.read(ReadMode::Linearizable).await.map_err(read_error)?;
+        kv_raft::blocking::spawn_blocking(move || load(&view))
+            .await
+            .map_err(|error| StoreError::Refused(error.to_string()))?
+    })
 }
 
 /// Reads all records from a storage snapshot. Blocking.
@@ -83,7 +89,16 @@ pub fn load(view: &ReadView) -> Result<Records, StoreError> {
 }
 
 /// Applies a change that was planned from `base`, and returns a catalog version that includes it. Requires the leader.
-pub async fn apply(replica: &Replica, base: &Records, change: &Change) -> Result<u64, StoreError> {
+#[must_use]
+pub fn apply<'a>(
+    replica: &'a Replica,
+    base: &'a Records,
+    change: &'a Change,
+) -> BoxFuture<'a, Result<u64, StoreError>> {
+    Box::pin(propose(replica, base, change))
+}
+
+async fn propose(replica: &Replica, base: &Records, change: &Change) -> Result<u64, StoreError> {
     if change.is_empty() {
         return Ok(base.version);
     }
