@@ -218,6 +218,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
         admission,
         connections: telemetry.edge.connections.clone(),
         keyring: Arc::clone(&keyring),
+        administration: &services::FrontendCalls,
         early: Some(port(early_listener)),
         cancel: cancel.clone(),
     };

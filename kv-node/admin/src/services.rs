@@ -18,11 +18,11 @@ use kv_proto::encoded;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use tonic::service::Routes;
 
-/// Returns all services except the key-value API: administration, node-to-node calls and the Raft transport. Also
-/// makes administration available to the Redis and etcd frontends.
+pub use self::frontends::FrontendCalls;
+
+/// Returns all services except the key-value API: administration, node-to-node calls and the Raft transport.
 #[must_use]
 pub fn node_routes(node: &Node) -> Routes {
-    node.shared().administration.get_or_init(|| &frontends::FrontendCalls);
     let shared = || Arc::clone(node.shared());
     let admin = || admin::AdminApi::new(shared());
     let services = [

@@ -171,7 +171,7 @@ impl kv_etcd::node::Node for ServedKeyspace {
         }
         let shared = self.server.shared();
         check_level(shared, &shared.view.load(), ETCD)?;
-        let why = match shared.administration()?.create_on_first_use(Arc::clone(shared), &self.name, true).await? {
+        let why = match shared.administration.create_on_first_use(Arc::clone(shared), &self.name, true).await? {
             Some(status) if is_permanent(&ServiceError::from_status(&status)) => {
                 return Err(refused(format!("keyspace {:?} cannot be created: {}", self.name, status.message())));
             }

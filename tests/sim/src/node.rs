@@ -150,6 +150,7 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
         admission,
         connections: telemetry.edge.connections.clone(),
         keyring: world.keyring(&config)?,
+        administration: &kv_node::services::FrontendCalls,
         early: None,
         cancel: CancellationToken::new(),
     };

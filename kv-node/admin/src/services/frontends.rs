@@ -11,7 +11,9 @@ use tonic::{Request, Status};
 
 use super::admin::AdminApi;
 
-pub(super) struct FrontendCalls;
+/// The implementation of [`Administration`] that a node starts with.
+#[derive(Clone, Copy, Debug)]
+pub struct FrontendCalls;
 
 #[tonic::async_trait]
 impl Administration<NodeShared> for FrontendCalls {

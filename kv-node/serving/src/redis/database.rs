@@ -133,8 +133,7 @@ impl Databases {
     }
 
     async fn create(&self, name: &str) -> Result<Space, ServiceError> {
-        let refusal =
-            self.shared().administration()?.create_on_first_use(Arc::clone(self.shared()), name, false).await?;
+        let refusal = self.shared().administration.create_on_first_use(Arc::clone(self.shared()), name, false).await?;
         let why = refusal.as_ref().map_or("its shards are electing leaders", tonic::Status::message);
         self.space(name.to_owned()).map_err(|_| creating(&format!("keyspace {name:?} is being created: {why}")))
     }

@@ -128,8 +128,8 @@ pub struct NodeShared {
     pub followed: Mutex<Vec<u64>>,
     /// The backups that users requested while this node led the catalog shard.
     pub backup_runs: BackupRuns,
-    /// Set when the administrative services are created, before any listener serves clients.
-    pub administration: OnceLock<&'static dyn Administration<Self>>,
+    /// The administrative calls of the Redis and etcd frontends.
+    pub administration: &'static dyn Administration<Self>,
 }
 
 /// Counts a connection towards its tenant's limit until dropped.
@@ -157,11 +157,6 @@ fn ready<T>(tenant: &Tenant, made: Option<T>) -> Result<T, ServiceError> {
 }
 
 impl NodeShared {
-    /// Returns the administrative services, or an error if the node runs without them.
-    pub fn administration(&self) -> Result<&'static dyn Administration<Self>, ServiceError> {
-        self.administration.get().copied().ok_or_else(|| refused("this node runs no administrative services"))
-    }
-
     /// Returns the input for routing a request with this catalog view.
     #[must_use]
     #[inline]

@@ -40,6 +40,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::administration::Administration;
 use super::clock::watch_clock;
 use super::distances::watch_distances;
 use super::enter::JoinContext;
@@ -146,6 +147,8 @@ pub struct StartParts {
     pub connections: Gauge,
     /// The cluster secret and TLS credentials.
     pub keyring: Arc<Keyring>,
+    /// The administrative calls of the Redis and etcd frontends.
+    pub administration: &'static dyn Administration<NodeShared>,
     /// The port to serve while the node waits to join. Without it, the node serves nothing until it is a member.
     pub early: Option<Port>,
     /// Cancels a start that is waiting for the cluster.
@@ -170,8 +173,18 @@ impl Node {
 
     async fn open_and_start(parts: StartParts) -> Result<Self, StartError> {
         let started = Instant::now();
-        let StartParts { config, readiness, raft_metrics, log_metrics, admission, connections, keyring, early, cancel } =
-            parts;
+        let StartParts {
+            config,
+            readiness,
+            raft_metrics,
+            log_metrics,
+            admission,
+            connections,
+            keyring,
+            early,
+            cancel,
+            administration,
+        } = parts;
         let starting = |what: &str| readiness.set("node", Check::Failed(format!("it is {what}")));
         starting("opening its data directory");
         let directory = DataDirectory::open(DataPath::root(&config))?;
@@ -271,7 +284,7 @@ impl Node {
             admission,
             connections,
             connection_limiter: std::sync::OnceLock::new(),
-            administration: std::sync::OnceLock::new(),
+            administration,
             retry_queue: RetryQueue::default(),
             reservations: Reservations::default(),
             lock_queue: LockQueue::default(),

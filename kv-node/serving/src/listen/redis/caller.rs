@@ -152,7 +152,7 @@ impl node::Caller for ConnectionCaller {
         let set = vec![Setting { name: NOTIFICATIONS.to_owned(), value: flags.to_owned() }];
         let request = self.request(UpdateSettingsRequest { set, reset: Vec::new() });
         let shared = self.redis.shared();
-        let changed = shared.administration()?.update_settings(Arc::clone(shared), request).await;
+        let changed = shared.administration.update_settings(Arc::clone(shared), request).await;
         changed.map_err(|status| ServiceError::from_status(&status))
     }
 }
