@@ -69,7 +69,7 @@ try_lock_tests() {
 
 # Any other choice of packages gives dependencies other features, and so compiles them again (docs/adr/0008).
 WORKSPACE=(--locked --workspace)
-OPTIMISED=(--config "$ROOT/.cargo/optimised.toml")
+OPTIMISED=(--config "$ROOT/.cargo/optimised.toml" --config "$ROOT/.cargo/optimised-shared.toml")
 # The largest layers of the node are the last to compile, so they get a codegen unit for each core.
 CODEGEN_UNITS=$((CORES < 16 ? CORES : 16))
 OPTIMISED+=(--config "profile.dev.package.kv-node-serving.codegen-units=$CODEGEN_UNITS")
@@ -80,7 +80,7 @@ GENERATORS+=(--config profile.dev.package.kv-bench.opt-level=3 --config profile.
 # Cargo's options for test programs and the programs that they start.
 TEST_BUILD=("${WORKSPACE[@]}" "${OPTIMISED[@]}")
 # The simulation compiles the crates that its feature changes like plain cargo, and shares the others with the optimised build.
-SIMULATION=("${WORKSPACE[@]}" --config "$ROOT/.cargo/simulation.toml" --features kv-sim/sim --bin kv-sim)
+SIMULATION=("${WORKSPACE[@]}" --config "$ROOT/.cargo/optimised-shared.toml" --features kv-sim/sim --bin kv-sim)
 # A user's flags for a target replace those of .cargo/config.toml, but cargo joins them with these.
 SIMULATION+=(--config "target.'cfg(all())'.rustflags=['--cfg','tokio_unstable']")
 # Its modification time is the start of the last optimised build that succeeded.
@@ -94,7 +94,7 @@ cargo_build() {
     mkdir -p "$CARGO_TARGET_DIR"
     touch "$began"
     (cd "$ROOT" && cargo build "$@") || status=$?
-    if ((status == 0)) && [[ " $* " == *" ${OPTIMISED[*]} "*" kv-node "* ]]; then mv -f -- "$began" "$OPTIMISED_STAMP"; fi
+    if ((status == 0)) && [[ " $* " == *" ${OPTIMISED[*]} "*[\ =]"kv-node "* ]]; then mv -f -- "$began" "$OPTIMISED_STAMP"; fi
     rm -f -- "$began"
     return "$status"
 }

@@ -19,7 +19,8 @@ BUILT="$CARGO_TARGET_DIR/debug"
 CLUSTER_TESTS='binary_id(kv-tests::nodes) - test(/^repository::/)'
 
 # The programs that cluster tests start.
-NODE_PROGRAMS=(--bin kv-node --bin kv-node-failpoints --bin kvctl --bin kv-spec)
+mapfile -t NODE_PROGRAMS <"$ROOT/scripts/lib/node-programs.txt"
+NODE_PROGRAMS=("${NODE_PROGRAMS[@]/#/--bin=}")
 
 # Installations come before builds, so that a run of one stage at a time reports a failed one at once.
 NEEDS+=([tools]=install [build]=install [programs]=install [unit]='tools build' [cluster]='tools build' [drivers]=tools)

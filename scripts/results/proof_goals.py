@@ -6,6 +6,7 @@ met if that part failed or is unfinished, or if a failure stands in a run of its
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from markdown import paragraph, table
 from proof_records import Outcome, Part
@@ -16,17 +17,8 @@ from proof_words import counted, listed, percent, seconds
 Reached = tuple[str, bool]
 
 DISK_FAULTS = ("eio", "enospc", "torn", "rot", "slow")
-# The code paths that the simulation must take, as in tests/workloads/src/registry.rs.
-SIMULATED_PATHS = (
-    "increments",
-    "range_tombstones",
-    "ingested_files",
-    "ingested_snapshots",
-    "delayed_writes",
-    "rejected_writes",
-    "refused_appends",
-    "follower_waits",
-)
+# The code paths that the simulation must take. The simulation reads the same file.
+SIMULATED_PATHS = Path(__file__).with_name("simulated_paths.txt").read_text().split()
 
 
 @dataclass(frozen=True)

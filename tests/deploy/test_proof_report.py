@@ -13,7 +13,7 @@ sys.path.insert(0, str(ROOT / "scripts/results"))
 
 from markdown import replace_block  # noqa: E402
 from proof import pages  # noqa: E402
-from proof_goals import GOALS, SIMULATED_PATHS, goals  # noqa: E402
+from proof_goals import GOALS, goals  # noqa: E402
 from proof_page import page  # noqa: E402
 from proof_records import PARTS, Part, Record, Result  # noqa: E402
 from proof_runs import Run  # noqa: E402
@@ -63,11 +63,6 @@ class CommittedFiles(unittest.TestCase):
 
     def test_the_scripts_know_the_same_parts(self) -> None:
         self.assertIn(f"\nPROOF_PARTS=({' '.join(PARTS)})\n", (ROOT / "scripts/lib/last-results.sh").read_text())
-
-    def test_the_goal_of_the_simulation_requires_all_of_its_paths(self) -> None:
-        source = (ROOT / "tests/workloads/src/registry.rs").read_text()
-        declaration = source.partition("pub const SIMULATED_PATHS")[2].partition("\n];")[0]
-        self.assertCountEqual(re.findall(r'^ +\(?"(\w+)"', declaration, re.MULTILINE), SIMULATED_PATHS)
 
 
 class Files(unittest.TestCase):

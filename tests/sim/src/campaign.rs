@@ -216,7 +216,7 @@ impl Total {
 
     fn missing_path(&self) -> Option<&'static str> {
         let paths = self.group("paths.");
-        SIMULATED_PATHS.into_iter().find(|name| paths.get(name).is_none_or(|count| *count == 0))
+        SIMULATED_PATHS.lines().find(|name| paths.get(name).is_none_or(|count| *count == 0))
     }
 
     fn has_failed(&self) -> bool {

@@ -13,8 +13,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::source_tree::workspace;
 
-/// The programs that tests start.
-const PROGRAMS: [&str; 4] = ["kv-node", "kv-node-failpoints", "kvctl", "kv-spec"];
+/// The programs that tests start, one on a line.
+const PROGRAMS: &str = include_str!("../../../scripts/lib/node-programs.txt");
 
 /// Prefixes of the variables with which cargo describes a package to its running test.
 const PACKAGE_VARIABLES: [&str; 7] = [
@@ -47,7 +47,7 @@ fn build(cargo: &OsStr, profile_directory: &Path) -> Result<()> {
     let mut command = Command::new(cargo);
     without_package_variables(&mut command);
     command.args(["build", "--workspace", "--profile"]).arg(profile).arg("--target-dir").arg(target);
-    command.args(PROGRAMS.into_iter().flat_map(|program| ["--bin", program]));
+    command.args(PROGRAMS.lines().flat_map(|program| ["--bin", program]));
     let status = command.current_dir(workspace()).stdin(Stdio::null()).status().context("starting cargo")?;
     ensure!(status.success(), "cargo build ended with {status}; its messages are above");
     Ok(())

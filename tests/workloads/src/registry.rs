@@ -26,17 +26,8 @@ use crate::context::{Context, Judgement};
 /// The share of the simulation's full seeds that run each workload.
 pub const SHARE: f64 = 0.3;
 
-/// The code paths that the simulation must take, by the names of their counters.
-pub const SIMULATED_PATHS: [&str; 8] = [
-    "increments",
-    "range_tombstones",
-    "ingested_files",
-    "ingested_snapshots",
-    "delayed_writes",
-    "rejected_writes",
-    "refused_appends",
-    "follower_waits",
-];
+/// The code paths that the simulation must take, by the names of their counters, one on a line.
+pub const SIMULATED_PATHS: &str = include_str!("../../../scripts/results/simulated_paths.txt");
 
 /// Runs a workload to its end.
 pub type Run = fn(Context) -> BoxFuture<'static, Result<Judgement>>;
