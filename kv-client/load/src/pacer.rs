@@ -40,7 +40,7 @@ impl Pacer {
     fn release(&self) {
         let mut released = 0;
         while Instant::now() < self.end {
-            let now_due = due_by(Instant::now().duration_since(self.start), self.each);
+            let now_due = due_by(Instant::now().min(self.end).duration_since(self.start), self.each);
             self.due.add_permits(usize::try_from(now_due - released).unwrap_or(0));
             released = now_due;
             let next = self.due_at(released).min(self.end);
@@ -70,9 +70,9 @@ impl Pacer {
     }
 }
 
-/// Returns how many operations are due after `elapsed`.
+/// Returns how many operations are due before `elapsed` has passed. The first is due at the start.
 fn due_by(elapsed: Duration, each: Duration) -> u64 {
-    u64::try_from(elapsed.as_nanos() / each.as_nanos().max(1)).unwrap_or(u64::MAX)
+    u64::try_from(elapsed.as_nanos().div_ceil(each.as_nanos().max(1))).unwrap_or(u64::MAX)
 }
 
 fn nanos(each: Duration, number: u64) -> Duration {
@@ -87,8 +87,9 @@ mod tests {
     fn operations_are_due_evenly() {
         let each = Duration::from_millis(4);
         assert_eq!(due_by(Duration::ZERO, each), 0);
-        assert_eq!(due_by(Duration::from_millis(3), each), 0);
-        assert_eq!(due_by(Duration::from_millis(1002), each), 250);
+        assert_eq!(due_by(Duration::from_millis(3), each), 1);
+        assert_eq!(due_by(Duration::from_secs(1), each), 250);
+        assert_eq!(due_by(Duration::from_millis(1002), each), 251);
         assert_eq!(nanos(each, 250), Duration::from_secs(1));
     }
 
@@ -106,5 +107,13 @@ mod tests {
         }
         assert_eq!(pacer.next().await, None, "a run that is over sends nothing more");
         assert_eq!(pacer.unsent(), millis - 10);
+    }
+
+    #[tokio::test]
+    async fn an_operation_is_released_at_the_start_of_its_interval() {
+        let start = Instant::now();
+        let pacer = Pacer::start(0.01, start, start + Duration::from_secs(30));
+        assert_eq!(pacer.next().await, Some(start));
+        assert_eq!(pacer.unsent(), 0);
     }
 }
