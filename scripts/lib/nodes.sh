@@ -29,9 +29,10 @@ http_address() {
 
 # Prints the addresses that node N was last started with.
 addresses() {
-    local redis
+    local redis etcd
     redis="$(cat "$(node_dir "$1")/redis" 2>/dev/null || true)"
-    printf 'grpc %s  http://%s%s' "$(grpc_address "$1")" "$(http_address "$1")" "${redis:+  redis://$redis}"
+    etcd="$(cat "$(node_dir "$1")/etcd" 2>/dev/null || true)"
+    printf 'grpc %s  http://%s%s%s' "$(grpc_address "$1")" "$(http_address "$1")" "${redis:+  redis://$redis}" "${etcd:+  etcd $etcd}"
 }
 
 # client_address N VARIABLE DEFAULT PROTOCOL: prints node N's address for Redis or etcd, with the base port from VARIABLE
@@ -149,6 +150,7 @@ launch() {
         etcd="$(client_address "$1" KV_BASE_ETCD_PORT 7400 etcd)" || exit
     fi
     printf '%s' "$redis" >"$dir/redis"
+    printf '%s' "$etcd" >"$dir/etcd"
     # The nodes share this machine, so their budget is fixed. The variable must not override a configuration file.
     if grep -Eqs '^[^#=]*memory_budget' -- "${KV_CONFIG:-}"; then budget=; fi
     # Use variables rather than flags, since older builds ignore them. The node must not inherit this script's lock.

@@ -10,7 +10,7 @@ import unittest
 from pathlib import Path
 
 from nodes import BINARIES, GATE_SETTINGS, ROOT, run, until
-from ports import base_port_variables
+from ports import base_port_variables, spare_port
 
 SCRIPTS = ("scripts/cluster", "scripts/lib/common.sh", "scripts/lib/nodes.sh")
 SPECIAL_NAME = "a b 'c' \"d\" $e `f` !g \\"
@@ -57,6 +57,14 @@ class LocalCluster(unittest.TestCase):
         output = run("bash", env=self.env, stdin=script)
         self.assertEqual(output.splitlines()[-2:], ["hello", f"{package}/bin/kvctl"])
         self.assertIn("BEGIN CERTIFICATE", (self.directory / "ca.pem").read_text())
+
+    def test_up_shows_the_etcd_port_only_if_it_is_open(self) -> None:
+        package, port = self.package("kv"), spare_port()
+        shown = self.cluster(package, "up", "--nodes=1", KV_BASE_ETCD_PORT=str(port - 1))
+        self.assertIn(f"  etcd 127.0.0.1:{port}", shown)
+        self.assertIn("etcdserver", run("curl", "-sS", f"http://127.0.0.1:{port}/version"))
+        self.cluster(package, "kill", "1")
+        self.assertNotIn("  etcd ", self.cluster(package, "up", "--nodes=1", KV_BASE_ETCD_PORT=""))
 
     def test_a_moved_or_newer_package_starts_its_own_programs(self) -> None:
         package = self.package("old")
