@@ -80,6 +80,13 @@ class Data(WithUsers):
             self.press("Count all")
             self.assert_tree(f"All keys {MANY_KEYS + 100:,}", f"a/ {MANY_KEYS:,}", "b/ 100")
 
+    def test_a_small_keyspace_does_not_look_empty(self) -> None:
+        self.create("tiny")
+        self.put("tiny", ["a", "b"])
+        self.log_in("ann", "keyspaces")
+        expect(self.page.get_by_role("row").filter(has_text="tiny")).to_contain_text("< 1 MiB")
+        self.assertRegex(kvctl(self.nodes, "shard", "list"), "tiny .* < 1 MiB")
+
     def test_a_redis_collection_counts_as_one_key(self) -> None:
         self.create("redis3")
         kvctl(self.nodes, "redis", "-n", "3", "RPUSH", "jobs:mail", *["x" * 100] * 2000)

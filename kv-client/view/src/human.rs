@@ -16,10 +16,18 @@ pub fn size(bytes: u64) -> String {
     ByteSize::b(bytes).display().iec().to_string()
 }
 
-/// Formats a size on disk. Shows a placeholder for 0, which nodes report while data is in memory or too small to
-/// estimate.
+/// Nodes estimate sizes from whole blocks of flushed files, so thousands of small keys can come to 0 or 1 byte.
+const ESTIMATE_BYTES_MIN: u64 = 1 << 20;
+
+/// Formats a node's estimate of stored data. A small one is shown as a bound, so that data is never taken for absent.
 pub fn size_on_disk(bytes: u64) -> String {
-    if bytes == 0 { NOTHING.to_owned() } else { size(bytes) }
+    if bytes < ESTIMATE_BYTES_MIN { format!("< {} MiB", ESTIMATE_BYTES_MIN >> 20) } else { size(bytes) }
+}
+
+/// Formats the estimate that counts towards a space quota, which is 0 for none. A bound would hide how much of a tiny
+/// quota is left.
+pub fn quota_used(bytes: u64, quota: u64) -> String {
+    if (1..=ESTIMATE_BYTES_MIN).contains(&quota) { size(bytes) } else { size_on_disk(bytes) }
 }
 
 /// Formats a duration in its two largest units: `3d 4h`, `12m 5s`, `850ms`.
@@ -174,5 +182,11 @@ mod tests {
         assert_eq!(size(1536), "1.5 KiB");
         assert_eq!([0.0, 0.01, 0.25, 9.94, 12_345.6].map(rate), ["0", "0", "0.2", "9.9", "12,346"]);
         assert_eq!(percent(0.713), "71 %");
+    }
+
+    #[test]
+    fn a_small_estimate_is_shown_as_a_bound() {
+        assert_eq!([0, 1, 1 << 20].map(size_on_disk), ["< 1 MiB", "< 1 MiB", "1.0 MiB"]);
+        assert_eq!([0, 4096, 1 << 30].map(|quota| quota_used(2048, quota)), ["< 1 MiB", "2.0 KiB", "< 1 MiB"]);
     }
 }

@@ -35,7 +35,7 @@ pub(super) fn page(context: &PageContext) -> PageResult {
             .text("Kind", |one| shown_kind(one))
             .number("Shards", human::grouped, |one| Some(sums.get(one.name.as_str())?.0))
             .right("Replicas", |one| one.replicas)
-            .number("Size", human::size, |one| Some(sums.get(one.name.as_str())?.1))
+            .number("Size on disk", human::size_on_disk, |one| Some(sums.get(one.name.as_str())?.1))
             .right("Retention", |one| seconds(one.retention_seconds))
             .buttons(may, |one| button("Delete", "keyspace/delete", &one.name));
     let new = html! {

@@ -135,7 +135,7 @@ fn one(row: &Row<'_>, charts: Markup, summary: &Summary, context: &PageContext) 
         .text("Role", |replica| replica.role.clone())
         .number("Term", human::grouped, |replica| Some(replica.term))
         .number("Applied index", human::grouped, |replica| Some(replica.applied_index))
-        .number("Size", human::size, |replica| Some(replica.data_bytes));
+        .number("Size", human::size_on_disk, |replica| Some(replica.data_bytes));
     html! {
         (card(format!("Node {}", node.node_id), html! { @if context.may(Verb::Operate) { (buttons(row)) } }, about))
         @for finding in findings(summary, node.node_id).take(3) { (alerts::finding(finding, summary, 2)) }
@@ -169,7 +169,7 @@ pub(super) fn form(verb: &str, context: &PageContext) -> Result<Option<Form>, Pr
     let held =
         summary.facts.shards.iter().filter(|listing| listing.replicas.iter().any(|replica| replica.node_id == id));
     let bytes = held.clone().filter_map(kv_view::shards::leader_of).map(|leader| leader.data_bytes).sum();
-    let held = format!("{} with {}", human::count(held.count(), "replica"), human::size(bytes));
+    let held = format!("{} with {}", human::count(held.count(), "replica"), human::size_on_disk(bytes));
     let form = match verb {
         "drain" => Form::new(
             format!("Drain node {id}"),

@@ -59,7 +59,7 @@ fn totals(summary: &Summary) -> Markup {
         ("Nodes that answer", of(answering().count(), summary.members().count())),
         ("Unavailable shards", shards_that_are(shards::UNAVAILABLE, Tone::Bad)),
         ("Under-replicated shards", shards_that_are(shards::UNDER_REPLICATED, Tone::Warn)),
-        (data_label, html! { (human::size(data)) }),
+        (data_label, html! { (human::size_on_disk(data)) }),
         space,
     ])) } }
 }

@@ -98,7 +98,7 @@ pub(super) fn page(context: &PageContext) -> PageResult {
             Some(leader_of(listing)?.load.map_or(0, |load| human::whole(load.reads + load.writes)))
         })
         .number("Lag", human::grouped, |(listing, _)| worst_lag(listing))
-        .number("Size", human::size, |(listing, _)| Some(leader_of(listing)?.data_bytes))
+        .number("Size", human::size_on_disk, |(listing, _)| Some(leader_of(listing)?.data_bytes))
         .buttons(context.may(Verb::Operate), |(_, shard)| buttons(context, shard));
     Ok(html! {
         (card(title, filter(context, "ID, keyspace or state"), table.render(context, "No shard matches.")))
@@ -122,7 +122,7 @@ fn one(listing: &ShardListing, shard: &Shard, summary: &Summary, context: &PageC
         .number("Last index", human::grouped, |replica| replica.last_index)
         .number("Applied index", human::grouped, |replica| replica.applied_index)
         .number("Lag", human::grouped, |replica| lag_of(listing, replica.replica))
-        .number("Size", human::size, |replica| replica.data_bytes);
+        .number("Size", human::size_on_disk, |replica| replica.data_bytes);
     let controls = html! { @if context.may(Verb::Operate) { (buttons(context, shard)) } };
     html! {
         (card(format!("Shard {}", view.shard), controls, about))
@@ -188,7 +188,7 @@ pub(super) fn form(verb: &str, context: &PageContext) -> Result<Option<Form>, Pr
                 return Err(refused("every healthy node already has a replica of this shard: add a node first"));
             }
             let description = html! {
-                "The shard's " (human::size(size)) " on disk and its log are copied to " (chosen("to_node")) ". Once caught up, the new replica becomes a voter and "
+                "The shard's data (" (human::size_on_disk(size)) ") and its log are copied to " (chosen("to_node")) ". Once caught up, the new replica becomes a voter and "
                 (chosen("from_node")) " drops its replica. The shard stays available throughout."
             };
             Form::new(format!("Move shard {id}"), format!("POST /v1/shards/{id}/move"), description)

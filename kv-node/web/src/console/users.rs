@@ -21,7 +21,7 @@ fn buttons(noun: &str, name: &str) -> Markup {
     html! { (button("Edit", &format!("{noun}/edit"), name)) (button("Delete", &format!("{noun}/delete"), name)) }
 }
 
-fn quota(quota: &QuotaView, show: fn(u64) -> String) -> Markup {
+fn quota(quota: &QuotaView, show: impl Fn(u64) -> String) -> Markup {
     html! { (show(quota.used)) @if quota.limit > 0 { span.dim { " of " (show(quota.limit)) } } }
 }
 
@@ -70,7 +70,7 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
             }
         })
         .right("Operations/s", |tenant| quota(&tenant.operations_per_second, human::grouped))
-        .right("Data", |tenant| quota(&tenant.bytes, human::size))
+        .right("Data", |tenant| quota(&tenant.bytes, |bytes| human::quota_used(bytes, tenant.bytes.limit)))
         .right("Connections", |tenant| quota(&tenant.connections, human::grouped))
         .buttons(true, |tenant| buttons("tenant", &tenant.name));
     Ok(html! {

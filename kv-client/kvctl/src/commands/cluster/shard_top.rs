@@ -120,7 +120,7 @@ SHARD  KEYSPACE  READS/S  WRITES/S  BYTES/S  CORES     SIZE  LEADER
     busiest keys: user:1 71 %, user:2 4 %
     advice: one key takes 71 % of shard 12; read it with bounded staleness or
     spread it over several keys
-    4  default         0       0.2      0 B   0.00        -       1";
+    4  default         0       0.2      0 B   0.00  < 1 MiB       1";
         let text = table(&shards(), Encoding::Utf8).render(Style { width: Some(80), colour: false });
         assert_eq!(text, expected);
         let piped = table(&shards(), Encoding::Hex).render(Style::default());

@@ -249,7 +249,7 @@ impl ClusterSummary {
         }
         let data = match self.data_bytes {
             0 => "in memory so far, or too little to estimate".to_owned(),
-            bytes => human::size(bytes),
+            bytes => human::size_on_disk(bytes),
         };
         let facts = [
             ("Cluster", (self.cluster_id.clone(), Tone::Plain)),

@@ -222,7 +222,7 @@ fn table(tenants: &[TenantListing], deleted: &[Tenant]) -> Grid {
             keyspaces.into(),
             values,
             plain(listing.used_operations_per_second, tenant.operations_per_second).into(),
-            of(size(listing.used_bytes), tenant.bytes, size(tenant.bytes)).into(),
+            of(human::quota_used(listing.used_bytes, tenant.bytes), tenant.bytes, size(tenant.bytes)).into(),
             plain(listing.used_connections, tenant.connections).into(),
         ]);
     }
