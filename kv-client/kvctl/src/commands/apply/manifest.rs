@@ -110,6 +110,10 @@ impl Declaration {
             return Err(format!("unknown field: expected {}", names.join(", ")));
         };
         self.field_lines.insert(field, node.line);
+        // Listings show `etcd` as a keyspace's kind.
+        if field == "kind" && FieldType::Choice(&["etcd"]).parse(node).is_ok() {
+            return Err("for an etcd keyspace, replace this field with `etcd: true` (TOML: `etcd = true`)".to_owned());
+        }
         self.fields.0.insert(field, field_type.parse(node)?);
         Ok(())
     }

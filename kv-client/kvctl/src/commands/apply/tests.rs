@@ -80,6 +80,7 @@ fn problems_name_their_line_and_field() {
         (b"tenants: {a: {encrypted: yes}}", "line 1: tenants.a.encrypted: encryption needs a cluster secret"),
         (b"keyspaces: {a: {max_age: 500ms}}", "line 1: keyspaces.a.max_age: must be whole seconds"),
         (b"keyspaces: {a: {max_age: 30M}}", "line 1: keyspaces.a.max_age: the unit M"),
+        (b"keyspaces: {a: {kind: Etcd}}", "line 1: keyspaces.a.kind: for an etcd keyspace, replace this field with"),
         (b"roles: {admin: {}}", "line 1: roles.admin: the built-in role"),
         (b"roles: {a: {grants: [read,write:k]}}", "line 1: roles.a.grants: read before write:k is ambiguous"),
         (b"roles: {a: {grants: ['manage:k']}}", "line 1: roles.a.grants: \"manage:k\": only read and write"),
