@@ -17,6 +17,9 @@ use crate::io::values;
 /// Characters of a cell in an error message.
 const CELL_CHARS_MAX: usize = 40;
 
+/// The zero time of Go and .NET, 0001-01-01T00:00:00Z, in seconds since 1970.
+const YEAR_ONE_SECONDS: i64 = -62_135_596_800;
+
 /// The notation of a column that makes keys expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum ExpiryFormat {
@@ -120,13 +123,34 @@ impl ExpiryFormat {
         matches!(self, Self::Milliseconds | Self::UnixMilliseconds)
     }
 
+    /// Returns whether a trimmed cell is one of the placeholders that programs write for a key without expiry.
+    fn means_never(self, text: &str) -> bool {
+        let number = integer(text);
+        // Redis returns -1, and PostgreSQL has infinite times and intervals.
+        if text.is_empty() || number == Some(-1) || text.eq_ignore_ascii_case("infinity") {
+            return true;
+        }
+        match self {
+            // Redis's -1, as its Go clients print it.
+            Self::Duration => matches!(text, "-1ns" | "-1ms" | "-1s"),
+            Self::Seconds | Self::Milliseconds => false,
+            Self::Time | Self::UtcTime => number == Some(0) || is_zero_time(text),
+            Self::UnixSeconds => number == Some(0) || number == Some(YEAR_ONE_SECONDS),
+            Self::UnixMilliseconds => number == Some(0) || number == Some(YEAR_ONE_SECONDS * 1000),
+        }
+    }
+
     /// Parses a trimmed cell. Returns `None` if the key does not expire.
     fn parse(self, text: &str) -> Result<Option<Stated>, String> {
         Ok(Some(match self {
-            _ if text.is_empty() => return Ok(None),
-            // PostgreSQL has these two times.
-            Self::Time | Self::UtcTime if text == "infinity" => return Ok(None),
+            _ if self.means_never(text) => return Ok(None),
+            // Redis returns -2 for a key that expired while it was exported.
+            _ if integer(text) == Some(-2) => Stated::AtMs(0),
+            // PostgreSQL's earliest time.
             Self::Time | Self::UtcTime if text == "-infinity" => Stated::AtMs(0),
+            Self::Duration | Self::Seconds | Self::Milliseconds if integer(text) == Some(0) => {
+                return Err("this could mean expired or never: write -1 or nothing for never".to_owned());
+            }
             Self::Duration => Stated::AfterMs(duration_ms(text)?),
             Self::Seconds => Stated::AfterMs(counted_ttl_ms(text, 1000)?),
             Self::Milliseconds => Stated::AfterMs(counted_ttl_ms(text, 1)?),
@@ -141,6 +165,27 @@ impl ExpiryFormat {
             }
         }))
     }
+}
+
+/// Parses a signed whole number, also with a spreadsheet's decimal zeros or typographic minus.
+fn integer(text: &str) -> Option<i64> {
+    let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, ""));
+    // Three zeros may be a group of thousands.
+    if fraction.len() == 3 || fraction.bytes().any(|digit| digit != b'0') {
+        return None;
+    }
+    match whole.strip_prefix('−') {
+        Some(digits) => digits.parse::<i64>().ok()?.checked_neg(),
+        None => whole.parse().ok(),
+    }
+}
+
+/// Returns whether a time is unset: the zero time of Go and .NET in any zone, MySQL's zero date, or Unix time 0.
+fn is_zero_time(text: &str) -> bool {
+    let begins_with = |dates: &[&str]| dates.iter().any(|date| text.starts_with(*date));
+    let is_epoch = |text: &str| datetime::parse_exported(text) == Some(UNIX_EPOCH);
+    begins_with(&["0001-01-01", "0000-12-31", "0000-00-00"])
+        || (begins_with(&["1970-01-01", "1969-12-31"]) && (is_epoch(text) || is_epoch(&format!("{text}Z"))))
 }
 
 /// Parses a TTL as `--ttl` does, or one that ends in `H:MM:SS`, as PostgreSQL and spreadsheets write durations.
@@ -245,6 +290,8 @@ mod tests {
             (Format::Time, "2099-12-31 19:00:00.5-05", Some(Stated::AtMs(END_MS + 500))),
             (Format::Time, "2100-01-01 00:00:00 UTC", Some(Stated::AtMs(END_MS))),
             (Format::Time, "1960-01-01T00:00:00Z", Some(Stated::AtMs(0))),
+            (Format::Time, "1970-01-01T00:00:01Z", Some(Stated::AtMs(1000))),
+            (Format::Seconds, "-2", Some(Stated::AtMs(0))),
             (Format::Time, "infinity", None),
             (Format::UtcTime, "2100-01-01 00:00:00", Some(Stated::AtMs(END_MS))),
             (Format::UtcTime, "2100-01-01 01:00:00+01", Some(Stated::AtMs(END_MS))),
@@ -260,11 +307,12 @@ mod tests {
     fn ambiguous_and_contradictory_fields_are_refused_by_name() {
         for (line, part) in [
             (r#"{"ttl": 300}"#, "ttl is 300: a number needs a unit"),
-            (r#"{"ttl": -1}"#, "ttl is -1: a TTL must be positive"),
+            (r#"{"ttl": -3}"#, "ttl is -3: a TTL must be positive"),
             (r#"{"ttl": "1M"}"#, "minutes or months"),
             (r#"{"ttl": "1:30"}"#, "expected a duration"),
-            (r#"{"ttl_ms": 0}"#, "ttl_ms is 0: expected a whole number"),
-            (r#"{"ttl_ms": -1}"#, "whole number"),
+            (r#"{"ttl_ms": 0}"#, "ttl_ms is 0: this could mean expired or never"),
+            (r#"{"ttl_ms": -3}"#, "whole number"),
+            (r#"{"ttl_ms": "-1,000"}"#, "whole number"),
             (r#"{"ttl_ms": 1.5}"#, "whole number"),
             (r#"{"ttl_ms": "10s"}"#, "whole number"),
             (r#"{"ttl_ms": 3162240000001}"#, "whole number from 1 to 3162240000000"),

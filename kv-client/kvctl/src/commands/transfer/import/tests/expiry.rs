@@ -125,3 +125,23 @@ async fn each_ignored_column_and_field_is_named_once() {
     let (_, warnings) = found_with_warnings("a.csv", b",key,value,\n0,a,b,\n1,c,d,\n", "").await.unwrap();
     assert_eq!(warnings, ["a.csv: ignored column: number 1 (no name)"]);
 }
+
+#[tokio::test]
+async fn placeholders_for_never_keep_the_key_in_every_format() {
+    for (format, texts) in [
+        ("duration", &["-1", "-1ns", "infinity"][..]),
+        ("seconds", &["-1", "-1.00", "−1"]),
+        ("milliseconds", &["-1"]),
+        ("unix-seconds", &["0", "-1", "-62135596800"]),
+        ("unix-milliseconds", &["0.0", "-62135596800000"]),
+        ("time", &["0", "0001-01-01T00:00:00Z", "0001-01-01 00:00:00 +0000 UTC", "1969-12-31T19:00:00-05:00"]),
+        ("utc-time", &["0000-00-00 00:00:00", "1970-01-01 00:00:00"]),
+    ] {
+        let options = format!("--expiry-column ends --expiry-format {format}");
+        for text in texts {
+            for (name, file) in in_every_format(&[("key", "a"), ("value", "b"), ("ends", *text)]) {
+                assert_eq!(only_entry(name, &file, &options).await.0.2, None, "{name}: {text}");
+            }
+        }
+    }
+}
