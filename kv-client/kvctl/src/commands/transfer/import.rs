@@ -24,7 +24,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use self::collections::Collections;
 use self::load::Loader;
 use self::migration::Migration;
-use self::record::{Chunk, LeftOut, Locator, Record, RecordError, Sink};
+use self::record::{BlockingInput, Chunk, LeftOut, Locator, Record, RecordError, Sink};
 use self::report::{ERRORS_SHOWN_MAX, InputStats};
 use self::selection::ColumnArgs;
 use self::sorting::SortArgs;
@@ -60,6 +60,7 @@ mod source;
 mod header;
 mod columns;
 mod json_entry;
+mod etcd_json;
 mod json_stream;
 mod selection;
 mod text;
@@ -145,7 +146,7 @@ impl ImportArgs {
                 let key_column = self.chosen.key_column.as_ref().map(|_| "--key-column");
                 (key_column.or_else(|| self.chosen.expiry_option()), "--format json-object")
             }
-            SourceFormat::Rdb | SourceFormat::Etcd => (self.chosen.expiry_option(), "a dump"),
+            SourceFormat::Rdb | SourceFormat::Etcd | SourceFormat::EtcdJson => (self.chosen.expiry_option(), "a dump"),
             SourceFormat::Jsonl | SourceFormat::Csv | SourceFormat::Tsv | SourceFormat::Sqlite => return Ok(()),
         };
         given.map_or(Ok(()), |option| Err(Failure::usage(format!("{option} does not apply to {what}"))))
@@ -448,6 +449,7 @@ fn read_file(args: ImportArgs, source: SourceFormat, encodings: Encodings, sink:
         SourceFormat::JsonObject => json::read_flat(&file, sink)?,
         SourceFormat::Csv | SourceFormat::Tsv => table::read(&file, &CsvOptions { chosen, layout, encodings }, sink)?,
         SourceFormat::Sqlite => sqlite::read(&file, table.as_deref(), &chosen, encodings, sink)?,
+        SourceFormat::EtcdJson => etcd_json::read(BlockingInput::open(&file, sink.bridge())?, sink)?,
         SourceFormat::Rdb => return dump::read_redis(&file, database.unwrap_or(0), sink),
         SourceFormat::Etcd => return dump::read_etcd(&file, sink).map(LeftOut::from),
     }

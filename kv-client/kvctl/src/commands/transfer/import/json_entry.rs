@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use kv_proto::timestamp;
 
+use super::etcd_json;
 use super::record::{Record, Sink};
 use super::selection::{ColumnArgs, UnusedNames, list_names, with_expiry_hint};
 use crate::io::batch_format::{self, ENTRY_FIELDS};
@@ -20,6 +21,7 @@ pub(super) struct ObjectMapper<'a> {
     unused: UnusedNames<'a>,
     /// Whether an object had the field that `--expiry-column` names.
     has_expiry_field: bool,
+    is_first: bool,
 }
 
 impl<'a> ObjectMapper<'a> {
@@ -30,7 +32,13 @@ impl<'a> ObjectMapper<'a> {
         if chosen.key_column.is_some() && chosen.expiry_column.is_none() {
             expiry_fields.clear();
         }
-        Ok(Self { chosen, expiry_fields, unused: UnusedNames::new(chosen, "field"), has_expiry_field: false })
+        Ok(Self {
+            chosen,
+            expiry_fields,
+            unused: UnusedNames::new(chosen, "field"),
+            has_expiry_field: false,
+            is_first: true,
+        })
     }
 
     /// Adds the entry of an object to `sink`. `whole` returns the object's text, in case that is the value.
@@ -41,6 +49,13 @@ impl<'a> ObjectMapper<'a> {
         whole: impl FnOnce() -> String,
         sink: &mut Sink,
     ) -> Result<(), Failure> {
+        // A decoded key such as `/app` is valid base64 too, so only the user knows which it is.
+        if std::mem::take(&mut self.is_first) && self.chosen.key_column.is_none() && etcd_json::is_encoded_entry(object)
+        {
+            let why = "this entry of etcd seems to be in base64: import the unchanged output of `etcdctl get -w json`, \
+                       or pass --key-column key --value-column value to store the text as it is";
+            return Err(sink.locator.fault(line, why));
+        }
         let record = self.record(line, object, whole);
         let ColumnArgs { key_column, value_column, .. } = self.chosen;
         let is_expiry = |name: &str| self.expiry_fields.iter().any(|(known, _)| *known == name);

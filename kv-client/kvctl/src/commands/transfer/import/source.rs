@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use super::etcd_json;
 use super::record::Locator;
 use crate::io::exit::Failure;
 use crate::io::file_format::{self, FileFormat};
@@ -37,6 +38,8 @@ pub(super) enum SourceFormat {
     Rdb,
     /// An etcd snapshot
     Etcd,
+    /// The output of `etcdctl get -w json`
+    EtcdJson,
 }
 
 impl From<FileFormat> for SourceFormat {
@@ -66,6 +69,7 @@ impl SourceFormat {
         }
         let by_name = || FileFormat::of_name(file).map(Self::from).ok_or_else(|| file_format::unknown_format(file));
         match explicit {
+            None | Some(Self::Jsonl | Self::Etcd) if etcd_json::is_response(&start) => Ok(Self::EtcdJson),
             Some(source) => Ok(source),
             None if start.starts_with(SQLITE) => Ok(Self::Sqlite),
             None if kv_dumps::is_redis(&start) => Ok(Self::Rdb),
@@ -77,7 +81,7 @@ impl SourceFormat {
     /// Returns whether this is a text format, whose progress is measured in bytes.
     pub(super) fn is_text(self) -> bool {
         match self {
-            Self::Jsonl | Self::JsonObject | Self::Csv | Self::Tsv => true,
+            Self::Jsonl | Self::JsonObject | Self::Csv | Self::Tsv | Self::EtcdJson => true,
             Self::Sqlite | Self::Rdb | Self::Etcd => false,
         }
     }
@@ -87,7 +91,7 @@ impl SourceFormat {
     pub(super) fn skips_invalid(self) -> bool {
         match self {
             Self::Jsonl | Self::JsonObject | Self::Csv | Self::Tsv | Self::Sqlite => false,
-            Self::Rdb | Self::Etcd => true,
+            Self::Rdb | Self::Etcd | Self::EtcdJson => true,
         }
     }
 
@@ -96,7 +100,7 @@ impl SourceFormat {
         let unit = match self {
             Self::Jsonl | Self::JsonObject | Self::Csv | Self::Tsv => "line",
             Self::Sqlite => "row",
-            Self::Rdb | Self::Etcd => "entry",
+            Self::Rdb | Self::Etcd | Self::EtcdJson => "entry",
         };
         Locator { file: Input::name(file), unit }
     }

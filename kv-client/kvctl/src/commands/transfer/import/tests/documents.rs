@@ -85,3 +85,50 @@ async fn an_ambiguous_or_broken_document_is_refused_with_its_line() {
         assert!(why.contains(part), "{file}: {why}");
     }
 }
+
+/// The output of etcdctl 3.4 for a plain, a binary, an empty and a leased value.
+const ETCDCTL: &str = include_str!("etcdctl.json");
+
+#[tokio::test]
+async fn the_output_of_etcdctl_is_decoded() {
+    let expected = owned([("/a", "1"), ("/bin", "\u{fffd}\0"), ("/empty", ""), ("/l", "x")]);
+    let pretty = format!("{:#}", serde_json::from_str::<serde_json::Value>(ETCDCTL).unwrap());
+    for file in [saved_forms(ETCDCTL), saved_forms(&pretty)].concat() {
+        for options in ["", "--format json", "--format etcd", "--format etcd-json"] {
+            assert_eq!(pairs("keys.txt", &file, options).await, expected);
+        }
+    }
+    assert_eq!(pairs("a.json", ETCDCTL.repeat(2).as_bytes(), "--from-line 7").await, expected[2..]);
+    assert!(pairs("a.json", br#"{"header":{"revision":5,"raft_term":2}}"#, "").await.is_empty());
+    assert_eq!(pairs("a.json", br#"{"header":{"revision":5}}"#, "").await, owned([("header", r#"{"revision":5}"#)]));
+    let entry = format!(r#"{{"key":"L2E=","mod_revision":2,"value":"{}"}}"#, "eHh4".repeat(25_000));
+    let larger_than_a_record = format!(r#"{{"kvs":[{}]}}"#, vec![entry; 50].join(","));
+    assert_eq!(pairs("a.json", larger_than_a_record.as_bytes(), "").await.len(), 50);
+}
+
+#[tokio::test]
+async fn data_that_the_output_of_etcdctl_lacks_is_reported() {
+    for (file, part) in [
+        (ETCDCTL, "1 leased key will not expire"),
+        (r#"{"kvs":[{"key":"L2E=","mod_revision":"2","value":"MQ==","lease":"0"}],"more":true}"#, "--limit"),
+        (r#"{"kvs":[{"key":"L2E=","mod_revision":2}]}"#, "--keys-only"),
+    ] {
+        let (_, warnings) = found_with_warnings("a.json", file.as_bytes(), "").await.unwrap();
+        assert!(warnings.len() == 1 && warnings[0].contains(part), "{warnings:?}");
+    }
+}
+
+#[tokio::test]
+async fn edited_output_of_etcdctl_is_not_misread() {
+    for (file, part) in [
+        (r#"[{"key":"L2E=","mod_revision":2,"value":"MQ=="}]"#, "seems to be in base64"),
+        (r#"{"kvs":[{"key":"/a","mod_revision":2}]}"#, "entry 1: key is not in base64"),
+        (r#"{"kvs":[{"key":"L2E=","mod_revision":2}"#, "truncated"),
+        (r#"{"header":{"raft_term":2},"members":[]}"#, "not the output of"),
+    ] {
+        let why = found("a.json", file.as_bytes(), "").await.unwrap_err();
+        assert!(why.contains(part), "{file}: {why}");
+    }
+    let decoded = br#"[{"key":"/app","mod_revision":2,"value":"1"}]"#;
+    assert_eq!(pairs("a.json", decoded, "").await, owned([("/app", "1")]));
+}
