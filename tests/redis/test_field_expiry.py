@@ -36,7 +36,7 @@ class FieldExpiry(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.nodes = cls.enterClassContext(redis_cluster("--redis-notifications=Eh"))
+        cls.nodes = cls.enterClassContext(redis_cluster("--redis-notifications=KEhgx"))
 
     def setUp(self) -> None:
         self.server = self.enterContext(connect(self.nodes[0]))
@@ -79,6 +79,21 @@ class FieldExpiry(unittest.TestCase):
         moves: list[list[Word]] = [["COPY", "source", "copy"], ["RENAME", "source", "renamed"]]
         self.server.call_all([["MULTI"], *expiring_hashes(["source"], 300), *moves, ["EXEC"]])
         self.assert_one_event_each(listener, self.server, [*keys, "copy", "renamed"])
+
+    def test_a_hash_that_loses_its_last_field_is_deleted_and_does_not_expire(self) -> None:
+        for key, field_ms, key_ms, expected in [
+            ("emptied", 100, None, ["hexpired", "del"]),
+            ("emptied-first", 100, 900_000, ["hexpired", "del"]),
+            ("expired-first", 900_000, 100, ["expired"]),
+        ]:
+            with connect(self.nodes[1]) as listener:
+                listener.call("SUBSCRIBE", f"__keyspace@0__:{key}")
+                fields: list[Word] = ["HSETEX", key, "PX", field_ms, "FIELDS", 300, *PAIRS]
+                self.server.call_all([["MULTI"], fields, ["PEXPIRE", key, key_ms] if key_ms else ["PING"], ["EXEC"]])
+                events: list[str] = []
+                while not {"del", "expired"} & set(events):
+                    events.append(listener.read().items[2].text.decode())
+                self.assertEqual([event for event in events if event not in ("hset", "hexpire", "expire")], expected)
 
     @long_tier("it waits for an election and a restart")
     def test_a_new_leader_finds_idle_hashes(self) -> None:

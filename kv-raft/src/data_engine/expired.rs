@@ -64,11 +64,11 @@ impl NextExpiry {
 }
 
 impl ReadView {
-    /// Returns whether an index entry matches the key's current version. A put without expiry leaves a stale entry.
+    /// Returns the key's current value if an index entry matches it. A put without expiry leaves a stale entry.
     /// Blocking.
-    pub(crate) fn is_marked(&self, key: &[u8], expires: Timestamp) -> bool {
-        let row = self.latest_row(key, ReadTier::All);
-        row.ok().flatten().flatten().is_some_and(|row| row.ends.at() == Some(expires))
+    pub(crate) fn expiring_value(&self, key: &[u8], expires: Timestamp) -> Option<Bytes> {
+        let row = self.latest_row(key, ReadTier::All).ok().flatten().flatten()?;
+        (row.ends.at() == Some(expires)).then_some(row.value)
     }
 
     /// Returns up to `most` keys that have expired by `now`, with their expiry times. It stops after the key with which

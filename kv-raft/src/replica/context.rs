@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_proto::ids::{ReplicaId, ShardId};
+use kv_proto::timestamp::Timestamp;
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
@@ -45,6 +46,16 @@ const LARGE_EXPIRY_SCANS_MAX: usize = 2;
 
 /// Selects shards by their ids.
 type ShardFilter = Box<dyn Fn(ShardId) -> bool + Send + Sync>;
+type ExpiryClassifier = Arc<dyn Fn(&Bytes, &Bytes, Timestamp) -> bool + Send + Sync>;
+
+/// A key that a leader has removed on expiry.
+#[derive(Clone, Debug)]
+pub struct ExpiredKey {
+    /// The encoded key.
+    pub key: Bytes,
+    /// Whether the key held a collection that ended with its last element, and not by a TTL of its own.
+    pub is_emptied: bool,
+}
 
 /// The components of a [`RaftContext`].
 pub struct ContextParts {
@@ -81,9 +92,10 @@ pub(super) struct Shared {
     pub(super) checking: tokio::sync::Semaphore,
     /// The read rate limit of checksums, in bytes per second.
     check_rate: AtomicU64,
-    pub(super) expired_keys: broadcast::Sender<Arc<[Bytes]>>,
+    pub(super) expired_keys: broadcast::Sender<Arc<[ExpiredKey]>>,
     /// The shards whose expired keys go to subscribers; all shards if it is not set.
     expiry_filter: OnceLock<ShardFilter>,
+    pub(super) expiry_classifier: OnceLock<ExpiryClassifier>,
     /// Whether clients wait for the notifications about expired keys.
     pub(super) hurries_expiry: AtomicBool,
     pub(super) large_expiry_scans: tokio::sync::Semaphore,
@@ -138,6 +150,7 @@ impl RaftContext {
             check_rate: timing.check_bytes_per_second.into(),
             expired_keys: broadcast::Sender::new(EXPIRED_UNREAD),
             expiry_filter: OnceLock::new(),
+            expiry_classifier: OnceLock::new(),
             hurries_expiry: AtomicBool::new(false),
             start_locks: StartLocks::default(),
             large_expiry_scans: tokio::sync::Semaphore::new(LARGE_EXPIRY_SCANS_MAX),
@@ -239,7 +252,7 @@ impl RaftContext {
 
     /// Subscribes to the encoded keys that this node's leaders remove on expiry.
     #[must_use]
-    pub fn expired_keys(&self) -> broadcast::Receiver<Arc<[Bytes]>> {
+    pub fn expired_keys(&self) -> broadcast::Receiver<Arc<[ExpiredKey]>> {
         self.shared.expired_keys.subscribe()
     }
 
@@ -247,6 +260,15 @@ impl RaftContext {
     /// that it reports. Only the first call has an effect.
     pub fn filter_expired_keys(&self, filter: impl Fn(ShardId) -> bool + Send + Sync + 'static) {
         let _ = self.shared.expiry_filter.set(Box::new(filter));
+    }
+
+    /// Sets the function that derives [`ExpiredKey::is_emptied`] from the encoded key, its value and its expiry. Values
+    /// are too large to queue for subscribers. Only the first call has an effect.
+    pub fn classify_expired_keys(
+        &self,
+        is_emptied: impl Fn(&Bytes, &Bytes, Timestamp) -> bool + Send + Sync + 'static,
+    ) {
+        let _ = self.shared.expiry_classifier.set(Arc::new(is_emptied));
     }
 
     /// Sets whether leaders remove the expired keys that they report in the largest commands, so that subscribers learn

@@ -25,7 +25,7 @@ use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use kv_proto::timestamp::Timestamp;
 use tokio::time::{Instant, sleep};
 
-use super::{ProposeError, ReadError, Replica};
+use super::{ExpiredKey, ProposeError, ReadError, Replica};
 use crate::blocking::{off_async_threads, spawn_blocking};
 use crate::command::{Command, EncodedCommand, Operation};
 use crate::tasks::SpawnBoxed as _;
@@ -99,10 +99,15 @@ impl Replica {
         // Subscribers are notified after the last command, so a large scan would delay them.
         let large_scan = self.context.large_expiry_scans.try_acquire().ok().filter(|_| !is_reported);
         let keys_max = if large_scan.is_some() { LARGE_SCAN_KEYS_MAX } else { SCAN_KEYS_MAX };
+        let classifier = self.context.expiry_classifier.get().cloned();
         let found = spawn_blocking(move || {
             let mut expired = view.expired(now, keys_max, SCAN_BYTES_MAX).ok()?;
-            let ended = expired.iter().filter(|(at, key)| is_reported && view.is_marked(key, *at));
-            let ended: Arc<[_]> = ended.map(|(_, key)| key.clone()).collect();
+            let ended = expired.iter().filter(|_| is_reported).filter_map(|(at, key)| {
+                let value = view.expiring_value(key, *at)?;
+                let is_emptied = classifier.as_ref().is_some_and(|is_emptied| is_emptied(key, &value, *at));
+                Some(ExpiredKey { key: key.clone(), is_emptied })
+            });
+            let ended: Arc<[_]> = ended.collect();
             // The lag is measured in the order of expiry, so that it does not grow during a sweep.
             let expiries: Vec<_> = expired.iter().map(|(at, _)| *at).collect();
             sort_backlog(&mut expired, is_descending);

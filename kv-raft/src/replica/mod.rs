@@ -82,7 +82,7 @@ use tokio_util::task::TaskTracker;
 
 pub use self::checks::CheckOutcome;
 pub use self::completions::{ProposeResult, ProposeResults, ResultSlot};
-pub use self::context::{ContextParts, DiskSpace, RaftContext};
+pub use self::context::{ContextParts, DiskSpace, ExpiredKey, RaftContext};
 pub use self::errors::{MembershipError, ProposeError, ReadError, StartError};
 pub use self::locks::LockRelease;
 pub use self::pacing::PacedWrite;

@@ -16,6 +16,13 @@ use crate::value::hash::ExpirySummary;
 /// Due times are rounded up to a multiple of this, so that nearby deadlines share a commit.
 const RESOLUTION_MS: u64 = 100;
 
+/// Returns whether a head row that expires at `expires` is a hash that loses its last field before its own TTL ends.
+#[must_use]
+pub fn ends_with_last_field(head: &[u8], expires: u64) -> bool {
+    ExpirySummary::of_head(head)
+        .is_some_and(|summary| summary.empty_at == Some(expires) && summary.key_expiry.is_none_or(|at| at > expires))
+}
+
 /// The deadlines in one head row, as Unix time in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeadDeadlines {
