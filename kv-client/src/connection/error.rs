@@ -130,6 +130,10 @@ pub enum ConnectionError {
 const UNTRUSTED: &str =
     "the server's certificate is not trusted, so the cluster may have been replaced: connect a new client with its CA";
 
+/// Marks the error of [`ConnectionError::needs_tls`], for the same reason.
+pub(super) const CREDENTIALS_WITHOUT_TLS: &str =
+    "refusing to send credentials to another machine without TLS: configure a CA to trust";
+
 /// Marks the error of [`ConnectionError::reauthenticating`], for the same reason.
 const REAUTHENTICATING: &str = "the client opens a stream with a new token, because the node answered: ";
 
@@ -153,6 +157,12 @@ impl ConnectionError {
     /// Whether [`Self::untrusted`] made this error.
     pub(crate) fn is_untrusted(&self) -> bool {
         matches!(self, Self::Unreachable { why, .. } if why.starts_with(UNTRUSTED))
+    }
+
+    /// Returns whether the client did not try to connect, because it has credentials but no CA to trust.
+    #[must_use]
+    pub fn needs_tls(&self) -> bool {
+        matches!(self, Self::Unreachable { why, .. } if why.contains(CREDENTIALS_WITHOUT_TLS))
     }
 
     /// Returns whether the client rejected the server's certificate, for example for its CA or its host name.

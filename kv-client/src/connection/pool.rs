@@ -28,7 +28,7 @@ use super::authorizer::Authorizer;
 use super::calls::{pipeline_call, pipeline_reply};
 use super::circuit::{Admission, Circuit, WAIT_MIN};
 use super::credentials::Credentials;
-use super::error::{CallError, CallFailure, ConnectionError};
+use super::error::{CREDENTIALS_WITHOUT_TLS, CallError, CallFailure, ConnectionError};
 use super::pipeline::{Link, Reader, describe};
 use super::timeouts::next_setup_timeout;
 
@@ -527,9 +527,6 @@ async fn new_channel(
     let settings = Settings { within: Some(limit), pings: Some(pings), user_agent, tls, progress: Some(progress) };
     dial(address, settings).await.map_err(|error| error.to_string())
 }
-
-const CREDENTIALS_WITHOUT_TLS: &str =
-    "refusing to send credentials to another machine without TLS: configure a CA to trust";
 
 /// Returns whether an address is a loopback address or `localhost`.
 #[must_use]

@@ -183,3 +183,16 @@ async fn a_node_names_the_setting_and_the_cause_of_an_unusable_tls_file() -> Res
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn a_token_without_a_ca_gets_the_hint_for_the_ca() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let token = write(directory.path(), "token", "a-token")?;
+    // The client takes this spelling of loopback for another machine, and so never connects.
+    let endpoints = [format!("[::ffff:127.0.0.1]:{}", free_port()?)];
+    for arguments in [["--timeout=2s", "get", "a"], ["--timeout=2s", "keyspace", "list"]] {
+        let refused = expect_without_secret(&endpoints, &[("KV_TOKEN_FILE", &token)], &arguments, 3).await?;
+        ensure!(refused.contains("hint: set the CA with KV_TLS_CA"), "{refused}");
+    }
+    Ok(())
+}

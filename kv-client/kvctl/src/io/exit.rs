@@ -442,7 +442,9 @@ fn client_failure(error: &kv_client::Error) -> Failure {
     let last = connection_error(error);
     match error.service() {
         Some(service) => failure.advise_on(&service.latest().error),
-        None if last.is_some_and(ConnectionError::is_certificate_rejected) => failure.advise(UNTRUSTED_HINT),
+        None if last.is_some_and(|error| error.is_certificate_rejected() || error.needs_tls()) => {
+            failure.advise(UNTRUSTED_HINT)
+        }
         // A timeout is no evidence that a node is down.
         None if matches!(last, None | Some(ConnectionError::TimedOut { .. })) => failure.advise(SLOW_HINT),
         None => Failure { unserved: Some(Unserved::Unreachable), ..failure.advise(Unserved::Unreachable.hint()) },
