@@ -224,6 +224,16 @@ impl Keyspace {
         lease::revoke(&self.0, lease).await
     }
 
+    /// Returns whether the keyspace is a Redis database, or by its cached routes a copy of one under another name.
+    ///
+    /// # Errors
+    /// If no node can be reached, or the keyspace does not exist.
+    #[doc(hidden)] // Public for kvctl and its libraries.
+    pub async fn holds_redis_rows(&self) -> Result<bool> {
+        let is_database = kv_proto::redis_rows::database(self.name()).is_some();
+        Ok(is_database || self.0.known_routes(self.0.deadline(None)).await?.is_redis_copy)
+    }
+
     /// Fetches the current routes to the keyspace's shards.
     ///
     /// # Errors

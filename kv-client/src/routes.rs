@@ -124,6 +124,8 @@ pub struct Routes {
     shards: Vec<Arc<ShardRoute>>,
     /// There is one shard, and it holds every key.
     is_whole: bool,
+    /// Whether the keyspace holds the rows of a Redis database under another name.
+    pub(crate) is_redis_copy: bool,
 }
 
 /// The effect of a hint on the routes.
@@ -138,7 +140,7 @@ pub(crate) enum Merged {
 impl Routes {
     fn new(cluster_id: Arc<str>, keyspace: KeyspaceId, layout: Layout, shards: Vec<Arc<ShardRoute>>) -> Self {
         let is_whole = matches!(shards.as_slice(), [only] if only.range.covers(&keys::keyspace_range(keyspace)));
-        Self { cluster_id, keyspace, layout, shards, is_whole }
+        Self { cluster_id, keyspace, layout, shards, is_whole, is_redis_copy: false }
     }
 
     /// Returns the cluster's id.
@@ -202,7 +204,10 @@ impl Routes {
         }
         let layout = if answer.hashed { Layout::Hash } else { Layout::Range };
         let cluster_id = Arc::from(answer.cluster_id.as_str());
-        Ok(Self::new(cluster_id, KeyspaceId(answer.keyspace_id), layout, shards))
+        Ok(Self {
+            is_redis_copy: answer.is_redis_copy,
+            ..Self::new(cluster_id, KeyspaceId(answer.keyspace_id), layout, shards)
+        })
     }
 
     /// Combines received routes with the cached ones. Cached routes with a newer epoch displace all that they overlap,
@@ -259,7 +264,10 @@ impl Routes {
         let mut shards: Vec<_> = self.shards.iter().filter(keep).cloned().collect();
         let position = shards.partition_point(|route| route.range.start() < received.range.start());
         shards.insert(position, received);
-        Some(Self::new(self.cluster_id.clone(), self.keyspace, self.layout, shards))
+        Some(Self {
+            is_redis_copy: self.is_redis_copy,
+            ..Self::new(self.cluster_id.clone(), self.keyspace, self.layout, shards)
+        })
     }
 
     /// Returns the addresses of all replicas.

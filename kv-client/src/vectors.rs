@@ -16,6 +16,7 @@ use kv_proto::keys::{self, Layout};
 use kv_proto::limits::SESSION_WINDOW_MAX;
 use kv_proto::pb::v1 as pb;
 use kv_proto::positions::Positions;
+use kv_proto::reserved_keys::Row;
 use kv_proto::slot::Slot;
 use kv_proto::timestamp::Timestamp;
 use prost::Message as _;
@@ -314,6 +315,30 @@ fn locks() {
         json!({"claims": queue.iter().map(claim).collect::<Vec<_>>(), "holders": holders})
     };
     keep("locks", queues.map(case));
+}
+
+#[test]
+fn consumers() {
+    let commits: [&[&str]; 9] = [
+        &["order/1", "lease:00000000000000a7", "lock:{a}", "lock:{a}:00000000000000a7", "my-consumer:{a}:part:0"],
+        &["consumer:{42}"],
+        &["consumer:{42}", "consumer:{42}:email", "consumer:{42}:order:00000000000000a7"],
+        &["consumer:{42}", "consumer:{a}", "consumer:{a}:part:0", "consumer:{a}:part:12"],
+        &["consumer:{é:\n}:part:0", "consumer:{é:\n}"],
+        &["consumer:{a}:members", "consumer:{a}:members:00000000000000a7", "consumer:{a}:members:ann"],
+        &["consumer:{a}:reader:3", "consumer:{a}:reader:3:00000000000000A7", "consumer:{a}:reader:ann"],
+        &["consumer:{a}:part:", "consumer:{a}:part:1\n", "consumer:{a}:part:1:00000000000000a7"],
+        &["consumer:{", "consumer:{}:part:0", "consumer:{{a}:part:0", "consumer:{a}b}:part:0"],
+    ];
+    let case = |keys: &[&str]| {
+        let is_delivered = |key: &&str| {
+            let row = Row::named(key.as_bytes()).among(|wanted| keys.iter().any(|key| key.as_bytes() == wanted));
+            row.class(false).handling().is_delivered
+        };
+        let delivered: Vec<&str> = keys.iter().copied().filter(is_delivered).collect();
+        json!({"commit": keys, "delivered": delivered})
+    };
+    keep("consumers", commits.map(case));
 }
 
 #[test]

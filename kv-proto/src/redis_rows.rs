@@ -47,6 +47,13 @@ pub fn database(keyspace: &str) -> Option<u32> {
     digits.parse::<u32>().ok().filter(|number| *number < DATABASES && number.to_string() == digits)
 }
 
+/// Returns whether a keyspace is a Redis database, or a copy of one under another name. Only a database serves Redis
+/// commands.
+#[must_use]
+pub fn holds_redis_rows(keyspace: &Keyspace) -> bool {
+    keyspace.is_redis_copy || database(&keyspace.name).is_some()
+}
+
 /// A keyspace setting with which nodes refuse all commands of the Redis database that the keyspace stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockingSetting {
@@ -159,15 +166,19 @@ pub fn string(head: &Bytes) -> Option<Bytes> {
 /// only a whole value. `value` is the row's new value, or None if the row is deleted or only its expiry changes.
 #[must_use]
 pub fn write_refusal(keyspace: &str, key: &[u8], value: Option<&[u8]>) -> Option<&'static str> {
+    database(keyspace).and(row_write_refusal(key, value))
+}
+
+/// Like [`write_refusal`], for a keyspace that holds Redis rows.
+#[must_use]
+pub fn row_write_refusal(key: &[u8], value: Option<&[u8]>) -> Option<&'static str> {
     if is_internal(key) {
-        database(keyspace)?;
         return Some(
             "is an internal row of a Redis database, and changing it could damage a value: \
              change the Redis key with `kvctl redis`, or copy it with `kvctl export` and `kvctl import`",
         );
     }
     value.and_then(PagedHead::parse)?;
-    database(keyspace)?;
     Some(
         "would get the head of a Redis collection without its pages: \
          copy the Redis key with `kvctl redis COPY`, or with `kvctl export` and `kvctl import`",

@@ -115,7 +115,7 @@ class Advice(unittest.TestCase):
         self.rest(0, "PUT keys/stock", b"7")
         repeat(120, partial(fail, {"key": "stock", "value": "6"}))
         repeat(60, partial(fail, {"key": "stock", "exists": False}))
-        for key in ("lock:{a}:1", "consumer:{a}:part:0", "lease:00000000000000a7"):
+        for key in ("lock:{a}:00000000000000a7", "consumer:{a}:part:0", "lease:00000000000000a7"):
             repeat(60, partial(fail, {"key": key, "value": "6"}))
         self.expect("conflicts", key="stock", requests=120)
         with self.remedy("increment"):

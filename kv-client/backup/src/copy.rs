@@ -11,7 +11,6 @@ use kv_client::latest::data::KeyValue;
 use kv_client::{Cursor, Keyspace, ServiceError, Snapshot};
 use kv_proto::key_range::KeyRange;
 use kv_proto::limits::PAGE_ENTRIES_MAX;
-use kv_proto::redis_rows::database;
 use kv_proto::timestamp::now_ms;
 
 use crate::encryption::WriteKeys;
@@ -119,7 +118,7 @@ impl KeyspaceCopier<'_> {
     }
 
     pub(crate) fn count_user_keys(&self, entries: &[Entry]) {
-        let is_redis = database(&self.planned.name).is_some();
+        let is_redis = self.planned.settings.holds_redis_rows(&self.planned.name);
         let added = entries.iter().filter(|entry| is_user_key(entry, is_redis)).count() as u64;
         self.user_keys.set(self.user_keys.get().map(|keys| keys + added));
     }

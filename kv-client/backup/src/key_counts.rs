@@ -5,19 +5,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kv_proto::redis_rows::{is_internal, user_key};
-use kv_proto::reserved_keys::ReservedKey;
+use kv_proto::reserved_keys::Row;
 use serde::{Deserialize, Serialize};
 
-use crate::bookmark::is_bookmark;
 use crate::error::Result;
 use crate::listing::{Listed, MANIFEST, file, list_with};
 use crate::manifest::{Manifest, from_file, to_file};
 use crate::part::Entry;
 use crate::target::Target;
-
-/// The hexadecimal digits that end the key of a lock claim.
-const CLAIM_ID_DIGITS: usize = 16;
 
 /// The number of users' keys in each keyspace of a backup. Backups of earlier builds and resumed keyspaces have no
 /// count.
@@ -73,23 +68,9 @@ impl KeyCounts {
 
 /// Whether a row is a user's key, and not a part of a Redis value, a Redis script, a lease, or the state of a lock,
 /// of a consumer or of replication.
-pub(crate) fn is_user_key(entry: &Entry, is_database: bool) -> bool {
-    let key = &entry.key;
-    let is_state = ReservedKey::of(key).is_some_and(|feature| match feature {
-        ReservedKey::Lease => true,
-        // In a Redis database, all other forms are an application's keys with a hash tag.
-        ReservedKey::Lock => is_claim_key(key) || !is_database && key.ends_with(b"}"),
-        ReservedKey::Consumer => is_claim_key(key) || !is_database,
-        ReservedKey::Replication => is_bookmark(key, &entry.value),
-    });
-    !(is_state || is_internal(key) || is_database && user_key(key).is_none())
-}
-
-/// Whether a key has the form of a claim of a lock or of a consumer's member (docs/reference/grpc.md).
-pub(crate) fn is_claim_key(key: &[u8]) -> bool {
-    let is_id = |digits: &[u8]| digits.len() == CLAIM_ID_DIGITS && digits.iter().all(u8::is_ascii_hexdigit);
-    matches!(ReservedKey::of(key), Some(ReservedKey::Lock | ReservedKey::Consumer))
-        && key.rsplit(|byte| *byte == b':').next().is_some_and(is_id)
+pub(crate) fn is_user_key(entry: &Entry, holds_redis_rows: bool) -> bool {
+    let row = if entry.deleted { Row::named(&entry.key) } else { Row::with_value(&entry.key, &entry.value) };
+    row.class(holds_redis_rows).handling().is_counted
 }
 
 #[cfg(test)]
@@ -104,10 +85,11 @@ mod tests {
     #[test]
     fn only_keys_that_users_wrote_are_counted() {
         let counted = |key: Bytes| {
-            let entry = Entry { key, ..Entry::default() };
+            let value = if key.ends_with(b"a7") { "shared worker" } else { "" };
+            let entry = Entry { key, value: value.into(), ..Entry::default() };
             [false, true].map(|is_database| is_user_key(&entry, is_database))
         };
-        for key in ["user:1", "lease:flat", "lock:{door}:7", "replicate:state"] {
+        for key in ["user:1", "lease:flat", "consumer:{42}:email", "lock:{door}:7", "replicate:state"] {
             assert_eq!(counted(key.into()), [true, true], "{key}");
         }
         assert_eq!(counted(head_key(&Bytes::new())), [true, true]);

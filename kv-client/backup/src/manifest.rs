@@ -117,6 +117,9 @@ pub struct Settings {
     /// Whether the keyspace serves the etcd API. Earlier releases restore it as an ordinary range keyspace.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_etcd: bool,
+    /// Whether the keyspace holds the rows of a Redis database under another name.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_redis_copy: bool,
 }
 
 impl Settings {
@@ -133,7 +136,13 @@ impl Settings {
             split_bytes: keyspace.split_bytes,
             leader_zones: keyspace.leader_zones.clone(),
             is_etcd: keyspace.etcd.is_some(),
+            is_redis_copy: keyspace.is_redis_copy,
         }
+    }
+
+    /// Returns whether the keyspace, which had this name, is a Redis database or a copy of one.
+    pub(crate) fn holds_redis_rows(&self, name: &str) -> bool {
+        self.is_redis_copy || kv_proto::redis_rows::database(name).is_some()
     }
 
     /// Returns whether all settings except the kind and the replica count have their defaults.
@@ -143,6 +152,7 @@ impl Settings {
             replicas: self.replicas,
             audit: self.audit,
             is_etcd: self.is_etcd,
+            is_redis_copy: self.is_redis_copy,
             never_splits: self.is_etcd,
             retention_seconds: if self.is_etcd { DEFAULT_RETENTION_SECONDS } else { 0 },
             ..Self::default()
@@ -158,6 +168,7 @@ impl Settings {
             kind: if self.is_range { KeyspaceKind::Range } else { KeyspaceKind::Hash }.into(),
             audit: self.audit,
             etcd: self.is_etcd,
+            is_redis_copy: self.is_redis_copy,
             ..CreateKeyspaceRequest::default()
         }
     }

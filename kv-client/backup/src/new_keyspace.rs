@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest};
-use kv_client::{Client, Outcome, Routes, ServiceError};
+use kv_client::latest::admin::{CreateKeyspaceRequest, KeyspaceState, ListKeyspacesRequest, UpdateKeyspaceRequest};
+use kv_client::{Client, Keyspace, Outcome, Routes, ServiceError, latest};
 use tokio::time::{Instant, sleep};
 
 use crate::error::{BackupError, ErrorContext as _, Result};
@@ -43,6 +43,23 @@ pub async fn create_copy(
 ) -> Result<()> {
     let starts: Vec<_> = original.shards().iter().map(|shard| shard.range().start().clone()).collect();
     create_and_wait(client, &with_shards_at(settings.create(name), &starts, shards_max)).await
+}
+
+/// Records whether an existing keyspace is filled with the rows of a Redis database.
+pub(crate) async fn mark_redis_copy(client: &Client, keyspace: &Keyspace, is_copy: bool) -> Result<()> {
+    let name = keyspace.name();
+    let doing = || format!("record whether keyspace {name} holds Redis data");
+    if keyspace.holds_redis_rows().await.doing(doing)? == is_copy {
+        return Ok(());
+    }
+    let request = UpdateKeyspaceRequest { name: name.to_owned(), is_redis_copy: Some(is_copy), ..Default::default() };
+    let is_denied =
+        |error: &ServiceError| matches!(error.latest().error, latest::ServiceError::PermissionDenied { .. });
+    match client.admin().latest().copying().update_keyspace(request).await {
+        // Restoring into an existing keyspace needs no permission to manage it.
+        Err(error) if error.service().is_some_and(is_denied) => Ok(()),
+        updated => updated.map(drop).doing(doing),
+    }
 }
 
 pub(crate) async fn create_and_wait(client: &Client, request: &CreateKeyspaceRequest) -> Result<()> {

@@ -30,8 +30,8 @@ use crate::keyspaces::{check_restored, current_id};
 use crate::listing::{BackupSelector, baselines, chain, file, find};
 use crate::manifest::{KeyspaceBackup, Manifest};
 use crate::missing_keys::KeyCheck;
-use crate::new_keyspace::create_and_wait;
 pub use crate::new_keyspace::{create, create_copy};
+use crate::new_keyspace::{create_and_wait, mark_redis_copy};
 use crate::progress::Progress;
 use crate::resume::{Marker, Markers, Origin, SourceState};
 use crate::selection::{Inventory, Request, Selected, Selection};
@@ -123,6 +123,12 @@ struct Source<'a> {
     /// The files of the backup.
     files: KeyspaceFiles<'a>,
     spans: &'a KeySpans,
+}
+
+impl Source<'_> {
+    fn holds_redis_rows(&self) -> bool {
+        self.last.settings.holds_redis_rows(self.from)
+    }
 }
 
 /// A keyspace to restore.
@@ -334,6 +340,7 @@ async fn create_missing(
         let tenant = tenant.or_else(|| former_tenants.get(&source.last.keyspace_id).map(String::as_str));
         let tenant = source.last.sealed_for.as_deref().or(tenant).unwrap_or_default();
         let mut request = CreateKeyspaceRequest { tenant: tenant.to_owned(), ..source.last.settings.create(source.to) };
+        request.is_redis_copy = source.holds_redis_rows();
         if request.etcd {
             request.is_restoring = true;
         } else if let Some((manifest, full)) = source.levels.first() {
@@ -366,8 +373,9 @@ async fn write_all(
     for job in jobs {
         let source = &job.source;
         let written = if is_dry_run || job.work == Work::Skip {
-            copy(source, &Writer::counting(&client.keyspace(source.to), progress).of_backed_up(source.from), None)
-                .await?
+            let keyspace = client.keyspace(source.to);
+            let writer = Writer::counting(&keyspace, progress).of_backed_up(source.holds_redis_rows());
+            copy(source, &writer, None).await?
         } else {
             progress.write();
             markers.enter(source.to).await?;
@@ -421,7 +429,11 @@ async fn write(client: &Client, job: &Job<'_>, progress: &Progress) -> Result<Wr
         check_clock(&keyspace, source.at).await?;
     }
     note_origin(client, source).await;
-    let writer = Writer::new(&keyspace, progress).of_backed_up(source.from).keeping_existing(work == Work::Resume);
+    if destination != Destination::Absent && work != Work::Overwrite {
+        mark_redis_copy(client, &keyspace, source.holds_redis_rows()).await?;
+    }
+    let writer =
+        Writer::new(&keyspace, progress).of_backed_up(source.holds_redis_rows()).keeping_existing(work == Work::Resume);
     if destination != Destination::Absent {
         writer.keep_consumers().await?;
     }

@@ -21,12 +21,12 @@ use kv_proto::ids::{CONSUMER_PREFIX, LeaseId};
 use kv_proto::limits::BATCH_BYTES_MAX;
 use kv_proto::redis_copy::{Row, needs_assembly};
 use kv_proto::redis_rows::{PagedHead, ValueId, database, is_internal};
+use kv_proto::reserved_keys::{self, Copied, RowClass};
 use kv_proto::timestamp::now_ms;
 use parking_lot::Mutex;
 
-use crate::bookmark::is_bookmark;
 use crate::error::{ErrorContext as _, Result};
-use crate::key_counts::{is_claim_key, is_user_key};
+use crate::key_counts::is_user_key;
 use crate::leases::{LeaseTtls, NewLeases, backed_up_lease};
 use crate::part::Entry;
 use crate::progress::Progress;
@@ -112,11 +112,11 @@ impl<'a> Writer<'a> {
         Self { only_counts: true, ..Self::new(keyspace, progress) }
     }
 
-    /// Writes Redis values whole if the keyspace is a database, or was one under its name in the backup.
-    pub(crate) fn of_backed_up(self, name: &str) -> Self {
+    /// Writes Redis values whole if the keyspace is a database, or if the backup holds Redis rows.
+    pub(crate) fn of_backed_up(self, holds_redis_rows: bool) -> Self {
         let mode = if self.only_counts { Mode::DryRun } else { Mode::Replace };
-        let values = database(name).or(database(self.keyspace.name()));
-        let values = values.map(|_| ValueWriter::new(self.keyspace.clone(), mode, Bytes::new()).into());
+        let is_redis = holds_redis_rows || database(self.keyspace.name()).is_some();
+        let values = is_redis.then(|| ValueWriter::new(self.keyspace.clone(), mode, Bytes::new()).into());
         Self { values, ..self }
     }
 
@@ -149,10 +149,17 @@ impl<'a> Writer<'a> {
         if self.values.is_some() {
             return Ok(());
         }
-        let entries = self.keyspace.scan().prefix(CONSUMER_PREFIX).keys_only().stream();
-        let keys = entries.map_ok(|entry| entry.key).try_collect::<Vec<_>>().await;
+        let is_kept = |row: reserved_keys::Row<'_>| row.class(false).handling().copied == Copied::IfAbsent;
+        let entries = self.keyspace.scan().prefix(CONSUMER_PREFIX).stream();
+        let keys = entries.try_filter_map(|entry| {
+            let row = reserved_keys::Row::with_value(&entry.key, &entry.value);
+            std::future::ready(Ok(is_kept(row).then(|| Bytes::copy_from_slice(&entry.key))))
+        });
+        let keys = keys.try_collect::<HashSet<_>>().await;
         let keys = keys.doing(|| format!("list the consumers of keyspace {}", self.keyspace.name()))?;
-        self.known.lock().extend(keys);
+        let kept =
+            keys.iter().filter(|key| is_kept(reserved_keys::Row::named(key).among(|other| keys.contains(other))));
+        self.known.lock().extend(kept.cloned());
         Ok(())
     }
 
@@ -206,7 +213,7 @@ impl<'a> Writer<'a> {
         let mut parts = Vec::new();
         for entry in entries {
             let entry = entry?;
-            if !self.is_new(&entry.key, is_last) || is_bookmark(&entry.key, &entry.value) {
+            if !self.is_new(&entry.key, is_last) || class(&entry) == RowClass::Replication {
                 continue;
             }
             let keys = u64::from(is_user_key(&entry, self.values.is_some()));
@@ -392,7 +399,10 @@ impl Lifetime {
         match entry {
             Entry { deleted: true, .. } => Self::Deleted,
             Entry { lease_id: 1.., .. } => Self::Leased,
-            Entry { expires_ms: 0, .. } if is_lock_claim(entry) => Self::Leased,
+            // Older builds backed up claims without an expiry. Restored like that, they would hold their locks for ever.
+            Entry { expires_ms: 0, .. } if matches!(class(entry), RowClass::Claim | RowClass::GroupClaim) => {
+                Self::Leased
+            }
             Entry { expires_ms: 0, .. } => Self::Permanent,
             Entry { expires_ms, .. } if *expires_ms <= now_ms => Self::Expired,
             Entry { expires_ms, .. } => Self::Expires(UNIX_EPOCH + Duration::from_millis(*expires_ms)),
@@ -400,12 +410,8 @@ impl Lifetime {
     }
 }
 
-/// Whether an entry has the key and value of a claim of a lock or of a consumer's member (docs/reference/grpc.md).
-///
-/// Older builds backed up claims as keys without an expiry. Restored like that, a claim would hold its lock for ever.
-fn is_lock_claim(entry: &Entry) -> bool {
-    is_claim_key(&entry.key)
-        && ["exclusive ", "shared ", "among:"].iter().any(|mode| entry.value.starts_with(mode.as_bytes()))
+fn class(entry: &Entry) -> RowClass {
+    reserved_keys::Row::with_value(&entry.key, &entry.value).class(false)
 }
 
 /// Splits entries into groups, each of which is sent as one bulk write.

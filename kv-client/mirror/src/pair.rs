@@ -18,7 +18,7 @@ use kv_backup::restore::{create, create_copy};
 use kv_client::Client;
 use kv_client::latest::admin::{Keyspace, KeyspaceLink, LinkRole, UpdateKeyspaceRequest};
 use kv_proto::ids::SYSTEM_KEYSPACE;
-use kv_proto::redis_rows::database;
+use kv_proto::redis_rows::holds_redis_rows;
 
 use crate::error::{ErrorContext as _, MirrorError, Result};
 use crate::follower::Follower;
@@ -33,7 +33,7 @@ pub const NO_MERGED_DATABASE: &str =
 #[must_use]
 pub fn merge_obstacle(keyspace: &Keyspace) -> Option<&'static str> {
     let etcd = keyspace.etcd.map(|_| "it is an etcd keyspace, and two clusters cannot share its revisions");
-    etcd.or(database(&keyspace.name).map(|_| NO_MERGED_DATABASE))
+    etcd.or(holds_redis_rows(keyspace).then_some(NO_MERGED_DATABASE))
 }
 
 /// One of the two clusters.
@@ -212,6 +212,11 @@ impl Pair {
                 change(client, UpdateKeyspaceRequest { link: Some(link), ..settings.complete(name) }).await?
             }
         };
+        if linked.is_redis_copy != source.is_redis_copy && role == LinkRole::Follows {
+            let is_redis_copy = Some(source.is_redis_copy);
+            change(client, UpdateKeyspaceRequest { name: name.to_owned(), is_redis_copy, ..Default::default() })
+                .await?;
+        }
         Ok(self.follower(source, &linked))
     }
 
@@ -239,7 +244,7 @@ impl Pair {
         }
         // Also with `overwrites`: that never deleted the local keys of a merging link, so an unchanged command must not
         // begin to.
-        if options.merges && known.role() == LinkRole::Merges && database(name).is_some() {
+        if options.merges && known.role() == LinkRole::Merges && holds_redis_rows(source) {
             let why =
                 format!("keyspace {name} can no longer take both replicated and local writes: {NO_MERGED_DATABASE}");
             let advice = format!(

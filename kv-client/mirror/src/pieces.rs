@@ -12,6 +12,7 @@ use kv_client::latest::bulk::ENTRY_COST_BYTES;
 use kv_client::latest::data::{KeyChange, KeyValue};
 use kv_client::{ShardId, Timestamp};
 use kv_proto::limits::{BATCH_OPERATIONS_MAX, ENTRY_OVERHEAD_BYTES, TRANSACTION_SHARDS_MAX};
+use kv_proto::reserved_keys::{Copied, Row};
 use tokio::time::Instant;
 
 use crate::state;
@@ -59,7 +60,7 @@ impl Put {
 /// Whether a key is a lease, the claim of a lock, or attached to a lease. Such keys are not replicated, because
 /// renewals are not.
 pub(crate) fn is_leased(entry: &KeyValue) -> bool {
-    entry.lease_id != 0 || entry.lease_owner.is_some()
+    matches!(Row::of(entry).class(false).handling().copied, Copied::ByExport | Copied::Never)
 }
 
 impl Write {

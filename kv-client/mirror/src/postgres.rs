@@ -32,7 +32,6 @@ use futures::{Stream, TryStreamExt as _, stream};
 use kv_client::latest::bulk::Limiter;
 use kv_client::latest::data::{KeyChange, KeyValue};
 use kv_client::{Keyspace, Timestamp};
-use kv_proto::redis_rows::database;
 use tokio::time::sleep;
 
 use self::table::{Source, Table};
@@ -170,13 +169,14 @@ impl Mirror {
         report: &impl Fn(MirrorEvent),
         rejected: &impl Fn(Rejection),
     ) -> Result<Infallible> {
+        let is_redis = self.keyspace.holds_redis_rows().await?;
         let mut feed = match checkpoint {
             Some(checkpoint) => Feed::open(self.keyspace.clone(), checkpoint, self.interval).await?,
             None => self.copy(table, report, rejected).await?,
         };
         loop {
             let window = feed.next().await?;
-            let changes = self.mirrored(window.changes, rejected);
+            let changes = mirrored(window.changes, is_redis, rejected);
             if !changes.is_empty() {
                 table.change(&changes).await?;
                 table.rejections.drain(..).for_each(rejected);
@@ -196,6 +196,7 @@ impl Mirror {
         report: &impl Fn(MirrorEvent),
         rejected: &impl Fn(Rejection),
     ) -> Result<Feed> {
+        let is_redis = self.keyspace.holds_redis_rows().await?;
         // Clear the table before opening the feed: changes that go unread for long may be compacted.
         table.clear().await?;
         let checkpoint = Checkpoint::now(&self.keyspace).await?;
@@ -205,13 +206,13 @@ impl Mirror {
         loop {
             tokio::select! {
                 window = feed.next() => {
-                    let changes = self.mirrored(window?.changes, rejected);
+                    let changes = mirrored(window?.changes, is_redis, rejected);
                     table.change(&changes).await?;
                     changed.extend(changes.into_iter().filter_map(key));
                 }
                 page = pages.try_next() => {
                     let Some(mut page) = page? else { break };
-                    if self.is_database() {
+                    if is_redis {
                         page.iter().filter_map(rejection).for_each(rejected);
                         page = page.into_iter().filter_map(strings::entry).collect();
                     }
@@ -233,19 +234,15 @@ impl Mirror {
             Ok(Some((entries, (limiter, next.map(Some)))))
         })
     }
+}
 
-    /// The changes that concern the table.
-    fn mirrored(&self, changes: Vec<KeyChange>, rejected: &impl Fn(Rejection)) -> Vec<KeyChange> {
-        if !self.is_database() {
-            return changes;
-        }
-        changes.iter().filter_map(|change| rejection(change.entry.as_ref()?)).for_each(rejected);
-        changes.into_iter().filter_map(strings::change).collect()
+/// The changes that concern the table.
+fn mirrored(changes: Vec<KeyChange>, is_redis: bool, rejected: &impl Fn(Rejection)) -> Vec<KeyChange> {
+    if !is_redis {
+        return changes;
     }
-
-    fn is_database(&self) -> bool {
-        database(self.keyspace.name()).is_some()
-    }
+    changes.iter().filter_map(|change| rejection(change.entry.as_ref()?)).for_each(rejected);
+    changes.into_iter().filter_map(strings::change).collect()
 }
 
 /// Reports a Redis string that is stored in pages. Unlike a collection, the user expects it to have a row.

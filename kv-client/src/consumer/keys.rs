@@ -6,10 +6,14 @@
 //!
 //! Not here: the format of the lock keys that record the members (`lock`).
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use kv_proto::ids::CONSUMER_PREFIX;
+use kv_proto::reserved_keys::Row;
 
 use crate::error::{Error, Result};
+use crate::requests::Event;
 
 /// The keys of one consumer.
 #[derive(Clone, Debug)]
@@ -47,10 +51,17 @@ impl Keys {
     }
 }
 
-/// Returns whether a key stores consumer state. Such keys are not delivered, or each acknowledgement would cause a
-/// delivery.
+/// Returns whether a key has a name that consumer groups use.
 pub(super) fn is_consumer_state(key: &[u8]) -> bool {
-    key.starts_with(CONSUMER_PREFIX.as_bytes())
+    !Row::named(key).class(false).handling().is_delivered
+}
+
+/// Removes the state of consumer groups from the events of one commit, or each acknowledgement would cause a delivery.
+pub(super) fn deliverable(mut events: Vec<Event>) -> Vec<Event> {
+    let state: BTreeSet<Bytes> = events.iter().map(Event::key).filter(|key| is_consumer_state(key)).cloned().collect();
+    events
+        .retain(|event| Row::named(event.key()).among(|key| state.contains(key)).class(false).handling().is_delivered);
+    events
 }
 
 /// Returns the prefix of all consumer state.

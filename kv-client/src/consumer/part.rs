@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::checkpoint::Checkpoint;
 use super::delivery::Delivery;
-use super::keys::is_consumer_state;
+use super::keys::deliverable;
 use super::member::{Member, PartAssignment, RETRY_BACKOFF, watch_part};
 use crate::error::{Error, Result};
 use crate::lock::Lock;
@@ -124,7 +124,7 @@ impl Part {
         let mut bytes = 0;
         let mut next = Some(first);
         while let Some(commit) = next {
-            events.extend(commit.events.into_iter().filter(|event| !is_consumer_state(event.key())).inspect(|event| {
+            events.extend(deliverable(commit.events).into_iter().inspect(|event| {
                 bytes += event.key().len() + event.value().map_or(0, |value| value.len());
             }));
             if events.len() >= self.member.full_at || bytes >= FULL_BYTES {

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::ConsumerRequest;
 use super::checkpoint::position;
-use super::keys::{self, Definition, Keys, is_consumer_state};
+use super::keys::{self, Definition, Keys, deliverable, is_consumer_state};
 use super::member::watch_part;
 use crate::data::Entry;
 use crate::error::{Error, Result};
@@ -122,7 +122,7 @@ impl ConsumerRequest {
         while !now.is_some_and(|now| changes.position().reaches(now)) && Instant::now() < until {
             let Ok(next) = timeout(interval, changes.try_next()).await else { continue };
             let Some(commit) = next? else { break };
-            if let Some(first) = commit.events.iter().find(|event| !is_consumer_state(event.key())) {
+            if let Some(first) = deliverable(commit.events).first() {
                 return Ok(Some(first.version()));
             }
         }
@@ -156,7 +156,8 @@ impl ConsumerRequest {
             return Err(Error::foreseen(ServiceError::Refused { why, force: String::new() }));
         }
         let batch = Batch::new(&self.scope).require_exists(keys.definition());
-        let batch = entries.iter().fold(batch, |batch, entry| batch.delete(&entry.key));
+        let state = entries.iter().filter(|entry| is_consumer_state(&entry.key));
+        let batch = state.fold(batch, |batch, entry| batch.delete(&entry.key));
         Ok(batch.await?.applied())
     }
 

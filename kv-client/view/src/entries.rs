@@ -4,7 +4,8 @@ use kv_proto::ids::LeaseId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::prefix_end;
 use kv_proto::pb::v1::{KeyChange, KeyValue};
-use kv_proto::redis_rows::{HEADS_END, Sort, database, is_internal};
+use kv_proto::redis_rows::HEADS_END;
+use kv_proto::reserved_keys::Row;
 use kv_proto::timestamp::Timestamp;
 
 use crate::document::document;
@@ -46,11 +47,10 @@ document! {
     }
 }
 
-/// Returns whether a row is internal Redis data, which is not listed or counted as a key. Scripts and function
-/// libraries are recognised only in a Redis database, because a binary key of another keyspace may have their prefix.
+/// Returns whether lists show a row as a key. They omit the pages and scripts of Redis data.
 #[must_use]
-pub fn is_redis_internal(keyspace: &str, key: &[u8]) -> bool {
-    is_internal(key) || (Sort::Script.matches(key) && database(keyspace).is_some())
+pub fn is_listed(key: &[u8], holds_redis_rows: bool) -> bool {
+    Row::named(key).class(holds_redis_rows).handling().is_listed
 }
 
 /// Narrows a prefix, or else a range, to the rows of a Redis database that are users' keys. `None` if none can match.

@@ -37,6 +37,8 @@ pub struct Space {
     pub keeps_history: bool,
     /// Whether it is an etcd keyspace.
     pub is_etcd: bool,
+    /// Whether it holds the rows of a Redis database under another name.
+    pub is_redis_copy: bool,
 }
 
 impl Space {
@@ -145,6 +147,7 @@ impl RoutingState<'_> {
             layout: layout(keyspace),
             keeps_history: keyspace.retention_seconds > 0,
             is_etcd: keyspace.etcd.is_some(),
+            is_redis_copy: keyspace.is_redis_copy,
         })
     }
 

@@ -65,6 +65,11 @@ pub trait Node: Send + Sync {
         None
     }
 
+    /// Returns whether a keyspace holds the rows of a Redis database under another name.
+    fn is_redis_copy(&self, _keyspace: &str) -> bool {
+        false
+    }
+
     /// Returns whether the node accepts requests with this `Host` name.
     fn answers_to(&self, host: &str) -> bool;
 }
@@ -191,6 +196,11 @@ impl Call {
         message: impl Fn(Option<RequestHeader>) -> M + Sync,
     ) -> Result<M::Response, Problem> {
         decode(self.attempts(M::PATH, keyspace, &|header| message(header).encode_to_vec(), false).await?)
+    }
+
+    /// Returns whether a keyspace is a Redis database or a copy of one.
+    pub(crate) fn holds_redis_rows(&self, keyspace: &str) -> bool {
+        kv_proto::redis_rows::database(keyspace).is_some() || self.shared.node.is_redis_copy(keyspace)
     }
 
     /// Writes keys.

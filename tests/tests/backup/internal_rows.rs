@@ -4,6 +4,9 @@
 //! explains the collections of a renamed Redis database. Keyspace settings that would block a Redis database are
 //! refused, and `kvctl doctor` reports a database that already has them.
 
+mod lookalikes;
+mod redis_copies;
+
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_client::{Client, Entry, Keyspace};

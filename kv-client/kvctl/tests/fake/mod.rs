@@ -373,6 +373,7 @@ impl KvService for Fake {
             keyspace: if name.is_empty() { "default".into() } else { name },
             keyspace_id: KEYSPACE.0,
             hashed: false,
+            is_redis_copy: false,
             shards: vec![route],
         }))
     }

@@ -232,6 +232,7 @@ impl KvService for Node {
                 keyspace: "default".to_owned(),
                 keyspace_id: KEYSPACE.0,
                 hashed: inner.hashed,
+                is_redis_copy: false,
                 shards: inner.shards.iter().map(|shard| inner.route(shard, shard.told)).collect(),
             }
         });

@@ -61,6 +61,10 @@ impl kv_web::Node for Bridge {
         compressed
     }
 
+    fn is_redis_copy(&self, keyspace: &str) -> bool {
+        self.shared.view.load().keyspace(keyspace).is_some_and(|found| found.is_redis_copy)
+    }
+
     fn answers_to(&self, host: &str) -> bool {
         crate::answers_to(&self.shared, host)
     }

@@ -13,13 +13,13 @@ use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::ids::KeyspaceId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys;
-use kv_proto::levels::{LEASES, SCHEDULES, SPLITS};
+use kv_proto::levels::{LEASES, REDIS_KEYSPACES, SCHEDULES, SPLITS, of_catalog};
 use kv_proto::limits::{KEY_BYTES_MAX, KEYSPACE_SHARDS_MAX, NAME_BYTES_MAX};
 use kv_proto::pb::admin::v1::{
     Cluster, CreateKeyspaceRequest, EtcdKeyspace, Keyspace, KeyspaceKind, KeyspaceState, Replica, ReplicaRole, Shard,
     SplitMode, UpdateKeyspaceRequest,
 };
-use kv_proto::placement;
+use kv_proto::{placement, redis_rows};
 
 pub use self::settings_check::{check_create, check_request, check_update};
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
@@ -72,6 +72,7 @@ pub fn create(
     let is_few_by_choice = replicas < default_replicas(member_count(records));
     let plan = Plan { request, id, replicas, is_few_by_choice };
     let (mut change, mut keyspace) = plan.change(cluster.clone(), loads)?;
+    keyspace.is_redis_copy = request.is_redis_copy && may_be_redis_copy(&cluster, &keyspace);
     let asks = !request.tenant.is_empty() || request.audit != 0 || request.max_age_seconds != 0;
     if asks {
         ready(records)?;
@@ -121,6 +122,9 @@ pub fn update(
         keyspace.link = links::update_link(&keyspace, link)?;
     }
     etcd::update(&mut keyspace, known, request, now_ms)?;
+    if let Some(is_copy) = request.is_redis_copy {
+        keyspace.is_redis_copy = is_copy && may_be_redis_copy(&cluster(records)?, &keyspace);
+    }
     let restored_from = request.restored_from_cluster_id.as_str();
     if restored_from.len() > NAME_BYTES_MAX {
         let why = format!("must be at most {NAME_BYTES_MAX} bytes");
@@ -138,6 +142,13 @@ pub fn update(
         change.put(Record::Keyspace(keyspace.clone()));
     }
     Ok((change, keyspace))
+}
+
+/// Below the feature level, a copy is made without its mark, as an older node would make it.
+fn may_be_redis_copy(cluster: &Cluster, keyspace: &Keyspace) -> bool {
+    of_catalog(cluster.feature_level, 0).0 >= REDIS_KEYSPACES
+        && keyspace.kind() == KeyspaceKind::Hash
+        && redis_rows::database(&keyspace.name).is_none()
 }
 
 fn retention_error(seconds: u64) -> Option<String> {

@@ -1,7 +1,7 @@
 use bytes::Bytes;
 use kv_node_catalog::records::Records;
 use kv_proto::errors::ServiceError;
-use kv_proto::levels::{FIRST, SPLITS};
+use kv_proto::levels::{FIRST, REDIS_KEYSPACES, SPLITS};
 use kv_proto::pb::access::v1::SecurityMode;
 use kv_proto::pb::admin::v1::{
     ChangeVotersRequest, CreateKeyspaceRequest, Keyspace, KeyspaceKind, LeaderZones, MoveReplicaRequest, Node,
@@ -252,6 +252,17 @@ fn a_keyspace_configures_how_its_shards_are_split_and_where_they_are_led() {
             Err(ServiceError::Invalid { violations }) => assert_eq!(violations[0].field, field, "{request:?}"),
             other => unreachable!("{request:?}: {other:?}"),
         }
+    }
+}
+
+#[test]
+fn a_redis_copy_is_marked_only_from_its_feature_level_on() {
+    for (level, name, is_marked) in
+        [(REDIS_KEYSPACES - 1, "copy", false), (REDIS_KEYSPACES, "copy", true), (REDIS_KEYSPACES, "redis1", false)]
+    {
+        let request = CreateKeyspaceRequest { name: name.into(), is_redis_copy: true, ..Default::default() };
+        let (_, keyspace) = keyspaces::create(&with_keyspace(level), &request, |_| true, 7).unwrap();
+        assert_eq!(keyspace.is_redis_copy, is_marked, "{name} at level {level}");
     }
 }
 

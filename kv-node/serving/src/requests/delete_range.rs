@@ -5,6 +5,7 @@
 //! Not here: sending a step's scans and writes (`serve::delete_range`).
 
 pub mod deletion;
+pub(crate) mod listed_key;
 mod batch_size;
 mod tombstone;
 

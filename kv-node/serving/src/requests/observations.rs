@@ -11,9 +11,9 @@ use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{Condition, KeyValue};
+use kv_proto::reserved_keys::{Deleted, Row};
 use rand::seq::IndexedRandom as _;
 
-use super::delete_range::deletion::is_kept;
 use super::{audit_keys, is_write, key_writes, kind, need, response_bytes};
 
 /// Returns whether a response calls for [`observe`], even if its request is small and not sampled.
@@ -52,7 +52,7 @@ pub fn observe<'r>(
         cross_shard(request, response),
         if is_sampled { sample(request) } else { None },
     ];
-    all.into_iter().flatten().filter(|seen| !is_kept(seen.key) && seen.key != LEASE_PREFIX.as_bytes())
+    all.into_iter().flatten().filter(|seen| !is_internal(seen.key) && seen.key != LEASE_PREFIX.as_bytes())
 }
 
 /// Only the response of a cross-shard transaction's coordinator has no shard epoch.
@@ -98,9 +98,14 @@ fn conflict<'r>(request: &'r Request, response: &Response) -> Option<Observation
     failed.filter(compares).map(|condition| Observation::conflict(&condition.key))
 }
 
+/// Returns whether a key has a name that leases, locks, consumer groups or replication use.
+fn is_internal(key: &[u8]) -> bool {
+    Row::named(key).class(false).handling().deleted == Deleted::Never
+}
+
 fn cross_shard<'r>(request: &'r Request, response: &Response) -> Option<Observation<'r>> {
     let batch = kind(request).batch().filter(|_| is_coordinated(response))?;
-    let keys = Some(audit_keys(request)).filter(|keys| !keys.iter().any(|key| is_kept(key)))?;
+    let keys = Some(audit_keys(request)).filter(|keys| !keys.iter().any(|key| is_internal(key)))?;
     Observation::cross_shard(&keys, !batch.conditions.is_empty())
 }
 

@@ -5,18 +5,27 @@
 //!
 //! Not here: choosing the scans and writes (`requests::delete_range::deletion`).
 
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures::future::try_join_all;
 use kv_node_state::errors::internal;
+use kv_node_state::router::Space;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::levels::RANGE_CALLS;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::pb::v1::{DeleteRangeRequest, DeleteRangeResponse, ResponseHeader};
+use kv_proto::pb::v1::{DeleteRangeRequest, DeleteRangeResponse, GetRequest, KeyValue, RequestHeader, ResponseHeader};
 use tokio::time::Instant;
 
 use super::Server;
 use crate::requests::delete_range::deletion::{Deletion, Phase};
-use crate::requests::{local, validate};
+use crate::requests::delete_range::listed_key::{is_confirmed, lookup};
+use crate::requests::{self, encryption, local, validate};
+
+/// The most concurrent reads with which a deletion classifies ambiguous keys. Each may return a value of the maximum size.
+const LOOKUPS_MAX: usize = 16;
 
 impl Server {
     /// Serves an authorized step of a range deletion.
@@ -32,7 +41,7 @@ impl Server {
         let level = self.shared.host.context().level();
         let mut deletion = Deletion::new(request, space, level, |range| view.shards_in(range).len(), rand::random())?;
         let may_delete = header.session.is_none() || deletion.phase() != Phase::List;
-        let listed_at = self.list_for_deletion(&mut deletion, deadline).await?;
+        let listed_at = self.list_for_deletion(&mut deletion, space, deadline).await?;
         let mut response = DeleteRangeResponse::default();
         match deletion.phase() {
             Phase::Delete if request.dry_run => {
@@ -53,7 +62,12 @@ impl Server {
     }
 
     /// Lists keys until a write is ready, or for a third of the remaining time. Returns the highest timestamp seen.
-    async fn list_for_deletion(&self, deletion: &mut Deletion<'_>, deadline: Instant) -> Result<u64, ServiceError> {
+    async fn list_for_deletion(
+        &self,
+        deletion: &mut Deletion<'_>,
+        space: Space,
+        deadline: Instant,
+    ) -> Result<u64, ServiceError> {
         let until = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 3;
         let mut seen = 0;
         while deletion.phase() == Phase::List {
@@ -62,6 +76,8 @@ impl Server {
                 return Err(internal("a scan had a response of another kind", Outcome::NotApplied));
             };
             seen = seen.max(page.header.map_or(0, |header| header.timestamp));
+            deletion.confirmed =
+                self.confirm_user_keys(requests::header(&scan), space, &page.entries, deadline).await?;
             let view = self.shared.view.load();
             let shard = page.header.and_then(|header| view.shard(ShardId(header.shard_id)));
             let shard_end = shard.map(|shard| shard.range.end().clone()).unwrap_or_default();
@@ -71,6 +87,51 @@ impl Server {
             }
         }
         Ok(seen)
+    }
+
+    /// Returns the listed keys that are users' keys, although a lock or a consumer group could have their names.
+    async fn confirm_user_keys(
+        &self,
+        header: &RequestHeader,
+        space: Space,
+        entries: &[KeyValue],
+        deadline: Instant,
+    ) -> Result<BTreeSet<Bytes>, ServiceError> {
+        let ambiguous: Vec<_> =
+            entries.iter().filter_map(|entry| Some((entry, lookup(entry, space.is_redis_copy)?))).collect();
+        let mut confirmed = BTreeSet::new();
+        for chunk in ambiguous.chunks(LOOKUPS_MAX) {
+            let mut reads = Vec::new();
+            for (_, key) in chunk {
+                reads.push(self.read_decrypted(header, space, key.clone(), deadline));
+            }
+            let results = try_join_all(reads).await?;
+            for ((entry, _), found) in chunk.iter().zip(results) {
+                if is_confirmed(entry, found.as_ref()) {
+                    confirmed.insert(entry.key.clone());
+                }
+            }
+        }
+        Ok(confirmed)
+    }
+
+    async fn read_decrypted(
+        &self,
+        header: &RequestHeader,
+        space: Space,
+        key: Bytes,
+        deadline: Instant,
+    ) -> Result<Option<KeyValue>, ServiceError> {
+        let get =
+            Request::Get(GetRequest { header: Some(RequestHeader { reserve: 0, ..header.clone() }), key, read: None });
+        let mut response = Box::pin(self.execute(&get, deadline, Vec::new())).await?;
+        if let Some(cipher) = self.shared.cipher(space.id.0)? {
+            encryption::decrypt(&mut response, &cipher)?;
+        }
+        let Response::Get(found) = response else {
+            return Err(internal("a get had a response of another kind", Outcome::NotApplied));
+        };
+        Ok(found.entry)
     }
 
     async fn delete_listed(

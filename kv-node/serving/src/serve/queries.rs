@@ -14,7 +14,7 @@ use kv_node_state::observe::activity::queries::describe_client;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::redis_rows::{database, is_internal};
+use kv_proto::redis_rows::{holds_redis_rows, is_internal};
 
 use super::{Served, Server};
 use crate::requests::{self, observations};
@@ -61,7 +61,7 @@ impl Server {
         }
         let view = self.shared.view.load();
         let Ok(space) = self.shared.routing(&view).space(header) else { return };
-        let is_redis = || view.keyspace_by_id(space.id).is_some_and(|keyspace| database(&keyspace.name).is_some());
+        let is_redis = || view.keyspace_by_id(space.id).is_some_and(holds_redis_rows);
         let user = origin.user.as_ref().map(|principal| principal.user.name.as_str());
         let observed = observations::observe(request, response, is_sampled);
         let mut queries = self.shared.activity.queries.lock();

@@ -32,6 +32,7 @@ impl Server {
             keyspace,
             keyspace_id: space.id.0,
             hashed: space.layout == kv_proto::keys::Layout::Hash,
+            is_redis_copy: space.is_redis_copy,
             shards: shards.iter().map(|shard| view.route(shard, &self.shared.leaders)).collect(),
         })
     }

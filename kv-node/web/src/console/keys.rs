@@ -20,7 +20,7 @@ use kv_proto::errors::ServiceError;
 use kv_proto::ids::LeaseId;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::{KeyValue, ListRoutesRequest, ScanRequest};
-use kv_proto::redis_rows::{HEADS_END, collection_type, database, user_key};
+use kv_proto::redis_rows::{HEADS_END, collection_type, user_key};
 use kv_proto::timestamp::Timestamp;
 use kv_view::human;
 use kv_view::text::{shorten, show, utf8};
@@ -41,15 +41,18 @@ const PAGE_KEYS: u8 = 100;
 const CHARS_SHOWN: usize = 56;
 /// The most Redis values that one page reads concurrently.
 const READS_AT_ONCE: usize = 25;
+/// Replaces the elements of a collection in a keyspace that serves no Redis commands.
+const COPIED_COLLECTION: &str =
+    "This keyspace is a copy of a Redis database. To read the value, export it and import it into a Redis database.";
 
-/// Returns whether the keyspace holds a Redis database.
-fn is_redis(keyspace: &str) -> bool {
-    database(keyspace).is_some()
+/// Returns whether the keyspace is a Redis database or a copy of one.
+fn is_redis(context: &PageContext) -> bool {
+    context.call.holds_redis_rows(context.keyspace())
 }
 
 /// Returns the type of a Redis collection. Its row is the root of a tree that only Redis commands can read and write.
-fn collection(keyspace: &str, entry: &KeyValue) -> Option<&'static str> {
-    collection_type(&entry.value).filter(|_| is_redis(keyspace))
+fn collection(context: &PageContext, entry: &KeyValue) -> Option<&'static str> {
+    collection_type(&entry.value).filter(|_| is_redis(context))
 }
 
 /// Guesses a value's format for display. The cluster stores only bytes.
@@ -97,7 +100,7 @@ fn search(context: &PageContext) -> ScanRequest {
     let parameter = |name| Bytes::copy_from_slice(context.bytes(name).unwrap_or_default());
     let prefix = parameter("prefix");
     // End before each slot's internal rows, so that they fill no pages.
-    let end = Bytes::from_static(if is_redis(context.keyspace()) && prefix.is_empty() { HEADS_END } else { b"" });
+    let end = Bytes::from_static(if is_redis(context) && prefix.is_empty() { HEADS_END } else { b"" });
     ScanRequest { prefix, end, pattern: parameter("pattern"), page_size: PAGE_KEYS.into(), ..Default::default() }
 }
 
@@ -146,7 +149,7 @@ async fn content(context: &PageContext) -> PageResult {
     let buttons = |entry: &KeyValue| {
         html! {
             @if context.grants(Verb::Write, id).any(|grant| entry.key.starts_with(&grant.prefix)) {
-                @if collection(keyspace, entry).is_none() { button data-form={ "key/edit" (of(entry)) } { "Edit" } }
+                @if collection(context, entry).is_none() { button data-form={ "key/edit" (of(entry)) } { "Edit" } }
                 button data-form={ "key/delete" (of(entry)) } { "Delete" }
             }
         }
@@ -154,8 +157,8 @@ async fn content(context: &PageContext) -> PageResult {
     if let Some(key) = context.bytes("key") {
         let entry = keys::entry(call, keyspace, &Bytes::copy_from_slice(key), None).await?;
         let details = one(context, &entry).await;
-        let title = html! { code { (show(&name(keyspace, &entry))) } };
-        return Ok(html! { (card(title, buttons(&entry), details)) (watch(keyspace, "key", key)) });
+        let title = html! { code { (show(&name(context, &entry))) } };
+        return Ok(html! { (card(title, buttons(&entry), details)) (watch(context, "key", key)) });
     }
     let new = html! { @if may_write { button data-form={ "key/new" (here) } { "New key" } } };
     let Some(prefix) = context.bytes("prefix").filter(|prefix| !prefix.is_empty() || may_read(context, id, prefix))
@@ -167,7 +170,7 @@ async fn content(context: &PageContext) -> PageResult {
         tree::render(context, &routes, prefix)
     )?;
     // These rows hold the elements of collections.
-    entries.retain(|entry| !(is_redis(keyspace) && user_key(&entry.key).is_none()));
+    entries.retain(|entry| !(is_redis(context) && user_key(&entry.key).is_none()));
     entries.sort_by(|one, other| one.key.cmp(&other.key));
     let title = human::count(entries.len(), "key") + if cursor.is_some() { ", and there may be more" } else { "" };
     let mut summaries = HashMap::new();
@@ -177,8 +180,8 @@ async fn content(context: &PageContext) -> PageResult {
     }
     let table = Table::new("keys", entries)
         .rows_max(PAGE_KEYS.into())
-        .text("Key", |entry| html! { a href=(of(entry)) { code { (brief(&name(keyspace, entry))) } } })
-        .text("Type", |entry| collection(keyspace, entry).unwrap_or_else(|| kind(&entry.value)))
+        .text("Key", |entry| html! { a href=(of(entry)) { code { (brief(&name(context, entry))) } } })
+        .text("Type", |entry| collection(context, entry).unwrap_or_else(|| kind(&entry.value)))
         .prose("Value", |entry| match summaries.get(&entry.key).and_then(|summary| summary.preview.as_ref()) {
             Some(preview) => html! { code { (preview) } },
             None => html! { a href=(of(entry)) { "Show" } },
@@ -198,12 +201,12 @@ async fn content(context: &PageContext) -> PageResult {
         );
     let more =
         html! { @if let Some(cursor) = cursor { a href=(context.with(&[("cursor", &cursor)])) { "Next page" } } (new) };
-    Ok(html! { (watch(keyspace, "prefix", prefix)) div.browser { (tree) (card(title, more, table)) } })
+    Ok(html! { (watch(context, "prefix", prefix)) div.browser { (tree) (card(title, more, table)) } })
 }
 
 /// Returns a key as its client wrote it. A Redis database escapes the empty key and keys that begin with the byte 255.
-fn name(keyspace: &str, entry: &KeyValue) -> Bytes {
-    user_key(&entry.key).filter(|_| is_redis(keyspace)).unwrap_or_else(|| entry.key.clone())
+fn name(context: &PageContext, entry: &KeyValue) -> Bytes {
+    user_key(&entry.key).filter(|_| is_redis(context)).unwrap_or_else(|| entry.key.clone())
 }
 
 /// A value in the list of keys. If a part could not be read, the key's own page shows the error.
@@ -218,20 +221,21 @@ async fn summary(context: &PageContext, entry: &KeyValue) -> (Bytes, ValueSummar
             size: value.size().await.ok(),
             preview: value.preview().await.map(|line| shorten(&line, CHARS_SHOWN)),
         },
+        None if collection(context, entry).is_some() => ValueSummary { preview: None, size: None },
         None => ValueSummary { preview: Some(brief(&entry.value)), size: Some(human::size(entry.value.len() as u64)) },
     };
     (entry.key.clone(), summary)
 }
 
 async fn one(context: &PageContext, entry: &KeyValue) -> Markup {
-    let keyspace = context.keyspace();
     let (size, content) = match RedisValue::of(context, entry) {
         Some(value) => (value.size().await.ok(), value.content().await.unwrap_or_else(|problem| refusal(&problem))),
+        None if collection(context, entry).is_some() => (None, empty(html! { (COPIED_COLLECTION) })),
         None => (Some(human::size(entry.value.len() as u64)), whole_value(context, &entry.value)),
     };
     html! {
         (facts(&[
-            ("Type", html! { (collection(keyspace, entry).unwrap_or_else(|| kind(&entry.value))) }),
+            ("Type", html! { (collection(context, entry).unwrap_or_else(|| kind(&entry.value))) }),
             ("Size", known(size)),
             ("Expires", expiry(entry)),
             ("Written", clock(Timestamp(entry.commit_timestamp).millis(), "full")),
@@ -256,11 +260,11 @@ fn plain(value: &[u8]) -> Option<String> {
     utf8(value).filter(|text| !text.contains(['\r', '\0']))
 }
 
-fn watch(keyspace: &str, by: &str, bytes: &[u8]) -> Markup {
-    let path = format!("/v1/keyspaces/{}/watch?{by}={}", url::encode(keyspace), url::encode(bytes));
+fn watch(context: &PageContext, by: &str, bytes: &[u8]) -> Markup {
+    let path = format!("/v1/keyspaces/{}/watch?{by}={}", url::encode(context.keyspace()), url::encode(bytes));
     html! { section.card data-keep=(path) {
         header { h2 { "Changes" } span.dim #watching {} div.beside { button data-watch=(path) { "Watch" } } }
-        ol #changes role="log" data-redis[is_redis(keyspace)] {}
+        ol #changes role="log" data-redis[is_redis(context)] {}
     } }
 }
 
@@ -292,7 +296,7 @@ pub(super) async fn form(verb: &str, context: &PageContext) -> Result<Option<For
                 "is a lease, which only its holder can write: delete the key to revoke the lease",
             ));
         }
-        "edit" if collection(context.keyspace(), &entry).is_some() => {
+        "edit" if collection(context, &entry).is_some() => {
             return Err(invalid("key", "is a Redis collection or long string: change it with a Redis client"));
         }
         "edit" if entry.lease_id != 0 => Some(

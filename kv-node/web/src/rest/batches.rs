@@ -166,13 +166,13 @@ fn conditions(given: Vec<Condition>) -> RestResult<Vec<pb::Condition>> {
     given.into_iter().enumerate().map(one).collect()
 }
 
-fn operations(keyspace: &str, list: &str, given: Vec<Operation>) -> RestResult<Vec<pb::WriteOperation>> {
+fn operations(call: &Call, keyspace: &str, list: &str, given: Vec<Operation>) -> RestResult<Vec<pb::WriteOperation>> {
     let one = |(at, given): (usize, Operation)| {
         let name = |field| format!("{list}[{at}].{field}");
         let key = fields::required(&name("key"), given.key, given.key_base64)?;
         let expiry = fields::expiry(&name(""), given.ttl, given.ttl_ms, given.expires_ms, given.lease, given.lease_ms)?;
         let value = fields::bytes(&name("value"), given.value, given.value_base64)?;
-        redis::check_write(&name("key"), keyspace, &key, value.as_deref())?;
+        redis::check_write(call, &name("key"), keyspace, &key, value.as_deref())?;
         let does = match (given.op.unwrap_or(Op::Put), value) {
             (Op::Put, Some(value)) => Does::Put(pb::PutOperation { key, value, expiry }),
             (Op::Expire, None) => Does::Expire(pb::ExpireOperation { key, expiry }),
@@ -191,7 +191,7 @@ async fn batch_write(call: Arc<Call>, input: Batch) -> RestResult<Applied> {
     let batch = pb::BatchWriteRequest {
         header: None,
         conditions: conditions(input.conditions)?,
-        operations: operations(&input.keyspace, "operations", input.operations)?,
+        operations: operations(&call, &input.keyspace, "operations", input.operations)?,
     };
     let done = call.write(&input.keyspace, |header| pb::BatchWriteRequest { header, ..batch.clone() }).await?;
     if !done.succeeded {
@@ -210,8 +210,8 @@ async fn transact(call: Arc<Call>, input: Transaction) -> RestResult<Decided> {
     let either = pb::TransactRequest {
         header: None,
         conditions: conditions(input.conditions)?,
-        operations: operations(&input.keyspace, "operations", input.operations)?,
-        otherwise: operations(&input.keyspace, "otherwise", input.otherwise)?,
+        operations: operations(&call, &input.keyspace, "operations", input.operations)?,
+        otherwise: operations(&call, &input.keyspace, "otherwise", input.otherwise)?,
     };
     let done = call.write(&input.keyspace, |header| pb::TransactRequest { header, ..either.clone() }).await?;
     Ok(Decided {
@@ -232,7 +232,7 @@ async fn batch_get(call: Arc<Call>, input: Keys) -> RestResult<Entries> {
             }
             found => found?.entries,
         };
-    Ok(Entries { entries: redis::views(&input.keyspace, &entries, true) })
+    Ok(Entries { entries: redis::views(&call, &input.keyspace, &entries, true) })
 }
 
 async fn one_by_one(

@@ -178,7 +178,7 @@ async fn get_key(call: Arc<Call>, input: Get) -> RestResult<Tagged<GetResult>> {
     let key = fields::required("key", input.key, input.key_base64)?;
     let read = fields::consistency(input.consistency)?;
     let entry = entry(&call, &input.keyspace, &key, read).await?;
-    redis::check_read(&input.keyspace, &entry)?;
+    redis::check_read(&call, &input.keyspace, &entry)?;
     let version = entry.commit_timestamp;
     let is_known = |tag: &str| tag == "*" || tag.trim_start_matches("W/").trim_matches('"').parse() == Ok(version);
     let found = if call.header("if-none-match").is_some_and(|tags| tags.split(',').map(str::trim).any(is_known)) {
@@ -248,7 +248,7 @@ async fn put_key(call: Arc<Call>, input: Put) -> RestResult<Tagged<Written>> {
     if length > etcd::VALUE_BYTES_MAX {
         return Err(too_large());
     }
-    redis::check_write("key", &input.keyspace, &key, Some(&value))?;
+    redis::check_write(&call, "key", &input.keyspace, &key, Some(&value))?;
     let expiry = fields::expiry("", input.ttl, input.ttl_ms, input.expires_ms, input.lease, None)?;
     let written = match condition(&call, &key)? {
         Some(condition) => swap(&call, &input.keyspace, condition, Some(value), expiry).await,
@@ -267,7 +267,7 @@ async fn put_key(call: Arc<Call>, input: Put) -> RestResult<Tagged<Written>> {
 
 async fn delete_key(call: Arc<Call>, input: Delete) -> RestResult<Deletions> {
     let key = fields::required("key", input.key, input.key_base64)?;
-    redis::check_write("key", &input.keyspace, &key, None)?;
+    redis::check_write(&call, "key", &input.keyspace, &key, None)?;
     let (existed, version) = match condition(&call, &key)? {
         Some(condition) => (
             condition.expected != Some(Expected::Exists(false)),
@@ -316,5 +316,5 @@ async fn scan_keys(call: Arc<Call>, input: Scan) -> RestResult<Page> {
         ..Default::default()
     };
     let (entries, cursor) = page(&call, &input.keyspace, scan, &input.cursor).await?;
-    Ok(Page { entries: redis::views(&input.keyspace, &entries, !input.keys_only), cursor })
+    Ok(Page { entries: redis::views(&call, &input.keyspace, &entries, !input.keys_only), cursor })
 }

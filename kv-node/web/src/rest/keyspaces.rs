@@ -136,6 +136,7 @@ async fn create_keyspace(call: Arc<Call>, input: Create) -> RestResult<OneKeyspa
         tenant,
         etcd,
         is_restoring: false,
+        is_redis_copy: false,
     };
     one(&call, call.change(request).await?.keyspace).await
 }
@@ -160,6 +161,7 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
         leader_zones,
         link: None,
         restored_from_cluster_id: String::new(),
+        is_redis_copy: None,
         is_restoring: None,
     };
     one(&call, call.change(request).await?.keyspace).await

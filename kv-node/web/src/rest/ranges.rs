@@ -82,9 +82,9 @@ impl RangeDeleted {
 }
 
 /// Returns the scan of the users' keys within the bounds, or `None` if there can be none.
-fn key_scan(keyspace: &str, prefix: Bytes, start: Bytes, end: Bytes) -> RestResult<Option<pb::ScanRequest>> {
+fn key_scan(is_redis: bool, prefix: Bytes, start: Bytes, end: Bytes) -> RestResult<Option<pb::ScanRequest>> {
     let scan = pb::ScanRequest { page_size: DELETE_KEYS_MAX.into(), keys_only: true, ..Default::default() };
-    if database(keyspace).is_none() {
+    if !is_redis {
         return Ok(Some(pb::ScanRequest { prefix, start, end, ..scan }));
     }
     // The node validates only the narrowed range.
@@ -104,7 +104,9 @@ async fn count_keys(call: Arc<Call>, input: Count) -> RestResult<KeyCount> {
     let start = fields::bytes("start", input.start, input.start_base64)?.unwrap_or_default();
     let end = fields::bytes("end", input.end, input.end_base64)?.unwrap_or_default();
     let read = fields::consistency(input.consistency)?;
-    let Some(scan) = key_scan(&input.keyspace, prefix, start, end)? else { return Ok(KeyCount { count: 0 }) };
+    let Some(scan) = key_scan(call.holds_redis_rows(&input.keyspace), prefix, start, end)? else {
+        return Ok(KeyCount { count: 0 });
+    };
     let scan = pb::ScanRequest { pattern: input.pattern.into(), read, ..scan };
     Ok(KeyCount { count: count(&call, &input.keyspace, scan).await? })
 }
@@ -177,7 +179,7 @@ async fn delete_redis_keys(
     request: pb::DeleteRangeRequest,
     total: &mut RangeDeleted,
 ) -> RestResult<()> {
-    let Some(mut scan) = key_scan(keyspace, request.prefix, request.start, request.end)? else { return Ok(()) };
+    let Some(mut scan) = key_scan(true, request.prefix, request.start, request.end)? else { return Ok(()) };
     if request.dry_run {
         total.deleted = count(call, keyspace, scan).await?;
         return Ok(());

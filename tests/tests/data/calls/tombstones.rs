@@ -80,15 +80,20 @@ async fn tombstones_keep_reserved_keys_and_delete_the_keys_between_them() -> Res
     let keyspace = site.keyspace("sorted", "--range").await?;
     let lease = keyspace.lease(HOUR).grant().await?;
     let lock = keyspace.lock("job").ttl(HOUR).await?;
-    keyspace.batch().put("consumer:{group}", "v").put("replicate:state", "v").await?;
+    keyspace
+        .batch()
+        .put("consumer:{group}", "1 ")
+        .put("consumer:{group}:part:0", "v")
+        .put("replicate:state", "v")
+        .await?;
     let reserved = content(&keyspace, "").await?;
 
     fill(&keyspace, "a/", MANY).await?;
     keyspace.put("a/expired", "v").ttl(Duration::from_millis(1)).await?;
     await_deleted(&keyspace, "a/expired").await?;
     let between: [&[u8]; 7] = [b"consumer:", b"d", b"lease;", b"locker", b"replicate:state2", b"z", b"\xff\xff"];
-    for among_leases in [None, Some("lease:car")] {
-        let keys = between.into_iter().chain(among_leases.map(str::as_bytes));
+    for lookalikes in [&[][..], &["lease:car", "consumer:{42}", "lock:{7}:battery"][..]] {
+        let keys = between.into_iter().chain(lookalikes.iter().copied().map(str::as_bytes));
         keys.clone().fold(keyspace.batch(), |batch, key| batch.put(key.to_vec(), "v")).await?;
         let result = keyspace.delete_all().await?;
         ensure!(result.deleted == (MANY + keys.count()) as u64, "{result:?}");

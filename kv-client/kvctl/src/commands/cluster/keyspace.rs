@@ -328,6 +328,7 @@ impl Context {
             max_age_seconds: args.max_age.as_secs(),
             etcd: args.etcd,
             is_restoring: false,
+            is_redis_copy: false,
         };
         let name = values::show(args.name.as_bytes());
         let doing = format!("create keyspace {name}");

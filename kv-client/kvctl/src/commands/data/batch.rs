@@ -96,7 +96,7 @@ impl Context {
             warnings.extend(self.report_ignored_fields(&mut ignored, &lines));
             let Some(operation) = operation else { continue };
             let (key, value) = operation.row();
-            let checked = rules.check_value(self, value).await.and_then(|()| self.check_row_write(key, value));
+            let checked = rules.check_value(self, value).await.and(self.check_row_write(key, value).await);
             checked.map_err(|why| invalid_line(lines.error(&why), &counts, not_applied))?;
             let bytes = operation.len();
             group.push((lines.number, operation), bytes);

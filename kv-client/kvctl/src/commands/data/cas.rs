@@ -89,12 +89,12 @@ impl Context {
             begin.expect_value(source.read(encoding).await?)
         };
         let write = if change.delete {
-            self.check_row_write(&key, None).map_err(Failure::usage)?;
+            self.check_row_write(&key, None).await.map_err(Failure::usage)?;
             expecting.delete()
         } else {
             let source = ValueSource { value: change.set.clone(), value_file: change.set_file.clone() };
             let value = source.read(encoding).await?;
-            self.check_row_write(&key, Some(&value)).map_err(Failure::usage)?;
+            self.check_row_write(&key, Some(&value)).await.map_err(Failure::usage)?;
             expecting.set(value)
         };
         self.check_lease(args.lifetime.lease).await?;

@@ -103,7 +103,7 @@ impl Context {
 
     async fn change_expiry(&self, key: &Bytes, change: Expire, ttl_ms: Value, message: &str) -> Result<Exit, Failure> {
         let shown = self.show_key(key);
-        self.check_row_write(key, None).map_err(Failure::usage)?;
+        self.check_row_write(key, None).await.map_err(Failure::usage)?;
         if !self.write(&format!("change the expiry of {shown}"), change).await? {
             return Err(not_found(&shown));
         }

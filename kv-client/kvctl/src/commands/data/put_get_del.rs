@@ -96,7 +96,7 @@ impl Context {
         let key = self.key(&args.key)?;
         let value = args.value.read(self.global.value_encoding).await?;
         let shown = self.show_key(&key);
-        self.check_row_write(&key, Some(&value)).map_err(Failure::usage)?;
+        self.check_row_write(&key, Some(&value)).await.map_err(Failure::usage)?;
         self.check_lease(args.lifetime.lease).await?;
         let put = self.here().put(key.clone(), value);
         let put = match args.lifetime {
@@ -212,7 +212,9 @@ impl Context {
             return self.del_range(&args.range).await;
         }
         let keys = args.keys.iter().map(|key| self.key(key)).collect::<Result<Vec<_>, _>>()?;
-        keys.iter().try_for_each(|key| self.check_row_write(key, None)).map_err(Failure::usage)?;
+        for key in &keys {
+            self.check_row_write(key, None).await.map_err(Failure::usage)?;
+        }
         let is_database = database(&self.global.keyspace).is_some();
         let mut lines = Vec::new();
         let mut list = Vec::new();

@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::Reply;
-use kv_proto::redis_rows::{collection_type, database, write_refusal};
-use kv_view::entries::is_redis_internal;
+use kv_proto::redis_rows::{collection_type, database, row_write_refusal};
+use kv_view::entries::is_listed;
 use kv_view::redis_commands;
 
 use self::kind::RedisType;
 use self::replies::{failure, refused};
 use crate::context::Context;
-use crate::io::exit::{Exit, Failure};
+use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::lifetime::millis;
 use crate::io::values::Encoding;
 
@@ -64,16 +64,22 @@ impl Context {
         );
     }
 
-    /// Returns whether tables hide this internal row: a page of a collection, a cached reply or a script. A database
-    /// restored under another name has such rows too.
-    pub(crate) fn is_hidden_row(&self, key: &[u8]) -> bool {
-        self.hides_internals() && is_redis_internal(&self.global.keyspace, key)
+    /// Returns whether the keyspace is a Redis database or a copy of one. `doing` names the command for an error.
+    pub(crate) async fn holds_redis_rows(&self, doing: &str) -> Result<bool, Failure> {
+        self.here().holds_redis_rows().await.map_err(|error| error.read(doing))
+    }
+
+    /// Returns whether tables hide this internal row: a page of a collection, a cached reply or a script.
+    pub(crate) fn is_hidden_row(&self, key: &[u8], holds_redis_rows: bool) -> bool {
+        self.hides_internals() && !is_listed(key, holds_redis_rows)
     }
 
     /// Refuses a write that could damage a Redis value. `value` is None for a delete or a change of expiry.
-    pub(crate) fn check_row_write(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), String> {
-        let refusal = write_refusal(&self.global.keyspace, key, value);
-        refusal.map_or(Ok(()), |why| Err(format!("key {} {why}", self.show_key(key))))
+    pub(crate) async fn check_row_write(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), String> {
+        let Some(why) = row_write_refusal(key, value) else { return Ok(()) };
+        // If the keyspace cannot be found, the write reports that.
+        let is_redis = self.here().holds_redis_rows().await.unwrap_or(false);
+        if is_redis { Err(format!("key {} {why}", self.show_key(key))) } else { Ok(()) }
     }
 
     /// Names the Redis keys, each with its keyspace, of which a backup lacks pages. Returns the exit code of the

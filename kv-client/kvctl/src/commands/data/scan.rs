@@ -8,7 +8,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kv_client::latest::bulk::{ENTRY_COST_BYTES, Limiter};
 use kv_client::{Consistency, Cursor, Entry, Page, Scan, TimeToLive};
-use kv_proto::redis_rows::database;
 use kv_view::entries::redis_key_range;
 use serde_json::{Value, json};
 
@@ -129,8 +128,9 @@ impl Context {
                     return Err(error.read("scan"));
                 }
             };
+            let is_redis = self.holds_redis_rows("scan").await?;
             let (hidden, entries): (Vec<_>, Vec<_>) =
-                page.entries.into_iter().zip(ttls).partition(|(entry, _)| self.is_hidden_row(&entry.key));
+                page.entries.into_iter().zip(ttls).partition(|(entry, _)| self.is_hidden_row(&entry.key, is_redis));
             left = left.saturating_sub(entries.len());
             buffer.hidden += hidden.len();
             buffer.has_stray_collections |= entries.iter().any(|(entry, _)| self.is_stray_collection(&entry.value));
@@ -180,7 +180,7 @@ impl Context {
 
     async fn count_keys(&self, args: &ScanArgs) -> Result<Exit, Failure> {
         let scan = self.bounded_scan(args)?.consistency(self.consistency().await?);
-        let scan = if database(&self.global.keyspace).is_some() {
+        let scan = if self.holds_redis_rows("count").await? {
             let bound = |text: &Option<String>| self.key(text.as_deref().unwrap_or_default());
             let range = redis_key_range(&bound(&args.prefix)?, &bound(&args.start)?, &bound(&args.end)?);
             range.map(|range| scan.prefix("").start(range.start()).end(range.end()))

@@ -127,7 +127,7 @@ impl Context {
             warnings.extend(self.report_ignored_fields(&mut ignored, &lines));
             if let Some((key, value)) = step.as_ref().and_then(Step::written_row) {
                 rules.check_value(self, value).await.map_err(|why| lines.error(&why))?;
-                self.check_row_write(key, value).map_err(|why| lines.error(&why))?;
+                self.check_row_write(key, value).await.map_err(|why| lines.error(&why))?;
             }
             steps.extend(step.map(|step| (lines.number, step)));
             if steps.len() > BATCH_OPERATIONS_MAX {

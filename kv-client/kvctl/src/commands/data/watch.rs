@@ -135,7 +135,7 @@ impl Context {
                 }
             };
             let Some(commit) = next.map_err(|error| interrupted(&error))? else { break };
-            let shown = commit.events.iter().filter(|event| !self.is_hidden_row(event.key())).count();
+            let shown = commit.events.iter().filter(|event| !self.is_hidden_change(event)).count();
             left = left.saturating_sub(u64::try_from(shown).unwrap_or(u64::MAX));
             let position = URL_SAFE_NO_PAD.encode(changes.position().to_bytes());
             self.show_changes(&commit.events, &commit.previous, args.keys_only, ("position", position.into()))?;
@@ -149,6 +149,10 @@ impl Context {
             ));
         }
         Ok(exit)
+    }
+
+    fn is_hidden_change(&self, event: &Event) -> bool {
+        self.is_hidden_row(event.key(), kv_proto::redis_rows::database(&self.global.keyspace).is_some())
     }
 
     /// Prints the watched keys as of a new snapshot, and returns its pin.
@@ -256,7 +260,7 @@ impl Context {
         }
         let style = self.output.style;
         let mut text = String::new();
-        for (at, event) in events.iter().enumerate().filter(|(_, event)| !self.is_hidden_row(event.key())) {
+        for (at, event) in events.iter().enumerate().filter(|(_, event)| !self.is_hidden_change(event)) {
             let mut line = match event {
                 Event::Put(entry) if keys_only => {
                     format!("{}  {}", style.paint("put", Tone::Good), self.show_key(&entry.key))

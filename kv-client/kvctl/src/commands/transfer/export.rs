@@ -12,14 +12,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kv_backup::bookmark::is_bookmark;
 use kv_client::latest::bulk::Limiter;
 use kv_client::{Consistency, Scan};
 use kv_proto::limits::PAGE_ENTRIES_MAX;
+use kv_proto::reserved_keys::{Copied, Row};
 use kv_proto::timestamp;
 use kv_proto::timestamp::Timestamp;
 use kv_view::doctor::redis_values::key_list;
-use kv_view::entries::is_redis_internal;
+use kv_view::entries::is_listed;
 use kv_view::human;
 use serde_json::json;
 use tempfile::NamedTempFile;
@@ -127,7 +127,8 @@ impl Context {
         let consistency = at.map_or(Consistency::Linearizable, |at| Consistency::Snapshot { at });
         let scan = scan.consistency(consistency);
         let limiter = Limiter::new(self.global.timeout);
-        let mut collections = Collections::new(self.here(), consistency, selection);
+        let is_redis = self.holds_redis_rows("export").await?;
+        let mut collections = Collections::new(self.here(), is_redis, consistency, selection);
         let is_shown = is_stream && io::stdout().is_terminal();
         let progress = if is_shown { Progress::none() } else { Progress::endless(&self.output) };
         let mut cursor = None;
@@ -138,15 +139,13 @@ impl Context {
             let page = limiter.read_page(&scan, PAGE_ENTRIES_MAX, cursor.take()).await;
             let (entries, next_page) = page.map_err(|error| error.read("export"))?;
             let now = timestamp::now_ms();
-            // The copy of a lease or a lock claim would block other clients, and no client would renew or release it.
-            let entries = entries.into_iter().filter(|entry| entry.lease_owner.is_none());
-            let entries = entries.filter(|entry| !is_bookmark(&entry.key, &entry.value));
+            let entries =
+                entries.into_iter().filter(|entry| Row::of(entry).class(is_redis).handling().copied != Copied::Never);
             let entries = entries.map(|entry| (entry.expiry_time_ms(now), entry.into()));
             let mut exported: Vec<ExportEntry> =
                 entries.map(|(expires_ms, entry)| ExportEntry::new(entry, expires_ms)).collect();
             collections.sift(&mut exported);
-            // A Redis database that was restored under another name still has its internal rows here.
-            let keys = exported.iter().filter(|entry| !is_redis_internal(&self.global.keyspace, &entry.key));
+            let keys = exported.iter().filter(|entry| is_listed(&entry.key, is_redis));
             counts.entries += keys.count() as u64;
             let mut next = Some(exported);
             while let Some(rows) = next {

@@ -47,6 +47,7 @@ mod report;
 mod sorting;
 mod external_sort;
 mod load;
+mod consumers;
 mod transform;
 mod collections;
 
@@ -205,6 +206,7 @@ impl Context {
         if let Some(url) = args.file.to_str().filter(|text| postgres::is_url(text)) {
             args.check_postgres()?;
             let table = postgres::Table::new(url, args.table.as_deref(), &self.global.keyspace)?;
+            let table = table.for_redis(self.here().holds_redis_rows().await.unwrap_or(false));
             let locator = Locator { file: table.name(), unit: "row" };
             let origin =
                 SourceInfo { locator, text_bytes: None, file_bytes: None, skips_invalid: true, can_resume: false };
@@ -254,10 +256,13 @@ impl Context {
             }
             routes => routes.ok().map(|routes| routes.keyspace()),
         };
+        let is_redis = match keyspace_id {
+            Some(_) => self.holds_redis_rows("import").await?,
+            None => database(&self.global.keyspace).is_some(),
+        };
         let mut prefix = args.prefix.as_deref().map(|prefix| self.key(prefix)).transpose()?.unwrap_or_default();
         // In a Redis database the prefix belongs before the Redis key, not before the key of each row.
-        let mut collections = database(&self.global.keyspace)
-            .map(|_| Collections::new(self.here(), args.mode(), std::mem::take(&mut prefix)));
+        let mut collections = is_redis.then(|| Collections::new(self.here(), args.mode(), std::mem::take(&mut prefix)));
         if collections.is_some() && args.sort.from_key.is_some() {
             return Err(Failure::usage("--from-key does not apply to an import into a Redis database"));
         }

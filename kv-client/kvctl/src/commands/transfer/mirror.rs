@@ -95,7 +95,7 @@ impl Context {
         for warning in mirror.server.warnings() {
             self.output.warn(warning);
         }
-        if kv_proto::redis_rows::database(name).is_some() {
+        if mirror.keyspace.holds_redis_rows().await.unwrap_or(false) {
             self.output
                 .warn("only the strings of a Redis database have rows, up to 1 MiB; `kvctl export` copies all keys");
         }

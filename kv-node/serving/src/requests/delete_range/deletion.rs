@@ -15,8 +15,9 @@
 //! slow writer could supply one more tombstone forever.
 //!
 //! Invariants: one cursor always yields the same write, so a session deduplicates its retries; even a forged cursor
-//! deletes only keys within the request's bounds, and none that [`is_kept`].
+//! deletes only keys within the request's bounds.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
@@ -31,10 +32,11 @@ use kv_proto::pb::v1::{
     BatchWriteRequest, Condition, DeleteOperation, DeleteRangeRequest, RequestHeader, ScanRequest, ScanResponse,
     WriteOperation, WrongNode,
 };
-use kv_proto::reserved_keys::ReservedKey;
+use kv_proto::reserved_keys::Deleted;
 use prost::Message;
 
 use super::batch_size::BatchSize;
+use super::listed_key::ListedKey;
 use super::tombstone;
 use crate::requests::scan::cursor::{self, Fingerprint};
 use crate::requests::scan::ranges::{Bounds, user_keys};
@@ -102,14 +104,6 @@ struct Progress {
     last_commit: u64,
 }
 
-#[derive(Hash, Message)]
-struct ListedKey {
-    #[prost(bytes = "bytes", tag = "1")]
-    key: Bytes,
-    #[prost(uint64, tag = "2")]
-    version: u64,
-}
-
 /// Returns the scan that lists a request's keys, without its header and cursor.
 pub(super) fn listing(request: &DeleteRangeRequest) -> ScanRequest {
     ScanRequest {
@@ -127,11 +121,6 @@ fn page_size(batch_keys: usize) -> i32 {
     i32::try_from(batch_keys + 1).unwrap_or(i32::MAX)
 }
 
-/// Returns whether a key holds the state of a lease, a lock, a consumer group or replication, not a user's data.
-pub(crate) fn is_kept(key: &[u8]) -> bool {
-    ReservedKey::of(key).is_some()
-}
-
 /// A range deletion during one of its steps.
 pub struct Deletion<'r> {
     request: &'r DeleteRangeRequest,
@@ -143,6 +132,8 @@ pub struct Deletion<'r> {
     /// Whether a listing may become a tombstone. A cursor's tombstone is sent regardless, because it may be a retry.
     plans_tombstones: bool,
     scan_fingerprint: Fingerprint,
+    /// The ambiguous keys of the next page that are known to be users' keys.
+    pub(crate) confirmed: BTreeSet<Bytes>,
     progress: Progress,
 }
 
@@ -169,6 +160,7 @@ impl<'r> Deletion<'r> {
             has_range_condition,
             plans_tombstones: level >= RANGE_TOMBSTONES && !space.keeps_history,
             scan_fingerprint: Bounds::new(space.id, space.layout, &scan).fingerprint(),
+            confirmed: BTreeSet::new(),
             progress: Progress { is_atomic, reservation, ..Progress::default() },
         };
         if !request.cursor.is_empty() {
@@ -248,11 +240,16 @@ impl<'r> Deletion<'r> {
         let is_cut_short = !page.entries.is_empty() && next.is_ok_and(|next| next[..] != *shard_end);
         self.progress.listed_ms = now_ms;
         let shard = page.header.map_or(0, |header| header.shard_id);
+        // A range condition must name the kept keys too.
+        let lists_all = self.is_atomic() && self.has_range_condition;
+        let entries = page.entries.into_iter().map(|entry| {
+            let is_confirmed = self.confirmed.contains(&entry.key);
+            ListedKey::new(entry, is_confirmed, self.space.is_redis_copy)
+        });
+        let entries: Vec<_> = entries.filter(|entry| lists_all || self.deletes(entry)).collect();
         let progress = &mut self.progress;
         let mut bytes: usize = progress.keys.iter().map(|listed| listed.key.len()).sum();
-        // A range condition must name the kept keys too.
-        let lists_all = progress.is_atomic && self.has_range_condition;
-        for entry in page.entries.into_iter().filter(|entry| lists_all || !is_kept(&entry.key)) {
+        for entry in entries {
             bytes += entry.key.len();
             progress.shards = progress.shards.saturating_add((shard != progress.last_shard).into());
             progress.last_shard = shard;
@@ -268,7 +265,7 @@ impl<'r> Deletion<'r> {
                 }
                 return;
             }
-            progress.keys.push(ListedKey { key: entry.key, version: entry.commit_timestamp });
+            progress.keys.push(entry);
         }
         progress.scan_cursor = page.cursor;
         if self.begin_tombstone() {
@@ -295,7 +292,7 @@ impl<'r> Deletion<'r> {
         let is_left_over = |listed: &ListedKey| listed.version <= *last_commit && range.contains(&listed.key);
         let makes_progress = *last_commit == 0 || (*shards <= 1 && keys.iter().any(is_left_over));
         if makes_progress {
-            self.progress.keys = vec![ListedKey { key: range.start().clone(), version: 0 }];
+            self.progress.keys = vec![ListedKey { key: range.start().clone(), ..ListedKey::default() }];
             self.progress.scan_cursor = cursor::encode(self.scan_fingerprint, &self.space.encode(range.start()));
             self.progress.set_phase(Phase::Tombstone);
         }
@@ -350,17 +347,26 @@ impl<'r> Deletion<'r> {
     }
 
     fn begin_batch(&mut self) {
-        if self.batch_keys() == 0 { self.deleted() } else { self.progress.set_phase(Phase::Delete) }
+        if self.keys_to_delete().next().is_none() { self.deleted() } else { self.progress.set_phase(Phase::Delete) }
+    }
+
+    fn deletes(&self, listed: &ListedKey) -> bool {
+        match listed.deleted(self.space.is_redis_copy) {
+            Deleted::InRange => true,
+            Deleted::WithAll => self.request.all,
+            Deleted::Never => false,
+        }
     }
 
     fn keys_to_delete(&self) -> impl Iterator<Item = &Bytes> {
-        self.progress.keys.iter().map(|listed| &listed.key).filter(|key| !is_kept(key))
+        self.progress.keys.iter().filter(|listed| self.deletes(listed)).map(|listed| &listed.key)
     }
 
-    /// Returns the number of keys that the batch deletes if all of them still exist.
+    /// Returns the number of users' keys that the batch deletes if all of them still exist.
     #[must_use]
     pub fn batch_keys(&self) -> u64 {
-        self.keys_to_delete().count() as u64
+        self.progress.keys.iter().filter(|listed| listed.deleted(self.space.is_redis_copy) == Deleted::InRange).count()
+            as u64
     }
 
     /// Returns the batch that deletes the listed keys.

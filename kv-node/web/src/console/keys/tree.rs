@@ -48,7 +48,7 @@ impl Level {
     async fn read(context: &PageContext, prefix: &[u8], is_ordered: bool) -> Result<Self, Problem> {
         let mut level = Self::default();
         let mut scan = BoundedScan::new(ScanRequest { keys_only: true, ..search(context) });
-        let is_redis = is_redis(context.keyspace());
+        let is_redis = is_redis(context);
         while let Some(page) = scan.page(context).await? {
             for entry in &page {
                 let name = if is_redis { user_key(&entry.key) } else { Some(entry.key.clone()) };

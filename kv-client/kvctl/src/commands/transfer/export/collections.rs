@@ -2,7 +2,7 @@
 //! export follows each head with its other rows.
 //!
 //! A Redis database's other internal rows are omitted. Any other keyspace is exported row by row, but may be a database
-//! restored under another name, so a partial export of it also includes the pages of its heads.
+//! that an older build renamed, so a partial export of it also includes the pages of its heads.
 //!
 //! Invariants: no row is exported twice.
 //!
@@ -15,7 +15,8 @@ use futures::future::try_join_all;
 use kv_backup::redis_values::{PageReader, READERS_MAX};
 use kv_client::latest::bulk::Limiter;
 use kv_client::{Consistency, Keyspace};
-use kv_proto::redis_rows::{PagedHead, database, is_internal, user_key};
+use kv_proto::redis_rows::{PagedHead, user_key};
+use kv_proto::reserved_keys::{Copied, Row};
 
 use super::writer::ExportEntry;
 
@@ -39,7 +40,7 @@ pub(super) struct Collections {
     limiter: Limiter,
     at: Consistency,
     selection: Selection,
-    is_database: bool,
+    holds_redis_rows: bool,
     /// Heads whose pages are still to be read, by the keys of their rows.
     heads: VecDeque<(Bytes, PagedHead)>,
     readers: VecDeque<(Bytes, PageReader)>,
@@ -49,18 +50,17 @@ pub(super) struct Collections {
 
 impl Collections {
     /// `at` is the consistency of the scan.
-    pub(super) fn new(keyspace: Keyspace, at: Consistency, selection: Selection) -> Self {
-        let is_database = database(keyspace.name()).is_some();
+    pub(super) fn new(keyspace: Keyspace, holds_redis_rows: bool, at: Consistency, selection: Selection) -> Self {
         let heads = VecDeque::new();
         let readers = VecDeque::new();
         let limiter = Limiter::for_keyspace(&keyspace);
-        Self { keyspace, limiter, at, selection, is_database, heads, readers, damaged: Vec::new() }
+        Self { keyspace, limiter, at, selection, holds_redis_rows, heads, readers, damaged: Vec::new() }
     }
 
     /// Removes a database's internal rows from a page of the scan, and queues the heads for [`Collections::next_rows`].
     pub(super) fn sift(&mut self, entries: &mut Vec<ExportEntry>) {
-        if self.is_database {
-            entries.retain(|entry| !is_internal(&entry.key));
+        if self.holds_redis_rows {
+            entries.retain(|entry| Row::named(&entry.key).class(true).handling().copied != Copied::WithValue);
         } else if self.selection == Selection::default() {
             return;
         }
@@ -80,7 +80,7 @@ impl Collections {
             };
             if let Some(mut rows) = reader.next_rows().await? {
                 self.readers.push_front((row, reader));
-                rows.retain(|entry| self.is_database || !self.selection.contains(&entry.key));
+                rows.retain(|entry| self.holds_redis_rows || !self.selection.contains(&entry.key));
                 return Ok(Some(rows.into_iter().map(|entry| ExportEntry::new(entry, None)).collect()));
             }
             if !reader.is_complete() {
@@ -97,7 +97,7 @@ impl Collections {
         for ((row, _), reader) in heads.into_iter().zip(readers) {
             match reader {
                 Some(reader) => self.readers.push_back((row, reader)),
-                None if self.is_database => self.damaged.extend(user_key(&row)),
+                None if self.holds_redis_rows => self.damaged.extend(user_key(&row)),
                 // In another keyspace it is an ordinary value that looks like a head.
                 None => {}
             }

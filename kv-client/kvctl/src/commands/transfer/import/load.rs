@@ -21,11 +21,10 @@ use futures::future::LocalBoxFuture;
 use futures::stream::{self, FuturesUnordered};
 use kv_client::latest::bulk::{ENTRY_COST_BYTES, GroupFailure, Limiter, SortedWriter, WriteGroup};
 use kv_client::{Batch, BatchResult};
-use kv_proto::ids::CONSUMER_PREFIX;
 use kv_proto::limits::{ENTRY_OVERHEAD_BYTES, VALUE_BYTES_MAX};
-use kv_proto::redis_rows::database;
 use kv_view::human;
 
+use super::consumers::take_consumer_state;
 use super::record::Record;
 use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
@@ -344,10 +343,7 @@ async fn replace(
     sorted: Option<&SortedWriter>,
     mut records: Vec<Record>,
 ) -> (WriteCounts, Option<PositionedFailure>) {
-    // In a Redis database, such a key is an application's key with a hash tag.
-    let has_consumers = database(&context.global.keyspace).is_none();
-    let is_consumer = |record: &mut Record| has_consumers && record.key.starts_with(CONSUMER_PREFIX.as_bytes());
-    let consumers: Vec<Record> = records.extract_if(.., is_consumer).collect();
+    let consumers = take_consumer_state(&context.here(), &mut records).await;
     let (mut done, mut failed) = write(context, limiter, sorted, &records).await;
     if !consumers.is_empty() {
         let (more, failure) = write_consumers(context, limiter, &consumers).await;

@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use kv_backup::bookmark::is_bookmark;
 use kv_mirror::postgres::{
     Cell, Column, Field, MirrorColumns, MirroredEntry, Server, TableError, TableName, TableReader,
 };
-use kv_proto::ids::{LOCK_PREFIX, LeaseId};
 use kv_proto::limits::VALUE_BYTES_MAX;
-use kv_proto::redis_rows::{TYPED, database};
+use kv_proto::redis_rows::TYPED;
+use kv_proto::reserved_keys::{self, Copied, Lifetime};
 use rusqlite::types::ValueRef;
 use tokio::time::timeout;
 
@@ -52,7 +51,12 @@ impl Table {
             None => TableName::new(keyspace),
         };
         let server = Server::read(url, |name| std::env::var(name).ok()).map_err(|error| failure(&error))?;
-        Ok(Self { server, name, is_for_redis: database(keyspace).is_some() })
+        Ok(Self { server, name, is_for_redis: false })
+    }
+
+    /// Sets whether the destination holds Redis rows.
+    pub(super) fn for_redis(self, is_for_redis: bool) -> Self {
+        Self { is_for_redis, ..self }
     }
 
     /// Returns the name for messages.
@@ -199,8 +203,10 @@ fn value_of(cell: Cell) -> Result<Bytes, String> {
 /// Returns whether `export` omits this entry too. A copy of a lease or a lock claim would block other clients, and no
 /// client would release it.
 fn is_internal(record: &Record) -> bool {
-    let is_lease_or_claim = LeaseId::of_key(&record.key).is_some() || record.key.starts_with(LOCK_PREFIX.as_bytes());
-    (is_lease_or_claim && record.expires_ms.is_some()) || is_bookmark(&record.key, &record.value)
+    // The table does not distinguish a TTL from the expiry of a lease.
+    let lifetime = if record.expires_ms.is_some() { Lifetime::Unknown } else { Lifetime::Permanent };
+    let row = reserved_keys::Row { lifetime, ..reserved_keys::Row::with_value(&record.key, &record.value) };
+    row.class(false).handling().copied == Copied::Never
 }
 
 /// Waits for the server, but not longer than [`ROW_TIMEOUT`] or until the import ends.

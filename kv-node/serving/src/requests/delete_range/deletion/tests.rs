@@ -16,7 +16,7 @@ fn resume(request: &DeleteRangeRequest, layout: Layout) -> Result<Deletion<'_>, 
 }
 
 fn space(layout: Layout) -> Space {
-    Space { id: KeyspaceId(2), layout, keeps_history: false, is_etcd: false }
+    Space { id: KeyspaceId(2), layout, keeps_history: false, is_etcd: false, is_redis_copy: false }
 }
 
 fn page(keys: impl IntoIterator<Item = impl Into<Bytes>>, commit_timestamp: u64) -> ScanResponse {
@@ -166,7 +166,9 @@ fn listings_continue_from_the_last_tombstone_until_one_is_empty() {
     let mut deletion = after_a_tombstone(&request);
     let next = cursor::decode(deletion.scan_fingerprint, &deletion.scan().cursor).unwrap();
     assert_eq!((deletion.phase(), next), (Phase::List, deletion.space.encode(b"la00000")));
-    deletion.listed(page([LeaseId(1).key(), "lock:{a}".into(), "lz".into()], 1), b"", 1);
+    let mut listed = page([LeaseId(1).key(), "lock:{a}".into(), "lz".into()], 1);
+    listed.entries[1].ttl_ms = Some(1000);
+    deletion.listed(listed, b"", 1);
     assert_eq!(tombstone_bounds(&deletion), ["lz", "m"]);
     deletion.committed(11);
     deletion.listed(ScanResponse::default(), b"", 1);
@@ -217,10 +219,22 @@ fn a_forged_cursor_yields_no_tombstone_for_other_keys_or_for_a_dry_run() {
     ] {
         let first = DeleteRangeRequest { dry_run, ..request() };
         let mut deletion = with_tombstones(&first, space(layout));
-        deletion.progress.keys = vec![ListedKey { key: key.into(), version: 0 }];
+        deletion.progress.keys = vec![ListedKey { key: key.into(), version: 0, is_lookalike: true }];
         deletion.progress.set_phase(Phase::Tombstone);
         let forged = DeleteRangeRequest { cursor: deletion.cursor(), ..first.clone() };
         let tombstone = resume(&forged, layout).and_then(|deletion| deletion.tombstone());
         assert_eq!(tombstone, Err(ServiceError::CursorMismatch), "{key}");
     }
+}
+
+#[test]
+fn a_cursor_of_an_older_build_deletes_no_lock_and_a_forged_one_no_lease() {
+    let request = request();
+    let mut deletion = resume(&request, Layout::Range).unwrap();
+    deletion.listed(page(["lock:{7}:battery"], 1), b"", 1);
+    deletion.progress.keys.push(ListedKey { key: "lock:{a}".into(), version: 1, is_lookalike: false });
+    deletion.progress.keys.push(ListedKey { key: LeaseId(1).key(), version: 1, is_lookalike: true });
+    let next = DeleteRangeRequest { cursor: deletion.cursor(), ..request.clone() };
+    let deleted: Vec<Bytes> = resume(&next, Layout::Range).unwrap().keys_to_delete().cloned().collect();
+    assert_eq!(deleted, ["lock:{7}:battery"]);
 }
