@@ -8,6 +8,7 @@
 
 pub mod rolling;
 pub mod replicas;
+pub mod data_files;
 mod etcd_ports;
 pub mod settings;
 pub mod logs;

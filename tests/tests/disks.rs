@@ -8,3 +8,4 @@ mod first_start;
 mod flow_control;
 mod power_cut;
 mod slow_disks;
+mod space_bound;

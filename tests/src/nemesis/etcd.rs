@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 use super::schedule::Schedule;
 use super::storm;
 use crate::clients::admin::Admin;
+use crate::cluster::data_files;
 use crate::cluster::{Cluster, replicas};
 use crate::load::workloads::RealCluster;
 use crate::servers::node::NodeProcess;
@@ -79,6 +80,7 @@ pub async fn run(schedule: Schedule) -> Result<()> {
     let operations_min = choose(100, 1000);
     ensure!(judgement.operations >= operations_min, "only {} responses were checked", judgement.operations);
     replicas::check_all(&cluster, &Recorder::new(schedule.seed)).await?;
+    data_files::check_referenced(&cluster).await?;
     cluster.finish_storm().await?;
     campaign.finish()
 }

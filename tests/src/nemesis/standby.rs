@@ -26,6 +26,7 @@ use super::storm::{self, StormRecord};
 use crate::campaign::Campaign;
 use crate::clients::kvctl;
 use crate::cluster::Cluster;
+use crate::cluster::data_files;
 use crate::cluster::replicas;
 use crate::load::mixed::{self, MixedLoad, ORDERED};
 use crate::wait;
@@ -71,6 +72,7 @@ pub(super) async fn run(
     // After a violation the standby's logs are kept.
     if after.storm.violations() == 0 {
         replicas::check_all(&standby.cluster, &Recorder::new(schedule.seed)).await?;
+        data_files::check_referenced(&standby.cluster).await?;
         standby.cluster.finish_storm().await?;
     }
     Ok(after)

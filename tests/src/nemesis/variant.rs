@@ -11,6 +11,7 @@ use anyhow::Result;
 use super::schedule::Schedule;
 use super::{secure, standby, storm};
 use crate::cluster::Cluster;
+use crate::cluster::data_files;
 use crate::load::mixed::{self, MixedLoad};
 
 /// The deployment that a storm hits.
@@ -72,6 +73,7 @@ impl Variant {
             }
         }
         after.storm.conclude(&mut campaign)?;
+        data_files::check_referenced(&cluster).await?;
         cluster.finish_storm().await?;
         campaign.finish()
     }

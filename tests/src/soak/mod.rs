@@ -36,6 +36,7 @@ use self::resources::{RESOURCES, Sample};
 use self::schedule::Step;
 use self::tally::Tally;
 use crate::cluster::Cluster;
+use crate::cluster::data_files;
 use crate::cluster::replicas;
 use crate::cluster::settings::Settings;
 use crate::runs;
@@ -86,6 +87,7 @@ pub async fn run(soak: &Soak) -> Result<()> {
     tally.attempt("comparing the replicas", replicas::check_all(&cluster, &Recorder::new(0)).await);
     // Otherwise the cluster keeps its data and logs.
     if tally.is_clean() {
+        tally.attempt("looking for unreferenced files", data_files::check_referenced(&cluster).await);
         tally.attempt("stopping the cluster", cluster.finish_storm().await);
     }
     monitor.save()?.iter().for_each(|run| println!("{run}"));

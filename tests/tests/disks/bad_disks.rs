@@ -16,6 +16,7 @@ use kv_tests::campaign::{Campaign, setting};
 use kv_tests::clients::raw::{self, header};
 use kv_tests::clients::secured;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::data_files;
 use kv_tests::cluster::logs;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::bad_disk::{BadDisk, Fault, Rule};
@@ -246,6 +247,7 @@ async fn inject_faults(rounds: u64, is_encrypted: bool) -> Result<()> {
     }
     let Nodes { cluster, load, .. } = nodes;
     load.stop().await?;
+    data_files::check_referenced(&cluster).await?;
     cluster.finish_storm().await?;
     campaign.finish()
 }
@@ -356,6 +358,7 @@ async fn inject_blob_faults(is_encrypted: bool) -> Result<()> {
         campaign.describe(json!({"blob_faults": count, "encrypted_faults": if is_encrypted { count } else { 0 }}));
         campaign.read_back(1, 1);
     }
+    data_files::check_referenced(&cluster).await?;
     cluster.finish_storm().await?;
     campaign.finish()
 }

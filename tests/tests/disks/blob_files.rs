@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use kv_client::Client;
 use kv_tests::campaign::Campaign;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::data_files;
 use kv_tests::cluster::replicas;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::files::files_below;
@@ -147,6 +148,7 @@ async fn cut_during_collections(is_encrypted: bool) -> Result<()> {
         let plaintext = files_below(&node.data_dir())?.into_iter().find(|file| holds_plaintext(file));
         ensure!(plaintext.is_none() == is_encrypted, "the first file with plaintext is {plaintext:?}");
     }
+    data_files::check_referenced(&cluster).await?;
     cluster.finish_storm().await?;
     campaign.finish()
 }

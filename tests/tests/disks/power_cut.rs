@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use kv_tests::campaign::{Campaign, setting};
 use kv_tests::clients::secured;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::data_files;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::bad_disk::{BadDisk, Fault, Rule};
 use kv_tests::load::Load;
@@ -73,6 +74,7 @@ async fn cut_repeatedly(is_encrypted: bool) -> Result<()> {
         load.progress(100).await.with_context(|| format!("after cut {cut}"))?;
         campaign.judged(load.verify().await).with_context(|| format!("after cut {cut}"))?;
     }
+    data_files::check_referenced(&cluster).await?;
     cluster.finish_storm().await?;
     campaign.finish()
 }

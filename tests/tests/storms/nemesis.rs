@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::data_files;
 use kv_tests::gate;
 use kv_tests::load::mixed::MixedLoad;
 use kv_tests::nemesis::schedule::Schedule;
@@ -48,6 +49,7 @@ async fn counters_and_range_calls_are_exact_in_a_storm_with_splits_and_merges() 
     let mut cluster = Cluster::start(storm::settings(schedule.nodes)).await?;
     let rust = languages::connect(&cluster, "rust").await?;
     data_calls::run(&mut cluster, &schedule, &[rust], &mut campaign).await?;
+    data_files::check_referenced(&cluster).await?;
     cluster.finish_storm().await?;
     campaign.finish()
 }

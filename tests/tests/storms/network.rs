@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::v1::{PutRequest, RequestHeader, WrongNode};
 use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::data_files;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::network::rules::{Party, Rule};
 use kv_tests::{gate, wait};
@@ -54,5 +55,6 @@ async fn a_partitioned_leader_acknowledges_no_write() -> Result<()> {
         put(cluster.node(leader).advertised(), WrongNode::Forward)
     })
     .await?;
+    data_files::check_referenced(&cluster).await?;
     cluster.finish_storm().await
 }

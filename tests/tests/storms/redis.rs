@@ -19,6 +19,7 @@ use anyhow::{Result, ensure};
 use kv_checkers::objects::{Timed, UNKNOWN, answered, counter, lock, queue};
 use kv_tests::campaign::Campaign;
 use kv_tests::cluster::Cluster;
+use kv_tests::cluster::data_files;
 use kv_tests::gate;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::storm;
@@ -357,6 +358,7 @@ async fn run_storm(port: Port, length: Duration) -> Result<()> {
         campaign.describe(json!({"redirects": redirects}));
         ensure!(redirects > 0 && new_shards > 0, "{redirects} redirects and {new_shards} splits prove too little");
     }
+    data_files::check_referenced(&cluster).await?;
     cluster.finish_storm().await?;
     campaign.finish()
 }

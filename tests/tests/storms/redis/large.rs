@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use kv_checkers::objects::counter::{self, Call};
 use kv_checkers::objects::{Timed, UNKNOWN};
 use kv_tests::campaign::Campaign;
+use kv_tests::cluster::data_files;
 use kv_tests::nemesis::schedule::Schedule;
 use kv_tests::nemesis::storm;
 use kv_tests::wait;
@@ -229,6 +230,7 @@ async fn large_values_and_staged_transactions_are_atomic_in_a_storm() -> Result<
     });
     ensure!(verdicts.iter().all(Result::is_ok), "{verdicts:#?}");
     ensure!(new_shards > 0, "the database was never split");
+    data_files::check_referenced(&cluster).await?;
     cluster.finish_storm().await?;
     campaign.finish()
 }
