@@ -51,15 +51,13 @@ mod tenants;
 #[cfg(test)]
 mod tests;
 mod timestamps;
+pub mod node_commands;
 
 /// The error of an [`Endpoint`] that timed out.
 pub const NO_ANSWER_IN_TIME: &str = "no answer in time";
 
 /// Stands for an address that the operator must fill in.
 const ADDRESS_PLACEHOLDER: &str = "HOST:PORT";
-
-/// The most member addresses in a suggested `--join`. One reachable member is enough.
-const JOIN_ADDRESSES_MAX: usize = 5;
 
 /// The observations of a cluster from which [`diagnose`] works.
 #[derive(Clone, Debug, Default)]
@@ -313,41 +311,6 @@ impl<'a> ClusterState<'a> {
         self.status(node).is_some()
     }
 
-    /// Returns the advice and the command for restarting a node.
-    fn start(&self, node: u64) -> (&'static str, String) {
-        let (address, http) = self.nodes.get(&node).map_or((ADDRESS_PLACEHOLDER, ADDRESS_PLACEHOLDER), |(node, _)| {
-            (
-                node.address.as_str(),
-                if node.http_address.is_empty() { ADDRESS_PLACEHOLDER } else { node.http_address.as_str() },
-            )
-        });
-        match self.facts.script_nodes.get(address) {
-            Some(number) => ("start it again", format!("scripts/cluster start {number}")),
-            None => (
-                "restart it on its machine, with the same data directory and flags",
-                format!("kv-node --data-dir DIR --listen {address} --http-listen {http}"),
-            ),
-        }
-    }
-
-    /// Returns the command that adds a node.
-    fn add_node(&self) -> String {
-        if !self.facts.script_nodes.is_empty() {
-            return "scripts/cluster add-node".to_owned();
-        }
-        self.join(ADDRESS_PLACEHOLDER, ADDRESS_PLACEHOLDER)
-    }
-
-    /// Returns the command that starts a new node at these addresses.
-    fn join(&self, address: &str, http: &str) -> String {
-        let living = self.nodes.values().filter(|(_, status)| status.is_some()).map(|(node, _)| node.address.as_str());
-        let members: Vec<&str> = living.filter(|member| *member != address).take(JOIN_ADDRESSES_MAX).collect();
-        let members = members.join(",");
-        let is_secured = self.nodes.values().filter_map(|(_, status)| status.as_ref()).any(|status| status.is_secured);
-        let secret = if is_secured { " --cluster-secret-file FILE" } else { "" };
-        format!("kv-node --data-dir EMPTY-DIR --listen {address} --http-listen {http} --join {members}{secret}")
-    }
-
     fn name(&self, node: u64) -> String {
         match self.nodes.get(&node) {
             Some((record, _)) => format!("node {node} ({})", record.address),
@@ -445,7 +408,7 @@ fn endpoints(cluster: &ClusterState<'_>) -> Vec<Finding> {
             .help_if(
                 are_late,
                 "retry with a longer timeout; if that fails too, the nodes are hung",
-                "kvctl --timeout 5s doctor",
+                "kvctl --timeout 30s doctor",
             )
             .help_if(
                 !are_late && !cluster.facts.script_nodes.is_empty(),
@@ -454,8 +417,8 @@ fn endpoints(cluster: &ClusterState<'_>) -> Vec<Finding> {
             )
             .help_if(
                 waits,
-                "if a node is waiting for others",
-                "start the nodes that it names; curl http://HOST:HTTP_PORT/readyz also lists them",
+                "if a node is waiting for others, start those that it lists",
+                "curl http://HOST:HTTP_PORT/readyz",
             )
             .help("if the cluster has other addresses", "kvctl --endpoints HOST:PORT,... doctor");
         return vec![finding];

@@ -1,6 +1,7 @@
 //! `kvctl doctor` reports several simultaneous faults, each with a remedy and without false findings. It also reports
 //! keyspaces with one replica.
 
+mod commands;
 mod resources;
 mod webhook;
 

@@ -62,6 +62,24 @@ fn with_tip(mut error: clap::Error) -> clap::Error {
     error
 }
 
+/// Converts the typed options that select the cluster and the identity to assignments of their variables.
+fn connection_variables(matches: &clap::ArgMatches) -> Vec<String> {
+    let options = [
+        ("context", "KV_CONTEXT"),
+        ("endpoints", "KV_ENDPOINTS"),
+        ("tls_ca", "KV_TLS_CA"),
+        ("cluster_secret", "KV_CLUSTER_SECRET_FILE"),
+        ("user", "KV_USER"),
+    ];
+    let typed = options.into_iter().filter(|(id, _)| matches.value_source(id) == Some(ValueSource::CommandLine));
+    let assignments = typed.filter_map(|(id, variable)| {
+        let values: Vec<_> =
+            matches.get_raw(id)?.map(|value| kv_view::text::shell_word(&value.to_string_lossy())).collect();
+        Some(format!("{variable}={}", values.join(",")))
+    });
+    assignments.collect()
+}
+
 impl Cli {
     /// Parses a command line that begins with the program's name.
     pub(crate) fn read(words: &[OsString]) -> Result<Self, clap::Error> {
@@ -76,7 +94,9 @@ impl Cli {
         let names_endpoints = names("endpoints");
         let has_keyspace_option = deepest(&matches).value_source("keyspace") == Some(ValueSource::CommandLine);
         let secret_use = secret_use_by_flags(&matches);
+        let connection_variables = connection_variables(deepest(&matches));
         let mut cli = Self::from_arg_matches_mut(&mut matches)?;
+        cli.global.connection_variables = connection_variables;
         cli.global.names_keyspace = names_keyspace;
         cli.global.has_keyspace_option = has_keyspace_option;
         cli.global.names_endpoints = names_endpoints;

@@ -79,6 +79,10 @@ pub(crate) struct GlobalOptions {
     #[arg(skip)]
     pub(crate) has_keyspace_option: bool,
 
+    /// The options on the command line that select the cluster and the identity, as `VARIABLE=VALUE` for a shell.
+    #[arg(skip)]
+    pub(crate) connection_variables: Vec<String>,
+
     /// Whether the endpoints were set explicitly.
     #[arg(skip)]
     pub(crate) names_endpoints: bool,

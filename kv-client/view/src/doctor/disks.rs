@@ -129,8 +129,8 @@ fn finding_of(cluster: &ClusterState<'_>, disk: &LowDisk<'_>, ids: &[u64]) -> Fi
     let space = format!("{free} of {total} free{location}{needed}");
     let names = cluster.names(ids);
     // List every directory: disks of equal size and usage may still be different disks.
-    let df_command =
-        format!("df -h {}", if directories.contains(&"") { ".".to_owned() } else { directories.join(" ") });
+    let paths: Vec<String> = directories.iter().copied().map(crate::text::shell_word).collect();
+    let df_command = format!("df -h {}", if directories.contains(&"") { ".".to_owned() } else { paths.join(" ") });
     let found = match disk.shortage {
         Shortage::Refuses => {
             let refuse = if is_alone { "refuses writes, because its" } else { "refuse writes, because their" };

@@ -20,7 +20,9 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
             cluster.names(&open)
         );
         let found = finding(Severity::Note, "cluster-open", "cluster", what);
-        findings.push(found.help("secure the cluster without downtime", "docs/security.md; kvctl security status"));
+        findings.push(
+            found.help("secure the cluster without downtime, as docs/security.md describes", "kvctl security status"),
+        );
     }
     for (id, status) in statuses().filter(|(_, status)| !status.key_files_problem.is_empty()) {
         let what = format!(

@@ -245,7 +245,7 @@ fn no_leader(shards: &AffectedShards, alive: usize, voters: usize) -> Finding {
             "an election takes a second, or several syncs on slow disks; check again",
             format!("kvctl shard describe {id}"),
         )
-        .help(shards.each("choose a leader manually"), format!("kvctl shard transfer-leader {id}"))
+        .help("if it lasts, look for nodes that refuse to lead or do not reach their peers", "kvctl node status")
 }
 
 fn cut_off(cluster: &ClusterState<'_>, shards: &AffectedShards, leader: u64, alive: usize, voters: usize) -> Finding {

@@ -386,7 +386,7 @@ fn a_cluster_that_does_not_answer_at_all_is_one_finding() {
     for endpoint in &mut facts.endpoints {
         endpoint.answer = Err("no answer in time".into());
     }
-    assert_eq!(text(&facts, "cluster-unreachable").1[0], "kvctl --timeout 5s doctor", "they run");
+    assert_eq!(text(&facts, "cluster-unreachable").1[0], "kvctl --timeout 30s doctor", "they run");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! The console's Nodes page: the node list, node details, and forms to drain, remove and edit a node.
 
-use kv_proto::pb::access::v1::{SecurityMode, Verb};
+use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::admin::v1::{Node, NodeState, NodeStatus, ShardListing};
-use kv_view::doctor::{Finding, Severity};
+use kv_view::doctor::{Finding, Severity, node_commands};
 use kv_view::human;
 use kv_view::nodes::{NodeRecordView, forecast, leaders, state_word};
 use maud::{Markup, html};
@@ -84,13 +84,7 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
         return Ok(one(row, charts, summary, context));
     }
     let charts = traffic::node_charts(context, None).await?;
-    let seeds: Vec<_> =
-        rows.iter().filter(|row| row.status.is_some()).take(3).map(|row| row.node.address.as_str()).collect();
-    let secret = if context.caller()?.mode() == SecurityMode::Required { " --cluster-secret-file FILE" } else { "" };
-    let join = format!(
-        "kv-node --data-dir EMPTY-DIRECTORY --listen HOST:7001 --http-listen HOST:7101{secret} --join {}",
-        seeds.join(",")
-    );
+    let join = node_commands::add_node(&summary.facts);
     let join =
         html! { div.padded { p.dim { "Replicas are rebalanced onto the new node automatically." } (command(&join)) } };
     let title = human::count(rows.len(), "node");

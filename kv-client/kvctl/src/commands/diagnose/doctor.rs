@@ -65,7 +65,7 @@ impl Context {
         findings.sort_by_key(|finding| finding.severity);
         let problems = has_problems(&findings);
         let json = json!(DiagnosisView::of(&findings));
-        self.output.show(json, |style| render(&facts, &findings, style))?;
+        self.output.show(json, |style| render(&facts, &findings, &self.global.connection_variables, style))?;
         Ok(if problems { Exit::Problems } else { Exit::Ok })
     }
 
@@ -172,7 +172,7 @@ fn started_here<'a>(addresses: impl Iterator<Item = &'a str>) -> BTreeMap<String
     addresses.filter_map(|address| Some((address.to_owned(), local::script_node(address)?))).collect()
 }
 
-fn render(facts: &Facts, findings: &[Finding], style: Style) -> String {
+fn render(facts: &Facts, findings: &[Finding], variables: &[String], style: Style) -> String {
     let mut text = String::new();
     for finding in findings {
         let tone = match finding.severity {
@@ -190,6 +190,13 @@ fn render(facts: &Facts, findings: &[Finding], style: Style) -> String {
             let _ = writeln!(text, "          - {when}\n            {command}");
         }
         text.push('\n');
+    }
+    // Without doctor's own options, the commands would act on another cluster.
+    let suggests_kvctl =
+        findings.iter().flat_map(|finding| &finding.help).any(|help| help.command.starts_with("kvctl"));
+    if suggests_kvctl && !variables.is_empty() && !facts.nodes.is_empty() {
+        let export = style.paint(&format!("export {}", variables.join(" ")), Tone::Strong);
+        let _ = writeln!(text, "Before these commands, select this cluster:\n  {export}\n");
     }
     let problems = findings.iter().filter(|finding| finding.severity < Severity::Note).count();
     let is_member = |listing: &&NodeListing| listing.node.as_ref().is_some_and(|n| n.state() != NodeState::Removed);
@@ -225,7 +232,7 @@ critical  node 3 (127.0.0.1:7003) does not answer (connection refused): 6 shards
             scripts/cluster start 3
 
 1 problem found (0 nodes, 0 shards)";
-        assert_eq!(render(&Facts::default(), &[finding], Style { width: Some(80), colour: false }), expected);
+        assert_eq!(render(&Facts::default(), &[finding], &[], Style { width: Some(80), colour: false }), expected);
     }
 
     #[test]
@@ -256,6 +263,6 @@ critical  node 3 (127.0.0.1:7003) does not answer (connection refused): 6 shards
 
     #[test]
     fn a_healthy_cluster_gets_one_line() {
-        assert_eq!(render(&Facts::default(), &[], Style::default()), "no problems found (0 nodes, 0 shards)");
+        assert_eq!(render(&Facts::default(), &[], &[], Style::default()), "no problems found (0 nodes, 0 shards)");
     }
 }

@@ -22,7 +22,7 @@ use crate::io::exit::{Exit, Failure};
 use crate::io::output::{Grid, Text, toned};
 use crate::io::style::{Style, Tone};
 
-/// An endpoint that takes longer counts as unreachable.
+/// An endpoint that takes longer counts as unreachable, unless all do.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of voters that the catalog gets once that many nodes are active.
@@ -75,14 +75,20 @@ impl UnavailableShards {
 }
 
 impl Context {
-    /// Probes all endpoints concurrently, each on its own connection.
+    /// Probes all endpoints concurrently, each on its own connection. If all are slow, they get the rest of `--timeout`.
     pub(crate) async fn probes(&self) -> Vec<Probe> {
-        join_all(self.global.endpoints.iter().map(|address| self.probe(address.trim()))).await
+        let within = |limit: Duration| {
+            join_all(self.global.endpoints.iter().map(move |address| self.probe(address.trim(), limit)))
+        };
+        let probes = within(self.global.timeout.min(PROBE_TIMEOUT)).await;
+        let rest = self.global.timeout.saturating_sub(PROBE_TIMEOUT);
+        let are_slow = probes.iter().all(|probe| probe.answer.is_err() && probe.took >= PROBE_TIMEOUT);
+        if are_slow && rest > PROBE_TIMEOUT { within(rest).await } else { probes }
     }
 
-    async fn probe(&self, address: &str) -> Probe {
+    async fn probe(&self, address: &str, limit: Duration) -> Probe {
         let began = Instant::now();
-        let answer = tokio::time::timeout(self.global.timeout.min(PROBE_TIMEOUT), self.identify_node(address)).await;
+        let answer = tokio::time::timeout(limit, self.identify_node(address)).await;
         let answer = answer.unwrap_or_else(|_| Err(Failure::unavailable(NO_ANSWER_IN_TIME)));
         let refusal = answer.as_ref().err().filter(|failure| failure.is_access_denied()).cloned();
         let answer = answer.map_err(|failure| failure.to_string());
@@ -94,7 +100,7 @@ impl Context {
         let channel =
             dial(address, settings).await.map_err(|error| Failure::unavailable(error.to_string().to_lowercase()))?;
         let mut request = tonic::Request::new(GetNodeStatusRequest { brief: true, ..Default::default() });
-        request.set_timeout(PROBE_TIMEOUT);
+        request.set_timeout(self.global.timeout.max(PROBE_TIMEOUT));
         let call = async {
             self.credentials.authorize(&channel, &mut request).await?;
             AdminServiceClient::new(channel).get_node_status(request).await
