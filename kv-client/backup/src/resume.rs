@@ -88,8 +88,13 @@ pub async fn unfinished_restore(client: &Client, name: &str) -> kv_client::Resul
 /// Returns the result of [`unfinished_restore`] for each of these keyspaces that has one, by name. Omits the keyspaces
 /// that cannot be read in time.
 pub async fn unfinished_restores(client: &Client, names: Vec<String>) -> BTreeMap<String, String> {
+    check_restores(client, names).await.into_iter().filter_map(|(name, command)| Some((name, command?))).collect()
+}
+
+/// Returns the result of [`unfinished_restore`] for each of these keyspaces that can be read in time, by name.
+pub async fn check_restores(client: &Client, names: Vec<String>) -> BTreeMap<String, Option<String>> {
     let read = |name: String| async move {
-        let command = unfinished_restore(client, &name).await.ok()??;
+        let command = unfinished_restore(client, &name).await.ok()?;
         Some((name, command))
     };
     let reads: Vec<_> = names.into_iter().map(read).collect();

@@ -44,7 +44,7 @@ pub mod restores;
 mod security;
 mod shards;
 mod unreachable;
-mod standbys;
+pub mod standbys;
 mod storage;
 mod drain;
 mod tenants;
@@ -216,6 +216,11 @@ impl Finding {
         } else {
             self.split().iter().map(FindingView::of).collect()
         }
+    }
+
+    /// Whether the finding says that a check could not be completed.
+    pub fn is_incomplete_check(&self) -> bool {
+        self.problem.ends_with("-unchecked") || self.problem == "standby-unknown"
     }
 
     /// Returns the parts, or the finding itself if it has none.

@@ -94,6 +94,12 @@ pub fn leader_of(listing: &ShardListing) -> Option<&ReplicaStatus> {
     listing.replicas.iter().filter(|replica| replica.role == "leader").max_by_key(|replica| replica.term)
 }
 
+/// Returns the size of one copy of a shard. Without a leader, that is its largest replica.
+pub fn data_bytes(listing: &ShardListing) -> u64 {
+    let largest = || listing.replicas.iter().max_by_key(|replica| replica.data_bytes);
+    leader_of(listing).or_else(largest).map_or(0, |replica| replica.data_bytes)
+}
+
 /// Returns whether a shard's leader cannot reach a majority.
 pub fn lacks_quorum(listing: &ShardListing) -> bool {
     leader_of(listing).is_some_and(|leader| leader.no_quorum)

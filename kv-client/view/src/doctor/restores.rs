@@ -25,6 +25,15 @@ pub fn unfinished(command: &str, keyspaces: &[String]) -> Finding {
     finding(Severity::Warning, "restore-unfinished", subject, what).help(repeat, command).help_all(deletions.collect())
 }
 
+/// Returns a note about the keyspaces whose restore marker could not be read, if there are any.
+pub fn unchecked(keyspaces: &[&str]) -> Option<Finding> {
+    const NAMES_MAX: usize = 10;
+    let names = kv_proto::words::short_list(keyspaces, NAMES_MAX);
+    let what = format!("these keyspaces could not be read, and were not checked for an unfinished restore: {names}");
+    let found = finding(Severity::Note, "restores-unchecked", "cluster", what);
+    (!keyspaces.is_empty()).then(|| found.help("check again, as a user who may read them", "kvctl doctor"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

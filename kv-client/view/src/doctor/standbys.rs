@@ -5,7 +5,7 @@ use crate::human;
 
 /// With the default interval a checkpoint is stored at least every ten seconds, and another process takes over after
 /// twelve.
-const BEHIND_MS: u64 = 60_000;
+pub const BEHIND_MS: u64 = 60_000;
 
 pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     match &cluster.facts.standbys {

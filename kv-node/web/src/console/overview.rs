@@ -3,7 +3,7 @@
 
 use kv_view::doctor::Severity;
 use kv_view::human;
-use kv_view::shards::leader_of;
+use kv_view::shards::data_bytes;
 use maud::{Markup, html};
 
 use super::PageResult;
@@ -43,7 +43,7 @@ fn totals(summary: &Summary) -> Markup {
             small { " of " (human::grouped(all.len() as u64)) }
         }
     };
-    let data = all.iter().filter_map(leader_of).map(|leader| leader.data_bytes).sum();
+    let data = all.iter().map(data_bytes).sum();
     let of =
         |some: usize, all: usize| html! { (human::grouped(some as u64)) small { " of " (human::grouped(all as u64)) } };
     let fullest = answering().min_by_key(|status| status.disk_free_bytes);

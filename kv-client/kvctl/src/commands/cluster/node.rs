@@ -186,20 +186,25 @@ impl Context {
             return self.show_node(record, &text);
         }
         let drained = self.wait_for_node_state(node, &doing, NodeState::Drained).await?;
-        self.wait_until_empty(node).await?;
-        self.show_node(drained, &format!("node {node} is drained: it holds no replicas and accepts no new ones"))
+        let state = if self.wait_until_empty(node).await? {
+            "it holds no replicas and accepts no new ones"
+        } else {
+            "no shard needs it, but it has not confirmed that it deleted its replicas"
+        };
+        self.show_node(drained, &format!("node {node} is drained: {state}"))
     }
 
     /// Waits until the node reports no replicas, is unreachable, or the timeout expires. A node applies the last
     /// removal shortly after the catalog does.
-    async fn wait_until_empty(&self, node: u64) -> Result<(), Failure> {
+    /// Returns whether the node has confirmed that.
+    async fn wait_until_empty(&self, node: u64) -> Result<bool, Failure> {
         let until = Instant::now() + self.global.timeout;
         loop {
             let nodes = self.nodes().await?;
-            let mut listed = nodes.iter().filter(|listing| id(listing) == node);
-            let holds = listed.any(|listing| listing.status.as_ref().is_some_and(|status| !status.replicas.is_empty()));
-            if !holds || Instant::now() + POLL_INTERVAL > until {
-                return Ok(());
+            let status = nodes.iter().find(|listing| id(listing) == node).and_then(|listing| listing.status.as_ref());
+            let Some(status) = status else { return Ok(false) };
+            if status.replicas.is_empty() || Instant::now() + POLL_INTERVAL > until {
+                return Ok(status.replicas.is_empty());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -65,6 +65,9 @@ impl Context {
                 self.output.show(json!({ "node": node, "settings": settings }), |style| {
                     format!("{heading}{}", table(&settings).render(style))
                 })?;
+                if !all {
+                    self.output.note(&format!("values that the cluster does not set are those of node {node}"));
+                }
             }
             SettingsCommand::Get { name } => {
                 let (node, settings) = self.settings_of_node().await?;
@@ -111,27 +114,38 @@ impl Context {
 
     async fn update_settings(&self, request: UpdateSettingsRequest, trial: DryRun) -> Result<(), Failure> {
         let admin = self.placement(trial).await?;
+        // A user may be allowed to change settings but not to list them.
+        let (_, earlier) = self.settings_of_node().await.unwrap_or_default();
         let changed = self.submit_change(trial, "change settings", admin.update_settings(request.clone())).await?;
         self.warn_about_months(&request.set).await;
         let changes: Vec<_> = changed.changes.iter().map(SettingChangeView::of).collect();
         self.output.show(json!({ "dry_run": trial.dry_run, "changes": changes }), |_| {
             let nothing = trial.dry_run.then(|| "nothing was changed".to_owned());
-            describe_changes(&request, &changes).into_iter().chain(nothing).collect::<Vec<_>>().join("\n")
+            describe_changes(&request, &changes, &earlier).into_iter().chain(nothing).collect::<Vec<_>>().join("\n")
         })
     }
 }
 
-/// Returns one result line for each setting in the request.
-fn describe_changes(request: &UpdateSettingsRequest, changes: &[SettingChangeView]) -> Vec<String> {
+/// Returns one result line for each setting in the request. Without an override, a change has only the value of the
+/// node that leads the catalog, and other nodes may have been started with other values.
+fn describe_changes(
+    request: &UpdateSettingsRequest,
+    changes: &[SettingChangeView],
+    earlier: &[SettingView],
+) -> Vec<String> {
     let line = |name: &str, value: Option<&str>| {
         let name = name.replace('-', "_");
-        match (changes.iter().find(|change| change.name == name), value) {
-            (Some(SettingChangeView { before, after, .. }), _) if before != after => {
-                format!("{name}: {} -> {}", shown(before), shown(after))
+        let had_override = earlier.iter().any(|setting| setting.name == name && setting.origin == "cluster");
+        let change = changes.iter().find(|change| change.name == name);
+        match (change.map(|change| (shown(&change.before), shown(&change.after))), value) {
+            (Some((before, after)), Some(_)) if had_override => format!("{name}: {before} -> {after}"),
+            (Some((before, after)), Some(_)) => {
+                format!(
+                    "{name}: {before} -> {after} on the catalog's leader; all nodes use {after} instead of their own values"
+                )
             }
-            (Some(same), Some(_)) => format!("{name} is {} already; this sets it for the cluster", shown(&same.after)),
-            (Some(same), None) => {
-                format!("{name} stays {}; this removes the cluster-wide override", shown(&same.after))
+            (Some((before, after)), None) => {
+                format!("{name}: {before} -> each node's own value ({after} on the catalog's leader)")
             }
             (None, Some(value)) => format!("{name} is {} already", shown(value)),
             (None, None) => format!("{name} has no cluster-wide override"),
@@ -168,4 +182,22 @@ fn table(settings: &[SettingView]) -> Grid {
         ]);
     }
     grid
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_of_one_node_is_not_shown_as_that_of_the_cluster() {
+        let changes = [SettingChangeView { name: "log".into(), before: "info".into(), after: "warn".into() }];
+        let reset = UpdateSettingsRequest { set: Vec::new(), reset: vec!["log".into()] };
+        let lines = describe_changes(&reset, &changes, &[]);
+        assert_eq!(lines, ["log: info -> each node's own value (warn on the catalog's leader)"]);
+        let set = UpdateSettingsRequest {
+            set: vec![Setting { name: "log".into(), value: "warn".into() }],
+            reset: Vec::new(),
+        };
+        assert!(describe_changes(&set, &changes, &[])[0].starts_with("log: info -> warn on the catalog's leader;"));
+    }
 }

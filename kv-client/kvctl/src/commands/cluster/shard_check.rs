@@ -78,7 +78,7 @@ impl Context {
                 lines.push(format!("{what}: {}", named(nodes)));
             }
         };
-        say(&equal, "equal");
+        say(&equal, if equal.len() == 1 { "no other replica to compare with" } else { "equal" });
         say(&wrong, "wrong, quarantined and being replaced");
         say(&undecided, "different, with no majority to decide which is correct");
         say(&missing, "not compared yet");

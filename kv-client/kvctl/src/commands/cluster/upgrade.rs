@@ -147,6 +147,10 @@ impl FeatureLevels {
         {
             return format!("{at}, the highest that the reachable nodes support; {who} may support a higher one.");
         }
+        if newest <= *in_force && nodes.iter().zip(nodes.iter().skip(1)).any(|(one, next)| one.version != next.version)
+        {
+            return format!("{at}, the highest that its nodes support. They run different versions.");
+        }
         if newest <= *in_force {
             return format!("{at}, the highest that its nodes support.");
         }

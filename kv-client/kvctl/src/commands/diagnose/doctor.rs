@@ -24,7 +24,7 @@ use serde_json::json;
 
 use crate::commands::diagnose::health::check_access;
 use crate::context::Context;
-use crate::io::exit::{Exit, Failure};
+use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::layout::wrap;
 use crate::io::local;
 use crate::io::progress::Progress;
@@ -60,7 +60,7 @@ impl Context {
         let readable = self.readable_keyspaces(&facts).await;
         findings.extend(redis_values::findings(&self.client, &facts, &readable, limit).await);
         if !args.quick {
-            findings.extend(restores::of_cluster(&self.client, &readable, &facts.keyspaces).await);
+            findings.extend(restores::of_cluster(&self.client, &readable, &facts).await);
         }
         findings.sort_by_key(|finding| finding.severity);
         let problems = has_problems(&findings);
@@ -105,7 +105,8 @@ impl Context {
         progress.set(0, "checking nodes, shards and actions");
         let admin = self.admin();
         let schedules = async { admin.list_backup_schedules(ListBackupSchedulesRequest {}).await.ok() };
-        let catalog = async { admin.get_catalog(GetCatalogRequest {}).await.ok() };
+        let catalog =
+            async { admin.get_catalog(GetCatalogRequest {}).await.map_err(|error| error.read("read the catalog")) };
         let (nodes, keyspaces, shards, actions, schedules, catalog) =
             tokio::join!(self.nodes(), self.keyspaces(), self.shards("", 0), self.actions(false), schedules, catalog);
         if let Err(failure) = &nodes
@@ -113,7 +114,13 @@ impl Context {
         {
             return Err(failure.clone());
         }
-        let failures = [nodes.as_ref().err(), keyspaces.as_ref().err(), shards.as_ref().err(), actions.as_ref().err()];
+        let failures = [
+            nodes.as_ref().err(),
+            keyspaces.as_ref().err(),
+            shards.as_ref().err(),
+            actions.as_ref().err(),
+            catalog.as_ref().err(),
+        ];
         facts.unanswered = failures.into_iter().flatten().map(ToString::to_string).collect();
         facts.nodes = nodes.unwrap_or_default();
         let members = facts.nodes.iter().filter_map(|listing| Some(listing.node.as_ref()?.address.as_str()));
@@ -126,9 +133,12 @@ impl Context {
         if !facts.shards.iter().any(is_unavailable_catalog) {
             facts.balance = admin.get_balance(GetBalanceRequest {}).await.ok();
         }
-        // Older builds have no backup schedules.
-        facts.schedules = schedules.unwrap_or_default().schedules;
         let catalog = catalog.unwrap_or_default();
+        // A failed call must not hide a late backup. Older builds have neither the call nor schedules.
+        facts.schedules = match schedules {
+            Some(listed) => listed.schedules,
+            None => catalog.catalog.iter().flat_map(|catalog| catalog.backup_schedules.clone()).collect(),
+        };
         facts.full_tenants = catalog.full_tenants;
         facts.tenants = [catalog.catalog.unwrap_or_default().tenants, catalog.deleted_tenants].concat();
         if facts.keyspaces.iter().any(blocks_redis) {
@@ -203,6 +213,9 @@ fn render(facts: &Facts, findings: &[Finding], variables: &[String], style: Styl
     let members = facts.nodes.iter().filter(is_member).count();
     let seen = format!("{}, {}", human::count(members, "node"), human::count(facts.shards.len(), "shard"));
     let verdict = match problems {
+        0 if findings.iter().any(Finding::is_incomplete_check) => {
+            style.paint(&format!("no problems found ({seen}), but some checks are incomplete"), Tone::Warn)
+        }
         0 => style.paint(&format!("no problems found ({seen})"), Tone::Good),
         number => style.paint(&format!("{} found ({seen})", human::count(number, "problem")), Tone::Bad),
     };

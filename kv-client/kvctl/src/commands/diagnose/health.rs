@@ -147,6 +147,8 @@ impl Context {
             .any(|listing| listing.shard.as_ref().is_some_and(|shard| shard.keyspace_id != SYSTEM_KEYSPACE.0));
         let answers = probes.iter().any(|probe| probe.answer.is_ok());
         let healthy = answers && unknown.is_none() && unavailable == UnavailableShards::default() && serves_data;
+        let has_down_replica = |listing: &&ShardListing| listing.replicas.iter().any(|replica| replica.role == "down");
+        let degraded = shards.iter().flatten().filter(has_down_replica).count();
         let json = json!({
             "healthy": healthy,
             "endpoints": probes.iter().map(probe_json).collect::<Vec<_>>(),
@@ -157,7 +159,11 @@ impl Context {
             "error": unknown,
         });
         self.output.show(json, |style| {
-            let verdict = verdict(healthy, count, &unavailable, unknown.as_deref(), style);
+            let mut verdict = verdict(healthy, count, &unavailable, unknown.as_deref(), style);
+            if healthy && degraded > 0 {
+                verdict +=
+                    &style.paint(&format!(", but a replica is down in {degraded}: run kvctl doctor"), Tone::Warn);
+            }
             format!("{}\n\n{verdict}", table(&probes).render(style))
         })?;
         Ok(if healthy { Exit::Ok } else { Exit::Problems })

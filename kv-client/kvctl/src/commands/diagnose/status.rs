@@ -11,7 +11,7 @@ use std::time::Duration;
 use kv_proto::pb::admin::v1::{GetCatalogRequest, NodeListing, NodeState, ShardListing};
 use kv_view::human;
 use kv_view::nodes::leaders;
-use kv_view::shards::{lacks_quorum, leader_of};
+use kv_view::shards::{data_bytes, lacks_quorum, leader_of};
 use serde_json::{Value, json};
 
 use crate::commands::cluster::node::id;
@@ -182,7 +182,7 @@ impl Context {
             shards: shards.len(),
             leaderless: leaderless(&shards),
             no_quorum: without_quorum(&shards),
-            data_bytes: shards.iter().filter_map(leader_of).map(|leader| leader.data_bytes).sum(),
+            data_bytes: shards.iter().map(data_bytes).sum(),
             running_actions: actions.len(),
             memory_storage: members.iter().find_map(|listing| kv_view::nodes::memory_storage(listing.status.as_ref()?)),
         };

@@ -4,27 +4,41 @@
 
 use std::collections::BTreeMap;
 
-use kv_backup::resume::unfinished_restores;
+use kv_backup::resume::{check_restores, unfinished_restores};
 use kv_client::Client;
-use kv_proto::pb::admin::v1::Keyspace;
-use kv_view::doctor::{Finding, restores};
+use kv_proto::ids::SYSTEM_KEYSPACE;
+use kv_proto::pb::admin::v1::KeyspaceState;
+use kv_view::doctor::{Facts, Finding, restores};
 use kv_view::keyspaces::is_restoring_etcd;
 
 /// Returns a finding for each restore that has not completed these keyspaces. Omits those that cannot be read in time.
 pub(crate) async fn of_keyspaces(client: &Client, names: impl IntoIterator<Item = &String>) -> Vec<Finding> {
-    of_cluster(client, names, &[]).await
+    findings(unfinished_restores(client, names.into_iter().cloned().collect()).await)
 }
 
 /// Like [`of_keyspaces`], and also covers the etcd keyspaces that an overwriting restore has closed without a marker.
-pub(crate) async fn of_cluster(
-    client: &Client,
-    names: impl IntoIterator<Item = &String>,
-    keyspaces: &[Keyspace],
-) -> Vec<Finding> {
-    let mut commands = unfinished_restores(client, names.into_iter().cloned().collect()).await;
-    for keyspace in keyspaces.iter().filter(|keyspace| is_restoring_etcd(keyspace)) {
-        commands.entry(keyspace.name.clone()).or_default();
+/// Names the keyspaces that could not be checked, unless an outage explains that.
+pub(crate) async fn of_cluster(client: &Client, readable: &[String], facts: &Facts) -> Vec<Finding> {
+    let mut checked = check_restores(client, readable.to_vec()).await;
+    let mut unchecked = Vec::new();
+    for keyspace in facts.keyspaces.iter().filter(|keyspace| keyspace.keyspace_id != SYSTEM_KEYSPACE.0) {
+        let name = &keyspace.name;
+        if is_restoring_etcd(keyspace) {
+            checked.entry(name.clone()).or_default().get_or_insert_default();
+        } else if !checked.contains_key(name)
+            && keyspace.state() == KeyspaceState::Ready
+            && super::is_served(facts, name)
+        {
+            unchecked.push(name.as_str());
+        }
     }
+    let mut found = findings(checked.into_iter().filter_map(|(name, command)| Some((name, command?))).collect());
+    found.extend(restores::unchecked(&unchecked));
+    found
+}
+
+/// Groups keyspaces by the command of their restore.
+fn findings(commands: BTreeMap<String, String>) -> Vec<Finding> {
     let mut by_command = BTreeMap::<String, Vec<String>>::new();
     for (name, command) in commands {
         by_command.entry(command).or_default().push(name);

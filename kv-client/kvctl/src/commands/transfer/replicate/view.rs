@@ -4,6 +4,7 @@ use kv_client::latest::admin::LinkRole;
 use kv_mirror::pair::EndCause;
 use kv_mirror::standby::Standby;
 use kv_mirror::state::Phase;
+use kv_view::doctor::standbys::BEHIND_MS;
 use kv_view::human;
 use serde_json::{Value, json};
 
@@ -79,8 +80,12 @@ pub(super) fn table(found: &[Standby], now_ms: u64) -> Grid {
     let mut grid = Grid::new(&["KEYSPACE", "STATE", "OTHER CLUSTER", "AS OF", ">BEHIND"]);
     for standby in found {
         let at = as_of(standby);
-        let word = state_word(standby);
-        let tone = if standby.follows() && !standby.is_whole() { Tone::Warn } else { Tone::Good };
+        // The stored phase stays the same after the replicating process has ended.
+        let is_behind = standby.follows()
+            && standby.state.as_ref().is_some_and(|state| matches!(state.phase(), Phase::Following))
+            && standby.reached().is_some_and(|at| now_ms.saturating_sub(at.millis()) > BEHIND_MS);
+        let word = if is_behind { "stopped or lagging" } else { state_word(standby) };
+        let tone = if is_behind || (standby.follows() && !standby.is_whole()) { Tone::Warn } else { Tone::Good };
         grid.row(vec![
             values::show(standby.name.as_bytes()).into(),
             toned(word, tone),
