@@ -145,6 +145,24 @@ tests:
       - eval_time: 35m
         expr: count by (alertname) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvPanic"}', value: 1 }]
+  - name: KvConsumerBehind
+    interval: 1m
+    input_series:
+      - { series: 'kv_consumer_lag_seconds{job="kv",instance="a",keyspace="default",consumer="mails"}', values: 0x9 0+60x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvConsumerBehind"}', value: 1 }]
+  - name: KvConsumerLost
+    interval: 1m
+    input_series:
+      - { series: 'kv_consumer_lost{job="kv",instance="a",keyspace="default",consumer="mails"}', values: 0x9 1x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvConsumerLost"}', value: 1 }]
   - name: KvTransactionStuck
     interval: 1m
     input_series:

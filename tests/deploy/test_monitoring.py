@@ -72,6 +72,7 @@ class Monitoring(unittest.TestCase):
         server = self.enterContext(subprocess.Popen(["prometheus", f"--web.listen-address={PROMETHEUS}", *flags]))
         self.addCleanup(server.kill)
         kvctl(nodes, "backup", "schedule", "create", "daily", directory / "backups")
+        kvctl(nodes, "consumer", "read", "mails", "--prefix", "order/", "--idle", "1s")
         # The error counter has no series until the first error.
         with self.assertRaisesRegex(AssertionError, "snapshot"):
             kvctl(nodes, "--consistency", "snapshot:1", "get", "greeting")

@@ -1,21 +1,30 @@
 //! Readiness of a new three-node cluster implies fault tolerance: once it reports ready, any one node may fail.
 //!
-//! Nodes that are started one by one, each after the previous one is ready, still form a cluster.
+//! Nodes that are started one by one, each after the previous one is ready, still form a cluster. A node without
+//! the cluster secret is not ready, and load balancers can tell that a node has no quorum.
+
+use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
+use kv_client::tls::secret::ClusterSecret;
 use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, ReplicaRole};
 use kv_tests::clients::admin::Admin;
 use kv_tests::clients::kvctl::expect;
+use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::servers::node::NodeProcess;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 
 async fn ready(node: &NodeProcess) -> Result<()> {
-    wait::until(&format!("node {} to be ready", node.number()), HANG_TIMEOUT, || async {
-        let (status, body) = http::get(&node.http_address(), "/readyz").await?;
-        ensure!(status == 200, "{status}: {body}");
+    await_probe(node, "/readyz", 200, "ok").await
+}
+
+async fn await_probe(node: &NodeProcess, path: &str, code: u16, text: &str) -> Result<()> {
+    wait::until(&format!("{path} of node {} to return {code}", node.number()), HANG_TIMEOUT, || async {
+        let (status, body) = http::get(&node.http_address(), path).await?;
+        ensure!(status == code && body.contains(text), "{status}: {body}");
         Ok(())
     })
     .await
@@ -83,4 +92,53 @@ async fn nodes_that_start_after_the_previous_one_is_ready_form_a_cluster() -> Re
         nodes.push(node);
     }
     assert_three_catalog_voters(&nodes[2]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_quorum_probe_fails_on_a_node_without_a_majority() -> Result<()> {
+    const PROBE: &str = "/readyz?quorum=true";
+    let mut cluster = Cluster::start(Settings::default().shards(1)).await?;
+    ensure!(http::get(&cluster.node(1).http_address(), "/readyz?quorum=ture").await?.0 == 400);
+    cluster.node_mut(3).kill().await?;
+    let endpoints = [cluster.node(1).address()];
+    let health = wait::until("new leaders", HANG_TIMEOUT, || expect(&endpoints, &["health"], 0)).await?.stdout;
+    ensure!(health.contains("but a replica is down in 2"), "{health}");
+    await_probe(cluster.node(1), PROBE, 200, "ok").await?;
+    cluster.node(2).pause()?;
+    await_probe(cluster.node(1), PROBE, 503, "[-] quorum: it reaches 1 of 3 nodes").await?;
+    ready(cluster.node(1)).await?;
+    cluster.node(2).resume()?;
+    await_probe(cluster.node(1), PROBE, 200, "ok").await?;
+    cluster.finish_storm().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_needs_the_right_secret_until_security_is_disabled() -> Result<()> {
+    const VARIABLE: &str = "KV_CLUSTER_SECRET_FILE";
+    let mut cluster = Cluster::start(Settings::default().shards(1).secure().expect("cluster secret")).await?;
+    let file = cluster.secured().context("no secret")?.file;
+    let other = file.with_extension("other");
+    let wrong = ClusterSecret::generate()?.reveal();
+    // With the second file the node trusts its peers, but they do not trust it.
+    for secrets in [wrong.clone(), format!("{wrong}\n{}", fs::read_to_string(&file)?)] {
+        let node = cluster.node_mut(3);
+        node.kill().await?;
+        fs::write(&other, secrets)?;
+        node.set_variables(vec![(VARIABLE, other.display().to_string())]);
+        node.start_to_crash()?;
+        await_probe(node, "/readyz", 503, "the cluster secret of nodes 1 and 2").await?;
+    }
+    ready(cluster.node(1)).await?;
+
+    let node = cluster.node_mut(3);
+    node.kill().await?;
+    node.set_variables(Vec::new());
+    node.configure(&Settings::default().node_lines())?;
+    let (status, output) = node.start_refused().await?;
+    ensure!(status.code() == Some(2) && output.contains("--cluster-secret-file"), "{status}: {output}");
+
+    expect(&[cluster.node(1).address()], &["security", "disable"], 0).await?;
+    cluster.node_mut(3).start_to_crash()?;
+    await_probe(cluster.node(3), "/readyz?quorum=true", 200, "ok").await?;
+    cluster.discard().await
 }

@@ -2,6 +2,7 @@
 //! keyspaces with one replica.
 
 mod commands;
+mod consumers;
 mod resources;
 mod webhook;
 

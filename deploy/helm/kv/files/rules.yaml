@@ -105,6 +105,20 @@ groups:
         annotations:
           summary: "a request or background job panicked on {{ $labels.instance }}"
           runbook: docs/monitoring.md#kvpanic
+      - alert: KvConsumerBehind
+        expr: max by (cluster, keyspace, consumer) (kv_consumer_lag_seconds) >= 60
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "consumer {{ $labels.consumer }} in keyspace {{ $labels.keyspace }} has stopped or lags"
+          runbook: docs/monitoring.md#kvconsumerbehind
+      - alert: KvConsumerLost
+        expr: max by (cluster, keyspace, consumer) (kv_consumer_lost) == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "consumer {{ $labels.consumer }} in keyspace {{ $labels.keyspace }} has lost its position"
+          runbook: docs/monitoring.md#kvconsumerlost
       - alert: KvTransactionStuck
         expr: max by (cluster, shard) (kv_shard_oldest_lock_seconds * kv_shard_leader) > 60
         for: 1m
