@@ -4,6 +4,8 @@
 //!
 //! Not here: the stream itself (pipeline).
 
+mod fresh;
+
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::AtomicU64;
@@ -204,6 +206,10 @@ struct NodeState {
     last_error: Option<String>,
     /// Whether the last attempt to connect was turned down, rather than running out of time or succeeding.
     refuses: bool,
+    /// When the last attempt to connect failed, unless it succeeded.
+    attempt_failed: Option<Instant>,
+    /// The number of certificate renewals that are known to precede the connection.
+    renewals: u64,
     /// The answer of another cluster's node, while that answer is the reason why the circuit is open.
     mismatch: Option<ServiceError>,
 }
@@ -244,6 +250,8 @@ impl NodeConnection {
             reached: None,
             last_error: None,
             refuses: false,
+            attempt_failed: None,
+            renewals: options.tls.renewals(),
             mismatch: None,
         };
         let state = Mutex::new(state);
@@ -480,6 +488,7 @@ impl Node {
 fn report(node: &Weak<Node>, opened: &Result<Arc<Link>, String>, took: Duration) {
     let Some(node) = node.upgrade() else { return };
     let mut state = node.state.lock();
+    state.attempt_failed = opened.is_err().then(Instant::now);
     state.refuses = opened.is_err() && took < REFUSAL_TIME_MAX.min(node.options.connect_timeout);
     match opened {
         Ok(link) => {

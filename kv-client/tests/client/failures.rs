@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::clock::{SKIPPED_TIMEOUT, expire_after, skip};
 
-fn soon() -> Instant {
+pub(crate) fn soon() -> Instant {
     Instant::now() + HANG_TIMEOUT
 }
 
@@ -30,7 +30,11 @@ async fn eventually(what: &str, holds: impl Fn() -> bool) {
     }
 }
 
-async fn call(node: &NodeConnection, key: &str, deadline: Instant) -> Result<pipeline_reply::Response, CallError> {
+pub(crate) async fn call(
+    node: &NodeConnection,
+    key: &str,
+    deadline: Instant,
+) -> Result<pipeline_reply::Response, CallError> {
     node.call(fake::CLUSTER, |cluster| get(cluster, key), deadline).await
 }
 
@@ -47,7 +51,7 @@ fn get(cluster_id: String, key: &str) -> pipeline_call::Request {
     pipeline_call::Request::Get(pb::GetRequest { header: Some(header), key, read: None })
 }
 
-fn options(connect: Duration) -> ConnectionOptions {
+pub(crate) fn options(connect: Duration) -> ConnectionOptions {
     let mut options = ConnectionOptions::default();
     options.connect_timeout = connect;
     options.keepalive_interval = NEVER;
@@ -244,6 +248,7 @@ async fn a_silent_node_costs_one_timeout_and_then_is_refused_at_once() {
         assert!(matches!(error, CallError::Connection(ConnectionError::CircuitOpen { .. })), "{error}");
         assert_eq!(error.outcome(), Outcome::NotApplied);
     }
+    assert!(matches!(node.fresh_channel(soon()).await, Err(ConnectionError::CircuitOpen { .. })));
     pool.close().await;
     assert!(matches!(call(&node, "a", soon()).await, Err(CallError::Connection(ConnectionError::Closed))));
 }

@@ -4,6 +4,7 @@ mod addresses;
 mod clock;
 mod examples;
 mod failures;
+mod fresh_channels;
 mod released;
 mod requests;
 mod timeouts;

@@ -2,7 +2,7 @@
 //! status.
 //!
 //! Invariants: every call has a timeout. A dead node costs one connect timeout, after which a circuit breaker fails
-//! calls at once.
+//! calls at once. The first call after a restart or a rotation of the secret succeeds.
 //!
 //! Not here: the server side (`services::peer`), forwarding data requests (`serve`).
 
@@ -36,15 +36,6 @@ use crate::unary;
 
 /// Timeout of a status request: longer than a disk's garbage collection stall, but short enough for interactive use.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The longest wait for the replacement of a connection that has ended.
-const RECONNECTION_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// One call may fail on the dying connection, and another when the pool notices its end.
-const RECONNECTIONS_MAX: usize = 2;
-
-/// A longer backoff of the pool means that a new connection has failed too.
-const FIRST_BACKOFF_MAX: Duration = Duration::from_millis(20);
 
 /// The client for other nodes. Clones share their connections.
 #[derive(Clone)]
@@ -176,39 +167,6 @@ impl Peers {
         check_responder(node, response.status.as_ref().map_or(0, |status| status.node_id)).map(|()| response)
     }
 
-    /// Makes an idempotent call, and repeats it if it failed at once. The first call after a connection has ended fails,
-    /// as after a restart or a rotation of the secret, so a healthy member would seem down. Returns the first error.
-    pub async fn reconnecting<T, F>(&self, node: NodeId, call: impl Fn() -> F) -> Result<T, ServiceError>
-    where
-        F: Future<Output = Result<T, ServiceError>>,
-    {
-        let until = Instant::now() + RECONNECTION_TIMEOUT;
-        let mut result = call().await;
-        for _ in 0..RECONNECTIONS_MAX {
-            if result.is_ok() || Instant::now() >= until || !self.is_connected_by(node, until).await {
-                break;
-            }
-            result = call().await.or(result);
-        }
-        result
-    }
-
-    /// Waits for a connection to a member, unless an attempt to replace the last one has failed too.
-    async fn is_connected_by(&self, node: NodeId, until: Instant) -> bool {
-        let Ok(address) = self.address(node) else { return false };
-        let connection = self.pool.get(self.dialled(&address));
-        loop {
-            match connection.channel(until).await {
-                Err(ConnectionError::CircuitOpen { retry_after, .. })
-                    if retry_after <= FIRST_BACKOFF_MAX && Instant::now() < until =>
-                {
-                    tokio::time::sleep(retry_after).await;
-                }
-                connected => return connected.is_ok(),
-            }
-        }
-    }
-
     /// Makes a best-effort call. Returns `None` on an error or timeout.
     pub async fn call<M: Rpc>(&self, node: NodeId, message: M, within: Duration) -> Option<M::Response> {
         tokio::time::timeout(within, self.request(node, message, within)).await.ok()?.ok()
@@ -222,7 +180,7 @@ impl Peers {
     /// Returns a pooled connection to an address.
     pub async fn channel(&self, address: &str, within: Duration) -> Result<Channel, ServiceError> {
         let unreachable = |error: ConnectionError| not_ready(error.to_string(), Duration::from_millis(200));
-        self.pool.get(self.dialled(address)).channel(Instant::now() + within).await.map_err(unreachable)
+        self.pool.get(self.dialled(address)).fresh_channel(Instant::now() + within).await.map_err(unreachable)
     }
 
     fn dialled<'a>(&'a self, address: &'a str) -> &'a str {

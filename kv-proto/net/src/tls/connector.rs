@@ -6,7 +6,7 @@ use std::fmt;
 use std::io;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwapOption;
 use rustls::pki_types::ServerName;
@@ -41,6 +41,7 @@ pub struct Connector {
     parts: Arc<ArcSwapOption<ConnectorConfig>>,
     /// Whether to fall back to plaintext if the server does not support TLS.
     may_be_plain: Arc<AtomicBool>,
+    renewals: Arc<AtomicU64>,
 }
 
 struct ConnectorConfig {
@@ -114,7 +115,14 @@ impl Connector {
     /// Fails like [`Connector::new`], and then keeps the previous configuration.
     pub fn renew(&self, trust: Trust, identity: Option<Certified>) -> Result<(), SetupError> {
         self.parts.store(Some(Arc::new(ConnectorConfig::new(trust, identity)?)));
+        self.renewals.fetch_add(1, Ordering::Release);
         Ok(())
+    }
+
+    /// Returns how often the configuration has been set.
+    #[must_use]
+    pub fn renewals(&self) -> u64 {
+        self.renewals.load(Ordering::Acquire)
     }
 
     /// Allows falling back to plaintext if a server does not support TLS, as needed while a cluster migrates to TLS.

@@ -210,11 +210,7 @@ impl AccessApi {
         let shared = self.admin.shared();
         let view = self.admin.shared().view.load_full();
         let others = view.members().map(|node| NodeId(node.node_id)).filter(|node| *node != shared.node());
-        let run = &run;
-        let done = others.map(|node| {
-            let call = shared.peers.reconnecting(node, move || run(shared.peers.clone(), node));
-            call.map(move |done| done.is_err().then_some(node.0))
-        });
+        let done = others.map(|node| run(shared.peers.clone(), node).map(move |done| done.is_err().then_some(node.0)));
         let done: Vec<_> = done.collect();
         join_all(done).await.into_iter().flatten().collect()
     }

@@ -117,9 +117,6 @@ fn select(view: &CatalogView, request: &ListShardsRequest) -> Result<Vec<Arc<Sha
 async fn ask(shared: &Arc<NodeShared>, view: &CatalogView, asked: GetNodeStatusRequest) -> NodeStatuses {
     let members: Vec<u64> =
         view.catalog().nodes.iter().filter(|node| is_member(node)).map(|node| node.node_id).collect();
-    let ask = |node: u64| async move {
-        let status = || shared.peers.status(NodeId(node), asked);
-        (node, shared.peers.reconnecting(NodeId(node), status).await)
-    };
+    let ask = |node: u64| async move { (node, shared.peers.status(NodeId(node), asked).await) };
     stream::iter(members).map(ask).buffer_unordered(CONCURRENT_QUERIES).collect().await
 }
