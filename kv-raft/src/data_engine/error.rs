@@ -64,6 +64,30 @@ pub enum OpenError {
     },
 }
 
+/// Fails if this process may not read one of RocksDB's data files or directories. RocksDB would report that as
+/// corruption or a missing file, or notice it only at a later read.
+pub(super) fn check_readable(dir: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        let is_data = path.extension().is_some_and(|extension| extension == "sst" || extension == "blob");
+        if (is_data || (path.is_dir() && !path.ends_with("lost+found")))
+            && let Err(error) = std::fs::File::open(&path)
+            && error.kind() == io::ErrorKind::PermissionDenied
+        {
+            return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
+        }
+    }
+    Ok(())
+}
+
+/// Extracts a permission error from the text of a RocksDB error, without RocksDB's guess that a file is corrupt.
+pub(super) fn denial_in(text: &str) -> Option<io::Error> {
+    ["Permission denied", "Operation not permitted", "Read-only file system"].into_iter().find_map(|denial| {
+        let (operation, _) = text.trim_start_matches("Corruption: ").split_once(denial)?;
+        Some(io::Error::new(io::ErrorKind::PermissionDenied, format!("{operation}{denial}")))
+    })
+}
+
 /// The start of the text of every [`DataError::Failed`]. kv-node's log filter matches it.
 pub const DATA_ENGINE_FAILED: &str = "data engine failed";
 

@@ -18,7 +18,7 @@ use rocksdb::{
 
 use super::blobs::Separation;
 use super::changes::buffer::ChangeBufferBudget;
-use super::error::{DataError, OpenError};
+use super::error::{DataError, OpenError, check_readable, denial_in};
 use super::keys;
 use super::layout::migrate::{FORMAT, migrate, put_format};
 use super::levels::Levels;
@@ -80,6 +80,7 @@ impl Store {
         let (environment, dir, mut database) = match storage {
             Storage::Disk(keys) => {
                 std::fs::create_dir_all(dir).map_err(io)?;
+                check_readable(dir).map_err(io)?;
                 let is_new = is_new(dir)?;
                 // In the simulation, buffered I/O is faster.
                 let direct = !cfg!(feature = "sim") && direct::takes_direct_writes(dir);
@@ -374,7 +375,9 @@ fn opening(dir: &Path, error: &rocksdb::Error) -> OpenError {
     let dir = dir.to_owned();
     let what = error.to_string();
     let says = |part: &str| what.contains(part);
-    if error.kind() == ErrorKind::IOError && (says("/LOCK") || says("lock hold")) {
+    if let Some(denial) = denial_in(&what) {
+        OpenError::Io { dir, source: denial }
+    } else if error.kind() == ErrorKind::IOError && (says("/LOCK") || says("lock hold")) {
         OpenError::Locked { dir }
     } else if error.kind() == ErrorKind::IOError
         && !["No such file", DAMAGED_HEADER, DAMAGED_RECORD].into_iter().any(says)

@@ -421,7 +421,8 @@ fn check_catalog(directory: &DataDirectory, identity: &Identity, current: &Curre
 /// Refuses a voter's data directory that lost both engines: a voter without its votes and log could cause the loss of
 /// acknowledged writes. A node that never opened its engines is not a voter.
 fn check_engines(directory: &DataDirectory, identity: &Identity, current: &CurrentCatalog) -> Result<(), StartError> {
-    let is_there = |engine: DataPath| engine.list().is_ok_and(|files| !files.is_empty());
+    // An unreadable engine is not lost, and opening it reports the cause.
+    let is_there = |engine: DataPath| !engine.list().is_ok_and(|files| files.is_empty());
     let view = current.load();
     let is_voter = |shard: &Arc<ShardInfo>| {
         let votes = |replica: &Replica| replica.node_id == identity.node().0 && replica.role() == ReplicaRole::Voter;
