@@ -15,8 +15,8 @@ use clap_complete::Shell;
 use kv_node::config::{self, Config};
 use kv_node::open_files;
 use kv_node::run;
-use kv_node::run::full_disk;
-use kv_node::run::{Ended, RunError};
+use kv_node::run::recover::{self, all_shards};
+use kv_node::run::{Ended, RunError, full_disk, ownership};
 use kv_node::telemetry;
 use kv_node_allocator as _;
 use kv_proto::ids::{NodeId, ShardId};
@@ -71,10 +71,10 @@ pub(crate) fn run_program(adjust: fn(Config) -> Config) -> ExitCode {
     }
     open_files::raise_limit();
     keep_new_files_private();
-    if let Some((config::RECOVER, arguments)) = config::subcommand_of(&matches) {
-        let shard = arguments.get_one::<u64>("shard").copied().unwrap_or(0);
-        let kept = arguments.get_many::<u64>("keep-nodes").unwrap_or_default().copied().map(NodeId);
-        return recover(&config, ShardId(shard), &kept.collect::<Vec<_>>());
+    match config::subcommand_of(&matches) {
+        Some((config::RECOVER, arguments)) => return run_offline(&config, recover_shard(&config, arguments)),
+        Some((config::RECOVER_ALL, arguments)) => return run_offline(&config, recover_all(&config, arguments)),
+        Some(_) | None => {}
     }
     match start(&config) {
         Ok(()) => ExitCode::SUCCESS,
@@ -86,6 +86,7 @@ pub(crate) fn run_program(adjust: fn(Config) -> Config) -> ExitCode {
                 }
                 Some(_) | None => eprintln!("kv-node: {error}"),
             }
+            advise(&config, &error);
             if cause.is_some_and(RunError::is_of_config) { ExitCode::from(EXIT_CONFIG) } else { ExitCode::FAILURE }
         }
     }
@@ -133,23 +134,44 @@ fn keep_new_files_private() {
     umask(umask(others) | others);
 }
 
-/// Runs offline shard recovery on the data directory of a stopped node.
-fn recover(config: &Config, shard: ShardId, kept: &[NodeId]) -> ExitCode {
+/// Runs a command on the data directory of a stopped node.
+fn run_offline(config: &Config, command: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let recovered = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
-        runtime.block_on(kv_node::run::recover::recover(config, shard, kept)).map_err(anyhow::Error::from)
-    });
-    match recovered {
-        Ok(report) => {
-            // The recovery has succeeded even if stdout is closed.
-            let _ = writeln!(std::io::stdout(), "{}", kv_node::run::recover::describe(&report));
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            eprintln!("kv-node: {error:#}");
-            ExitCode::FAILURE
-        }
+    let Err(error) = runtime.map_err(anyhow::Error::from).and_then(|runtime| runtime.block_on(command)) else {
+        return ExitCode::SUCCESS;
+    };
+    // Some errors include their causes already.
+    let append = |line: String, cause: String| if line.contains(&cause) { line } else { format!("{line}: {cause}") };
+    eprintln!("kv-node: {}", error.chain().map(ToString::to_string).reduce(append).unwrap_or_default());
+    advise(config, &error);
+    ExitCode::FAILURE
+}
+
+/// Prints the remedy for a permission error in the data directory.
+fn advise(config: &Config, error: &anyhow::Error) {
+    if let Some(advice) = ownership::advise(&config.data_dir, &format!("{error:#}")) {
+        eprintln!("kv-node: {advice}");
     }
+}
+
+async fn recover_shard(config: &Config, arguments: &ArgMatches) -> anyhow::Result<()> {
+    let shard = ShardId(arguments.get_one::<u64>("shard").copied().unwrap_or(0));
+    let kept: Vec<NodeId> = arguments.get_many::<u64>("keep-nodes").unwrap_or_default().copied().map(NodeId).collect();
+    let recovered = recover::recover(config, shard, &kept).await?;
+    // The recovery has succeeded even if stdout is closed.
+    let _ = writeln!(io::stdout(), "{}", recover::describe(&recovered));
+    Ok(())
+}
+
+async fn recover_all(config: &Config, arguments: &ArgMatches) -> anyhow::Result<()> {
+    use all_shards::Mode;
+    let modes = [("print-report", Mode::PrintReport), ("dry-run", Mode::DryRun), ("accept-data-loss", Mode::Accepted)];
+    let arguments = all_shards::Arguments {
+        mode: modes.into_iter().find(|(flag, _)| arguments.get_flag(flag)).map_or(Mode::Ask, |(_, mode)| mode),
+        lost_nodes: arguments.get_many::<u64>("lost-nodes").unwrap_or_default().copied().collect(),
+        reports: arguments.get_many::<PathBuf>("reports").unwrap_or_default().cloned().collect(),
+    };
+    all_shards::run(config, &arguments).await
 }
 
 fn start(config: &Config) -> anyhow::Result<()> {

@@ -12,6 +12,7 @@
 pub mod full_disk;
 mod ports;
 pub mod recover;
+pub mod ownership;
 
 use std::cell::Cell;
 use std::sync::Arc;

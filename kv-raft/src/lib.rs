@@ -4,10 +4,10 @@
 //! Not here: deciding which replicas a node hosts (kv-node, `cluster::host`); the client protocol (kv-node,
 //! `services`).
 
+pub mod recovery;
 pub mod replica;
 pub mod transport;
 mod grouping;
-pub mod recovery;
 pub mod state_machine;
 pub mod data_engine;
 pub mod flow;

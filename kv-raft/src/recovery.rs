@@ -18,6 +18,8 @@
 //!
 //! Not here: recording the new replica set in the catalog (kv-node); normal membership changes (`replica::membership`).
 
+pub mod survey;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::pin::pin;
@@ -31,7 +33,7 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, RaftLogReader};
 
 use crate::command::{CommandBatch, EtcdOperation, Operation};
-use crate::data_engine::{DataEngine, DataError};
+use crate::data_engine::{DataEngine, DataError, ReplicaRecord};
 use crate::log_store::{LogEngine, LogError, LogStore};
 use crate::transaction::{Step, UnresolvedTransaction, decode_participants};
 use crate::types::{Entry, LeaderId, LogId, Member, Membership, ShardRaft, Vote};
@@ -117,15 +119,26 @@ pub async fn force_sole_voter(
         held.sort_unstable();
         return Err(RecoveryError::NotHeld { shard, held });
     };
-    let owner = log.shards().get(&shard).copied();
-    if owner != Some(record.replica) {
-        return Err(RecoveryError::Mixed { shard, data: record.replica, log: owner });
-    }
+    let mut store = open_log(log, record)?;
     let held = data.unfinished(shard)?;
-    let mut store = log.store(shard, record.replica)?;
     let unfinished = unfinished(&mut store.get_log_reader().await, record.applied, held).await?;
     let report = force(store, record.replica, node, record.applied, record.counts_revisions).await?;
     Ok(RecoveryReport { unfinished, ..report })
+}
+
+/// Opens a replica's log, which must continue its data. A new split child may have no log yet.
+fn open_log(log: &LogEngine, record: &ReplicaRecord) -> Result<LogStore, RecoveryError> {
+    let shard = record.shard;
+    let owner = log.shards().get(&shard).copied();
+    if owner.map_or(!record.is_new_split_child(), |owner| owner != record.replica) {
+        return Err(RecoveryError::Mixed { shard, data: record.replica, log: owner });
+    }
+    let store = log.store(shard, record.replica)?;
+    let applied = record.applied.map(|id| id.index);
+    if let Some(purged) = store.bounds().last_purged_log_id.filter(|purged| Some(purged.index) > applied) {
+        return Err(RecoveryError::Gap { shard, purged: purged.index, applied });
+    }
+    Ok(store)
 }
 
 /// Returns the transactions that may be unresolved after the whole log is applied. `held` lists those that were
@@ -178,9 +191,6 @@ async fn force(
 ) -> Result<RecoveryReport, RecoveryError> {
     let shard = store.shard();
     let bounds = store.bounds();
-    if let Some(purged) = bounds.last_purged_log_id.filter(|purged| Some(purged.index) > applied.map(|id| id.index)) {
-        return Err(RecoveryError::Gap { shard, purged: purged.index, applied: applied.map(|id| id.index) });
-    }
     let last = bounds.last_log_id.max(applied).ok_or(RecoveryError::Empty(shard))?;
     let mut reader = store.get_log_reader().await;
     let vote = reader.read_vote().await?;

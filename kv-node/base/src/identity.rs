@@ -24,7 +24,8 @@ use crate::data_path::{DataFile, DataPath};
 
 /// Format version of the data directory.
 const FORMAT: u32 = 1;
-const IDENTITY: &str = "identity.json";
+/// The name of the identity file.
+pub const IDENTITY: &str = "identity.json";
 const LOCK: &str = "LOCK";
 const OWNER: &str = "OWNER";
 

@@ -11,7 +11,12 @@
 //! - the nodes of the other voters are excluded while they keep their old data, with which they could form a second
 //!   quorum.
 //!
-//! Not here: rewriting the Raft log (`kv_raft::recovery`).
+//! Not here: rewriting the Raft log (`kv_raft::recovery`); recovering every shard by a plan (`all_shards`).
+
+pub mod all_shards;
+mod text;
+mod plan;
+mod report;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,9 +24,10 @@ use std::sync::Arc;
 use futures::future::LocalBoxFuture;
 use kv_node_base::config::Config;
 use kv_node_base::data_path::DataPath;
-use kv_node_base::identity::{DataDirectory, IdentityError, Stage, starts};
+use kv_node_base::identity::{DataDirectory, Identity, IdentityError, Stage, starts};
+use kv_node_catalog::CatalogView;
 use kv_node_catalog::current::CurrentCatalog;
-use kv_node_state::node::start::{StartError, open_engines};
+use kv_node_state::node::start::{Engines, StartError, open_engines};
 use kv_node_state::security::keyring::Keyring;
 use kv_node_state::security::storage_encryption::{KEY_FILE, StorageEncryption};
 use kv_proto::ids::{NodeId, ShardId};
@@ -29,6 +35,8 @@ use kv_proto::words::list;
 use kv_raft::log_store::LogMetrics;
 use kv_raft::recovery::{RecoveryError, RecoveryReport, force_sole_voter};
 use kv_raft::transaction::UnresolvedTransaction;
+
+use super::ownership;
 
 /// Why a shard recovery failed.
 #[derive(Debug, thiserror::Error)]
@@ -98,16 +106,10 @@ pub fn recover<'a>(
 }
 
 async fn recover_here(config: &Config, shard: ShardId, kept: &[NodeId]) -> Result<Recovered, RecoverError> {
-    let no_member = || RecoverError::NotAMember(config.data_dir.display().to_string());
-    let directory = DataDirectory::open_existing(DataPath::root(config))?.ok_or_else(no_member)?;
-    let identity =
-        directory.read_identity()?.filter(|identity| identity.stage == Stage::Member).ok_or_else(no_member)?;
-    let encryption = Arc::new(open_encryption(&directory, config)?);
-    let view = CurrentCatalog::open_with(directory.catalog_file(), false, encryption.clone())?.load();
-    let engines = open_engines(&directory, config, encryption.storage(), LogMetrics::unregistered()).await?;
+    let node = StoppedNode::open(config).await?;
+    let StoppedNode { directory, identity, view, engines, .. } = &node;
     let report = force_sole_voter(&engines.log, &engines.data, identity.node(), shard).await;
-    engines.data.close().await;
-    engines.log.close().await;
+    node.close().await;
     let report = report?;
     // Combine the log's last membership with the catalog, which may be stale or lost.
     let placed = view.shard(shard).into_iter().flat_map(|shard| &shard.descriptor.replicas);
@@ -119,11 +121,46 @@ async fn recover_here(config: &Config, shard: ShardId, kept: &[NodeId]) -> Resul
     Ok(Recovered { report, given_up })
 }
 
-/// Loads the storage keys. A directory without any is recovered without reading the secret and the certificates.
-fn open_encryption(directory: &DataDirectory, config: &Config) -> Result<StorageEncryption, StartError> {
-    let has_keys = directory.path().join(KEY_FILE).exists().unwrap_or(true);
-    let keyring = if has_keys { Keyring::open(config)? } else { Keyring::default() };
-    Ok(StorageEncryption::open(directory.path(), &Arc::new(config.clone()), &Arc::new(keyring))?)
+/// The locked data directory of a stopped member, with its engines open.
+struct StoppedNode {
+    identity: Identity,
+    keyring: Arc<Keyring>,
+    /// The cached catalog.
+    view: Arc<CatalogView>,
+    engines: Engines,
+    directory: DataDirectory,
+}
+
+impl StoppedNode {
+    /// Opens the directory. A process of root continues as the directory's owner.
+    async fn open(config: &Config) -> Result<Self, RecoverError> {
+        let no_member = || RecoverError::NotAMember(config.data_dir.display().to_string());
+        // The secret may be readable only by root.
+        let keyring = Keyring::open(config);
+        let mut config = config.clone();
+        config.data_dir = ownership::become_owner(&config.data_dir).map_err(|source| IdentityError::Io {
+            path: config.data_dir.clone(),
+            what: "switch to its owner",
+            source,
+        })?;
+        let config = Arc::new(config);
+        let directory = DataDirectory::open_existing(DataPath::root(&config))?.ok_or_else(no_member)?;
+        let identity =
+            directory.read_identity()?.filter(|identity| identity.stage == Stage::Member).ok_or_else(no_member)?;
+        // A directory without storage keys can be recovered without the secret and the certificates.
+        let has_keys = directory.path().join(KEY_FILE).exists().unwrap_or(true);
+        let keyring = Arc::new(if has_keys { keyring.map_err(StartError::from)? } else { keyring.unwrap_or_default() });
+        let encryption =
+            Arc::new(StorageEncryption::open(directory.path(), &config, &keyring).map_err(StartError::from)?);
+        let view = CurrentCatalog::open_with(directory.catalog_file(), false, encryption.clone())?.load();
+        let engines = open_engines(&directory, &config, encryption.storage(), LogMetrics::unregistered()).await?;
+        Ok(Self { identity, keyring, view, engines, directory })
+    }
+
+    async fn close(&self) {
+        self.engines.data.close().await;
+        self.engines.log.close().await;
+    }
 }
 
 /// Formats the result of a recovery for the operator.

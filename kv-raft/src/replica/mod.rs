@@ -18,7 +18,7 @@ mod maintenance;
 
 mod purge;
 
-mod orphan_logs;
+pub(crate) mod orphan_logs;
 
 mod proposals;
 mod proposal_queue;

@@ -20,7 +20,7 @@ use crate::data_engine::DataEngine;
 use crate::log_store::{LogEngine, LogError};
 
 /// Returns the `orphans` that replaying a split will recreate, and marks those split entries as committed.
-pub(super) async fn expected(
+pub(crate) async fn expected(
     log: &LogEngine,
     data: &DataEngine,
     orphans: &BTreeMap<ShardId, ReplicaId>,

@@ -105,14 +105,11 @@ async fn a_shard_that_permanently_lost_its_quorum_is_recovered_from_the_survivor
         cluster.node(lost).wipe()?;
     }
 
-    // Doctor prints the recovery command, and the test runs exactly that command.
+    // Doctor names the command for all shards. This test recovers them one by one.
     let left = [cluster.node(SURVIVOR).address()];
     gate::eventually("doctor to name the command", || async {
         let output = expect(&left, &["--timeout", "5s", "-o", "json", "doctor", "--quick"], 5).await?.stdout;
-        ensure!(
-            output.contains("kv-node unsafe-recover-shard --shard 1 --accept-data-loss --data-dir DIR"),
-            "{output}"
-        );
+        ensure!(output.contains("kv-node unsafe-recover --lost-nodes 1,2 --data-dir DIR"), "{output}");
         ensure!(output.contains("redis-values-unchecked") && !output.contains("--all-values"), "{output}");
         Ok(())
     })

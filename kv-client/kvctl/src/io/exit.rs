@@ -528,7 +528,11 @@ fn advice_of(error: &ServiceError) -> &'static str {
             "once every node runs the new build, kvctl upgrade finish lets batches span shards; or omit \
              --atomic"
         }
-        ServiceError::NotLeader { .. } | ServiceError::StaleRoute { .. } | ServiceError::NoLeader { .. } => {
+        ServiceError::NoLeader { .. } => {
+            "an election may be under way: try again, and run kvctl doctor if the error persists; if most nodes are \
+             permanently lost, see kv-node unsafe-recover"
+        }
+        ServiceError::NotLeader { .. } | ServiceError::StaleRoute { .. } => {
             "an election may be under way: try again, and run kvctl doctor if the error persists"
         }
         ServiceError::DeadlineExceeded { .. } => SLOW_HINT,
@@ -627,7 +631,8 @@ error: pause balancing failed: the server does not implement this call
         let expected = "\
 error: put user:1 failed: shard 4 has no leader now
   nothing was applied
-  hint: an election may be under way: try again, and run kvctl doctor if the error persists";
+  hint: an election may be under way: try again, and run kvctl doctor if the error persists; if most nodes are \
+permanently lost, see kv-node unsafe-recover";
         assert_eq!(failure.render(Style::default()), expected);
         let json = failure.json();
         assert_eq!(json.pointer("/error/exit_code"), Some(&Value::from(3)));

@@ -231,9 +231,11 @@ fn no_quorum(cluster: &ClusterState<'_>, shards: &AffectedShards, missing: &[u64
         true => "bring them all back, this one first".to_owned(),
         false => format!("bring {needed} of them back, for example this one"),
     };
+    let lost: Vec<String> = cluster.nodes.keys().filter(|node| !cluster.is_alive(**node)).map(u64::to_string).collect();
     finding(Severity::Critical, "no-quorum", shards.subject(), what).help(back, start).help(
-        shards.each("only if they are permanently lost; this may lose the latest writes (docs/troubleshooting.md)"),
-        format!("kv-node unsafe-recover-shard --shard {} --accept-data-loss --data-dir DIR", shards.first()),
+        "only if they are permanently lost: save the data (docs/troubleshooting.md), stop the survivors, and run this \
+         on each; it shows what may be lost, and asks",
+        format!("kv-node unsafe-recover --lost-nodes {} --data-dir DIR", lost.join(",")),
     )
 }
 

@@ -189,10 +189,7 @@ fn shards_that_lost_their_quorum_for_the_same_cause_are_one_finding_that_names_s
         "shards 2 to 7 of keyspace default have lost their quorum, because node 2 (127.0.0.1:7002) and node 3 \
          (127.0.0.1:7003) do not answer. They serve neither writes nor linearizable reads"
     );
-    assert_eq!(
-        commands,
-        ["scripts/cluster start 2", "kv-node unsafe-recover-shard --shard 2 --accept-data-loss --data-dir DIR"]
-    );
+    assert_eq!(commands, ["scripts/cluster start 2", "kv-node unsafe-recover --lost-nodes 2,3 --data-dir DIR"]);
     let when = |facts: &Facts| diagnose(facts).into_iter().find(|found| found.problem == "no-quorum").unwrap().help;
     assert_eq!(when(&facts)[0].when, "bring 1 of them back, for example this one");
     facts.shards.truncate(1);

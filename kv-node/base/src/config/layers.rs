@@ -43,7 +43,7 @@ pub fn command() -> Command {
         .arg(shard)
         .arg(accept)
         .arg(keep);
-    let command = command.subcommand(recover);
+    let command = command.subcommand(recover_all()).subcommand(recover);
     let shell = Arg::new("shell").value_name("SHELL").required(true).help("The shell to generate the script for");
     let shell = shell.value_parser(clap::value_parser!(clap_complete::Shell));
     let command =
@@ -54,6 +54,21 @@ pub fn command() -> Command {
     // clap needs names that live as long as the process.
     static FLAGS: LazyLock<Vec<String>> = LazyLock::new(|| SETTINGS.iter().map(|setting| setting.flag()).collect());
     command.args(SETTINGS.iter().zip(FLAGS.iter()).map(|(setting, flag)| argument(setting, flag)))
+}
+
+fn recover_all() -> Command {
+    let switch = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
+    let list = |name: &'static str| Arg::new(name).long(name).value_delimiter(',').action(ArgAction::Append);
+    let lost = list("lost-nodes").value_name("NUMBER,...").value_parser(clap::value_parser!(u64));
+    let reports = list("reports").value_name("FILE,...").value_parser(clap::value_parser!(PathBuf));
+    let print = switch("print-report").conflicts_with_all(["dry-run", "accept-data-loss", "reports"]);
+    Command::new(RECOVER_ALL)
+        .about("LAST RESORT, on stopped survivors: recover all shards that permanently lost their quorum")
+        .arg(lost.help("The permanently lost nodes; they cannot rejoin with their old data"))
+        .arg(switch("dry-run").help("Only show the plan and what may be lost"))
+        .arg(switch("accept-data-loss").help("Carry out the plan without asking"))
+        .arg(print.help("With several survivors: print what this node holds, for --reports"))
+        .arg(reports.help("With several survivors: the reports of all of them, including this node's"))
 }
 
 fn argument(setting: &Setting, flag: &'static str) -> Arg {
@@ -70,6 +85,9 @@ fn argument(setting: &Setting, flag: &'static str) -> Arg {
 
 /// Name of the subcommand that recovers a shard from a permanent loss of quorum.
 pub const RECOVER: &str = "unsafe-recover-shard";
+
+/// Name of the subcommand that recovers all shards from a permanent loss of quorum.
+pub const RECOVER_ALL: &str = "unsafe-recover";
 
 /// The subcommand given, if any, with its arguments.
 #[must_use]

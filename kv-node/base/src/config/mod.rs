@@ -32,7 +32,7 @@ use kv_proto::limits::KEYSPACE_SHARDS_MAX;
 
 pub use cpu_quota::CpuQuota;
 pub use errors::ConfigErrors;
-pub use layers::{RECOVER, command, load, load_with_warnings, print, subcommand_of};
+pub use layers::{RECOVER, RECOVER_ALL, command, load, load_with_warnings, print, subcommand_of};
 pub use memory::Memory;
 pub use memory_limit::MemoryLimit;
 pub use settings::Config;

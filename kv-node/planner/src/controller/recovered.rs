@@ -1,4 +1,4 @@
-//! Detects shards that `kv-node unsafe-recover-shard` has recovered, and invalidates the watch positions of their
+//! Detects shards that `kv-node unsafe-recover` has recovered, and invalidates the watch positions of their
 //! keyspaces. Pure.
 //!
 //! A watcher may have received changes that the recovery lost. The recovery runs offline and cannot write the catalog,
@@ -14,11 +14,13 @@ use std::collections::BTreeSet;
 use kv_node_catalog::change::Change;
 use kv_node_catalog::lineage;
 use kv_node_catalog::records::Record;
-use kv_proto::pb::admin::v1::{ReplicaRole, Shard};
+use kv_proto::pb::admin::v1::{Action, ActionKind, ActionState, ReplicaRole, Shard};
 
+use super::actions::DesiredMembership;
 use super::cluster_state::ClusterState;
 use super::observed::Group;
 use super::step::{Step, catalog};
+use crate::edits::nodes::ended;
 
 impl ClusterState<'_> {
     /// Starts a new generation of each keyspace with a recovered shard that the catalog has not recorded yet.
@@ -33,6 +35,12 @@ impl ClusterState<'_> {
             if is_unrecorded_recovery(shard, group, || self.records.running_action(shard.shard_id).is_some()) {
                 change.put(Record::Shard(Shard { recovered_epoch: shard.epoch, ..shard.clone() }));
                 keyspace_ids.insert(shard.keyspace_id);
+                if let Some(action) = self.records.running_action(shard.shard_id)
+                    && needs_former_voters(action, shard, group)
+                {
+                    let why = "the shard was recovered by force";
+                    change.put(Record::Action(ended(action, ActionState::Failed, why, self.observed.now_ms)));
+                }
             }
         }
         for mut keyspace in keyspace_ids.iter().filter_map(|id| self.records.keyspaces.get(id)).cloned() {
@@ -42,6 +50,13 @@ impl ClusterState<'_> {
         }
         catalog(change, "shards were recovered by force: watches of their keyspaces must start again")
     }
+}
+
+/// Returns whether a membership change aims at other voters than the recovered one. It would wait for the lost nodes
+/// forever.
+fn needs_former_voters(action: &Action, shard: &Shard, group: &Group) -> bool {
+    !matches!(action.kind(), ActionKind::Split | ActionKind::Merge)
+        && DesiredMembership::of(action, shard).voters != BTreeSet::from([group.leader_node])
 }
 
 /// A false positive only restarts watches. It occurs when an action is cancelled just after it reduced a shard to one
@@ -80,6 +95,23 @@ mod tests {
         assert!(is_unrecorded_recovery(&shard(3), &group(&[2]), || true));
         assert!(is_unrecorded_recovery(&shard(2), &group(&[2]), || false));
         assert!(!is_unrecorded_recovery(&Shard { recovered_epoch: 4, ..shard(3) }, &group(&[2]), || false));
+    }
+
+    #[test]
+    fn a_recovery_ends_a_move_but_not_a_split_or_a_reduction_to_one_voter() {
+        let group = Group { leader_node: 2, ..group(&[2]) };
+        for (kind, ends) in
+            [(ActionKind::MoveReplica, true), (ActionKind::Split, false), (ActionKind::ChangeVoters, false)]
+        {
+            let action = Action {
+                kind: kind.into(),
+                from_node_id: 1,
+                to_node_id: 4,
+                voter_node_ids: vec![2],
+                ..Action::default()
+            };
+            assert_eq!(needs_former_voters(&action, &shard(3), &group), ends, "{kind:?}");
+        }
     }
 
     #[test]

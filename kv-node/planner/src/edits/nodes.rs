@@ -245,7 +245,7 @@ fn check_survival(records: &Records, node_id: u64, alive: impl Fn(u64) -> bool) 
             let id = shard.shard_id;
             let why = format!(
                 "shard {id} would keep {left} of {} voters reachable, which is not a majority; if the node's \
-                 data is permanently lost, see `kv-node unsafe-recover-shard`",
+                 data is permanently lost, see `kv-node unsafe-recover`",
                 voters.len()
             );
             return Err(refused(why));

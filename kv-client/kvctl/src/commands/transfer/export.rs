@@ -68,7 +68,8 @@ pub(crate) struct ExportArgs {
     /// evaluate it
     #[arg(long)]
     raw: bool,
-    /// Read the latest state page by page, for a keyspace that cannot take a snapshot; stop its writers first
+    /// Read the latest state page by page, for a keyspace that cannot take a snapshot; stop its writers first. With
+    /// `--consistency stale` it needs no quorum, and may lack the latest writes
     #[arg(long)]
     no_snapshot: bool,
 }
@@ -124,7 +125,12 @@ impl Context {
                 Some(pin.insert(Pin::take(self).await?).timestamp())
             }
         };
-        let consistency = at.map_or(Consistency::Linearizable, |at| Consistency::Snapshot { at });
+        let latest = if let ConsistencyArg::Stale(max) = self.global.consistency {
+            Consistency::Stale { max: max.unwrap_or_default() }
+        } else {
+            Consistency::Linearizable
+        };
+        let consistency = at.map_or(latest, |at| Consistency::Snapshot { at });
         let scan = scan.consistency(consistency);
         let limiter = Limiter::new(self.global.timeout);
         let is_redis = self.holds_redis_rows("export").await?;
