@@ -115,6 +115,9 @@ pub const ETCD: u32 = 20;
 /// Users may name the etcd keyspace that serves them.
 pub const USER_ETCD_KEYSPACES: u32 = 21;
 
+/// A node divides its audit log into trails, and keeps copies of the logs of removed nodes.
+pub const AUDIT_TRAILS: u32 = 22;
+
 /// The catalog records which keyspaces hold Redis rows, whatever their names are.
 pub const REDIS_KEYSPACES: u32 = 22;
 
@@ -145,6 +148,7 @@ const _: () = assert!(STAGED_TRANSACTIONS <= LARGE_REDIS && LARGE_REDIS <= NEWES
 const _: () = assert!(COUNTERS <= NEWEST && RANGE_CALLS <= NEWEST && ENCRYPTION_AT_REST <= NEWEST);
 const _: () = assert!(KEPT_TENANT_KEYS <= NEWEST && LIVE_LIMITS <= NEWEST);
 const _: () = assert!(CALLER_RATE_LIMITS <= NEWEST && ALERT_WEBHOOK <= NEWEST && BOUNDED_ENTRIES <= NEWEST);
+const _: () = assert!(AUDIT_TRAILS <= NEWEST);
 const _: () = assert!(HISTORY <= NEWEST && QUERY_STATS <= NEWEST && TRANSIENT_REDIS_REFUSALS <= NEWEST);
 const _: () = assert!(BLOB_FILES <= NEWEST && RANGE_TOMBSTONES <= NEWEST && INGESTION <= NEWEST && PATCHES <= NEWEST);
 const _: () = assert!(REDIS_KEYSPACES <= NEWEST && SNAPSHOT_RELEASE <= NEWEST);

@@ -183,5 +183,9 @@ document! {
         node: u64 = node.node_id,
         lines: u64 = node.lines,
         wrong: String = node.wrong.clone(),
+        /// Whether the node has left the cluster, so that a copy of its log was verified.
+        copy: bool = node.copy.is_some(),
+        /// Events that the node counted but could not record.
+        dropped_events: u64 = node.dropped_events,
     }
 }

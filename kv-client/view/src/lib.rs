@@ -22,6 +22,7 @@ pub mod restore_needs;
 pub mod encryption;
 pub mod schedules;
 pub mod access;
+pub mod audit;
 pub mod entries;
 pub mod redis_commands;
 pub mod human;

@@ -56,6 +56,11 @@ impl Permissions {
         of(keyspace).or_else(|| of(EVERYWHERE)).map_or(&[], Vec::as_slice)
     }
 
+    /// Returns the keyspace id of each grant, which is 0 for a cluster-wide one.
+    pub fn keyspaces(&self) -> impl Iterator<Item = u32> {
+        self.ranges.keys().map(|(_, keyspace)| *keyspace)
+    }
+
     /// Whether the verb is allowed on a key.
     #[must_use]
     #[inline]

@@ -22,7 +22,6 @@ use kv_node_state::security::access::credentials::{self, UserCredential};
 use kv_node_state::security::access::jwt::is_jwt;
 use kv_node_state::security::access::methods::{AccessRule, access_rule, word};
 use kv_node_state::security::access::permission_guard::PermissionGuard;
-use kv_node_state::security::audit::chain::Event;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::{GetCallerRequest, SecurityMode};
 use kv_proto::rpc::Rpc as _;
@@ -65,14 +64,7 @@ pub fn authenticate(shared: &NodeShared, peer: &Peer, token: Option<&str>, does:
 }
 
 fn audit_refusal(shared: &NodeShared, who: &Caller, peer: Option<&Peer>, does: &str, error: &ServiceError) {
-    shared.audit.refused(Event {
-        time_ms: now_ms(),
-        who: who.name(shared.view.load().access()),
-        from: Peer::origin(peer),
-        does: does.to_owned(),
-        outcome: error.to_string(),
-        ..Event::default()
-    });
+    shared.audit_denial(who, Peer::ip(peer), does, error.to_string());
 }
 
 /// Records a client that would be refused once the cluster requires authentication.

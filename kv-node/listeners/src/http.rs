@@ -32,9 +32,10 @@ use kv_node_state::errors::overloaded;
 use kv_node_state::node::{NodeShared, quorum};
 use kv_node_state::observe::metrics::Telemetry;
 use kv_node_state::observe::readiness::{Check, Readiness};
+use kv_node_state::security::access::caller::Caller;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::Verb;
-use kv_web::{Problem, Web};
+use kv_web::{OriginRefusal, Problem, Web};
 use tokio::net::TcpListener;
 
 use self::bridge::Bridge;
@@ -140,6 +141,12 @@ async fn web(
         return StatusCode::NOT_FOUND.into_response();
     }
     let refuse = |error| ([(CONNECTION, "close")], Problem::from(error)).into_response();
+    let address = from.address.ip();
+    let audit_denial = |reason: String| {
+        if let Some(node) = status.node.get() {
+            node.audit_denial(&Caller::Anonymous, Some(address), "http", reason);
+        }
+    };
     let Some(serving) = status.web.load_full() else {
         return refuse(not_ready("it is starting or stopping; see /readyz for details", SHUTDOWN_TIMEOUT));
     };
@@ -151,7 +158,9 @@ async fn web(
         let what = "use REST or the console of an insecure cluster: run `kvctl security enable`, or start its nodes \
              with --open-to-the-network"
             .to_owned();
-        return refuse(ServiceError::PermissionDenied { who: "another machine".to_owned(), what });
+        let denial = ServiceError::PermissionDenied { who: "another machine".to_owned(), what };
+        audit_denial(denial.to_string());
+        return refuse(denial);
     }
     let (web, limits) = &*serving;
     let peer = from.client(limits);
@@ -160,7 +169,11 @@ async fn web(
     }
     request.extensions_mut().clear();
     request.extensions_mut().insert(peer);
-    web.answer(request).await
+    let mut response = web.answer(request).await;
+    if let Some(OriginRefusal(reason)) = response.extensions_mut().remove::<OriginRefusal>() {
+        audit_denial(reason);
+    }
+    response
 }
 
 /// Returns whether a path names the contents of a keyspace. All other paths are for administration.
@@ -179,6 +192,8 @@ async fn metrics(
         && !from.address.ip().is_loopback()
         && let Err(why) = may_observe(node, &headers, !from.is_secured())
     {
+        let caller = gate::shown(node, &headers, !from.is_secured()).unwrap_or_default();
+        node.audit_denial(&caller, Some(from.address.ip()), "metrics", why.to_string());
         let code = if matches!(why, ServiceError::PermissionDenied { .. }) {
             StatusCode::FORBIDDEN
         } else {

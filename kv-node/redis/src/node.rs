@@ -199,6 +199,9 @@ pub trait Caller: Send + Sync {
     /// Charges a job to the tenant's quotas and records it in the audit log, if the keyspace's policy requires that.
     fn admit(&self, database: u32, job: &Job) -> Result<(), ServiceError>;
 
+    /// Records in the audit log, if the node has one, that a command was denied with this error.
+    fn audit_denial(&self, _database: u32, _command: &str, _error: &str) {}
+
     /// Returns all users with their permissions in a database, if the caller has the manage permission.
     fn users(&self, database: u32) -> Result<Vec<UserPermissions>, ServiceError>;
 

@@ -7,6 +7,7 @@
 //! Not here: the ports (`listen::etcd`); the calls to the shard (`requests::etcd`).
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -22,7 +23,8 @@ use kv_node_catalog::access::Access;
 use kv_node_state::connections::port::Serving;
 use kv_node_state::node::shared::TenantConnection;
 use kv_node_state::router::creating;
-use kv_node_state::security::access::caller::{Caller, CallerPermissions};
+use kv_node_state::security::access::caller::{Caller, CallerPermissions, NamedKeyspace};
+use kv_node_state::security::access::denial::AccessError;
 use kv_proto::errors::ServiceError;
 use kv_proto::etcd::{DEFAULT_KEYSPACE, Selection};
 use kv_proto::ids::NodeId;
@@ -220,11 +222,26 @@ impl kv_etcd::node::Node for ServedKeyspace {
 pub(crate) struct EtcdCaller {
     pub(crate) keyspace: Arc<ServedKeyspace>,
     pub(crate) caller: Caller,
+    /// The client's address, for the audit log.
+    pub(crate) address: IpAddr,
     /// Counts a long-lived stream towards the limit of the caller's tenant.
     pub(crate) _stream: Option<TenantConnection>,
 }
 
 impl EtcdCaller {
+    /// Checks that the caller may still read the keys of a watch.
+    fn check_watch(&self, keys: Selection<'_>) -> Result<(), AccessError> {
+        let view = self.keyspace.server.shared().view.load();
+        let permissions = self.caller.permissions(view.access(), now_ms)?;
+        if matches!(permissions, CallerPermissions::Free) {
+            return Ok(());
+        }
+        // The feed ends the watches of a deleted keyspace, with a better error.
+        let Some(keyspace) = view.keyspace(&self.keyspace.name) else { return Ok(()) };
+        let keyspace = NamedKeyspace { id: keyspace.keyspace_id, name: &keyspace.name };
+        permissions.may_touch(Verb::Read, keyspace, &scope(keys))
+    }
+
     /// Returns whether the user has been given another keyspace. Its streams must then end, or the client would combine
     /// the revisions and leases of two stores.
     fn has_moved(&self) -> bool {
@@ -239,22 +256,19 @@ impl kv_etcd::node::Caller for EtcdCaller {
         if self.has_moved() {
             return Err(refused("the user no longer has this etcd keyspace: connect again, and read the keys again"));
         }
-        self.keyspace.server.etcd_call(&self.caller, &self.keyspace.name, call, timeout).await
+        let server = self.keyspace.server.for_client(Some(self.address));
+        server.etcd_call(&self.caller, &self.keyspace.name, call, timeout).await
     }
 
     fn is_revoked(&self, keys: Selection<'_>) -> bool {
         if self.has_moved() {
             return true;
         }
-        let view = self.keyspace.server.shared().view.load();
-        let principal = match self.caller.permissions(view.access(), now_ms) {
-            Ok(CallerPermissions::Free) => return false,
-            Ok(CallerPermissions::Bound(principal)) => principal,
-            Err(_) => return true,
-        };
-        // The feed ends the watches of a deleted keyspace, with a better error.
-        let keyspace = view.keyspace(&self.keyspace.name);
-        keyspace.is_some_and(|keyspace| !scope(keys).is_granted(&principal.rights, Verb::Read, keyspace.keyspace_id))
+        let Err(error) = self.check_watch(keys) else { return false };
+        let shared = self.keyspace.server.shared();
+        let actor = shared.actor(&self.caller, Some(self.address));
+        shared.audit_keyspace_denial(&actor, "etcd_watch", &self.keyspace.name, error);
+        true
     }
 }
 

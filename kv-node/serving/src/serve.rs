@@ -75,7 +75,7 @@ pub struct Server {
     coordinator: Arc<Coordinator>,
     counters: Arc<CounterQueues>,
     redis_deadlines: Arc<RedisDeadlines>,
-    /// The client that this handle serves, for the query statistics.
+    /// The client that this handle serves, for the query statistics and the audit log.
     client_address: Option<IpAddr>,
 }
 
@@ -249,9 +249,7 @@ impl Server {
     /// Completes a request with an error, adding the cause that this node can see.
     fn failed(&self, call: &AdmittedRequest, error: ServiceError) -> Served {
         if let (Some(check), ServiceError::PermissionDenied { .. }) = (&call.admission.lease_check, &error) {
-            let user = &check.principal;
-            let who = self.shared.view.load().access().audit_name(&user.user.name, user.is_external());
-            self.audit_refusal(who, &call.request, error.clone().into());
+            self.audit_user_refusal(&check.principal, &call.request, error.clone());
         }
         let is_late = matches!(error, ServiceError::DeadlineExceeded { .. });
         let asked = || {
@@ -270,6 +268,9 @@ impl Server {
             && written.succeeded
         {
             self.redis_deadlines.add_published(batch, admission.cipher.as_deref(), written.commit_timestamp);
+        }
+        if let Response::Etcd(etcd) = &response {
+            self.audit_lease_denial(&admission.origin, &request, etcd);
         }
         let mut served = charge_response(&request, admission.permit, admission.cipher, response);
         let is_sampled = self.record_end(&request, arrived, &served);

@@ -6,6 +6,8 @@
 //! Not here: listeners and request handlers (kv-node-listeners, kv-node-serving).
 
 pub mod monitors;
+pub mod audit_handover;
+mod audit_events;
 pub mod catch_up;
 pub mod quorum;
 pub mod secret_check;
@@ -131,6 +133,7 @@ impl Node {
         Box::pin(async move {
             let host = &self.shared.host;
             let context = host.context().clone();
+            self.shared.audit.flush().await;
             self.shared.audit.record_durably(Event::of_node(now_ms(), "Stop")).await;
             log::info!("stopping: controller and replicas");
             failpoint!("stop.controller");

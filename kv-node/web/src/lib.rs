@@ -22,4 +22,4 @@ pub use call::{ActionAttempt, Node};
 pub use guard::check_origin;
 pub use observer::Observer;
 pub use problem::Problem;
-pub use web::Web;
+pub use web::{OriginRefusal, Web};

@@ -15,6 +15,10 @@ const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'self'; f
 const ALWAYS: [(HeaderName, &str); 3] =
     [(CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff"), (CONTENT_SECURITY_POLICY, POLICY)];
 
+/// An extension of a response that refuses a request for its host name or origin. No gRPC call has audited the reason.
+#[derive(Clone, Debug)]
+pub struct OriginRefusal(pub String);
+
 /// REST and the console of one node.
 pub struct Web {
     shared: Arc<Shared>,
@@ -34,6 +38,7 @@ impl Web {
             let (head, body) = request.into_parts();
             let is_rest = head.uri.path().starts_with("/v1/");
             let guarded = guard::check(&head, is_rest, |host| self.shared.node.answers_to(host));
+            let refusal = guarded.as_ref().err().map(|problem| OriginRefusal(problem.0.detail.clone()));
             let call = Call::new(Arc::clone(&self.shared), head);
             let answered = match guarded {
                 Ok(()) if is_rest => rest::answer(call, body).await,
@@ -41,6 +46,9 @@ impl Web {
                 Err(problem) => Err(problem),
             };
             let mut response = answered.into_response();
+            if let Some(refusal) = refusal {
+                response.extensions_mut().insert(refusal);
+            }
             response.headers_mut().extend(ALWAYS.map(|(name, value)| (name, HeaderValue::from_static(value))));
             response
         })

@@ -109,14 +109,18 @@ impl AccessApi {
         shared.audit.record_durably(event).await;
     }
 
-    async fn log_in(&self, LoginRequest { user, password }: LoginRequest) -> Result<LoginResponse, ServiceError> {
+    async fn log_in(&self, user: &str, password: String, peer: Option<&Peer>) -> Result<LoginResponse, ServiceError> {
+        if Peer::is_remote_plaintext(peer) {
+            return Err(unknown("the password was sent without TLS: connect with TLS and change the password"));
+        }
+        if user.len() > USER_NAME_BYTES_MAX {
+            return Err(unknown(LOGIN_FAILED));
+        }
         let shared = self.admin.shared();
         let secrets = shared.keyring.secrets();
         let none = "this cluster has no cluster secret, so it cannot issue tokens: see `kvctl cluster-secret`";
         let secret = secrets.first().ok_or_else(|| unknown(none))?;
-        let principal = shared.view.load().access().user_by_name(&user).cloned();
-        // The queue accounts only for the password's buffer.
-        drop(user);
+        let principal = shared.view.load().access().user_by_name(user).cloned();
         let kept = principal.as_ref().map(|principal| principal.user.password_hash.clone()).unwrap_or_default();
         let fits = self.passwords.verify(password, kept).await?;
         let Some(principal) = principal.filter(|_| fits) else {
@@ -127,6 +131,7 @@ impl AccessApi {
         let User { user_id, password_version, .. } = &principal.user;
         let expires_ms = now_ms().saturating_add(u64::try_from(LOGIN_TOKEN_TTL.as_millis()).unwrap_or(u64::MAX));
         let claims = Claims { user_id: *user_id, password_version: *password_version, expires_ms };
+        shared.audit_login(&principal, Peer::ip(peer));
         Ok(LoginResponse { token: credentials::token(secret, claims), expires_ms })
     }
 
@@ -201,22 +206,13 @@ fn public(mut user: User) -> User {
 #[tonic::async_trait]
 impl AccessService for AccessApi {
     async fn login(&self, request: Request<LoginRequest>) -> Result<Response<LoginResponse>, Status> {
-        if Peer::is_remote_plaintext(request.extensions().get()) {
-            return Err(unknown("the password was sent without TLS: connect with TLS and change the password").into());
-        }
-        let from = Peer::origin(request.extensions().get());
-        if request.get_ref().user.len() > USER_NAME_BYTES_MAX {
-            return Err(unknown(LOGIN_FAILED).into());
-        }
-        let who = format!("user {}", request.get_ref().user);
-        let given = self.log_in(request.into_inner()).await;
-        let outcome = given.as_ref().map_or_else(ToString::to_string, |_| "ok".to_owned());
-        let event = Event { time_ms: now_ms(), who, from, does: "Login".to_owned(), outcome, ..Event::default() };
-        let audit = &self.admin.shared().audit;
-        if given.is_ok() {
-            audit.record(event)
-        } else {
-            audit.refused(event)
+        let (_, extensions, LoginRequest { mut user, password }) = request.into_parts();
+        // The queue of password checks accounts only for the password's buffer.
+        user.shrink_to_fit();
+        let peer = extensions.get::<Peer>();
+        let given = self.log_in(&user, password, peer).await;
+        if let Err(error) = &given {
+            self.admin.shared().audit_failed_login(&user, Peer::ip(peer), error);
         }
         Ok(Response::new(given?))
     }

@@ -11,6 +11,7 @@ mod first_use;
 mod at_leader;
 mod gather;
 mod audit;
+mod audit_gaps;
 mod security;
 mod placement;
 mod recovery;
@@ -254,9 +255,9 @@ impl AdminService for AdminApi {
         }
         let decide = |records: &Records, message: &RemoveNodeRequest| {
             let (change, node) = nodes::remove(records, message.node_id, &message.force, |node| self.is_alive(node))?;
-            Ok((change, RemoveNodeResponse { node: Some(node) }))
+            Ok((change, RemoveNodeResponse { node: Some(node), ..Default::default() }))
         };
-        self.commit_or_dry_run(request, decide).await
+        self.remove_keeping_audit_log(request, decide).await
     }
 
     async fn finish_upgrade(

@@ -103,7 +103,11 @@ async fn auth(session: &Session, args: Args<'_>) -> Result<Reply> {
 }
 
 async fn log_in(session: &Session, user: &Bytes, secret: &Bytes) -> Result<()> {
-    let (Ok(user), Ok(secret)) = (str::from_utf8(user), str::from_utf8(secret)) else { return Err(WRONG_PASSWORD) };
+    let (Ok(user), Ok(secret)) = (str::from_utf8(user), str::from_utf8(secret)) else {
+        let database = session.client.settings().database;
+        session.client.initial_caller.audit_denial(database, "Login", "the user or the password is not UTF-8");
+        return Err(WRONG_PASSWORD);
+    };
     // In an insecure cluster, the user `default` accepts any password.
     if user == "default" && !session.shared.node.node_info().is_secure {
         return Ok(());

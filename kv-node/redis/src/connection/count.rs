@@ -1,8 +1,8 @@
-//! Adds a completed request to the node's statistics and slow log.
+//! Adds a completed request to the node's statistics and slow log, and a denied one to its audit log.
 
 use std::time::Instant;
 
-use kv_resp::Reply;
+use kv_resp::{Reply, error_code};
 use kv_values::spec::Effect;
 
 use super::{Connection, InFlightRequest, RequestState};
@@ -17,7 +17,7 @@ impl Connection {
         let stats = &shared.stats;
         stats.count_lookups(client.id, in_flight.lookups);
         let error = reply.and_then(error_text);
-        error.iter().for_each(|text| stats.error(text));
+        error.iter().for_each(|text| self.count_error(in_flight, text));
         let Some(command) = in_flight.command else { return };
         let Some(calls) = stats.of(command.number) else { return };
         if matches!(in_flight.work, RequestState::Refused(_)) {
@@ -25,7 +25,7 @@ impl Connection {
         }
         error.iter().for_each(|_| calls.failed.add(client.id, 1));
         if let (Handler::Exec, Some(Reply::Array(replies))) = (command.run, reply) {
-            replies.iter().filter_map(error_text).for_each(|text| stats.error(text));
+            replies.iter().filter_map(error_text).for_each(|text| self.count_error(in_flight, text));
         }
         // Time spent blocked is not latency. Neither is the time for which a reply that was ready at once, such as PONG
         // or QUEUED, waited behind other commands.
@@ -39,6 +39,16 @@ impl Connection {
         let is_logged = command.spec.effect != Effect::None || matches!(command.run, Handler::Exec | Handler::Publish);
         if is_logged && stats.is_slow(&*shared.node, now, took) {
             stats.note_slow(client, &words_of(&in_flight.frame), took);
+        }
+    }
+
+    /// Every error reply passes here, whether the frontend, a script or another node has denied the command.
+    #[cold]
+    fn count_error(&self, in_flight: &InFlightRequest, text: &str) {
+        self.session.shared.stats.error(text);
+        if matches!(error_code(text), Some("NOPERM" | "NOAUTH")) {
+            let name = in_flight.command.map_or("an unknown command", |command| command.spec.name);
+            self.session.client.caller().audit_denial(self.settings.database, name, text);
         }
     }
 }

@@ -14,6 +14,7 @@ use kv_node_base::log;
 use kv_node_listeners::{Listener, is_kept_out};
 use kv_node_state::connections::port::{Port, Serving};
 use kv_node_state::connections::{Connection, accept};
+use kv_node_state::security::access::caller::Caller;
 use kv_raft::tasks::SpawnBoxed as _;
 use kv_redis::{Frontend, Port as Clients};
 use tokio::io::AsyncWriteExt as _;
@@ -91,6 +92,8 @@ impl RedisPorts {
                     let addresses = (peer.address, address);
                     if is_kept_out(peer.address.ip(), shared.view.load().access().is_required(), &shared.config) {
                         frontend.count_rejected_connection();
+                        let reason = "an insecure cluster accepts Redis clients only from localhost".to_owned();
+                        shared.audit_denial(&Caller::Anonymous, Some(peer.address.ip()), "redis", reason);
                         tasks.spawn_boxed(refuse(connection, REMOTE_DENIED));
                     } else if peer.permit.is_overflow() {
                         frontend.count_rejected_connection();

@@ -66,7 +66,7 @@ impl Redis {
         };
         let request = WatchRequest { watch_id: 1, request: Some(watch_request::Request::Start(start)) };
         let (out, messages) = mpsc::channel(UNSENT);
-        let runs = run(feeds, Caller::Node, stream::iter([Ok(request)]).chain(stream::pending()), out);
+        let runs = run(feeds, Caller::Node, None, stream::iter([Ok(request)]).chain(stream::pending()), out);
         stream::select(ReceiverStream::new(messages).map(|message| message.response), runs.map(|()| None).into_stream())
             .take_while(|message| {
                 future::ready(matches!(message, Some(WatchMessage::Started(_) | WatchMessage::Changes(_))))

@@ -3,7 +3,11 @@
 //! A job carries the caller's permitted key ranges to the node that evaluates it, because the keys that it accesses are
 //! known only once it runs.
 
+use std::net::IpAddr;
+
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
+use kv_node_state::security::audit::chain::Event;
+use kv_node_state::security::audit::{Repeatable, keyed};
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::redis::v1::{Job, Rights};
@@ -14,6 +18,13 @@ use kv_values::rows::keyspace;
 
 use super::Redis;
 use crate::serve::RequestUsage;
+
+/// Splits Redis's `NOPERM ... to access the 'KEY' key` into the text before the key, and the key. The error may come from
+/// another node, so only its text is known.
+fn split_denied_key(error: &str) -> Option<(&str, &str)> {
+    let (reason, rest) = error.split_once(" the '")?;
+    Some((reason, rest.rsplit_once("' key")?.0))
+}
 
 impl Redis {
     /// Returns the caller's permitted key ranges in a database, or `None` if it is unrestricted. Fails if it has none.
@@ -37,8 +48,27 @@ impl Redis {
         Ok(Some(Rights { read, write, user: principal.user.name.clone() }))
     }
 
+    /// Audits the error with which a command was denied. The log is not encrypted, so with `encrypt_at_rest` a hash takes
+    /// the place of a key that the error quotes.
+    pub fn audit_denial(&self, caller: &Caller, address: Option<IpAddr>, database: u32, command: &str, error: &str) {
+        let shared = self.shared();
+        let actor = shared.actor(caller, address);
+        let mut event = Event { keyspace: keyspace(database), ..actor.event(command, error.to_owned()) };
+        if let Some((reason, key)) = split_denied_key(error).filter(|_| shared.encryption.is_enabled()) {
+            event.outcome = format!("{reason} a key");
+            event.keys = vec![keyed(shared.keyring.secrets().first(), key.as_bytes())];
+        }
+        shared.audit.summarize(actor.trail, Repeatable::Denial, event);
+    }
+
     /// Charges a job to the limits of its caller and its tenant, and audits it if the keyspace's policy requires that.
-    pub fn admit(&self, caller: &Caller, database: u32, job: &Job) -> Result<(), ServiceError> {
+    pub fn admit(
+        &self,
+        caller: &Caller,
+        address: Option<IpAddr>,
+        database: u32,
+        job: &Job,
+    ) -> Result<(), ServiceError> {
         let view = self.shared().view.load();
         let policy = || view.keyspace(&keyspace(database)).and_then(|own| view.policies().of(own.keyspace_id));
         let Some(policy) = view.policies().is_any().then(policy).flatten() else {
@@ -46,6 +76,7 @@ impl Redis {
         };
         let known = || job.commands.iter().filter_map(|command| Some((find(&command.words).ok()?, &command.words)));
         let used = RequestUsage {
+            address,
             does: if job.is_transaction { "exec" } else { known().next().map_or("", |(spec, _)| spec.name) },
             is_write: may_write(job),
             adds: known().any(|(spec, words)| spec.needs_storage(words)),

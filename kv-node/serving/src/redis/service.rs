@@ -102,7 +102,7 @@ impl Api {
         let is_maintenance = validate::header_of(&header).maintenance;
         let job =
             Job { commands, is_transaction: true, rights: redis.permissions(caller, database)?, ..Job::default() };
-        redis.admit(caller, database, &job)?;
+        redis.admit(caller, address, database, &job)?;
         let _permit = redis.reserve(job_bytes(&job))?;
         let writes = may_write(&job);
         let is_scan = only_scans(&job);
@@ -162,7 +162,12 @@ impl RedisService for Api {
     async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
         let grpc = grpc_timeout(request.metadata().get("grpc-timeout").map(|value| value.as_encoded_bytes()));
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
-        let replies = self.run(&caller, client_address(&request), request.into_inner(), grpc).await?;
+        let (address, database) = (client_address(&request), request.get_ref().database);
+        let replies = self.run(&caller, address, request.into_inner(), grpc).await.inspect_err(|error| {
+            if matches!(error, ServiceError::PermissionDenied { .. }) {
+                self.redis.audit_denial(&caller, address, database, "exec", &error.to_string());
+            }
+        })?;
         let bytes = replies.iter().map(Reply::bytes).sum();
         Ok(large_messages::response(bytes, || ExecuteResponse {
             replies: replies.into_iter().map(Into::into).collect(),

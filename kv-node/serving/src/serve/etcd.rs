@@ -9,13 +9,14 @@ use kv_node_state::security::access::caller::Caller;
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::limits::TIMEOUT_MS_MAX;
-use kv_proto::pb::etcd::shard::{Call, Reply};
+use kv_proto::pb::etcd::shard::{Call, Refusal, Reply};
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{EtcdRequest, EtcdResponse, RequestHeader};
 use tokio::time::Instant;
 
 use super::Server;
+use super::queries::QueryOrigin;
 
 impl Server {
     /// Serves the first call of a client's request, with authorization, quotas, auditing and admission.
@@ -28,6 +29,16 @@ impl Server {
     ) -> Result<Reply, ServiceError> {
         let served = self.call(caller, request(keyspace, call, timeout), GrpcTimeout::Absent).await;
         reply(served.map_err(|explained| explained.error)?.0)
+    }
+
+    /// Audits the denial of another user's lease. Only the shard knows a lease's owner, so the denial is a reply.
+    pub(super) fn audit_lease_denial(&self, origin: &QueryOrigin, request: &Request, response: &EtcdResponse) {
+        if let (Some(principal), Some(reply)) = (&origin.user, &response.reply)
+            && reply.refusal() == Refusal::LeaseDenied
+        {
+            let (who, what) = (format!("user {:?}", principal.user.name), "use another user's lease".to_owned());
+            self.audit_user_refusal(principal, request, ServiceError::PermissionDenied { who, what });
+        }
     }
 
     /// Serves a read that continues a request which [`Server::etcd_call`] has authorized, or polls for events.

@@ -9,13 +9,12 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use futures::future::try_join_all;
-use kv_node_base::time::now_ms;
 use kv_node_catalog::CatalogView;
+use kv_node_catalog::access::Principal;
 use kv_node_state::errors::internal;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions, NamedKeyspace};
 use kv_node_state::security::access::denial::AccessError;
-use kv_node_state::security::audit::chain::Event;
-use kv_node_state::security::audit::keyed;
+use kv_node_state::security::audit::actor::Actor;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{LeaseId, NodeId};
 use kv_proto::levels::LEASE_OWNERS;
@@ -60,33 +59,23 @@ impl Server {
             Ok((permissions, check))
         });
         if let Err(error) = &permitted {
-            self.audit_refusal(caller.name(view.access()), request, error.clone());
+            self.audit_refusal(&Actor::of(caller, self.client_address, view), request, error.clone());
         }
         permitted
     }
 
-    /// Records in the audit log that a request was refused. The log is not encrypted, so with `encrypt_at_rest` a hash
-    /// takes the place of the denied key.
-    pub(super) fn audit_refusal(&self, who: String, request: &Request, error: AccessError) {
-        let (error, key) = if let AccessError::KeyDenied(denial) = &error
-            && self.shared.encryption.is_enabled()
-        {
-            (denial.without_key(), requests::audit_keys(request).into_iter().find(|key| *key == denial.key.as_slice()))
-        } else {
-            (ServiceError::from(error), None)
-        };
+    /// Records in the audit log that a user's request was denied after its admission.
+    pub(super) fn audit_user_refusal(&self, principal: &Principal, request: &Request, error: ServiceError) {
+        let actor = Actor::of_user(principal, self.client_address, &self.shared.view.load());
+        self.audit_refusal(&actor, request, error.into());
+    }
+
+    fn audit_refusal(&self, actor: &Actor, request: &Request, error: AccessError) {
         let view = self.shared.view.load();
         let space = self.shared.routing(&view).space(requests::header(request)).ok();
         let keyspace = space.and_then(|space| view.keyspace_by_id(space.id));
-        self.shared.audit.refused(Event {
-            time_ms: now_ms(),
-            who,
-            does: requests::audit_name(request).to_owned(),
-            keys: key.into_iter().map(|key| keyed(self.shared.keyring.secrets().first(), key)).collect(),
-            keyspace: keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
-            outcome: error.to_string(),
-            ..Event::default()
-        });
+        let name = keyspace.map_or("", |keyspace| keyspace.name.as_str());
+        self.shared.audit_keyspace_denial(actor, requests::audit_name(request), name, error);
     }
 
     /// Serves a request like [`Server::execute`], with the rest of its authorization.

@@ -7,6 +7,7 @@
 //!
 //! Not here: authentication and authorization (`security::access`).
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,9 @@ use kv_node_base::time::now_ms;
 use kv_node_catalog::CatalogView;
 use kv_node_catalog::policies::Policy;
 use kv_node_state::security::access::caller::Caller;
+use kv_node_state::security::audit::actor::Actor;
 use kv_node_state::security::audit::chain::Event;
+use kv_node_state::security::audit::{Repeatable, keyed};
 use kv_node_state::security::tenants::caller_rates::LimitOwner;
 use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_node_state::security::tenants::quotas::RateDecision;
@@ -30,8 +33,13 @@ use crate::requests::{self, encryption, max_age};
 /// Retry delay at the storage quota: roughly the time for deletions to free space and for nodes to report it.
 const STORAGE_QUOTA_RETRY: Duration = Duration::from_secs(10);
 
+/// The audit event of a refused request names at most this many of its keys.
+const REFUSED_KEYS_MAX: usize = 16;
+
 /// The properties of a request that quotas and auditing need.
 pub struct RequestUsage<'r> {
+    /// The client's address.
+    pub address: Option<IpAddr>,
     /// The name of the call.
     pub does: &'r str,
     /// Whether the request is a write.
@@ -68,7 +76,8 @@ impl Server {
         let adds = requests::adds_data(request, &policy.keyspace);
         let does = requests::audit_name(request);
         let keys = || requests::audit_keys(request);
-        self.account(caller, view, policy, &RequestUsage { does, is_write, adds, keys: &keys })?;
+        let address = self.client_address;
+        self.account(caller, view, policy, &RequestUsage { address, does, is_write, adds, keys: &keys })?;
         // Keys replicated from a primary cluster keep their original expiry.
         if let Some(max_age) = policy.max_age.filter(|_| requests::header(request).link == 0) {
             max_age::limit_age(request, max_age, now_ms())?;
@@ -168,17 +177,16 @@ impl Server {
             return;
         }
         let secrets = self.shared.keyring.secrets();
-        let keys =
-            (used.keys)().into_iter().map(|key| kv_node_state::security::audit::keyed(secrets.first(), key)).collect();
-        self.shared.audit.record(Event {
-            time_ms: now_ms(),
-            who: caller.name(view.access()),
-            does: used.does.to_owned(),
-            keyspace: policy.keyspace.clone(),
-            keys,
-            outcome: spent.as_ref().map_or_else(ToString::to_string, |()| "asked".to_owned()),
-            ..Event::default()
-        });
+        let keys_max = if spent.is_ok() { usize::MAX } else { REFUSED_KEYS_MAX };
+        let keys = (used.keys)().into_iter().take(keys_max).map(|key| keyed(secrets.first(), key)).collect();
+        let tenant_id = policy.tenant.as_ref().map(|tenant| tenant.tenant_id);
+        let actor = Actor::of(caller, used.address, view).in_keyspace_of(tenant_id);
+        let outcome = spent.as_ref().map_or_else(ToString::to_string, |()| "asked".to_owned());
+        let event = Event { keyspace: policy.keyspace.clone(), keys, ..actor.event(used.does, outcome) };
+        match spent {
+            Ok(()) => self.shared.audit.record(actor.trail, event),
+            Err(_) => self.shared.audit.summarize(actor.trail, Repeatable::OverLimit, event),
+        }
     }
 }
 

@@ -21,7 +21,7 @@ use crate::requests::{self, observations};
 
 /// The facts from a request's admission that the statistics need when it completes.
 pub(super) struct QueryOrigin {
-    user: Option<Arc<Principal>>,
+    pub(super) user: Option<Arc<Principal>>,
     is_node: bool,
     is_large: bool,
 }

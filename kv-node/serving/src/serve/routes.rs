@@ -25,7 +25,10 @@ impl Server {
         let keyspace = view.keyspace_by_id(space.id).map(|keyspace| keyspace.name.clone()).unwrap_or_default();
         let may =
             |verb| permissions.may_touch(verb, NamedKeyspace { id: space.id.0, name: &keyspace }, &KeyScope::Some);
-        may(Verb::Read).or_else(|denied| may(Verb::Write).map_err(|_| denied))?;
+        may(Verb::Read).or_else(|denied| may(Verb::Write).map_err(|_| denied)).inspect_err(|denied| {
+            let actor = self.shared.actor(caller, self.client_address);
+            self.shared.audit_keyspace_denial(&actor, "ListRoutes", &keyspace, denied.clone());
+        })?;
         Ok(ListRoutesResponse {
             cluster_id: self.shared.cluster_id().to_owned(),
             catalog_version: view.version(),

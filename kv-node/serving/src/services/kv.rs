@@ -267,6 +267,7 @@ impl KvService for KvApi {
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
         let caller = caller(&request);
         let counted = self.server.shared().count_connection(&caller)?;
+        let address = client_address(&request);
         let (out, messages) = mpsc::channel(UNSENT);
         let feeds = Arc::clone(&self.feeds);
         // A request that cannot be read ends the stream, and the client learns why.
@@ -277,7 +278,7 @@ impl KvService for KvApi {
             }
         });
         self.tasks.spawn(async move {
-            let _ = contain_future(Scope::Request, watch::stream::run(feeds, caller, requests, out)).await;
+            let _ = contain_future(Scope::Request, watch::stream::run(feeds, caller, address, requests, out)).await;
             drop(counted);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(messages).map(Ok).chain(ReceiverStream::new(failure)))))
@@ -285,7 +286,8 @@ impl KvService for KvApi {
 
     async fn list_routes(&self, request: Request<ListRoutesRequest>) -> Result<Response<ListRoutesResponse>, Status> {
         let grpc = grpc_timeout(&request);
-        Ok(Response::new(self.server.list_routes(&caller(&request), request.get_ref(), grpc)?))
+        let server = self.server.for_client(client_address(&request));
+        Ok(Response::new(server.list_routes(&caller(&request), request.get_ref(), grpc)?))
     }
 }
 

@@ -3,6 +3,7 @@
 //! Invariants: a failing watch does not affect the others; all watches end with the stream.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -84,6 +85,7 @@ fn check_selector(selector: &KeySelector, violations: &mut Violations) {
 pub async fn run(
     feeds: Arc<Feeds>,
     caller: Caller,
+    address: Option<IpAddr>,
     requests: impl Stream<Item = Result<WatchRequest, Status>>,
     out: mpsc::Sender<WatchResponse>,
 ) {
@@ -98,7 +100,7 @@ pub async fn run(
         let Some(Ok(WatchRequest { watch_id, request })) = next else { break };
         let begun = match request {
             Some(Request::Start(start)) => {
-                contain(Scope::Request, || begin(&feeds, &caller, watch_id, start, &out, &running))
+                contain(Scope::Request, || begin(&feeds, &caller, address, watch_id, start, &out, &running))
                     .unwrap_or_else(|panicked| Err(panics::error(panicked).into()))
             }
             Some(Request::Stop(_)) => {
@@ -120,6 +122,7 @@ fn ended(watch_id: u64, error: &Explained) -> WatchResponse {
 fn begin(
     feeds: &Arc<Feeds>,
     caller: &Caller,
+    address: Option<IpAddr>,
     id: u64,
     start: StartWatch,
     out: &mpsc::Sender<WatchResponse>,
@@ -194,6 +197,7 @@ fn begin(
         id,
         feeds: Arc::clone(feeds),
         caller: caller.clone(),
+        address,
         // A watch without keys has an empty position.
         needs_marker: AtomicBool::new(header.hops == 0 && !from.is_empty()),
         header,

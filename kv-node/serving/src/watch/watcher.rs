@@ -7,6 +7,7 @@
 //!
 //! Not here: following one shard (`part`); the client's gRPC stream (`stream`).
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,6 +20,7 @@ use kv_node_catalog::ShardInfo;
 use kv_node_state::errors;
 use kv_node_state::router::{Space, no_leader};
 use kv_node_state::security::access::caller::{Caller, KeyScope, NamedKeyspace};
+use kv_node_state::security::access::denial::AccessError;
 use kv_proto::errors::{Explained, ServiceError};
 use kv_proto::ids::NodeId;
 use kv_proto::key_range::KeyRange;
@@ -95,6 +97,8 @@ pub(super) struct Watcher {
     pub(super) id: u64,
     pub(super) feeds: Arc<Feeds>,
     pub(super) caller: Caller,
+    /// The client's address, for the audit log.
+    pub(super) address: Option<IpAddr>,
     pub(super) header: RequestHeader,
     pub(super) space: Space,
     /// The keyspace's generation when the watch began.
@@ -145,7 +149,7 @@ impl Watcher {
     /// Checks that the keyspace still exists and that the caller may read the watched keys.
     pub(super) fn check(&self) -> Result<(), Explained> {
         let view = self.feeds.shared.view.load();
-        let permissions = self.feeds.shared.authenticate(&self.caller, &view).map_err(ServiceError::from)?;
+        let permissions = self.feeds.shared.authenticate(&self.caller, &view).map_err(|error| self.deny(error))?;
         let space = self.feeds.shared.routing(&view).space(&self.header)?;
         let keyspace = view.keyspace_by_id(space.id);
         let name = keyspace.map_or("", |keyspace| keyspace.name.as_str());
@@ -160,10 +164,19 @@ impl Watcher {
         };
         permissions
             .may_touch(Verb::Read, NamedKeyspace { id: space.id.0, name }, &reach)
-            .map_err(ServiceError::from)?;
+            .map_err(|error| self.deny(error))?;
         // A node that forwards a watch ends it by its own catalog.
         let keyspace = keyspace.filter(|_| self.header.hops == 0);
         keyspace.map_or(Ok(()), |keyspace| marker::check_generation(self.generation, keyspace))
+    }
+
+    /// Audits the denial of this watch, and returns the error that ends it.
+    fn deny(&self, error: AccessError) -> ServiceError {
+        let shared = &self.feeds.shared;
+        let view = shared.view.load();
+        let keyspace = view.keyspace_by_id(self.space.id).map_or("", |keyspace| keyspace.name.as_str());
+        shared.audit_keyspace_denial(&shared.actor(&self.caller, self.address), "watch", keyspace, error.clone());
+        error.into()
     }
 
     /// Returns the marker once, as soon as all nodes accept markers.

@@ -109,6 +109,12 @@ impl Peer {
         peer.is_some_and(|peer| !peer.is_secured && !peer.address.ip().is_loopback())
     }
 
+    /// Returns the peer's IP address.
+    #[must_use]
+    pub fn ip(peer: Option<&Self>) -> Option<std::net::IpAddr> {
+        peer.map(|peer| peer.address.ip())
+    }
+
     /// Returns the peer's IP address for the audit log, or an empty string if it is unknown.
     #[must_use]
     pub fn origin(peer: Option<&Self>) -> String {

@@ -182,8 +182,8 @@ async fn ask(shared: &Arc<NodeShared>, node: NodeId, wait_ms: u32) -> bool {
 
 /// Records the gossip in a response: audit log position, tenant usage and shard leaders.
 fn note(shared: &NodeShared, node: NodeId, have_replicas_version: u64, response: &FetchCatalogResponse) {
-    if let Some(mark) = &response.audit {
-        shared.audit.saw(node.0, mark);
+    for mark in response.audit.iter().chain(&response.audit_checkpoints) {
+        shared.audit.saw(node.0, mark, &shared.view.load());
     }
     shared.quotas.learn(node.0, response.tenants.clone(), std::time::Instant::now());
     shared.quotas.callers.learn(node.0, &response.callers, std::time::Instant::now());

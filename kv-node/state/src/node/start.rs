@@ -69,6 +69,7 @@ use crate::observe::readiness::{Check, Readiness};
 use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::audit::Audit;
 use crate::security::audit::chain::Event;
+use crate::security::audit::trail::Trail;
 use crate::security::keyring::{Keyring, KeyringError};
 use crate::security::keys::store::{KeyStore, KeyStoreError};
 use crate::security::storage_encryption::{EncryptionError, StorageEncryption};
@@ -261,7 +262,7 @@ impl Node {
         let audit = if cfg!(feature = "sim") {
             Audit::default()
         } else {
-            Audit::open(directory.path().join("audit"), identity.node().0)?
+            Audit::open(directory.path().clone(), identity.node().0)?
         };
         // Local splits must be in the view before any request is routed.
         host.publish_split_children(&current);
@@ -312,7 +313,7 @@ impl Node {
             shared,
         };
         node.begin(changed);
-        node.shared.audit.record(Event::of_node(now_ms(), "Start"));
+        node.shared.audit.record(Trail::Cluster, Event::of_node(now_ms(), "Start"));
         log::info!(node = %node.shared.node(), cluster = node.shared.cluster_id(), "node started");
         for name in ["clock", "disk"] {
             readiness.set_if_new(name, Check::Passed);
@@ -340,6 +341,7 @@ impl Node {
         self.background.spawn(|cancel| async move { host.follow_splits(&current, &cancel).await });
         self.background.supervise("tenants", Arc::clone(shared), tenants::follow);
         self.background.supervise("key upkeep", Arc::clone(shared), key_upkeep::run);
+        self.background.supervise("audit handover", Arc::clone(shared), super::audit_handover::run);
         self.background.supervise("re-encryption", Arc::clone(shared), reencryption::run);
         self.background.supervise("space reclamation", Arc::clone(shared), reclaim::run);
         self.background.supervise("memory release", Arc::clone(shared), super::free_memory::run);

@@ -24,10 +24,11 @@ use kv_proto::pb::admin::v1::{CheckShardResponse, ContentDigest, Node, ReplicaSt
 use kv_proto::pb::raft::v1::peer_service_server::PeerService;
 use kv_proto::pb::raft::v1::replica_step_request::Step;
 use kv_proto::pb::raft::v1::{
-    DropTenantKeysRequest, DropTenantKeysResponse, FetchCatalogRequest, FetchCatalogResponse, FetchLoadsRequest,
-    FetchLoadsResponse, FetchStatusRequest, FetchStatusResponse, FetchTenantKeysRequest, FetchTenantKeysResponse,
-    IntroduceRequest, IntroduceResponse, JoinRequest, JoinResponse, KeepTenantKeysRequest, KeepTenantKeysResponse,
-    NodeAddress, ReplicaStepRequest, ReplicaStepResponse,
+    CopyAuditRequest, CopyAuditResponse, DropTenantKeysRequest, DropTenantKeysResponse, FetchAuditRequest,
+    FetchAuditResponse, FetchCatalogRequest, FetchCatalogResponse, FetchLoadsRequest, FetchLoadsResponse,
+    FetchStatusRequest, FetchStatusResponse, FetchTenantKeysRequest, FetchTenantKeysResponse, IntroduceRequest,
+    IntroduceResponse, JoinRequest, JoinResponse, KeepTenantKeysRequest, KeepTenantKeysResponse, NodeAddress,
+    ReplicaStepRequest, ReplicaStepResponse,
 };
 use kv_raft::replica::{CheckOutcome, Listing, MembershipError, Replica};
 use tokio::time::Instant;
@@ -37,11 +38,12 @@ use crate::cluster::editor::{EditOptions, ForwardError};
 use crate::cluster::host::report::{led_shard, replica_status};
 use crate::cluster::membership::members;
 use crate::connections::limits::Peer;
-use crate::node::NodeShared;
 use crate::node::loads::led_here;
 use crate::node::status::status_since;
+use crate::node::{NodeShared, audit_handover};
 use crate::security::access::caller::{Caller, unknown};
 use crate::security::access::credentials::JoinToken;
+use crate::security::audit::trail::Trail;
 use crate::security::keys::store::KeyStoreError;
 
 /// Maximum duration of a long poll for a newer catalog.
@@ -99,7 +101,15 @@ impl PeerApi {
     }
 
     async fn admit_node(&self, asked: &Request<JoinRequest>) -> Result<JoinResponse, ServiceError> {
-        let (token_number, sends_secret) = self.token_number(asked)?;
+        let (token_number, sends_secret) = self.token_number(asked).inspect_err(|error| {
+            let address = Peer::ip(asked.extensions().get());
+            self.shared.audit_denial(
+                asked.extensions().get().unwrap_or(&Caller::Anonymous),
+                address,
+                "Join",
+                error.to_string(),
+            );
+        })?;
         let request = asked.get_ref();
         self.check_cluster(&request.cluster_id)?;
         if self.shared.config.is_in_memory() && request.instance_id != self.shared.identity.instance_bytes() {
@@ -190,12 +200,12 @@ impl PeerApi {
         replicas.retain(|replica| replica.is_leader() || !replica.is_hibernated());
         let view = self.shared.view.load();
         let moved = view.moved().map(|(node, address)| NodeAddress { node_id: node.0, address: address.to_owned() });
-        let audit = self.shared.audit.mark();
         Ok(FetchCatalogResponse {
             led: replicas.iter().filter_map(|replica| led_shard(replica)).collect(),
             replicas_version: version,
             moved: moved.collect(),
-            audit,
+            audit: self.shared.audit.mark(Trail::Cluster),
+            audit_checkpoints: self.shared.audit.mark(Trail::Checkpoints),
             tenants: self.shared.quotas.used(),
             callers: self.shared.quotas.callers.used(),
             ..self.shared.current.answer(request)
@@ -385,6 +395,14 @@ impl PeerService for PeerApi {
         request: Request<FetchCatalogRequest>,
     ) -> Result<Response<FetchCatalogResponse>, Status> {
         Ok(Response::new(self.newer(request.get_ref()).await?))
+    }
+
+    async fn fetch_audit(&self, request: Request<FetchAuditRequest>) -> Result<Response<FetchAuditResponse>, Status> {
+        Ok(Response::new(audit_handover::serve_fetch(&self.shared, request.into_inner()).await?))
+    }
+
+    async fn copy_audit(&self, request: Request<CopyAuditRequest>) -> Result<Response<CopyAuditResponse>, Status> {
+        Ok(Response::new(audit_handover::serve_copy(&self.shared, request.into_inner().node_id).await?))
     }
 
     async fn keep_tenant_keys(

@@ -1,10 +1,11 @@
 //! The console's Audit log page: searches the logs of all nodes, and verifies their hash chains.
 //!
-//! Invariants: a line that cannot be parsed and a node that does not respond are reported, never skipped.
+//! Invariants: a line that cannot be parsed and a node whose events are missing are reported, never skipped.
 
 use std::time::Duration;
 
-use kv_proto::pb::access::v1::{QueryAuditRequest, SecurityMode, Verb, VerifyAuditRequest};
+use kv_proto::pb::access::v1::{AuditGap, QueryAuditRequest, SecurityMode, Verb, VerifyAuditRequest};
+use kv_view::audit::{describe_gap, verdict};
 use kv_view::human;
 use kv_view::text::{shorten, show};
 use maud::{Markup, html};
@@ -60,8 +61,11 @@ fn field(text: &str) -> Markup {
     known((!text.is_empty()).then(|| shorten(&show(text.as_bytes()), CHARS_SHOWN)))
 }
 
-fn unreached(nodes: &[u64]) -> Markup {
-    html! { @if !nodes.is_empty() { (incomplete(format!("No response from {}.", human::nodes(nodes)))) } }
+fn missing(unreached: &[u64], gaps: &[AuditGap]) -> Markup {
+    html! {
+        @if !unreached.is_empty() { (incomplete(format!("No response from {}.", human::nodes(unreached)))) }
+        @for gap in gaps { (incomplete(format!("Events are missing: {}.", describe_gap(gap)))) }
+    }
 }
 
 pub(super) async fn page(context: &PageContext) -> PageResult {
@@ -99,7 +103,7 @@ async fn lines(context: &PageContext) -> PageResult {
         .right("Node", |line| known((line.node > 0).then_some(line.node)))
         .render(context, "No events found.");
     Ok(html! {
-        (unreached(&found.unreached_node_ids))
+        (missing(&found.unreached_node_ids, &found.gaps))
         (card(title, html! { a href="?verify" { "Verify integrity" } }, table))
         @if !is_secure { p.dim { "This cluster does not require authentication, so callers may be anonymous." } }
     })
@@ -111,11 +115,13 @@ async fn verification(context: &PageContext) -> PageResult {
     let table = Table::new("logs", found.nodes)
         .text("Node", |node| node.node_id)
         .prose("Hash chain", |node| {
-            if node.wrong.is_empty() { state(Tone::Good, "intact") } else { state(Tone::Bad, &node.wrong) }
+            let (text, is_good) = verdict(node, &found.gaps);
+            state(if is_good { Tone::Good } else { Tone::Bad }, text)
         })
         .right("Lines", |node| human::grouped(node.lines))
         .render(context, "No logs.");
-    Ok(
-        html! { (unreached(&found.unreached_node_ids)) (card("Integrity", html! { a href="audit" { "All events" } }, table)) },
-    )
+    Ok(html! {
+        (missing(&found.unreached_node_ids, &found.gaps))
+        (card("Integrity", html! { a href="audit" { "All events" } }, table))
+    })
 }

@@ -141,6 +141,11 @@ fn starting_points(context: &PageContext, keyspace: u32) -> Markup {
 async fn content(context: &PageContext) -> PageResult {
     let call = &context.call;
     let keyspace = context.keyspace();
+    // Opening the page must not add a denial to the audit log, so this repeats the node's rule for routes.
+    if context.grants_here(Verb::Read).chain(context.grants_here(Verb::Write)).next().is_none() {
+        let who = format!("user {:?}", context.caller()?.name);
+        return Err(ServiceError::PermissionDenied { who, what: format!("read keyspace {keyspace:?}") }.into());
+    }
     let routes = call.read(keyspace, |header| ListRoutesRequest { header }).await?;
     let id = routes.keyspace_id;
     let here = format!("?keyspace={}", url::encode(keyspace));

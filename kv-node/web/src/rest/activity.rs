@@ -7,6 +7,7 @@ use kv_proto::pb::admin::v1 as pb;
 use kv_view::access::AuditView;
 use kv_view::activity::{ActivityView, ClusterEventView, ExplanationView, RequestView};
 use kv_view::advise::AdviceReport;
+use kv_view::audit::{AuditGapView, is_intact};
 use kv_view::loads::ShardLoadView;
 use serde_json::{Value, json};
 
@@ -85,8 +86,8 @@ outputs! {
     struct Requests { requests: Vec<RequestView>, unreached_nodes: Vec<u64> }
     struct ClusterEvents { events: Vec<ClusterEventView>, unreached_nodes: Vec<u64> }
     struct Loads { shards: Vec<ShardLoadView> }
-    struct AuditEvents { events: Vec<Value>, unreached_nodes: Vec<u64> }
-    struct AuditVerdict { intact: bool, nodes: Vec<AuditView>, unreached_nodes: Vec<u64> }
+    struct AuditEvents { events: Vec<Value>, unreached_nodes: Vec<u64>, gaps: Vec<AuditGapView> }
+    struct AuditVerdict { intact: bool, nodes: Vec<AuditView>, unreached_nodes: Vec<u64>, gaps: Vec<AuditGapView> }
 }
 
 async fn list_requests(call: Arc<Call>, Slowest { limit, recent }: Slowest) -> RestResult<Requests> {
@@ -132,15 +133,18 @@ async fn list_loads(call: Arc<Call>, Busiest { keyspace, limit }: Busiest) -> Re
 async fn query_audit(call: Arc<Call>, input: Query) -> RestResult<AuditEvents> {
     let Query { since_ms, until_ms, text, keyspace, key, key_base64, limit } = input;
     let key = fields::bytes("key", key, key_base64)?.unwrap_or_default();
-    let found = call.ask(QueryAuditRequest { since_ms, until_ms, text, keyspace, key, limit, only_own: false }).await?;
+    let found =
+        call.ask(QueryAuditRequest { since_ms, until_ms, text, keyspace, key, limit, ..Default::default() }).await?;
     let events =
         found.lines.iter().map(|line| serde_json::from_str(line).unwrap_or_else(|_| json!({ "changed": line })));
-    Ok(AuditEvents { events: events.collect(), unreached_nodes: found.unreached_node_ids })
+    let gaps = found.gaps.iter().map(AuditGapView::of).collect();
+    Ok(AuditEvents { gaps, events: events.collect(), unreached_nodes: found.unreached_node_ids })
 }
 
 async fn verify_audit(call: Arc<Call>, _: NoInput) -> RestResult<AuditVerdict> {
     let found = call.ask(VerifyAuditRequest::default()).await?;
-    let intact = found.nodes.iter().all(|node| node.wrong.is_empty());
+    let intact = is_intact(&found);
     let nodes = found.nodes.iter().map(AuditView::of).collect();
-    Ok(AuditVerdict { intact, nodes, unreached_nodes: found.unreached_node_ids })
+    let gaps = found.gaps.iter().map(AuditGapView::of).collect();
+    Ok(AuditVerdict { intact, nodes, gaps, unreached_nodes: found.unreached_node_ids })
 }

@@ -214,10 +214,18 @@ impl Context {
         let doing = format!("remove node {node}");
         let request = RemoveNodeRequest { node_id: node, force: force.to_vec() };
         let admin = self.placement(trial).await?;
-        let record = self.submit_change(trial, &doing, admin.remove_node(request)).await?.node.unwrap_or_default();
+        let response = self.submit_change(trial, &doing, admin.remove_node(request)).await?;
+        let record = response.node.unwrap_or_default();
         if trial.dry_run {
             return self.show_dry_run(&doing, "node", NodeRecordView::of(&record));
         }
+        self.output.note(&match response.audit_keeper_ids.as_slice() {
+            [] => format!(
+                "the audit log of node {node} was not copied in full: if its data directory still exists, save audit/ \
+                 and audit-copies/ from it; `kvctl audit verify` shows what the cluster has"
+            ),
+            keepers => format!("the audit log of node {node} is kept on {}", human::nodes(keepers)),
+        });
         if waiting.no_wait && record.state() != NodeState::Removed {
             return self.show_node(record, &format!("node {node} is being removed; its replicas are being replaced"));
         }

@@ -3,10 +3,11 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Subcommand;
-use kv_client::latest::access::{NodeAudit, QueryAuditRequest, VerifyAuditRequest};
+use kv_client::latest::access::{AuditGap, QueryAuditRequest, VerifyAuditRequest, VerifyAuditResponse};
 use kv_proto::datetime;
 use kv_proto::timestamp;
 use kv_view::access::AuditView;
+use kv_view::audit::{AuditGapView, describe_gap, is_intact, verdict};
 use kv_view::human;
 use serde_json::{Value, json};
 
@@ -42,8 +43,12 @@ pub(crate) enum AuditCommand {
         #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         limit: u32,
     },
-    /// Check the audit logs for tampering (exit code 0 or 5)
-    Verify,
+    /// Check the audit logs for tampering and for missing nodes (exit code 0 or 5)
+    Verify {
+        /// Accept that events of these removed or lost nodes are missing
+        #[arg(long, value_name = "NODE", value_delimiter = ',')]
+        accept_missing: Vec<u64>,
+    },
 }
 
 impl Context {
@@ -60,33 +65,60 @@ impl Context {
                 let found =
                     self.admin().query_audit(request).await.map_err(|error| error.read("read the audit log"))?;
                 self.note_missing(&found.unreached_node_ids);
+                let gaps = self.note_gaps(&found.gaps);
                 let lines: Vec<Value> = found
                     .lines
                     .iter()
                     .map(|line| serde_json::from_str(line).unwrap_or_else(|_| json!({ "changed": line })))
                     .collect();
-                self.output.show(json!({ "events": lines }), |style| table(&lines).render(style))?;
+                let json = json!({ "events": lines, "unreached_nodes": found.unreached_node_ids, "gaps": gaps });
+                self.output.show(json, |style| table(&lines).render(style))?;
                 Ok(Exit::Ok)
             }
-            AuditCommand::Verify => {
-                let found = self.admin().verify_audit(VerifyAuditRequest::default()).await;
-                let found = found.map_err(|error| error.read("verify the audit log"))?;
-                self.note_missing(&found.unreached_node_ids);
-                let is_intact = found.nodes.iter().all(|node| node.wrong.is_empty());
-                let json =
-                    json!({ "intact": is_intact, "nodes": found.nodes.iter().map(AuditView::of).collect::<Vec<_>>() });
-                self.output.show(json, |style| verdict(&found.nodes).render(style))?;
-                Ok(if is_intact && found.unreached_node_ids.is_empty() { Exit::Ok } else { Exit::Problems })
-            }
+            AuditCommand::Verify { accept_missing } => self.verify_audit(accept_missing).await,
         }
+    }
+
+    async fn verify_audit(&self, accept_missing: &[u64]) -> Result<Exit, Failure> {
+        let found = self.admin().verify_audit(VerifyAuditRequest::default()).await;
+        let found = found.map_err(|error| error.read("verify the audit log"))?;
+        self.note_missing(&found.unreached_node_ids);
+        let json = json!({
+            "intact": is_intact(&found),
+            "nodes": found.nodes.iter().map(AuditView::of).collect::<Vec<_>>(),
+            "unreached_nodes": found.unreached_node_ids,
+            "gaps": self.note_gaps(&found.gaps),
+        });
+        self.output.show(json, |style| verdicts(&found).render(style))?;
+        if found.gaps.iter().any(|gap| !accept_missing.contains(&gap.node_id)) {
+            let nodes: Vec<String> = found.gaps.iter().map(|gap| gap.node_id.to_string()).collect();
+            let command = format!("kvctl audit verify --accept-missing {}", nodes.join(","));
+            self.output.note(&format!("if these events are saved elsewhere or permanently lost, run `{command}`"));
+            return Ok(Exit::Problems);
+        }
+        Ok(if is_intact(&VerifyAuditResponse { gaps: Vec::new(), ..found }) { Exit::Ok } else { Exit::Problems })
+    }
+
+    /// Notes the gaps on standard error, and returns their JSON form.
+    fn note_gaps(&self, gaps: &[AuditGap]) -> Vec<AuditGapView> {
+        for gap in gaps {
+            self.output.alert(&format!("the result is incomplete: {}", describe_gap(gap)));
+        }
+        gaps.iter().map(AuditGapView::of).collect()
     }
 }
 
-fn verdict(nodes: &[NodeAudit]) -> Grid {
+fn verdicts(found: &VerifyAuditResponse) -> Grid {
     let mut grid = Grid::new(&[">NODE", ">LINES", "VERDICT"]);
-    for node in nodes {
-        let verdict = if node.wrong.is_empty() { toned("intact", Tone::Good) } else { toned(&node.wrong, Tone::Bad) };
-        grid.row(vec![Text::from(node.node_id), node.lines.into(), verdict]);
+    for node in &found.nodes {
+        let (text, is_good) = verdict(node, &found.gaps);
+        let tone = if is_good { Tone::Good } else { Tone::Bad };
+        grid.row(vec![Text::from(node.node_id), node.lines.into(), toned(text, tone)]);
+    }
+    let unreached = found.unreached_node_ids.iter().map(|node| (*node, "not verified: no response"));
+    let gone = found.gaps.iter().filter(|gap| gap.since_ms == 0).map(|gap| (gap.node_id, "missing: removed or lost"));
+    for (node, text) in unreached.chain(gone) {
+        grid.row(vec![Text::from(node), human::NOTHING.to_owned().into(), toned(text, Tone::Bad)]);
     }
     grid
 }
@@ -100,8 +132,11 @@ fn table(lines: &[Value]) -> Grid {
         };
         let time = line.get("time_ms").and_then(Value::as_u64).unwrap_or_default();
         let time = datetime::format_seconds(UNIX_EPOCH + Duration::from_millis(time));
-        let outcome = text("outcome");
+        let mut outcome = text("outcome");
         let tone = if outcome == "ok" { Tone::Good } else { Tone::Warn };
+        if let Some(again) = line.get("again").and_then(Value::as_u64) {
+            outcome += &format!(" ({})", human::count(again as usize, "more time"));
+        }
         let about = match line.get("keyspace").and_then(Value::as_str) {
             Some(keyspace) => format!("{} {}", keyspace, text("on")),
             None => text("on"),

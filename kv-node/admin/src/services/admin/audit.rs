@@ -1,30 +1,41 @@
-//! Queries and verifies the audit logs of all nodes.
+//! Queries and verifies the audit logs of all nodes, and the copies of the logs of former nodes.
 //!
-//! Invariants: each node reads only its own files, and verifies them against the hashes that other nodes recorded for
-//! its log.
+//! Invariants: each node reads only its own files, and verifies them against the hashes that other nodes recorded; a
+//! response names every present or former node whose events it lacks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
+use kv_node_catalog::CatalogView;
 use kv_node_state::cluster::peers::timed;
-use kv_node_state::security::audit::chain::{ChainVerifier, Event, Line};
+use kv_node_state::node::audit_handover;
+use kv_node_state::security::access::caller::Caller;
+use kv_node_state::security::audit::chain::{Event, Line};
+use kv_node_state::security::audit::copies::StoredLogs;
 use kv_node_state::security::audit::keyed;
+use kv_node_state::security::audit::trail::Trail;
+use kv_node_state::security::audit::verify::verify;
 use kv_node_state::unary;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::NodeId;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::access::v1::{
-    AuditMark, NodeAudit, NodeMark, QueryAuditRequest, QueryAuditResponse, VerifyAuditRequest, VerifyAuditResponse,
+    AuditCopy, AuditMark, NodeAudit, NodeMark, QueryAuditRequest, QueryAuditResponse, VerifyAuditRequest,
+    VerifyAuditResponse,
 };
-use tonic::Status;
+use kv_proto::pb::admin::v1::{NodeState, RemoveNodeRequest, RemoveNodeResponse};
+use tokio::time::Instant;
 use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
 
 use super::AdminApi;
+use super::at_leader::{Decide, until};
+use super::audit_gaps::{gaps, has_left, one_per_node};
 use super::subjects::changes_keyspace;
 
-/// Timeout for a node to read its log. The full 256 MiB take a few seconds.
+/// Timeout for a node to read its log. A full trail of 256 MiB takes a few seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout for connecting to a node.
@@ -43,23 +54,20 @@ impl AdminApi {
         &self,
         request: QueryAuditRequest,
     ) -> Result<QueryAuditResponse, ServiceError> {
-        let own = self.own_lines(request.clone()).await?;
         if request.only_own {
-            return Ok(QueryAuditResponse { lines: own, unreached_node_ids: Vec::new() });
+            return self.own_lines(request).await;
         }
-        let asked = QueryAuditRequest { only_own: true, ..request.clone() };
-        let ask = |_, channel| {
-            let asked = timed(asked.clone(), READ_TIMEOUT);
-            async move { Ok(unary::call(channel, asked).await?.lines) }.boxed()
-        };
-        let (answers, unreached_node_ids) = self.ask_others(ask).await;
-        let mut lines: Vec<(u64, String)> =
-            answers.into_values().flatten().chain(own).filter_map(|text| Some((time(&text)?, text))).collect();
-        lines.sort();
-        let surplus = lines.len().saturating_sub(limit(&request));
-        let mut lines: Vec<String> = lines.into_iter().skip(surplus).map(|(_, text)| text).collect();
-        fit(&mut lines);
-        Ok(QueryAuditResponse { lines, unreached_node_ids })
+        let asked = QueryAuditRequest { only_own: true, with_copies: true, ..request };
+        let ask = |_, channel| unary::call(channel, timed(asked.clone(), READ_TIMEOUT)).boxed();
+        let (own, (answers, unreached_node_ids)) = tokio::join!(self.own_lines(asked.clone()), self.ask_others(ask));
+        let mut newest = NewestLines::new(limit(&asked));
+        let mut copies = Vec::new();
+        for answer in answers.into_values().chain([own?]) {
+            answer.lines.into_iter().for_each(|text| newest.add(claimed_order(&text), text));
+            copies.extend(answer.copies);
+        }
+        let gaps = gaps(&self.shared.view.load().catalog().nodes, &copies);
+        Ok(QueryAuditResponse { lines: newest.into_lines(), gaps, copies: Vec::new(), unreached_node_ids })
     }
 
     /// Checks the logs of all nodes for tampering, or only this node's if `only_own` is set.
@@ -67,30 +75,61 @@ impl AdminApi {
         &self,
         request: VerifyAuditRequest,
     ) -> Result<VerifyAuditResponse, ServiceError> {
-        let own = self.own_log(request.marks.clone()).await?;
         if request.only_own {
-            return Ok(VerifyAuditResponse { nodes: vec![own], unreached_node_ids: Vec::new() });
+            return Ok(VerifyAuditResponse { nodes: self.own_verdicts(request).await?, ..Default::default() });
         }
         // First collect the hashes that the nodes recorded for each other, then verify each log against them.
-        let (reported, _) = self.ask_others(|_, channel| own_audit(channel, Vec::new())).await;
-        let mut marks: BTreeMap<u64, Vec<AuditMark>> = BTreeMap::new();
-        for NodeMark { node_id, mark } in reported.into_values().chain([own]).flat_map(|node| node.marks) {
-            marks.entry(node_id).or_default().extend(mark);
-        }
-        let own = self.own_log(marks.remove(&self.shared.node().0).unwrap_or_default()).await?;
-        let ask = |id, channel| own_audit(channel, marks.get(&id).cloned().unwrap_or_default());
-        let (others, unreached_node_ids) = self.ask_others(ask).await;
-        let mut nodes: Vec<NodeAudit> = others.into_values().chain([own]).collect();
-        nodes.sort_by_key(|node| node.node_id);
+        let (reported, _) = self.all_verdicts(&[], false).await?;
+        let marks: Vec<NodeMark> = reported.into_iter().flat_map(|node| node.marks).collect();
+        let (mut nodes, unreached_node_ids) = self.all_verdicts(&marks, true).await?;
         nodes.iter_mut().for_each(|node| node.marks.clear());
-        Ok(VerifyAuditResponse { nodes, unreached_node_ids })
+        let copies: Vec<AuditCopy> = nodes.iter().filter_map(|node| node.copy).collect();
+        let gaps = gaps(&self.shared.view.load().catalog().nodes, &copies);
+        Ok(VerifyAuditResponse { nodes: one_per_node(nodes), gaps, unreached_node_ids })
     }
 
-    async fn own_lines(&self, request: QueryAuditRequest) -> Result<Vec<String>, ServiceError> {
-        let audit = self.shared.audit.clone();
+    /// Commits the removal of a node, and then waits for other nodes to finish their copies of its audit log.
+    pub(super) async fn remove_keeping_audit_log(
+        &self,
+        request: Request<RemoveNodeRequest>,
+        decide: impl Decide<RemoveNodeRequest>,
+    ) -> Result<Response<RemoveNodeResponse>, Status> {
+        let (node_id, deadline) = (request.get_ref().node_id, until(&request));
+        // A forwarding node asks for the copies itself, once its own log has the removal.
+        let waits = !self.is_dry(&request)? && request.extensions().get::<Caller>() != Some(&Caller::Node);
+        let mut response = self.commit_or_dry_run(request, decide).await?;
+        if waits && response.get_ref().node.as_ref().is_some_and(|node| node.state() == NodeState::Removed) {
+            let within = deadline.saturating_duration_since(Instant::now()) / 2;
+            response.get_mut().audit_keeper_ids = audit_handover::finish(&self.shared, node_id, within).await;
+        }
+        Ok(response)
+    }
+
+    /// Makes all nodes verify their files against `marks`. Also returns the nodes that did not respond.
+    async fn all_verdicts(
+        &self,
+        marks: &[NodeMark],
+        with_copies: bool,
+    ) -> Result<(Vec<NodeAudit>, Vec<u64>), ServiceError> {
+        let view = self.shared.view.load_full();
+        let copy_marks: Vec<NodeMark> = marks.iter().filter(|mark| is_former(&view, mark.node_id)).cloned().collect();
+        let request = |node: u64| VerifyAuditRequest {
+            only_own: true,
+            marks: marks_of(marks, node),
+            with_copies,
+            copy_marks: copy_marks.clone(),
+        };
+        let ask = |node, channel| unary::call(channel, timed(request(node), READ_TIMEOUT)).boxed();
+        let (own, (others, unreached)) =
+            tokio::join!(self.own_verdicts(request(self.shared.node().0)), self.ask_others(ask));
+        Ok((others.into_values().flat_map(|answer| answer.nodes).chain(own?).collect(), unreached))
+    }
+
+    async fn own_lines(&self, request: QueryAuditRequest) -> Result<QueryAuditResponse, ServiceError> {
+        let Some(logs) = self.shared.audit.logs() else { return Ok(QueryAuditResponse::default()) };
+        let (node_id, view) = (self.shared.node().0, self.shared.view.load_full());
         let secrets = self.shared.keyring.secrets();
         read(move || {
-            let Some(reader) = audit.reader() else { return Vec::new() };
             let secrets = secrets.iter().map(Some).chain([None]);
             let keys: Vec<String> = secrets.map(|secret| keyed(secret, &request.key)).collect();
             let is_asked = |event: &Event| {
@@ -104,53 +143,39 @@ impl AdminApi {
                     && (request.key.is_empty() || keys.iter().any(|key| event.keys.contains(key)))
                     && (request.text.is_empty() || texts.iter().any(|text| has_match(text, &request.text)))
             };
-            let mut lines = std::collections::VecDeque::new();
-            for text in reader.lines() {
-                // Include modified lines too. Verification identifies them.
-                if Line::read(&text).is_none_or(|(line, _)| is_asked(&line.event)) {
-                    lines.push_back(text);
-                    if lines.len() > limit(&request) {
-                        lines.pop_front();
+            let copies = if request.with_copies { former_copies(&logs, &view) } else { Vec::new() };
+            let mut newest = NewestLines::new(limit(&request));
+            for reader in copies.iter().map(|copy| copy.node_id).chain([node_id]).map(|node| logs.reader(node)) {
+                let trails = reader.trails().into_iter().filter(|trail| *trail != Trail::Checkpoints);
+                for text in trails.flat_map(|trail| reader.lines(trail)) {
+                    match Line::read(&text) {
+                        Some((line, _)) if is_asked(&line.event) => newest.add(LineOrder::of(&line), text),
+                        Some(_) => {}
+                        // Include modified lines too. Verification identifies them.
+                        None => newest.add(claimed_order(&text), text),
                     }
                 }
             }
-            let mut lines = Vec::from(lines);
-            fit(&mut lines);
-            lines
+            QueryAuditResponse { lines: newest.into_lines(), copies, ..Default::default() }
         })
         .await
     }
 
-    async fn own_log(&self, marks: Vec<AuditMark>) -> Result<NodeAudit, ServiceError> {
-        let node_id = self.shared.node().0;
-        let audit = self.shared.audit.clone();
+    async fn own_verdicts(&self, request: VerifyAuditRequest) -> Result<Vec<NodeAudit>, ServiceError> {
+        let (node_id, view) = (self.shared.node().0, self.shared.view.load_full());
+        let Some(logs) = self.shared.audit.logs() else { return Ok(vec![NodeAudit { node_id, ..Default::default() }]) };
         read(move || {
-            let Some(reader) = audit.reader() else { return NodeAudit { node_id, ..NodeAudit::default() } };
-            let known: BTreeMap<u64, &AuditMark> = marks.iter().map(|mark| (mark.number, mark)).collect();
-            let mut check = ChainVerifier::default();
-            let mut lines = 0;
-            let mut noted = BTreeMap::new();
-            let mut last = 0;
-            for text in reader.lines() {
-                lines += 1;
-                let Some(line) = check.line(&text) else { continue };
-                last = line.number;
-                let hash = Line::read(&text).map(|(_, hash)| hash);
-                if let Some(mark) = known.get(&line.number)
-                    && hash.as_ref() != Some(&mark.hash)
-                    && check.wrong.is_none()
-                {
-                    check.wrong = Some(format!("line {} differs from the hash that other nodes recorded", line.number));
+            let mut verdicts = vec![verify(&logs.reader(node_id), node_id, &request.marks, false)];
+            let copies = if request.with_copies { former_copies(&logs, &view) } else { Vec::new() };
+            for copy in copies {
+                let marks = marks_of(&request.copy_marks, copy.node_id);
+                let mut verdict = verify(&logs.reader(copy.node_id), copy.node_id, &marks, !copy.is_complete);
+                if !verdict.wrong.is_empty() {
+                    verdict.wrong = format!("the copy on node {node_id}: {}", verdict.wrong);
                 }
-                noted.extend(line.event.mark());
+                verdicts.push(NodeAudit { copy: Some(copy), ..verdict });
             }
-            if let Some(newest) = known.keys().last().filter(|newest| **newest > last)
-                && check.wrong.is_none()
-            {
-                check.wrong = Some(format!("the log ends at line {last}, but other nodes recorded line {newest}"));
-            }
-            let marks = noted.into_iter().map(|(node_id, mark)| NodeMark { node_id, mark: Some(mark) }).collect();
-            NodeAudit { node_id, lines, wrong: check.wrong.unwrap_or_default(), marks }
+            verdicts
         })
         .await
     }
@@ -175,10 +200,17 @@ impl AdminApi {
     }
 }
 
-/// Asks a node to verify its own log against `marks`.
-fn own_audit(channel: Channel, marks: Vec<AuditMark>) -> BoxFuture<'static, Result<NodeAudit, Status>> {
-    let request = timed(VerifyAuditRequest { only_own: true, marks }, READ_TIMEOUT);
-    async move { Ok(unary::call(channel, request).await?.nodes.pop().unwrap_or_default()) }.boxed()
+fn is_former(view: &CatalogView, node: u64) -> bool {
+    view.node(NodeId(node)).is_some_and(has_left)
+}
+
+/// Returns the copies of the nodes that no longer answer for their own logs.
+fn former_copies(logs: &StoredLogs, view: &CatalogView) -> Vec<AuditCopy> {
+    logs.copies().into_iter().filter(|copy| is_former(view, copy.node_id)).collect()
+}
+
+fn marks_of(marks: &[NodeMark], node: u64) -> Vec<AuditMark> {
+    marks.iter().filter(|mark| mark.node_id == node).filter_map(|mark| mark.mark.clone()).collect()
 }
 
 async fn read<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ServiceError> {
@@ -206,20 +238,49 @@ fn limit(request: &QueryAuditRequest) -> usize {
     usize::try_from(limit).unwrap_or(usize::MAX)
 }
 
-/// Drops the oldest lines until the rest fit in one response.
-fn fit(lines: &mut Vec<String>) {
-    let mut bytes = 0;
-    let kept = lines.iter().rev().take_while(|line| {
-        bytes += line.len();
-        bytes <= BYTES_MAX
-    });
-    let kept = kept.count();
-    lines.drain(..lines.len() - kept);
+/// The position of a line in a response.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct LineOrder {
+    time_ms: u64,
+    number: u64,
 }
 
-fn time(text: &str) -> Option<u64> {
-    // A modified line sorts by the time that it claims, or first if it cannot be parsed.
-    Some(serde_json::from_str::<Line>(text).map_or(0, |line| line.event.time_ms))
+impl LineOrder {
+    fn of(line: &Line) -> Self {
+        Self { time_ms: line.event.time_ms, number: line.number }
+    }
+}
+
+/// A modified line sorts by the time that it claims, or first if it cannot be parsed.
+fn claimed_order(text: &str) -> LineOrder {
+    serde_json::from_str::<Line>(text).map(|line| LineOrder::of(&line)).unwrap_or_default()
+}
+
+/// The newest lines that fit in one response. A line that several copies have counts once.
+struct NewestLines {
+    lines: BTreeSet<(LineOrder, String)>,
+    bytes: usize,
+    limit: usize,
+}
+
+impl NewestLines {
+    fn new(limit: usize) -> Self {
+        Self { lines: BTreeSet::new(), bytes: 0, limit }
+    }
+
+    fn add(&mut self, order: LineOrder, text: String) {
+        let bytes = text.len();
+        if bytes <= BYTES_MAX && self.lines.insert((order, text)) {
+            self.bytes += bytes;
+        }
+        while self.lines.len() > self.limit || self.bytes > BYTES_MAX {
+            self.bytes -= self.lines.pop_first().map_or(0, |(_, oldest)| oldest.len());
+        }
+    }
+
+    fn into_lines(self) -> Vec<String> {
+        self.lines.into_iter().map(|(_, text)| text).collect()
+    }
 }
 
 #[cfg(test)]

@@ -4,12 +4,14 @@
 //! can replace the token of a stream. A new password, a deleted user and a revoked role still affect open streams.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use kv_etcd::{Body, Error, unauthenticated};
 use kv_node_base::config::Config;
+use kv_node_catalog::access::Principal;
 use kv_node_listeners::{gate, is_kept_out};
 use kv_node_state::connections::limits::Peer;
 use kv_node_state::node::NodeShared;
@@ -29,7 +31,9 @@ const NO_CATALOG: &str = "the node has not received the catalog yet: retry, or u
 /// Returns the peer of a request, unless its connection may make no calls.
 pub(super) fn admit_peer<'r>(shared: &NodeShared, request: &'r Request) -> Result<&'r Peer, Error> {
     let peer = request.extensions().get::<Peer>().ok_or(Error::PermissionDenied)?;
-    check_address(peer.address.ip(), shared.view.load().access().mode, &shared.config)?;
+    check_address(peer.address.ip(), shared.view.load().access().mode, &shared.config).inspect_err(|_| {
+        shared.audit_denial(&Caller::Anonymous, Some(peer.address.ip()), "etcd", REMOTE_DENIED.to_owned());
+    })?;
     if peer.permit.is_overflow() { Err(Error::TooManyRequests) } else { Ok(peer) }
 }
 
@@ -97,7 +101,11 @@ pub(super) async fn authenticate(
         return Err(Error::AuthDisabled);
     }
     // Some clients take only a password, and never log in again. An API key serves them as a token that lasts.
-    let token = if !Peer::is_remote_plaintext(Some(&peer)) && is_api_key_of(shared, &name, password.trim()) {
+    let token = if !Peer::is_remote_plaintext(Some(&peer))
+        && let Some(owner) = api_key_owner(shared, password.trim())
+        && owner.user.name == name
+    {
+        shared.audit_key_login(&owner, peer.address.ip());
         password.trim().to_owned()
     } else {
         let mut request = tonic::Request::new(LoginRequest { user: name, password });
@@ -108,10 +116,10 @@ pub(super) async fn authenticate(
     Ok(unauthenticated::response(&AuthenticateResponse { header: Some(header(shared)), token }))
 }
 
-fn is_api_key_of(shared: &NodeShared, user: &str, text: &str) -> bool {
-    let Some(key @ UserCredential::Key { .. }) = credentials::read(&[], text) else { return false };
+fn api_key_owner(shared: &NodeShared, text: &str) -> Option<Arc<Principal>> {
+    let Some(key @ UserCredential::Key { .. }) = credentials::read(&[], text) else { return None };
     let permissions = shared.authenticate(&Caller::User(key), &shared.view.load());
-    matches!(permissions, Ok(CallerPermissions::Bound(principal)) if principal.user.name == user)
+    if let Ok(CallerPermissions::Bound(principal)) = permissions { Some(principal) } else { None }
 }
 
 /// Serves AuthStatus.

@@ -91,17 +91,26 @@ impl node::Caller for ConnectionCaller {
             let permissions = caller.permissions(self.redis.shared().view.load().access(), now_ms);
             matches!(permissions, Ok(CallerPermissions::Bound(principal)) if principal.user.name == user)
         };
-        let caller = match self.by_token(secret.trim()) {
-            Ok(caller @ Caller::User(_)) if user == "default" || is_named(&caller) => caller,
-            Ok(_) | Err(_) => self.by_password(user, secret).await?,
+        let (shared, address) = (self.redis.shared(), self.peer.address.ip());
+        let (caller, is_key) = match self.by_token(secret.trim()) {
+            Ok(caller @ Caller::User(_)) if user == "default" || is_named(&caller) => (caller, true),
+            Ok(_) | Err(_) => (self.by_password(user, secret).await?, false),
         };
-        let counted = Ok(self.redis.shared().count_connection(&caller)?);
+        let audit_failure =
+            |error: &ServiceError| shared.audit_denial(&caller, Some(address), "Login", error.to_string());
+        let counted = Ok(shared.count_connection(&caller).inspect_err(audit_failure)?);
+        let permissions = shared.authenticate(&caller, &shared.view.load()).map_err(ServiceError::from);
+        if let CallerPermissions::Bound(principal) = permissions.inspect_err(audit_failure)?
+            && is_key
+        {
+            shared.audit_key_login(&principal, address);
+        }
         let redis = Arc::clone(&self.redis);
-        let routes = self.routes.clone();
-        let peer = self.peer.clone();
-        let logged_in = Self { redis, routes, peer, caller, counted };
-        logged_in.current_permissions()?;
-        Ok(Arc::new(logged_in))
+        Ok(Arc::new(Self { redis, routes: self.routes.clone(), peer: self.peer.clone(), caller, counted }))
+    }
+
+    fn audit_denial(&self, database: u32, command: &str, error: &str) {
+        self.redis.audit_denial(&self.caller, Some(self.peer.address.ip()), database, command, error);
     }
 
     fn identity(&self) -> Result<node::Identity, ServiceError> {
@@ -121,7 +130,7 @@ impl node::Caller for ConnectionCaller {
     }
 
     fn admit(&self, database: u32, job: &Job) -> Result<(), ServiceError> {
-        self.redis.admit(self.admitted()?, database, job)
+        self.redis.admit(self.admitted()?, Some(self.peer.address.ip()), database, job)
     }
 
     fn users(&self, database: u32) -> Result<Vec<node::UserPermissions>, ServiceError> {

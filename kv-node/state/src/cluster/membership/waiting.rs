@@ -14,10 +14,11 @@ use kv_proto::encoded;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::raft::v1::peer_service_server::PeerService;
 use kv_proto::pb::raft::v1::{
-    DropTenantKeysRequest, DropTenantKeysResponse, FetchCatalogRequest, FetchCatalogResponse, FetchLoadsRequest,
-    FetchLoadsResponse, FetchStatusRequest, FetchStatusResponse, FetchTenantKeysRequest, FetchTenantKeysResponse,
-    IntroduceRequest, IntroduceResponse, JoinRequest, JoinResponse, KeepTenantKeysRequest, KeepTenantKeysResponse,
-    ReplicaStepRequest, ReplicaStepResponse,
+    CopyAuditRequest, CopyAuditResponse, DropTenantKeysRequest, DropTenantKeysResponse, FetchAuditRequest,
+    FetchAuditResponse, FetchCatalogRequest, FetchCatalogResponse, FetchLoadsRequest, FetchLoadsResponse,
+    FetchStatusRequest, FetchStatusResponse, FetchTenantKeysRequest, FetchTenantKeysResponse, IntroduceRequest,
+    IntroduceResponse, JoinRequest, JoinResponse, KeepTenantKeysRequest, KeepTenantKeysResponse, ReplicaStepRequest,
+    ReplicaStepResponse,
 };
 use tonic::service::Routes;
 use tonic::transport::Server;
@@ -111,6 +112,14 @@ impl PeerService for StartupPeerService {
         &self,
         _: Request<DropTenantKeysRequest>,
     ) -> Result<Response<DropTenantKeysResponse>, Status> {
+        Err(not_serving(&self.readiness).into())
+    }
+
+    async fn fetch_audit(&self, _: Request<FetchAuditRequest>) -> Result<Response<FetchAuditResponse>, Status> {
+        Err(not_serving(&self.readiness).into())
+    }
+
+    async fn copy_audit(&self, _: Request<CopyAuditRequest>) -> Result<Response<CopyAuditResponse>, Status> {
         Err(not_serving(&self.readiness).into())
     }
 

@@ -161,6 +161,8 @@ const METHODS: &[(&str, &[(&str, AccessRule)])] = &[
             ("DropTenantKeys", Node),
             ("FetchLoads", Node),
             ("FetchStatus", Node),
+            ("FetchAudit", Node),
+            ("CopyAudit", Node),
         ],
     ),
     ("kv.redis.v1.RedisService", &[("Execute", Authenticated)]),

@@ -43,6 +43,9 @@ fn is_zero(number: &u64) -> bool {
 /// Longer fields are truncated, so that a client cannot fill the log with a long name.
 const TEXT_BYTES_MAX: usize = 1024;
 
+/// The approximate size of the field names, numbers and hashes of a line.
+const LINE_OVERHEAD_BYTES: u64 = 256;
+
 /// The `does` of an event that records a peer's latest line.
 const MARK: &str = "mark";
 
@@ -59,7 +62,7 @@ impl Event {
     /// Creates an event that records a peer's latest line.
     #[must_use]
     pub fn of_mark(node: u64, mark: &AuditMark) -> Self {
-        let on = format!("{node} {} {}", mark.number, mark.hash);
+        let on = format!("{node} {} {} {}", mark.number, mark.hash, mark.trail).trim_end().to_owned();
         let time_ms = mark.time_ms;
         Self { time_ms, who: "node".into(), does: MARK.into(), on, outcome: "ok".into(), ..Self::default() }
     }
@@ -70,8 +73,15 @@ impl Event {
         for text in [&mut self.who, &mut self.from, &mut self.does, &mut self.on, &mut self.outcome] {
             let end = (0..=TEXT_BYTES_MAX.min(text.len())).rev().find(|at| text.is_char_boundary(*at));
             text.truncate(end.unwrap_or_default());
+            text.shrink_to(TEXT_BYTES_MAX);
         }
         self
+    }
+
+    /// Estimates the size of the event's line.
+    pub(super) fn line_bytes(&self) -> u64 {
+        let texts = [&self.who, &self.from, &self.does, &self.on, &self.keyspace, &self.outcome];
+        LINE_OVERHEAD_BYTES + texts.into_iter().chain(&self.keys).map(|text| text.len() as u64).sum::<u64>()
     }
 
     /// Returns the peer and its line if [`Event::of_mark`] created this event.
@@ -80,7 +90,9 @@ impl Event {
         let mut words = self.on.split(' ').filter(|_| self.does == MARK);
         let node = words.next()?.parse().ok()?;
         let number = words.next()?.parse().ok()?;
-        Some((node, AuditMark { number, hash: words.next()?.to_owned(), time_ms: self.time_ms }))
+        let hash = words.next()?.to_owned();
+        let trail = words.next().unwrap_or_default().to_owned();
+        Some((node, AuditMark { number, hash, time_ms: self.time_ms, trail }))
     }
 }
 
@@ -161,7 +173,7 @@ impl ChainVerifier {
         Some(line)
     }
 
-    fn note(&mut self, what: String) {
+    pub(super) fn note(&mut self, what: String) {
         self.wrong.get_or_insert(what);
     }
 }
@@ -210,8 +222,11 @@ mod tests {
 
     #[test]
     fn an_audit_mark_round_trips_through_its_event() {
-        let mark = AuditMark { number: 7, hash: "ab".into(), time_ms: 5 };
-        assert_eq!(Event::of_mark(3, &mark).mark(), Some((3, mark)));
+        for (trail, on) in [("", "3 7 ab"), ("users", "3 7 ab users")] {
+            let mark = AuditMark { number: 7, hash: "ab".into(), time_ms: 5, trail: trail.into() };
+            assert_eq!(Event::of_mark(3, &mark).on, on);
+            assert_eq!(Event::of_mark(3, &mark).mark(), Some((3, mark)));
+        }
         assert_eq!(Event { does: "Put".into(), on: "3 7 ab".into(), ..Event::default() }.mark(), None);
     }
 }

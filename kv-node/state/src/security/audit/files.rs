@@ -1,46 +1,50 @@
-//! Stores and rotates the audit log's files. Each is named `NUMBER.jsonl` after its first line, and the oldest are
+//! Stores and rotates the files of a trail. Each is named after its trail and its first line, and the oldest are
 //! deleted beyond a fixed count.
 //!
 //! Invariants: files are append-only, except that a line torn by a crash is truncated before the next append.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead as _, BufReader, Read};
 
 use kv_node_base::data_path::{DataFile, DataPath};
 use kv_proto::pb::access::v1::AuditMark;
 
 use super::chain::{Event, Line};
+use super::trail::Trail;
 
-/// File size at which the log rotates.
-const FILE_BYTES: u64 = 16 << 20;
+/// The trails of a memory node are smaller than those on disk by this factor.
+const MEMORY_DIVISOR: u64 = 64;
 
-/// File size at which the log of a memory node rotates.
-const MEMORY_FILE_BYTES: u64 = 256 << 10;
+/// Number of files that a trail retains.
+pub(super) const FILES: usize = 16;
 
-/// Number of files that are retained: 256 MiB in total on disk.
-const FILES: usize = 16;
-
-const SUFFIX: &str = ".jsonl";
-
-/// Appends to the newest file of the audit log.
-pub struct AuditFiles {
+/// Appends to the newest file of a trail.
+pub(super) struct AuditFiles {
     path: DataPath,
+    trail: Trail,
     node: u64,
-    file: DataFile,
+    newest: DataPath,
+    /// A tenant's file is closed between writes, because a node may have more tenants than spare file descriptors.
+    file: Option<DataFile>,
     bytes: u64,
     last: AuditMark,
 }
 
-/// A snapshot of the log's files, each with the number of bytes to read.
+/// Reads the directory of one node's log, which may be growing. All methods block.
 #[derive(Clone, Debug)]
-pub struct Reader(Vec<(DataPath, u64)>);
+pub struct Reader(pub(super) DataPath);
+
+/// Returns the file size at which a trail with this size limit rotates.
+pub(super) fn file_bytes(path: &DataPath, trail_bytes: u64) -> u64 {
+    trail_bytes / FILES as u64 / if path.is_in_memory() { MEMORY_DIVISOR } else { 1 }
+}
 
 impl AuditFiles {
-    pub(super) fn open(path: impl Into<DataPath>, node: u64) -> io::Result<Self> {
+    pub(super) fn open(path: impl Into<DataPath>, trail: Trail, node: u64) -> io::Result<Self> {
         let path: DataPath = path.into();
         path.create_directory()?;
-        let mut files: Vec<DataPath> = files(&path)?.into_values().collect();
-        let newest = files.last().cloned().unwrap_or_else(|| name(&path, 1));
+        let mut files = trail_files(&path, trail)?;
+        let newest = files.last().cloned().unwrap_or_else(|| path.join(trail.file_name(1)));
         let (bytes, mut last) = end(&newest)?;
         // A crash may have left the newest file empty.
         while last.number == 0 && files.pop().is_some() {
@@ -48,18 +52,24 @@ impl AuditFiles {
         }
         let file = newest.open()?;
         file.truncate(bytes)?;
-        Ok(Self { path, node, file, bytes, last })
+        Ok(Self { path, trail, node, newest, file: Some(file), bytes, last })
+    }
+
+    /// Begins a new file if the newest has reached `file_bytes`, and deletes the oldest.
+    pub(super) fn rotate_at(&mut self, file_bytes: u64) -> io::Result<()> {
+        if self.bytes >= file_bytes {
+            let next = self.path.join(self.trail.file_name(self.last.number.saturating_add(1)));
+            self.file = Some(next.open()?);
+            (self.newest, self.bytes) = (next, 0);
+            let files = trail_files(&self.path, self.trail)?;
+            let surplus = files.len().saturating_sub(FILES);
+            files.into_iter().take(surplus).for_each(|file| drop(file.remove()));
+        }
+        Ok(())
     }
 
     pub(super) fn append(&mut self, events: Vec<Event>, lost: u64) -> io::Result<()> {
-        let file_bytes = if self.path.is_in_memory() { MEMORY_FILE_BYTES } else { FILE_BYTES };
-        if self.bytes >= file_bytes {
-            self.file = name(&self.path, self.last.number.saturating_add(1)).open()?;
-            self.bytes = 0;
-            let files = files(&self.path)?;
-            let surplus = files.len().saturating_sub(FILES);
-            files.into_values().take(surplus).for_each(|file| drop(file.remove()));
-        }
+        let mut file = self.file.take().map_or_else(|| self.newest.open(), Ok)?;
         let mut text = String::new();
         let mut last = self.last.clone();
         let mut lost = lost;
@@ -70,37 +80,41 @@ impl AuditFiles {
             let (line, hash) = line.text();
             text.push_str(&line);
             text.push('\n');
-            last = AuditMark { number, hash, time_ms };
+            last = AuditMark { number, hash, time_ms, ..AuditMark::default() };
         }
-        if let Err(error) = self.file.append(text.as_bytes()) {
+        if let Err(error) = file.append(text.as_bytes()) {
             // Remove a partial write, so that the next lines continue the chain.
-            self.file.truncate(self.bytes)?;
+            file.truncate(self.bytes)?;
             return Err(error);
         }
+        self.file = (!matches!(self.trail, Trail::Tenant(_))).then_some(file);
         self.bytes += text.len() as u64;
         self.last = last;
         Ok(())
     }
 
     pub(super) fn mark(&self) -> AuditMark {
-        self.last.clone()
-    }
-
-    pub(super) fn reader(&self) -> Reader {
-        let mut files: Vec<_> =
-            files(&self.path).unwrap_or_default().into_values().map(|path| (path, u64::MAX)).collect();
-        files.last_mut().iter_mut().for_each(|(_, bytes)| *bytes = self.bytes);
-        Reader(files)
+        AuditMark { trail: self.trail.name(), ..self.last.clone() }
     }
 }
 
 impl Reader {
-    /// Iterates over all lines, oldest first. Skips files that were deleted in the meantime.
-    pub fn lines(&self) -> impl Iterator<Item = String> + '_ {
-        let files = self.0.iter().filter_map(|(path, bytes)| Some(path.reader().ok()??.take(*bytes)));
-        let lines = files.flat_map(|file| lines(file).map_while(Result::ok));
-        lines.map(|line| String::from_utf8_lossy(&line).trim_end_matches('\n').to_owned())
+    /// Returns the trails that have files.
+    #[must_use]
+    pub fn trails(&self) -> BTreeSet<Trail> {
+        files(&self.0).unwrap_or_default().into_keys().map(|(trail, _)| trail).collect()
     }
+
+    /// Iterates over the complete lines of a trail, oldest first. Skips files that were deleted in the meantime.
+    pub fn lines(&self, trail: Trail) -> impl Iterator<Item = String> + use<> {
+        let files =
+            trail_files(&self.0, trail).unwrap_or_default().into_iter().filter_map(|path| path.reader().ok()?);
+        files.flat_map(|file| lines(file).map_while(Result::ok).map_while(|line| complete_line(&line)))
+    }
+}
+
+fn complete_line(line: &[u8]) -> Option<String> {
+    line.strip_suffix(b"\n").map(|text| String::from_utf8_lossy(text).into_owned())
 }
 
 /// Returns the length of a file's complete lines, and its last line with a valid hash.
@@ -115,7 +129,7 @@ fn end(path: &DataPath) -> io::Result<(u64, AuditMark)> {
         bytes += text.len() as u64;
         // Modified lines are left for verification to report.
         if let Some((line, hash)) = Line::read(&String::from_utf8_lossy(line)) {
-            last = AuditMark { number: line.number, hash, time_ms: line.event.time_ms };
+            last = AuditMark { number: line.number, hash, time_ms: line.event.time_ms, ..AuditMark::default() };
         }
     }
     Ok((bytes, last))
@@ -134,14 +148,15 @@ fn lines(file: impl Read) -> impl Iterator<Item = io::Result<Vec<u8>>> {
     })
 }
 
-fn name(directory: &DataPath, first: u64) -> DataPath {
-    directory.join(format!("{first:020}{SUFFIX}"))
+/// Lists a log's files by their trail and the number of their first line.
+pub(super) fn files(directory: &DataPath) -> io::Result<BTreeMap<(Trail, u64), DataPath>> {
+    let numbered = |name: String| Some((Trail::of_file(&name)?, directory.join(&name)));
+    Ok(directory.list()?.into_iter().filter_map(numbered).collect())
 }
 
-/// Lists the log's files by the number of their first line.
-fn files(directory: &DataPath) -> io::Result<BTreeMap<u64, DataPath>> {
-    let numbered = |name: String| Some((name.strip_suffix(SUFFIX)?.parse::<u64>().ok()?, directory.join(&name)));
-    Ok(directory.list()?.into_iter().filter_map(numbered).collect())
+/// Lists the files of one trail, oldest first.
+fn trail_files(directory: &DataPath, trail: Trail) -> io::Result<Vec<DataPath>> {
+    Ok(files(directory)?.into_iter().filter(|((own, _), _)| *own == trail).map(|(_, path)| path).collect())
 }
 
 #[cfg(test)]
@@ -150,6 +165,10 @@ mod tests {
 
     use super::super::chain::ChainVerifier;
     use super::*;
+
+    fn name(directory: &DataPath, first_line: u64) -> DataPath {
+        directory.join(Trail::Cluster.file_name(first_line))
+    }
 
     fn event(who: &str) -> Event {
         Event { who: who.into(), ..Event::default() }
@@ -164,20 +183,21 @@ mod tests {
 
     fn read(directory: &AuditFiles) -> (Vec<String>, Option<String>) {
         let mut check = ChainVerifier::default();
-        let who = directory.reader().lines().filter_map(|line| Some(check.line(&line)?.event.who)).collect();
+        let lines = Reader(directory.path.clone()).lines(Trail::Cluster);
+        let who = lines.filter_map(|line| Some(check.line(&line)?.event.who)).collect();
         (who, check.wrong)
     }
 
     #[test]
     fn the_log_continues_after_a_crash_in_the_middle_of_a_line() {
         let dir = tempfile::tempdir().unwrap();
-        let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
+        let mut directory = AuditFiles::open(dir.path(), Trail::Cluster, 1).unwrap();
         directory.append(vec![event("a"), event("b")], 0).unwrap();
         drop(directory);
         let path = name(&dir.path().into(), 1);
         let whole = fs::read(path.name()).unwrap();
         fs::write(path.name(), &whole[..whole.len() - 9]).unwrap();
-        let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
+        let mut directory = AuditFiles::open(dir.path(), Trail::Cluster, 1).unwrap();
         assert_eq!(directory.mark().number, 1);
         directory.append(vec![event("c")], 3).unwrap();
         assert_eq!(read(&directory), (vec!["a".to_owned(), "c".to_owned()], None));
@@ -187,11 +207,11 @@ mod tests {
     fn zeros_that_a_power_loss_left_at_the_end_are_removed() {
         for (lost_bytes, expected) in [(0, &["a", "b", "c"][..]), (9, &["a", "c"][..])] {
             let dir = tempfile::tempdir().unwrap();
-            AuditFiles::open(dir.path(), 1).unwrap().append(vec![event("a"), event("b")], 0).unwrap();
+            AuditFiles::open(dir.path(), Trail::Cluster, 1).unwrap().append(vec![event("a"), event("b")], 0).unwrap();
             let path = name(&dir.path().into(), 1);
             let whole = fs::read(path.name()).unwrap();
             fs::write(path.name(), [&whole[..whole.len() - lost_bytes], &[0; 5_000][..]].concat()).unwrap();
-            let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
+            let mut directory = AuditFiles::open(dir.path(), Trail::Cluster, 1).unwrap();
             directory.append(vec![event("c")], 0).unwrap();
             let (who, wrong) = read(&directory);
             assert_eq!(who, expected);
@@ -199,42 +219,21 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn events_that_cannot_be_written_are_counted_in_the_next_line() {
-        let dir = tempfile::tempdir().unwrap();
-        let audit = super::super::Audit::open(dir.path().into(), 1).unwrap();
-        let directory = &audit.0.as_ref().unwrap().directory;
-        audit.record_durably(event("before")).await;
-        // The next event needs a new file, and a directory has that file's name.
-        directory.lock().bytes = FILE_BYTES;
-        let next = name(&dir.path().into(), 2);
-        fs::create_dir(next.name()).unwrap();
-        audit.record_durably(event("lost")).await;
-        audit.record_durably(event("lost too")).await;
-        fs::remove_dir(next.name()).unwrap();
-        audit.record_durably(event("after")).await;
-
-        assert_eq!(read(&directory.lock()), (vec!["before".to_owned(), "after".to_owned()], None));
-        let mut check = ChainVerifier::default();
-        let lost: Vec<_> = audit.reader().unwrap().lines().map(|line| check.line(&line).unwrap().lost).collect();
-        assert_eq!(lost, [0, 2]);
-    }
-
     #[test]
     fn the_oldest_files_are_deleted_and_the_remaining_chain_verifies() {
         let dir = tempfile::tempdir().unwrap();
-        let mut directory = AuditFiles::open(dir.path(), 1).unwrap();
+        let mut directory = AuditFiles::open(dir.path(), Trail::Cluster, 1).unwrap();
         for number in 0..FILES + 3 {
+            directory.rotate_at(1).unwrap();
             directory.append(vec![event(&number.to_string())], 0).unwrap();
-            directory.bytes = FILE_BYTES;
         }
         let (who, wrong) = read(&directory);
         assert_eq!((who.len(), who[0].as_str(), wrong), (FILES, "3", None));
-        let again = AuditFiles::open(dir.path(), 1).unwrap();
+        let again = AuditFiles::open(dir.path(), Trail::Cluster, 1).unwrap();
         assert_eq!(again.mark(), directory.mark());
         // A file that was begun, and nothing written to it.
         fs::write(name(&dir.path().into(), directory.mark().number + 1).name(), "{\"num").unwrap();
-        let mut again = AuditFiles::open(dir.path(), 1).unwrap();
+        let mut again = AuditFiles::open(dir.path(), Trail::Cluster, 1).unwrap();
         assert_eq!(again.mark(), directory.mark());
         again.append(vec![event("next")], 0).unwrap();
         let (who, wrong) = read(&again);
