@@ -50,7 +50,8 @@ const SECOND: Release =
     Release { commit: released::SECOND, level: 10, refusal: Some("this build knows levels up to 10") };
 const THIRD: Release =
     Release { commit: released::THIRD, level: 15, refusal: Some("this build supports levels up to 15") };
-const FOURTH: Release = Release { commit: released::FOURTH, level: 21, refusal: None };
+const FOURTH: Release =
+    Release { commit: released::FOURTH, level: 21, refusal: Some("this build supports levels up to 21") };
 
 /// Settings with which a follower needs a snapshot after a short outage.
 fn with_short_logs() -> Settings {
