@@ -647,6 +647,7 @@ type ListRoutesResponse struct {
 	KeyspaceId     uint32                 `protobuf:"varint,4,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
 	Hashed         bool                   `protobuf:"varint,5,opt,name=hashed,proto3" json:"hashed,omitempty"`
 	Shards         []*ShardRoute          `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty"`
+	IsRedisCopy    bool                   `protobuf:"varint,7,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -721,6 +722,13 @@ func (x *ListRoutesResponse) GetShards() []*ShardRoute {
 		return x.Shards
 	}
 	return nil
+}
+
+func (x *ListRoutesResponse) GetIsRedisCopy() bool {
+	if x != nil {
+		return x.IsRedisCopy
+	}
+	return false
 }
 
 type WatchRequest struct {
@@ -1088,6 +1096,7 @@ type CreateKeyspaceRequest struct {
 	MaxAgeSeconds    uint64                 `protobuf:"varint,9,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
 	Etcd             bool                   `protobuf:"varint,10,opt,name=etcd,proto3" json:"etcd,omitempty"`
 	IsRestoring      bool                   `protobuf:"varint,11,opt,name=is_restoring,json=isRestoring,proto3" json:"is_restoring,omitempty"`
+	IsRedisCopy      bool                   `protobuf:"varint,12,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1195,6 +1204,13 @@ func (x *CreateKeyspaceRequest) GetEtcd() bool {
 func (x *CreateKeyspaceRequest) GetIsRestoring() bool {
 	if x != nil {
 		return x.IsRestoring
+	}
+	return false
+}
+
+func (x *CreateKeyspaceRequest) GetIsRedisCopy() bool {
+	if x != nil {
+		return x.IsRedisCopy
 	}
 	return false
 }
@@ -1430,6 +1446,7 @@ type PipelineCall struct {
 	//	*PipelineCall_DeleteRange
 	//	*PipelineCall_Increment
 	//	*PipelineCall_Etcd
+	//	*PipelineCall_ReleaseSnapshot
 	Request       isPipelineCall_Request `protobuf_oneof:"request"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1605,6 +1622,15 @@ func (x *PipelineCall) GetEtcd() *EtcdRequest {
 	return nil
 }
 
+func (x *PipelineCall) GetReleaseSnapshot() *ReleaseSnapshotRequest {
+	if x != nil {
+		if x, ok := x.Request.(*PipelineCall_ReleaseSnapshot); ok {
+			return x.ReleaseSnapshot
+		}
+	}
+	return nil
+}
+
 type isPipelineCall_Request interface {
 	isPipelineCall_Request()
 }
@@ -1665,6 +1691,10 @@ type PipelineCall_Etcd struct {
 	Etcd *EtcdRequest `protobuf:"bytes,15,opt,name=etcd,proto3,oneof"`
 }
 
+type PipelineCall_ReleaseSnapshot struct {
+	ReleaseSnapshot *ReleaseSnapshotRequest `protobuf:"bytes,16,opt,name=release_snapshot,json=releaseSnapshot,proto3,oneof"`
+}
+
 func (*PipelineCall_Get) isPipelineCall_Request() {}
 
 func (*PipelineCall_Put) isPipelineCall_Request() {}
@@ -1693,6 +1723,8 @@ func (*PipelineCall_Increment) isPipelineCall_Request() {}
 
 func (*PipelineCall_Etcd) isPipelineCall_Request() {}
 
+func (*PipelineCall_ReleaseSnapshot) isPipelineCall_Request() {}
+
 type PipelineReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1713,6 +1745,7 @@ type PipelineReply struct {
 	//	*PipelineReply_DeleteRange
 	//	*PipelineReply_Increment
 	//	*PipelineReply_Etcd
+	//	*PipelineReply_ReleaseSnapshot
 	Response      isPipelineReply_Response `protobuf_oneof:"response"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1897,6 +1930,15 @@ func (x *PipelineReply) GetEtcd() *EtcdResponse {
 	return nil
 }
 
+func (x *PipelineReply) GetReleaseSnapshot() *ReleaseSnapshotResponse {
+	if x != nil {
+		if x, ok := x.Response.(*PipelineReply_ReleaseSnapshot); ok {
+			return x.ReleaseSnapshot
+		}
+	}
+	return nil
+}
+
 type isPipelineReply_Response interface {
 	isPipelineReply_Response()
 }
@@ -1961,6 +2003,10 @@ type PipelineReply_Etcd struct {
 	Etcd *EtcdResponse `protobuf:"bytes,16,opt,name=etcd,proto3,oneof"`
 }
 
+type PipelineReply_ReleaseSnapshot struct {
+	ReleaseSnapshot *ReleaseSnapshotResponse `protobuf:"bytes,17,opt,name=release_snapshot,json=releaseSnapshot,proto3,oneof"`
+}
+
 func (*PipelineReply_Get) isPipelineReply_Response() {}
 
 func (*PipelineReply_Put) isPipelineReply_Response() {}
@@ -1990,6 +2036,8 @@ func (*PipelineReply_DeleteRange) isPipelineReply_Response() {}
 func (*PipelineReply_Increment) isPipelineReply_Response() {}
 
 func (*PipelineReply_Etcd) isPipelineReply_Response() {}
+
+func (*PipelineReply_ReleaseSnapshot) isPipelineReply_Response() {}
 
 type RequestHeader struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -2652,6 +2700,7 @@ type Keyspace struct {
 	Link                  *KeyspaceLink          `protobuf:"bytes,15,opt,name=link,proto3" json:"link,omitempty"`
 	Lineage               *KeyspaceLineage       `protobuf:"bytes,16,opt,name=lineage,proto3" json:"lineage,omitempty"`
 	Etcd                  *EtcdKeyspace          `protobuf:"bytes,17,opt,name=etcd,proto3" json:"etcd,omitempty"`
+	IsRedisCopy           bool                   `protobuf:"varint,18,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -2803,6 +2852,13 @@ func (x *Keyspace) GetEtcd() *EtcdKeyspace {
 		return x.Etcd
 	}
 	return nil
+}
+
+func (x *Keyspace) GetIsRedisCopy() bool {
+	if x != nil {
+		return x.IsRedisCopy
+	}
+	return false
 }
 
 type KeyspaceListing struct {
@@ -3373,6 +3429,7 @@ type ParticipateRequest struct {
 	IsOtherwise     bool                   `protobuf:"varint,12,opt,name=is_otherwise,json=isOtherwise,proto3" json:"is_otherwise,omitempty"`
 	Kept            *KeptRange             `protobuf:"bytes,13,opt,name=kept,proto3" json:"kept,omitempty"`
 	Since           uint64                 `protobuf:"varint,14,opt,name=since,proto3" json:"since,omitempty"`
+	Pin             *SnapshotPin           `protobuf:"bytes,15,opt,name=pin,proto3" json:"pin,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -3505,11 +3562,19 @@ func (x *ParticipateRequest) GetSince() uint64 {
 	return 0
 }
 
+func (x *ParticipateRequest) GetPin() *SnapshotPin {
+	if x != nil {
+		return x.Pin
+	}
+	return nil
+}
+
 type TakeSnapshotRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Header        *RequestHeader         `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	KeepMs        uint64                 `protobuf:"varint,2,opt,name=keep_ms,json=keepMs,proto3" json:"keep_ms,omitempty"`
 	Since         uint64                 `protobuf:"varint,3,opt,name=since,proto3" json:"since,omitempty"`
+	Pin           *SnapshotPin           `protobuf:"bytes,4,opt,name=pin,proto3" json:"pin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3563,6 +3628,13 @@ func (x *TakeSnapshotRequest) GetSince() uint64 {
 		return x.Since
 	}
 	return 0
+}
+
+func (x *TakeSnapshotRequest) GetPin() *SnapshotPin {
+	if x != nil {
+		return x.Pin
+	}
+	return nil
 }
 
 type TakeTurnRequest struct {
@@ -3897,6 +3969,82 @@ func (x *EtcdRequest) GetCall() *EtcdCall {
 	return nil
 }
 
+type ReleaseSnapshotRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Header        *RequestHeader         `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	PinId         uint64                 `protobuf:"fixed64,2,opt,name=pin_id,json=pinId,proto3" json:"pin_id,omitempty"`
+	All           bool                   `protobuf:"varint,3,opt,name=all,proto3" json:"all,omitempty"`
+	User          uint64                 `protobuf:"varint,4,opt,name=user,proto3" json:"user,omitempty"`
+	Kept          *KeptRange             `protobuf:"bytes,5,opt,name=kept,proto3" json:"kept,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReleaseSnapshotRequest) Reset() {
+	*x = ReleaseSnapshotRequest{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReleaseSnapshotRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReleaseSnapshotRequest) ProtoMessage() {}
+
+func (x *ReleaseSnapshotRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReleaseSnapshotRequest.ProtoReflect.Descriptor instead.
+func (*ReleaseSnapshotRequest) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *ReleaseSnapshotRequest) GetHeader() *RequestHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *ReleaseSnapshotRequest) GetPinId() uint64 {
+	if x != nil {
+		return x.PinId
+	}
+	return 0
+}
+
+func (x *ReleaseSnapshotRequest) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
+}
+
+func (x *ReleaseSnapshotRequest) GetUser() uint64 {
+	if x != nil {
+		return x.User
+	}
+	return 0
+}
+
+func (x *ReleaseSnapshotRequest) GetKept() *KeptRange {
+	if x != nil {
+		return x.Kept
+	}
+	return nil
+}
+
 type GetResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Header        *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -3907,7 +4055,7 @@ type GetResponse struct {
 
 func (x *GetResponse) Reset() {
 	*x = GetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3919,7 +4067,7 @@ func (x *GetResponse) String() string {
 func (*GetResponse) ProtoMessage() {}
 
 func (x *GetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[40]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3932,7 +4080,7 @@ func (x *GetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResponse.ProtoReflect.Descriptor instead.
 func (*GetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{40}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GetResponse) GetHeader() *ResponseHeader {
@@ -3959,7 +4107,7 @@ type PutResponse struct {
 
 func (x *PutResponse) Reset() {
 	*x = PutResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3971,7 +4119,7 @@ func (x *PutResponse) String() string {
 func (*PutResponse) ProtoMessage() {}
 
 func (x *PutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[41]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3984,7 +4132,7 @@ func (x *PutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutResponse.ProtoReflect.Descriptor instead.
 func (*PutResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{41}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PutResponse) GetHeader() *ResponseHeader {
@@ -4012,7 +4160,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4024,7 +4172,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[42]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4037,7 +4185,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{42}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DeleteResponse) GetHeader() *ResponseHeader {
@@ -4073,7 +4221,7 @@ type CompareAndSetResponse struct {
 
 func (x *CompareAndSetResponse) Reset() {
 	*x = CompareAndSetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4085,7 +4233,7 @@ func (x *CompareAndSetResponse) String() string {
 func (*CompareAndSetResponse) ProtoMessage() {}
 
 func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[43]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4098,7 +4246,7 @@ func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareAndSetResponse.ProtoReflect.Descriptor instead.
 func (*CompareAndSetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{43}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *CompareAndSetResponse) GetHeader() *ResponseHeader {
@@ -4139,7 +4287,7 @@ type BatchGetResponse struct {
 
 func (x *BatchGetResponse) Reset() {
 	*x = BatchGetResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4151,7 +4299,7 @@ func (x *BatchGetResponse) String() string {
 func (*BatchGetResponse) ProtoMessage() {}
 
 func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[44]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4164,7 +4312,7 @@ func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{44}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *BatchGetResponse) GetHeader() *ResponseHeader {
@@ -4195,7 +4343,7 @@ type BatchWriteResponse struct {
 
 func (x *BatchWriteResponse) Reset() {
 	*x = BatchWriteResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4207,7 +4355,7 @@ func (x *BatchWriteResponse) String() string {
 func (*BatchWriteResponse) ProtoMessage() {}
 
 func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[45]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4220,7 +4368,7 @@ func (x *BatchWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchWriteResponse.ProtoReflect.Descriptor instead.
 func (*BatchWriteResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{45}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *BatchWriteResponse) GetHeader() *ResponseHeader {
@@ -4279,7 +4427,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4291,7 +4439,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[46]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4304,7 +4452,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{46}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ScanResponse) GetHeader() *ResponseHeader {
@@ -4365,7 +4513,7 @@ type ParticipateResponse struct {
 
 func (x *ParticipateResponse) Reset() {
 	*x = ParticipateResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4377,7 +4525,7 @@ func (x *ParticipateResponse) String() string {
 func (*ParticipateResponse) ProtoMessage() {}
 
 func (x *ParticipateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[47]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4390,7 +4538,7 @@ func (x *ParticipateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParticipateResponse.ProtoReflect.Descriptor instead.
 func (*ParticipateResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{47}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ParticipateResponse) GetHeader() *ResponseHeader {
@@ -4459,7 +4607,7 @@ type TakeSnapshotResponse struct {
 
 func (x *TakeSnapshotResponse) Reset() {
 	*x = TakeSnapshotResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4471,7 +4619,7 @@ func (x *TakeSnapshotResponse) String() string {
 func (*TakeSnapshotResponse) ProtoMessage() {}
 
 func (x *TakeSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[48]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4484,7 +4632,7 @@ func (x *TakeSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*TakeSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{48}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *TakeSnapshotResponse) GetHeader() *ResponseHeader {
@@ -4510,7 +4658,7 @@ type TakeTurnResponse struct {
 
 func (x *TakeTurnResponse) Reset() {
 	*x = TakeTurnResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4522,7 +4670,7 @@ func (x *TakeTurnResponse) String() string {
 func (*TakeTurnResponse) ProtoMessage() {}
 
 func (x *TakeTurnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[49]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4535,7 +4683,7 @@ func (x *TakeTurnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeTurnResponse.ProtoReflect.Descriptor instead.
 func (*TakeTurnResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{49}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *TakeTurnResponse) GetHeader() *ResponseHeader {
@@ -4557,7 +4705,7 @@ type TransactResponse struct {
 
 func (x *TransactResponse) Reset() {
 	*x = TransactResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4569,7 +4717,7 @@ func (x *TransactResponse) String() string {
 func (*TransactResponse) ProtoMessage() {}
 
 func (x *TransactResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[50]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4582,7 +4730,7 @@ func (x *TransactResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactResponse.ProtoReflect.Descriptor instead.
 func (*TransactResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{50}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *TransactResponse) GetHeader() *ResponseHeader {
@@ -4626,7 +4774,7 @@ type DeleteRangeResponse struct {
 
 func (x *DeleteRangeResponse) Reset() {
 	*x = DeleteRangeResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4638,7 +4786,7 @@ func (x *DeleteRangeResponse) String() string {
 func (*DeleteRangeResponse) ProtoMessage() {}
 
 func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[51]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4651,7 +4799,7 @@ func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRangeResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{51}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *DeleteRangeResponse) GetHeader() *ResponseHeader {
@@ -4700,7 +4848,7 @@ type IncrementResponse struct {
 
 func (x *IncrementResponse) Reset() {
 	*x = IncrementResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4712,7 +4860,7 @@ func (x *IncrementResponse) String() string {
 func (*IncrementResponse) ProtoMessage() {}
 
 func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[52]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4725,7 +4873,7 @@ func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementResponse.ProtoReflect.Descriptor instead.
 func (*IncrementResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{52}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *IncrementResponse) GetHeader() *ResponseHeader {
@@ -4759,7 +4907,7 @@ type EtcdResponse struct {
 
 func (x *EtcdResponse) Reset() {
 	*x = EtcdResponse{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4771,7 +4919,7 @@ func (x *EtcdResponse) String() string {
 func (*EtcdResponse) ProtoMessage() {}
 
 func (x *EtcdResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[53]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4784,7 +4932,7 @@ func (x *EtcdResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdResponse.ProtoReflect.Descriptor instead.
 func (*EtcdResponse) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{53}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *EtcdResponse) GetHeader() *ResponseHeader {
@@ -4801,6 +4949,50 @@ func (x *EtcdResponse) GetReply() *EtcdReply {
 	return nil
 }
 
+type ReleaseSnapshotResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Header        *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReleaseSnapshotResponse) Reset() {
+	*x = ReleaseSnapshotResponse{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReleaseSnapshotResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReleaseSnapshotResponse) ProtoMessage() {}
+
+func (x *ReleaseSnapshotResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReleaseSnapshotResponse.ProtoReflect.Descriptor instead.
+func (*ReleaseSnapshotResponse) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{55}
+}
+
+func (x *ReleaseSnapshotResponse) GetHeader() *ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
 type Session struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	ClientId         []byte                 `protobuf:"bytes,1,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
@@ -4812,7 +5004,7 @@ type Session struct {
 
 func (x *Session) Reset() {
 	*x = Session{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4824,7 +5016,7 @@ func (x *Session) String() string {
 func (*Session) ProtoMessage() {}
 
 func (x *Session) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[54]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4837,7 +5029,7 @@ func (x *Session) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Session.ProtoReflect.Descriptor instead.
 func (*Session) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{54}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Session) GetClientId() []byte {
@@ -4873,7 +5065,7 @@ type TraceContext struct {
 
 func (x *TraceContext) Reset() {
 	*x = TraceContext{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4885,7 +5077,7 @@ func (x *TraceContext) String() string {
 func (*TraceContext) ProtoMessage() {}
 
 func (x *TraceContext) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[55]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4898,7 +5090,7 @@ func (x *TraceContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceContext.ProtoReflect.Descriptor instead.
 func (*TraceContext) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{55}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *TraceContext) GetTraceHigh() uint64 {
@@ -4941,7 +5133,7 @@ type LeaseCaller struct {
 
 func (x *LeaseCaller) Reset() {
 	*x = LeaseCaller{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4953,7 +5145,7 @@ func (x *LeaseCaller) String() string {
 func (*LeaseCaller) ProtoMessage() {}
 
 func (x *LeaseCaller) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[56]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4966,7 +5158,7 @@ func (x *LeaseCaller) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseCaller.ProtoReflect.Descriptor instead.
 func (*LeaseCaller) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{56}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *LeaseCaller) GetUser() uint64 {
@@ -5008,7 +5200,7 @@ type RouteReplica struct {
 
 func (x *RouteReplica) Reset() {
 	*x = RouteReplica{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5020,7 +5212,7 @@ func (x *RouteReplica) String() string {
 func (*RouteReplica) ProtoMessage() {}
 
 func (x *RouteReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[57]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5033,7 +5225,7 @@ func (x *RouteReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteReplica.ProtoReflect.Descriptor instead.
 func (*RouteReplica) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{57}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RouteReplica) GetNodeId() uint64 {
@@ -5067,7 +5259,7 @@ type UserRange struct {
 
 func (x *UserRange) Reset() {
 	*x = UserRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5079,7 +5271,7 @@ func (x *UserRange) String() string {
 func (*UserRange) ProtoMessage() {}
 
 func (x *UserRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[58]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5092,7 +5284,7 @@ func (x *UserRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserRange.ProtoReflect.Descriptor instead.
 func (*UserRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{58}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *UserRange) GetStart() []byte {
@@ -5120,7 +5312,7 @@ type WatchPosition struct {
 
 func (x *WatchPosition) Reset() {
 	*x = WatchPosition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5132,7 +5324,7 @@ func (x *WatchPosition) String() string {
 func (*WatchPosition) ProtoMessage() {}
 
 func (x *WatchPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[59]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5145,7 +5337,7 @@ func (x *WatchPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchPosition.ProtoReflect.Descriptor instead.
 func (*WatchPosition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{59}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *WatchPosition) GetStart() []byte {
@@ -5179,7 +5371,7 @@ type SlotRange struct {
 
 func (x *SlotRange) Reset() {
 	*x = SlotRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5191,7 +5383,7 @@ func (x *SlotRange) String() string {
 func (*SlotRange) ProtoMessage() {}
 
 func (x *SlotRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[60]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5204,7 +5396,7 @@ func (x *SlotRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRange.ProtoReflect.Descriptor instead.
 func (*SlotRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{60}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *SlotRange) GetFirst() uint32 {
@@ -5233,7 +5425,7 @@ type KeyChange struct {
 
 func (x *KeyChange) Reset() {
 	*x = KeyChange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5245,7 +5437,7 @@ func (x *KeyChange) String() string {
 func (*KeyChange) ProtoMessage() {}
 
 func (x *KeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[61]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5258,7 +5450,7 @@ func (x *KeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChange.ProtoReflect.Descriptor instead.
 func (*KeyChange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{61}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *KeyChange) GetEntry() *KeyValue {
@@ -5301,7 +5493,7 @@ type KeyspaceLink struct {
 
 func (x *KeyspaceLink) Reset() {
 	*x = KeyspaceLink{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5313,7 +5505,7 @@ func (x *KeyspaceLink) String() string {
 func (*KeyspaceLink) ProtoMessage() {}
 
 func (x *KeyspaceLink) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[62]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5326,7 +5518,7 @@ func (x *KeyspaceLink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceLink.ProtoReflect.Descriptor instead.
 func (*KeyspaceLink) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{62}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *KeyspaceLink) GetRole() LinkRole {
@@ -5368,7 +5560,7 @@ type KeyspaceLineage struct {
 
 func (x *KeyspaceLineage) Reset() {
 	*x = KeyspaceLineage{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5380,7 +5572,7 @@ func (x *KeyspaceLineage) String() string {
 func (*KeyspaceLineage) ProtoMessage() {}
 
 func (x *KeyspaceLineage) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[63]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5393,7 +5585,7 @@ func (x *KeyspaceLineage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceLineage.ProtoReflect.Descriptor instead.
 func (*KeyspaceLineage) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{63}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *KeyspaceLineage) GetGeneration() uint64 {
@@ -5427,7 +5619,7 @@ type EtcdKeyspace struct {
 
 func (x *EtcdKeyspace) Reset() {
 	*x = EtcdKeyspace{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5439,7 +5631,7 @@ func (x *EtcdKeyspace) String() string {
 func (*EtcdKeyspace) ProtoMessage() {}
 
 func (x *EtcdKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[64]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5452,7 +5644,7 @@ func (x *EtcdKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdKeyspace.ProtoReflect.Descriptor instead.
 func (*EtcdKeyspace) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{64}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *EtcdKeyspace) GetGeneration() uint64 {
@@ -5480,7 +5672,7 @@ type ReadOptions struct {
 
 func (x *ReadOptions) Reset() {
 	*x = ReadOptions{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5492,7 +5684,7 @@ func (x *ReadOptions) String() string {
 func (*ReadOptions) ProtoMessage() {}
 
 func (x *ReadOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[65]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5505,7 +5697,7 @@ func (x *ReadOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadOptions.ProtoReflect.Descriptor instead.
 func (*ReadOptions) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{65}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ReadOptions) GetConsistency() Consistency {
@@ -5544,7 +5736,7 @@ type Expiry struct {
 
 func (x *Expiry) Reset() {
 	*x = Expiry{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5556,7 +5748,7 @@ func (x *Expiry) String() string {
 func (*Expiry) ProtoMessage() {}
 
 func (x *Expiry) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[66]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5569,7 +5761,7 @@ func (x *Expiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Expiry.ProtoReflect.Descriptor instead.
 func (*Expiry) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{66}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *Expiry) GetWhen() isExpiry_When {
@@ -5660,7 +5852,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5672,7 +5864,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[67]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5685,7 +5877,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{67}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *Condition) GetKey() []byte {
@@ -5795,7 +5987,7 @@ type WriteOperation struct {
 
 func (x *WriteOperation) Reset() {
 	*x = WriteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5807,7 +5999,7 @@ func (x *WriteOperation) String() string {
 func (*WriteOperation) ProtoMessage() {}
 
 func (x *WriteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[68]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5820,7 +6012,7 @@ func (x *WriteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOperation.ProtoReflect.Descriptor instead.
 func (*WriteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{68}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *WriteOperation) GetOperation() isWriteOperation_Operation {
@@ -5889,7 +6081,7 @@ type KeptRange struct {
 
 func (x *KeptRange) Reset() {
 	*x = KeptRange{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5901,7 +6093,7 @@ func (x *KeptRange) String() string {
 func (*KeptRange) ProtoMessage() {}
 
 func (x *KeptRange) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[69]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5914,7 +6106,7 @@ func (x *KeptRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptRange.ProtoReflect.Descriptor instead.
 func (*KeptRange) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{69}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *KeptRange) GetStart() []byte {
@@ -5931,6 +6123,74 @@ func (x *KeptRange) GetEnd() []byte {
 	return nil
 }
 
+type SnapshotPin struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
+	Purpose       string                 `protobuf:"bytes,2,opt,name=purpose,proto3" json:"purpose,omitempty"`
+	User          uint64                 `protobuf:"varint,3,opt,name=user,proto3" json:"user,omitempty"`
+	UserName      string                 `protobuf:"bytes,4,opt,name=user_name,json=userName,proto3" json:"user_name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SnapshotPin) Reset() {
+	*x = SnapshotPin{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SnapshotPin) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SnapshotPin) ProtoMessage() {}
+
+func (x *SnapshotPin) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SnapshotPin.ProtoReflect.Descriptor instead.
+func (*SnapshotPin) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{72}
+}
+
+func (x *SnapshotPin) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *SnapshotPin) GetPurpose() string {
+	if x != nil {
+		return x.Purpose
+	}
+	return ""
+}
+
+func (x *SnapshotPin) GetUser() uint64 {
+	if x != nil {
+		return x.User
+	}
+	return 0
+}
+
+func (x *SnapshotPin) GetUserName() string {
+	if x != nil {
+		return x.UserName
+	}
+	return ""
+}
+
 type EtcdCall struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Unused        []*EtcdCall            `protobuf:"bytes,2047,rep,name=unused,proto3" json:"unused,omitempty"`
@@ -5940,7 +6200,7 @@ type EtcdCall struct {
 
 func (x *EtcdCall) Reset() {
 	*x = EtcdCall{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5952,7 +6212,7 @@ func (x *EtcdCall) String() string {
 func (*EtcdCall) ProtoMessage() {}
 
 func (x *EtcdCall) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[70]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5965,7 +6225,7 @@ func (x *EtcdCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdCall.ProtoReflect.Descriptor instead.
 func (*EtcdCall) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{70}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *EtcdCall) GetUnused() []*EtcdCall {
@@ -5987,7 +6247,7 @@ type ResponseHeader struct {
 
 func (x *ResponseHeader) Reset() {
 	*x = ResponseHeader{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5999,7 +6259,7 @@ func (x *ResponseHeader) String() string {
 func (*ResponseHeader) ProtoMessage() {}
 
 func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[71]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6012,7 +6272,7 @@ func (x *ResponseHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResponseHeader.ProtoReflect.Descriptor instead.
 func (*ResponseHeader) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{71}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ResponseHeader) GetShardId() uint64 {
@@ -6058,7 +6318,7 @@ type KeyValue struct {
 
 func (x *KeyValue) Reset() {
 	*x = KeyValue{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6070,7 +6330,7 @@ func (x *KeyValue) String() string {
 func (*KeyValue) ProtoMessage() {}
 
 func (x *KeyValue) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[72]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6083,7 +6343,7 @@ func (x *KeyValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValue.ProtoReflect.Descriptor instead.
 func (*KeyValue) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{72}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *KeyValue) GetKey() []byte {
@@ -6144,7 +6404,7 @@ type EtcdReply struct {
 
 func (x *EtcdReply) Reset() {
 	*x = EtcdReply{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6156,7 +6416,7 @@ func (x *EtcdReply) String() string {
 func (*EtcdReply) ProtoMessage() {}
 
 func (x *EtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[73]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6169,7 +6429,7 @@ func (x *EtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdReply.ProtoReflect.Descriptor instead.
 func (*EtcdReply) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{73}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *EtcdReply) GetUnused() []*EtcdReply {
@@ -6190,7 +6450,7 @@ type PutOperation struct {
 
 func (x *PutOperation) Reset() {
 	*x = PutOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6202,7 +6462,7 @@ func (x *PutOperation) String() string {
 func (*PutOperation) ProtoMessage() {}
 
 func (x *PutOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[74]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6215,7 +6475,7 @@ func (x *PutOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutOperation.ProtoReflect.Descriptor instead.
 func (*PutOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{74}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *PutOperation) GetKey() []byte {
@@ -6248,7 +6508,7 @@ type DeleteOperation struct {
 
 func (x *DeleteOperation) Reset() {
 	*x = DeleteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6260,7 +6520,7 @@ func (x *DeleteOperation) String() string {
 func (*DeleteOperation) ProtoMessage() {}
 
 func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[75]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6273,7 +6533,7 @@ func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteOperation.ProtoReflect.Descriptor instead.
 func (*DeleteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{75}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *DeleteOperation) GetKey() []byte {
@@ -6293,7 +6553,7 @@ type ExpireOperation struct {
 
 func (x *ExpireOperation) Reset() {
 	*x = ExpireOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6305,7 +6565,7 @@ func (x *ExpireOperation) String() string {
 func (*ExpireOperation) ProtoMessage() {}
 
 func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6318,7 +6578,7 @@ func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOperation.ProtoReflect.Descriptor instead.
 func (*ExpireOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{76}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *ExpireOperation) GetKey() []byte {
@@ -6346,7 +6606,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\areplies\x18\x01 \x03(\v2\".example.kv.internal.PipelineReplyR\areplies\x12\x1b\n" +
 	"\tcalls_max\x18\x02 \x01(\rR\bcallsMax\"O\n" +
 	"\x11ListRoutesRequest\x12:\n" +
-	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\"\xea\x01\n" +
+	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\"\x8e\x02\n" +
 	"\x12ListRoutesResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12'\n" +
@@ -6355,7 +6615,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\vkeyspace_id\x18\x04 \x01(\rR\n" +
 	"keyspaceId\x12\x16\n" +
 	"\x06hashed\x18\x05 \x01(\bR\x06hashed\x127\n" +
-	"\x06shards\x18\x06 \x03(\v2\x1f.example.kv.internal.ShardRouteR\x06shards\"\xa3\x01\n" +
+	"\x06shards\x18\x06 \x03(\v2\x1f.example.kv.internal.ShardRouteR\x06shards\x12\"\n" +
+	"\ris_redis_copy\x18\a \x01(\bR\visRedisCopy\"\xa3\x01\n" +
 	"\fWatchRequest\x12\x19\n" +
 	"\bwatch_id\x18\x01 \x01(\x04R\awatchId\x127\n" +
 	"\x05start\x18\x02 \x01(\v2\x1f.example.kv.internal.StartWatchH\x00R\x05start\x124\n" +
@@ -6377,7 +6638,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\rLoginResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x1d\n" +
 	"\n" +
-	"expires_ms\x18\x02 \x01(\x04R\texpiresMs\"\x90\x03\n" +
+	"expires_ms\x18\x02 \x01(\x04R\texpiresMs\"\xb4\x03\n" +
 	"\x15CreateKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\x04kind\x18\x02 \x01(\x0e2!.example.kv.internal.KeyspaceKindR\x04kind\x12\x1a\n" +
@@ -6391,7 +6652,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x0fmax_age_seconds\x18\t \x01(\x04R\rmaxAgeSeconds\x12\x12\n" +
 	"\x04etcd\x18\n" +
 	" \x01(\bR\x04etcd\x12!\n" +
-	"\fis_restoring\x18\v \x01(\bR\visRestoring\"S\n" +
+	"\fis_restoring\x18\v \x01(\bR\visRestoring\x12\"\n" +
+	"\ris_redis_copy\x18\f \x01(\bR\visRedisCopy\"S\n" +
 	"\x16CreateKeyspaceResponse\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\"\x16\n" +
 	"\x14ListKeyspacesRequest\"[\n" +
@@ -6400,7 +6662,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x15DeleteKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"S\n" +
 	"\x16DeleteKeyspaceResponse\x129\n" +
-	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\"\xe2\a\n" +
+	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\"\xbc\b\n" +
 	"\fPipelineCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x123\n" +
 	"\x03get\x18\x02 \x01(\v2\x1f.example.kv.internal.GetRequestH\x00R\x03get\x123\n" +
@@ -6418,8 +6680,9 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\btransact\x18\f \x01(\v2$.example.kv.internal.TransactRequestH\x00R\btransact\x12L\n" +
 	"\fdelete_range\x18\r \x01(\v2'.example.kv.internal.DeleteRangeRequestH\x00R\vdeleteRange\x12E\n" +
 	"\tincrement\x18\x0e \x01(\v2%.example.kv.internal.IncrementRequestH\x00R\tincrement\x126\n" +
-	"\x04etcd\x18\x0f \x01(\v2 .example.kv.internal.EtcdRequestH\x00R\x04etcdB\t\n" +
-	"\arequest\"\xac\b\n" +
+	"\x04etcd\x18\x0f \x01(\v2 .example.kv.internal.EtcdRequestH\x00R\x04etcd\x12X\n" +
+	"\x10release_snapshot\x18\x10 \x01(\v2+.example.kv.internal.ReleaseSnapshotRequestH\x00R\x0freleaseSnapshotB\t\n" +
+	"\arequest\"\x87\t\n" +
 	"\rPipelineReply\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x124\n" +
 	"\x03get\x18\x02 \x01(\v2 .example.kv.internal.GetResponseH\x00R\x03get\x124\n" +
@@ -6438,7 +6701,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\btransact\x18\r \x01(\v2%.example.kv.internal.TransactResponseH\x00R\btransact\x12M\n" +
 	"\fdelete_range\x18\x0e \x01(\v2(.example.kv.internal.DeleteRangeResponseH\x00R\vdeleteRange\x12F\n" +
 	"\tincrement\x18\x0f \x01(\v2&.example.kv.internal.IncrementResponseH\x00R\tincrement\x127\n" +
-	"\x04etcd\x18\x10 \x01(\v2!.example.kv.internal.EtcdResponseH\x00R\x04etcdB\n" +
+	"\x04etcd\x18\x10 \x01(\v2!.example.kv.internal.EtcdResponseH\x00R\x04etcd\x12Y\n" +
+	"\x10release_snapshot\x18\x11 \x01(\v2,.example.kv.internal.ReleaseSnapshotResponseH\x00R\x0freleaseSnapshotB\n" +
 	"\n" +
 	"\bresponse\"\xf4\x04\n" +
 	"\rRequestHeader\x12\x1d\n" +
@@ -6500,7 +6764,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\aFailure\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\x05R\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12.\n" +
-	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"\x8c\x06\n" +
+	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"\xb0\x06\n" +
 	"\bKeyspace\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\rR\n" +
 	"keyspaceId\x12\x12\n" +
@@ -6521,7 +6785,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x17first_retention_seconds\x18\x0e \x01(\x04H\x00R\x15firstRetentionSeconds\x88\x01\x01\x125\n" +
 	"\x04link\x18\x0f \x01(\v2!.example.kv.internal.KeyspaceLinkR\x04link\x12>\n" +
 	"\alineage\x18\x10 \x01(\v2$.example.kv.internal.KeyspaceLineageR\alineage\x125\n" +
-	"\x04etcd\x18\x11 \x01(\v2!.example.kv.internal.EtcdKeyspaceR\x04etcdB\x1a\n" +
+	"\x04etcd\x18\x11 \x01(\v2!.example.kv.internal.EtcdKeyspaceR\x04etcd\x12\"\n" +
+	"\ris_redis_copy\x18\x12 \x01(\bR\visRedisCopyB\x1a\n" +
 	"\x18_first_retention_seconds\"d\n" +
 	"\x0fKeyspaceListing\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\x12\x16\n" +
@@ -6575,7 +6840,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"count_only\x18\v \x01(\bR\tcountOnly\x12\"\n" +
 	"\n" +
 	"page_bytes\x18\f \x01(\rH\x00R\tpageBytes\x88\x01\x01B\r\n" +
-	"\v_page_bytes\"\xfa\x04\n" +
+	"\v_page_bytes\"\xae\x05\n" +
 	"\x12ParticipateRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x128\n" +
 	"\x04step\x18\x02 \x01(\x0e2$.example.kv.internal.TransactionStepR\x04step\x12\"\n" +
@@ -6595,11 +6860,13 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\totherwise\x18\v \x03(\v2#.example.kv.internal.WriteOperationR\totherwise\x12!\n" +
 	"\fis_otherwise\x18\f \x01(\bR\visOtherwise\x122\n" +
 	"\x04kept\x18\r \x01(\v2\x1e.example.kv.internal.KeptRangeR\x04kept\x12\x14\n" +
-	"\x05since\x18\x0e \x01(\x04R\x05since\"\x80\x01\n" +
+	"\x05since\x18\x0e \x01(\x04R\x05since\x122\n" +
+	"\x03pin\x18\x0f \x01(\v2 .example.kv.internal.SnapshotPinR\x03pin\"\xb4\x01\n" +
 	"\x13TakeSnapshotRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x17\n" +
 	"\akeep_ms\x18\x02 \x01(\x04R\x06keepMs\x12\x14\n" +
-	"\x05since\x18\x03 \x01(\x04R\x05since\"a\n" +
+	"\x05since\x18\x03 \x01(\x04R\x05since\x122\n" +
+	"\x03pin\x18\x04 \x01(\v2 .example.kv.internal.SnapshotPinR\x03pin\"a\n" +
 	"\x0fTakeTurnRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\fR\x04keys\"\x95\x02\n" +
@@ -6627,7 +6894,13 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x06expiry\x18\x04 \x01(\v2\x1b.example.kv.internal.ExpiryR\x06expiry\"|\n" +
 	"\vEtcdRequest\x12:\n" +
 	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x121\n" +
-	"\x04call\x18\x02 \x01(\v2\x1d.example.kv.internal.EtcdCallR\x04call\"\x7f\n" +
+	"\x04call\x18\x02 \x01(\v2\x1d.example.kv.internal.EtcdCallR\x04call\"\xc5\x01\n" +
+	"\x16ReleaseSnapshotRequest\x12:\n" +
+	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\x12\x15\n" +
+	"\x06pin_id\x18\x02 \x01(\x06R\x05pinId\x12\x10\n" +
+	"\x03all\x18\x03 \x01(\bR\x03all\x12\x12\n" +
+	"\x04user\x18\x04 \x01(\x04R\x04user\x122\n" +
+	"\x04kept\x18\x05 \x01(\v2\x1e.example.kv.internal.KeptRangeR\x04kept\"\x7f\n" +
 	"\vGetResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x123\n" +
 	"\x05entry\x18\x02 \x01(\v2\x1d.example.kv.internal.KeyValueR\x05entry\"u\n" +
@@ -6692,7 +6965,9 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x05value\x18\x03 \x01(\x12R\x05value\"\x81\x01\n" +
 	"\fEtcdResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x124\n" +
-	"\x05reply\x18\x02 \x01(\v2\x1e.example.kv.internal.EtcdReplyR\x05reply\"o\n" +
+	"\x05reply\x18\x02 \x01(\v2\x1e.example.kv.internal.EtcdReplyR\x05reply\"V\n" +
+	"\x17ReleaseSnapshotResponse\x12;\n" +
+	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\"o\n" +
 	"\aSession\x12\x1b\n" +
 	"\tclient_id\x18\x01 \x01(\fR\bclientId\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12+\n" +
@@ -6770,7 +7045,12 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\toperation\"3\n" +
 	"\tKeptRange\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
-	"\x03end\x18\x02 \x01(\fR\x03end\"B\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\"h\n" +
+	"\vSnapshotPin\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x18\n" +
+	"\apurpose\x18\x02 \x01(\tR\apurpose\x12\x12\n" +
+	"\x04user\x18\x03 \x01(\x04R\x04user\x12\x1b\n" +
+	"\tuser_name\x18\x04 \x01(\tR\buserName\"B\n" +
 	"\bEtcdCall\x126\n" +
 	"\x06unused\x18\xff\x0f \x03(\v2\x1d.example.kv.internal.EtcdCallR\x06unused\"x\n" +
 	"\x0eResponseHeader\x12\x19\n" +
@@ -6864,95 +7144,98 @@ func file_example_com_kv_internal_pb_messages_proto_rawDescGZIP() []byte {
 }
 
 var file_example_com_kv_internal_pb_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 77)
+var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 80)
 var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
-	(KeyspaceKind)(0),              // 0: example.kv.internal.KeyspaceKind
-	(AuditLevel)(0),                // 1: example.kv.internal.AuditLevel
-	(WrongNode)(0),                 // 2: example.kv.internal.WrongNode
-	(KeyspaceState)(0),             // 3: example.kv.internal.KeyspaceState
-	(SplitMode)(0),                 // 4: example.kv.internal.SplitMode
-	(TransactionStep)(0),           // 5: example.kv.internal.TransactionStep
-	(TransactionState)(0),          // 6: example.kv.internal.TransactionState
-	(LinkRole)(0),                  // 7: example.kv.internal.LinkRole
-	(Consistency)(0),               // 8: example.kv.internal.Consistency
-	(*PipelineRequest)(nil),        // 9: example.kv.internal.PipelineRequest
-	(*PipelineResponse)(nil),       // 10: example.kv.internal.PipelineResponse
-	(*ListRoutesRequest)(nil),      // 11: example.kv.internal.ListRoutesRequest
-	(*ListRoutesResponse)(nil),     // 12: example.kv.internal.ListRoutesResponse
-	(*WatchRequest)(nil),           // 13: example.kv.internal.WatchRequest
-	(*WatchResponse)(nil),          // 14: example.kv.internal.WatchResponse
-	(*RouteHint)(nil),              // 15: example.kv.internal.RouteHint
-	(*LoginRequest)(nil),           // 16: example.kv.internal.LoginRequest
-	(*LoginResponse)(nil),          // 17: example.kv.internal.LoginResponse
-	(*CreateKeyspaceRequest)(nil),  // 18: example.kv.internal.CreateKeyspaceRequest
-	(*CreateKeyspaceResponse)(nil), // 19: example.kv.internal.CreateKeyspaceResponse
-	(*ListKeyspacesRequest)(nil),   // 20: example.kv.internal.ListKeyspacesRequest
-	(*ListKeyspacesResponse)(nil),  // 21: example.kv.internal.ListKeyspacesResponse
-	(*DeleteKeyspaceRequest)(nil),  // 22: example.kv.internal.DeleteKeyspaceRequest
-	(*DeleteKeyspaceResponse)(nil), // 23: example.kv.internal.DeleteKeyspaceResponse
-	(*PipelineCall)(nil),           // 24: example.kv.internal.PipelineCall
-	(*PipelineReply)(nil),          // 25: example.kv.internal.PipelineReply
-	(*RequestHeader)(nil),          // 26: example.kv.internal.RequestHeader
-	(*ShardRoute)(nil),             // 27: example.kv.internal.ShardRoute
-	(*StartWatch)(nil),             // 28: example.kv.internal.StartWatch
-	(*StopWatch)(nil),              // 29: example.kv.internal.StopWatch
-	(*WatchStarted)(nil),           // 30: example.kv.internal.WatchStarted
-	(*WatchChanges)(nil),           // 31: example.kv.internal.WatchChanges
-	(*Failure)(nil),                // 32: example.kv.internal.Failure
-	(*Keyspace)(nil),               // 33: example.kv.internal.Keyspace
-	(*KeyspaceListing)(nil),        // 34: example.kv.internal.KeyspaceListing
-	(*GetRequest)(nil),             // 35: example.kv.internal.GetRequest
-	(*PutRequest)(nil),             // 36: example.kv.internal.PutRequest
-	(*DeleteRequest)(nil),          // 37: example.kv.internal.DeleteRequest
-	(*CompareAndSetRequest)(nil),   // 38: example.kv.internal.CompareAndSetRequest
-	(*BatchGetRequest)(nil),        // 39: example.kv.internal.BatchGetRequest
-	(*BatchWriteRequest)(nil),      // 40: example.kv.internal.BatchWriteRequest
-	(*ScanRequest)(nil),            // 41: example.kv.internal.ScanRequest
-	(*ParticipateRequest)(nil),     // 42: example.kv.internal.ParticipateRequest
-	(*TakeSnapshotRequest)(nil),    // 43: example.kv.internal.TakeSnapshotRequest
-	(*TakeTurnRequest)(nil),        // 44: example.kv.internal.TakeTurnRequest
-	(*TransactRequest)(nil),        // 45: example.kv.internal.TransactRequest
-	(*DeleteRangeRequest)(nil),     // 46: example.kv.internal.DeleteRangeRequest
-	(*IncrementRequest)(nil),       // 47: example.kv.internal.IncrementRequest
-	(*EtcdRequest)(nil),            // 48: example.kv.internal.EtcdRequest
-	(*GetResponse)(nil),            // 49: example.kv.internal.GetResponse
-	(*PutResponse)(nil),            // 50: example.kv.internal.PutResponse
-	(*DeleteResponse)(nil),         // 51: example.kv.internal.DeleteResponse
-	(*CompareAndSetResponse)(nil),  // 52: example.kv.internal.CompareAndSetResponse
-	(*BatchGetResponse)(nil),       // 53: example.kv.internal.BatchGetResponse
-	(*BatchWriteResponse)(nil),     // 54: example.kv.internal.BatchWriteResponse
-	(*ScanResponse)(nil),           // 55: example.kv.internal.ScanResponse
-	(*ParticipateResponse)(nil),    // 56: example.kv.internal.ParticipateResponse
-	(*TakeSnapshotResponse)(nil),   // 57: example.kv.internal.TakeSnapshotResponse
-	(*TakeTurnResponse)(nil),       // 58: example.kv.internal.TakeTurnResponse
-	(*TransactResponse)(nil),       // 59: example.kv.internal.TransactResponse
-	(*DeleteRangeResponse)(nil),    // 60: example.kv.internal.DeleteRangeResponse
-	(*IncrementResponse)(nil),      // 61: example.kv.internal.IncrementResponse
-	(*EtcdResponse)(nil),           // 62: example.kv.internal.EtcdResponse
-	(*Session)(nil),                // 63: example.kv.internal.Session
-	(*TraceContext)(nil),           // 64: example.kv.internal.TraceContext
-	(*LeaseCaller)(nil),            // 65: example.kv.internal.LeaseCaller
-	(*RouteReplica)(nil),           // 66: example.kv.internal.RouteReplica
-	(*UserRange)(nil),              // 67: example.kv.internal.UserRange
-	(*WatchPosition)(nil),          // 68: example.kv.internal.WatchPosition
-	(*SlotRange)(nil),              // 69: example.kv.internal.SlotRange
-	(*KeyChange)(nil),              // 70: example.kv.internal.KeyChange
-	(*KeyspaceLink)(nil),           // 71: example.kv.internal.KeyspaceLink
-	(*KeyspaceLineage)(nil),        // 72: example.kv.internal.KeyspaceLineage
-	(*EtcdKeyspace)(nil),           // 73: example.kv.internal.EtcdKeyspace
-	(*ReadOptions)(nil),            // 74: example.kv.internal.ReadOptions
-	(*Expiry)(nil),                 // 75: example.kv.internal.Expiry
-	(*Condition)(nil),              // 76: example.kv.internal.Condition
-	(*WriteOperation)(nil),         // 77: example.kv.internal.WriteOperation
-	(*KeptRange)(nil),              // 78: example.kv.internal.KeptRange
-	(*EtcdCall)(nil),               // 79: example.kv.internal.EtcdCall
-	(*ResponseHeader)(nil),         // 80: example.kv.internal.ResponseHeader
-	(*KeyValue)(nil),               // 81: example.kv.internal.KeyValue
-	(*EtcdReply)(nil),              // 82: example.kv.internal.EtcdReply
-	(*PutOperation)(nil),           // 83: example.kv.internal.PutOperation
-	(*DeleteOperation)(nil),        // 84: example.kv.internal.DeleteOperation
-	(*ExpireOperation)(nil),        // 85: example.kv.internal.ExpireOperation
-	(*anypb.Any)(nil),              // 86: google.protobuf.Any
+	(KeyspaceKind)(0),               // 0: example.kv.internal.KeyspaceKind
+	(AuditLevel)(0),                 // 1: example.kv.internal.AuditLevel
+	(WrongNode)(0),                  // 2: example.kv.internal.WrongNode
+	(KeyspaceState)(0),              // 3: example.kv.internal.KeyspaceState
+	(SplitMode)(0),                  // 4: example.kv.internal.SplitMode
+	(TransactionStep)(0),            // 5: example.kv.internal.TransactionStep
+	(TransactionState)(0),           // 6: example.kv.internal.TransactionState
+	(LinkRole)(0),                   // 7: example.kv.internal.LinkRole
+	(Consistency)(0),                // 8: example.kv.internal.Consistency
+	(*PipelineRequest)(nil),         // 9: example.kv.internal.PipelineRequest
+	(*PipelineResponse)(nil),        // 10: example.kv.internal.PipelineResponse
+	(*ListRoutesRequest)(nil),       // 11: example.kv.internal.ListRoutesRequest
+	(*ListRoutesResponse)(nil),      // 12: example.kv.internal.ListRoutesResponse
+	(*WatchRequest)(nil),            // 13: example.kv.internal.WatchRequest
+	(*WatchResponse)(nil),           // 14: example.kv.internal.WatchResponse
+	(*RouteHint)(nil),               // 15: example.kv.internal.RouteHint
+	(*LoginRequest)(nil),            // 16: example.kv.internal.LoginRequest
+	(*LoginResponse)(nil),           // 17: example.kv.internal.LoginResponse
+	(*CreateKeyspaceRequest)(nil),   // 18: example.kv.internal.CreateKeyspaceRequest
+	(*CreateKeyspaceResponse)(nil),  // 19: example.kv.internal.CreateKeyspaceResponse
+	(*ListKeyspacesRequest)(nil),    // 20: example.kv.internal.ListKeyspacesRequest
+	(*ListKeyspacesResponse)(nil),   // 21: example.kv.internal.ListKeyspacesResponse
+	(*DeleteKeyspaceRequest)(nil),   // 22: example.kv.internal.DeleteKeyspaceRequest
+	(*DeleteKeyspaceResponse)(nil),  // 23: example.kv.internal.DeleteKeyspaceResponse
+	(*PipelineCall)(nil),            // 24: example.kv.internal.PipelineCall
+	(*PipelineReply)(nil),           // 25: example.kv.internal.PipelineReply
+	(*RequestHeader)(nil),           // 26: example.kv.internal.RequestHeader
+	(*ShardRoute)(nil),              // 27: example.kv.internal.ShardRoute
+	(*StartWatch)(nil),              // 28: example.kv.internal.StartWatch
+	(*StopWatch)(nil),               // 29: example.kv.internal.StopWatch
+	(*WatchStarted)(nil),            // 30: example.kv.internal.WatchStarted
+	(*WatchChanges)(nil),            // 31: example.kv.internal.WatchChanges
+	(*Failure)(nil),                 // 32: example.kv.internal.Failure
+	(*Keyspace)(nil),                // 33: example.kv.internal.Keyspace
+	(*KeyspaceListing)(nil),         // 34: example.kv.internal.KeyspaceListing
+	(*GetRequest)(nil),              // 35: example.kv.internal.GetRequest
+	(*PutRequest)(nil),              // 36: example.kv.internal.PutRequest
+	(*DeleteRequest)(nil),           // 37: example.kv.internal.DeleteRequest
+	(*CompareAndSetRequest)(nil),    // 38: example.kv.internal.CompareAndSetRequest
+	(*BatchGetRequest)(nil),         // 39: example.kv.internal.BatchGetRequest
+	(*BatchWriteRequest)(nil),       // 40: example.kv.internal.BatchWriteRequest
+	(*ScanRequest)(nil),             // 41: example.kv.internal.ScanRequest
+	(*ParticipateRequest)(nil),      // 42: example.kv.internal.ParticipateRequest
+	(*TakeSnapshotRequest)(nil),     // 43: example.kv.internal.TakeSnapshotRequest
+	(*TakeTurnRequest)(nil),         // 44: example.kv.internal.TakeTurnRequest
+	(*TransactRequest)(nil),         // 45: example.kv.internal.TransactRequest
+	(*DeleteRangeRequest)(nil),      // 46: example.kv.internal.DeleteRangeRequest
+	(*IncrementRequest)(nil),        // 47: example.kv.internal.IncrementRequest
+	(*EtcdRequest)(nil),             // 48: example.kv.internal.EtcdRequest
+	(*ReleaseSnapshotRequest)(nil),  // 49: example.kv.internal.ReleaseSnapshotRequest
+	(*GetResponse)(nil),             // 50: example.kv.internal.GetResponse
+	(*PutResponse)(nil),             // 51: example.kv.internal.PutResponse
+	(*DeleteResponse)(nil),          // 52: example.kv.internal.DeleteResponse
+	(*CompareAndSetResponse)(nil),   // 53: example.kv.internal.CompareAndSetResponse
+	(*BatchGetResponse)(nil),        // 54: example.kv.internal.BatchGetResponse
+	(*BatchWriteResponse)(nil),      // 55: example.kv.internal.BatchWriteResponse
+	(*ScanResponse)(nil),            // 56: example.kv.internal.ScanResponse
+	(*ParticipateResponse)(nil),     // 57: example.kv.internal.ParticipateResponse
+	(*TakeSnapshotResponse)(nil),    // 58: example.kv.internal.TakeSnapshotResponse
+	(*TakeTurnResponse)(nil),        // 59: example.kv.internal.TakeTurnResponse
+	(*TransactResponse)(nil),        // 60: example.kv.internal.TransactResponse
+	(*DeleteRangeResponse)(nil),     // 61: example.kv.internal.DeleteRangeResponse
+	(*IncrementResponse)(nil),       // 62: example.kv.internal.IncrementResponse
+	(*EtcdResponse)(nil),            // 63: example.kv.internal.EtcdResponse
+	(*ReleaseSnapshotResponse)(nil), // 64: example.kv.internal.ReleaseSnapshotResponse
+	(*Session)(nil),                 // 65: example.kv.internal.Session
+	(*TraceContext)(nil),            // 66: example.kv.internal.TraceContext
+	(*LeaseCaller)(nil),             // 67: example.kv.internal.LeaseCaller
+	(*RouteReplica)(nil),            // 68: example.kv.internal.RouteReplica
+	(*UserRange)(nil),               // 69: example.kv.internal.UserRange
+	(*WatchPosition)(nil),           // 70: example.kv.internal.WatchPosition
+	(*SlotRange)(nil),               // 71: example.kv.internal.SlotRange
+	(*KeyChange)(nil),               // 72: example.kv.internal.KeyChange
+	(*KeyspaceLink)(nil),            // 73: example.kv.internal.KeyspaceLink
+	(*KeyspaceLineage)(nil),         // 74: example.kv.internal.KeyspaceLineage
+	(*EtcdKeyspace)(nil),            // 75: example.kv.internal.EtcdKeyspace
+	(*ReadOptions)(nil),             // 76: example.kv.internal.ReadOptions
+	(*Expiry)(nil),                  // 77: example.kv.internal.Expiry
+	(*Condition)(nil),               // 78: example.kv.internal.Condition
+	(*WriteOperation)(nil),          // 79: example.kv.internal.WriteOperation
+	(*KeptRange)(nil),               // 80: example.kv.internal.KeptRange
+	(*SnapshotPin)(nil),             // 81: example.kv.internal.SnapshotPin
+	(*EtcdCall)(nil),                // 82: example.kv.internal.EtcdCall
+	(*ResponseHeader)(nil),          // 83: example.kv.internal.ResponseHeader
+	(*KeyValue)(nil),                // 84: example.kv.internal.KeyValue
+	(*EtcdReply)(nil),               // 85: example.kv.internal.EtcdReply
+	(*PutOperation)(nil),            // 86: example.kv.internal.PutOperation
+	(*DeleteOperation)(nil),         // 87: example.kv.internal.DeleteOperation
+	(*ExpireOperation)(nil),         // 88: example.kv.internal.ExpireOperation
+	(*anypb.Any)(nil),               // 89: google.protobuf.Any
 }
 var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	24,  // 0: example.kv.internal.PipelineRequest.calls:type_name -> example.kv.internal.PipelineCall
@@ -6985,112 +7268,119 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	46,  // 27: example.kv.internal.PipelineCall.delete_range:type_name -> example.kv.internal.DeleteRangeRequest
 	47,  // 28: example.kv.internal.PipelineCall.increment:type_name -> example.kv.internal.IncrementRequest
 	48,  // 29: example.kv.internal.PipelineCall.etcd:type_name -> example.kv.internal.EtcdRequest
-	49,  // 30: example.kv.internal.PipelineReply.get:type_name -> example.kv.internal.GetResponse
-	50,  // 31: example.kv.internal.PipelineReply.put:type_name -> example.kv.internal.PutResponse
-	51,  // 32: example.kv.internal.PipelineReply.delete:type_name -> example.kv.internal.DeleteResponse
-	52,  // 33: example.kv.internal.PipelineReply.compare_and_set:type_name -> example.kv.internal.CompareAndSetResponse
-	53,  // 34: example.kv.internal.PipelineReply.batch_get:type_name -> example.kv.internal.BatchGetResponse
-	54,  // 35: example.kv.internal.PipelineReply.batch_write:type_name -> example.kv.internal.BatchWriteResponse
-	55,  // 36: example.kv.internal.PipelineReply.scan:type_name -> example.kv.internal.ScanResponse
-	32,  // 37: example.kv.internal.PipelineReply.failure:type_name -> example.kv.internal.Failure
-	56,  // 38: example.kv.internal.PipelineReply.participate:type_name -> example.kv.internal.ParticipateResponse
-	57,  // 39: example.kv.internal.PipelineReply.take_snapshot:type_name -> example.kv.internal.TakeSnapshotResponse
-	58,  // 40: example.kv.internal.PipelineReply.take_turn:type_name -> example.kv.internal.TakeTurnResponse
-	59,  // 41: example.kv.internal.PipelineReply.transact:type_name -> example.kv.internal.TransactResponse
-	60,  // 42: example.kv.internal.PipelineReply.delete_range:type_name -> example.kv.internal.DeleteRangeResponse
-	61,  // 43: example.kv.internal.PipelineReply.increment:type_name -> example.kv.internal.IncrementResponse
-	62,  // 44: example.kv.internal.PipelineReply.etcd:type_name -> example.kv.internal.EtcdResponse
-	2,   // 45: example.kv.internal.RequestHeader.wrong_node:type_name -> example.kv.internal.WrongNode
-	63,  // 46: example.kv.internal.RequestHeader.session:type_name -> example.kv.internal.Session
-	64,  // 47: example.kv.internal.RequestHeader.trace:type_name -> example.kv.internal.TraceContext
-	65,  // 48: example.kv.internal.RequestHeader.lease_caller:type_name -> example.kv.internal.LeaseCaller
-	66,  // 49: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
-	26,  // 50: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
-	67,  // 51: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
-	68,  // 52: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
-	69,  // 53: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
-	68,  // 54: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
-	70,  // 55: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
-	68,  // 56: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
-	86,  // 57: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
-	0,   // 58: example.kv.internal.Keyspace.kind:type_name -> example.kv.internal.KeyspaceKind
-	3,   // 59: example.kv.internal.Keyspace.state:type_name -> example.kv.internal.KeyspaceState
-	1,   // 60: example.kv.internal.Keyspace.audit:type_name -> example.kv.internal.AuditLevel
-	4,   // 61: example.kv.internal.Keyspace.split:type_name -> example.kv.internal.SplitMode
-	71,  // 62: example.kv.internal.Keyspace.link:type_name -> example.kv.internal.KeyspaceLink
-	72,  // 63: example.kv.internal.Keyspace.lineage:type_name -> example.kv.internal.KeyspaceLineage
-	73,  // 64: example.kv.internal.Keyspace.etcd:type_name -> example.kv.internal.EtcdKeyspace
-	33,  // 65: example.kv.internal.KeyspaceListing.keyspace:type_name -> example.kv.internal.Keyspace
-	26,  // 66: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
-	74,  // 67: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 68: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
-	75,  // 69: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 70: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 71: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
-	76,  // 72: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
-	75,  // 73: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 74: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
-	74,  // 75: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 76: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
-	76,  // 77: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
-	77,  // 78: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
-	26,  // 79: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
-	74,  // 80: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
-	26,  // 81: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
-	5,   // 82: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
-	76,  // 83: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
-	77,  // 84: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
-	77,  // 85: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	78,  // 86: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
-	26,  // 87: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 88: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 89: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
-	76,  // 90: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
-	77,  // 91: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
-	77,  // 92: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
-	26,  // 93: example.kv.internal.DeleteRangeRequest.header:type_name -> example.kv.internal.RequestHeader
-	26,  // 94: example.kv.internal.IncrementRequest.header:type_name -> example.kv.internal.RequestHeader
-	75,  // 95: example.kv.internal.IncrementRequest.expiry:type_name -> example.kv.internal.Expiry
-	26,  // 96: example.kv.internal.EtcdRequest.header:type_name -> example.kv.internal.RequestHeader
-	79,  // 97: example.kv.internal.EtcdRequest.call:type_name -> example.kv.internal.EtcdCall
-	80,  // 98: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	81,  // 99: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
-	80,  // 100: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
-	80,  // 101: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	80,  // 102: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	81,  // 103: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
-	80,  // 104: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
-	81,  // 105: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
-	80,  // 106: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
-	81,  // 107: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
-	80,  // 108: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
-	81,  // 109: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
-	80,  // 110: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
-	6,   // 111: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
-	81,  // 112: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
-	80,  // 113: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	80,  // 114: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
-	80,  // 115: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
-	80,  // 116: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
-	80,  // 117: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
-	80,  // 118: example.kv.internal.EtcdResponse.header:type_name -> example.kv.internal.ResponseHeader
-	82,  // 119: example.kv.internal.EtcdResponse.reply:type_name -> example.kv.internal.EtcdReply
-	81,  // 120: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
-	81,  // 121: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
-	7,   // 122: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
-	8,   // 123: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
-	83,  // 124: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
-	84,  // 125: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
-	85,  // 126: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
-	79,  // 127: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
-	82,  // 128: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
-	75,  // 129: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
-	75,  // 130: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
-	131, // [131:131] is the sub-list for method output_type
-	131, // [131:131] is the sub-list for method input_type
-	131, // [131:131] is the sub-list for extension type_name
-	131, // [131:131] is the sub-list for extension extendee
-	0,   // [0:131] is the sub-list for field type_name
+	49,  // 30: example.kv.internal.PipelineCall.release_snapshot:type_name -> example.kv.internal.ReleaseSnapshotRequest
+	50,  // 31: example.kv.internal.PipelineReply.get:type_name -> example.kv.internal.GetResponse
+	51,  // 32: example.kv.internal.PipelineReply.put:type_name -> example.kv.internal.PutResponse
+	52,  // 33: example.kv.internal.PipelineReply.delete:type_name -> example.kv.internal.DeleteResponse
+	53,  // 34: example.kv.internal.PipelineReply.compare_and_set:type_name -> example.kv.internal.CompareAndSetResponse
+	54,  // 35: example.kv.internal.PipelineReply.batch_get:type_name -> example.kv.internal.BatchGetResponse
+	55,  // 36: example.kv.internal.PipelineReply.batch_write:type_name -> example.kv.internal.BatchWriteResponse
+	56,  // 37: example.kv.internal.PipelineReply.scan:type_name -> example.kv.internal.ScanResponse
+	32,  // 38: example.kv.internal.PipelineReply.failure:type_name -> example.kv.internal.Failure
+	57,  // 39: example.kv.internal.PipelineReply.participate:type_name -> example.kv.internal.ParticipateResponse
+	58,  // 40: example.kv.internal.PipelineReply.take_snapshot:type_name -> example.kv.internal.TakeSnapshotResponse
+	59,  // 41: example.kv.internal.PipelineReply.take_turn:type_name -> example.kv.internal.TakeTurnResponse
+	60,  // 42: example.kv.internal.PipelineReply.transact:type_name -> example.kv.internal.TransactResponse
+	61,  // 43: example.kv.internal.PipelineReply.delete_range:type_name -> example.kv.internal.DeleteRangeResponse
+	62,  // 44: example.kv.internal.PipelineReply.increment:type_name -> example.kv.internal.IncrementResponse
+	63,  // 45: example.kv.internal.PipelineReply.etcd:type_name -> example.kv.internal.EtcdResponse
+	64,  // 46: example.kv.internal.PipelineReply.release_snapshot:type_name -> example.kv.internal.ReleaseSnapshotResponse
+	2,   // 47: example.kv.internal.RequestHeader.wrong_node:type_name -> example.kv.internal.WrongNode
+	65,  // 48: example.kv.internal.RequestHeader.session:type_name -> example.kv.internal.Session
+	66,  // 49: example.kv.internal.RequestHeader.trace:type_name -> example.kv.internal.TraceContext
+	67,  // 50: example.kv.internal.RequestHeader.lease_caller:type_name -> example.kv.internal.LeaseCaller
+	68,  // 51: example.kv.internal.ShardRoute.replicas:type_name -> example.kv.internal.RouteReplica
+	26,  // 52: example.kv.internal.StartWatch.header:type_name -> example.kv.internal.RequestHeader
+	69,  // 53: example.kv.internal.StartWatch.range:type_name -> example.kv.internal.UserRange
+	70,  // 54: example.kv.internal.StartWatch.after:type_name -> example.kv.internal.WatchPosition
+	71,  // 55: example.kv.internal.StartWatch.slots:type_name -> example.kv.internal.SlotRange
+	70,  // 56: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
+	72,  // 57: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
+	70,  // 58: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
+	89,  // 59: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
+	0,   // 60: example.kv.internal.Keyspace.kind:type_name -> example.kv.internal.KeyspaceKind
+	3,   // 61: example.kv.internal.Keyspace.state:type_name -> example.kv.internal.KeyspaceState
+	1,   // 62: example.kv.internal.Keyspace.audit:type_name -> example.kv.internal.AuditLevel
+	4,   // 63: example.kv.internal.Keyspace.split:type_name -> example.kv.internal.SplitMode
+	73,  // 64: example.kv.internal.Keyspace.link:type_name -> example.kv.internal.KeyspaceLink
+	74,  // 65: example.kv.internal.Keyspace.lineage:type_name -> example.kv.internal.KeyspaceLineage
+	75,  // 66: example.kv.internal.Keyspace.etcd:type_name -> example.kv.internal.EtcdKeyspace
+	33,  // 67: example.kv.internal.KeyspaceListing.keyspace:type_name -> example.kv.internal.Keyspace
+	26,  // 68: example.kv.internal.GetRequest.header:type_name -> example.kv.internal.RequestHeader
+	76,  // 69: example.kv.internal.GetRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 70: example.kv.internal.PutRequest.header:type_name -> example.kv.internal.RequestHeader
+	77,  // 71: example.kv.internal.PutRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 72: example.kv.internal.DeleteRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 73: example.kv.internal.CompareAndSetRequest.header:type_name -> example.kv.internal.RequestHeader
+	78,  // 74: example.kv.internal.CompareAndSetRequest.condition:type_name -> example.kv.internal.Condition
+	77,  // 75: example.kv.internal.CompareAndSetRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 76: example.kv.internal.BatchGetRequest.header:type_name -> example.kv.internal.RequestHeader
+	76,  // 77: example.kv.internal.BatchGetRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 78: example.kv.internal.BatchWriteRequest.header:type_name -> example.kv.internal.RequestHeader
+	78,  // 79: example.kv.internal.BatchWriteRequest.conditions:type_name -> example.kv.internal.Condition
+	79,  // 80: example.kv.internal.BatchWriteRequest.operations:type_name -> example.kv.internal.WriteOperation
+	26,  // 81: example.kv.internal.ScanRequest.header:type_name -> example.kv.internal.RequestHeader
+	76,  // 82: example.kv.internal.ScanRequest.read:type_name -> example.kv.internal.ReadOptions
+	26,  // 83: example.kv.internal.ParticipateRequest.header:type_name -> example.kv.internal.RequestHeader
+	5,   // 84: example.kv.internal.ParticipateRequest.step:type_name -> example.kv.internal.TransactionStep
+	78,  // 85: example.kv.internal.ParticipateRequest.conditions:type_name -> example.kv.internal.Condition
+	79,  // 86: example.kv.internal.ParticipateRequest.operations:type_name -> example.kv.internal.WriteOperation
+	79,  // 87: example.kv.internal.ParticipateRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	80,  // 88: example.kv.internal.ParticipateRequest.kept:type_name -> example.kv.internal.KeptRange
+	81,  // 89: example.kv.internal.ParticipateRequest.pin:type_name -> example.kv.internal.SnapshotPin
+	26,  // 90: example.kv.internal.TakeSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
+	81,  // 91: example.kv.internal.TakeSnapshotRequest.pin:type_name -> example.kv.internal.SnapshotPin
+	26,  // 92: example.kv.internal.TakeTurnRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 93: example.kv.internal.TransactRequest.header:type_name -> example.kv.internal.RequestHeader
+	78,  // 94: example.kv.internal.TransactRequest.conditions:type_name -> example.kv.internal.Condition
+	79,  // 95: example.kv.internal.TransactRequest.operations:type_name -> example.kv.internal.WriteOperation
+	79,  // 96: example.kv.internal.TransactRequest.otherwise:type_name -> example.kv.internal.WriteOperation
+	26,  // 97: example.kv.internal.DeleteRangeRequest.header:type_name -> example.kv.internal.RequestHeader
+	26,  // 98: example.kv.internal.IncrementRequest.header:type_name -> example.kv.internal.RequestHeader
+	77,  // 99: example.kv.internal.IncrementRequest.expiry:type_name -> example.kv.internal.Expiry
+	26,  // 100: example.kv.internal.EtcdRequest.header:type_name -> example.kv.internal.RequestHeader
+	82,  // 101: example.kv.internal.EtcdRequest.call:type_name -> example.kv.internal.EtcdCall
+	26,  // 102: example.kv.internal.ReleaseSnapshotRequest.header:type_name -> example.kv.internal.RequestHeader
+	80,  // 103: example.kv.internal.ReleaseSnapshotRequest.kept:type_name -> example.kv.internal.KeptRange
+	83,  // 104: example.kv.internal.GetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 105: example.kv.internal.GetResponse.entry:type_name -> example.kv.internal.KeyValue
+	83,  // 106: example.kv.internal.PutResponse.header:type_name -> example.kv.internal.ResponseHeader
+	83,  // 107: example.kv.internal.DeleteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	83,  // 108: example.kv.internal.CompareAndSetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 109: example.kv.internal.CompareAndSetResponse.current:type_name -> example.kv.internal.KeyValue
+	83,  // 110: example.kv.internal.BatchGetResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 111: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
+	83,  // 112: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 113: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
+	83,  // 114: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 115: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
+	83,  // 116: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
+	6,   // 117: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
+	84,  // 118: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
+	83,  // 119: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	83,  // 120: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
+	83,  // 121: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
+	83,  // 122: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
+	83,  // 123: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
+	83,  // 124: example.kv.internal.EtcdResponse.header:type_name -> example.kv.internal.ResponseHeader
+	85,  // 125: example.kv.internal.EtcdResponse.reply:type_name -> example.kv.internal.EtcdReply
+	83,  // 126: example.kv.internal.ReleaseSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 127: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
+	84,  // 128: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
+	7,   // 129: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
+	8,   // 130: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
+	86,  // 131: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
+	87,  // 132: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
+	88,  // 133: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
+	82,  // 134: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
+	85,  // 135: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
+	77,  // 136: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
+	77,  // 137: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
+	138, // [138:138] is the sub-list for method output_type
+	138, // [138:138] is the sub-list for method input_type
+	138, // [138:138] is the sub-list for extension type_name
+	138, // [138:138] is the sub-list for extension extendee
+	0,   // [0:138] is the sub-list for field type_name
 }
 
 func init() { file_example_com_kv_internal_pb_messages_proto_init() }
@@ -7122,6 +7412,7 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*PipelineCall_DeleteRange)(nil),
 		(*PipelineCall_Increment)(nil),
 		(*PipelineCall_Etcd)(nil),
+		(*PipelineCall_ReleaseSnapshot)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[16].OneofWrappers = []any{
 		(*PipelineReply_Get)(nil),
@@ -7139,6 +7430,7 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*PipelineReply_DeleteRange)(nil),
 		(*PipelineReply_Increment)(nil),
 		(*PipelineReply_Etcd)(nil),
+		(*PipelineReply_ReleaseSnapshot)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[19].OneofWrappers = []any{
 		(*StartWatch_Key)(nil),
@@ -7148,33 +7440,33 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[24].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[29].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[32].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[46].OneofWrappers = []any{}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[66].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[47].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[68].OneofWrappers = []any{
 		(*Expiry_AfterMs)(nil),
 		(*Expiry_AtMs)(nil),
 		(*Expiry_LeaseMs)(nil),
 		(*Expiry_LeaseId)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[67].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[69].OneofWrappers = []any{
 		(*Condition_Value)(nil),
 		(*Condition_CommitTimestamp)(nil),
 		(*Condition_Exists)(nil),
 		(*Condition_NoOthersBefore)(nil),
 		(*Condition_SealedAs)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[68].OneofWrappers = []any{
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[70].OneofWrappers = []any{
 		(*WriteOperation_Put)(nil),
 		(*WriteOperation_Delete)(nil),
 		(*WriteOperation_Expire)(nil),
 	}
-	file_example_com_kv_internal_pb_messages_proto_msgTypes[72].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[75].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_example_com_kv_internal_pb_messages_proto_rawDesc), len(file_example_com_kv_internal_pb_messages_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   77,
+			NumMessages:   80,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -114,6 +114,7 @@ function toRequest(name: string, options: CreateKeyspaceOptions): pb.CreateKeysp
         maxAgeSeconds: 0n,
         etcd: false,
         isRestoring: false,
+        isRedisCopy: false,
     };
 }
 

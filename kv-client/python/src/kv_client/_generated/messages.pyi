@@ -466,14 +466,28 @@ class BatchWriteResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., succeeded: _Optional[bool] = ..., commit_timestamp: _Optional[int] = ..., failed_condition: _Optional[int] = ..., current: _Optional[_Union[KeyValue, _Mapping]] = ..., deleted: _Optional[int] = ...) -> None: ...
 
 class TakeSnapshotRequest(_message.Message):
-    __slots__ = ("header", "keep_ms", "since")
+    __slots__ = ("header", "keep_ms", "since", "pin")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     KEEP_MS_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
+    PIN_FIELD_NUMBER: _ClassVar[int]
     header: RequestHeader
     keep_ms: int
     since: int
-    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., keep_ms: _Optional[int] = ..., since: _Optional[int] = ...) -> None: ...
+    pin: SnapshotPin
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., keep_ms: _Optional[int] = ..., since: _Optional[int] = ..., pin: _Optional[_Union[SnapshotPin, _Mapping]] = ...) -> None: ...
+
+class SnapshotPin(_message.Message):
+    __slots__ = ("id", "purpose", "user", "user_name")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    PURPOSE_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    USER_NAME_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    purpose: str
+    user: int
+    user_name: str
+    def __init__(self, id: _Optional[int] = ..., purpose: _Optional[str] = ..., user: _Optional[int] = ..., user_name: _Optional[str] = ...) -> None: ...
 
 class TakeSnapshotResponse(_message.Message):
     __slots__ = ("header", "snapshot_timestamp")
@@ -482,6 +496,26 @@ class TakeSnapshotResponse(_message.Message):
     header: ResponseHeader
     snapshot_timestamp: int
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., snapshot_timestamp: _Optional[int] = ...) -> None: ...
+
+class ReleaseSnapshotRequest(_message.Message):
+    __slots__ = ("header", "pin_id", "all", "user", "kept")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    PIN_ID_FIELD_NUMBER: _ClassVar[int]
+    ALL_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    KEPT_FIELD_NUMBER: _ClassVar[int]
+    header: RequestHeader
+    pin_id: int
+    all: bool
+    user: int
+    kept: KeptRange
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., pin_id: _Optional[int] = ..., all: _Optional[bool] = ..., user: _Optional[int] = ..., kept: _Optional[_Union[KeptRange, _Mapping]] = ...) -> None: ...
+
+class ReleaseSnapshotResponse(_message.Message):
+    __slots__ = ("header",)
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    header: ResponseHeader
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ...) -> None: ...
 
 class TakeTurnRequest(_message.Message):
     __slots__ = ("header", "keys")
@@ -498,7 +532,7 @@ class TakeTurnResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ...) -> None: ...
 
 class ParticipateRequest(_message.Message):
-    __slots__ = ("header", "step", "participants", "began", "latest", "conditions", "operations", "commit_timestamp", "keep_ms", "has_otherwise", "otherwise", "is_otherwise", "kept", "since")
+    __slots__ = ("header", "step", "participants", "began", "latest", "conditions", "operations", "commit_timestamp", "keep_ms", "has_otherwise", "otherwise", "is_otherwise", "kept", "since", "pin")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     PARTICIPANTS_FIELD_NUMBER: _ClassVar[int]
@@ -513,6 +547,7 @@ class ParticipateRequest(_message.Message):
     IS_OTHERWISE_FIELD_NUMBER: _ClassVar[int]
     KEPT_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
+    PIN_FIELD_NUMBER: _ClassVar[int]
     header: RequestHeader
     step: TransactionStep
     participants: bytes
@@ -527,7 +562,8 @@ class ParticipateRequest(_message.Message):
     is_otherwise: bool
     kept: KeptRange
     since: int
-    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., step: _Optional[_Union[TransactionStep, str]] = ..., participants: _Optional[bytes] = ..., began: _Optional[int] = ..., latest: _Optional[int] = ..., conditions: _Optional[_Iterable[_Union[Condition, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[WriteOperation, _Mapping]]] = ..., commit_timestamp: _Optional[int] = ..., keep_ms: _Optional[int] = ..., has_otherwise: _Optional[bool] = ..., otherwise: _Optional[_Iterable[_Union[WriteOperation, _Mapping]]] = ..., is_otherwise: _Optional[bool] = ..., kept: _Optional[_Union[KeptRange, _Mapping]] = ..., since: _Optional[int] = ...) -> None: ...
+    pin: SnapshotPin
+    def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., step: _Optional[_Union[TransactionStep, str]] = ..., participants: _Optional[bytes] = ..., began: _Optional[int] = ..., latest: _Optional[int] = ..., conditions: _Optional[_Iterable[_Union[Condition, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[WriteOperation, _Mapping]]] = ..., commit_timestamp: _Optional[int] = ..., keep_ms: _Optional[int] = ..., has_otherwise: _Optional[bool] = ..., otherwise: _Optional[_Iterable[_Union[WriteOperation, _Mapping]]] = ..., is_otherwise: _Optional[bool] = ..., kept: _Optional[_Union[KeptRange, _Mapping]] = ..., since: _Optional[int] = ..., pin: _Optional[_Union[SnapshotPin, _Mapping]] = ...) -> None: ...
 
 class KeptRange(_message.Message):
     __slots__ = ("start", "end")
@@ -750,7 +786,7 @@ class KeyChange(_message.Message):
     def __init__(self, entry: _Optional[_Union[KeyValue, _Mapping]] = ..., deleted: _Optional[bool] = ..., place: _Optional[int] = ..., previous: _Optional[_Union[KeyValue, _Mapping]] = ...) -> None: ...
 
 class PipelineCall(_message.Message):
-    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "participate", "take_snapshot", "take_turn", "transact", "delete_range", "increment", "etcd")
+    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "participate", "take_snapshot", "take_turn", "transact", "delete_range", "increment", "etcd", "release_snapshot")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -766,6 +802,7 @@ class PipelineCall(_message.Message):
     DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
     ETCD_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetRequest
     put: PutRequest
@@ -781,10 +818,11 @@ class PipelineCall(_message.Message):
     delete_range: DeleteRangeRequest
     increment: IncrementRequest
     etcd: EtcdRequest
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., participate: _Optional[_Union[ParticipateRequest, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotRequest, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnRequest, _Mapping]] = ..., transact: _Optional[_Union[TransactRequest, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeRequest, _Mapping]] = ..., increment: _Optional[_Union[IncrementRequest, _Mapping]] = ..., etcd: _Optional[_Union[EtcdRequest, _Mapping]] = ...) -> None: ...
+    release_snapshot: ReleaseSnapshotRequest
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., participate: _Optional[_Union[ParticipateRequest, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotRequest, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnRequest, _Mapping]] = ..., transact: _Optional[_Union[TransactRequest, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeRequest, _Mapping]] = ..., increment: _Optional[_Union[IncrementRequest, _Mapping]] = ..., etcd: _Optional[_Union[EtcdRequest, _Mapping]] = ..., release_snapshot: _Optional[_Union[ReleaseSnapshotRequest, _Mapping]] = ...) -> None: ...
 
 class PipelineReply(_message.Message):
-    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "failure", "participate", "take_snapshot", "take_turn", "transact", "delete_range", "increment", "etcd")
+    __slots__ = ("id", "get", "put", "delete", "compare_and_set", "batch_get", "batch_write", "scan", "failure", "participate", "take_snapshot", "take_turn", "transact", "delete_range", "increment", "etcd", "release_snapshot")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -801,6 +839,7 @@ class PipelineReply(_message.Message):
     DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
     ETCD_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetResponse
     put: PutResponse
@@ -817,7 +856,8 @@ class PipelineReply(_message.Message):
     delete_range: DeleteRangeResponse
     increment: IncrementResponse
     etcd: EtcdResponse
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., participate: _Optional[_Union[ParticipateResponse, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotResponse, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnResponse, _Mapping]] = ..., transact: _Optional[_Union[TransactResponse, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeResponse, _Mapping]] = ..., increment: _Optional[_Union[IncrementResponse, _Mapping]] = ..., etcd: _Optional[_Union[EtcdResponse, _Mapping]] = ...) -> None: ...
+    release_snapshot: ReleaseSnapshotResponse
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., batch_write: _Optional[_Union[BatchWriteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., participate: _Optional[_Union[ParticipateResponse, _Mapping]] = ..., take_snapshot: _Optional[_Union[TakeSnapshotResponse, _Mapping]] = ..., take_turn: _Optional[_Union[TakeTurnResponse, _Mapping]] = ..., transact: _Optional[_Union[TransactResponse, _Mapping]] = ..., delete_range: _Optional[_Union[DeleteRangeResponse, _Mapping]] = ..., increment: _Optional[_Union[IncrementResponse, _Mapping]] = ..., etcd: _Optional[_Union[EtcdResponse, _Mapping]] = ..., release_snapshot: _Optional[_Union[ReleaseSnapshotResponse, _Mapping]] = ...) -> None: ...
 
 class PipelineRequest(_message.Message):
     __slots__ = ("calls",)
@@ -850,20 +890,22 @@ class ListRoutesRequest(_message.Message):
     def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ...) -> None: ...
 
 class ListRoutesResponse(_message.Message):
-    __slots__ = ("cluster_id", "catalog_version", "keyspace", "keyspace_id", "hashed", "shards")
+    __slots__ = ("cluster_id", "catalog_version", "keyspace", "keyspace_id", "hashed", "shards", "is_redis_copy")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     CATALOG_VERSION_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
     HASHED_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    IS_REDIS_COPY_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     catalog_version: int
     keyspace: str
     keyspace_id: int
     hashed: bool
     shards: _containers.RepeatedCompositeFieldContainer[ShardRoute]
-    def __init__(self, cluster_id: _Optional[str] = ..., catalog_version: _Optional[int] = ..., keyspace: _Optional[str] = ..., keyspace_id: _Optional[int] = ..., hashed: _Optional[bool] = ..., shards: _Optional[_Iterable[_Union[ShardRoute, _Mapping]]] = ...) -> None: ...
+    is_redis_copy: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., catalog_version: _Optional[int] = ..., keyspace: _Optional[str] = ..., keyspace_id: _Optional[int] = ..., hashed: _Optional[bool] = ..., shards: _Optional[_Iterable[_Union[ShardRoute, _Mapping]]] = ..., is_redis_copy: _Optional[bool] = ...) -> None: ...
 
 class ShardRoute(_message.Message):
     __slots__ = ("shard_id", "epoch", "start", "end", "leader_node_id", "replicas", "keyspace_id")
@@ -997,7 +1039,7 @@ class LoginResponse(_message.Message):
     def __init__(self, token: _Optional[str] = ..., expires_ms: _Optional[int] = ...) -> None: ...
 
 class CreateKeyspaceRequest(_message.Message):
-    __slots__ = ("name", "kind", "replicas", "retention_seconds", "shards", "split_keys", "tenant", "audit", "max_age_seconds", "etcd", "is_restoring")
+    __slots__ = ("name", "kind", "replicas", "retention_seconds", "shards", "split_keys", "tenant", "audit", "max_age_seconds", "etcd", "is_restoring", "is_redis_copy")
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
@@ -1009,6 +1051,7 @@ class CreateKeyspaceRequest(_message.Message):
     MAX_AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     ETCD_FIELD_NUMBER: _ClassVar[int]
     IS_RESTORING_FIELD_NUMBER: _ClassVar[int]
+    IS_REDIS_COPY_FIELD_NUMBER: _ClassVar[int]
     name: str
     kind: KeyspaceKind
     replicas: int
@@ -1020,7 +1063,8 @@ class CreateKeyspaceRequest(_message.Message):
     max_age_seconds: int
     etcd: bool
     is_restoring: bool
-    def __init__(self, name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., shards: _Optional[int] = ..., split_keys: _Optional[_Iterable[bytes]] = ..., tenant: _Optional[str] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., etcd: _Optional[bool] = ..., is_restoring: _Optional[bool] = ...) -> None: ...
+    is_redis_copy: bool
+    def __init__(self, name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., shards: _Optional[int] = ..., split_keys: _Optional[_Iterable[bytes]] = ..., tenant: _Optional[str] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., etcd: _Optional[bool] = ..., is_restoring: _Optional[bool] = ..., is_redis_copy: _Optional[bool] = ...) -> None: ...
 
 class CreateKeyspaceResponse(_message.Message):
     __slots__ = ("keyspace",)
@@ -1051,7 +1095,7 @@ class DeleteKeyspaceResponse(_message.Message):
     def __init__(self, keyspace: _Optional[_Union[Keyspace, _Mapping]] = ...) -> None: ...
 
 class Keyspace(_message.Message):
-    __slots__ = ("keyspace_id", "name", "kind", "replicas", "retention_seconds", "state", "epoch", "tenant_id", "audit", "max_age_seconds", "split", "split_bytes", "leader_zones", "first_retention_seconds", "link", "lineage", "etcd")
+    __slots__ = ("keyspace_id", "name", "kind", "replicas", "retention_seconds", "state", "epoch", "tenant_id", "audit", "max_age_seconds", "split", "split_bytes", "leader_zones", "first_retention_seconds", "link", "lineage", "etcd", "is_redis_copy")
     KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -1069,6 +1113,7 @@ class Keyspace(_message.Message):
     LINK_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     ETCD_FIELD_NUMBER: _ClassVar[int]
+    IS_REDIS_COPY_FIELD_NUMBER: _ClassVar[int]
     keyspace_id: int
     name: str
     kind: KeyspaceKind
@@ -1086,7 +1131,8 @@ class Keyspace(_message.Message):
     link: KeyspaceLink
     lineage: KeyspaceLineage
     etcd: EtcdKeyspace
-    def __init__(self, keyspace_id: _Optional[int] = ..., name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., epoch: _Optional[int] = ..., tenant_id: _Optional[int] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., split: _Optional[_Union[SplitMode, str]] = ..., split_bytes: _Optional[int] = ..., leader_zones: _Optional[_Iterable[str]] = ..., first_retention_seconds: _Optional[int] = ..., link: _Optional[_Union[KeyspaceLink, _Mapping]] = ..., lineage: _Optional[_Union[KeyspaceLineage, _Mapping]] = ..., etcd: _Optional[_Union[EtcdKeyspace, _Mapping]] = ...) -> None: ...
+    is_redis_copy: bool
+    def __init__(self, keyspace_id: _Optional[int] = ..., name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., epoch: _Optional[int] = ..., tenant_id: _Optional[int] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., split: _Optional[_Union[SplitMode, str]] = ..., split_bytes: _Optional[int] = ..., leader_zones: _Optional[_Iterable[str]] = ..., first_retention_seconds: _Optional[int] = ..., link: _Optional[_Union[KeyspaceLink, _Mapping]] = ..., lineage: _Optional[_Union[KeyspaceLineage, _Mapping]] = ..., etcd: _Optional[_Union[EtcdKeyspace, _Mapping]] = ..., is_redis_copy: _Optional[bool] = ...) -> None: ...
 
 class KeyspaceListing(_message.Message):
     __slots__ = ("keyspace", "shards")

@@ -237,11 +237,31 @@ export interface TakeSnapshotRequest {
   header: RequestHeader | undefined;
   keepMs: bigint;
   since: bigint;
+  pin: SnapshotPin | undefined;
+}
+
+export interface SnapshotPin {
+  id: bigint;
+  purpose: string;
+  user: bigint;
+  userName: string;
 }
 
 export interface TakeSnapshotResponse {
   header: ResponseHeader | undefined;
   snapshotTimestamp: bigint;
+}
+
+export interface ReleaseSnapshotRequest {
+  header: RequestHeader | undefined;
+  pinId: bigint;
+  all: boolean;
+  user: bigint;
+  kept: KeptRange | undefined;
+}
+
+export interface ReleaseSnapshotResponse {
+  header: ResponseHeader | undefined;
 }
 
 export interface TakeTurnRequest {
@@ -251,6 +271,11 @@ export interface TakeTurnRequest {
 
 export interface TakeTurnResponse {
   header: ResponseHeader | undefined;
+}
+
+export interface KeptRange {
+  start: Buffer;
+  end: Buffer;
 }
 
 export interface ScanRequest {
@@ -359,6 +384,7 @@ export interface PipelineCall {
     | { $case: "deleteRange"; value: DeleteRangeRequest }
     | { $case: "increment"; value: IncrementRequest }
     | { $case: "etcd"; value: EtcdRequest }
+    | { $case: "releaseSnapshot"; value: ReleaseSnapshotRequest }
     | undefined;
 }
 
@@ -378,6 +404,7 @@ export interface PipelineReply {
     | { $case: "deleteRange"; value: DeleteRangeResponse }
     | { $case: "increment"; value: IncrementResponse }
     | { $case: "etcd"; value: EtcdResponse }
+    | { $case: "releaseSnapshot"; value: ReleaseSnapshotResponse }
     | undefined;
 }
 
@@ -407,6 +434,7 @@ export interface ListRoutesResponse {
   keyspaceId: number;
   hashed: boolean;
   shards: ShardRoute[];
+  isRedisCopy: boolean;
 }
 
 export interface ShardRoute {
@@ -2826,7 +2854,7 @@ export const BatchWriteResponse: MessageFns<BatchWriteResponse> = {
 };
 
 function createBaseTakeSnapshotRequest(): TakeSnapshotRequest {
-  return { header: undefined, keepMs: 0n, since: 0n };
+  return { header: undefined, keepMs: 0n, since: 0n, pin: undefined };
 }
 
 export const TakeSnapshotRequest: MessageFns<TakeSnapshotRequest> = {
@@ -2845,6 +2873,9 @@ export const TakeSnapshotRequest: MessageFns<TakeSnapshotRequest> = {
         throw new globalThis.Error("value provided for field message.since of type uint64 too large");
       }
       writer.uint32(24).uint64(message.since);
+    }
+    if (message.pin !== undefined) {
+      SnapshotPin.encode(message.pin, writer.uint32(34).fork()).join();
     }
     return writer;
   },
@@ -2884,6 +2915,99 @@ export const TakeSnapshotRequest: MessageFns<TakeSnapshotRequest> = {
             }
 
             message.since = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.pin = SnapshotPin.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseSnapshotPin(): SnapshotPin {
+  return { id: 0n, purpose: "", user: 0n, userName: "" };
+}
+
+export const SnapshotPin: MessageFns<SnapshotPin> = {
+  encode(message: SnapshotPin, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.id !== 0n) {
+      if (BigInt.asUintN(64, message.id) !== message.id) {
+        throw new globalThis.Error("value provided for field message.id of type fixed64 too large");
+      }
+      writer.uint32(9).fixed64(message.id);
+    }
+    if (message.purpose !== "") {
+      writer.uint32(18).string(message.purpose);
+    }
+    if (message.user !== 0n) {
+      if (BigInt.asUintN(64, message.user) !== message.user) {
+        throw new globalThis.Error("value provided for field message.user of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.user);
+    }
+    if (message.userName !== "") {
+      writer.uint32(34).string(message.userName);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SnapshotPin {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSnapshotPin();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 9) {
+              break;
+            }
+
+            message.id = reader.fixed64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.purpose = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.user = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.userName = reader.string();
             continue;
           }
         }
@@ -2944,6 +3068,148 @@ export const TakeSnapshotResponse: MessageFns<TakeSnapshotResponse> = {
             }
 
             message.snapshotTimestamp = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseReleaseSnapshotRequest(): ReleaseSnapshotRequest {
+  return { header: undefined, pinId: 0n, all: false, user: 0n, kept: undefined };
+}
+
+export const ReleaseSnapshotRequest: MessageFns<ReleaseSnapshotRequest> = {
+  encode(message: ReleaseSnapshotRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.header !== undefined) {
+      RequestHeader.encode(message.header, writer.uint32(10).fork()).join();
+    }
+    if (message.pinId !== 0n) {
+      if (BigInt.asUintN(64, message.pinId) !== message.pinId) {
+        throw new globalThis.Error("value provided for field message.pinId of type fixed64 too large");
+      }
+      writer.uint32(17).fixed64(message.pinId);
+    }
+    if (message.all !== false) {
+      writer.uint32(24).bool(message.all);
+    }
+    if (message.user !== 0n) {
+      if (BigInt.asUintN(64, message.user) !== message.user) {
+        throw new globalThis.Error("value provided for field message.user of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.user);
+    }
+    if (message.kept !== undefined) {
+      KeptRange.encode(message.kept, writer.uint32(42).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ReleaseSnapshotRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseReleaseSnapshotRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.header = RequestHeader.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 17) {
+              break;
+            }
+
+            message.pinId = reader.fixed64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.all = reader.bool();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.user = reader.uint64() as bigint;
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.kept = KeptRange.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseReleaseSnapshotResponse(): ReleaseSnapshotResponse {
+  return { header: undefined };
+}
+
+export const ReleaseSnapshotResponse: MessageFns<ReleaseSnapshotResponse> = {
+  encode(message: ReleaseSnapshotResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.header !== undefined) {
+      ResponseHeader.encode(message.header, writer.uint32(10).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ReleaseSnapshotResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseReleaseSnapshotResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.header = ResponseHeader.decode(reader, reader.uint32());
             continue;
           }
         }
@@ -3047,6 +3313,63 @@ export const TakeTurnResponse: MessageFns<TakeTurnResponse> = {
             }
 
             message.header = ResponseHeader.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseKeptRange(): KeptRange {
+  return { start: Buffer.alloc(0), end: Buffer.alloc(0) };
+}
+
+export const KeptRange: MessageFns<KeptRange> = {
+  encode(message: KeptRange, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.start.length !== 0) {
+      writer.uint32(10).bytes(message.start);
+    }
+    if (message.end.length !== 0) {
+      writer.uint32(18).bytes(message.end);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): KeptRange {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseKeptRange();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.start = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.end = Buffer.from(reader.bytes());
             continue;
           }
         }
@@ -4167,6 +4490,9 @@ export const PipelineCall: MessageFns<PipelineCall> = {
       case "etcd":
         EtcdRequest.encode(message.request.value, writer.uint32(122).fork()).join();
         break;
+      case "releaseSnapshot":
+        ReleaseSnapshotRequest.encode(message.request.value, writer.uint32(130).fork()).join();
+        break;
     }
     return writer;
   },
@@ -4288,6 +4614,17 @@ export const PipelineCall: MessageFns<PipelineCall> = {
             message.request = { $case: "etcd", value: EtcdRequest.decode(reader, reader.uint32()) };
             continue;
           }
+          case 16: {
+            if (tag !== 130) {
+              break;
+            }
+
+            message.request = {
+              $case: "releaseSnapshot",
+              value: ReleaseSnapshotRequest.decode(reader, reader.uint32()),
+            };
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4352,6 +4689,9 @@ export const PipelineReply: MessageFns<PipelineReply> = {
         break;
       case "etcd":
         EtcdResponse.encode(message.response.value, writer.uint32(130).fork()).join();
+        break;
+      case "releaseSnapshot":
+        ReleaseSnapshotResponse.encode(message.response.value, writer.uint32(138).fork()).join();
         break;
     }
     return writer;
@@ -4480,6 +4820,17 @@ export const PipelineReply: MessageFns<PipelineReply> = {
             }
 
             message.response = { $case: "etcd", value: EtcdResponse.decode(reader, reader.uint32()) };
+            continue;
+          }
+          case 17: {
+            if (tag !== 138) {
+              break;
+            }
+
+            message.response = {
+              $case: "releaseSnapshot",
+              value: ReleaseSnapshotResponse.decode(reader, reader.uint32()),
+            };
             continue;
           }
         }
@@ -4713,7 +5064,15 @@ export const ListRoutesRequest: MessageFns<ListRoutesRequest> = {
 };
 
 function createBaseListRoutesResponse(): ListRoutesResponse {
-  return { clusterId: "", catalogVersion: 0n, keyspace: "", keyspaceId: 0, hashed: false, shards: [] };
+  return {
+    clusterId: "",
+    catalogVersion: 0n,
+    keyspace: "",
+    keyspaceId: 0,
+    hashed: false,
+    shards: [],
+    isRedisCopy: false,
+  };
 }
 
 export const ListRoutesResponse: MessageFns<ListRoutesResponse> = {
@@ -4738,6 +5097,9 @@ export const ListRoutesResponse: MessageFns<ListRoutesResponse> = {
     }
     for (const v of message.shards) {
       ShardRoute.encode(v!, writer.uint32(50).fork()).join();
+    }
+    if (message.isRedisCopy !== false) {
+      writer.uint32(56).bool(message.isRedisCopy);
     }
     return writer;
   },
@@ -4801,6 +5163,14 @@ export const ListRoutesResponse: MessageFns<ListRoutesResponse> = {
             }
 
             message.shards.push(ShardRoute.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.isRedisCopy = reader.bool();
             continue;
           }
         }

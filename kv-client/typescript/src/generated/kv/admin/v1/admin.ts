@@ -77,6 +77,7 @@ export interface Keyspace {
   link: KeyspaceLink | undefined;
   lineage: KeyspaceLineage | undefined;
   etcd: EtcdKeyspace | undefined;
+  isRedisCopy: boolean;
 }
 
 export interface EtcdKeyspace {
@@ -109,6 +110,7 @@ export interface CreateKeyspaceRequest {
   maxAgeSeconds: bigint;
   etcd: boolean;
   isRestoring: boolean;
+  isRedisCopy: boolean;
 }
 
 export interface CreateKeyspaceResponse {
@@ -154,6 +156,7 @@ function createBaseKeyspace(): Keyspace {
     link: undefined,
     lineage: undefined,
     etcd: undefined,
+    isRedisCopy: false,
   };
 }
 
@@ -227,6 +230,9 @@ export const Keyspace: MessageFns<Keyspace> = {
     }
     if (message.etcd !== undefined) {
       EtcdKeyspace.encode(message.etcd, writer.uint32(138).fork()).join();
+    }
+    if (message.isRedisCopy !== false) {
+      writer.uint32(144).bool(message.isRedisCopy);
     }
     return writer;
   },
@@ -378,6 +384,14 @@ export const Keyspace: MessageFns<Keyspace> = {
             }
 
             message.etcd = EtcdKeyspace.decode(reader, reader.uint32());
+            continue;
+          }
+          case 18: {
+            if (tag !== 144) {
+              break;
+            }
+
+            message.isRedisCopy = reader.bool();
             continue;
           }
         }
@@ -622,6 +636,7 @@ function createBaseCreateKeyspaceRequest(): CreateKeyspaceRequest {
     maxAgeSeconds: 0n,
     etcd: false,
     isRestoring: false,
+    isRedisCopy: false,
   };
 }
 
@@ -665,6 +680,9 @@ export const CreateKeyspaceRequest: MessageFns<CreateKeyspaceRequest> = {
     }
     if (message.isRestoring !== false) {
       writer.uint32(88).bool(message.isRestoring);
+    }
+    if (message.isRedisCopy !== false) {
+      writer.uint32(96).bool(message.isRedisCopy);
     }
     return writer;
   },
@@ -768,6 +786,14 @@ export const CreateKeyspaceRequest: MessageFns<CreateKeyspaceRequest> = {
             }
 
             message.isRestoring = reader.bool();
+            continue;
+          }
+          case 12: {
+            if (tag !== 96) {
+              break;
+            }
+
+            message.isRedisCopy = reader.bool();
             continue;
           }
         }
