@@ -12,6 +12,7 @@ package kv
 import (
 	"context"
 	"fmt"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -25,6 +26,23 @@ const (
 	consumerPrefix = "consumer:{"
 	partitionsMax  = 256
 )
+
+// stateKey matches the keys that groups use. Other keys with their prefix are an application's.
+var stateKey = regexp.MustCompile(`^consumer:\{[^{}]+\}(:part:[0-9]+|:(members|reader:[0-9]+)(:[0-9a-fA-F]{16})?)?$`)
+
+// deliverable omits the state of groups from one commit, or each acknowledgement would cause a delivery. Unlike an
+// application's key of the same form, a definition changes together with its first position.
+func deliverable(commit []Event) []Event {
+	state := map[string]bool{}
+	for _, event := range commit {
+		if stateKey.MatchString(event.Key) {
+			state[event.Key] = true
+		}
+	}
+	return slices.DeleteFunc(slices.Clone(commit), func(event Event) bool {
+		return state[event.Key] && (!strings.HasSuffix(event.Key, "}") || state[event.Key+":part:0"])
+	})
+}
 
 // ConsumerGroup is the definition of a consumer group.
 type ConsumerGroup struct {
@@ -162,7 +180,9 @@ func (c *Client) DeleteConsumer(ctx context.Context, name string) (deleted bool,
 		if claimKeys(group.membersKey()).bounds().Contains(entry.Key) {
 			return false, foreseen(ErrRefused, fmt.Sprintf("consumer %q has members: stop them first", name))
 		}
-		steps = append(steps, Delete(entry.Key))
+		if stateKey.MatchString(entry.Key) {
+			steps = append(steps, Delete(entry.Key))
+		}
 	}
 	result, err := c.Batch(ctx, steps...)
 	return result.Applied, err

@@ -10,7 +10,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 )
 
@@ -113,13 +112,10 @@ func (p partition) gather(ctx context.Context, changes *Watcher) (events []Event
 		} else if err != nil {
 			return nil, err
 		}
-		for _, event := range commit.Events {
-			// Without this filter, each acknowledgement would cause a delivery.
-			if !strings.HasPrefix(event.Key, consumerPrefix) {
-				events = append(events, event)
-				size += len(event.Key) + len(event.Value)
-				deadline = time.Now().Add(gatherTimeout)
-			}
+		for _, event := range deliverable(commit.Events) {
+			events = append(events, event)
+			size += len(event.Key) + len(event.Value)
+			deadline = time.Now().Add(gatherTimeout)
 		}
 	}
 	return events, nil

@@ -263,3 +263,21 @@ func TestTimeoutsGrowAfterSlowAttemptsAndWithTheSizeOfARequest(t *testing.T) {
 		}
 	}
 }
+
+func TestConsumersReceiveTheSameKeys(t *testing.T) {
+	for i, c := range vectors[struct{ Commit, Delivered []string }](t, "consumers") {
+		var commit []Event
+		for _, key := range c.Commit {
+			var event Event
+			event.Key = key
+			commit = append(commit, event)
+		}
+		var delivered []string
+		for _, event := range deliverable(commit) {
+			delivered = append(delivered, event.Key)
+		}
+		if !slices.Equal(delivered, c.Delivered) {
+			t.Errorf("case %d delivers %q", i, delivered)
+		}
+	}
+}

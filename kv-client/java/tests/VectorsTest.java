@@ -17,6 +17,7 @@ import java.util.HexFormat;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.Optional;
 import java.util.concurrent.TimeUnit;
 import java.util.stream.IntStream;
 import kv.v1.Kv;
@@ -186,6 +187,22 @@ final class VectorsTest {
                                     .count());
                 }
             }
+        }
+    }
+
+    @Test
+    void consumersReceiveTheSameKeys() throws IOException {
+        for (JsonObject one : cases("consumers")) {
+            List<Event> commit = one.getAsJsonArray("commit").asList().stream()
+                    .map(key -> new Event(Bytes.of(key.getAsString()), Optional.empty(), 1, Optional.empty()))
+                    .toList();
+            assertEquals(
+                    one.getAsJsonArray("delivered").asList().stream()
+                            .map(JsonElement::getAsString)
+                            .toList(),
+                    ConsumerGroup.deliverable(commit).stream()
+                            .map(event -> event.key().text())
+                            .toList());
         }
     }
 

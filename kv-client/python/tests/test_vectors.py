@@ -4,10 +4,11 @@ import json
 from pathlib import Path
 from typing import Any
 
-from kv_client import Entry
+from kv_client import Entry, Event
 from kv_client._budget import Budget
 from kv_client._connection.circuit import Circuit
 from kv_client._connection.timeouts import next_setup_timeout, next_timeout, size_allowance
+from kv_client._consumer.group import deliverable
 from kv_client._failure import Failure, Silence, decode, silent
 from kv_client._generated import messages as pb
 from kv_client._glob import Glob
@@ -103,6 +104,12 @@ def test_the_same_claims_hold_a_lock() -> None:
     for case in cases("locks"):
         claims = read_claims(Entry(b"", claim["value"].encode(), int(claim["token"])) for claim in case["claims"])
         assert [str(claim.token) for claim in claims if claim.holds] == case["holders"]
+
+
+def test_consumers_receive_the_same_keys() -> None:
+    for case in cases("consumers"):
+        events = deliverable([Event(key.encode(), None, 1) for key in case["commit"]])
+        assert [event.key.decode() for event in events] == case["delivered"]
 
 
 def test_positions_are_stored_the_same() -> None:

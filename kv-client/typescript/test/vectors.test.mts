@@ -8,6 +8,7 @@ import { Budget } from "#internal/budget";
 import { readClaims } from "#internal/claims";
 import { Circuit } from "#internal/connection/circuit";
 import { nextSetupTimeoutMs, nextTimeoutMs, sizeAllowanceMs } from "#internal/connection/timeouts";
+import { deliverable } from "#internal/consumer/group";
 import { ErrorResponse, Silence, type SilenceKind } from "#internal/failure";
 import * as pb from "#internal/generated/kv/v1/kv";
 import { Glob } from "#internal/glob";
@@ -134,6 +135,13 @@ test("claims say who holds a lock", () => {
             read.filter(({ holds }) => holds).map(({ token }) => `${token}`),
             holders,
         );
+    }
+});
+
+test("consumers receive the same keys", () => {
+    for (const { commit, delivered } of cases<{ commit: string[]; delivered: string[] }>("consumers")) {
+        const keys = deliverable(commit.map((key) => ({ key: Buffer.from(key) }))).map(({ key }) => key.toString());
+        assert.deepEqual(keys, delivered);
     }
 });
 

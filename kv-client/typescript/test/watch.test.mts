@@ -116,7 +116,7 @@ test("a consumer's position omits a commit that arrived after its poll timed out
     const changes = new Changes(watch);
     const first = watch.position;
     assert.equal(await changes.poll(0), undefined);
-    tell(node, { a: 2n, "consumer:{g}": 2n });
+    tell(node, { a: 2n, "consumer:{g}:part:0": 2n });
     await until(() => reached(watch) === 2n);
     assert.deepEqual(changes.position, first);
     assert.equal((await changes.poll(0))?.map(({ key }) => key).join(), "a");

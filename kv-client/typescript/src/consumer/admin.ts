@@ -10,7 +10,7 @@ import { Scan } from "../requests/scan.js";
 import type { Scope } from "../scope.js";
 import { Deadline } from "../waiting.js";
 import { Changes } from "./changes.js";
-import { Group, type ResetConsumerOptions, STATE_PREFIX } from "./group.js";
+import { Group, isStateKey, type ResetConsumerOptions, STATE_PREFIX } from "./group.js";
 
 /** How long to wait for a partition's first unacknowledged change. A node sends an existing change at once. */
 const BACKLOG_TIMEOUT_MS = 1000;
@@ -110,6 +110,6 @@ export async function deleteGroup(scope: Scope, name: string, call: CallOptions)
     if (member) {
         throw new ServiceError("REFUSED", `consumer "${name}" has members, such as "${member.owner}": stop them first`);
     }
-    const operations = entries.map(({ key }) => ({ delete: key }));
+    const operations = entries.filter(({ key }) => isStateKey(key)).map(({ key }) => ({ delete: key }));
     return (await group.write({ conditions: [{ key: group.key, exists: true }], operations }, call)).applied;
 }

@@ -4,10 +4,9 @@
 // because a read that has timed out continues.
 
 import { setImmediate } from "node:timers/promises";
-import { toBinary } from "../keys.js";
 import type { Commit, Watch, WatchEvent } from "../requests/watch.js";
 import { ignore, race } from "../waiting.js";
-import { STATE_PREFIX } from "./group.js";
+import { deliverable } from "./group.js";
 
 export class Changes {
     position: Buffer;
@@ -44,7 +43,7 @@ export class Changes {
         const { value } = await this.#next;
         this.#next = undefined;
         this.position = this.#watch.position;
-        return value?.events.filter(({ key }) => !toBinary(key).startsWith(STATE_PREFIX));
+        return value && deliverable(value.events);
     }
 
     close(): Promise<void> {

@@ -17,6 +17,9 @@ import type { Scope } from "../scope.js";
 
 export const STATE_PREFIX = "consumer:{";
 
+/** The keys that groups use. Other keys with their prefix are an application's. */
+const STATE_KEY = /^consumer:\{[^{}]+\}(:part:[0-9]+|:(members|reader:[0-9]+)(:[0-9a-fA-F]{16})?)?$/;
+
 const PARTITIONS = 8;
 
 /** Each partition costs a watch and a lock. */
@@ -140,6 +143,18 @@ export class Group {
     #positionKey(partition: number): string {
         return `${this.key}:part:${partition}`;
     }
+}
+
+export function isStateKey(key: Buffer): boolean {
+    return STATE_KEY.test(toBinary(key));
+}
+
+/** Omits the state of groups from one commit, or each acknowledgement would cause a delivery. */
+export function deliverable<E extends { readonly key: Buffer }>(commit: readonly E[]): E[] {
+    const matching = new Set(commit.filter(({ key }) => isStateKey(key)).map(({ key }) => toBinary(key)));
+    // Unlike an application's key of the same form, a definition changes together with its first position.
+    const isState = (key: string) => matching.has(key) && (!key.endsWith("}") || matching.has(`${key}:part:0`));
+    return commit.filter(({ key }) => !isState(toBinary(key)));
 }
 
 function definitionKey(name: string): string {

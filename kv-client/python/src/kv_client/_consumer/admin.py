@@ -9,7 +9,7 @@ from .._requests.scan import read_prefix
 from .._scope import Scope
 from ..data import Condition, ConsumerListing, ConsumerPartition, ConsumerState, Delete
 from ..errors import InvalidRequestError, KvError, PositionCollectedError
-from .group import STATE_PREFIX, Group, deliverable, find
+from .group import STATE_KEY, STATE_PREFIX, Group, deliverable, find
 
 BACKLOG_TIMEOUT = 1.0
 """How long to wait for a partition's first unacknowledged change. A node sends an existing change at once."""
@@ -68,7 +68,8 @@ async def delete(scope: Scope, name: str) -> bool:
     if (group := await find(scope, name)) is None:
         return False
     deadline = scope.core.deadline()
-    deletes = [Delete(entry.key) for entry in await read_prefix(scope, group.key, deadline)]
+    entries = await read_prefix(scope, group.key, deadline)
+    deletes = [Delete(entry.key) for entry in entries if STATE_KEY.fullmatch(entry.key)]
     if members := await claims(scope, group.members, deadline):
         raise KvError(f"consumer {name!r} has members, such as {members[0].owner!r}: stop them first", reason="REFUSED")
     return (await writes.batch(scope, deletes, [Condition(group.key, exists=True)], deadline)).applied

@@ -19,6 +19,8 @@ from .._scope import Scope
 from ..data import Condition, Data, Event, Put
 
 STATE_PREFIX = b"consumer:{"
+STATE_KEY = re.compile(rb"consumer:\{[^{}]+\}(:part:[0-9]+|:(members|reader:[0-9]+)(:[0-9a-fA-F]{16})?)?")
+"""The keys that groups use. Other keys with their prefix are an application's."""
 PARTITIONS_MAX = 256
 """Each partition costs a watch and a lock."""
 
@@ -78,8 +80,11 @@ def _definition_key(name: str) -> bytes:
 
 
 def deliverable(events: list[Event]) -> list[Event]:
-    """Omits the state of consumer groups, or each acknowledgement would cause a delivery."""
-    return [event for event in events if not event.key.startswith(STATE_PREFIX)]
+    """Omits the state of consumer groups from one commit, or each acknowledgement would cause a delivery."""
+    matching = {event.key for event in events if STATE_KEY.fullmatch(event.key)}
+    # Unlike an application's key of the same form, a definition changes together with its first position.
+    state = {key for key in matching if not key.endswith(b"}") or key + b":part:0" in matching}
+    return [event for event in events if event.key not in state]
 
 
 async def find(scope: Scope, name: str) -> Group | None:

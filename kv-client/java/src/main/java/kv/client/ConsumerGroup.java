@@ -1,9 +1,13 @@
 package kv.client;
 
 import com.google.protobuf.ByteString;
+import java.nio.charset.StandardCharsets;
+import java.util.List;
 import java.util.Optional;
+import java.util.Set;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
+import java.util.stream.Collectors;
 
 /**
  * The definition of a consumer group. The clients of all languages store it, and the group's state, in the same keys.
@@ -14,6 +18,9 @@ public record ConsumerGroup(String name, Bytes prefix, int partitions) {
     static final String KEY_PREFIX = "consumer:{";
     private static final ByteString KEY_PREFIX_BYTES = ByteString.copyFromUtf8(KEY_PREFIX);
     private static final Pattern KEY = Pattern.compile(Pattern.quote(KEY_PREFIX) + "([^}]+)}");
+    private static final Pattern STATE_KEY =
+            Pattern.compile("consumer:\\{[^{}]+\\}(:part:[0-9]+|:(members|reader:[0-9]+)(:[0-9a-fA-F]{16})?)?");
+    private static final ByteString FIRST_POSITION = ByteString.copyFromUtf8(":part:0");
     private static final Pattern PARTITIONS = Pattern.compile("([1-9][0-9]{0,4}) ");
 
     /** Returns empty unless the entry is a group's definition. */
@@ -28,8 +35,24 @@ public record ConsumerGroup(String name, Bytes prefix, int partitions) {
                 .filter(group -> group.partitions <= Keys.SLOTS);
     }
 
+    /** Returns whether groups use a key of this form. Other keys with their prefix are an application's. */
     static boolean isState(Bytes key) {
-        return key.wire.startsWith(KEY_PREFIX_BYTES);
+        return key.wire.startsWith(KEY_PREFIX_BYTES)
+                && STATE_KEY
+                        .matcher(key.wire.toString(StandardCharsets.ISO_8859_1))
+                        .matches();
+    }
+
+    /** Omits the state of groups from one commit, or each acknowledgement would cause a delivery. */
+    static List<Event> deliverable(List<Event> commit) {
+        Set<Bytes> matching =
+                commit.stream().map(Event::key).filter(ConsumerGroup::isState).collect(Collectors.toSet());
+        // Unlike an application's key of the same form, a definition changes together with its first position.
+        Set<Bytes> state = matching.stream()
+                .filter(key ->
+                        !key.text().endsWith("}") || matching.contains(new Bytes(key.wire.concat(FIRST_POSITION))))
+                .collect(Collectors.toSet());
+        return commit.stream().filter(event -> !state.contains(event.key())).toList();
     }
 
     /** The key of the definition, which is also the prefix of all other keys. */

@@ -48,7 +48,9 @@ record GroupStore(Requests requests, ConsumerRequest request) {
                         if (entry.key().text().startsWith(group.membersKey() + ":")) {
                             throw KvException.refused("consumer \"" + group.name() + "\" has members: stop them first");
                         }
-                        batch.delete(entry.key());
+                        if (ConsumerGroup.isState(entry.key())) {
+                            batch.delete(entry.key());
+                        }
                     }
                     return requests.write(batch).run(job).thenApply(WriteResult::applied);
                 }));

@@ -116,19 +116,16 @@ final class PartitionReader implements Job.Work<Boolean> {
                     return Optional.of(events);
                 }
                 changes.unread.take();
-                commit.get().events().forEach(this::add);
+                ConsumerGroup.deliverable(commit.get().events()).forEach(this::add);
                 boolean isFull = events.size() >= member.request.deliverySize() || bytes >= DELIVERY_BYTES_MAX;
                 return isFull ? Optional.of(events) : Optional.empty();
             });
         }
 
         private void add(Event event) {
-            // Without this filter, each acknowledgement would cause a delivery.
-            if (!ConsumerGroup.isState(event.key())) {
-                events.add(event);
-                bytes += event.key().size() + event.value().orElse(Bytes.EMPTY).size();
-                deadline = Deadline.after(GATHER_TIMEOUT);
-            }
+            events.add(event);
+            bytes += event.key().size() + event.value().orElse(Bytes.EMPTY).size();
+            deadline = Deadline.after(GATHER_TIMEOUT);
         }
     }
 }
