@@ -4,18 +4,20 @@
 //! Invariants:
 //! - once started, it ends only if the target fails or it loses access to the cluster;
 //! - no keyspace keeps another from being archived;
-//! - the caller learns of every gap, deletion and stall.
+//! - the caller learns of every gap, deletion and stall, and of every keyspace that is left out.
 //!
 //! Not here: copying the changes of one keyspace (`archive`).
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::{AbortHandle, LocalBoxFuture, abortable};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use kv_client::latest::admin::{Catalog, GetCatalogRequest, Keyspace};
 use kv_client::{Client, ServiceError, Timestamp, latest};
+use kv_proto::ids::SYSTEM_KEYSPACE;
 use tokio::time::{Instant, sleep};
 
 use crate::archive::{Archive, SegmentEvent};
@@ -47,7 +49,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// An event that the archiver reports to its caller.
 #[derive(Debug)]
 pub enum ArchiveEvent<'a> {
-    /// All keyspaces are archived up to this timestamp, which is the end of a millisecond.
+    /// All keyspaces with a retention are archived up to this timestamp, which is the end of a millisecond.
     Reached(Timestamp),
     /// A keyspace is archived from this timestamp on. Restoring those changes requires a backup taken after it.
     Begins(&'a str, Timestamp),
@@ -60,12 +62,22 @@ pub enum ArchiveEvent<'a> {
 #[doc(hidden)]
 pub use self::ArchiveEvent as Told;
 
+/// An event about one keyspace, for callers that show what the archive covers.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum KeyspaceEvent<'a> {
+    /// The keyspace with this ID is archived up to this timestamp, which is the end of a millisecond.
+    Reached(u32, Timestamp),
+    /// These selected keyspaces are not archived, because they have no retention. Reported whenever the set changes.
+    LeftOut(&'a BTreeSet<String>),
+}
+
 /// Archives the keyspaces in `only`, or all with a retention period, once per `interval` until the future is dropped.
 ///
 /// # Errors
 /// If the target fails, the cluster keeps refusing the credentials, or a named keyspace does not exist or has no
 /// retention. A named keyspace that was deleted after it was backed up or archived is skipped, as long as another one
-/// remains.
+/// remains. So is one that has lost its retention since.
 pub fn archive<'a>(
     client: &'a Client,
     target: &'a Target,
@@ -73,11 +85,28 @@ pub fn archive<'a>(
     interval: Duration,
     report: &'a dyn Fn(ArchiveEvent<'_>),
 ) -> LocalBoxFuture<'a, Result<()>> {
+    archive_with_details(client, target, only, interval, report, &|_| ())
+}
+
+/// Like [`archive`], and also passes the events of single keyspaces to `details`.
+///
+/// # Errors
+/// As [`archive`].
+pub fn archive_with_details<'a>(
+    client: &'a Client,
+    target: &'a Target,
+    only: &'a [String],
+    interval: Duration,
+    report: &'a dyn Fn(ArchiveEvent<'_>),
+    details: &'a dyn Fn(KeyspaceEvent<'_>),
+) -> LocalBoxFuture<'a, Result<()>> {
     // Boxing compiles the future once, in this crate, instead of in every caller.
     Box::pin(async move {
         let rounds = RefCell::new(Rounds::new(interval, Instant::now()));
         let backups = NewestBackups::default();
-        Archiver { client, target, only, interval, report, rounds, backups, followed: RefCell::default() }.run().await
+        Archiver { client, target, only, interval, report, details, rounds, backups, followed: RefCell::default() }
+            .run()
+            .await
     })
 }
 
@@ -87,6 +116,7 @@ struct Archiver<'a> {
     only: &'a [String],
     interval: Duration,
     report: &'a dyn Fn(ArchiveEvent<'_>),
+    details: &'a dyn Fn(KeyspaceEvent<'_>),
     rounds: RefCell<Rounds>,
     backups: NewestBackups,
     /// By keyspace ID.
@@ -111,22 +141,38 @@ impl Archiver<'_> {
         let cluster_id = catalog.cluster_id.clone();
         // Includes keyspaces that were deleted while no archiver ran.
         let mut existing = Record::read_all(self.target, &cluster_id).await?;
-        check(&catalog, &self.named_without_deleted(&catalog, &existing).await?)?;
+        check(&catalog, &self.named_without_deleted(&catalog, &existing).await?, &existing)?;
         existing.retain(|_, record| record.deleted_by.is_none());
+        let mut left_out = BTreeSet::new();
         let mut tasks = FuturesUnordered::new();
         loop {
             let deleted: BTreeMap<u32, Record>;
             (deleted, existing) = existing.into_iter().partition(|(id, record)| is_deleted(&catalog, *id, record));
             for (id, record) in deleted {
-                if let Some(followed) = self.followed.borrow_mut().remove(&id) {
-                    followed.task.abort();
-                    self.rounds.borrow_mut().leave(id);
+                if let Some(followed) = self.stop(id) {
                     (self.report)(ArchiveEvent::Gone(&followed.name));
                 }
                 let archive = ArchiveId { cluster_id: &cluster_id, keyspace_id: id };
+                // The stored record also has the gaps since this archiver started.
+                let record = Record::read(self.target, archive).await?.unwrap_or(record);
                 Record { deleted_by: Some(catalog.version), ..record }.write(self.target, archive).await?;
             }
-            for Keyspace { name, keyspace_id: id, .. } in archivable(&catalog, self.only) {
+            let (archivable, others): (Vec<_>, Vec<_>) =
+                selected(&catalog, self.only).into_iter().partition(|keyspace| keyspace.retention_seconds > 0);
+            for Keyspace { name, keyspace_id: id, .. } in &others {
+                self.stop(*id);
+                // With the record, a restore can name a keyspace that no backup contains.
+                if let Entry::Vacant(vacant) = existing.entry(*id) {
+                    let archive = ArchiveId { cluster_id: &cluster_id, keyspace_id: *id };
+                    vacant.insert(Record::new(name, catalog.version)).write(self.target, archive).await?;
+                }
+            }
+            let names: BTreeSet<String> = others.into_iter().map(|keyspace| keyspace.name).collect();
+            if names != left_out {
+                left_out = names;
+                (self.details)(KeyspaceEvent::LeftOut(&left_out));
+            }
+            for Keyspace { name, keyspace_id: id, .. } in archivable {
                 if self.followed.borrow().contains_key(&id) {
                     continue;
                 }
@@ -153,6 +199,14 @@ impl Archiver<'_> {
                 }
             };
         }
+    }
+
+    /// Stops archiving a keyspace. Returns `None` if it was not being archived.
+    fn stop(&self, keyspace_id: u32) -> Option<ArchivedKeyspace> {
+        let followed = self.followed.borrow_mut().remove(&keyspace_id)?;
+        followed.task.abort();
+        self.rounds.borrow_mut().leave(keyspace_id);
+        Some(followed)
     }
 
     /// Returns the named keyspaces without those that the target shows to have existed once, and reports these as
@@ -232,6 +286,7 @@ impl Archiver<'_> {
     }
 
     fn advance(&self, keyspace_id: u32, at: Timestamp) {
+        (self.details)(KeyspaceEvent::Reached(keyspace_id, last_complete_millisecond(at)));
         let mut followed = self.followed.borrow_mut();
         if let Some(own) = followed.get_mut(&keyspace_id) {
             own.reached = at;
@@ -301,20 +356,23 @@ fn is_deleted(catalog: &Catalog, keyspace_id: u32, record: &Record) -> bool {
     !exists && catalog.version > record.catalog_version
 }
 
-/// Returns the requested keyspaces that exist and have a retention.
-fn archivable(catalog: &Catalog, only: &[String]) -> Vec<Keyspace> {
+/// Returns the requested keyspaces that exist.
+fn selected(catalog: &Catalog, only: &[String]) -> Vec<Keyspace> {
     let is_wanted = |keyspace: &&Keyspace| {
-        serves(keyspace) && keyspace.retention_seconds > 0 && keyspaces::is_chosen(keyspace, &catalog.tenants, only)
+        serves(keyspace)
+            && keyspace.keyspace_id != SYSTEM_KEYSPACE.0
+            && keyspaces::is_chosen(keyspace, &catalog.tenants, only)
     };
     catalog.keyspaces.iter().filter(is_wanted).cloned().collect()
 }
 
-/// Refuses to start if a named keyspace cannot be archived, or if none can.
-fn check(catalog: &Catalog, only: &[String]) -> Result<()> {
+/// Refuses to start if a named keyspace that is new to the archive cannot be archived, or if no keyspace can.
+fn check(catalog: &Catalog, only: &[String], records: &BTreeMap<u32, Record>) -> Result<()> {
     let mut chosen: Vec<_> = catalog.keyspaces.iter().filter(|keyspace| serves(keyspace)).cloned().collect();
     keyspaces::choose(&mut chosen, &catalog.tenants, only)?;
     let advice = |name: &str| format!("set one with kvctl keyspace update {name} --retention 1h");
-    if let Some(keyspace) = chosen.iter().find(|keyspace| !only.is_empty() && keyspace.retention_seconds == 0) {
+    let mut new = chosen.iter().filter(|keyspace| !records.contains_key(&keyspace.keyspace_id));
+    if let Some(keyspace) = new.find(|keyspace| !only.is_empty() && keyspace.retention_seconds == 0) {
         let why = format!("keyspace {} has no retention", keyspace.name);
         return Err(BackupError::refused(why, advice(&keyspace.name)));
     }
@@ -354,7 +412,7 @@ mod tests {
     fn a_missing_named_keyspace_is_refused_only_at_the_start() {
         let catalog = catalog(1, &[("a", 2, KeyspaceState::Ready), ("c", 4, KeyspaceState::Ready)]);
         let only = ["a".to_owned(), "b".to_owned()];
-        assert!(check(&catalog, &only).unwrap_err().to_string().contains("no keyspace \"b\""));
-        assert_eq!(archivable(&catalog, &only).iter().map(|one| one.keyspace_id).collect::<Vec<_>>(), [2]);
+        assert!(check(&catalog, &only, &BTreeMap::new()).unwrap_err().to_string().contains("no keyspace \"b\""));
+        assert_eq!(selected(&catalog, &only).iter().map(|one| one.keyspace_id).collect::<Vec<_>>(), [2]);
     }
 }

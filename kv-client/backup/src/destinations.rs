@@ -5,13 +5,16 @@
 //! Not here: the markers of unfinished restores (`resume`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use kv_client::Client;
 use kv_client::latest::admin::{Keyspace, KeyspaceState, ListKeyspacesRequest};
+use kv_client::latest::changefeed::barrier_timestamp;
+use kv_client::{Client, Timestamp};
 use kv_proto::bookmark::RESTORE_MARKER_KEY;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::redis_rows::BlockingSetting;
+use kv_proto::schedules::ARCHIVE_RETENTION_SECONDS;
 
 use crate::encryption::tenants::DestinationTenants;
 use crate::error::{BackupError, ErrorContext as _, Result};
@@ -104,6 +107,13 @@ impl Destinations {
 
     pub(crate) fn destination(&self, name: &str, backed_up: &Settings) -> Destination {
         let Some(Existing { settings, .. }) = self.existing.get(name) else { return Destination::Absent };
+        // A backup schedule sets this retention, so it does not show that the operator has configured the keyspace.
+        let is_of_schedule = !settings.is_etcd && settings.retention_seconds == ARCHIVE_RETENTION_SECONDS;
+        let without_schedule = |settings: &Settings| match settings.retention_seconds {
+            ARCHIVE_RETENTION_SECONDS if is_of_schedule => Settings { retention_seconds: 0, ..settings.clone() },
+            _ => settings.clone(),
+        };
+        let (settings, backed_up) = (&without_schedule(settings), &without_schedule(backed_up));
         // An update that changes nothing would still need the permission to manage.
         if settings.are_default() && backed_up.are_default() {
             return Destination::Configured;
@@ -229,6 +239,19 @@ async fn check_tenants(
     let tenants = DestinationTenants::read(client, &needed).await?;
     encrypted.into_iter().try_for_each(|(from, tenant, existing)| tenants.check(from, tenant, existing))?;
     Ok(tenants)
+}
+
+/// Checks that the cluster's time is after `at`. Otherwise versions would go backwards, and clients would take new
+/// values for older ones.
+pub(crate) async fn check_clock(keyspace: &kv_client::Keyspace, at: Timestamp) -> Result<()> {
+    let doing = || format!("read the current timestamp of keyspace {}", keyspace.name());
+    let now = barrier_timestamp(keyspace).await.doing(doing)?;
+    if now > at {
+        return Ok(());
+    }
+    let behind = Duration::from_millis(at.millis().saturating_sub(now.millis()));
+    let why = format!("this cluster's clocks are {behind:?} behind the backup");
+    Err(BackupError::refused(why, "correct the clocks, or wait that long"))
 }
 
 #[cfg(test)]

@@ -27,6 +27,8 @@ mod new_keyspace;
 mod shards;
 pub mod resume;
 pub mod verify_keys;
+mod omissions;
+pub mod coverage;
 mod inventory;
 mod selection;
 pub mod baseline;

@@ -191,6 +191,21 @@ pub async fn find(target: &Target, selector: BackupSelector<'_>) -> Result<Manif
     best.map(|best| done.swap_remove(best)).ok_or_else(none)
 }
 
+/// Returns a warning for each backup after `chosen` whose manifest is damaged. [`find`] passes over such backups.
+///
+/// # Errors
+/// If the target cannot be read.
+pub async fn damaged_after(target: &Target, chosen: &str) -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    for id in target.directories(BACKUPS).await?.into_iter().filter(|id| is_id(id) && id.as_str() > chosen) {
+        let name = file(&id, MANIFEST);
+        if let Some(Err(error)) = target.read_if_there(&name).await?.map(|bytes| read(&name, &bytes)) {
+            warnings.push(format!("the later backup {id} cannot be restored: {error}"));
+        }
+    }
+    Ok(warnings)
+}
+
 /// Returns a hint if the user has named a directory one level above or below the real target.
 ///
 /// # Errors

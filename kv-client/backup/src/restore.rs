@@ -10,15 +10,13 @@
 
 use std::collections::btree_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::admin::{CreateKeyspaceRequest, UpdateKeyspaceRequest};
 use kv_client::latest::bulk::is_worth_sorting;
-use kv_client::latest::changefeed::barrier_timestamp;
 use kv_client::{Client, Keyspace, Timestamp};
 
-use crate::destinations::{Destination, Destinations, Work};
+use crate::destinations::{Destination, Destinations, Work, check_clock};
 use crate::encryption::{Decryptor, KeyspaceFiles};
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::etcd;
@@ -32,6 +30,7 @@ use crate::manifest::{KeyspaceBackup, Manifest};
 use crate::missing_keys::KeyCheck;
 pub use crate::new_keyspace::{create, create_copy};
 use crate::new_keyspace::{create_and_wait, mark_redis_copy};
+use crate::omissions;
 use crate::progress::Progress;
 use crate::resume::{Marker, Markers, Origin, SourceState};
 use crate::selection::{Inventory, Request, Selected, Selection};
@@ -294,6 +293,8 @@ pub async fn restore_keyspaces<'c>(
             etcd::begin_restore(client, job.source.to).await?;
         }
     }
+    let archive = (options.at != At::Backup).then_some(&inventory);
+    warnings.extend(omissions::warnings(target, &request, &selected, archive).await);
     let restored = write_all(client, &jobs, options.is_dry_run, &mut markers, progress).await?;
     warnings.extend(jobs.iter().filter_map(|job| mixture_warning(job, &existing)));
     let resumed = jobs.iter().filter(|job| matches!(job.work, Work::Resume | Work::Skip));
@@ -440,7 +441,10 @@ async fn write(client: &Client, job: &Job<'_>, progress: &Progress) -> Result<Wr
     let is_sorted = work != Work::Overwrite && may_ingest(client).await;
     let written = copy(source, &writer, is_sorted.then_some(&keyspace)).await?;
     if destination != Destination::Configured {
-        let settled = client.admin().latest().copying().update_keyspace(source.last.settings.complete(source.to)).await;
+        let mut request = source.last.settings.complete(source.to);
+        // A backup without retention must not take the keyspace out of this cluster's archive.
+        request.retention_seconds.take_if(|seconds| *seconds == 0);
+        let settled = client.admin().latest().copying().update_keyspace(request).await;
         settled.doing(|| format!("restore the settings of keyspace {}", source.to))?;
     }
     Ok(written)
@@ -520,17 +524,4 @@ fn choose(manifest: &Manifest, options: &Options) -> Result<BTreeMap<String, Str
         ));
     }
     Ok(chosen)
-}
-
-/// Checks that the cluster's time is after `at`. Otherwise versions would go backwards, and clients would take new
-/// values for older ones.
-async fn check_clock(keyspace: &Keyspace, at: Timestamp) -> Result<()> {
-    let doing = || format!("read the current timestamp of keyspace {}", keyspace.name());
-    let now = barrier_timestamp(keyspace).await.doing(doing)?;
-    if now > at {
-        return Ok(());
-    }
-    let behind = Duration::from_millis(at.millis().saturating_sub(now.millis()));
-    let why = format!("this cluster's clocks are {behind:?} behind the backup");
-    Err(BackupError::refused(why, "correct the clocks, or wait that long"))
 }

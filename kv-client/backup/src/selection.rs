@@ -227,6 +227,11 @@ impl Inventory {
         Some(Candidate { name, backup, reach, is_archived, is_deleted })
     }
 
+    /// Whether a keyspace of [`Inventory::archives_needed`] has any archive files.
+    pub(crate) fn is_archived(&self, id: u32) -> bool {
+        self.indexes.get(&id).is_some_and(|index| !index.is_empty())
+    }
+
     fn is_deleted(&self, id: u32, limit: Timestamp) -> bool {
         self.records.get(&id).is_some_and(|record| record.is_deleted_by(limit))
     }
@@ -258,7 +263,7 @@ impl Inventory {
             return BackupError::Damaged { damages: damages.into_iter().chain([why]).collect() };
         }
         let advice = "pass that time to --at, choose other keyspaces with --only, or restore all that is archived with \
-                      --at latest; a keyspace is archived if it has a retention and `kvctl backup archive` runs";
+                      --at latest; kvctl backup list shows the restorable times of each keyspace";
         BackupError::refused(why, advice)
     }
 

@@ -101,7 +101,9 @@ pub fn build(sources: Sources) -> Bundle {
         "shards": facts.shards.iter().map(|listing| shard_without_keys(listing, &kinds)).collect::<Vec<_>>(),
         "actions": facts.actions.iter().map(|action| action_without_keys(action, &kinds)).collect::<Vec<_>>(),
         "balance": facts.balance.as_ref().map(BalanceView::of),
-        "backup_schedules": facts.schedules.iter().map(ScheduleView::of).collect::<Vec<_>>(),
+        "backup_schedules": facts.schedules.iter()
+            .map(|schedule| ScheduleView::of(schedule, &facts.keyspaces, &facts.tenants))
+            .collect::<Vec<_>>(),
         "events": events.iter().map(ClusterEventView::of).collect::<Vec<_>>(),
         "activity": ActivityView::of(&activity),
         "slow_requests": slow_requests.iter().map(RequestView::of).collect::<Vec<_>>(),

@@ -8,6 +8,7 @@ mod delete;
 pub(crate) mod schedule;
 pub(crate) mod restore;
 mod restore_report;
+mod ranges;
 mod verify;
 pub(crate) mod target;
 
@@ -32,6 +33,7 @@ use serde_json::{Value, json};
 
 use crate::commands::backup::archive::ArchiveArgs;
 use crate::commands::backup::delete::{DeleteArgs, PruneArgs, finished, name};
+use crate::commands::backup::ranges::ClusterRanges;
 use crate::commands::backup::restore::RestoreArgs;
 use crate::commands::backup::schedule::ScheduleCommand;
 use crate::commands::backup::target::{TARGETS, TargetArg, failed, full_disk_hint, quoted, rate};
@@ -54,9 +56,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) enum BackupCommand {
     /// Back up a consistent snapshot of the cluster or of selected keyspaces
     Create(CreateArgs),
-    /// List the backups in a target
+    /// List the backups in a target, and the times to which each keyspace can be restored
     List(TargetArg),
-    /// Read all files of a backup and check their integrity; with --keys, also that your key files decrypt it
+    /// Check all files of a backup, and of the archive after the latest; with --keys, also that your key files decrypt it
     Verify(VerifyArgs),
     /// Restore a backup, or a point in time, into the cluster
     Restore(RestoreArgs),
@@ -120,12 +122,20 @@ impl Context {
                     }
                     json
                 });
-                let json = json!({ "backups": backups.collect::<Vec<_>>() });
+                // An unreadable archive must not hide the backups.
+                let ranges = ClusterRanges::read(&target, finished(&listed)).await;
+                let clusters: Option<Vec<Value>> =
+                    ranges.as_ref().ok().map(|ranges| ranges.iter().map(ClusterRanges::json).collect());
+                let json = json!({ "backups": backups.collect::<Vec<_>>(), "clusters": clusters });
                 self.output.show(json, |style| {
                     let nothing =
                         hint.map_or_else(|| "no backups".to_owned(), |hint| format!("no backups here; {hint}"));
                     if listed.is_empty() { nothing } else { table(&listed, &counts).render(style) }
                 })?;
+                match ranges {
+                    Ok(ranges) => ranges.iter().try_for_each(|cluster| cluster.show(&self.output))?,
+                    Err(error) => self.output.alert(&format!("warning: the restorable times are unknown: {error}")),
+                }
                 Ok(Exit::Ok)
             }
             BackupCommand::Verify(args) => self.verify_backup(args).await,

@@ -1,4 +1,5 @@
-//! Doctor rules for backup schedules that fail, are overdue, name a deleted keyspace or copied an unfinished restore.
+//! Doctor rules for backup schedules that fail, are overdue, leave a keyspace out, name a deleted one or
+//! copied an unfinished restore.
 
 use std::time::Duration;
 
@@ -6,7 +7,9 @@ use kv_proto::pb::admin::v1::{BackupSchedule, Keyspace};
 
 use super::{ClusterState, Finding, Severity, finding};
 use crate::human;
-use crate::schedules::is_archive_behind;
+use crate::schedules::{
+    KEYSPACES_NAMED_MAX, is_archive_behind, is_overdue, retention_command, unarchived, unarchived_warning,
+};
 
 pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let facts = cluster.facts;
@@ -16,7 +19,21 @@ pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
         let found = finding(Severity::Warning, "backups-late", subject, what);
         Some(found.help("see the status of all schedules", "kvctl backup schedule list"))
     });
-    found.chain(facts.schedules.iter().filter_map(incomplete)).collect()
+    let partial = facts
+        .schedules
+        .iter()
+        .filter_map(|schedule| leaves_out(schedule, &unarchived(schedule, &facts.keyspaces, &facts.tenants)));
+    partial.chain(found).chain(facts.schedules.iter().filter_map(incomplete)).collect()
+}
+
+/// Reports the keyspaces that a schedule's archive leaves out.
+fn leaves_out(schedule: &BackupSchedule, names: &[String]) -> Option<Finding> {
+    let subject = format!("schedule {}", schedule.name);
+    let warning = unarchived_warning(names)?;
+    let what = format!("in {subject}, {warning}: a restore would lack the writes since the last backup");
+    let found = finding(Severity::Warning, "archive-incomplete", subject, what);
+    let named = names.iter().take(KEYSPACES_NAMED_MAX);
+    Some(named.fold(found, |found, name| found.help(format!("archive keyspace {name}"), retention_command(name))))
 }
 
 /// Reports a schedule whose last backup may be incomplete. A restore would choose that backup by default.
@@ -45,7 +62,6 @@ fn names_deleted(schedule: &BackupSchedule, keyspaces: &[Keyspace]) -> Option<St
 /// Returns the problem of a schedule. A backup that is still running is not a problem.
 fn wrong(schedule: &BackupSchedule, now_ms: u64) -> Option<String> {
     let state = schedule.state.clone().unwrap_or_default();
-    let every_ms = schedule.every_seconds.saturating_mul(1000);
     let last = match state.done_ms {
         0 => "none has succeeded yet".to_owned(),
         done => format!("the last successful one began {} ago", human::age(now_ms, done)),
@@ -53,7 +69,7 @@ fn wrong(schedule: &BackupSchedule, now_ms: u64) -> Option<String> {
     if !state.failure.is_empty() {
         return Some(format!("the backups of schedule {} are failing, and {last}: {}", schedule.name, state.failure));
     }
-    if now_ms.saturating_sub(state.done_ms.max(schedule.first_ms)) > every_ms.saturating_mul(2) {
+    if is_overdue(schedule, now_ms) {
         let every = human::duration(Duration::from_secs(schedule.every_seconds));
         return Some(format!("schedule {} makes a backup every {every}, and {last}", schedule.name));
     }
@@ -64,7 +80,13 @@ fn wrong(schedule: &BackupSchedule, now_ms: u64) -> Option<String> {
         return Some(format!("schedule {} cannot archive changes: {}", schedule.name, state.archive_failure));
     }
     let since = state.archived_ms.max(schedule.first_ms);
-    let behind = || format!("schedule {} has archived no change for {}", schedule.name, human::age(now_ms, since));
+    let behind = || {
+        format!(
+            "schedule {} has archived no change for {} in at least one keyspace",
+            schedule.name,
+            human::age(now_ms, since)
+        )
+    };
     is_archive_behind(schedule, now_ms).then(behind)
 }
 

@@ -41,8 +41,15 @@ pub(super) fn explain(cluster: &ClusterState<'_>, nodes: &[u64], mut found: Find
             continue;
         }
         let shortest = if keyspace.etcd.is_some() { "1s" } else { "0s" };
+        let facts = cluster.facts;
+        let archiving = facts.schedules.iter().find(|one| one.archive && one.selects(keyspace, &facts.tenants));
+        let verb = if keyspace.etcd.is_some() { "may interrupt" } else { "ends" };
+        let schedule = archiving.map(|schedule| format!(" by schedule {}", schedule.name)).unwrap_or_default();
         found = found.help(
-            format!("or drop the old versions of keyspace {name}, which ends reads of its past"),
+            format!(
+                "or drop the old versions of keyspace {name}, which ends reads of its past and {verb} its \
+                 point-in-time recovery{schedule}"
+            ),
             format!("kvctl keyspace update {name} --retention {shortest}"),
         );
     }
@@ -109,6 +116,8 @@ mod tests {
         let (what, commands) = text(&facts, "disk-full");
         assert!(what.contains("while keyspace k7 has a retention of 30s") && what.contains("3 more"), "{what}");
         assert_eq!(commands[2..5], [7, 6, 5].map(|id| format!("kvctl keyspace update k{id} --retention 0s")));
+        let helps = crate::doctor::diagnose(&facts).into_iter().flat_map(|found| found.help);
+        assert_eq!(helps.filter(|help| help.when.contains("ends its point-in-time recovery")).count(), 3);
         status(&mut facts, 1).in_memory = true;
         assert!(text(&facts, "memory-full").0.contains("keyspace k7"));
     }

@@ -4,18 +4,20 @@
 //!
 //! Not here: choosing the node that runs the worker (`backups`).
 
-use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::pin::pin;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::{join, pending};
+use futures::future::pending;
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use kv_backup::archiving::{ArchiveEvent, archive};
+use kv_backup::archiving::{ArchiveEvent, KeyspaceEvent, archive_with_details};
 use kv_backup::baseline::Baselines;
+use kv_backup::coverage::{self, KeyspaceCoverage};
 use kv_backup::create::{Options, create};
 use kv_backup::error::{BackupError, Result};
 use kv_backup::keyspaces::serving;
@@ -41,10 +43,11 @@ use kv_raft::panic_failpoint;
 use kv_raft::panics::{self, Scope, contain_future};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::due::{BackupDue, due, due_now, latest_state};
+use super::restorable::Restorable;
 use super::target_check;
 
 /// Interval between reads of the schedules from the catalog.
@@ -52,8 +55,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between writes to the change archive.
 const ARCHIVE_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between updates of the archive's progress in the catalog.
-const PROGRESS_INTERVAL_MS: u64 = 60_000;
+
+/// A keyspace whose archive advances by more than this at once was interrupted, and may have a gap.
+const INTERRUPTION_MS: u64 = 30_000;
+
+/// After reading the restorable ranges from a target, the worker pauses this many times as long as the read took.
+const COVERAGE_PAUSE_FACTOR: u32 = 4;
 
 /// Delay before archiving restarts after a failure.
 const ARCHIVE_BACKOFF: Duration = Duration::from_secs(10);
@@ -77,7 +84,8 @@ pub(super) fn run(shared: Arc<NodeShared>, node_runtime: Handle, until: &Cancell
         builder = builder.cluster_id(shared.cluster_id()).tls(shared.keyring.connector().clone());
         match builder.build_lazy() {
             Ok(client) => {
-                let worker = Worker { shared, node_runtime, client, backup_lock: Mutex::default() };
+                let worker =
+                    Worker { shared, node_runtime, client, backup_lock: Mutex::default(), running: RefCell::default() };
                 _ = until.run_until_cancelled(as_maintenance(worker.follow())).await;
                 worker.client.close().await;
             }
@@ -119,6 +127,12 @@ fn remaining_keyspaces(schedule: &BackupSchedule, existing: &[String]) -> Vec<St
     if remaining.is_empty() { deleted } else { remaining }
 }
 
+/// Returns whether the archives of all keyspaces have passed a time, except those that are interrupted or have ended.
+fn have_passed(reached_ms: &BTreeMap<u32, u64>, at_ms: u64) -> bool {
+    let newest_ms = reached_ms.values().copied().max().unwrap_or_default();
+    newest_ms > at_ms && reached_ms.values().all(|ms| *ms > at_ms || newest_ms - *ms > INTERRUPTION_MS)
+}
+
 struct Worker {
     shared: Arc<NodeShared>,
     /// The runtime of consensus, which outlives the runtime of this thread.
@@ -126,6 +140,8 @@ struct Worker {
     client: Client,
     /// Allows one backup at a time.
     backup_lock: Mutex<()>,
+    /// The schedule whose backup holds the lock. It is also unset while a baseline holds it.
+    running: RefCell<Weak<String>>,
 }
 
 /// The state of a schedule's change archive that its backups depend on.
@@ -135,6 +151,10 @@ struct ArchiveState {
     has_begun: Cell<bool>,
     /// When a baseline last failed. A backup that begins later takes its place.
     gap_ms: Cell<u64>,
+    /// How far the current archiver has come, by keyspace ID.
+    reached_ms: RefCell<BTreeMap<u32, u64>>,
+    /// Whether a gap or a baseline may have changed the restorable ranges since they were read.
+    is_coverage_stale: Cell<bool>,
 }
 
 impl Worker {
@@ -180,6 +200,7 @@ impl Worker {
         tokio::select! {
             () = archiving => {}
             () = self.back_up_when_due(&schedule, &archived) => {}
+            () = self.publish_restorable(id, &archived) => {}
             () = gone => {}
         }
     }
@@ -187,12 +208,15 @@ impl Worker {
     async fn back_up_when_due(&self, schedule: &BackupSchedule, archived: &ArchiveState) {
         // Point-in-time recovery needs a backup that was taken after archiving began.
         while schedule.archive && !archived.has_begun.get() {
+            let cause = format!("the archive to write its first files to {}, usually within 15 s", schedule.target);
+            self.shared.backup_runs.explain_wait(schedule.schedule_id, &cause);
             sleep(POLL_INTERVAL).await;
         }
         // Keep a local copy of the state, because the catalog view may lag.
         let mut own = BackupState::default();
         while let Some(mut schedule) = self.now(schedule.schedule_id) {
             let Some(now_ms) = self.shared.clock.millis() else {
+                self.shared.backup_runs.explain_wait(schedule.schedule_id, "other nodes to confirm the leader's clock");
                 sleep(POLL_INTERVAL).await;
                 continue;
             };
@@ -211,17 +235,43 @@ impl Worker {
         }
     }
 
+    /// Awaits `work`, and meanwhile shows `cause` in the schedule's waiting run.
+    async fn explaining<T>(
+        &self,
+        schedule: &BackupSchedule,
+        cause: impl Fn() -> String,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let mut work = pin!(work);
+        loop {
+            match timeout(POLL_INTERVAL, &mut work).await {
+                Ok(result) => return result,
+                Err(_) => self.shared.backup_runs.explain_wait(schedule.schedule_id, &cause()),
+            }
+        }
+    }
+
     /// Takes one backup and returns the schedule's new state.
     async fn back_up(&self, schedule: BackupSchedule, is_incremental: bool) -> BackupState {
         // A schedule whose store is down waits for it without holding up the other schedules.
-        let available = contained(wait_for_store(&schedule.target)).await;
+        let store = || format!("{} to respond; the log of node {} has the error", schedule.target, self.shared.node());
+        let available = self.explaining(&schedule, store, contained(wait_for_store(&schedule.target))).await;
+        let lock_holder = || match self.running.borrow().upgrade() {
+            Some(name) => format!("the running backup of schedule {name} to end"),
+            None => "the baseline of a keyspace to be copied".to_owned(),
+        };
         // Backups run one at a time, because no budget of the node accounts for their memory.
-        let _guard = self.backup_lock.lock().await;
+        let _guard = self.explaining(&schedule, lock_holder, self.backup_lock.lock()).await;
+        let name = Rc::new(schedule.name.clone());
+        self.running.replace(Rc::downgrade(&name));
         let running = self.shared.backup_runs.start(schedule.schedule_id);
         let begun_ms = now_ms();
         log::info!(schedule = schedule.name, is_incremental, "a backup started");
         let made = match available {
-            Ok(()) => contained(self.make(&schedule, is_incremental)).await,
+            Ok(()) => {
+                self.explaining(&schedule, lock_holder, contained(self.make(&schedule, is_incremental)).boxed_local())
+                    .await
+            }
             Err(error) => Err(error),
         };
         match &made {
@@ -318,21 +368,21 @@ impl Worker {
 
     /// Archives changes forever, retrying after failures.
     async fn archive(&self, schedule: &BackupSchedule, archived: &ArchiveState) {
-        let reached_ms = Cell::new(0);
         let report = |made: Result<Manifest>| match made {
-            Ok(baseline) => log::info!(schedule = schedule.name, baseline = baseline.id, "a baseline is done"),
+            Ok(baseline) => {
+                log::info!(schedule = schedule.name, baseline = baseline.id, "a baseline is done");
+                archived.is_coverage_stale.set(true);
+            }
             Err(error) => {
                 log::warn!(schedule = schedule.name, %error, "a baseline failed, so the next backup is due now");
                 archived.gap_ms.set(now_ms());
             }
         };
         let handle = |event: ArchiveEvent<'_>, baselines: &Baselines<'_>| match event {
-            ArchiveEvent::Reached(at) => {
-                reached_ms.set(at.millis());
-                archived.has_begun.set(true);
-            }
+            ArchiveEvent::Reached(_) => archived.has_begun.set(true),
             ArchiveEvent::Begins(keyspace, at) => {
                 baselines.request(keyspace, at);
+                archived.is_coverage_stale.set(true);
                 log::info!(schedule = schedule.name, keyspace, from = at.millis(), "started archiving changes");
             }
             ArchiveEvent::Gone(keyspace) => {
@@ -344,41 +394,97 @@ impl Worker {
                 archived.has_begun.set(true);
             }
         };
-        let following = async {
-            loop {
-                let ended = contained(async {
-                    let target = self.open(schedule).await?;
-                    // Each run requests the baselines that it needs. An earlier request may name a keyspace that was
-                    // deleted since.
-                    let baselines = Baselines::limited(Some(schedule.bytes_per_second), &self.backup_lock);
-                    let event = |event: ArchiveEvent<'_>| handle(event, &baselines);
-                    tokio::select! {
-                        ended = archive(&self.client, &target, &schedule.keyspaces, ARCHIVE_FLUSH_INTERVAL, &event) => ended,
-                        never = baselines.run(&self.client, &target, &report) => match never {},
+        let details = |event: KeyspaceEvent<'_>| {
+            if let KeyspaceEvent::Reached(keyspace_id, at) = event {
+                let before_ms = archived.reached_ms.borrow_mut().insert(keyspace_id, at.millis()).unwrap_or_default();
+                if at.millis().saturating_sub(before_ms) > INTERRUPTION_MS {
+                    archived.is_coverage_stale.set(true);
+                }
+            }
+        };
+        loop {
+            let ended = contained(async {
+                let target = self.open(schedule).await?;
+                // Each run requests the baselines that it needs. An earlier request may name a keyspace that was
+                // deleted since.
+                let baselines = Baselines::limited(Some(schedule.bytes_per_second), &self.backup_lock);
+                let event = |event: ArchiveEvent<'_>| handle(event, &baselines);
+                let only = &schedule.keyspaces;
+                let archiving =
+                    archive_with_details(&self.client, &target, only, ARCHIVE_FLUSH_INTERVAL, &event, &details);
+                tokio::select! {
+                    ended = archiving => ended,
+                    never = baselines.run(&self.client, &target, &report) => match never {},
+                }
+            })
+            .await;
+            archived.reached_ms.borrow_mut().clear();
+            archived.is_coverage_stale.set(true);
+            archived.has_begun.set(true);
+            if let Err(error) = ended {
+                log::warn!(schedule = schedule.name, %error, "archiving failed; retrying");
+                let failure = error.to_string();
+                self.note(schedule, |state| state.archive_failure.clone_from(&failure)).await;
+            }
+            sleep(ARCHIVE_BACKOFF).await;
+        }
+    }
+
+    /// Keeps the restorable times in the schedule's state current, until the schedule is deleted.
+    async fn publish_restorable(&self, schedule_id: u64, archived: &ArchiveState) {
+        let mut stored = BTreeMap::new();
+        let mut read_after_ms = 0;
+        let mut was_complete = false;
+        // Until the archive has passed the last backup, the target shows only that backup as the latest range.
+        let mut awaited_ms = None::<u64>;
+        let mut pause = POLL_INTERVAL;
+        loop {
+            sleep(std::mem::replace(&mut pause, POLL_INTERVAL)).await;
+            let Some(schedule) = self.now(schedule_id) else { return };
+            let state = schedule.state.clone().unwrap_or_default();
+            // Copied first, so that the read of the target shows every gap before these times.
+            let reached_ms = archived.reached_ms.borrow().clone();
+            if !reached_ms.is_empty() && !state.archive_failure.is_empty() {
+                self.note(&schedule, |state| state.archive_failure.clear()).await;
+            }
+            let is_backup_new = std::mem::replace(&mut read_after_ms, state.tried_ms) != state.tried_ms;
+            let has_passed = awaited_ms.take_if(|ms| have_passed(&reached_ms, *ms)).is_some();
+            if is_backup_new {
+                awaited_ms = Some(now_ms());
+            }
+            if archived.is_coverage_stale.take() || is_backup_new || has_passed {
+                let begun = Instant::now();
+                match contained(self.read_coverage(&schedule)).await {
+                    Ok(read) => stored = read,
+                    Err(error) => {
+                        log::debug!(%error, schedule = schedule.name, "cannot read the restorable ranges");
+                        archived.is_coverage_stale.set(true);
+                        pause = ARCHIVE_BACKOFF;
+                        continue;
                     }
-                })
-                .await;
-                reached_ms.set(0);
-                archived.has_begun.set(true);
-                if let Err(error) = ended {
-                    log::warn!(schedule = schedule.name, %error, "archiving failed; retrying");
-                    let failure = error.to_string();
-                    self.note(schedule, |state| state.archive_failure.clone_from(&failure)).await;
                 }
-                sleep(ARCHIVE_BACKOFF).await;
+                pause = (begun.elapsed() * COVERAGE_PAUSE_FACTOR).clamp(POLL_INTERVAL, ARCHIVE_BACKOFF);
             }
-        };
-        let noting = async {
-            loop {
-                sleep(POLL_INTERVAL).await;
-                let state = self.now(schedule.schedule_id).and_then(|schedule| schedule.state).unwrap_or_default();
-                let at = reached_ms.get();
-                if at >= state.archived_ms + PROGRESS_INTERVAL_MS || (at > 0 && !state.archive_failure.is_empty()) {
-                    self.note(schedule, |state| (state.archived_ms, state.archive_failure) = (at, String::new())).await;
-                }
+            let now = Restorable::of(&schedule, self.shared.view.load().catalog(), &stored, &reached_ms);
+            if std::mem::replace(&mut was_complete, now.is_complete) != now.is_complete
+                || has_passed
+                || now.outdates(&state)
+            {
+                let edit = |state: &mut BackupState| {
+                    state.archived_ms = now.archived_ms;
+                    state.restorable.clone_from(&now.ranges);
+                };
+                self.note(&schedule, edit).await;
             }
-        };
-        join(following, noting).await;
+        }
+    }
+
+    /// Reads what the schedule's target holds, by keyspace ID.
+    async fn read_coverage(&self, schedule: &BackupSchedule) -> Result<BTreeMap<u32, KeyspaceCoverage>> {
+        target_check::check(&schedule.target, &self.shared.config.backup_folder).map_err(BackupError::Target)?;
+        let target = Target::open(&schedule.target, false)?;
+        let all = coverage::read(&target, self.shared.cluster_id(), &schedule.keyspaces).await?;
+        Ok(all.into_iter().map(|keyspace| (keyspace.keyspace_id, keyspace)).collect())
     }
 
     /// Saves the schedule's state in the catalog. If that fails, the next worker only repeats some work.

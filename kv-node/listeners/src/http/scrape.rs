@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 use kv_node_base::log;
 use kv_node_base::time::now_ms;
 use kv_node_state::node::{NodeShared, disk};
-use kv_proto::pb::admin::v1::{BackupSchedule, ConsumerStatus};
+use kv_proto::pb::admin::v1::{Catalog, ConsumerStatus};
 use kv_raft::types::{ReplicaState, Role};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -45,7 +45,7 @@ fn write(text: &mut String, counted: &Registry, node: Option<&NodeShared>) -> fm
         of_replicas(&mut now, &states);
         of_loads(&mut now, &states);
         of_consumers(&mut now, &node.consumers.lock());
-        of_backups(&mut now, &node.view.load().catalog().backup_schedules);
+        of_backups(&mut now, node.view.load().catalog());
         encode_registry(text, &now)?;
     }
     encode_eof(text)
@@ -223,8 +223,8 @@ fn of_consumers(now: &mut Registry, groups: &[ConsumerStatus]) {
 }
 
 /// Exports the backup metrics. Every node does so, to keep them available while the node that runs backups is down.
-fn of_backups(now: &mut Registry, schedules: &[BackupSchedule]) {
-    let [age, interval] = [(); 2].map(|()| Family::<[(&'static str, String); 1], Gauge>::default());
+fn of_backups(now: &mut Registry, catalog: &Catalog) {
+    let [age, interval, lag, unarchived] = [(); 4].map(|()| Family::<[(&'static str, String); 1], Gauge>::default());
     let help = "Time since a schedule's last successful backup began, or since its first backup was due";
     now.register("kv_backup_age_seconds", help, age.clone());
     now.register(
@@ -232,11 +232,21 @@ fn of_backups(now: &mut Registry, schedules: &[BackupSchedule]) {
         "Configured interval between the backups of a schedule",
         interval.clone(),
     );
-    for schedule in schedules {
+    let help = "Age of the time up to which all keyspaces of an archiving schedule can be restored";
+    now.register("kv_backup_archive_lag_seconds", help, lag.clone());
+    let help = "Keyspaces that an archiving schedule selects but leaves out, because they have no retention";
+    now.register("kv_backup_unarchived_keyspaces", help, unarchived.clone());
+    for schedule in &catalog.backup_schedules {
         let label = [("schedule", schedule.name.clone())];
         let since_ms = schedule.state.as_ref().map_or(0, |state| state.done_ms).max(schedule.first_ms);
         age.get_or_create(&label).set(signed(now_ms().saturating_sub(since_ms) / 1000));
         interval.get_or_create(&label).set(signed(schedule.every_seconds));
+        if schedule.archive {
+            let since_ms = schedule.state.as_ref().map_or(0, |state| state.archived_ms).max(schedule.first_ms);
+            lag.get_or_create(&label).set(signed(now_ms().saturating_sub(since_ms) / 1000));
+            let left_out = catalog.keyspaces.iter().filter(|keyspace| schedule.leaves_out(keyspace, &catalog.tenants));
+            unarchived.get_or_create(&label).set(signed(left_out.count() as u64));
+        }
     }
 }
 

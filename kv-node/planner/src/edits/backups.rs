@@ -8,7 +8,8 @@ use kv_node_catalog::records::{Record, RecordKey, Records};
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::levels::SCHEDULES;
 use kv_proto::limits::EXPIRES_MS_MAX;
-use kv_proto::pb::admin::v1::{BackupSchedule, BackupState};
+use kv_proto::pb::admin::v1::{BackupSchedule, BackupState, Keyspace};
+use kv_proto::schedules::ARCHIVE_RETENTION_SECONDS;
 
 use super::bootstrap::SYSTEM_NAME;
 use super::named_records::{check_name, exists, missing};
@@ -26,7 +27,7 @@ const EVERY_SECONDS_MAX: u64 = 100 * 366 * 24 * 3600;
 /// Maximum length of a target's path or URL.
 const TARGET_BYTES_MAX: usize = 1024;
 
-/// Creates a backup schedule.
+/// Creates a backup schedule, and gives its keyspaces the retention that its archive needs.
 pub fn create(
     records: &Records,
     schedule: &BackupSchedule,
@@ -64,7 +65,27 @@ pub fn create(
     let schedule = BackupSchedule { schedule_id, first_ms, state: None, ..schedule.clone() };
     let mut change = Change::default();
     change.put(Record::Cluster(cluster)).put(Record::BackupSchedule(schedule.clone()));
+    for known in records.keyspaces.values().filter(|known| schedule.leaves_out(known, records.tenants.values())) {
+        change.put(Record::Keyspace(Keyspace {
+            first_retention_seconds: known.first_retention_seconds.or(Some(0)),
+            retention_seconds: ARCHIVE_RETENTION_SECONDS,
+            epoch: known.epoch + 1,
+            ..known.clone()
+        }));
+    }
     Ok((change, schedule))
+}
+
+/// Returns the retention of a new keyspace: the requested one, unless a schedule's archive would then leave it out.
+///
+/// Creating a keyspace and creating a schedule both write the cluster record, so neither can miss the other.
+pub(super) fn initial_retention_seconds(records: &Records, requested: &Keyspace) -> u64 {
+    let leaves_out = |schedule: &BackupSchedule| schedule.leaves_out(requested, records.tenants.values());
+    if records.backup_schedules.values().any(leaves_out) {
+        ARCHIVE_RETENTION_SECONDS
+    } else {
+        requested.retention_seconds
+    }
 }
 
 fn violations(schedule: &BackupSchedule) -> Vec<Violation> {
@@ -152,6 +173,22 @@ mod tests {
         assert!(note(&records, 1, |state| state.done_ms = 5).is_empty() && note(&records, 9, |_| ()).is_empty());
         let records = delete(&records, "daily").unwrap().applied_to(&records, kv_proto::timestamp::Timestamp(3));
         assert!(records.backup_schedules.is_empty() && delete(&records, "daily").is_err());
+    }
+
+    #[test]
+    fn an_archiving_schedule_gives_a_retention_only_to_selected_keyspaces_without_one() {
+        let mut records = records();
+        for (keyspace_id, name, retention_seconds) in [(5, "plain", 0), (6, "short", 1), (7, "other", 0)] {
+            let keyspace = Keyspace { keyspace_id, name: name.into(), retention_seconds, ..Keyspace::default() };
+            records.keyspaces.insert(keyspace_id, keyspace);
+        }
+        for (archive, expected) in [(false, [0, 1, 0]), (true, [ARCHIVE_RETENTION_SECONDS, 1, 0])] {
+            let schedule = BackupSchedule { archive, keyspaces: vec!["plain".into(), "short".into()], ..daily() };
+            let (change, _) = create(&records, &schedule, 7).unwrap();
+            let after = change.applied_to(&records, kv_proto::timestamp::Timestamp(1));
+            assert_eq!([5, 6, 7].map(|id| after.keyspaces[&id].retention_seconds), expected);
+            assert_eq!([5, 6, 7].map(|id| initial_retention_seconds(&after, &records.keyspaces[&id])), expected);
+        }
     }
 
     #[test]

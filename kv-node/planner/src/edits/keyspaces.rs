@@ -22,6 +22,7 @@ use kv_proto::pb::admin::v1::{
 use kv_proto::{placement, redis_rows};
 
 pub use self::settings_check::{check_create, check_request, check_update};
+use super::backups::initial_retention_seconds;
 use super::bootstrap::{DEFAULT_KEYSPACE_ID, DEFAULT_NAME, SYSTEM_NAME};
 use super::named_records::ready;
 use super::{REPLICAS_DEFAULT, REPLICAS_MAX, cluster, keyspace_name_error, require_level, tenants};
@@ -73,6 +74,7 @@ pub fn create(
     let plan = Plan { request, id, replicas, is_few_by_choice };
     let (mut change, mut keyspace) = plan.change(cluster.clone(), loads)?;
     keyspace.is_redis_copy = request.is_redis_copy && may_be_redis_copy(&cluster, &keyspace);
+    keyspace.retention_seconds = initial_retention_seconds(records, &keyspace);
     let asks = !request.tenant.is_empty() || request.audit != 0 || request.max_age_seconds != 0;
     if asks {
         ready(records)?;
@@ -211,9 +213,11 @@ fn matches_request(records: &Records, keyspace: &Keyspace, request: &CreateKeysp
     let ranges = plan.ranges(0);
     let has_same_ranges = shards.len() == ranges.len()
         && shards.iter().zip(&ranges).all(|(shard, range)| shard.start == *range.start() && shard.end == *range.end());
+    let requested = Keyspace { retention_seconds: request.retention_seconds, ..keyspace.clone() };
     keyspace.kind() == plan.kind()
         && keyspace.etcd.is_some() == request.etcd
-        && keyspace.retention_seconds == request.retention_seconds
+        && [request.retention_seconds, initial_retention_seconds(records, &requested)]
+            .contains(&keyspace.retention_seconds)
         && (request.replicas == 0 || keyspace.replicas == request.replicas)
         && (has_default_ranges || has_same_ranges)
         && keyspace.state() != KeyspaceState::Deleting

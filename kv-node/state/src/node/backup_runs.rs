@@ -73,10 +73,18 @@ impl BackupRuns {
         self.0.lock().iter().any(|entry| entry.is(schedule_id, BackupRunState::Waiting))
     }
 
+    /// Records why the schedule's waiting run, if there is one, has not started.
+    pub fn explain_wait(&self, schedule_id: u64, cause: &str) {
+        for entry in self.0.lock().iter_mut().filter(|entry| entry.is(schedule_id, BackupRunState::Waiting)) {
+            cause.clone_into(&mut entry.run.waiting_for);
+        }
+    }
+
     /// Records that a backup of the schedule starts. It serves the waiting run, if there is one.
     pub fn start(&self, schedule_id: u64) -> RunningBackup<'_> {
         for entry in self.0.lock().iter_mut().filter(|entry| entry.is(schedule_id, BackupRunState::Waiting)) {
             entry.run.set_state(BackupRunState::Running);
+            entry.run.waiting_for.clear();
         }
         RunningBackup { runs: self, schedule_id }
     }

@@ -1,28 +1,68 @@
-//! The console's Backups page: backup schedules, their status, and restore commands.
+//! The console's Backups page: backup schedules, their status, the restorable times, and restore commands.
 
+use kv_proto::levels::RESTORABLE_RANGES;
 use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::admin::v1::RestorableRange;
+use kv_view::doctor::Facts;
 use kv_view::encryption::EncryptionView;
 use kv_view::human;
 use kv_view::restore_needs::{INTRODUCTION, RestoreNeeds};
-use kv_view::schedules::ScheduleView;
+use kv_view::schedules::{ScheduleView, is_archive_behind, is_overdue, quoted, retention_command, unarchived_warning};
 use maud::{Markup, html};
 
 use super::PageResult;
 use super::context::PageContext;
 use super::form::{Form, button, chosen};
-use super::parts::{Tone, ago, card, command, seconds, state};
+use super::parts::{Tone, ago, card, command, known, seconds, state};
 use super::table::Table;
 use crate::url;
 
 const DAY: u64 = 86_400;
 
-fn status(schedule: &ScheduleView) -> Markup {
+fn status(schedule: &ScheduleView, is_behind: bool) -> Markup {
+    let mut warnings = Vec::from_iter(unarchived_warning(&schedule.unarchived));
+    warnings.extend((!schedule.warning.is_empty()).then(|| schedule.warning.clone()));
     match [&schedule.failure, &schedule.archive_failure].into_iter().find(|why| !why.is_empty()) {
         Some(why) => html! { (state(Tone::Bad, "failing")) p { (why) } },
-        None if !schedule.warning.is_empty() => html! { (state(Tone::Warn, "incomplete")) p { (schedule.warning) } },
+        None if !warnings.is_empty() => html! { (state(Tone::Warn, "incomplete")) p { (warnings.join("; ")) } },
+        None if is_behind => state(Tone::Warn, "behind"),
         None if schedule.last_backup_ms == 0 => state(Tone::Calm, "none yet"),
         None => state(Tone::Good, "healthy"),
     }
+}
+
+/// A keyspace that a schedule selects.
+struct CoveredKeyspace<'a> {
+    name: &'a str,
+    schedule: &'a str,
+    range: Option<&'a RestorableRange>,
+    state: Markup,
+}
+
+/// Renders the restorable times of each keyspace, in the form that `--at` accepts.
+fn ranges(context: &PageContext, facts: &Facts) -> Markup {
+    let mut rows = Vec::new();
+    for schedule in &facts.schedules {
+        for keyspace in facts.keyspaces.iter().filter(|keyspace| schedule.selects(keyspace, &facts.tenants)) {
+            let mut stored = schedule.state.iter().flat_map(|state| &state.restorable);
+            let range = stored.find(|range| range.keyspace_id == keyspace.keyspace_id);
+            let state = if schedule.leaves_out(keyspace, &facts.tenants) {
+                html! { (state(Tone::Warn, "not archived")) p { code { (retention_command(&keyspace.name)) } } }
+            } else if range.is_none() {
+                state(Tone::Warn, "no backup yet")
+            } else {
+                state(Tone::Calm, if schedule.archive { "archived" } else { "backups only" })
+            };
+            rows.push(CoveredKeyspace { name: &keyspace.name, schedule: &schedule.name, range, state });
+        }
+    }
+    Table::new("ranges", rows)
+        .text("Keyspace", |one| one.name.to_owned())
+        .text("Schedule", |one| one.schedule.to_owned())
+        .text("From", |one| known(one.range.map(|range| human::datetime(range.from_ms))))
+        .text("Up to", |one| known(one.range.map(|range| human::datetime(range.until_ms))))
+        .prose("State", |one| one.state.clone())
+        .render(context, "No schedule selects a keyspace.")
 }
 
 /// Renders the parts between backticks as code.
@@ -36,9 +76,13 @@ pub(super) fn page(context: &PageContext) -> PageResult {
     let all = &facts.schedules;
     let may = context.may(Verb::Manage);
     let now_ms = human::now_ms();
-    let table = Table::new("schedules", all.iter().map(ScheduleView::of))
+    let views: Vec<_> = all.iter().map(|one| ScheduleView::of(one, &facts.keyspaces, &facts.tenants)).collect();
+    let is_behind = |name: &str| {
+        all.iter().any(|one| one.name == name && (is_archive_behind(one, now_ms) || is_overdue(one, now_ms)))
+    };
+    let table = Table::new("schedules", views.clone())
         .prose("Name and target", |one| html! { (one.name) p.dim { code { (one.target) } } })
-        .prose("State", status)
+        .prose("State", |one| status(one, is_behind(&one.name)))
         .right("Every", |one| seconds(one.every_seconds))
         .right("Retention", |one| seconds(one.keep_seconds))
         .right("Last", |one| ago(one.last_backup_ms))
@@ -51,20 +95,22 @@ pub(super) fn page(context: &PageContext) -> PageResult {
         })
         .right("Archived", |one| ago(one.archived_ms))
         .buttons(may, |one| html! { (button("Run now", "schedule/run", &one.name)) (button("Delete", "schedule/delete", &one.name)) });
-    let target =
-        all.first().map_or_else(|| "TARGET".to_owned(), |one| format!("'{}'", one.target.replace('\'', r"'\''")));
     let needs =
         RestoreNeeds::of_cluster(EncryptionView::of(0, &facts.nodes).enabled, &facts.tenants, summary.feature_level)
             .items();
     let restore = html! { div.padded {
         p.dim { "kvctl reads backups directly from their target, and restores them into this cluster or another one." }
-        @for verb in ["list", "restore"] { (command(&format!("kvctl backup {verb} {target}"))) }
+        @for one in &views { (command(&format!("kvctl backup list {}", quoted(&one.target)))) (command(&one.restore_command)) }
+        @if views.is_empty() { (command("kvctl backup list TARGET")) (command("kvctl backup restore TARGET --at latest")) }
         @if !needs.is_empty() { p { (INTRODUCTION) } ul { @for item in &needs { li { (with_code(item)) } } } }
     } };
     let new = html! { @if may { (button("New schedule", "schedule/new", "")) } };
-    Ok(
-        html! { (card("Schedules", new, table.render(context, "No backups are scheduled."))) (card("Restore", html! {}, restore)) },
-    )
+    let has_ranges = !all.is_empty() && summary.feature_level >= RESTORABLE_RANGES;
+    Ok(html! {
+        (card("Schedules", new, table.render(context, "No backups are scheduled.")))
+        @if has_ranges { (card("Restorable times", html! {}, ranges(context, facts))) }
+        (card("Restore", html! {}, restore))
+    })
 }
 
 pub(super) fn form(verb: &str, context: &PageContext) -> Option<Form> {

@@ -102,7 +102,7 @@ inputs! {
         keep_seconds: u64,
         #[serde(default)]
         bytes_per_second: u64,
-        /// Also archive changes continuously, for point-in-time recovery.
+        /// Also archive changes continuously, for point-in-time recovery. Keyspaces without retention get ten minutes.
         #[serde(default)]
         archive: bool,
         /// Also back up users, roles and tenants.
@@ -167,9 +167,10 @@ async fn set_balance(call: Arc<Call>, Pause { paused }: Pause) -> RestResult<Pau
 }
 
 async fn list_schedules(call: Arc<Call>, _: NoInput) -> RestResult<Schedules> {
-    Ok(Schedules {
-        schedules: call.ask(pb::ListBackupSchedulesRequest {}).await?.schedules.iter().map(ScheduleView::of).collect(),
-    })
+    let schedules = call.ask(pb::ListBackupSchedulesRequest {}).await?.schedules;
+    let catalog = call.ask(pb::GetCatalogRequest {}).await?.catalog.unwrap_or_default();
+    let views = schedules.iter().map(|schedule| ScheduleView::of(schedule, &catalog.keyspaces, &catalog.tenants));
+    Ok(Schedules { schedules: views.collect() })
 }
 
 async fn create_schedule(call: Arc<Call>, input: Schedule) -> RestResult<ScheduleView> {
@@ -186,7 +187,9 @@ async fn create_schedule(call: Arc<Call>, input: Schedule) -> RestResult<Schedul
         users: input.users,
         ..Default::default()
     });
-    Ok(ScheduleView::of(&call.change(pb::CreateBackupScheduleRequest { schedule }).await?.schedule.unwrap_or_default()))
+    let created = call.change(pb::CreateBackupScheduleRequest { schedule }).await?.schedule.unwrap_or_default();
+    // A new schedule has no ranges yet, and leaves no keyspace out.
+    Ok(ScheduleView::of(&created, &[], &[]))
 }
 
 async fn delete_schedule(call: Arc<Call>, Named { name }: Named) -> RestResult<DeletedSchedule> {

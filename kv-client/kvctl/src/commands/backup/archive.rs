@@ -2,14 +2,16 @@
 //!
 //! Not here: selecting keyspaces and writing archive files (`kv_backup::archiving`).
 
+use std::cell::RefCell;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use kv_backup::archiving::{ArchiveEvent, archive};
+use kv_backup::archiving::{ArchiveEvent, KeyspaceEvent, archive_with_details};
 use kv_backup::baseline::Baselines;
 use kv_backup::error::BackupError;
 use kv_backup::manifest::Manifest;
 use kv_view::human;
+use kv_view::schedules::{retention_command, unarchived_warning};
 
 use crate::commands::backup::target::{TargetArg, failed, job_startup};
 use crate::context::Context;
@@ -25,7 +27,7 @@ use crate::io::values;
 pub(crate) struct ArchiveArgs {
     #[command(flatten)]
     target: TargetArg,
-    /// Archive only these keyspaces. Default: all that have retention, including those created later
+    /// Archive only these keyspaces. Default: all, also later ones; those without retention are reported and left out
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     only: Vec<String>,
     /// How often changes are written; losing the cluster may lose the changes of one interval
@@ -40,9 +42,19 @@ impl Context {
         let only = self.chosen(&args.only)?;
         let bar = Progress::endless(&self.output);
         let baselines = Baselines::default();
+        let exception = RefCell::new(String::new());
+        let details = |event: KeyspaceEvent<'_>| {
+            let KeyspaceEvent::LeftOut(names) = event else { return };
+            let names: Vec<String> = names.iter().cloned().collect();
+            let warning = unarchived_warning(&names);
+            if let (Some(warning), Some(first)) = (&warning, names.first()) {
+                self.output.warn(&format!("{warning}: set one, as in {}", retention_command(first)));
+            }
+            exception.replace(warning.map(|warning| format!("; {warning}")).unwrap_or_default());
+        };
         let on_event = |on_event: ArchiveEvent<'_>| match on_event {
             ArchiveEvent::Reached(at) => {
-                bar.set(0, format!("archived all commits up to {}", human::datetime(at.millis())));
+                bar.set(0, format!("archived up to {}{}", human::datetime(at.millis()), exception.borrow()));
             }
             ArchiveEvent::Begins(name, at) => {
                 baselines.request(name, at);
@@ -73,10 +85,11 @@ impl Context {
             self.show_future_restore_needs(&only).await;
             std::future::pending::<Infallible>().await
         };
+        let archiving = archive_with_details(&self.client, &target, &only, args.interval, &on_event, &details);
         tokio::select! {
             never = hint => match never {},
             never = baselines.run(&self.client, &target, &report) => match never {},
-            ended = archive(&self.client, &target, &only, args.interval, &on_event) => ended.map_err(failed)?,
+            ended = archiving => ended.map_err(failed)?,
             // The written files are complete, and the next run resumes after them.
             _ = signals::requested(self.session) => {}
         }

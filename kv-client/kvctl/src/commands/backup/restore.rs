@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use kv_backup::error::BackupError;
-use kv_backup::listing::{BackupSelector, find};
+use kv_backup::listing::{BackupSelector, damaged_after, find};
 use kv_backup::progress::Progress;
 use kv_backup::restore::{self, At, Report, restore_keyspaces, starting_point};
 use kv_backup::users::{RestoredUsers, Users};
@@ -156,6 +156,9 @@ impl Context {
         let (manifest, at) = starting_point(&self.client, &target, found, &options, &command).await.map_err(failed)?;
         let id = manifest.id.clone();
         options.at = at;
+        let is_latest = args.backup.is_none() && before.is_none();
+        let damaged = if is_latest { damaged_after(&target, &id).await.map_err(failed)? } else { Vec::new() };
+        let omits_users = manifest.users.is_some() && !args.users && options.keyspaces.is_empty();
         if args.users {
             options.users = Some(Users::read(&target, &manifest).await.map_err(failed)?);
         }
@@ -163,7 +166,7 @@ impl Context {
             self.if_stopped(Failure::interrupted("interrupted").advise(RESUME_HINT));
         }
         let done = restore_keyspaces(&self.client, &target, manifest, &options, &command, &progress);
-        let (report, markers) = self.with_progress(&progress, "restored", done).await.map_err(|error| {
+        let (mut report, markers) = self.with_progress(&progress, "restored", done).await.map_err(|error| {
             let is_refusal = matches!(error, BackupError::Refused { .. });
             let failure = failed(error);
             if progress.has_written() && !is_refusal && !failure.is_access_denied() {
@@ -172,6 +175,12 @@ impl Context {
                 failure
             }
         })?;
+        report.warnings.extend(damaged);
+        if omits_users {
+            report
+                .warnings
+                .push("the backup also has users, roles and tenants, which only --users restores".to_owned());
+        }
         let Report { keyspaces: restored, warnings, recreated, resumed, .. } = &report;
         let returned = match options.users.filter(|_| !args.dry_run) {
             Some(users) => {

@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use kv_backup::target::Target;
+use kv_proto::levels::RESTORABLE_RANGES;
 use kv_proto::pb::admin::v1::{
-    BackupSchedule, BackupState, CreateBackupScheduleRequest, DeleteBackupScheduleRequest, ListBackupSchedulesRequest,
+    BackupSchedule, Catalog, CreateBackupScheduleRequest, DeleteBackupScheduleRequest, GetCatalogRequest,
+    ListBackupSchedulesRequest, UpdateKeyspaceRequest,
 };
+use kv_proto::schedules::ARCHIVE_RETENTION_SECONDS;
 use kv_proto::timestamp;
 use kv_view::human;
-use kv_view::schedules::{ScheduleView, is_archive_behind, next_backup_ms};
+use kv_view::schedules::{ScheduleView, is_archive_behind, is_overdue, next_backup_ms, unarchived, unarchived_warning};
 use serde_json::json;
 
 use crate::commands::backup::target::{TARGETS, TargetArg, failed, rate};
@@ -67,7 +70,8 @@ pub(crate) struct CreateArgs {
     /// How far back restores must remain possible; older files are deleted. Default: keep everything
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     keep: Option<Duration>,
-    /// Also archive changes continuously for point-in-time recovery, in keyspaces that have retention
+    /// Also archive changes continuously for point-in-time recovery. Keyspaces without retention get 10m, also
+    /// later ones
     #[arg(long)]
     archive: bool,
     /// Include users (with password and API key hashes), roles and tenants
@@ -117,20 +121,25 @@ impl Context {
                     users: args.users,
                     ..BackupSchedule::default()
                 };
+                let before = if args.archive { self.catalog_or_default().await } else { Catalog::default() };
                 let request = CreateBackupScheduleRequest { schedule: Some(schedule) };
                 let made = self.write("schedule backups", self.admin().create_backup_schedule(request)).await?;
                 let made = made.schedule.unwrap_or_default();
-                self.output.show(json!(ScheduleView::of(&made)), |_| {
+                self.ensure_retention(&made, &before).await?;
+                let view = ScheduleView::of(&made, &[], &[]);
+                self.output.show(json!(view), |_| {
                     let first = if made.first_ms > timestamp::now_ms() {
-                        format!("at {}", human::datetime(made.first_ms))
+                        format!("at {} (nothing can be restored before it)", human::datetime(made.first_ms))
                     } else {
                         "now".to_owned()
                     };
                     format!(
                         "the first backup starts {first}, then one every {}; kvctl backup schedule list shows \
-                         the results, and kvctl backup schedule run {} tries the schedule at once",
+                         the results, and kvctl backup schedule run {} tries the schedule at once\n\n\
+                         To restore everything after a loss:\n  {}",
                         human::duration(Duration::from_secs(made.every_seconds)),
-                        made.name
+                        made.name,
+                        view.restore_command
                     )
                 })?;
                 self.show_future_restore_needs(&made.keyspaces).await;
@@ -138,12 +147,15 @@ impl Context {
             ScheduleCommand::List => {
                 let listed = self.admin().list_backup_schedules(ListBackupSchedulesRequest {}).await;
                 let schedules = listed.map_err(|error| error.read("list schedules"))?.schedules;
-                let json = json!({ "schedules": schedules.iter().map(ScheduleView::of).collect::<Vec<_>>() });
+                let read = self.admin().get_catalog(GetCatalogRequest {}).await;
+                let catalog = read.map_err(|error| error.read("list schedules"))?.catalog.unwrap_or_default();
+                let views = schedules.iter().map(|one| ScheduleView::of(one, &catalog.keyspaces, &catalog.tenants));
+                let json = json!({ "schedules": views.collect::<Vec<_>>() });
                 self.output.show(json, |style| {
                     if schedules.is_empty() {
                         return "no backup schedules".to_owned();
                     }
-                    table(&schedules, timestamp::now_ms()).render(style)
+                    table(&schedules, &catalog, timestamp::now_ms()).render(style)
                 })?;
             }
             ScheduleCommand::Run { name } => self.run_schedule(name).await?,
@@ -157,10 +169,32 @@ impl Context {
         }
         Ok(Exit::Ok)
     }
+
+    /// Names the keyspaces to which a new schedule gives a retention. A leader of an earlier release does not set it,
+    /// so kvctl does.
+    async fn ensure_retention(&self, schedule: &BackupSchedule, before: &Catalog) -> Result<(), Failure> {
+        let names = unarchived(schedule, &before.keyspaces, &before.tenants);
+        if names.is_empty() {
+            return Ok(());
+        }
+        for name in names.iter().filter(|_| before.feature_level < RESTORABLE_RANGES) {
+            let retention_seconds = Some(ARCHIVE_RETENTION_SECONDS);
+            let request = UpdateKeyspaceRequest { name: name.clone(), retention_seconds, ..Default::default() };
+            let updated =
+                self.write(&format!("set the retention of {name}"), self.admin().update_keyspace(request)).await;
+            updated.map_err(|failure| failure.advise("the schedule exists: kvctl doctor shows what it leaves out"))?;
+        }
+        self.output.alert(&format!(
+            "for the archive, the retention of {} is now {} minutes: overwritten values keep their space that long",
+            human::list(&names),
+            ARCHIVE_RETENTION_SECONDS / 60
+        ));
+        Ok(())
+    }
 }
 
 /// Returns the text of a schedule's STATE column.
-fn state_text(state: &BackupState, is_behind: bool) -> Text {
+fn state_text(schedule: &BackupSchedule, state: &ScheduleView, now_ms: u64) -> Text {
     let mut failures = vec![state.failure.as_str(), state.archive_failure.as_str()];
     failures.retain(|why| !why.is_empty());
     // Backups and the archive share a target, so they may report the same error.
@@ -168,16 +202,22 @@ fn state_text(state: &BackupState, is_behind: bool) -> Text {
     if !failures.is_empty() {
         return toned(failures.join("; "), Tone::Bad);
     }
-    if is_behind {
+    if let Some(warning) = unarchived_warning(&state.unarchived) {
+        return toned(format!("{warning}: kvctl doctor shows the repair"), Tone::Warn);
+    }
+    if is_overdue(schedule, now_ms) {
+        return toned("a backup is overdue: see the log of shard 1's leader", Tone::Warn);
+    }
+    if is_archive_behind(schedule, now_ms) {
         return toned("the archive is behind: see the log of shard 1's leader", Tone::Warn);
     }
     if !state.warning.is_empty() {
         return toned(&state.warning, Tone::Warn);
     }
-    if state.done_ms == 0 { Text::from("none yet") } else { toned("good", Tone::Good) }
+    if state.last_backup_ms == 0 { Text::from("none yet") } else { toned("good", Tone::Good) }
 }
 
-fn table(schedules: &[BackupSchedule], now_ms: u64) -> Grid {
+fn table(schedules: &[BackupSchedule], catalog: &Catalog, now_ms: u64) -> Grid {
     let ago = |ms| if ms == 0 { human::NOTHING.to_owned() } else { format!("{} ago", human::age(now_ms, ms)) };
     let ahead = |ms| if ms > now_ms { format!("in {}", human::age(ms, now_ms)) } else { "now".to_owned() };
     let seconds = |seconds| match seconds {
@@ -192,21 +232,23 @@ fn table(schedules: &[BackupSchedule], now_ms: u64) -> Grid {
         "LAST BACKUP",
         "NEXT",
         "ARCHIVED UP TO=-",
+        "_ONLY=-",
         "_TARGET",
         "_STATE",
     ]);
     for schedule in schedules {
-        let state = schedule.state.clone().unwrap_or_default();
+        let state = ScheduleView::of(schedule, &catalog.keyspaces, &catalog.tenants);
         grid.row(vec![
             schedule.name.as_str().into(),
             seconds(schedule.every_seconds).into(),
             seconds(schedule.full_every_seconds).into(),
             seconds(schedule.keep_seconds).into(),
-            ago(state.done_ms).into(),
+            ago(state.last_backup_ms).into(),
             ahead(next_backup_ms(schedule)).into(),
             if schedule.archive { ago(state.archived_ms).into() } else { human::NOTHING.into() },
+            if schedule.keyspaces.is_empty() { human::NOTHING.into() } else { schedule.keyspaces.join(", ").into() },
             schedule.target.as_str().into(),
-            state_text(&state, is_archive_behind(schedule, now_ms)),
+            state_text(schedule, &state, now_ms),
         ]);
     }
     grid
@@ -214,6 +256,8 @@ fn table(schedules: &[BackupSchedule], now_ms: u64) -> Grid {
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::pb::admin::v1::BackupState;
+
     use super::*;
 
     #[test]

@@ -6,6 +6,7 @@ use std::path::Path;
 use bytesize::ByteSize;
 use kv_backup::error::BackupError;
 use kv_backup::target::{Startup, Target};
+pub(crate) use kv_view::schedules::quoted;
 
 use crate::context::Context;
 use crate::io::exit::{Exit, Explain as _, Failure};
@@ -28,12 +29,6 @@ pub(crate) fn rate(text: &str) -> Result<u64, String> {
     let is_bare = text.trim().bytes().all(|byte| byte.is_ascii_digit());
     let size = text.parse::<ByteSize>().ok().filter(|size| !is_bare && size.as_u64() >= 1000);
     size.map(|size| size.as_u64()).ok_or_else(|| "expected a size with a unit, such as 20MiB".to_owned())
-}
-
-/// Quotes a word for a shell, if it needs that.
-pub(crate) fn quoted(word: &str) -> String {
-    let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/:._-+".contains(letter));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 impl Context {

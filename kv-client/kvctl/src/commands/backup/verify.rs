@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kv_backup::listing::{BackupSelector, chain, find};
+use kv_backup::listing::{BackupSelector, chain, damaged_after, find};
 use kv_backup::manifest::Manifest;
 use kv_backup::progress::Progress;
 use kv_backup::verify::verify;
-use kv_backup::verify_keys::{ExportError, KeyFiles, verify_archive, verify_backup};
+use kv_backup::verify_keys::{CheckedArchive, ExportError, KeyFiles, check_archive, verify_backup};
 use kv_client::latest::admin::Catalog;
 use kv_client::tls::secret::{ClusterSecret, SecretError};
 use kv_view::restore_needs::RestoreNeeds;
@@ -54,19 +54,29 @@ impl Context {
         let needs = needs(&manifest);
         let is_decrypted = keys.is_some() && needs.is_some();
         let verified = async {
-            let Some(keys) = &keys else {
-                return verify(&target, &chain(&target, manifest).await?, |_| true, &progress).await.map(|()| false);
-            };
-            verify_backup(&target, &manifest, &keyspaces, keys, &progress).await?;
+            match &keys {
+                Some(keys) => verify_backup(&target, &manifest, &keyspaces, keys, &progress).await?,
+                None => verify(&target, &chain(&target, manifest.clone()).await?, |_| true, &progress).await?,
+            }
             // The archive continues the latest backup.
-            if args.backup.is_none() { verify_archive(&target, &manifest, &keyspaces, keys).await } else { Ok(false) }
+            if args.backup.is_some() {
+                return Ok(CheckedArchive::default());
+            }
+            check_archive(&target, &manifest, &keyspaces, keys.as_ref()).await
         };
-        let has_archive = self.with_progress(&progress, "checked", verified).await.map_err(failed)?;
+        let CheckedArchive { is_archived: has_archive, mut warnings, .. } =
+            self.with_progress(&progress, "checked", verified).await.map_err(failed)?;
+        if args.backup.is_none() {
+            warnings.extend(damaged_after(&target, &id).await.map_err(failed)?);
+        }
+        let absent = keyspaces.iter().filter(|name| !manifest.keyspaces.contains_key(*name));
+        warnings.extend(absent.map(|name| format!("backup {id} has no keyspace {name:?}")));
         let json = json!({
             "backup": id,
             "is_whole": true,
             "decrypted": is_decrypted,
             "archive_verified": has_archive,
+            "warnings": warnings,
             "entries": progress.entries(),
             "bytes": progress.bytes(),
         });
@@ -74,7 +84,9 @@ impl Context {
             let archive = if has_archive { " with its archive" } else { "" };
             let part = if keyspaces.is_empty() { "all of it".to_owned() } else { keyspaces.join(", ") };
             let opens = if is_decrypted { format!(", and these key files decrypt {part}") } else { String::new() };
-            format!("backup {id} is intact{archive}{opens}")
+            let caveats: String = warnings.iter().flat_map(|warning| ["\n  - ", warning.as_str()]).collect();
+            let but = if caveats.is_empty() { "" } else { ", but in a restore of the latest state:" };
+            format!("backup {id} is intact{archive}{opens}{but}{caveats}")
         })?;
         if let Some(needs) = needs.filter(|_| !is_decrypted) {
             self.output.note(&format!(

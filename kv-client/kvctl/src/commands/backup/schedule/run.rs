@@ -7,7 +7,7 @@ use std::time::Duration;
 use kv_client::ServiceError;
 use kv_proto::pb::admin::v1::{BackupRun, BackupRunState, GetBackupRunRequest, RunBackupScheduleRequest};
 use kv_view::restore_needs::RestoreNeeds;
-use kv_view::schedules::BackupRunView;
+use kv_view::schedules::{BackupRunView, unarchived, unarchived_warning};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -49,22 +49,31 @@ impl Context {
     async fn await_run(&self, mut run: BackupRun) -> Result<Option<BackupRun>, Failure> {
         let request = GetBackupRunRequest { name: run.schedule.clone(), run_id: run.run_id };
         let mut answered = Instant::now();
-        let mut note_at = Some(answered + WAITING_NOTE_DELAY);
-        while !matches!(run.state(), BackupRunState::Done | BackupRunState::Failed) {
-            if run.state() == BackupRunState::Waiting && note_at.take_if(|at| *at <= Instant::now()).is_some() {
-                self.output.note("waiting for another backup, the start of the archive, or the store");
+        let note_at = answered + WAITING_NOTE_DELAY;
+        let mut noted = String::new();
+        let mut note_wait = |cause: &str| {
+            if note_at <= Instant::now() && noted != cause {
+                self.output.note(&format!("waiting for {cause}"));
+                cause.clone_into(&mut noted);
             }
+        };
+        while !matches!(run.state(), BackupRunState::Done | BackupRunState::Failed) {
             sleep(POLL_INTERVAL).await;
             match self.admin().get_backup_run(request.clone()).await {
                 Ok(response) => {
                     run = response.run.unwrap_or_default();
                     answered = Instant::now();
+                    if let Some(cause) = waiting_for(&run) {
+                        note_wait(&cause);
+                    }
                 }
                 Err(error) if matches!(error.service(), Some(ServiceError::NotFound { what, .. }) if what != "schedule") =>
                 {
                     return Ok(None);
                 }
-                Err(error) if is_transient(&error) && answered.elapsed() < OUTAGE_TIMEOUT => {}
+                Err(error) if is_transient(&error) && answered.elapsed() < OUTAGE_TIMEOUT => {
+                    note_wait(&format!("the leader of shard 1: {}", error.read("").message()));
+                }
                 Err(error) => return Err(error.read("wait for the backup")),
             }
         }
@@ -86,9 +95,25 @@ impl Context {
         }
         let catalog = self.catalog_or_default().await;
         if let Some(own) = catalog.backup_schedules.iter().find(|own| own.name == *schedule) {
+            if let Some(warning) = unarchived_warning(&unarchived(own, &catalog.keyspaces, &catalog.tenants)) {
+                self.output.alert(&format!("warning: {warning}: kvctl doctor shows the repair"));
+            }
             self.show_restore_needs(&RestoreNeeds::of_keyspaces(&catalog, &own.keyspaces));
         }
         Ok(())
+    }
+}
+
+/// Returns what an unfinished run waits for.
+fn waiting_for(run: &BackupRun) -> Option<String> {
+    match run.state() {
+        // Nodes of earlier releases give no cause.
+        BackupRunState::Waiting if run.waiting_for.is_empty() => {
+            Some("another backup, the start of the archive, or the store".to_owned())
+        }
+        BackupRunState::Waiting => Some(run.waiting_for.clone()),
+        BackupRunState::Running => Some(format!("node {} to copy the keys to {}", run.node_id, run.target)),
+        BackupRunState::Unspecified | BackupRunState::Done | BackupRunState::Failed => None,
     }
 }
 

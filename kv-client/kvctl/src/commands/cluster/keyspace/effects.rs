@@ -20,7 +20,8 @@ pub(crate) fn update_losses(
             0 => "all old versions".to_owned(),
             _ => format!("versions that were replaced more than {} ago", shown(after)),
         };
-        format!("{versions}, which snapshot reads, resumed watches, incremental backups and archives use")
+        let recovery = if after == 0 { "; this ends its point-in-time recovery" } else { "" };
+        format!("{versions}, which snapshot reads, resumed watches, incremental backups and archives use{recovery}")
     });
     let keys = update.max_age_seconds.filter(|after| is_lower_limit(max_age_seconds, *after)).map(|after| {
         format!("every key written from now on, at most {} after its write; keys cannot have a lease", shown(after))

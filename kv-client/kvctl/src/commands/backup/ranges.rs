@@ -1,0 +1,103 @@
+//! The second part of `kvctl backup list`: each keyspace's restorable times, and the command that restores the latest.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal as _;
+
+use kv_backup::coverage::{self, KeyspaceCoverage};
+use kv_backup::error::Result;
+use kv_backup::manifest::Manifest;
+use kv_backup::target::Target;
+use kv_view::human;
+use kv_view::schedules::restore_command;
+use serde_json::{Value, json};
+
+use crate::io::exit::Failure;
+use crate::io::output::{Grid, Output, toned};
+use crate::io::style::{Style, Tone};
+use crate::io::values;
+
+/// The keyspaces of one cluster in a target.
+pub(super) struct ClusterRanges {
+    cluster_id: String,
+    keyspaces: Vec<KeyspaceCoverage>,
+    restore_command: String,
+}
+
+fn state(keyspace: &KeyspaceCoverage) -> (&'static str, Tone) {
+    match keyspace.range {
+        _ if keyspace.is_deleted => ("deleted", Tone::Plain),
+        None => ("no backup", Tone::Bad),
+        Some(range) if range.until_ms > range.from_ms => ("archived", Tone::Plain),
+        Some(_) => ("backups only", Tone::Plain),
+    }
+}
+
+impl ClusterRanges {
+    /// Reads the ranges of every cluster that has one of `backups`, which are ordered by time.
+    pub(super) async fn read<'m>(
+        target: &Target,
+        backups: impl IntoIterator<Item = &'m Manifest>,
+    ) -> Result<Vec<Self>> {
+        // A restore starts from the latest backup of all keyspaces, or else from the latest one.
+        let mut starts = BTreeMap::<&str, &Manifest>::new();
+        for manifest in backups {
+            let start = starts.entry(&manifest.cluster_id).or_insert(manifest);
+            if manifest.has_all || !start.has_all {
+                *start = manifest;
+            }
+        }
+        let mut all = Vec::new();
+        for start in starts.values() {
+            let keyspaces = coverage::read(target, &start.cluster_id, &[]).await?;
+            let has_later = keyspaces.iter().any(|keyspace| {
+                keyspace.is_archived || keyspace.range.is_some_and(|range| range.until_ms > start.timestamp().millis())
+            });
+            let command = restore_command(&target.to_string(), has_later, start.users.is_some());
+            let restore_command = if starts.len() > 1 { format!("{command} --backup {}", start.id) } else { command };
+            all.push(Self { cluster_id: start.cluster_id.clone(), keyspaces, restore_command });
+        }
+        Ok(all)
+    }
+
+    pub(super) fn json(&self) -> Value {
+        let keyspaces = self.keyspaces.iter().map(|keyspace| {
+            json!({
+                "keyspace": keyspace.name,
+                "from_ms": keyspace.range.map(|range| range.from_ms),
+                "until_ms": keyspace.range.map(|range| range.until_ms),
+                "state": state(keyspace).0,
+            })
+        });
+        json!({
+            "cluster_id": self.cluster_id,
+            "restorable": keyspaces.collect::<Vec<_>>(),
+            "restore_command": self.restore_command,
+        })
+    }
+
+    /// Prints the table, unless the format is JSON. Scripts read one line per backup from standard output, so without a
+    /// terminal the table goes to standard error.
+    pub(super) fn show(&self, output: &Output) -> std::result::Result<(), Failure> {
+        if std::io::stdout().is_terminal() && !output.is_json() {
+            return output.raw(format!("\n{}\n", self.render(output.style)).as_bytes());
+        }
+        output.note(&format!("\n{}", self.render(output.error_style)));
+        Ok(())
+    }
+
+    fn render(&self, style: Style) -> String {
+        let mut grid = Grid::new(&["KEYSPACE", "RESTORABLE FROM", "UP TO", "STATE"]);
+        let time = |ms: Option<u64>| ms.map_or_else(|| human::NOTHING.to_owned(), human::datetime);
+        for keyspace in &self.keyspaces {
+            let (state, tone) = state(keyspace);
+            grid.row(vec![
+                values::show(keyspace.name.as_bytes()).into(),
+                time(keyspace.range.map(|range| range.from_ms)).into(),
+                time(keyspace.range.map(|range| range.until_ms)).into(),
+                toned(state, tone),
+            ]);
+        }
+        let Self { cluster_id, restore_command, .. } = self;
+        format!("{}\n\nTo restore the latest state of cluster {cluster_id}:\n  {restore_command}", grid.render(style))
+    }
+}
