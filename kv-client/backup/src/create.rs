@@ -10,6 +10,7 @@ use futures::future::LocalBoxFuture;
 use kv_client::Client;
 use kv_client::latest::admin::{ListKeyspacesRequest, ListShardsRequest};
 use kv_client::latest::bulk::Limiter;
+use kv_client::latest::changefeed::barrier_timestamp;
 use kv_proto::ids::SYSTEM_KEYSPACE;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::keyspace_range;
@@ -281,7 +282,12 @@ async fn begin(
         planned.since = known.and_then(|known| known.position.clone());
         if planned.settings.retention_seconds > 0 {
             // The position is taken before the snapshot, so that the next backup finds every later change.
-            let watch = client.keyspace(&planned.name).watch().keys_only().await;
+            let keyspace = client.keyspace(&planned.name);
+            let watch = keyspace.watch().keys_only().await;
+            if matches!(watch, Err(kv_client::Error::DeadlineExceeded { .. })) {
+                // A watch that cannot start only times out, while a snapshot names the shard that has no quorum.
+                barrier_timestamp(&keyspace).await.doing(|| format!("take a snapshot of keyspace {}", planned.name))?;
+            }
             let watch = watch.doing(|| format!("watch keyspace {}", planned.name))?;
             planned.position = Some(to_text(&keys.key_names.encrypt(&watch.position().to_bytes())));
         }

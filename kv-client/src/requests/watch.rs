@@ -325,6 +325,7 @@ impl WatchState {
         let mut attempts = 0;
         let mut search = Search::default();
         let mut history = FailureHistory::default();
+        let mut stalled: Option<CallFailure> = None;
         let mut attempt_timeout = core.timeouts.attempt;
         let failed = |failure, attempts| Error::from_call(failure, Outcome::NotApplied, attempts);
         loop {
@@ -347,6 +348,9 @@ impl WatchState {
                 // An attempt that had no time says nothing about the node.
                 if started < until {
                     history.note(&address, &cause, node.last_error());
+                    if failure.is_timeout() && failure.service().is_some() {
+                        stalled = Some(cause.clone());
+                    }
                 }
                 failures.push(failure.clone());
                 answers.push(match failure {
@@ -362,7 +366,10 @@ impl WatchState {
                 if let Some(deadline) = deadline.filter(|deadline| deadline.remaining().is_zero()) {
                     let timeout = deadline.timeout;
                     let outcome = Outcome::NotApplied;
-                    let last = Some(Box::new(history.root_cause(cause).into()));
+                    // A node that waits for a shard's leader was reached, however many others are down.
+                    let root = history.root_cause(cause);
+                    let is_unreachable = matches!(root, CallFailure::Connection(ConnectionError::Unreachable { .. }));
+                    let last = Some(Box::new(stalled.filter(|_| is_unreachable).unwrap_or(root).into()));
                     let late = Error::DeadlineExceeded { timeout, attempts, outcome, last };
                     return Err(search.into_evidence().map_or(late, |evidence| failed(evidence, attempts)));
                 }
