@@ -68,7 +68,7 @@ pub(crate) struct ApplyArgs {
 impl Context {
     /// Runs `apply`.
     pub(crate) async fn apply_file(&self, args: &ApplyArgs) -> Result<Exit, Failure> {
-        let changes = self.plan_file(args).await?;
+        let (manifest, changes) = self.plan_file(args).await?;
         let is_dry = args.trial.dry_run;
         if !self.output.is_json() {
             let diff: String = changes.iter().map(|change| change.render(self.output.style)).collect();
@@ -83,6 +83,9 @@ impl Context {
                     let details = Map::from_iter([("applied".to_owned(), done.into())]);
                     failure.at(&format!("stopped after {done} of {} changes", changes.len())).with_details(details)
                 })?;
+                if change.may_set_retention() {
+                    self.keep_without_retention(&manifest, change).await?;
+                }
             }
         }
         let json = json!({ "dry_run": is_dry, "changes": changes.iter().map(Change::json).collect::<Value>() });
@@ -111,8 +114,8 @@ impl Context {
         self.confirm_that(&question, &format!("--prune deletes {objects}"), "nothing was changed").await
     }
 
-    /// Returns the changes that the file calls for. Reports the file's own problems without contacting the cluster.
-    async fn plan_file(&self, args: &ApplyArgs) -> Result<Vec<Change>, Failure> {
+    /// Returns the file and the changes that it calls for. Reports its own problems without contacting the cluster.
+    async fn plan_file(&self, args: &ApplyArgs) -> Result<(Manifest, Vec<Change>), Failure> {
         let name = Input::name(&args.file);
         let mut problems = Vec::new();
         let mut manifest = Manifest::parse(read(&args.file).await?, &args.file, &mut problems);
@@ -126,7 +129,7 @@ impl Context {
         let changes = plan::plan(&manifest, &state, args.prune, &mut problems);
         problems.extend(validate::rehearse(&dry_run, &manifest, &state, &changes).await?);
         problem::refuse_any(&name, problems)?;
-        Ok(changes)
+        Ok((manifest, changes))
     }
 }
 

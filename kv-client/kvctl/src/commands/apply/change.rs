@@ -48,6 +48,14 @@ impl Change {
         self.action == Action::Create && (self.id.0 == Kind::Schedule || self.changed.flag("encrypted"))
     }
 
+    /// Returns whether the cluster may give keyspaces a retention for an archive when it applies the change.
+    pub(super) fn may_set_retention(&self) -> bool {
+        matches!(
+            (self.id.0, self.action),
+            (Kind::Keyspace, Action::Create) | (Kind::Schedule, Action::Create | Action::Update)
+        )
+    }
+
     /// Returns all fields after the change.
     pub(super) fn after(&self) -> Fields {
         Fields(self.before.0.clone().into_iter().chain(self.changed.0.clone()).collect())

@@ -3,11 +3,12 @@
 use kv_client::latest::access::{DeleteRoleRequest, DeleteTenantRequest, DeleteUserRequest};
 use kv_proto::pb::admin::v1::{
     CreateBackupScheduleRequest, DeleteBackupScheduleRequest, DeleteKeyspaceRequest, KeyspaceListing,
-    UpdateSettingsRequest,
+    UpdateKeyspaceRequest, UpdateSettingsRequest,
 };
 use kv_proto::timestamp::now_ms;
 
 use super::change::{Action, Change};
+use super::manifest::Manifest;
 use super::requests;
 use super::schema::Kind;
 use crate::context::Context;
@@ -24,6 +25,26 @@ impl Context {
             Action::Delete => self.delete_object(&doing, change).await?,
         };
         self.note_unreached(&unreached);
+        Ok(())
+    }
+
+    /// Takes back the retention that an archiving schedule has given to keyspaces for which the file declares none.
+    pub(super) async fn keep_without_retention(&self, manifest: &Manifest, change: &Change) -> Result<(), Failure> {
+        let declared = manifest.objects.iter().filter(|(_, object)| object.fields.number("retention") == Some(0));
+        let affected = declared.filter(|(id, _)| change.id.0 == Kind::Schedule || **id == change.id);
+        let names: Vec<&String> = affected.map(|((_, name), _)| name).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        let keyspaces = self.keyspaces().await?.into_iter().filter_map(|listing| listing.keyspace);
+        for keyspace in keyspaces.filter(|keyspace| keyspace.retention_seconds > 0 && names.contains(&&keyspace.name)) {
+            let name = keyspace.name;
+            let request =
+                UpdateKeyspaceRequest { name: name.clone(), retention_seconds: Some(0), ..Default::default() };
+            self.write(&format!("update keyspace {name}"), self.admin().update_keyspace(request)).await?;
+            self.output
+                .alert(&format!("warning: keyspace {name} is not archived, because the file sets its retention to 0"));
+        }
         Ok(())
     }
 
