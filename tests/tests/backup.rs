@@ -1,5 +1,6 @@
 //! Backup, restore, point-in-time recovery and their storage targets.
 
+mod coverage;
 mod encrypted;
 mod internal_rows;
 mod library;

@@ -106,6 +106,12 @@ impl Fixture {
     }
 }
 
+/// The default keyspace has no retention in these tests, so every restore of the latest state names it.
+fn warns_only_of_default(restored: &Restored) -> bool {
+    let warnings: Vec<String> = serde_json::from_str(&restored.warnings).unwrap_or_default();
+    matches!(warnings.as_slice(), [only] if only.starts_with("keyspace default has no archive"))
+}
+
 async fn put(keyspace: &Keyspace, keys: std::ops::Range<u32>) -> Result<()> {
     for key in keys {
         keyspace.put(format!("k{key}"), "value").await?;
@@ -230,7 +236,7 @@ async fn a_merge_while_the_archiver_and_a_watcher_are_down_leaves_no_gap() -> Re
     ensure!(BTreeSet::from_iter(changed.clone()) == expected, "{changed:?}");
 
     let _archive = fixture.archive(&[])?;
-    fixture.await_latest(&[("orders", 20)], |restored| restored.warnings == "[]").await?;
+    fixture.await_latest(&[("orders", 20)], warns_only_of_default).await?;
     let options = ["--only", "orders", "--at", &between, "--dry-run", "--overwrite"];
     let restored = fixture.restore(&fixture.target, &options).await?;
     ensure!(restored.keys.get("orders") == Some(&21), "{restored:?}");
@@ -292,7 +298,7 @@ async fn writes_around_a_merge_that_the_archiver_missed_are_restored() -> Result
     let _archive = fixture.archive(&[])?;
     fixture.await_latest(&[("orders", 19)], |_| true).await?;
     put(&orders, 20..22).await?;
-    fixture.await_latest(&[("orders", 21)], |restored| restored.warnings == "[]").await?;
+    fixture.await_latest(&[("orders", 21)], warns_only_of_default).await?;
     // The next backup replaces the baseline.
     fixture.run(&["backup", "create", &fixture.target]).await?;
     fixture.run(&["backup", "prune", &fixture.target, "--keep", "0s"]).await?;
