@@ -1,4 +1,4 @@
-# Generated from deploy/helm/kv by scripts/manifests (c97e11f22c0567f5).
+# Generated from deploy/helm/kv by scripts/manifests (eba9d747dc3c4a57).
 # A secure three-node cluster. It needs the Secret `kv` and your image. See docs/kubernetes.md.
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -173,6 +173,16 @@ tests:
       - eval_time: 35m
         expr: count by (alertname) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvTransactionStuck"}', value: 1 }]
+  - name: KvArchiveIncomplete
+    interval: 1m
+    input_series:
+      - { series: 'kv_backup_unarchived_keyspaces{job="kv",instance="a",schedule="daily"}', values: 0x9 1x30 }
+      - { series: 'kv_backup_archive_lag_seconds{job="kv",instance="a",schedule="hourly"}', values: 0+60x40 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvArchiveIncomplete"}', value: 2 }]
   - name: KvBackupLate
     interval: 1m
     input_series:

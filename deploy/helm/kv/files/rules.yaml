@@ -126,6 +126,15 @@ groups:
         annotations:
           summary: "a transaction keeps keys of shard {{ $labels.shard }} locked"
           runbook: docs/monitoring.md#kvtransactionstuck
+      - alert: KvArchiveIncomplete
+        expr: >-
+          min by (cluster, schedule) (kv_backup_unarchived_keyspaces) > 0
+          or min by (cluster, schedule) (kv_backup_archive_lag_seconds) > 900
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the archive of schedule {{ $labels.schedule }} is behind or leaves out keyspaces"
+          runbook: docs/monitoring.md#kvarchiveincomplete
       - alert: KvBackupLate
         expr: min by (cluster, schedule) (kv_backup_age_seconds / kv_backup_interval_seconds) > 2
         for: 5m
