@@ -42,10 +42,16 @@ pub async fn exchange(address: &str, path: &str) -> Result<HttpResponse> {
 
 /// Sends a request whose body is JSON or empty, and returns the whole response.
 pub async fn send(address: &str, method: &str, path: &str, body: &str) -> Result<HttpResponse> {
-    let content = match body.len() {
+    send_with(address, method, path, &[], body).await
+}
+
+/// Like [`send`], with further header lines.
+pub async fn send_with(address: &str, method: &str, path: &str, headers: &[&str], body: &str) -> Result<HttpResponse> {
+    let mut content = match body.len() {
         0 => String::new(),
         length => format!("Content-Type: application/json\r\nContent-Length: {length}\r\n"),
     };
+    content.extend(headers.iter().flat_map(|header| [*header, "\r\n"]));
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         let request =

@@ -2,6 +2,7 @@
 //!
 //! Not here: the comparison with etcd (`tests/etcd`); the guarantees under faults (`storms`).
 
+mod audit;
 mod history;
 mod locks;
 mod login;

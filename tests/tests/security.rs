@@ -1,6 +1,7 @@
 //! Authentication, permissions, tenants, quotas, keys and encryption at rest.
 
 mod access_control;
+mod audit_log;
 mod enable_security;
 mod encryption_at_rest;
 mod logins;
