@@ -23,10 +23,12 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::error::Result;
 use crate::keyspace::Keyspace;
-use crate::requests::{Commit, WatchPosition, WatchStream};
+use crate::requests::{Commit, TakeSnapshot, WatchPosition, WatchStream};
 
 /// The lifetime of a barrier's snapshot if the caller does not read from it.
 pub const BARRIER_LIFETIME_MIN: Duration = Duration::from_millis(1);
+
+const BARRIER_PURPOSE: &str = "change feed";
 
 /// Bounds one poll, so that the caller can check its buffer while the feed catches up.
 const COMMITS_PER_POLL_MAX: usize = 1000;
@@ -36,7 +38,7 @@ const COMMITS_PER_POLL_MAX: usize = 1000;
 /// # Errors
 /// If the cluster does not take the snapshot.
 pub async fn barrier_timestamp(keyspace: &Keyspace) -> Result<Timestamp> {
-    Ok(keyspace.snapshot().keep(BARRIER_LIFETIME_MIN).await?.timestamp())
+    Ok(keyspace.snapshot().purpose(BARRIER_PURPOSE).keep(BARRIER_LIFETIME_MIN).await?.timestamp())
 }
 
 /// A timestamp up to which a [`ChangeFeed`] has delivered every change.
@@ -121,8 +123,12 @@ impl ChangeFeed {
     ///
     /// If the cluster does not respond, the request is dropped and [`ChangeFeed::has_barrier`] becomes false again.
     pub fn request_barrier(&mut self, lifetime: Duration) {
-        let snapshot = self.keyspace.snapshot().keep(lifetime).into_future();
-        let timestamp = snapshot.map_ok(|snapshot| snapshot.timestamp()).boxed();
+        self.request_barrier_at(self.keyspace.snapshot().purpose(BARRIER_PURPOSE).keep(lifetime));
+    }
+
+    /// Like [`ChangeFeed::request_barrier`], with the caller's request for a snapshot of the same keyspace.
+    pub fn request_barrier_at(&mut self, snapshot: TakeSnapshot) {
+        let timestamp = snapshot.into_future().map_ok(|snapshot| snapshot.timestamp()).boxed();
         // Every change delivered so far was committed before the barrier.
         self.barrier = Barrier::Requested { position: self.position(), timestamp };
     }

@@ -368,8 +368,8 @@ impl Client {
         self.core.pool.close().await;
     }
 
-    /// Waits for the requests that release dropped locks and leases, and that withdraw the claims of cancelled waits
-    /// for a lock. Each of these requests has the client's timeout.
+    /// Waits for the requests that release dropped locks, leases and snapshot guards, and that withdraw the claims of
+    /// cancelled waits for a lock. Each of these requests has at most the client's timeout.
     pub async fn finish_releases(&self) {
         self.core.pool.finish_releases().await;
     }

@@ -10,6 +10,7 @@ mod recreated_keyspaces;
 mod redis_values;
 mod retention;
 mod routing;
+mod snapshot_release;
 mod transactions;
 mod watch;
 mod watch_lineage;

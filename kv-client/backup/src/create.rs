@@ -30,6 +30,7 @@ use crate::progress::Progress;
 use crate::target::Target;
 use crate::users::Users;
 
+use crate::snapshot::new_pin_id;
 pub use crate::snapshot::{PIN_MAX, PIN_MIN, SnapshotPins};
 
 /// The options of [`create`].
@@ -94,8 +95,8 @@ async fn run(
         begin(client, target, options, &keys, progress.bytes_per_second(), pins).await?
     };
     let made = make(client, target, &plan, &keys, users, progress, pins).await;
-    if matches!(made, Ok(_) | Err(BackupError::TooSlow(_) | BackupError::Refused { .. })) {
-        pins.clear();
+    if matches!(made, Ok(_) | Err(BackupError::TooSlow(_) | BackupError::Refused { .. })) || options.whole_or_nothing {
+        pins.release().await;
     }
     // A write of the manifest that reported an error may have finished the backup all the same.
     if made.is_err()
@@ -292,19 +293,24 @@ async fn begin(
             planned.position = Some(to_text(&keys.key_names.encrypt(&watch.position().to_bytes())));
         }
     }
-    let (at, until_ms) = pins.take(client, &keyspaces, bytes_per_second).await?;
+    let pin_id = new_pin_id();
+    let (at, until_ms) = pins.take(client, &keyspaces, pin_id, bytes_per_second).await?;
     let plan = Plan {
         format: FORMAT,
         id: id(now_ms()),
         cluster_id,
         at: at.0,
         until_ms,
+        pin_id: Some(pin_id),
         base: base.map(|base| base.id),
         has_all: options.keyspaces.is_empty(),
         has_users: options.users,
         backup_key_id: keys.backup_key_id,
         keyspaces,
     };
+    if !options.whole_or_nothing {
+        pins.mark_resumable();
+    }
     // The write may wait for the store for longer than the snapshot is kept at first.
     let name = file(&plan.id, PLAN);
     let is_written = tokio::select! {
@@ -312,7 +318,7 @@ async fn begin(
         never = pins.keep() => match never {},
     };
     if !matches!(is_written, Ok(true)) {
-        pins.clear();
+        pins.release().await;
     }
     if !is_written? {
         return Err(BackupError::refused("another backup started in the same millisecond", "try again"));

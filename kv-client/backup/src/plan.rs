@@ -23,6 +23,9 @@ pub(crate) struct Plan {
     pub(crate) at: u64,
     /// The time by which the snapshot has expired if the backup has stopped, in milliseconds since the Unix epoch.
     pub(crate) until_ms: u64,
+    /// The id that releases the snapshot. Older builds omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) pin_id: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) base: Option<String>,
     pub(crate) has_all: bool,
@@ -122,6 +125,7 @@ impl Plan {
             cluster_id: "c".to_owned(),
             at: 0,
             until_ms,
+            pin_id: None,
             base: None,
             has_all: true,
             has_users: false,

@@ -288,7 +288,8 @@ async fn is_damaged(limiter: &Limiter, keyspace: &Keyspace, head: &Entry) -> Res
         return Ok(true);
     }
     // A client changed the value while it was read, so it is checked again in a snapshot.
-    let at = Consistency::Snapshot { at: keyspace.snapshot().keep(RECHECK_SNAPSHOT).await?.timestamp() };
+    let guard = keyspace.snapshot_guard("Redis check");
+    let at = Consistency::Snapshot { at: guard.snapshot().keep(RECHECK_SNAPSHOT).await?.timestamp() };
     let Some(head) = keyspace.get(head.key.clone()).consistency(at).await? else { return Ok(false) };
     Ok(!is_whole(limiter, keyspace, at, &head).await?)
 }

@@ -1,7 +1,7 @@
-//! Pins one snapshot across several keyspaces for as long as a backup takes.
+//! Pins one snapshot across several keyspaces for as long as a backup or an export takes.
 //!
-//! While a snapshot is pinned, writes must preserve the versions that they replace, and a pin cannot be released. It is
-//! therefore short, and renewed until the backup is finished. It grows with the backup's age, because its expiry would
+//! While a snapshot is pinned, writes must preserve the versions that they replace. A killed process cannot release its
+//! pin, so the pin is short, and renewed until the backup is finished. It grows with the backup's age: its expiry would
 //! waste more work. Clusters below feature level 8 cannot renew it: there it is pinned once for the estimated duration of
 //! the copy, and a slower backup fails.
 //!
@@ -12,7 +12,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use kv_client::{Client, Error, ServiceError, Snapshot, Timestamp};
+use kv_client::{Client, Error, Keyspace, ServiceError, Snapshot, SnapshotGuard, Timestamp};
 use kv_proto::levels::SCHEDULES;
 use kv_proto::limits::SNAPSHOT_MS_MAX;
 use kv_proto::timestamp::now_ms;
@@ -50,9 +50,12 @@ const BYTES_PER_SECOND: u64 = 20 << 20;
 /// The assumed ratio of the data's size to its compressed size on a node's disk.
 const COMPRESSION_RATIO: u64 = 5;
 
-/// The pins of a backup's snapshot that can be renewed.
+/// The pins of a snapshot. Dropping them releases the snapshot, unless a backup can be resumed from it.
 #[derive(Debug, Default)]
 pub struct SnapshotPins {
+    /// One for each keyspace.
+    guards: Vec<SnapshotGuard>,
+    /// The pins that can be renewed.
     pins: Vec<KeyspacePin>,
     /// The shortest pin that the user has asked for.
     requested: Duration,
@@ -69,7 +72,7 @@ impl SnapshotPins {
     /// can be resumed for two thirds of that time or more.
     #[must_use]
     pub fn at_least(duration: Duration) -> Self {
-        Self { pins: Vec::new(), requested: duration }
+        Self { requested: duration, ..Self::default() }
     }
 
     fn shortest(&self) -> Duration {
@@ -81,35 +84,67 @@ impl SnapshotPins {
         &mut self,
         client: &Client,
         keyspaces: &[PlannedKeyspace],
+        pin_id: u64,
         bytes_per_second: Option<u64>,
     ) -> Result<(Timestamp, u64)> {
-        if !can_renew(client).await? {
+        let is_renewable = can_renew(client).await?;
+        self.guard(client, keyspaces, pin_id);
+        if !is_renewable {
             let bytes = keyspaces.iter().map(|planned| planned.bytes).fold(0, u64::saturating_add);
             let keep_ms = fixed_pin_ms(bytes, bytes_per_second).max(millis(self.shortest()));
             let until_ms = now_ms() + keep_ms;
-            return Ok((pin_all(client, keyspaces, Duration::from_millis(keep_ms)).await?, until_ms));
+            return Ok((pin_all(&self.guards, keyspaces, Duration::from_millis(keep_ms)).await?, until_ms));
         }
         let renew_at = Instant::now() + self.shortest() / RENEWALS_PER_PIN;
-        let at = pin_all(client, keyspaces, self.shortest()).await?;
-        self.track(client, keyspaces, at, renew_at);
+        let at = pin_all(&self.guards, keyspaces, self.shortest()).await?;
+        self.track(at, renew_at);
         Ok((at, latest_expiry_ms()))
+    }
+
+    /// Pins a snapshot of one keyspace until these pins are dropped. Needs no permission to read the catalog.
+    ///
+    /// # Errors
+    /// If the cluster does not take the snapshot.
+    pub async fn take_one(&mut self, keyspace: &Keyspace, purpose: &'static str) -> kv_client::Result<Timestamp> {
+        let guard = keyspace.snapshot_guard(purpose);
+        let renew_at = Instant::now() + self.shortest() / RENEWALS_PER_PIN;
+        // Renewing a timestamp that is not pinned takes a plain snapshot, but is refused below feature level 8.
+        let snapshot = match guard.as_of(Timestamp(1)).renew(self.shortest()).await {
+            Err(error) if matches!(error.service(), Some(ServiceError::Refused { .. })) => {
+                guard.snapshot().keep(Duration::from_millis(SNAPSHOT_MS_MAX)).await?
+            }
+            taken => taken.inspect(|snapshot| self.pins.push(KeyspacePin { snapshot: snapshot.clone(), renew_at }))?,
+        };
+        self.guards.push(guard);
+        Ok(snapshot.timestamp())
     }
 
     /// Takes over the pins of an unfinished backup. They may be about to expire, so their renewal is due.
     pub(crate) async fn resume(&mut self, client: &Client, plan: &Plan) -> Result<()> {
         if can_renew(client).await? {
-            self.track(client, &plan.keyspaces, plan.at(), Instant::now());
+            self.guard(client, &plan.keyspaces, plan.pin_id.unwrap_or_else(new_pin_id));
+            self.mark_resumable();
+            self.track(plan.at(), Instant::now());
         }
         Ok(())
     }
 
-    fn track(&mut self, client: &Client, keyspaces: &[PlannedKeyspace], at: Timestamp, renew_at: Instant) {
-        let snapshots = keyspaces.iter().map(|planned| client.keyspace(&planned.name).as_of(at));
-        self.pins = snapshots.map(|snapshot| KeyspacePin { snapshot, renew_at }).collect();
+    fn guard(&mut self, client: &Client, keyspaces: &[PlannedKeyspace], pin_id: u64) {
+        let guards = keyspaces.iter().map(|planned| client.keyspace(&planned.name).snapshot_guard("backup"));
+        self.guards = guards.map(|guard| guard.with_pin_id(pin_id)).collect();
+    }
+
+    fn track(&mut self, at: Timestamp, renew_at: Instant) {
+        self.pins = self.guards.iter().map(|guard| KeyspacePin { snapshot: guard.as_of(at), renew_at }).collect();
+    }
+
+    /// Lets the pins outlast this value, because another process may resume the backup.
+    pub(crate) fn mark_resumable(&mut self) {
+        self.guards.iter_mut().for_each(SnapshotGuard::detach);
     }
 
     /// Keeps renewing the pins. If the snapshot expires nevertheless, the copy's reads report it.
-    pub(crate) async fn keep(&mut self) -> Infallible {
+    pub async fn keep(&mut self) -> Infallible {
         let shortest = self.shortest();
         let renewals = self.pins.iter_mut().map(|KeyspacePin { snapshot, renew_at }| {
             let age = Duration::from_millis(now_ms().saturating_sub(snapshot.timestamp().millis()));
@@ -138,9 +173,10 @@ impl SnapshotPins {
         }
     }
 
-    /// Leaves the pins to expire, for a backup that is finished or cannot be resumed.
-    pub(crate) fn clear(&mut self) {
+    /// Releases the pins of a backup that is finished or cannot be resumed.
+    pub(crate) async fn release(&mut self) {
         self.pins.clear();
+        join_all(std::mem::take(&mut self.guards).into_iter().map(SnapshotGuard::release)).await;
     }
 
     /// Keeps the snapshot of a stopped backup for ten minutes, so that the backup can be resumed. If the cluster cannot
@@ -148,6 +184,11 @@ impl SnapshotPins {
     pub async fn keep_for_resumption(&self) {
         join_all(self.pins.iter().map(|pin| renew(pin.snapshot.clone(), PIN_MAX))).await;
     }
+}
+
+/// Returns a random pin id, which is never 0.
+pub(crate) fn new_pin_id() -> u64 {
+    rand::random::<u64>() | 1
 }
 
 /// Returns how long to pin a snapshot that cannot be renewed.
@@ -169,15 +210,16 @@ async fn can_renew(client: &Client) -> Result<bool> {
     Ok(catalog(&client.admin().latest()).await?.feature_level >= SCHEDULES)
 }
 
-async fn pin_all(client: &Client, keyspaces: &[PlannedKeyspace], keep: Duration) -> Result<Timestamp> {
+async fn pin_all(guards: &[SnapshotGuard], keyspaces: &[PlannedKeyspace], keep: Duration) -> Result<Timestamp> {
     // In sequence, the first pin could expire before the last one is taken on slow disks.
-    let pins: Vec<_> = keyspaces.iter().map(|planned| pin_keyspace(client, &planned.name, keep)).collect();
+    let pins: Vec<_> =
+        guards.iter().zip(keyspaces).map(|(guard, planned)| pin_keyspace(guard, &planned.name, keep)).collect();
     // A keyspace that is pinned at one timestamp can also be read at every later one.
     Ok(try_join_all(pins).await?.into_iter().max().unwrap_or_default())
 }
 
-async fn pin_keyspace(client: &Client, name: &str, keep: Duration) -> Result<Timestamp> {
-    let snapshot = client.keyspace(name).snapshot().keep(keep).await;
+async fn pin_keyspace(guard: &SnapshotGuard, name: &str, keep: Duration) -> Result<Timestamp> {
+    let snapshot = guard.snapshot().keep(keep).await;
     Ok(snapshot.doing(|| format!("take a snapshot of keyspace {name}"))?.timestamp())
 }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_client::connection::Credentials;
 use kv_client::tls::connector::Connector;
-use kv_client::{Client, Consistency, Keyspace};
+use kv_client::{Client, Consistency, Keyspace, SnapshotGuard};
 use kv_proto::address;
 use kv_proto::pb::admin::v1::{
     Action, KeyspaceListing, ListActionsRequest, ListKeyspacesRequest, ListNodesRequest, ListShardsRequest,
@@ -36,6 +36,9 @@ use crate::io::output::Output;
 /// How long `--consistency snapshot:now` pins its snapshot. A large scan can take minutes.
 pub(crate) const SNAPSHOT_PIN_DURATION: Duration = Duration::from_secs(600);
 
+/// How long a command waits for the release of its snapshots. Otherwise they expire.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The state that a command runs with.
 pub(crate) struct Context {
     /// Connects when first used.
@@ -52,6 +55,8 @@ pub(crate) struct Context {
     pub(crate) session: Session,
     /// The failure to report if a signal arrives now; `None` if nothing was changed.
     if_stopped: RefCell<Option<Failure>>,
+    /// The snapshot that the running command took for `snapshot:now`.
+    snapshot: RefCell<Option<SnapshotGuard>>,
 }
 
 /// Nodes at their connection limit keep a reserve for this program.
@@ -81,7 +86,16 @@ impl Context {
         let tls = trust::connector(&global, known.as_ref())?;
         let credentials = trust::credentials(&global, known.as_ref())?;
         let client = client(&global, &tls, credentials.clone())?;
-        Ok(Self { client, global, tls, credentials, output, session, if_stopped: RefCell::default() })
+        Ok(Self {
+            client,
+            global,
+            tls,
+            credentials,
+            output,
+            session,
+            if_stopped: RefCell::default(),
+            snapshot: RefCell::default(),
+        })
     }
 
     /// Creates a context for a command that contacts no cluster. Reads no CA, secret or token, since these files may
@@ -91,7 +105,16 @@ impl Context {
         let tls = Connector::default();
         let credentials = Credentials::default();
         let client = client(&global, &tls, credentials.clone())?;
-        Ok(Self { client, global, tls, credentials, output, session, if_stopped: RefCell::default() })
+        Ok(Self {
+            client,
+            global,
+            tls,
+            credentials,
+            output,
+            session,
+            if_stopped: RefCell::default(),
+            snapshot: RefCell::default(),
+        })
     }
 
     /// Returns a context with other options. Reuses the connections if the connection options are unchanged.
@@ -110,7 +133,16 @@ impl Context {
         let client = self.client.clone();
         let tls = self.tls.clone();
         let credentials = self.credentials.clone();
-        Ok(Self { client, global, tls, credentials, output, session: self.session, if_stopped: RefCell::default() })
+        Ok(Self {
+            client,
+            global,
+            tls,
+            credentials,
+            output,
+            session: self.session,
+            if_stopped: RefCell::default(),
+            snapshot: RefCell::default(),
+        })
     }
 
     /// Runs `work` until it completes or a signal stops the command.
@@ -228,10 +260,25 @@ impl Context {
             ConsistencyArg::Stale(max) => Consistency::Stale { max: max.unwrap_or_default() },
             ConsistencyArg::Snapshot(at) => Consistency::Snapshot { at: Timestamp(at) },
             ConsistencyArg::Now => {
-                let snapshot = self.here().snapshot().keep(SNAPSHOT_PIN_DURATION).await;
+                let guard = self.here().snapshot_guard("kvctl");
+                let snapshot = guard.snapshot().keep(SNAPSHOT_PIN_DURATION).await;
+                self.snapshot.replace(Some(guard));
                 Consistency::Snapshot { at: snapshot.map_err(|error| error.read("take a snapshot"))?.timestamp() }
             }
         })
+    }
+
+    /// Leaves the snapshot of `snapshot:now` to expire, because the command prints its timestamp for later commands.
+    pub(crate) fn keep_snapshot(&self) {
+        if let Some(mut guard) = self.snapshot.take() {
+            guard.detach();
+        }
+    }
+
+    /// Waits until the snapshots of a command that has ended are released.
+    pub(crate) async fn release_snapshots(&self) {
+        drop(self.snapshot.take());
+        let _ = tokio::time::timeout(RELEASE_TIMEOUT, self.client.finish_releases()).await;
     }
 
     /// Returns an admin client that uses any endpoint.

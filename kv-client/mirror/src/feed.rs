@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use kv_client::latest::changefeed::{BARRIER_LIFETIME_MIN, ChangeFeed, Resolved};
 use kv_client::latest::data::KeyChange;
-use kv_client::{Keyspace, Result, Timestamp, WatchPosition};
+use kv_client::{Keyspace, Result, TakeSnapshot, Timestamp, WatchPosition};
 use prost::Message;
 use tokio::time::Instant;
 
@@ -191,7 +191,7 @@ impl Feed {
     /// If the changes have been compacted, or the cluster refuses a request. A feed that is opened at the last
     /// checkpoint repeats the changes that were not returned.
     pub async fn next(&mut self) -> Result<Window> {
-        self.close(BARRIER_LIFETIME_MIN).await
+        self.close(|source| source.request_barrier(BARRIER_LIFETIME_MIN)).await
     }
 
     /// Closes a window now. If it is complete, the snapshot at its timestamp stays readable for `keep`.
@@ -200,13 +200,19 @@ impl Feed {
     /// As for [`Feed::next`].
     pub async fn now(&mut self, keep: Duration) -> Result<Window> {
         self.hurry();
-        self.close(keep).await
+        self.close(|source| source.request_barrier(keep)).await
     }
 
-    async fn close(&mut self, keep: Duration) -> Result<Window> {
+    /// Like [`Feed::now`], but a complete window ends at the caller's snapshot.
+    pub(crate) async fn now_at(&mut self, snapshot: TakeSnapshot) -> Result<Window> {
+        self.hurry();
+        self.close(|source| source.request_barrier_at(snapshot.clone())).await
+    }
+
+    async fn close(&mut self, request_barrier: impl Fn(&mut ChangeFeed)) -> Result<Window> {
         loop {
             if !self.source.has_barrier() && self.is_due() {
-                self.source.request_barrier(keep);
+                request_barrier(&mut self.source);
             }
             self.source.poll(FEED_POLL_INTERVAL, |changes| self.buffer.extend(changes, self.reached)).await?;
             if let Some(Resolved { timestamp, position }) = self.source.resolved() {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::try_join;
-use kv_client::{Keyspace, Timestamp};
+use kv_client::{Keyspace, SnapshotGuard, Timestamp};
 use tokio::time::Instant;
 
 use crate::compare::{Comparison, RangeDiff, RoutedKeyspace};
@@ -64,6 +64,8 @@ pub(crate) struct Replication<'a> {
     source: RoutedKeyspace,
     target: RoutedKeyspace,
     feed: Feed,
+    /// The snapshot of the last comparison round. It also keeps the changes that the feed has yet to read.
+    snapshot: Option<SnapshotGuard>,
     pub(crate) writer: FencedWriter,
 }
 
@@ -173,6 +175,7 @@ impl Follower {
                         source,
                         target,
                         feed: feed.with_room(BUFFER_BYTES_MAX),
+                        snapshot: None,
                         writer,
                     });
                 }
@@ -225,12 +228,15 @@ impl Replication<'_> {
 
     /// Compares the next ranges, after advancing the earlier ones to the same timestamp.
     async fn compare_some(&mut self) -> Result<()> {
+        let guard = self.follower.source.snapshot_guard("replication");
+        let snapshot = guard.snapshot().keep(SNAPSHOT_LIFETIME);
         let window =
-            self.writer.with_heartbeats(self.feed.now(SNAPSHOT_LIFETIME)).await?.doing(|| self.follower.reading())?;
+            self.writer.with_heartbeats(self.feed.now_at(snapshot)).await?.doing(|| self.follower.reading())?;
         let is_whole = window.is_whole;
         let at = window.place.reached;
         self.apply(window).await?;
         let Some(after) = self.writer.state.compared.clone().filter(|_| is_whole) else { return Ok(()) };
+        self.snapshot = Some(guard);
         let source = &self.source;
         let target = &self.target;
         let writer = &mut self.writer;
@@ -248,6 +254,7 @@ impl Replication<'_> {
 
     /// Applies a window to the keys that are already compared. The comparison reads the others later.
     async fn apply(&mut self, Window { changes, place, is_whole }: Window) -> Result<()> {
+        drop(self.snapshot.take_if(|_| is_whole));
         let compared = self.writer.state.compared.clone();
         let end = compared.map(|last| if last.is_empty() { Bytes::new() } else { self.target.sort_key(&last) });
         let is_here = |write: &Write| end.as_ref().is_none_or(|end| self.target.sort_key(&write.key) <= *end);

@@ -157,7 +157,7 @@ impl Mirror {
 
     /// Fails unless every shard accepts writes. Unreachable nodes may still have changes that the reachable ones lack.
     async fn check_all_shards(&self) -> Result<()> {
-        self.keyspace.snapshot().keep(Duration::from_millis(1)).await?;
+        self.keyspace.snapshot().purpose("mirror").keep(Duration::from_millis(1)).await?;
         Ok(())
     }
 

@@ -46,6 +46,7 @@ async fn only_an_unfinished_backup_of_this_cluster_is_resumed_from_its_snapshot(
 
     let plan = interrupt_backup(&cluster, directory.path(), "default").await?;
     client.batch().put("k2/499", "later").delete("k2/498").put("new", "later").await?;
+    let later = client.get("new").await?.context("the key is missing")?.version;
 
     refused(&other, "belongs to another cluster").await?;
     let hidden = plan.with_extension("hidden");
@@ -54,6 +55,11 @@ async fn only_an_unfinished_backup_of_this_cluster_is_resumed_from_its_snapshot(
     fs::rename(&hidden, &plan)?;
     kvctl::expect(&endpoints, &resume, 0).await?;
     refused(&cluster, "the last backup was finished").await?;
+    wait::until("the pins of both runs to be released", HANG_TIMEOUT, || async {
+        ensure!(client.keyspace("default").as_of(later).get("new").await.is_err());
+        Ok(())
+    })
+    .await?;
 
     kvctl::expect(&other.endpoints(), &["backup", "restore", &target], 0).await?;
     let restored = other.client().await?.keyspace("default").batch_get(["k0/0", "k2/498", "k2/499", "new"]).await?;

@@ -15,7 +15,7 @@ use clap_complete::Shell;
 
 use crate::cli::help;
 use crate::commands::cluster::{action, balance, compact, keyspace, node, settings, shard, upgrade, webhook};
-use crate::commands::data::{batch, cas, consumer, expiry, incr, lease, lock, put_get_del, scan, txn, watch};
+use crate::commands::data::{batch, cas, consumer, expiry, incr, lease, lock, pin, put_get_del, scan, txn, watch};
 use crate::commands::diagnose::{advise, bench, capacity, debug, disk, doctor, slow, status};
 use crate::commands::security::{
     api_key, audit, authentication, cluster_secret, encryption, login, role, tenant, user,
@@ -176,6 +176,9 @@ pub(crate) enum Command {
     /// Grant, renew and revoke leases
     #[command(subcommand, visible_alias = "leases")]
     Lease(lease::LeaseCommand),
+    /// Pin a snapshot for consistent reads, or release one
+    #[command(subcommand)]
+    Pin(pin::PinCommand),
     /// Apply many writes from a file
     Batch(batch::BatchArgs),
     /// Export a keyspace snapshot to JSON Lines, CSV or SQLite

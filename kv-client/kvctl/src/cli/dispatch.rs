@@ -51,6 +51,10 @@ impl Context {
                 | Command::Elect(_)
         );
         let done = if handles_signals { work.await } else { self.unless_stopped(work).await };
+        // These commands take no snapshots, and a second signal may have ended the wait for their own releases.
+        if !matches!(command, Command::Lock(_) | Command::Elect(_) | Command::Consumer(_)) {
+            self.release_snapshots().await;
+        }
         done.map_err(|failure| failure.near(&self.global.endpoints))
     }
 
@@ -71,6 +75,7 @@ impl Context {
             Command::Lock(args) => self.lock(args).await,
             Command::Elect(args) => self.elect(args).await,
             Command::Lease(command) => self.lease(command).await,
+            Command::Pin(command) => self.pin(command).await,
             Command::Batch(args) => self.batch(args).await,
             Command::Export(args) => self.export(args).await,
             Command::Import(args) => self.import(args).await,

@@ -11,7 +11,7 @@ use clap::Command;
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     (
         "KEYS AND VALUES",
-        &["put", "get", "del", "incr", "cas", "ttl", "expire", "persist", "scan", "batch", "txn", "redis"],
+        &["put", "get", "del", "incr", "cas", "ttl", "expire", "persist", "scan", "batch", "txn", "pin", "redis"],
     ),
     ("WATCHES AND COORDINATION", &["watch", "consumer", "lock", "elect", "lease"]),
     ("IMPORT AND EXPORT", &["import", "export", "mirror"]),

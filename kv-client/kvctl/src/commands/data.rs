@@ -6,6 +6,7 @@ pub(crate) mod cas;
 pub(crate) mod incr;
 pub(crate) mod expiry;
 pub(crate) mod scan;
+pub(crate) mod pin;
 pub(crate) mod consumer;
 pub(crate) mod watch;
 pub(crate) mod lock;

@@ -62,10 +62,10 @@ pub(super) fn explain(cluster: &ClusterState<'_>, nodes: &[u64], mut found: Find
     found.what = format!("{}. Deleted values keep their space while {}", found.what, human::list(&causes));
     let lifetime = human::duration(Duration::from_millis(SNAPSHOT_MS_MAX));
     let wait = format!(
-        "a snapshot cannot be released, but expires within {lifetime} once its export, backup or mirror has stopped; \
-         check again"
+        "a snapshot expires within {lifetime} once its holder has stopped, and `kvctl -k KEYSPACE pin release --all` ends \
+         it now; see what holds it"
     );
-    found.help_if(is_pinned, wait, "kvctl doctor")
+    found.help_if(is_pinned, wait, "kvctl disk")
 }
 
 /// Returns the keyspaces that keep old versions on these nodes.

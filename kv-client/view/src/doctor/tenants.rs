@@ -20,8 +20,7 @@ pub(super) fn finding_of(tenant: &FullTenant) -> Finding {
     let quota = human::size(tenant.quota_bytes);
     let what = format!(
         "tenant {name} uses {used} of its space quota of {quota}, so its writes are refused; reads and deletes still work. \
-         Deleted keys count until their keyspace's retention and its snapshots have expired: an export keeps a snapshot for \
-         5 to 60 minutes, and a backup for up to 10 minutes after it ends"
+         Deleted keys count until their keyspace's retention and its snapshots have ended; `kvctl disk` shows both"
     );
     finding(Severity::Warning, "tenant-full", format!("tenant {name}"), what)
         .help("raise the quota, which takes effect at once", format!("kvctl tenant update {name} --bytes SIZE"))

@@ -17,6 +17,7 @@ mod fire;
 mod levels;
 mod reads;
 mod reclaim;
+mod safepoint;
 mod snapshots;
 mod storage;
 mod merge;

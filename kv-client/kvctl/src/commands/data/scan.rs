@@ -148,6 +148,9 @@ impl Context {
         }
         let cursor = cursor.map(|cursor| URL_SAFE_NO_PAD.encode(cursor.as_bytes()));
         let snapshot = if let Consistency::Snapshot { at } = consistency { Some(at.0.to_string()) } else { None };
+        if self.output.is_json() || cursor.is_some() {
+            self.keep_snapshot();
+        }
         if self.output.is_json() {
             let cursor = cursor.map_or(Value::Null, Value::from);
             let snapshot = snapshot.map_or_else(String::new, |at| format!(",\"snapshot\":\"{at}\""));

@@ -12,6 +12,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use kv_backup::create::SnapshotPins;
 use kv_client::latest::bulk::Limiter;
 use kv_client::{Consistency, Scan};
 use kv_proto::limits::PAGE_ENTRIES_MAX;
@@ -26,7 +27,6 @@ use tempfile::NamedTempFile;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use self::collections::{Collections, Selection};
-use self::pin::Pin;
 use self::writer::{ExportEntry, Formulas, Target, Writer};
 use crate::commands::diagnose::doctor::restores;
 use crate::context::Context;
@@ -36,7 +36,6 @@ use crate::io::file_format::{self, FileFormat};
 use crate::io::progress::Progress;
 
 mod collections;
-mod pin;
 mod writer;
 
 const READING_PAGES: &str = "export of a Redis collection (its pages lie outside every key prefix)";
@@ -117,12 +116,12 @@ impl Context {
         for finding in restores::of_keyspaces(&self.client, [&self.global.keyspace]).await {
             self.output.alert(&format!("warning: {}, and so does this export", finding.what));
         }
-        let mut pin = None;
+        let mut pins = SnapshotPins::default();
         let at = match self.global.consistency {
             _ if args.no_snapshot => None,
             ConsistencyArg::Snapshot(at) => Some(Timestamp(at)),
             ConsistencyArg::Linearizable | ConsistencyArg::Lease | ConsistencyArg::Stale(_) | ConsistencyArg::Now => {
-                Some(pin.insert(Pin::take(self).await?).timestamp())
+                Some(pins.take_one(&self.here(), "export").await.map_err(|error| error.read("take a snapshot"))?)
             }
         };
         let latest = if let ConsistencyArg::Stale(max) = self.global.consistency {
@@ -139,37 +138,42 @@ impl Context {
         let progress = if is_shown { Progress::none() } else { Progress::endless(&self.output) };
         let mut cursor = None;
         let mut counts = ExportCounts::default();
-        // A page is written while the next one is read.
-        let mut writing = spawn_blocking(move || Ok(writer));
-        loop {
-            let page = limiter.read_page(&scan, PAGE_ENTRIES_MAX, cursor.take()).await;
-            let (entries, next_page) = page.map_err(|error| error.read("export"))?;
-            let now = timestamp::now_ms();
-            let entries =
-                entries.into_iter().filter(|entry| Row::of(entry).class(is_redis).handling().copied != Copied::Never);
-            let entries = entries.map(|entry| (entry.expiry_time_ms(now), entry.into()));
-            let mut exported: Vec<ExportEntry> =
-                entries.map(|(expires_ms, entry)| ExportEntry::new(entry, expires_ms)).collect();
-            collections.sift(&mut exported);
-            let keys = exported.iter().filter(|entry| is_listed(&entry.key, is_redis));
-            counts.entries += keys.count() as u64;
-            let mut next = Some(exported);
-            while let Some(rows) = next {
-                counts.bytes += rows.iter().map(ExportEntry::len).sum::<u64>();
-                let mut writer = join(writing).await.map_err(write_failure)?;
-                writing = spawn_blocking(move || writer.write(&rows).map(|()| writer));
-                progress.set(counts.entries, counts.text());
-                if let Some(pin) = &mut pin {
-                    pin.renew_if_due().await;
+        let copy = async {
+            // A page is written while the next one is read.
+            let mut writing = spawn_blocking(move || Ok(writer));
+            loop {
+                let page = limiter.read_page(&scan, PAGE_ENTRIES_MAX, cursor.take()).await;
+                let (entries, next_page) = page.map_err(|error| error.read("export"))?;
+                let now = timestamp::now_ms();
+                let entries = entries
+                    .into_iter()
+                    .filter(|entry| Row::of(entry).class(is_redis).handling().copied != Copied::Never);
+                let entries = entries.map(|entry| (entry.expiry_time_ms(now), entry.into()));
+                let mut exported: Vec<ExportEntry> =
+                    entries.map(|(expires_ms, entry)| ExportEntry::new(entry, expires_ms)).collect();
+                collections.sift(&mut exported);
+                let keys = exported.iter().filter(|entry| is_listed(&entry.key, is_redis));
+                counts.entries += keys.count() as u64;
+                let mut next = Some(exported);
+                while let Some(rows) = next {
+                    counts.bytes += rows.iter().map(ExportEntry::len).sum::<u64>();
+                    let mut writer = join(writing).await.map_err(write_failure)?;
+                    writing = spawn_blocking(move || writer.write(&rows).map(|()| writer));
+                    progress.set(counts.entries, counts.text());
+                    next = collections.next_rows().await.map_err(|error| advise_on_pages(error.read(READING_PAGES)))?;
                 }
-                next = collections.next_rows().await.map_err(|error| advise_on_pages(error.read(READING_PAGES)))?;
+                cursor = next_page;
+                if cursor.is_none() {
+                    break;
+                }
             }
-            cursor = next_page;
-            if cursor.is_none() {
-                break;
-            }
-        }
-        let writer = join(writing).await.map_err(write_failure)?;
+            join(writing).await.map_err(write_failure)
+        };
+        let writer = tokio::select! {
+            copied = copy => copied?,
+            never = pins.keep() => match never {},
+        };
+        drop(pins);
         join(spawn_blocking(|| writer.finish())).await.map_err(write_failure)?;
         destination.commit(args.overwrite)?;
         drop(progress);

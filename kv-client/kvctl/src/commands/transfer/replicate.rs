@@ -138,9 +138,11 @@ impl Context {
         match command {
             ReplicateCommand::Run(args) => {
                 let followers = Followers::default();
-                let ended = self.follow_cluster(args, &followers).await;
+                let pair = self.pair(&args.source)?;
+                let ended = self.follow_cluster(args, &pair, &followers).await;
                 // If this fails, the next process only waits longer.
                 let _ = timeout(RESIGN_TIMEOUT, join_all(followers.into_inner().values().map(Follower::resign))).await;
+                pair.source.client.finish_releases().await;
                 ended
             }
             ReplicateCommand::Status(args) => {
@@ -164,8 +166,7 @@ impl Context {
         Ok(Pair { source: self.source(source)?, target })
     }
 
-    async fn follow_cluster(&self, args: &RunArgs, followers: &Followers) -> Result<Exit, Failure> {
-        let pair = self.pair(&args.source)?;
+    async fn follow_cluster(&self, args: &RunArgs, pair: &Pair, followers: &Followers) -> Result<Exit, Failure> {
         let only = self.chosen(&args.keyspaces.only)?;
         let terms = LinkOptions { merges: args.conflicts == Conflicts::Overwrite, overwrites: args.overwrite };
         if !terms.merges && !terms.overwrites && std::io::stdin().is_terminal() {
@@ -184,7 +185,7 @@ impl Context {
             let is_idle = following.is_empty();
             let discovery = async {
                 rest.await;
-                self.start_new_keyspaces(&pair, &only, terms, &mut known, &last_error, is_idle).await
+                self.start_new_keyspaces(pair, &only, terms, &mut known, &last_error, is_idle).await
             };
             let mut discovery = std::pin::pin!(discovery);
             let found = loop {
@@ -206,7 +207,7 @@ impl Context {
                     _ = &mut stopped => return Ok(Exit::Ok),
                 }
             };
-            let bring = |follower| self.replicate_keyspace(&pair, follower, followers, args.interval, &bar, &statuses);
+            let bring = |follower| self.replicate_keyspace(pair, follower, followers, args.interval, &bar, &statuses);
             following.extend(found.into_iter().map(bring));
             pause = if following.is_empty() { RETRY_BACKOFF } else { DISCOVERY_INTERVAL };
         }

@@ -1,10 +1,10 @@
-//! The snapshot of `kvctl watch --list`. A snapshot delays merges and cannot be released, so its pin is short and is
+//! The snapshot of `kvctl watch --list`. A killed command cannot release it, so its pin is short and is
 //! renewed while the command needs it.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
-use kv_client::{Keyspace, Snapshot, Timestamp, WatchPosition};
+use kv_client::{Keyspace, Snapshot, SnapshotGuard, Timestamp, WatchPosition};
 use tokio::time::{Instant, sleep_until};
 
 const PIN_DURATION: Duration = Duration::from_secs(30);
@@ -15,6 +15,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// A snapshot and the schedule of its renewals.
 pub(super) struct SnapshotPin {
     snapshot: Snapshot,
+    _guard: SnapshotGuard,
     renewed_at: Timestamp,
     next_renewal: Instant,
 }
@@ -22,8 +23,9 @@ pub(super) struct SnapshotPin {
 impl SnapshotPin {
     pub(super) async fn take(keyspace: Keyspace) -> kv_client::Result<Self> {
         let next_renewal = Instant::now() + RENEWAL_INTERVAL;
-        let snapshot = keyspace.snapshot().keep(PIN_DURATION).await?;
-        Ok(Self { renewed_at: snapshot.timestamp(), snapshot, next_renewal })
+        let guard = keyspace.snapshot_guard("watch");
+        let snapshot = guard.snapshot().keep(PIN_DURATION).await?;
+        Ok(Self { renewed_at: snapshot.timestamp(), snapshot, _guard: guard, next_renewal })
     }
 
     pub(super) fn snapshot(&self) -> &Snapshot {
