@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 const SCRIPT: &str = "../../scripts/rocksdb";
+const SOURCES: [&str; 6] = ["allocator", "directory_sync", "file_system", "iterator", "rewrite", "tables"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let source = env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?;
@@ -57,7 +58,7 @@ fn supply_library(source: &str) -> Result<(), Box<dyn Error>> {
 fn compile_bindings(source: &str) -> Result<(), Box<dyn Error>> {
     let headers = format!("{source}/rocksdb/include");
     cxx_build::bridge("src/bridge.rs")
-        .files(["src/allocator.cc", "src/directory_sync.cc", "src/file_system.cc", "src/iterator.cc", "src/tables.cc"])
+        .files(SOURCES.map(|name| format!("src/{name}.cc")))
         .std("c++20")
         .flag("-isystem")
         .flag(&headers)

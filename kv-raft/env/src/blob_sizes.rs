@@ -44,7 +44,7 @@ impl BlobSizes {
             self.prefix_bytes = 0;
         }
         key.clone_into(&mut self.last_key);
-        let bytes = blob_size(reference).unwrap_or(0);
+        let bytes = blob_reference(reference).map_or(0, |blob| blob.bytes);
         self.unsampled_bytes += bytes;
         self.prefix_bytes += bytes;
         self.file_bytes += bytes;
@@ -75,9 +75,22 @@ impl BlobSizes {
     }
 }
 
-fn blob_size(reference: &[u8]) -> Option<u64> {
-    let size = reference.strip_prefix(&[BLOB_REFERENCE])?.split_inclusive(|byte| byte & 0x80 == 0).nth(2)?;
-    Some(size.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f)))
+/// The location and the stored size of a blob.
+pub(crate) struct BlobReference {
+    pub(crate) file: u64,
+    pub(crate) bytes: u64,
+}
+
+pub(crate) fn blob_reference(reference: &[u8]) -> Option<BlobReference> {
+    let varints = reference.strip_prefix(&[BLOB_REFERENCE])?.split_inclusive(|byte| byte & 0x80 == 0);
+    let mut numbers =
+        varints.map(|varint| varint.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f)));
+    Some(BlobReference { file: numbers.next()?, bytes: numbers.nth(1)? })
+}
+
+/// Returns the number of a blob's file, or 0, which no file has.
+pub(crate) fn blob_file_of(reference: &[u8]) -> u64 {
+    blob_reference(reference).map_or(0, |blob| blob.file)
 }
 
 /// Sums the samples of a property from `start` up to, but excluding, `end`.

@@ -5,12 +5,15 @@
 
 #![allow(unsafe_code, unreachable_pub, clippy::panic, reason = "in the code that cxx generates")]
 
-use rocksdb::{AsColumnFamilyRef as _, AsRawPtr as _, ColumnFamily, DB};
+use std::pin::Pin;
 
-use crate::blob_sizes::{BlobSizes, blob_bytes_between, new_blob_sizes};
+use rocksdb::{AsColumnFamilyRef as _, AsRawPtr as _, ColumnFamily, DB, Options};
+
+use crate::blob_sizes::{BlobSizes, blob_bytes_between, blob_file_of, new_blob_sizes};
 use crate::cipher::{FileCipher, cipher_for_new_file, cipher_of_file, header_bytes, names_manifest};
 use crate::keys::StorageKeys;
 use crate::manifest::read_limit;
+use crate::samples::{Sampler, new_sampler};
 
 #[cxx::bridge(namespace = "kv")]
 pub(crate) mod ffi {
@@ -36,28 +39,67 @@ pub(crate) mod ffi {
         pub garbage_bytes: u64,
     }
 
-    /// An SST file that refers to blobs.
-    #[derive(Clone, Copy, Debug)]
-    pub struct Referrer {
-        /// Its number.
+    /// An SST file.
+    #[derive(Clone, Debug, Default)]
+    pub struct TableFile {
+        /// Its number, which grows with time.
         pub number: u64,
         /// Its level.
         pub level: i32,
-        /// Its own size.
+        /// Its size, without its blobs.
         pub bytes: u64,
-        /// The number of the oldest blob file that it refers to.
-        pub oldest_blob_file: u64,
+        /// Its lowest key.
+        pub first_key: Vec<u8>,
+        /// Its highest key, or the end of a range tombstone.
+        pub last_key: Vec<u8>,
+        /// RocksDB's sequence number of its oldest row.
+        pub first_sequence: u64,
+        /// That of its newest row. The last level resets sequence numbers to 0.
+        pub last_sequence: u64,
         /// Whether a running compaction has taken it.
         pub is_being_compacted: bool,
     }
 
-    /// The blobs of a column family.
+    /// The files of a column family.
     #[derive(Clone, Debug, Default)]
-    pub struct BlobFiles {
+    pub struct FileList {
+        /// The SST files from the top down: level 0 from its newest file on, and then each level in key order.
+        pub tables: Vec<TableFile>,
         /// The blob files, oldest first.
         pub blobs: Vec<BlobFile>,
-        /// The SST files that refer to them.
-        pub referrers: Vec<Referrer>,
+    }
+
+    /// What an SST file says about itself.
+    #[derive(Clone, Debug)]
+    pub struct FileProperties {
+        /// Names the file for `has_row`.
+        pub identity: u64,
+        /// The stored size of its rows.
+        pub data_bytes: u64,
+        /// That size with zstd. Without an estimate, it is 0 or the uncompressed size.
+        pub zstd_data_bytes: u64,
+        /// Whether it deletes keys or ranges.
+        pub has_tombstones: bool,
+        /// Whether it deletes ranges.
+        pub has_range_tombstones: bool,
+        /// Its encoded samples.
+        pub samples: Vec<u8>,
+        /// Whether the whole file was read, because it has no stored samples.
+        pub was_scanned: bool,
+    }
+
+    /// A compaction of chosen files.
+    #[derive(Clone, Debug, Default, PartialEq, Eq)]
+    pub struct Compaction {
+        /// The numbers of the SST files. RocksDB adds the files without which the result would be wrong.
+        pub files: Vec<u64>,
+        /// The level of the output.
+        pub level: i32,
+        /// The blob files out of which the values of these SST files are moved.
+        pub blob_files: Vec<u64>,
+        /// Unless it is 0, the rows of the only file are removed if their keys are deleted at this sequence number. All
+        /// writes up to it must be flushed, and no snapshot may be older.
+        pub purges_through: u64,
     }
 
     struct ExternalFile {
@@ -73,6 +115,18 @@ pub(crate) mod ffi {
         fn finish(self: &mut BlobSizes) -> &[u8];
         fn is_large(self: &BlobSizes) -> bool;
         fn blob_bytes_between(property: &[u8], start: &[u8], end: &[u8]) -> u64;
+        fn blob_file_of(reference: &[u8]) -> u64;
+    }
+
+    extern "Rust" {
+        type Sampler;
+        type DiskGuard;
+
+        fn new_sampler() -> Box<Sampler>;
+        fn add_row(self: &mut Sampler, offset: u64, key: &[u8], value: &[u8], is_blob: bool, is_tombstone: bool);
+        fn encode(self: &mut Sampler) -> Vec<u8>;
+        fn may_write(self: &mut DiskGuard, bytes: usize) -> bool;
+        fn copy_bytes(bytes: &[u8]) -> Vec<u8>;
     }
 
     extern "Rust" {
@@ -122,6 +176,7 @@ pub(crate) mod ffi {
 
     unsafe extern "C++" {
         include!("kv-env/src/iterator.h");
+        include!("kv-env/src/rewrite.h");
         include!("kv-env/src/tables.h");
 
         #[namespace = ""]
@@ -156,9 +211,39 @@ pub(crate) mod ffi {
 
         fn add_blob_collector(options: Pin<&mut RawOptions>);
         fn blob_bytes(db: &RawDb, table: &RawTable, start: &[u8], end: &[u8]) -> Result<u64>;
-        fn blob_files(db: &RawDb, table: &RawTable) -> BlobFiles;
+        fn add_sample_collector(options: Pin<&mut RawOptions>);
+        fn list_files(db: &RawDb, table: &RawTable) -> FileList;
+        fn file_properties(db: &RawDb, table: &RawTable, file: &TableFile) -> Result<FileProperties>;
+        fn has_row(db: &RawDb, table: &RawTable, key: &[u8], sequence: u64, ignored_files: &[u64]) -> Result<bool>;
         fn ingest(db: &RawDb, files: &[ExternalFile]) -> Result<bool>;
+
+        fn add_rewrite_filter(options: Pin<&mut RawOptions>);
+        fn compact(
+            db: &RawDb,
+            table: &RawTable,
+            compaction: &Compaction,
+            file_bytes: u64,
+            guard: &mut DiskGuard,
+        ) -> Result<bool>;
     }
+}
+
+/// Decides before each write of a compaction whether the compaction may continue.
+pub(crate) struct DiskGuard {
+    pub(crate) has_space: Box<dyn FnMut(u64) -> bool>,
+    pub(crate) has_refused: bool,
+}
+
+impl DiskGuard {
+    fn may_write(&mut self, bytes: usize) -> bool {
+        self.has_refused = self.has_refused || !(self.has_space)(bytes as u64);
+        !self.has_refused
+    }
+}
+
+/// C++ could fill a vector only byte by byte.
+fn copy_bytes(bytes: &[u8]) -> Vec<u8> {
+    bytes.to_vec()
 }
 
 // RocksDB's threads share the Rust types, which the compiler cannot see.
@@ -186,6 +271,11 @@ pub(crate) fn raw_db(db: &DB) -> &ffi::RawDb {
 pub(crate) fn raw_table(table: &ColumnFamily) -> &ffi::RawTable {
     // SAFETY: both names denote the same C type, which lives as long as `table`.
     unsafe { &*table.inner().cast() }
+}
+
+pub(crate) fn raw_options(options: &mut Options) -> Pin<&mut ffi::RawOptions> {
+    // SAFETY: both names denote the same C type, which is on the heap and borrowed exclusively.
+    unsafe { Pin::new_unchecked(&mut *options.as_raw_ptr().cast()) }
 }
 
 /// Returns a RocksDB environment that uses `files` and keeps them alive.

@@ -108,9 +108,20 @@ impl Environment {
         Ok(())
     }
 
+    /// Returns the key with which new files are encrypted.
+    #[must_use]
+    pub fn active_key(&self) -> Option<KeyId> {
+        self.keys.as_ref().and_then(StorageKeys::active)
+    }
+
+    /// Returns the size of a file, or `None` if it does not exist.
+    pub fn size(&self, path: &Path) -> io::Result<Option<u64>> {
+        self.unless_gone(path, self.files.size(bytes(path)).map_err(io::Error::other))
+    }
+
     /// Returns whether a file exists and is not encrypted as a new one would be.
     pub fn is_stale(&self, path: &Path) -> io::Result<bool> {
-        let active = self.keys.as_ref().and_then(StorageKeys::active);
+        let active = self.active_key();
         Ok(self.unless_gone(path, self.key_of(path))?.is_some_and(|key| key != active))
     }
 

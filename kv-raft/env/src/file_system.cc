@@ -113,9 +113,12 @@ class EncryptingFileSystem final : public rocksdb::FileSystemWrapper {
       auto cipher = cipher_for_new_file(*keys_, bytes(path));
       const auto header = cipher->header();
       IOStatus status = target()->NewWritableFile(path, options, file, debug);
-      if (!status.ok() || header.empty()) return status;
-      status = append_header(**file, header);
-      wrap<rocksdb::EncryptedWritableFile>(file, std::move(cipher), header.size());
+      if (!status.ok()) return status;
+      if (!header.empty()) {
+        status = append_header(**file, header);
+        wrap<rocksdb::EncryptedWritableFile>(file, std::move(cipher), header.size());
+      }
+      guard_output(path, file);
       return status;
     });
   }

@@ -10,6 +10,7 @@ mod iterator;
 pub mod rewrite;
 pub mod tables;
 mod bridge;
+pub mod samples;
 mod blob_sizes;
 mod manifest;
 mod cipher;

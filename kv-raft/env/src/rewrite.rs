@@ -1,56 +1,48 @@
-//! Makes RocksDB replace one of its files or abort a compaction, through calls of its C API that the rocksdb crate does
-//! not wrap.
+//! Makes RocksDB replace chosen files, through calls that the rocksdb crate does not wrap.
 //!
 //! Not here: choosing the files (kv-raft, `data_engine`).
 
 #![allow(unsafe_code, reason = "calls RocksDB's C API")]
 
-use std::ffi::{CStr, CString, c_char};
+use std::ffi::{CStr, c_char};
 use std::{io, ptr};
 
 use librocksdb_sys as ffi;
-use rocksdb::{AsColumnFamilyRef as _, AsRawPtr as _, ColumnFamily, DB, LiveFile};
+use rocksdb::{AsRawPtr as _, ColumnFamily, DB, Options};
 
-/// Compacts an SST file into a new file on the same level, on the calling thread. Returns false if another compaction
-/// has taken the file, or the database is closing.
-pub fn table_file(db: &DB, family: &ColumnFamily, file_name: &str, level: i32) -> io::Result<bool> {
-    let name = CString::new(file_name)?;
-    // SAFETY: the column family belongs to the database, and both outlive the call, as does the one name. RocksDB
-    // accepts null for the options and for each output.
-    let compacted = checked(|error| unsafe {
-        let (db, names) = (db.as_raw_ptr(), [name.as_ptr()]);
-        let (outputs, count, job) = (ptr::null_mut(), ptr::null_mut(), ptr::null_mut());
-        ffi::rocksdb_compact_files_cf(
-            db,
-            family.inner(),
-            ptr::null(),
-            names.as_ptr(),
-            1,
-            level,
-            0,
-            outputs,
-            count,
-            job,
-            error,
-        );
-    });
-    let has_moved = || {
-        let is_same = |live: &LiveFile| live.name.trim_start_matches('/') == file_name && live.level == level;
-        db.live_files().is_ok_and(|files| !files.iter().any(is_same))
-    };
-    match compacted {
-        Ok(()) => Ok(true),
-        Err(why) if why.starts_with("Operation aborted") || why.starts_with("Shutdown") || has_moved() => Ok(false),
-        Err(why) => Err(io::Error::other(why)),
-    }
+pub use crate::bridge::ffi::Compaction;
+use crate::bridge::{self, DiskGuard, raw_db, raw_options, raw_table};
+use crate::tables::list_files;
+
+/// Sets the compaction filter of a column family, which [`Compaction::blob_files`] and [`Compaction::purges_through`] need.
+pub fn add_filter(options: &mut Options) {
+    bridge::ffi::add_rewrite_filter(raw_options(options));
 }
 
-/// Aborts the running manual compactions, which discard their output, and waits for them.
-pub fn abort_manual_compactions(db: &DB) {
-    // SAFETY: the database outlives both calls, which RocksDB allows from any thread.
-    unsafe {
-        ffi::rocksdb_disable_manual_compaction(db.as_raw_ptr());
-        ffi::rocksdb_enable_manual_compaction(db.as_raw_ptr());
+/// Runs a compaction into files of `file_bytes`, on the calling thread. Returns false if another compaction has taken
+/// one of the files, or the database is closing.
+///
+/// `has_space` gets the size of each write to a disk. If it refuses one, the output is deleted, and the call fails with
+/// [`io::ErrorKind::StorageFull`].
+pub fn compact(
+    db: &DB,
+    table: &ColumnFamily,
+    compaction: &Compaction,
+    file_bytes: u64,
+    has_space: Box<dyn FnMut(u64) -> bool>,
+) -> io::Result<bool> {
+    let mut guard = DiskGuard { has_space, has_refused: false };
+    let has_lost_a_file = || {
+        let live = list_files(db, table).tables;
+        !compaction
+            .files
+            .iter()
+            .all(|number| live.iter().any(|file| file.number == *number && file.level <= compaction.level))
+    };
+    match bridge::ffi::compact(raw_db(db), raw_table(table), compaction, file_bytes, &mut guard) {
+        Ok(false) if guard.has_refused => Err(io::ErrorKind::StorageFull.into()),
+        Err(_) if has_lost_a_file() => Ok(false),
+        result => result.map_err(io::Error::other),
     }
 }
 

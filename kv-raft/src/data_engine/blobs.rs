@@ -3,14 +3,14 @@
 //!
 //! Invariants: separation begins once the directory has recorded its feature level, and never ends.
 //!
-//! Not here: reading a row's header without its blob (`headers`); deleting unreferenced blobs (`blob_collection`).
+//! Not here: reading a row's header without its blob (`headers`); deleting unreferenced blobs (`rewrite`).
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kv_env::tables::{self, BlobFiles};
+use kv_env::tables::{self, FileList};
 use kv_proto::levels::BLOB_FILES;
 
 use super::DataEngine;
@@ -48,27 +48,16 @@ pub struct BlobStats {
     pub garbage_bytes: u64,
 }
 
-impl BlobStats {
-    pub(super) fn of(files: &BlobFiles) -> Self {
-        Self {
-            files: files.blobs.len() as u64,
-            bytes: files.blobs.iter().map(|file| file.bytes).sum(),
-            garbage_bytes: files.blobs.iter().map(|file| file.garbage_bytes).sum(),
-        }
-    }
-}
-
 impl DataEngine {
-    /// Returns false if the node had no blob file at any flush since it started.
-    #[must_use]
-    pub fn may_have_blobs(&self) -> bool {
-        self.store().separation().has_blobs.load(Ordering::Relaxed)
-    }
-
     /// Measures the blob files. It reads no file, but takes RocksDB's mutex.
     #[must_use]
     pub fn blob_stats(&self) -> BlobStats {
-        BlobStats::of(&self.store().blob_files())
+        let files = self.store().files(Table::Latest).blobs;
+        BlobStats {
+            files: files.len() as u64,
+            bytes: files.iter().map(|file| file.bytes).sum(),
+            garbage_bytes: files.iter().map(|file| file.garbage_bytes).sum(),
+        }
     }
 }
 
@@ -100,12 +89,42 @@ impl Store {
         }
     }
 
-    pub(super) fn blob_files(&self) -> BlobFiles {
-        tables::blob_files(self.db(), self.table(Table::Latest))
+    pub(super) fn files(&self, table: Table) -> FileList {
+        tables::list_files(self.db(), self.table(table))
+    }
+
+    pub(super) fn table_path(&self, number: u64) -> PathBuf {
+        self.dir().join(format!("{number:06}.sst"))
     }
 
     pub(super) fn blob_path(&self, number: u64) -> PathBuf {
         self.dir().join(format!("{number:06}.blob"))
+    }
+
+    /// Returns the SST and blob files in the directory that RocksDB's current version does not list.
+    pub(super) fn unreferenced_files(&self) -> io::Result<BTreeSet<PathBuf>> {
+        let mut paths = BTreeSet::from_iter(self.environment().list(self.dir())?);
+        paths.retain(|path| {
+            let is_numbered = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok()).is_some();
+            is_numbered && path.extension().is_some_and(|extension| extension == "sst" || extension == "blob")
+        });
+        for FileList { tables, blobs } in Table::ALL.map(|table| self.files(table)) {
+            let tables = tables.iter().map(|file| self.table_path(file.number));
+            for path in tables.chain(blobs.iter().map(|file| self.blob_path(file.number))) {
+                paths.remove(&path);
+            }
+        }
+        Ok(paths)
+    }
+
+    /// Deletes what an interrupted flush or compaction has left. RocksDB keeps every blob file without a footer. Call it
+    /// before anything is flushed or compacted.
+    pub(super) fn delete_unreferenced_files(&self) -> io::Result<()> {
+        for path in self.unreferenced_files()? {
+            self.environment().remove(&path)?;
+            tracing::info!(file = %path.display(), "deleted the output of an interrupted flush or compaction");
+        }
+        Ok(())
     }
 
     /// Fails if a blob file is missing. RocksDB would notice only when it reads one of its values.
@@ -113,7 +132,7 @@ impl Store {
         let present = self.environment().list(self.dir());
         let present = present.map_err(|source| OpenError::Io { dir: self.dir().to_owned(), source })?;
         let present = BTreeSet::from_iter(present);
-        let mut paths = self.blob_files().blobs.into_iter().map(|file| self.blob_path(file.number));
+        let mut paths = self.files(Table::Latest).blobs.into_iter().map(|file| self.blob_path(file.number));
         match paths.find(|path| !present.contains(path)) {
             Some(path) => Err(self.damaged(format!("{} is missing", path.display()))),
             None => Ok(()),

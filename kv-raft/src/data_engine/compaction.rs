@@ -1,6 +1,6 @@
 //! Measures how far RocksDB's flushes and compactions are behind the writes.
 //!
-//! Not here: deriving write rates from that (`flow::backlog`); compaction on demand (`reclaim`).
+//! Not here: deriving write rates from that (`flow::backlog`); compactions that the node chooses (`rewrite`).
 
 use std::sync::atomic::Ordering;
 

@@ -11,7 +11,6 @@
 //!
 //! Not here: applying entries (`state_machine`); the Raft log (`log_store`).
 
-mod blob_collection;
 mod blobs;
 mod cache_stats;
 mod changes;
@@ -34,15 +33,16 @@ mod mvcc;
 mod options;
 mod piece;
 mod read;
-mod reclaim;
 mod reencrypt;
 mod replica_state;
+mod rewrite;
 mod row_cache;
 mod scan;
 mod scan_cursor;
 mod scratch;
 pub(crate) mod session_clock;
 mod sorted_run;
+mod space;
 mod split_point;
 mod store;
 mod txn;
@@ -62,6 +62,7 @@ use tokio::sync::watch;
 use self::checksum::CheckView;
 use self::layout::extents::Extents;
 use self::mvcc::gc::Safepoints;
+use self::rewrite::survey::SurveyCache;
 use crate::storage::Storage;
 use crate::timing::FLUSH_BYTES_DEFAULT;
 use crate::{background, failpoint};
@@ -94,13 +95,14 @@ pub(crate) use self::mvcc::pinned_snapshots::PinnedSnapshots;
 pub use self::options::DataOptions;
 pub(crate) use self::options::Table;
 pub use self::read::ReadView;
-pub use self::reclaim::Churn;
 pub use self::replica_state::ReplicaRecord;
 pub(crate) use self::replica_state::{LocalReplicaState, Progress};
+pub use self::rewrite::{Conditions, Demand, DiskUsage, Plan, Planner, ReplicaCompaction, Step, Survey, Usage};
 pub use self::roster::NewReplica;
 pub use self::scan::{ScanAction, ScanEntry, ScanPage, ScanSpec, ScanWork};
 pub(crate) use self::scratch::ScratchDir;
 pub use self::sorted_run::IngestionStats;
+pub use self::space::Churn;
 pub(crate) use self::store::{DbSnapshot, Store};
 pub(crate) use self::txn::locks::{Access, Locks};
 pub use self::txn::locks::{ReadKeys, WaiterGuard};
@@ -124,12 +126,12 @@ struct Inner {
     roster: Mutex<()>,
     /// Serializes flushes. A waiting caller often finds that its data was flushed meanwhile.
     flushing: Mutex<()>,
-    /// Held during a compaction on demand, which closing the engine waits for.
+    /// Held during a rewrite of files, which closing the engine waits for.
     compacting: Mutex<()>,
     /// Whether RocksDB's own compactions of the large tables are switched off.
     compactions_paused: Mutex<bool>,
-    /// The age at which a file with old versions is compacted.
-    collection_seconds: AtomicU64,
+    /// Held during a survey of the files, which closing the engine waits for.
+    survey: Mutex<SurveyCache>,
     /// The size of all values that commands have copied (`copies`).
     copied_bytes: AtomicU64,
     /// The size of a flush, from which the sizes of the levels follow.
@@ -175,7 +177,7 @@ impl ValidatedDataDir {
             flushing: Mutex::new(()),
             compacting: Mutex::new(()),
             compactions_paused: Mutex::new(false),
-            collection_seconds: AtomicU64::new(options::COLLECTION_PERIOD_MAX.as_secs()),
+            survey: Mutex::default(),
             copied_bytes: AtomicU64::new(0),
             flush_bytes: AtomicU64::new(FLUSH_BYTES_DEFAULT),
             background,
@@ -293,7 +295,6 @@ impl DataEngine {
         drop(replaced);
         replica_states.iter().for_each(|replica_state| replica_state.change_buffer.forget_old());
         self.publish_safepoints();
-        self.update_collection_period();
         Ok(durable)
     }
 
@@ -342,7 +343,7 @@ impl DataEngine {
     fn publish_safepoints(&self) {
         let replica_states = self.0.replica_states.read();
         let durable = replica_states.values().map(|replica_state| replica_state.durable());
-        self.0.safepoints.publish(durable.map(|durable| (durable.ids(), durable.safepoint)));
+        self.0.safepoints.publish(&durable.collect::<Vec<_>>());
     }
 
     /// Returns a read view of the replica's applied state.
@@ -406,6 +407,7 @@ impl DataEngine {
             drop(engine.0.flushing.lock());
             engine.0.store.db().cancel_all_background_work(true);
             drop(engine.0.compacting.lock());
+            drop(engine.0.survey.lock());
         });
         if let Err(error) = stopped.await {
             tracing::warn!(%error, "background work did not stop");

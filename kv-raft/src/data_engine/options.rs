@@ -12,8 +12,7 @@ use rocksdb::{
     LogLevel, Options,
 };
 
-use super::keys;
-use super::mvcc::gc::{CollectorFactory, EndTimestampFn, Safepoints};
+use super::mvcc::gc::{CollectorFactory, Safepoints};
 use crate::background;
 use crate::flow::backlog;
 use crate::timing::FLUSH_BYTES_DEFAULT;
@@ -133,8 +132,12 @@ const DIRECT_WRITE_BYTES: u64 = 256 << 10;
 const RATE_REFILL_MICROS: i64 = 100_000;
 const RATE_FAIRNESS: i32 = 10;
 
-/// Garbage is collected at least daily, even in files that no write touches (`mvcc::period`).
-pub(super) const COLLECTION_PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
+/// Old versions are erased at least daily, even if they take too little space to be worth a rewrite.
+const COLLECTION_PERIOD: Duration = Duration::from_secs(24 * 3600);
+
+/// One block in N is also compressed with zstd, to estimate what moving its file to the last level would save. The choice
+/// is random, which the simulation could not replay.
+const COMPRESSION_SAMPLE_BLOCKS: u32 = if cfg!(feature = "sim") { 0 } else { 64 };
 
 /// The tables, one column family each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -159,6 +162,11 @@ impl Table {
             // Every database has this column family. A new one would keep older builds from opening the directory.
             Self::Headers => "default",
         }
+    }
+
+    /// Returns whether the table's rows become garbage when the safepoint passes them.
+    pub(crate) fn has_old_versions(self) -> bool {
+        matches!(self, Self::History | Self::Changes)
     }
 
     pub(crate) fn of_name(name: &str) -> Option<Self> {
@@ -241,6 +249,7 @@ pub(crate) fn tables(options: &DataOptions, safepoints: &Arc<Safepoints>) -> Vec
 pub(crate) fn external_file(table: Table, is_zstd: bool) -> Options {
     let mut out = Options::default();
     out.set_block_based_table_factory(&blocks(table));
+    kv_env::tables::collect_samples(&mut out);
     out.set_compression_type(DBCompressionType::Lz4);
     if is_zstd {
         out.set_compression_type(DBCompressionType::Zstd);
@@ -251,21 +260,25 @@ pub(crate) fn external_file(table: Table, is_zstd: bool) -> Options {
 
 /// Returns the options for blob files, which `Store::begin_separating` switches on. A value is compressed only once, so
 /// it gets zstd at once.
-fn with_blobs(cache: &Cache) -> Options {
+fn with_blobs(mut base: Options, cache: &Cache) -> Options {
     let level = format!("blob_compression_opts={{level={ZSTD_LEVEL}}}");
-    let mut out = Options::default().get_options_from_string(level).expect("RocksDB knows the option");
+    let mut out = base.get_options_from_string(level).expect("RocksDB knows the option");
     out.set_min_blob_size(BLOB_BYTES_MIN as u64);
     out.set_blob_file_size(TABLE_FILE_BYTES);
     out.set_blob_compression_type(DBCompressionType::Zstd);
     out.set_blob_cache(cache);
+    kv_env::rewrite::add_filter(&mut out);
     out
 }
 
 fn of_table(table: Table, options: &DataOptions, cache: &Cache, safepoints: &Arc<Safepoints>) -> Options {
     let mut blocks = blocks(table);
     blocks.set_block_cache(cache);
+    let sampling = format!("sample_for_compression={COMPRESSION_SAMPLE_BLOCKS}");
+    let base = Options::default().get_options_from_string(sampling).expect("RocksDB knows the option");
     // Old versions stay in their SST files: the filter that collects them would read every blob in every compaction.
-    let mut out = if table == Table::Latest { with_blobs(cache) } else { Options::default() };
+    let mut out = if table == Table::Latest { with_blobs(base, cache) } else { base };
+    kv_env::tables::collect_samples(&mut out);
     if matches!(table, Table::Latest | Table::Headers) {
         kv_env::tables::collect_blob_sizes(&mut out);
     }
@@ -291,14 +304,9 @@ fn of_table(table: Table, options: &DataOptions, cache: &Cache, safepoints: &Arc
     out.add_compact_on_deletion_collector_factory(DELETED_WINDOW, DELETED_WINDOW / 2, 0.5);
     // Enabled by `Store::begin`, after the directory is validated.
     out.set_disable_auto_compactions(true);
-    let ended: Option<EndTimestampFn> = match table {
-        Table::History => Some(keys::history_end),
-        Table::Changes => Some(keys::change_commit),
-        Table::Latest | Table::Meta | Table::Headers => None,
-    };
-    if let Some(ended) = ended {
-        out.set_periodic_compaction_seconds(COLLECTION_PERIOD_MAX.as_secs());
-        out.set_compaction_filter_factory(CollectorFactory::new(Arc::clone(safepoints), ended));
+    if table.has_old_versions() {
+        out.set_periodic_compaction_seconds(COLLECTION_PERIOD.as_secs());
+        out.set_compaction_filter_factory(CollectorFactory { safepoints: Arc::clone(safepoints), table });
     }
     out
 }

@@ -1,18 +1,16 @@
-//! Rewrites the RocksDB files that are not encrypted with the active storage key, one at a time.
+//! Finds out which storage keys the RocksDB files use, and replaces a manifest with an old key.
 //!
 //! The headers of the files are the only state, so the work resumes after a restart. Snapshot files in transit are
 //! counted but not rewritten: they are deleted, or ingested and then rewritten.
 //!
-//! Not here: the file format (kv-env); pacing, and retiring keys (kv-node).
+//! Not here: the file format (kv-env); rewriting SST and blob files (`rewrite`); retiring keys (kv-node).
 
 use std::io;
 
 use kv_env::keys::BytesByKey;
 use kv_env::rewrite;
-use rocksdb::LiveFile;
 
 use super::layout::migrate::put_format;
-use super::options::{FIRST_LEVEL_FILES, Table};
 use super::{Batch, DataEngine};
 
 impl DataEngine {
@@ -29,20 +27,9 @@ impl DataEngine {
         Ok(sums)
     }
 
-    /// Rewrites one file with the active key, or in plaintext if there is none. Returns false if no file can be
-    /// rewritten now, and fails with [`io::ErrorKind::StorageFull`] if the step would leave fewer than `free_min` bytes
-    /// of disk free. Blocking.
-    pub fn reencrypt_step(&self, free_min: u64) -> io::Result<bool> {
-        let _guard = self.0.compacting.lock();
-        if self.0.writing_out.is_closed() {
-            return Ok(false);
-        }
-        self.store().check_healthy()?;
-        // The manifest comes first, because it keeps receiving the first and last key of every new file.
-        Ok(self.rewrite_manifest()? || self.rewrite_data_file(free_min)?)
-    }
-
-    fn rewrite_manifest(&self) -> io::Result<bool> {
+    /// Replaces the manifest unless it uses the active key, and returns whether it did. This comes before all other
+    /// files, because the manifest receives the first and last key of each new file. Blocking.
+    pub fn reencrypt_manifest(&self) -> io::Result<bool> {
         let store = self.store();
         let manifest = store.manifest()?;
         if !store.environment().is_stale(&manifest)? {
@@ -61,38 +48,4 @@ impl DataEngine {
         })?;
         Ok(store.manifest()? != manifest)
     }
-
-    fn rewrite_data_file(&self, free_min: u64) -> io::Result<bool> {
-        let store = self.store();
-        let mut files = store.db().live_files().map_err(io::Error::other)?;
-        // A rewrite takes the place of an automatic compaction, and writes would stall if those fell behind.
-        if Table::ALL.into_iter().any(|table| is_compaction_due(&files, table)) {
-            return Ok(false);
-        }
-        // Moving blobs also rewrites the SST files that refer to them.
-        if self.relocate_stale_blobs(free_min)? {
-            return Ok(true);
-        }
-        // Oldest first, so that the search usually ends at the first file.
-        files.sort_by_cached_key(|file| (file.name.len(), file.name.clone()));
-        for file in files {
-            let name = file.name.trim_start_matches('/');
-            let table = Table::of_name(&file.column_family_name).ok_or(io::ErrorKind::NotFound)?;
-            if !store.environment().is_stale(&self.dir().join(name))? {
-                continue;
-            }
-            if self.free_bytes()?.saturating_sub(free_min) < file.size as u64 {
-                return Err(io::Error::new(io::ErrorKind::StorageFull, "too little free disk space to rewrite a file"));
-            }
-            if rewrite::table_file(store.db(), store.table(table), name, file.level)? {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-}
-
-fn is_compaction_due(files: &[LiveFile], table: Table) -> bool {
-    let first_level = files.iter().filter(|file| file.level == 0 && file.column_family_name == table.name());
-    first_level.count() >= FIRST_LEVEL_FILES.unsigned_abs() as usize
 }

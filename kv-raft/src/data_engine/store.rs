@@ -10,6 +10,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use kv_env::{DAMAGED_HEADER, DAMAGED_RECORD, Environment};
 use rocksdb::{
@@ -51,6 +52,7 @@ pub(crate) struct Store {
     levels: Levels,
     separation: Separation,
     ingestion: IngestionCounters,
+    flushed_sequence: AtomicU64,
 }
 
 self_cell::self_cell! {
@@ -99,6 +101,7 @@ impl Store {
         let change_buffer_budget = ChangeBufferBudget::new(options::change_buffer_bytes(options));
         let levels = Levels::new(options.known_level);
         let store = Self {
+            flushed_sequence: AtomicU64::new(db.latest_sequence_number()),
             db,
             environment,
             dir: dir.to_owned(),
@@ -120,6 +123,7 @@ impl Store {
 
     /// Migrates a validated directory from `format` and enables compactions.
     pub(crate) fn begin(&self, format: u32) -> Result<(), OpenError> {
+        self.delete_unreferenced_files().map_err(|source| OpenError::Io { dir: self.dir.clone(), source })?;
         migrate(self, format).map_err(|error| self.unchanged(&error))?;
         self.begin_separating().map_err(|error| self.unchanged(&error))?;
         #[cfg(not(feature = "sim"))]
@@ -187,7 +191,7 @@ impl Store {
 
     fn live_bytes(&self) -> u64 {
         let files = self.db.live_files().unwrap_or_default();
-        let blobs = self.blob_files().blobs.into_iter().map(|file| file.bytes);
+        let blobs = self.files(Table::Latest).blobs.into_iter().map(|file| file.bytes);
         files.iter().map(|file| u64::try_from(file.size).unwrap_or(u64::MAX)).chain(blobs).sum()
     }
 
@@ -288,13 +292,28 @@ impl Store {
         failpoint!("data.flush", self.fail("a failpoint".to_owned()));
         let mut options = FlushOptions::default();
         options.set_wait(true);
+        let sequence = self.db.latest_sequence_number();
         self.checked(self.db.flush_cfs_opt(&Table::ALL.map(|table| self.table(table)), &options))?;
+        self.flushed_sequence.fetch_max(sequence, Ordering::Release);
         self.notice_blobs();
         #[cfg(feature = "sim")]
         self.compact_in_line()?;
         #[cfg(feature = "sim")]
         assert!(self.caches_are_half_empty()?, "a cache may evict, which breaks replay: raise data_cache");
         Ok(())
+    }
+
+    /// Returns a sequence number of RocksDB up to which all writes are durable.
+    pub(super) fn flushed_sequence(&self) -> u64 {
+        self.flushed_sequence.load(Ordering::Acquire)
+    }
+
+    /// Returns the sequence number of RocksDB's oldest snapshot, or the highest number if it has none.
+    pub(super) fn oldest_snapshot_sequence(&self) -> u64 {
+        match self.db.property_int_value("rocksdb.oldest-snapshot-sequence") {
+            Ok(Some(0)) => u64::MAX,
+            sequence => sequence.ok().flatten().unwrap_or(0),
+        }
     }
 
     /// Returns whether both caches are far from evicting, although their partitions fill unevenly. The simulation needs

@@ -91,6 +91,15 @@ pub(crate) struct Backlog {
     pub(crate) debt_bytes: u64,
 }
 
+impl Backlog {
+    /// Returns whether bulk writes are paced, so that no optional work should be added.
+    pub(crate) fn is_behind(self) -> bool {
+        self.memtables >= MEMTABLES.bulk_from
+            || self.level0_files >= LEVEL0_FILES.bulk_from
+            || self.debt_bytes >> 30 >= DEBT_GIBIBYTES.bulk_from
+    }
+}
+
 /// The background work that needs the priority of requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Urgency {

@@ -289,6 +289,12 @@ impl RaftContext {
         self.shared.replicas()
     }
 
+    /// Returns the size of the entries that this process has logged.
+    #[must_use]
+    pub fn log_bytes(&self) -> u64 {
+        self.shared.log_bytes()
+    }
+
     /// Flushes the applied data now, so that the logs can be purged.
     pub async fn flush(&self) -> Result<(), String> {
         maintenance::flush_once(&self.shared).await

@@ -48,7 +48,7 @@ pub(super) async fn watch_storage(shared: Arc<Shared>) {
     }
 }
 
-/// Flushes after the flush interval or after enough log bytes, but never without new entries.
+/// Flushes after the flush interval or after enough log bytes, but never without changes.
 pub(super) async fn flush(shared: Arc<Shared>) {
     let mut ticks = ticks::interval(FLUSH_POLL_INTERVAL.min(shared.timing.flush_interval));
     let mut flushed_at = Instant::now();
@@ -58,7 +58,8 @@ pub(super) async fn flush(shared: Arc<Shared>) {
     let mut flush_bytes = resize_flushes(&shared).await;
     while shared.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         let written = shared.log_bytes().saturating_sub(flushed_bytes);
-        let due = flushed_at.elapsed() >= shared.timing.flush_interval && (written > 0 || has_leftovers);
+        let due = flushed_at.elapsed() >= shared.timing.flush_interval
+            && (written > 0 || has_leftovers || shared.data.has_unflushed_rows());
         if !due && written < flush_bytes {
             continue;
         }

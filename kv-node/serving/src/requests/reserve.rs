@@ -3,7 +3,7 @@
 //! Most writes are classified by their content. The others carry the header field `uses_disk_reserve`, which only nodes
 //! set: for a Redis command that rewrites a value in order to shrink it, and for the writes that promote a standby.
 //!
-//! Not here: measuring the disk (`node::disk`); compacting after deletions (`node::reclaim`).
+//! Not here: measuring the disk (`node::disk`); compacting after deletions (`node::rewrites`).
 
 use kv_node_state::admission::DiskUse;
 use kv_proto::bookmark::{KEY, ROLLBACK_SUFFIX};

@@ -106,8 +106,7 @@ fn restriction(room: DiskSpace, Measurement { space, free_min, unflushed }: Meas
     } else if has_room_for_copies {
         (DiskUse::Adds, format!("delete keys or a keyspace, add a node, or grow the disk. {RETENTION_ADVICE}"))
     } else {
-        let advice = "grow the disk, or delete a keyspace or keys that keep no old versions, which may free nothing \
-             until 200 MiB are free";
+        let advice = "grow the disk, or delete a keyspace or keys that keep no old versions";
         (DiskUse::Copies, format!("{advice}. {RETENTION_ADVICE}"))
     };
     ReadOnly { why: format!("{scarcity}: {advice}"), refuses_from }

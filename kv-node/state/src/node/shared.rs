@@ -116,6 +116,8 @@ pub struct NodeShared {
     pub key_store: KeyStore,
     /// Tenants' usage and rate limits.
     pub quotas: Quotas,
+    /// The job that rewrites files.
+    pub rewrites: super::rewrites::Rewrites,
     /// The cluster secret and TLS credentials.
     pub keyring: Opaque<Keyring>,
     /// Clients that recently connected without credentials.

@@ -49,7 +49,7 @@ use super::loads::follow_loads;
 use super::peer_directory::PeerDirectory;
 use super::shared::NodeShared;
 use super::{Node, TaskGroup};
-use super::{key_upkeep, reclaim, reencryption, settings, tenants};
+use super::{key_upkeep, rewrites, settings, tenants};
 use crate::admission::Admission;
 use crate::cluster::controller::run::Controller;
 use crate::cluster::editor::Editor;
@@ -298,6 +298,7 @@ impl Node {
             key_store: KeyStore::open(directory.path().join("tenant-keys"), &keyring.secrets())?,
             alerts: Default::default(),
             quotas: Quotas::default(),
+            rewrites: rewrites::Rewrites::default(),
             keyring: keyring.into(),
             anonymous_clients: AnonymousClients::default(),
             readiness: Arc::clone(&readiness),
@@ -342,8 +343,7 @@ impl Node {
         self.background.supervise("tenants", Arc::clone(shared), tenants::follow);
         self.background.supervise("key upkeep", Arc::clone(shared), key_upkeep::run);
         self.background.supervise("audit handover", Arc::clone(shared), super::audit_handover::run);
-        self.background.supervise("re-encryption", Arc::clone(shared), reencryption::run);
-        self.background.supervise("space reclamation", Arc::clone(shared), reclaim::run);
+        self.background.supervise("file rewrites", Arc::clone(shared), rewrites::job::run);
         self.background.supervise("memory release", Arc::clone(shared), super::free_memory::run);
         self.background.supervise("settings", Arc::clone(shared), settings::follow);
         self.background.spawn(|cancel| follow_mode(Arc::clone(shared), cancel));

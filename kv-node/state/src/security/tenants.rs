@@ -5,5 +5,4 @@
 pub mod quotas;
 pub mod caller_rates;
 mod token_bucket;
-pub mod reclaim;
 pub mod cipher;

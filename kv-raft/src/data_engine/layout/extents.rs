@@ -167,6 +167,11 @@ impl Extents {
         Journal(Arc::new(Claim::new(id.0, ClaimScope::Journal, &self.claimed)))
     }
 
+    /// Returns whether a claim was dropped since the last collection.
+    pub(crate) fn has_released(&self) -> bool {
+        !self.claimed.lock().released.is_empty()
+    }
+
     /// Deletes unclaimed rows, and returns the number of ids that had any. The next startup repeats deletions lost in a
     /// crash.
     pub(crate) fn collect(&self, store: &Store) -> Result<usize, DataError> {

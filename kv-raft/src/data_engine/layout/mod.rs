@@ -7,3 +7,4 @@ pub(super) mod extents;
 pub(super) mod areas;
 pub(crate) mod format1;
 pub(super) mod migrate;
+pub(super) mod range_map;

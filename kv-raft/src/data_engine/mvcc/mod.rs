@@ -2,5 +2,4 @@
 
 pub(super) mod pinned_snapshots;
 pub(super) mod gc;
-mod period;
 mod safepoint;

@@ -6,6 +6,7 @@ use kv_proto::levels::BLOB_FILES;
 use super::super::{SnapshotData, SnapshotSource};
 use super::crash::copy_data_directory;
 use super::reads::spec;
+use super::rewrites::{ALL, BUSY, step};
 use super::snapshots::{current, eventually};
 use super::storage::{reencrypt, reveals, set_keys};
 use super::*;
@@ -17,7 +18,7 @@ use crate::storage::Storage;
 
 const LARGE_BYTES: usize = 16 << 10;
 
-fn key(number: u64) -> Vec<u8> {
+pub(super) fn key(number: u64) -> Vec<u8> {
     format!("key{number:05}").into_bytes()
 }
 
@@ -26,7 +27,7 @@ fn random_bytes(seed: u64, bytes: usize) -> Vec<u8> {
     (0..bytes).map(|_| dice.roll(256) as u8).collect()
 }
 
-fn at(index: u64) -> Timestamp {
+pub(super) fn at(index: u64) -> Timestamp {
     Timestamp::from_millis(1_000_000 + index)
 }
 
@@ -46,7 +47,7 @@ async fn write(
     index
 }
 
-fn blob_files(dir: &Path) -> Vec<std::path::PathBuf> {
+pub(super) fn blob_files(dir: &Path) -> Vec<std::path::PathBuf> {
     let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     paths.filter(|path| path.extension().is_some_and(|extension| extension == "blob")).collect()
 }
@@ -218,7 +219,7 @@ async fn a_flipped_bit_in_a_blob_is_not_copied_by_a_snapshot_or_a_collection() {
     assert_checksum_mismatch(file);
 
     let (_collector_dir, collector) = damaged_copy(&engine);
-    assert_checksum_mismatch(collector.collect_blobs_step(0, false));
+    assert_checksum_mismatch(step(&collector, BUSY, u64::MAX));
 }
 
 #[tokio::test]
@@ -283,18 +284,20 @@ async fn a_destroyed_replica_frees_its_blobs_although_older_blobs_are_live() {
     assert_eq!(engine.blob_stats(), live);
 }
 
-/// A node collects garbage only while it may have blobs.
+/// Values from before the separation have no headers, which would otherwise show that blobs exist.
 #[tokio::test]
 async fn blob_files_are_noticed_at_the_first_flush_and_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (engine, mut machine) = newest_replica(dir.path(), Duration::ZERO);
-    let next = write((&engine, &mut machine), 1, 0..2, 10).await;
-    assert!(!engine.may_have_blobs());
-    write((&engine, &mut machine), next, 0..2, LARGE_BYTES).await;
-    assert!(engine.may_have_blobs());
+    let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
+    write((&engine, &mut machine), 1, 0..8, LARGE_BYTES).await;
+    raise_level(&engine, BLOB_FILES);
+    engine.compact(SHARD).unwrap();
+    engine.flush().await.unwrap();
+    assert_eq!((blob_files(dir.path()).len(), header_count(&engine)), (1, 0));
+    assert!(engine.estimated_bytes(SHARD) > 8 * LARGE_BYTES as u64);
     engine.close().await;
     drop((machine, engine));
-    assert!(open(dir.path()).may_have_blobs());
+    assert!(open(dir.path()).estimated_bytes(SHARD) > 8 * LARGE_BYTES as u64);
 }
 
 #[tokio::test]
@@ -305,14 +308,14 @@ async fn garbage_is_collected_and_a_crash_after_any_step_loses_nothing() {
     let next = write((&engine, &mut machine), next, (0..256).step_by(8), LARGE_BYTES).await;
     engine.compact(SHARD).unwrap();
     assert!(engine.blob_stats().garbage_bytes > 0);
-    assert!(!engine.collect_blobs_step(0, false).unwrap(), "little garbage is tolerated");
+    assert!(!step(&engine, BUSY, u64::MAX).unwrap(), "little garbage is tolerated");
     write((&engine, &mut machine), next, (1..256).step_by(2), LARGE_BYTES).await;
     engine.compact(SHARD).unwrap();
-    assert_eq!(engine.collect_blobs_step(u64::MAX, true).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    assert_eq!(step(&engine, ALL, 0).unwrap_err().kind(), io::ErrorKind::StorageFull);
 
     let expected = engine.checksum(SHARD).unwrap();
     let mut crashed_after = 0;
-    while engine.collect_blobs_step(0, false).unwrap() {
+    while step(&engine, if crashed_after == 0 { BUSY } else { ALL }, u64::MAX).unwrap() {
         let crashed = tempfile::tempdir().unwrap();
         copy_data_directory(&engine, crashed.path());
         assert_eq!(open(crashed.path()).checksum(SHARD).unwrap(), expected);

@@ -99,25 +99,6 @@ fn tables_are_written_with_direct_io_where_the_directory_supports_it() {
     }
 }
 
-#[tokio::test]
-async fn a_flush_sets_the_compaction_period_of_history_and_journal_to_the_longest_retention() {
-    let dir = tempfile::tempdir().unwrap();
-    let (engine, _machine) = replica(dir.path(), HOUR);
-    let assert_period = async |seconds: u64| {
-        engine.flush().await.unwrap();
-        let options = std::fs::read_to_string(files(dir.path(), "OPTIONS-").pop().unwrap()).unwrap();
-        let setting = format!("periodic_compaction_seconds={seconds}\n");
-        let sections = options.split("[CFOptions ").filter(|section| section.contains(&setting));
-        let tables: Vec<_> = sections.filter_map(|section| section.split('"').nth(1)).collect();
-        assert_eq!(tables, ["history", "changes"], "{setting}");
-    };
-    assert_period(3600).await;
-    engine.create(new_replica(ShardId(8), 1, 2 * HOUR)).unwrap();
-    assert_period(7200).await;
-    engine.destroy(ShardId(8)).unwrap();
-    assert_period(3600).await;
-}
-
 #[test]
 fn a_directory_in_use_is_refused_by_name() {
     let dir = tempfile::tempdir().unwrap();

@@ -16,6 +16,7 @@ mod expiry;
 mod fire;
 mod levels;
 mod reads;
+mod rewrites;
 mod reclaim;
 mod safepoint;
 mod snapshots;

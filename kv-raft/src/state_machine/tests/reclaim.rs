@@ -1,11 +1,32 @@
 //! Compaction on demand frees the space of deleted rows and keeps what is still readable.
 
+use super::rewrites::BUSY;
 use super::*;
+use crate::data_engine::{Conditions, Plan, Planner, Step};
 
 const VALUE_BYTES: u64 = 256 << 10;
 
 fn incompressible(dice: &mut Dice) -> Vec<u8> {
     (0..VALUE_BYTES).map(|_| u8::try_from(dice.roll(256)).unwrap()).collect()
+}
+
+/// Compacts the replica as a quota does, and returns the steps. The garbage alone is too little to cause one.
+fn compact(engine: &DataEngine) -> Vec<Step> {
+    engine.pause_automatic_compactions(true);
+    engine.flush_now().unwrap();
+    let (compaction, mut steps) = (engine.replica_compaction(&[SHARD]), Vec::new());
+    let (room, replicas) = (u64::MAX, Some(&compaction));
+    let conditions = Conditions { demand: BUSY, room, headroom: room, is_disk_full: false, replicas, aborted: &[] };
+    loop {
+        let survey = engine.survey(false).unwrap();
+        if compaction.is_finished(&survey) {
+            return steps;
+        }
+        if let Plan::Run(step) = Planner::default().plan(&survey, conditions) {
+            engine.rewrite(&step, None).unwrap();
+            steps.push(step);
+        }
+    }
 }
 
 /// Writes and flushes four large values at second 1, and deletes three of them at second 2.
@@ -27,12 +48,12 @@ async fn compaction_frees_deleted_values_that_were_not_flushed_yet() {
     let (engine, mut machine) = replica(dir.path(), Duration::ZERO);
     write_and_delete(&engine, &mut machine).await;
     assert!(engine.estimated_bytes(SHARD) > 3 * VALUE_BYTES);
-    let churn = engine.compact(SHARD).unwrap();
-    assert_eq!((churn.deletions, Some(churn)), (3, engine.churn(SHARD)));
+    let steps = compact(&engine);
+    assert_eq!(engine.churn(SHARD).unwrap().deletions, 3);
     assert!(engine.estimated_bytes(SHARD) < 2 * VALUE_BYTES);
     assert!(engine.view(SHARD).unwrap().get(b"d").unwrap().is_some());
     engine.close().await;
-    assert!(engine.compact(SHARD).is_err(), "a closed engine starts no compaction");
+    assert_eq!(engine.rewrite(&steps[0], None).unwrap(), None, "a closed engine starts no compaction");
 }
 
 #[tokio::test]
@@ -40,10 +61,10 @@ async fn compaction_frees_old_versions_only_after_their_retention() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut machine) = replica(dir.path(), HOUR);
     write_and_delete(&engine, &mut machine).await;
-    engine.compact(SHARD).unwrap();
+    compact(&engine);
     assert!(engine.estimated_bytes(SHARD) > 3 * VALUE_BYTES);
     apply(&mut machine, &[batch(3, Timestamp::from_millis(4_000_000), &[put(b"e", b"")])]).await;
-    engine.compact(SHARD).unwrap();
+    compact(&engine);
     assert!(engine.estimated_bytes(SHARD) < 2 * VALUE_BYTES);
 }
 
@@ -63,13 +84,13 @@ async fn an_idle_shard_needs_one_commit_to_drop_the_old_versions_of_an_ended_sna
     let snapshot = command(vec![Operation::PinSnapshot { keep_ms: 100_000 }]);
     let delete = command(keys.map(|key| Operation::Delete { key }).to_vec());
     apply(&mut machine, &[batch(2, at(2), &[snapshot]), batch(3, at(3), &[delete])]).await;
-    engine.compact(SHARD).unwrap();
+    compact(&engine);
     assert!(engine.estimated_bytes(SHARD) > 2 * VALUE_BYTES);
     assert!(!is_due(101), "the snapshot is still readable");
     assert!(is_due(102));
 
     apply(&mut machine, &[batch(4, at(200), &[command(Vec::new())])]).await;
     assert!(!is_due(400));
-    engine.compact(SHARD).unwrap();
+    compact(&engine);
     assert!(engine.estimated_bytes(SHARD) < VALUE_BYTES);
 }

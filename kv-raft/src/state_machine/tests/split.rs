@@ -20,7 +20,7 @@ pub(super) fn order(index: u64, order: &AdminCommand) -> Entry {
     Entry { log_id: log_id(index), payload: EntryPayload::Normal(batch) }
 }
 
-fn split(index: u64, key: &[u8], range_epoch: u64) -> Entry {
+pub(super) fn split(index: u64, key: &[u8], range_epoch: u64) -> Entry {
     order(index, &AdminCommand::Split(Split { key: key.to_vec(), child: CHILD.0, range_epoch, leader: 1 }))
 }
 

@@ -2,6 +2,7 @@
 
 use super::super::SnapshotData;
 use super::crash::copy_data_directory;
+use super::rewrites::{BUSY, step};
 use super::snapshots::{current, receive};
 use super::*;
 use crate::data_engine::OpenError;
@@ -54,9 +55,13 @@ fn keys_in_use(engine: &DataEngine) -> Vec<Option<KeyId>> {
     engine.bytes_by_key().unwrap().into_keys().collect()
 }
 
+fn reencrypt_step(engine: &DataEngine, room: u64) -> std::io::Result<bool> {
+    Ok(engine.reencrypt_manifest()? || step(engine, BUSY, room)?)
+}
+
 pub(super) async fn reencrypt(engine: &DataEngine, active: Option<KeyId>) {
     let finished = tokio::time::timeout(Duration::from_secs(120), async {
-        while engine.reencrypt_step(0).unwrap() || keys_in_use(engine) != [active] {
+        while reencrypt_step(engine, u64::MAX).unwrap() || keys_in_use(engine) != [active] {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
@@ -90,11 +95,11 @@ async fn reencryption_leaves_the_disk_reserve_alone() {
     let (engine, mut machine) = replica_on(&Storage::Disk(keys.clone()), dir.path());
     fill(&engine, &mut machine).await;
     set_keys(&keys, &[1], Some(1));
-    assert!(engine.reencrypt_step(u64::MAX).unwrap(), "the manifest is small, and is rewritten regardless");
+    assert!(reencrypt_step(&engine, 0).unwrap(), "the manifest is small, and is rewritten regardless");
     // A step does nothing while an automatic compaction is due.
     let next_step = tokio::time::timeout(Duration::from_secs(120), async {
         loop {
-            match engine.reencrypt_step(u64::MAX) {
+            match reencrypt_step(&engine, 0) {
                 Ok(false) => tokio::time::sleep(Duration::from_millis(1)).await,
                 result => return result.map_err(|error| error.kind()),
             }
@@ -113,7 +118,7 @@ async fn a_crash_after_any_step_of_reencryption_loses_nothing() {
     let expected = engine.checksum(SHARD).unwrap();
     set_keys(&keys, &[1], Some(1));
     let mut steps = 0;
-    while engine.reencrypt_step(0).unwrap() {
+    while reencrypt_step(&engine, u64::MAX).unwrap() {
         let crashed = tempfile::tempdir().unwrap();
         copy_data_directory(&engine, crashed.path());
         // A file whose header was cut off by the crash.
@@ -281,7 +286,9 @@ async fn a_snapshot_passes_between_all_kinds_of_storage() {
         assert_eq!(engine.checksum(SHARD).unwrap(), first.checksum(SHARD).unwrap(), "{name}");
         assert_eq!(reveals(&dir, KEY), name == "plain", "{name}");
         assert_eq!(dir.exists(), name != "memory");
-        assert!(engine.bytes_by_key().unwrap().values().sum::<u64>() > 0 && !engine.reencrypt_step(0).unwrap());
+        assert!(
+            engine.bytes_by_key().unwrap().values().sum::<u64>() > 0 && !reencrypt_step(&engine, u64::MAX).unwrap()
+        );
         sender = receiver;
     }
 }
@@ -295,7 +302,7 @@ async fn a_snapshot_in_transit_keeps_its_key_in_use() {
     let (meta, view) = current(&mut leading).await;
     let received = receive(&follower, &meta, view).await;
     set_keys(&keys, &[1], Some(1));
-    while follower.reencrypt_step(0).unwrap() {}
+    while reencrypt_step(&follower, u64::MAX).unwrap() {}
     assert_eq!(keys_in_use(&follower), [None, Some(1)]);
     following.install_snapshot(&meta, SnapshotData::Received(received)).await.unwrap();
     reencrypt(&follower, Some(1)).await;
