@@ -116,6 +116,15 @@ tests:
       - eval_time: 35m
         expr: count by (alertname) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="KvWritesStalled"}', value: 1 }]
+  - name: KvJobStalled
+    interval: 1m
+    input_series:
+      - { series: 'kv_stalled_jobs{job="kv",instance="a"}', values: 0x9 1x30 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 35m
+        expr: count by (alertname) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvJobStalled"}', value: 1 }]
   - name: KvElectionsFrequent
     interval: 1m
     input_series:

@@ -4,6 +4,7 @@ mod apply;
 mod capacity;
 mod command_line;
 mod destructive_actions;
+mod disk_usage;
 mod doctor;
 mod endpoints;
 mod explain;

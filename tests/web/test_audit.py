@@ -10,7 +10,7 @@ PASSWORD = "a long enough password"
 PAGES = [
     f"/console/{page}"
     for group in (
-        ("overview", "map", "shards", "nodes", "capacity", "events", "locks", "leases", "consumers"),
+        ("overview", "map", "shards", "nodes", "capacity", "disk", "events", "locks", "leases", "consumers"),
         ("audit", "keys", "keyspaces", "slow", "alerts", "settings", "users", "backups", "api"),
     )
     for page in group

@@ -29,6 +29,7 @@ pub fn node_routes(node: &Node) -> Routes {
         (encoded::admin_service(admin()), MESSAGE_BYTES_MAX),
         (encoded::access_service(access::AccessApi::new(admin())), SMALL_REQUEST_BYTES_MAX),
         (encoded::settings_service(admin()), SMALL_REQUEST_BYTES_MAX),
+        (encoded::disk_service(admin()), SMALL_REQUEST_BYTES_MAX),
         (encoded::alert_service(admin()), SMALL_REQUEST_BYTES_MAX),
         (encoded::activity_service(activity::ActivityApi(shared())), SMALL_REQUEST_BYTES_MAX),
     ];

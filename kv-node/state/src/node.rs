@@ -12,6 +12,7 @@ pub mod catch_up;
 pub mod quorum;
 pub mod secret_check;
 pub mod clock;
+pub mod disk_usage;
 pub mod disk;
 pub mod distances;
 pub mod follow;

@@ -14,6 +14,7 @@ use kv_proto::pb::v1::{
     pipeline_call, pipeline_reply, start_watch, watch_request, watch_response,
 };
 use kv_tests::clients::admin::with_change_timeout;
+use kv_tests::clients::kvctl;
 use kv_tests::clients::raw::{self, header};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::logs;
@@ -219,6 +220,13 @@ async fn jobs(cluster: &Cluster, directory: &str) -> Result<()> {
         Ok(())
     })
     .await?;
+    wait::until("the job to count as stalled", HANG_TIMEOUT, || async {
+        ensure!(cluster.counter_total("kv_stalled_jobs").await? == 1);
+        Ok(())
+    })
+    .await?;
+    let findings = kvctl::expect(&cluster.endpoints(), &["-o", "json", "doctor"], 5).await?.stdout;
+    ensure!(["job-stalled", "disk forecast", "panicking"].iter().all(|part| findings.contains(part)), "{findings}");
     let mut admin = raw::admin(&cluster.node(1).address()).await?;
     for (name, archive) in [("backup-bug", true), ("healthy", false)] {
         let target = format!("{directory}/{name}");

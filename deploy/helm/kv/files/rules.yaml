@@ -85,6 +85,13 @@ groups:
         annotations:
           summary: "RocksDB delays or stops all writes on {{ $labels.instance }}"
           runbook: docs/monitoring.md#kvwritesstalled
+      - alert: KvJobStalled
+        expr: kv_stalled_jobs > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "a background job makes no progress on {{ $labels.instance }}"
+          runbook: docs/monitoring.md#kvjobstalled
       - alert: KvElectionsFrequent
         expr: max by (cluster) (changes(kv_shard_term[10m])) > 5
         for: 10m

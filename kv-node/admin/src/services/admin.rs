@@ -18,6 +18,7 @@ mod recovery;
 mod backups;
 mod settings;
 mod alerts;
+mod disk;
 mod loads;
 mod subjects;
 
@@ -71,7 +72,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time after which a consistency check returns partial results. Large replicas take longer.
 const CHECK_WAIT: Duration = Duration::from_secs(3);
 
-/// The implementation of `AdminService`, `SettingsService` and `AlertService`.
+/// The implementation of `AdminService`, `SettingsService`, `DiskService` and `AlertService`.
 pub struct AdminApi {
     shared: Arc<NodeShared>,
 }

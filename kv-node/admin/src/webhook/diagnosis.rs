@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use kv_node_base::log;
+use kv_node_base::stalls;
 use kv_node_base::time::now_ms;
 use kv_node_state::cluster::peers::STATUS_TIMEOUT;
 use kv_node_state::node::NodeShared;
@@ -23,7 +24,9 @@ pub(super) async fn run(shared: &Arc<NodeShared>, hold_time: Duration) -> Infall
     let mut observer = Observer::new(Arc::new(OwnServices(Arc::clone(shared))));
     let mut hold = Hold::new(hold_time);
     loop {
-        match observer.observe().await {
+        let observed = observer.observe().await;
+        stalls::record("alert diagnosis", observed.as_ref().err());
+        match observed {
             Ok(alerts) => {
                 let has_quorum = !shared.editor.lacks_quorum(&shared.view.load());
                 let observation = Observation { alerts, has_quorum, at: Instant::now(), at_ms: now_ms() };

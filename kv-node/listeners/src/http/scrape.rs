@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 
 use kv_node_base::log;
 use kv_node_base::time::now_ms;
-use kv_node_state::node::{NodeShared, disk};
+use kv_node_state::node::{NodeShared, disk, disk_usage, status};
 use kv_proto::pb::admin::v1::{Catalog, ConsumerStatus};
 use kv_raft::types::{ReplicaState, Role};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
@@ -40,6 +40,7 @@ fn write(text: &mut String, counted: &Registry, node: Option<&NodeShared>) -> fm
         of_node(&mut now, node);
         of_caches(&mut now, node);
         of_compactions(&mut now, node);
+        of_disk_usage(&mut now, node);
         of_expiry(&mut now, node);
         let states: Vec<ReplicaState> = node.host.replicas().iter().map(|replica| replica.status()).collect();
         of_replicas(&mut now, &states);
@@ -61,6 +62,7 @@ fn of_node(now: &mut Registry, node: &NodeShared) {
     gauge(now, "kv_ready", "1 while the node is ready", node.readiness.is_ready().into());
     gauge(now, "kv_may_lead", "0 while the node declines leadership", node.host.may_not_lead().is_none().into());
     gauge(now, "kv_catalog_version", "Version of this node's copy of the catalog", node.view.load().version());
+    gauge(now, "kv_stalled_jobs", "Background jobs that make no progress", status::stalled_jobs(node).len() as u64);
     if let Some(encryption) = node.encryption.status() {
         let help = "Size of the files that encryption at rest must still rewrite";
         gauge(now, "kv_encryption_pending_bytes", help, encryption.pending_bytes);
@@ -138,6 +140,26 @@ fn of_compactions(now: &mut Registry, node: &NodeShared) {
     for (class, rate) in [("regular", rates.regular), ("bulk", rates.bulk)] {
         limits.get_or_create(&[("class", class)]).set(rate.map_or(0, |rate| signed(rate.get())));
     }
+}
+
+fn of_disk_usage(now: &mut Registry, node: &NodeShared) {
+    let rewrites = node.rewrites.status();
+    let used = Family::<[(&str, &str); 1], Gauge>::default();
+    let help = "Size of the data directory by kind: live, retained, pinned and garbage (estimates), log and other";
+    now.register("kv_disk_used_bytes", help, used.clone());
+    for (kind, bytes) in [
+        ("live", rewrites.usage.live),
+        ("retained", rewrites.usage.retained),
+        ("pinned", rewrites.usage.pinned),
+        ("garbage", rewrites.usage.garbage),
+        ("log", disk_usage::log_bytes(node).unwrap_or(0)),
+        ("other", if node.config.is_in_memory() { 0 } else { disk_usage::other_bytes(&node.config.data_dir) }),
+    ] {
+        used.get_or_create(&[("kind", kind)]).set(signed(bytes));
+    }
+    gauge(now, "kv_data_reclaim_pending_bytes", "Garbage that the node is about to reclaim", rewrites.pending_bytes);
+    let help = "Bytes written by the job that reclaims space and re-encrypts files";
+    now.register("kv_data_rewritten_bytes", help, ConstCounter::new(rewrites.rewritten_bytes));
 }
 
 fn of_expiry(now: &mut Registry, node: &NodeShared) {

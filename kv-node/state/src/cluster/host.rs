@@ -23,6 +23,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use kv_node_base::log;
+use kv_node_base::stalls;
 use kv_node_catalog::current::CurrentCatalog;
 use kv_node_catalog::{CatalogView, LeaderRecord, Leaders, SplitChild};
 use kv_proto::ids::{NodeId, ReplicaId, ShardId};
@@ -249,6 +250,8 @@ impl Host {
             self.context.transport().set_members(view.members().map(|node| NodeId(node.node_id)));
             self.leaders.retain(|shard| !view.is_gone(shard));
             let done = self.reconcile(&view).await;
+            let failure = "it cannot create or destroy a replica; the node's log has the details";
+            stalls::record("replica reconciliation", (!done).then_some(failure));
             for replica in self.replicas() {
                 let keyspace = view.shard(replica.shard()).and_then(|shard| view.keyspace_by_id(shard.keyspace()));
                 if let Some(keyspace) = keyspace {

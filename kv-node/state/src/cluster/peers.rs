@@ -173,7 +173,12 @@ impl Peers {
     }
 
     /// Calls a member. Connecting and the call itself may each take `within`.
-    async fn request<M: Rpc>(&self, node: NodeId, message: M, within: Duration) -> Result<M::Response, ServiceError> {
+    pub async fn request<M: Rpc>(
+        &self,
+        node: NodeId,
+        message: M,
+        within: Duration,
+    ) -> Result<M::Response, ServiceError> {
         call_on(self.channel(&self.address(node)?, within).await?, message, within).await
     }
 

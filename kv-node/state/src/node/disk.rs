@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use kv_node_base::config::Config;
 use kv_node_base::log;
+use kv_node_base::stalls;
 use kv_proto::limits::disk_resume_level;
 use kv_raft::disk_space::{Space, space};
 use kv_raft::replica::DiskSpace;
@@ -163,13 +164,14 @@ pub async fn watch(
     let mut until_next = Duration::ZERO;
     while stop.run_until_cancelled(ticks::sleep(until_next)).await.is_some() {
         until_next = interval;
-        let measured = match kv_raft::blocking::spawn_blocking(measure.clone()).await {
-            Ok(Ok(measured)) => measured,
-            Ok(Err(error)) => {
+        let Ok(measured) = kv_raft::blocking::spawn_blocking(measure.clone()).await else { continue };
+        stalls::record("disk monitor", measured.as_ref().err());
+        let measured = match measured {
+            Ok(measured) => measured,
+            Err(error) => {
                 log::warn!(folder = %config.data_dir.display(), %error, "cannot determine the free disk space");
                 continue;
             }
-            Err(_) => continue,
         };
         let Measurement { space, free_min, unflushed } = measured;
         bytes = level(bytes, space.free, free_min, unflushed);

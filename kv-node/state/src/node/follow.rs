@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_node_base::log;
+use kv_node_base::stalls;
 use kv_node_catalog::current::CurrentCatalog;
 use kv_node_catalog::{CatalogView, store};
 use kv_proto::errors::ServiceError;
@@ -109,6 +110,9 @@ async fn read_local(shared: &Arc<NodeShared>, applied: &mut Option<u64>) {
         return;
     }
     let loaded = kv_raft::blocking::spawn_blocking(move || store::load(&view)).await;
+    if let Ok(read) = &loaded {
+        stalls::record("catalog loading", read.as_ref().err());
+    }
     match loaded {
         // Before the bootstrap, and in a learner that has nothing yet, there is no record of the cluster.
         Ok(Ok(records)) if records.cluster.is_none() => {}

@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kv_keys::backup_key;
 use kv_node_base::log;
+use kv_node_base::stalls;
 use kv_proto::ids::NodeId;
 use kv_proto::words;
 use kv_raft::ticks;
@@ -47,7 +48,9 @@ pub(super) async fn run(shared: Arc<NodeShared>, cancel: CancellationToken) {
     let passes = async {
         loop {
             ticks::sleep(POLL_INTERVAL).await;
-            if let Err(error) = pass(&shared, &mut progress).await {
+            let passed = pass(&shared, &mut progress).await;
+            stalls::record("key upkeep", passed.as_ref().err());
+            if let Err(error) = passed {
                 log::error!(%error, "cannot update the key files: do not retire a cluster secret now");
             }
         }

@@ -11,6 +11,7 @@ use axum::http::uri::PathAndQuery;
 use kv_net::dial::{Settings, dial};
 use kv_node_base::config::live;
 use kv_node_base::log;
+use kv_node_base::stalls;
 use kv_raft::ticks;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -41,7 +42,9 @@ pub async fn export(shared: Arc<NodeShared>, cancel: CancellationToken) {
         let known = collector.take().filter(|(at, _)| *at == address).map(|(_, channel)| channel);
         let sent = timeout(EXPORT_TIMEOUT, send(&address, known, otlp::export(&requests, shared.node(), &view)));
         let Some(sent) = cancel.run_until_cancelled(sent).await else { return };
-        match sent.unwrap_or_else(|late| Err(late.to_string())) {
+        let sent = sent.unwrap_or_else(|late| Err(late.to_string()));
+        stalls::record("trace export", sent.as_ref().err());
+        match sent {
             Ok(channel) => collector = Some((address, channel)),
             Err(why) if !fails => {
                 log::warn!(address, why, "cannot export spans: they are dropped until the collector accepts them")

@@ -26,6 +26,7 @@ use kv_node_catalog::{Leaders, ShardInfo};
 use kv_node_planner::controller::observed::SharedObservation;
 use kv_proto::ids::NodeId;
 use kv_proto::pb::admin::v1::{Replica, ReplicaRole};
+use kv_proto::phrases::REWRITE_JOB;
 use kv_raft::clock::{Clock, TimeBasis};
 use kv_raft::data_engine::{DataEngine, DataOptions, OpenError as DataOpenError, multi_get};
 use kv_raft::failpoint;
@@ -343,7 +344,7 @@ impl Node {
         self.background.supervise("tenants", Arc::clone(shared), tenants::follow);
         self.background.supervise("key upkeep", Arc::clone(shared), key_upkeep::run);
         self.background.supervise("audit handover", Arc::clone(shared), super::audit_handover::run);
-        self.background.supervise("file rewrites", Arc::clone(shared), rewrites::job::run);
+        self.background.supervise(REWRITE_JOB, Arc::clone(shared), rewrites::job::run);
         self.background.supervise("memory release", Arc::clone(shared), super::free_memory::run);
         self.background.supervise("settings", Arc::clone(shared), settings::follow);
         self.background.spawn(|cancel| follow_mode(Arc::clone(shared), cancel));

@@ -12,9 +12,10 @@ use kv_node_base::time::now_ms;
 use kv_node_base::version;
 use kv_proto::ids::Epoch;
 use kv_proto::pb::admin::v1::{
-    GetNodeStatusRequest, NodeStatus, PeerStatus, RefusedProcess, ReplicaStatus, StorageStatus,
+    GetNodeStatusRequest, NodeStatus, PeerStatus, RefusedProcess, ReplicaStatus, StalledJob, StorageStatus,
 };
 use kv_proto::pb::raft::v1::{FetchStatusRequest, FetchStatusResponse};
+use kv_proto::phrases::REWRITE_JOB;
 use kv_proto::timestamp::Timestamp;
 use kv_raft::replica::{Listing, Replica};
 use kv_raft::transport::{PeerState, Refused};
@@ -52,7 +53,7 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         disk_forecast: *shared.forecast.lock(),
         in_memory: shared.config.is_in_memory(),
         // Simulated nodes share one process, and so its record of failures.
-        stalled_jobs: if cfg!(feature = "sim") { Vec::new() } else { stalls::current() },
+        stalled_jobs: if cfg!(feature = "sim") { Vec::new() } else { stalled_jobs(shared) },
         read_only: shared.is_read_only(),
         clock_offset_ms: furthest_clock(&peers),
         may_lead: may_not_lead.is_none(),
@@ -95,6 +96,23 @@ pub fn status_since(shared: &Arc<NodeShared>, asked: FetchStatusRequest) -> Fetc
         ..node_status(shared, GetNodeStatusRequest { brief: true, without_sizes: true })
     };
     FetchStatusResponse { status: Some(status), replicas_version: version }
+}
+
+/// Returns the background jobs that make no progress. Doctor, the webhook and the metrics all use this list.
+#[must_use]
+pub fn stalled_jobs(shared: &NodeShared) -> Vec<StalledJob> {
+    let mut jobs = stalls::current();
+    if let Some(stall) = shared.rewrites.status().stall {
+        let time = Duration::from_millis(now_ms().saturating_sub(stall.since_ms));
+        if time >= stalls::STALL_TIME_MIN && jobs.iter().all(|job| job.name != REWRITE_JOB) {
+            jobs.push(StalledJob {
+                name: REWRITE_JOB.to_owned(),
+                stalled_seconds: time.as_secs(),
+                reason: stall.reason,
+            });
+        }
+    }
+    jobs
 }
 
 /// Reports how well the disk keeps up. Blocking: takes RocksDB's mutex.

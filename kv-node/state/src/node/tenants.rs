@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use kv_keys::backup_key;
 use kv_node_base::log;
+use kv_node_base::stalls;
 use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_proto::bookmark::UNDO_PREFIX;
 use kv_proto::ids::{NodeId, ShardId};
@@ -50,12 +51,12 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
     for round in 0_u32.. {
         shared.quotas.tick();
         let view = shared.view.load_full();
-        drop_unknown(&shared, &view, &mut unknown);
+        let mut is_done = drop_unknown(&shared, &view, &mut unknown);
         for tenant in view.catalog().tenants.iter().filter(|tenant| tenant.is_sealed) {
-            if cancel.run_until_cancelled(follow_keys(&shared, tenant)).await.is_none() {
-                return;
-            }
+            let Some(is_current) = cancel.run_until_cancelled(follow_keys(&shared, tenant)).await else { return };
+            is_done &= is_current;
         }
+        stalls::record("tenant keys", (!is_done).then_some("it cannot fetch, store or destroy the keys of a tenant"));
         if view.policies().tenants().next().is_some() {
             let led_shards = leaders(&shared).map(|replica| replica.shard()).collect();
             if measured_shards.take_due(round, led_shards) {
@@ -74,17 +75,20 @@ fn leaders(shared: &NodeShared) -> impl Iterator<Item = Arc<Replica>> {
 }
 
 /// Destroys the keys that have no record in the catalog, such as those of a tenant that was erased and deleted while this
-/// node was down.
-fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<u64, Instant>) {
+/// node was down. Returns false if that fails.
+fn drop_unknown(shared: &NodeShared, view: &CatalogView, unknown: &mut BTreeMap<u64, Instant>) -> bool {
     let tenants = unknown_owners(shared.key_store.owners(), view.catalog());
     unknown.retain(|tenant, _| tenants.contains(tenant));
+    let mut is_done = true;
     for tenant in tenants {
         if unknown.entry(tenant).or_insert_with(Instant::now).elapsed() > UNKNOWN_TENANT_GRACE
             && let Err(error) = shared.key_store.drop_owner(tenant, &shared.keyring.secrets())
         {
             log::error!(%error, tenant, "the keys of an unknown tenant are not destroyed yet");
+            is_done = false;
         }
     }
+    is_done
 }
 
 /// Returns the owners of keys that are neither a tenant of the catalog nor the cluster's backups. Returns none while
@@ -99,27 +103,29 @@ fn unknown_owners(mut owners: BTreeSet<u64>, catalog: &Catalog) -> BTreeSet<u64>
     owners
 }
 
-/// Destroys an erased tenant's keys, or fetches another tenant's missing keys from peers.
-async fn follow_keys(shared: &NodeShared, tenant: &Tenant) {
+/// Destroys an erased tenant's keys, or fetches another tenant's missing keys from peers. Returns false if that fails.
+async fn follow_keys(shared: &NodeShared, tenant: &Tenant) -> bool {
     let secrets = shared.keyring.secrets();
     if tenant.is_erased {
         if let Err(error) = shared.key_store.drop_owner(tenant.tenant_id, &secrets) {
             log::error!(%error, tenant = tenant.name, "the keys of an erased tenant are not destroyed yet");
+            return false;
         }
-        return;
+        return true;
     }
     if shared.key_store.has(tenant.tenant_id, &tenant.key_ids) {
-        return;
+        return true;
     }
     let view = shared.view.load_full();
     for node in view.members().map(|node| NodeId(node.node_id)).filter(|node| *node != shared.node()) {
         let Ok(keys) = shared.peers.fetch_tenant_keys(node, tenant.tenant_id).await else { continue };
         match shared.key_store.keep(&keys, &secrets) {
-            Ok(()) if shared.key_store.has(tenant.tenant_id, &tenant.key_ids) => return,
+            Ok(()) if shared.key_store.has(tenant.tenant_id, &tenant.key_ids) => return true,
             Ok(()) => {}
             Err(error) => log::error!(%error, tenant = tenant.name, "cannot store the tenant's encryption keys"),
         }
     }
+    false
 }
 
 /// Measures each tenant's bytes in the shards that this node leads.

@@ -40,8 +40,8 @@ pub(super) fn page(name: &str, context: &PageContext, shown: PageResult) -> Mark
         .find(|(own, _)| *own == name)
         .map_or("Not found", |(_, title)| title);
     let status = shown.as_ref().err().map(|problem| problem.status());
-    // Pages that scan keys or the audit log never refresh automatically.
-    let is_live = !matches!(name, "keys" | "locks" | "leases" | "consumers" | "audit" | "api")
+    // Pages that scan keys, files or the audit log never refresh automatically.
+    let is_live = !matches!(name, "keys" | "locks" | "leases" | "consumers" | "audit" | "disk" | "api")
         && status.is_none_or(|status| status.is_server_error());
     html! {
         (DOCTYPE)

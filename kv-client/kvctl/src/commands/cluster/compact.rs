@@ -78,6 +78,7 @@ impl Context {
         let progress = Progress::share(&self.output, 100);
         let began = Instant::now();
         let mut noted = began;
+        let mut pending_max = 0_u64;
         loop {
             let running = nodes.iter().filter(|node| node.state == CompactionState::Running);
             let node_ids: Vec<u64> = running.clone().map(Tracker::node).collect();
@@ -87,7 +88,7 @@ impl Context {
             let pending: u64 = running.map(|node| node.pending_bytes).sum();
             let rewritten: u64 = nodes.iter().map(|node| node.rewritten_bytes).sum();
             let message = format!(
-                "compacting {}: {} rewritten, {} left",
+                "compacting {}: {} rewritten, {} left to free",
                 human::nodes(&node_ids),
                 human::size(rewritten),
                 human::size(pending)
@@ -96,7 +97,8 @@ impl Context {
                 self.output.note(&message);
                 noted = Instant::now();
             }
-            progress.set(rewritten * 100 / (rewritten + pending).max(1), message);
+            pending_max = pending_max.max(pending);
+            progress.set((pending_max - pending) * 100 / pending_max.max(1), message);
             tokio::time::sleep(POLL_INTERVAL).await;
             let polled = self.admin().get_compaction(GetCompactionRequest { node_ids, only_own: false }).await;
             let polled = match polled.map_err(|error| error.read("follow the compaction")) {

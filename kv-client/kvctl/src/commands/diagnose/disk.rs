@@ -110,6 +110,9 @@ fn notes(view: &DiskView) -> Vec<String> {
     }
     let is_large =
         |bytes: fn(&DataUsageView) -> u64| view.nodes.iter().any(|node| bytes(&node.data) >= REMEDY_BYTES_MIN);
+    if is_large(|data| data.pinned_bytes) {
+        notes.push("To release snapshots, which fails their readers: kvctl -k KEYSPACE pin release --all".to_owned());
+    }
     if is_large(|data| data.retained_bytes) {
         notes.push("To retain less: kvctl keyspace update NAME --retention DURATION".to_owned());
     }

@@ -220,9 +220,14 @@ impl AdminApi {
     ) -> Result<T, ServiceError> {
         let Some(outcome) = checked.as_ref().err().map(ToString::to_string) else { return checked };
         if !request.metadata().contains_key(DRY_RUN) {
-            self.audit_change(request.extensions(), self.audited_call(request.get_ref()), outcome).await;
+            self.audit_outcome(request, outcome).await;
         }
         checked
+    }
+
+    /// Audits a request that does not reach the catalog leader.
+    pub(super) async fn audit_outcome<M: AuditSubject + Sync>(&self, request: &Request<M>, outcome: String) {
+        self.audit_change(request.extensions(), self.audited_call(request.get_ref()), outcome).await;
     }
 
     fn audited_call<M: AuditSubject>(&self, message: &M) -> AuditedCall {

@@ -8,12 +8,12 @@ use kv_proto::pb::access::v1::{
     RotateTenantKeyRequest, SaveRoleRequest, SaveTenantRequest, SaveUserRequest, SetSecurityRequest, UpdateKeyRequest,
 };
 use kv_proto::pb::admin::v1::{
-    AddLearnerRequest, CancelActionRequest, ChangeVotersRequest, CreateBackupScheduleRequest, CreateKeyspaceRequest,
-    DeleteAlertWebhookRequest, DeleteBackupScheduleRequest, DeleteKeyspaceRequest, DrainNodeRequest,
-    FinishUpgradeRequest, MergeShardsRequest, MoveReplicaRequest, PromoteLearnerRequest, RemoveNodeRequest,
-    RemoveReplicaRequest, RotateStorageKeysRequest, RunBackupScheduleRequest, SetAlertWebhookRequest,
-    SetBalanceRequest, SplitShardRequest, UndrainNodeRequest, UpdateKeyspaceRequest, UpdateNodeRequest,
-    UpdateSettingsRequest,
+    AddLearnerRequest, CancelActionRequest, ChangeVotersRequest, CompactRequest, CreateBackupScheduleRequest,
+    CreateKeyspaceRequest, DeleteAlertWebhookRequest, DeleteBackupScheduleRequest, DeleteKeyspaceRequest,
+    DrainNodeRequest, FinishUpgradeRequest, MergeShardsRequest, MoveReplicaRequest, PromoteLearnerRequest,
+    RemoveNodeRequest, RemoveReplicaRequest, RotateStorageKeysRequest, RunBackupScheduleRequest,
+    SetAlertWebhookRequest, SetBalanceRequest, SplitShardRequest, UndrainNodeRequest, UpdateKeyspaceRequest,
+    UpdateNodeRequest, UpdateSettingsRequest,
 };
 
 use self::values::pairs;
@@ -81,6 +81,7 @@ subjects! {
     MergeShardsRequest "MergeShards": shard_id;
     CancelActionRequest "CancelAction": action_id;
     UpdateNodeRequest "UpdateNode": node_id zone weight;
+    CompactRequest "Compact": node_ids;
     SetBalanceRequest "SetBalance": paused;
     CreateBackupScheduleRequest "CreateBackupSchedule": schedule;
     DeleteBackupScheduleRequest "DeleteBackupSchedule": name;

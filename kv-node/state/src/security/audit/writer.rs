@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use kv_node_base::data_path::DataPath;
 use kv_node_base::log;
+use kv_node_base::stalls;
 use kv_proto::pb::access::v1::AuditMark;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -103,7 +104,9 @@ impl Writer {
             let count = batch.len() as u64;
             let unwritten = self.unwritten.remove(&trail);
             let lost = unwritten.unwrap_or_default() + std::mem::take(&mut dropped);
-            if let Err(error) = self.append(trail, batch, lost, file_bytes) {
+            let appended = self.append(trail, batch, lost, file_bytes);
+            stalls::record("audit log", appended.as_ref().err());
+            if let Err(error) = appended {
                 self.unwritten.insert(trail, lost + count);
                 if unwritten.is_none() {
                     log::error!(%error, "the audit log cannot be written: events are dropped and counted");
