@@ -7,6 +7,7 @@ import (
 	"errors"
 	"maps"
 	"math"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -216,12 +217,41 @@ func asBytes(keys []string) [][]byte {
 // Snapshot returns a timestamp at which [At] reads all shards of the keyspace consistently. It stays readable for keep,
 // at most one hour, even without retention. Taking it blocks writes for about the duration of two commits.
 func (c *Client) Snapshot(ctx context.Context, keep time.Duration) (Version, error) {
+	return c.takeSnapshot(ctx, keep, nil)
+}
+
+// A PinnedSnapshot is a snapshot that can be released before it expires.
+type PinnedSnapshot struct {
+	// At is the timestamp for [At].
+	At Version
+	// PinID identifies the snapshot among those of its user.
+	PinID uint64
+}
+
+// PinSnapshot is like [Client.Snapshot], but its result can be passed to [Client.ReleaseSnapshot].
+func (c *Client) PinSnapshot(ctx context.Context, keep time.Duration) (PinnedSnapshot, error) {
+	id := rand.Uint64() | 1
+	at, err := c.takeSnapshot(ctx, keep, &pb.SnapshotPin{Id: id})
+	return PinnedSnapshot{At: at, PinID: id}, err
+}
+
+// ReleaseSnapshot lets the cluster delete the old versions that a snapshot of this keyspace holds. It succeeds if the
+// snapshot has already expired or been released. It needs feature level 22.
+func (c *Client) ReleaseSnapshot(ctx context.Context, snapshot PinnedSnapshot) error {
+	_, err := ask(ctx, c, execute.Write, execute.Target{}, (*pb.PipelineReply).GetReleaseSnapshot, func(header *pb.RequestHeader) *pb.PipelineCall {
+		request := &pb.ReleaseSnapshotRequest{Header: header, PinId: snapshot.PinID}
+		return &pb.PipelineCall{Request: &pb.PipelineCall_ReleaseSnapshot{ReleaseSnapshot: request}}
+	})
+	return err
+}
+
+func (c *Client) takeSnapshot(ctx context.Context, keep time.Duration, pin *pb.SnapshotPin) (Version, error) {
 	if err := positive("keep", keep); err != nil {
 		return 0, err
 	}
 	// Any node can lead it.
 	response, err := ask(ctx, c, execute.Write, execute.Target{}, (*pb.PipelineReply).GetTakeSnapshot, func(header *pb.RequestHeader) *pb.PipelineCall {
-		request := &pb.TakeSnapshotRequest{Header: header, KeepMs: millis(min(keep, time.Hour))}
+		request := &pb.TakeSnapshotRequest{Header: header, KeepMs: millis(min(keep, time.Hour)), Pin: pin}
 		return &pb.PipelineCall{Request: &pb.PipelineCall_TakeSnapshot{TakeSnapshot: request}}
 	})
 	return Version(response.GetSnapshotTimestamp()), harmless(err)

@@ -21,7 +21,7 @@ import org.junit.jupiter.api.TestInstance;
 import org.junit.jupiter.api.function.Executable;
 import org.junit.jupiter.api.io.TempDir;
 
-/** The parts of consumer groups that the conformance driver does not reach, against the kv-node beside kv-spec. */
+/** The parts of consumer groups and snapshots that the conformance driver does not reach, against a real node. */
 @TestInstance(TestInstance.Lifecycle.PER_CLASS)
 final class ConsumersTest {
     /** Outgoing connections use 127.0.0.1, so they cannot take a port that was found free here. */
@@ -79,6 +79,20 @@ final class ConsumersTest {
 
     private static void assertRefused(Executable call) {
         assertEquals("REFUSED", assertThrows(KvException.class, call).reason());
+    }
+
+    @Test
+    void aReleaseEndsOnlyItsOwnSnapshot() {
+        PinnedSnapshot first = kv.pinSnapshot(Duration.ofHours(1));
+        PinnedSnapshot second = kv.async().pinSnapshot(Duration.ofHours(1)).join();
+        Keyspace atFirst = kv.withReads(ReadMode.snapshot(first.at()));
+        Keyspace atSecond = kv.withReads(ReadMode.snapshot(second.at()));
+        kv.put("pinned", "new");
+        kv.releaseSnapshot(first);
+        assertThrows(KvException.class, () -> atFirst.get("pinned"));
+        assertEquals(Optional.empty(), atSecond.get("pinned"));
+        kv.async().releaseSnapshot(second).join();
+        assertThrows(KvException.class, () -> atSecond.get("pinned"));
     }
 
     @Test

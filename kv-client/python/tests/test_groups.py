@@ -1,4 +1,4 @@
-"""The parts of consumers and elections that the shared driver does not reach, against one real node."""
+"""The parts of consumers, elections and snapshots that the shared driver does not reach, against one real node."""
 
 import asyncio
 import os
@@ -154,3 +154,14 @@ def test_a_campaign_times_out_and_closing_an_observer_ends_its_loop(client: kv.C
         with pytest.raises(kv.LockBusyError):
             election.campaign("b", wait=0)
     assert rest.result(PATIENT) == []
+
+
+def test_a_release_ends_only_its_own_snapshot(client: kv.Client) -> None:
+    first, second = client.snapshot(3600), client.snapshot(3600)
+    client.put("pinned", "new")
+    client.release_snapshot(first)
+    with pytest.raises(kv.KvError):
+        client.get("pinned", read=first)
+    with pytest.raises(kv.KvError, match="must be a result of"):
+        client.release_snapshot(kv.Snapshot(second.at))
+    assert client.get("pinned", read=second) is None

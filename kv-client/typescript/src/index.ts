@@ -26,7 +26,7 @@ export {
     type Violation,
 } from "./errors.js";
 export type { Hook, Logger, RequestInfo } from "./hooks.js";
-export { Keyspace, type Snapshot, type SnapshotOptions } from "./keyspace.js";
+export { Keyspace, type PinnedSnapshot, type Snapshot, type SnapshotOptions } from "./keyspace.js";
 export type { Lease, LeaseOptions } from "./lease.js";
 export type { Lock, LockOptions, TryLockOptions } from "./lock.js";
 export type { CreateKeyspaceOptions, KeyspaceInfo, KeyspaceKind } from "./requests/keyspaces.js";

@@ -2,6 +2,7 @@
 //
 // Invariant: a method that returns a promise rejects instead of throwing.
 
+import { randomBytes } from "node:crypto";
 import {
     checkList,
     checkMs,
@@ -56,7 +57,16 @@ import { get, getMany, type Reading } from "./requests/read.js";
 import { count, Scan } from "./requests/scan.js";
 import { type Committed, type TransactionFunction, transact } from "./requests/transaction.js";
 import { Watch, type WatchOptions } from "./requests/watch.js";
-import { batch, compareAndSet, expire, increment, put, remove, takeSnapshot } from "./requests/write.js";
+import {
+    batch,
+    compareAndSet,
+    expire,
+    increment,
+    put,
+    releaseSnapshot,
+    remove,
+    takeSnapshot,
+} from "./requests/write.js";
 import type { Scope } from "./scope.js";
 
 export interface SnapshotOptions extends CallOptions {
@@ -68,6 +78,12 @@ export interface SnapshotOptions extends CallOptions {
 export interface Snapshot {
     readonly mode: "snapshot";
     readonly at: bigint;
+}
+
+/** A snapshot that this client has taken. */
+export interface PinnedSnapshot extends Snapshot {
+    /** Lets the cluster delete the snapshot's old versions. Succeeds if it has already ended. Needs feature level 22. */
+    release(options?: CallOptions): Promise<void>;
 }
 
 /** A named set of keys. A write is never applied twice, however often it is retried. */
@@ -184,13 +200,17 @@ export class Keyspace {
     }
 
     /** Takes a snapshot, which blocks writes for about the duration of two commits. */
-    async snapshot(options?: SnapshotOptions): Promise<Snapshot> {
+    async snapshot(options?: SnapshotOptions): Promise<PinnedSnapshot> {
         checkOptions(options, FIELDS.snapshot);
         const keepMs = checkMs("keepMs", options?.keepMs ?? 60_000, 1, SNAPSHOT_MS_MAX);
-        return withJson({
-            mode: "snapshot",
-            at: await takeSnapshot(this.#scope, keepMs, this.#scope.deadline(options)),
-        });
+        const pinId = randomBytes(8).readBigUInt64BE() | 1n;
+        const at = await takeSnapshot(this.#scope, keepMs, this.#scope.deadline(options), pinId);
+        const release = async (given?: CallOptions): Promise<void> => {
+            checkOptions(given, FIELDS.call);
+            await releaseSnapshot(this.#scope, pinId, this.#scope.deadline(given));
+        };
+        // The method is not enumerable, so the snapshot remains a plain read option.
+        return Object.defineProperty(withJson({ mode: "snapshot", at, release }), "release", { enumerable: false });
     }
 
     /**

@@ -48,6 +48,16 @@ async function receive(consumer: Consumer, values: string): Promise<Delivery> {
     return delivery;
 }
 
+// Runs first, because an earlier snapshot would keep later timestamps readable.
+test("a release ends only its own snapshot", async () => {
+    const first = await kv.snapshot({ keepMs: 3_600_000 });
+    const second = await kv.snapshot({ keepMs: 3_600_000 });
+    await kv.put("pinned", "new");
+    await first.release();
+    await assert.rejects(kv.get("pinned", { read: first }));
+    assert.equal(await kv.get("pinned", { read: second }), undefined);
+});
+
 test("every result has a JSON form, in which 64-bit numbers are decimal text", async () => {
     await using watch = await kv.watch({ prefix: "json/" });
     await using consumer = await join("json");

@@ -349,6 +349,8 @@ func headerOf(reply *pb.PipelineReply) *pb.ResponseHeader {
 		return response.Scan.GetHeader()
 	case *pb.PipelineReply_TakeSnapshot:
 		return response.TakeSnapshot.GetHeader()
+	case *pb.PipelineReply_ReleaseSnapshot:
+		return response.ReleaseSnapshot.GetHeader()
 	case *pb.PipelineReply_DeleteRange:
 		return response.DeleteRange.GetHeader()
 	case *pb.PipelineReply_Increment:

@@ -222,6 +222,11 @@ class AsyncKeyspace(KeyspaceBase):
         scope, deadline = self._begin(timeout)
         return await reads.snapshot(scope, keep, deadline)
 
+    async def release_snapshot(self, snapshot: Snapshot, *, timeout: Seconds | None = None) -> None:
+        """Releases a snapshot of this keyspace, unless it has already ended. Needs feature level 22."""
+        scope, deadline = self._begin(timeout)
+        await reads.release_snapshot(scope, snapshot, deadline)
+
     async def transaction(
         self, function: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: Seconds | None = None
     ) -> T:

@@ -204,6 +204,11 @@ class Keyspace(KeyspaceBase):
         scope, deadline = self._begin(timeout)
         return run(reads.snapshot(scope, keep, deadline))
 
+    def release_snapshot(self, snapshot: Snapshot, *, timeout: Seconds | None = None) -> None:
+        """Releases a snapshot of this keyspace, unless it has already ended. Needs feature level 22."""
+        scope, deadline = self._begin(timeout)
+        run(reads.release_snapshot(scope, snapshot, deadline))
+
     def transaction(self, function: Callable[[Transaction], T], *, timeout: Seconds | None = None) -> T:
         """Runs a function as a serializable transaction and returns its result.
 

@@ -3,7 +3,7 @@
 Not here: validation and conversion to protobuf (arguments).
 """
 
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
 from typing import Literal, NamedTuple, Protocol, TypeAlias
 
@@ -38,6 +38,8 @@ class Snapshot:
     """A read of the state at a commit timestamp."""
 
     at: int
+    pin_id: int = field(default=0, compare=False, repr=False, kw_only=True)
+    """Identifies a result of `snapshot()` for `release_snapshot()`."""
 
 
 Read: TypeAlias = Literal["linearizable", "lease"] | Stale | Snapshot

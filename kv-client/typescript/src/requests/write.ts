@@ -119,16 +119,30 @@ export async function expire(
     return (await batch(scope, { conditions, operations }, deadline)).applied;
 }
 
-export async function takeSnapshot(scope: Scope, keepMs: number, deadline: Deadline): Promise<bigint> {
+export async function takeSnapshot(scope: Scope, keepMs: number, deadline: Deadline, pinId = 0n): Promise<bigint> {
+    const pin = { id: pinId, purpose: "", user: 0n, userName: "" };
     const { response } = await execute(scope, "takeSnapshot", {
         kind: "write",
         // Any node can lead it.
         target: NO_BYTES,
         bytes: 0,
         deadline,
-        message: (header) => ({ $case: "takeSnapshot", value: { header, keepMs: BigInt(keepMs), since: 0n } }),
+        message: (header) => ({ $case: "takeSnapshot", value: { header, keepMs: BigInt(keepMs), since: 0n, pin } }),
     });
     return response.snapshotTimestamp;
+}
+
+export async function releaseSnapshot(scope: Scope, pinId: bigint, deadline: Deadline): Promise<void> {
+    await execute(scope, "releaseSnapshot", {
+        kind: "write",
+        target: NO_BYTES,
+        bytes: 0,
+        deadline,
+        message: (header) => ({
+            $case: "releaseSnapshot",
+            value: { header, pinId, all: false, user: 0n, kept: undefined },
+        }),
+    });
 }
 
 /** Of a range also about its last key, which tells whether other shards are concerned. */

@@ -1,6 +1,7 @@
 """Single-key reads, multi-key reads and snapshots."""
 
 import math
+import secrets
 from collections.abc import Iterable
 
 from .. import _arguments as arguments
@@ -96,4 +97,14 @@ async def snapshot(scope: Scope, keep: Seconds, deadline: Deadline) -> Snapshot:
     # Any node can lead it.
     request = Request(scope, deadline, (b"",))
     request.call.take_snapshot.keep_ms = arguments.millis(keep, "keep", SNAPSHOT_SECONDS_MAX)
-    return Snapshot((await request.execute("take_snapshot", Kind.WRITE)).take_snapshot.snapshot_timestamp)
+    pin_id = request.call.take_snapshot.pin.id = secrets.randbits(64) | 1
+    reply = await request.execute("take_snapshot", Kind.WRITE)
+    return Snapshot(reply.take_snapshot.snapshot_timestamp, pin_id=pin_id)
+
+
+async def release_snapshot(scope: Scope, taken: object, deadline: Deadline) -> None:
+    if not isinstance(taken, Snapshot) or not taken.pin_id:
+        raise arguments.invalid("snapshot", "must be a result of snapshot()")
+    request = Request(scope, deadline, (b"",))
+    request.call.release_snapshot.pin_id = taken.pin_id
+    await request.execute("release_snapshot", Kind.WRITE)

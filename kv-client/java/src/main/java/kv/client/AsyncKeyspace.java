@@ -200,6 +200,19 @@ public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permi
         return requests.jobs().start(requests.snapshot(keep));
     }
 
+    /** Like {@link #snapshot}, but the result can be passed to {@link #releaseSnapshot}. */
+    public CompletableFuture<PinnedSnapshot> pinSnapshot(Duration keep) {
+        return requests.jobs().start(requests.pinSnapshot(keep));
+    }
+
+    /**
+     * Lets the cluster delete the old versions that a snapshot of this keyspace holds. Succeeds if the snapshot has
+     * already expired or been released. Needs feature level 22.
+     */
+    public CompletableFuture<Void> releaseSnapshot(PinnedSnapshot snapshot) {
+        return requests.jobs().start(requests.releaseSnapshot(snapshot)).thenRun(() -> {});
+    }
+
     /** Starts a watch, which delivers all subsequent changes. */
     public CompletableFuture<AsyncWatcher> watch(Watch watch) {
         return requests.jobs().start(Watching.start(requests, watch).map(AsyncWatcher::new), AsyncWatcher::close);

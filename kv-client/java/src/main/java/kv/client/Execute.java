@@ -179,6 +179,7 @@ final class Execute {
             case BATCH_WRITE -> reply.getBatchWrite().getHeader();
             case SCAN -> reply.getScan().getHeader();
             case TAKE_SNAPSHOT -> reply.getTakeSnapshot().getHeader();
+            case RELEASE_SNAPSHOT -> reply.getReleaseSnapshot().getHeader();
             case DELETE_RANGE -> reply.getDeleteRange().getHeader();
             case INCREMENT -> reply.getIncrement().getHeader();
             case TAKE_TURN -> reply.getTakeTurn().getHeader();

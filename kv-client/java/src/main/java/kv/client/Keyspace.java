@@ -203,6 +203,19 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
         return requests.jobs().await(requests.snapshot(keep));
     }
 
+    /** Like {@link #snapshot}, but the result can be passed to {@link #releaseSnapshot}. */
+    public PinnedSnapshot pinSnapshot(Duration keep) {
+        return requests.jobs().await(requests.pinSnapshot(keep));
+    }
+
+    /**
+     * Lets the cluster delete the old versions that a snapshot of this keyspace holds. Succeeds if the snapshot has
+     * already expired or been released. Needs feature level 22.
+     */
+    public void releaseSnapshot(PinnedSnapshot snapshot) {
+        requests.jobs().await(requests.releaseSnapshot(snapshot));
+    }
+
     /** Starts a watch, which delivers all subsequent changes. */
     public Watcher watch(Watch watch) {
         return requests.jobs().await(Watching.start(requests, watch).map(Watcher::new));

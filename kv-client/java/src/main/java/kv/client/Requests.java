@@ -9,6 +9,7 @@ import java.util.ArrayList;
 import java.util.Collection;
 import java.util.List;
 import java.util.Optional;
+import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.Function;
 import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
@@ -194,12 +195,24 @@ record Requests(
                 .map(WriteResult::applied);
     }
 
-    /** Any node can lead it. */
     Job.Work<Long> snapshot(Duration keep) {
+        return pinSnapshot(keep).map(PinnedSnapshot::at);
+    }
+
+    /** Any node can lead it. */
+    Job.Work<PinnedSnapshot> pinSnapshot(Duration keep) {
+        long pinId = ThreadLocalRandom.current().nextLong() | 1;
         var request = Kv.TakeSnapshotRequest.newBuilder()
+                .setPin(Kv.SnapshotPin.newBuilder().setId(pinId))
                 .setKeepMs(Math.min(Durations.millis("keep", keep), SNAPSHOT_MS_MAX));
         return onKey(Bytes.EMPTY, Operation.Kind.WRITE, header -> call().setTakeSnapshot(request.setHeader(header)))
-                .map(reply -> reply.getTakeSnapshot().getSnapshotTimestamp());
+                .map(reply -> new PinnedSnapshot(reply.getTakeSnapshot().getSnapshotTimestamp(), pinId));
+    }
+
+    Job.Work<Boolean> releaseSnapshot(PinnedSnapshot snapshot) {
+        var request = Kv.ReleaseSnapshotRequest.newBuilder().setPinId(snapshot.pinId());
+        return onKey(Bytes.EMPTY, Operation.Kind.WRITE, header -> call().setReleaseSnapshot(request.setHeader(header)))
+                .map(reply -> true);
     }
 
     /** Waits for a transaction's turn at these keys; without keys, ends it. All ask the same node. */
