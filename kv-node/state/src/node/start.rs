@@ -7,8 +7,8 @@
 //! Not here: shutdown (`node`).
 
 mod announce;
+mod error;
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
@@ -28,9 +28,9 @@ use kv_proto::ids::NodeId;
 use kv_proto::pb::admin::v1::{Replica, ReplicaRole};
 use kv_proto::phrases::REWRITE_JOB;
 use kv_raft::clock::{Clock, TimeBasis};
-use kv_raft::data_engine::{DataEngine, DataOptions, OpenError as DataOpenError, multi_get};
+use kv_raft::data_engine::{DataEngine, DataOptions, multi_get};
 use kv_raft::failpoint;
-use kv_raft::log_store::{LogEngine, LogMetrics, LogOptions, OpenError as LogOpenError};
+use kv_raft::log_store::{LogEngine, LogMetrics, LogOptions};
 use kv_raft::metrics::RaftMetrics;
 use kv_raft::opaque::Opaque;
 use kv_raft::replica::{ContextParts, RaftContext};
@@ -41,6 +41,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+pub use self::error::StartError;
 use super::administration::Administration;
 use super::clock::watch_clock;
 use super::distances::watch_distances;
@@ -55,8 +56,7 @@ use crate::admission::Admission;
 use crate::cluster::controller::run::Controller;
 use crate::cluster::editor::Editor;
 use crate::cluster::host::Host;
-use crate::cluster::membership::JoinError;
-use crate::cluster::membership::bootstrap::{self, BootstrapError, FIRST_NODE};
+use crate::cluster::membership::bootstrap::{self, FIRST_NODE};
 use crate::cluster::membership::members::Members;
 use crate::cluster::peers::Peers;
 use crate::connections::limits::NODE_AGENT;
@@ -71,67 +71,10 @@ use crate::security::access::anonymous_clients::AnonymousClients;
 use crate::security::audit::Audit;
 use crate::security::audit::chain::Event;
 use crate::security::audit::trail::Trail;
-use crate::security::keyring::{Keyring, KeyringError};
-use crate::security::keys::store::{KeyStore, KeyStoreError};
-use crate::security::storage_encryption::{EncryptionError, StorageEncryption};
+use crate::security::keyring::Keyring;
+use crate::security::keys::store::KeyStore;
+use crate::security::storage_encryption::StorageEncryption;
 use crate::security::tenants::quotas::Quotas;
-
-/// Why a node failed to start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The data directory cannot be used.
-    #[error(transparent)]
-    Identity(#[from] IdentityError),
-    /// The data directory is new, and the configuration does not say which cluster to create or join.
-    #[error(
-        "the data directory {0} is new: pass --bootstrap to create a cluster, or --join with the addresses of an \
-     existing one"
-    )]
-    WhichCluster(String),
-    /// A new node would be reachable from the network without authentication.
-    #[error(
-        "the data directory is new, and any client that reaches {0} over the network would have full access: \
-         give all nodes a cluster secret with --cluster-secret-file (`kvctl cluster-secret` creates one), or \
-         pass --open-to-the-network"
-    )]
-    Open(SocketAddr),
-    /// A member of a secure cluster was started without the cluster secret.
-    #[error(
-        "this node belongs to a secure cluster, but has no cluster secret: start it with --cluster-secret-file \
-         (the setting cluster_secret_file)"
-    )]
-    MissingSecret,
-    /// Joining the cluster failed.
-    #[error(transparent)]
-    Join(#[from] JoinError),
-    /// Opening the audit log failed.
-    #[error("cannot open the audit log: {0}")]
-    Audit(#[from] std::io::Error),
-    /// Opening the tenant key store failed.
-    #[error(transparent)]
-    KeyStore(#[from] KeyStoreError),
-    /// The storage keys cannot be used.
-    #[error(transparent)]
-    Encryption(#[from] EncryptionError),
-    /// The cluster secret could not be stored or loaded.
-    #[error(transparent)]
-    Keyring(#[from] KeyringError),
-    /// Opening the Raft log failed.
-    #[error("cannot open the Raft log: {}", chain(.0))]
-    Log(#[from] LogOpenError),
-    /// Opening the data engine failed.
-    #[error("cannot open the data engine: {}", chain(.0))]
-    Data(#[from] DataOpenError),
-    /// Creating the cluster failed.
-    #[error("cannot create the cluster: {}", chain(.0))]
-    Bootstrap(#[from] BootstrapError),
-    /// A replica failed to start.
-    #[error("cannot start a replica: {}", chain(.0))]
-    Replica(#[from] kv_raft::replica::StartError),
-    /// Parameters are inconsistent, or a startup task failed.
-    #[error("{0}")]
-    Other(String),
-}
 
 /// The inputs of [`Node::start`].
 pub struct StartParts {
@@ -510,16 +453,4 @@ fn transport(
     };
     let directory = Arc::new(PeerDirectory(Arc::clone(current)));
     Transport::new(config, directory, Registry::new(), clock.clone(), Arc::clone(metrics))
-}
-
-/// Formats an error and its causes on one line.
-fn chain(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut line = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        line.push_str(": ");
-        line.push_str(&error.to_string());
-        cause = error.source();
-    }
-    line
 }
