@@ -101,6 +101,7 @@ export class Mock {
                 keyspace: "default",
                 keyspaceId: 1,
                 hashed: false,
+                isRedisCopy: false,
                 shards: [shard],
             });
         };
