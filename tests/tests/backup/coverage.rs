@@ -175,7 +175,7 @@ async fn a_keyspace_that_loses_its_retention_is_reported_until_the_command_of_do
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_requested_backup_says_what_it_waits_for() -> Result<()> {
+async fn a_requested_backup_names_the_cause_of_its_wait() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let settings = Settings::default().nodes(1).shards(1).line(format!("backup_folder = {:?}", directory.path()));
     let cluster = Cluster::start(settings).await?;

@@ -29,6 +29,9 @@ use self::model::Model;
 
 const SLACK_BYTES: u64 = 16 << 20;
 
+/// The test needs at least the 30 s after which an idle shard releases its old versions.
+const PROMISED_TIME: Duration = Duration::from_secs(300);
+
 /// A node may have this many files, and another for each [`BYTES_PER_FILE`]. It merges small blob files from about 80 on.
 const FILES_BASE: u64 = 128;
 const BYTES_PER_FILE: u64 = 4 << 20;
@@ -117,7 +120,7 @@ async fn run(settings: Settings) -> Result<()> {
     models.extend([ballast, trickled]);
 
     // The model's size comes first: copying a replica wakes it, and would also copy old versions that it wrongly keeps.
-    let deadline = Instant::now() + choose(HANG_TIMEOUT, Duration::from_secs(300));
+    let deadline = Instant::now() + PROMISED_TIME;
     let needed_bytes: u64 = models.iter().map(Model::needed_bytes).sum();
     await_bound(&cluster, 1, needed_bytes + needed_bytes / 10, deadline).await?;
     await_bound(&cluster, 2, 0, deadline).await?;

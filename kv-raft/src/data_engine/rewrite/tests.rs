@@ -110,7 +110,7 @@ fn an_aborted_or_fruitless_step_is_not_repeated_at_once() {
 }
 
 #[test]
-fn the_blob_files_with_the_most_garbage_are_emptied_whatever_their_age() {
+fn the_blob_files_with_the_most_garbage_are_emptied_before_older_ones() {
     let survey = blobs(&[(64, 0), (64, 8), (64, 56), (64, 60)]);
     assert_eq!([1000, 25, 4].map(|room| plan(&survey, BUSY, room)), ["empty [13, 12]", "empty [13]", "needs 5"]);
     assert_eq!(plan(&blobs(&[(64, 30), (64, 0)]), BUSY, 1000), "Done");
