@@ -263,4 +263,14 @@ mod tests {
         assert!(report.still_describes(&survivor(4, 3, 10, &[&[4]])));
         assert!(!report.still_describes(&survivor(4, 2, 10, &[ALL])));
     }
+
+    #[test]
+    fn a_new_replica_outdates_a_report_unless_a_reported_split_created_it() {
+        let mut report = survivor(4, 2, 9, &[ALL]);
+        let mut now = report.clone();
+        now.replicas.insert(8, HeldReplica::default());
+        assert!(!report.still_describes(&now));
+        report.replicas.get_mut(&SHARD).unwrap().pending_children.insert(8);
+        assert!(report.still_describes(&now));
+    }
 }

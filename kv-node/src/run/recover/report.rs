@@ -91,7 +91,12 @@ impl Report {
             let after = now.replicas.get(shard).filter(|after| after.id == before.id);
             after.is_some_and(|after| after.last == before.last || after.is_sole_voter())
         };
-        self.replicas.iter().all(is_unchanged)
+        // The plan ignores an unreported replica, and could give its shard a second leader.
+        let is_reported = |shard: &u64| {
+            self.replicas.contains_key(shard)
+                || self.replicas.values().any(|parent| parent.pending_children.contains(shard))
+        };
+        self.replicas.iter().all(is_unchanged) && now.replicas.keys().all(is_reported)
     }
 }
 
