@@ -46,6 +46,9 @@ const UNPACED_KEYS_MAX: usize = 32;
 /// The most groups that a node monitors, which bounds its status and its time series.
 const GROUPS_MAX: usize = 1000;
 
+/// A group with a longer name is not monitored, because the statuses of all nodes must fit in one message.
+const NAME_BYTES_MAX: usize = 255;
+
 /// The end of the key of a group's first position. Applications are far likelier to use the key of its definition.
 const FIRST_PART_SUFFIX: &str = "}:part:0";
 
@@ -73,7 +76,9 @@ pub(super) async fn run(shared: &NodeShared, found: watch::Sender<BTreeSet<Group
         ticks::sleep((shared.started.elapsed() / 16).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
         let view = shared.view.load_full();
         let mut earlier = std::mem::take(&mut searches);
-        let mut groups = BTreeSet::new();
+        // Groups are ranked within their keyspace, so that the limit drops those of the keyspace with the most.
+        let mut ranked = BTreeSet::<(usize, Group)>::new();
+        let mut counts = BTreeMap::<u32, usize>::new();
         for replica in shared.host.replicas() {
             let id = replica.shard();
             let Some(shard) = view.shard(id).filter(|_| id != SYSTEM_SHARD && replica.is_leader()) else { continue };
@@ -93,11 +98,17 @@ pub(super) async fn run(shared: &NodeShared, found: watch::Sender<BTreeSet<Group
                 search = Search { covered, at: Instant::now(), names };
             }
             let generation = keyspace.lineage.as_ref().map_or(0, |lineage| lineage.generation);
-            for name in search.names.iter().take(GROUPS_MAX.saturating_sub(groups.len())) {
-                groups.insert(Group { keyspace: keyspace.name.clone(), name: name.clone(), generation });
+            let count = counts.entry(keyspace.keyspace_id).or_default();
+            for name in search.names.iter().take(GROUPS_MAX.saturating_sub(*count)) {
+                *count += 1;
+                ranked.insert((*count, Group { keyspace: keyspace.name.clone(), name: name.clone(), generation }));
+                if ranked.len() > GROUPS_MAX {
+                    ranked.pop_last();
+                }
             }
             searches.insert(id, search);
         }
+        let groups: BTreeSet<Group> = ranked.into_iter().map(|(_, group)| group).collect();
         if *found.borrow() != groups {
             found.send_replace(groups);
         }
@@ -178,7 +189,8 @@ fn visit(keyspace: KeyspaceId, layout: Layout, encoded: &Bytes) -> ScanAction {
 }
 
 fn group_name(key: &[u8]) -> Option<String> {
-    Some(std::str::from_utf8(key).ok()?.strip_prefix(CONSUMER_PREFIX)?.strip_suffix(FIRST_PART_SUFFIX)?.to_owned())
+    let name = std::str::from_utf8(key).ok()?.strip_prefix(CONSUMER_PREFIX)?.strip_suffix(FIRST_PART_SUFFIX)?;
+    (name.len() <= NAME_BYTES_MAX).then(|| name.to_owned())
 }
 
 #[cfg(test)]
@@ -196,6 +208,8 @@ mod tests {
             assert_eq!(action("cart"), prefix(slot));
             assert_eq!(action("consumer:{42}:email"), ScanAction::Leave);
             assert_eq!(action("consumer:{mails}:part:0"), ScanAction::Take);
+            let long_name = "n".repeat(NAME_BYTES_MAX + 1);
+            assert_eq!(action(&format!("consumer:{{{long_name}}}:part:0")), ScanAction::Leave);
             assert_eq!(action("order"), behind);
         }
     }
