@@ -71,7 +71,7 @@ class Monitoring(unittest.TestCase):
         flags = [f"--config.file={configure(nodes)}", f"--storage.tsdb.path={directory / 'tsdb'}", "--log.level=error"]
         server = self.enterContext(subprocess.Popen(["prometheus", f"--web.listen-address={PROMETHEUS}", *flags]))
         self.addCleanup(server.kill)
-        kvctl(nodes, "backup", "schedule", "create", "daily", directory / "backups")
+        kvctl(nodes, "backup", "schedule", "create", "daily", directory / "backups", "--archive")
         kvctl(nodes, "consumer", "read", "mails", "--prefix", "order/", "--idle", "1s")
         # The error counter has no series until the first error.
         with self.assertRaisesRegex(AssertionError, "snapshot"):
