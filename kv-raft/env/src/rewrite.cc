@@ -92,7 +92,8 @@ class RewriteFilterFactory final : public rocksdb::CompactionFilterFactory {
     if (running->visible && context.input_table_properties.size() == 1) {
       return std::make_unique<Purger>(running->visible.get());
     }
-    return running->moved.empty() ? nullptr : std::make_unique<BlobMover>(&running->moved);
+    if (running->moved.empty()) return nullptr;
+    return std::make_unique<BlobMover>(&running->moved);
   }
 
   const char* Name() const override { return "RewriteFilterFactory"; }
@@ -159,7 +160,7 @@ bool compact(const rocksdb_t& db, const rocksdb_column_family_handle_t& table, c
   for (const uint64_t number : compaction.files) {
     paths.push_back(table_path(db, number));
     if (blob_files.empty()) continue;
-    read_rows(db, table, paths.back(), [&](const Slice& key, const Slice& value, rocksdb::EntryType type) {
+    read_rows(db, table, paths.back(), [&](const Slice& key, rocksdb::EntryType type, const Slice& value) {
       if (type == rocksdb::kEntryBlobIndex && blob_files.contains(blob_file_of(bytes(value)))) state.moved.insert(hash(key));
     });
   }
@@ -167,9 +168,8 @@ bool compact(const rocksdb_t& db, const rocksdb_column_family_handle_t& table, c
   options.max_subcompactions = 1;
   if (compaction.level > 0) options.output_file_size_limit = file_bytes;
   running = &state;
-  // Also clears the variable if RocksDB throws.
-  const std::shared_ptr<void> ends(nullptr, [](void*) { running = nullptr; });
   const rocksdb::Status status = db.rep->CompactFiles(options, table.rep, paths, compaction.level);
+  running = nullptr;
   if (status.IsAborted() || status.IsManualCompactionPaused() || status.IsShutdownInProgress()) return false;
   check(status);
   return true;

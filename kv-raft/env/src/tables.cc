@@ -116,7 +116,7 @@ void read_rows(const rocksdb_t& db, const rocksdb_column_family_handle_t& table,
   for (rows->SeekToFirst(); rows->Valid(); rows->Next()) {
     rocksdb::ParsedEntryInfo entry{};
     check(reader.ParseTableIteratorKey(rows->key(), &entry));
-    visit(entry.user_key, rows->value(), entry.type);
+    visit(entry.user_key, entry.type, rows->value());
   }
   check(rows->status());
 }
@@ -188,7 +188,7 @@ FileProperties file_properties(const rocksdb_t& db, const rocksdb_column_family_
   const double ratio = static_cast<double>(properties.data_size) / static_cast<double>(raw_bytes);
   auto sampler = new_sampler();
   double offset = 0;
-  read_rows(db, table, path, [&](const rocksdb::Slice& key, const rocksdb::Slice& value, rocksdb::EntryType type) {
+  read_rows(db, table, path, [&](const rocksdb::Slice& key, rocksdb::EntryType type, const rocksdb::Slice& value) {
     sample(*sampler, static_cast<uint64_t>(offset), key, value, type);
     offset += ratio * static_cast<double>(key.size() + kSequenceBytes + value.size());
   });

@@ -16,7 +16,7 @@ struct FileList;
 struct FileProperties;
 struct TableFile;
 
-using RowVisitor = std::function<void(const rocksdb::Slice& key, const rocksdb::Slice& value, rocksdb::EntryType type)>;
+using RowVisitor = std::function<void(const rocksdb::Slice& key, rocksdb::EntryType type, const rocksdb::Slice& value)>;
 
 // Returns the options of an iterator that reads no blob and fills no cache. They refer to both arguments.
 rocksdb::ReadOptions keys_only(const rocksdb::Snapshot& snapshot, const rocksdb::Slice& end);

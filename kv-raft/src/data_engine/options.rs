@@ -247,7 +247,7 @@ pub(crate) fn tables(options: &DataOptions, safepoints: &Arc<Safepoints>) -> Vec
 
 /// Returns the options for SST files that are written for ingestion, with LZ4 or the fastest regular level of zstd.
 pub(crate) fn external_file(table: Table, is_zstd: bool) -> Options {
-    let mut out = Options::default();
+    let mut out = if is_zstd { Options::default() } else { with_compression_samples() };
     out.set_block_based_table_factory(&blocks(table));
     kv_env::tables::collect_samples(&mut out);
     out.set_compression_type(DBCompressionType::Lz4);
@@ -256,6 +256,11 @@ pub(crate) fn external_file(table: Table, is_zstd: bool) -> Options {
         out.set_compression_options(ZLIB_WINDOW_BITS, ZSTD_LEVEL, ZLIB_STRATEGY, 0);
     }
     out
+}
+
+fn with_compression_samples() -> Options {
+    let sampling = format!("sample_for_compression={COMPRESSION_SAMPLE_BLOCKS}");
+    Options::default().get_options_from_string(sampling).expect("RocksDB knows the option")
 }
 
 /// Returns the options for blob files, which `Store::begin_separating` switches on. A value is compressed only once, so
@@ -274,8 +279,7 @@ fn with_blobs(mut base: Options, cache: &Cache) -> Options {
 fn of_table(table: Table, options: &DataOptions, cache: &Cache, safepoints: &Arc<Safepoints>) -> Options {
     let mut blocks = blocks(table);
     blocks.set_block_cache(cache);
-    let sampling = format!("sample_for_compression={COMPRESSION_SAMPLE_BLOCKS}");
-    let base = Options::default().get_options_from_string(sampling).expect("RocksDB knows the option");
+    let base = with_compression_samples();
     // Old versions stay in their SST files: the filter that collects them would read every blob in every compaction.
     let mut out = if table == Table::Latest { with_blobs(base, cache) } else { base };
     kv_env::tables::collect_samples(&mut out);

@@ -107,6 +107,7 @@ pub struct Planner {
     /// Once an idle node has begun, it frees garbage down to half of the limit. Stopping at the limit would keep just
     /// the files whose samples understate their garbage.
     is_reclaiming: bool,
+    has_garbage: bool,
     /// The kinds of work take turns, so that none starves.
     turn: usize,
     /// The fingerprints of the recent plans.
@@ -131,7 +132,9 @@ impl Planner {
         let garbage = [in_tables.then(|| selection.table_garbage()), in_blobs.then(|| selection.blob_garbage())];
         let garbage = cheapest(garbage.into_iter().flatten().flatten());
         let precedes = |best: &Candidate| conditions.is_disk_full || best.cost <= best.gain / DROP_FACTOR;
-        let chosen = garbage.clone().filter(precedes).or_else(|| {
+        self.has_garbage = garbage.is_some() || selection.has_busy_files || selection.missing_space.is_some();
+        let first_level = if conditions.is_disk_full { selection.small_files() } else { None };
+        let chosen = first_level.or(garbage.clone().filter(precedes)).or_else(|| {
             let mut kinds = [garbage, selection.replica_files(), selection.stale_files(), selection.small_files()];
             self.turn = (self.turn + 1) % kinds.len();
             kinds.rotate_left(self.turn);
@@ -146,6 +149,12 @@ impl Planner {
         self.recent.push_front(fingerprint);
         self.recent.truncate(if plan == Plan::Done { 0 } else { RECENT_PLANS });
         plan
+    }
+
+    /// Returns whether the last plan has found garbage that should go, whichever step it chose.
+    #[must_use]
+    pub fn has_garbage(&self) -> bool {
+        self.has_garbage
     }
 
     /// Returns whether too much garbage lies in SST files or behind their dead rows, and unreferenced in blob files.
@@ -211,15 +220,12 @@ impl Selection<'_> {
         self.first_runnable(moves.filter(|step| is_worthwhile(step, demand)))
     }
 
+    /// A step that does not fit is no stall, because nothing shows that it would free anything.
     fn replica_files(&mut self) -> Option<Candidate> {
-        let replicas = self.conditions.replicas?;
+        let (replicas, room) = (self.conditions.replicas?, self.conditions.room);
         let included = files(self.survey).filter(|(tree, file)| replicas.includes(tree.table, &file.file));
-        self.first_runnable(
-            included
-                .take(GROUP_FILES)
-                .flat_map(|(tree, file)| tree.ways_down(file, 0))
-                .map(|way| Candidate { fingerprint: None, ..way }),
-        )
+        let ways = included.take(GROUP_FILES).flat_map(|(tree, file)| tree.ways_down(file, 0));
+        self.first_runnable(ways.filter(|way| way.space <= room).map(|way| Candidate { fingerprint: None, ..way }))
     }
 
     /// Blob files come first, because moving their values also rewrites SST files.
@@ -255,9 +261,8 @@ impl Selection<'_> {
                 return false;
             }
             let repetitions = self.recent.iter().flatten().filter(|earlier| Some(**earlier) == candidate.fingerprint);
-            let must_wait = candidate.is_busy || repetitions.count() >= REPETITIONS_MAX;
-            self.has_busy_files |= must_wait;
-            !must_wait
+            self.has_busy_files |= candidate.is_busy;
+            !candidate.is_busy && repetitions.count() < REPETITIONS_MAX
         })
     }
 }

@@ -106,7 +106,7 @@ fn an_aborted_or_fruitless_step_is_not_repeated_at_once() {
         "purge [1]"
     );
     let plans = [(); 5].map(|()| describe(planner.plan(&survey, conditions(ALL, 20))));
-    assert_eq!(plans, ["purge [2]", "purge [2]", "purge [1]", "purge [1]", "Wait"]);
+    assert_eq!(plans, ["purge [2]", "purge [2]", "purge [1]", "purge [1]", "needs 29"]);
 }
 
 #[test]

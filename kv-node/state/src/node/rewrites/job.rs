@@ -15,7 +15,7 @@ use kv_proto::ids::ShardId;
 use kv_raft::blocking::off_async_threads;
 use kv_raft::data_engine::{Conditions, DataEngine, Demand, Plan, Planner, ReplicaCompaction, Step, Survey};
 use kv_raft::ticks;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::Stall;
@@ -99,9 +99,12 @@ pub(in crate::node) async fn run(shared: Arc<NodeShared>, cancel: CancellationTo
         let pause = async {
             match of_data {
                 Ok(Next::Poll) if !of_log.unwrap_or(false) => ticks::sleep(POLL_INTERVAL).await,
-                Ok(Next::Poll | Next::Paced) => sleep(started.elapsed()).await,
+                Ok(Next::Poll | Next::Paced) => job.rest(&shared, started.elapsed()).await,
                 Ok(Next::AtOnce) => {}
-                Err(_) => sleep((started.elapsed() * FAILURE_PAUSE_FACTOR).clamp(FAILURE_BACKOFF, ABORT_BACKOFF)).await,
+                Err(_) => {
+                    job.rest(&shared, (started.elapsed() * FAILURE_PAUSE_FACTOR).clamp(FAILURE_BACKOFF, ABORT_BACKOFF))
+                        .await
+                }
             }
         };
         cancel.run_until_cancelled(pause).await;
@@ -118,6 +121,17 @@ fn report_stall(shared: &NodeShared, problem: Option<String>) {
 }
 
 impl Job {
+    /// Pauses, unless the disk becomes full meanwhile.
+    async fn rest(&self, shared: &NodeShared, duration: Duration) {
+        let end = Instant::now() + duration;
+        loop {
+            sleep_until(end.min(Instant::now() + POLL_INTERVAL)).await;
+            if Instant::now() >= end || (shared.is_read_only() && self.was_disk_full == Some(false)) {
+                return;
+            }
+        }
+    }
+
     /// Takes at most one survey and one step.
     async fn pass(&mut self, shared: &Arc<NodeShared>) -> io::Result<Next> {
         let demand = self.prepare(shared).await?;
@@ -154,6 +168,7 @@ impl Job {
                 Ok(())
             };
             shared.blocking(pause).await?;
+            self.aborted.clear();
         }
         let status = shared.rewrites.status();
         if status.requested > self.request.map_or(status.completed, |request| request.ticket) {
@@ -225,10 +240,11 @@ impl Job {
             replicas: self.replicas.as_ref().map(|pass| &pass.compaction),
             aborted: &self.aborted,
         };
-        let plan = match off_async_threads(|| self.planner.plan(survey, conditions)) {
-            Plan::Run(_) if room == 0 => Plan::NoSpace(0),
-            plan => plan,
-        };
+        let plan = off_async_threads(|| self.planner.plan(survey, conditions));
+        let plan = if room == 0 && matches!(plan, Plan::Run(_)) { Plan::NoSpace(0) } else { plan };
+        if let Some(request) = self.request.take_if(|_| !self.planner.has_garbage()) {
+            shared.rewrites.0.lock().completed = request.ticket;
+        }
         shared.rewrites.0.lock().pending_bytes = if plan == Plan::Done { 0 } else { survey.reclaimable_bytes() };
         self.end_replica_pass(shared, survey, &plan).await;
         let waiting_since = self.waiting_since.take().unwrap_or_else(Instant::now);
@@ -242,9 +258,6 @@ impl Job {
             Plan::NoSpace(bytes) => return Err(lack_of_space(bytes, room, uses_reserve)),
             Plan::Done => {
                 self.has_work = false;
-                if let Some(request) = self.request.take() {
-                    shared.rewrites.0.lock().completed = request.ticket;
-                }
                 return Ok(false);
             }
         }
@@ -269,8 +282,8 @@ impl Job {
     /// A pass that lacks space ends too, so that it holds up no other replica. Its replicas stay due.
     async fn end_replica_pass(&mut self, shared: &Arc<NodeShared>, survey: &Survey, plan: &Plan) {
         let is_finished = self.replicas.as_ref().is_some_and(|pass| pass.compaction.is_finished(survey));
-        if let Some(pass) = self.replicas.take_if(|_| is_finished || matches!(plan, Plan::NoSpace(_))) {
-            self.schedule.note_pass(if is_finished { &pass.replicas } else { &[] }, pass.started, Instant::now());
+        if let Some(pass) = self.replicas.take_if(|_| is_finished || matches!(plan, Plan::NoSpace(_) | Plan::Done)) {
+            self.schedule.note_pass(&pass.replicas, is_finished, pass.started, Instant::now());
             measure(shared).await;
         }
     }
@@ -324,8 +337,13 @@ fn candidates(shared: &NodeShared) -> Vec<Candidate> {
         Some(shared.quotas.is_full(tenant, now))
     };
     let candidate = |shard: ShardId| {
-        let is_full = is_at_quota(shard).or(is_read_only.then_some(false))?;
-        Some(Candidate { shard, churn: data(shared).churn(shard)?, is_full })
+        let is_at_quota = is_at_quota(shard).or(is_read_only.then_some(false))?;
+        Some(Candidate {
+            shard,
+            churn: data(shared).churn(shard)?,
+            is_at_quota,
+            is_urgent: is_at_quota || is_read_only,
+        })
     };
     shared.host.replicas().into_iter().filter_map(|replica| candidate(replica.shard())).collect()
 }

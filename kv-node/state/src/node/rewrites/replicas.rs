@@ -17,14 +17,14 @@ use kv_proto::ids::ShardId;
 use kv_raft::data_engine::Churn;
 use tokio::time::Instant;
 
-/// For tenants at their quota: a fifth of the time at most.
+/// While writes wait for the space: a fifth of the time at most.
 const URGENT: Pace = Pace { pause_factor: 4, pause_min: Duration::from_secs(3) };
 
 /// For tenants that can still write: a hundredth of the time at most.
 const ROUTINE: Pace = Pace { pause_factor: 99, pause_min: Duration::from_secs(30) };
 
 /// A pass for tenants that can still write takes this many replicas, because a full tenant waits for its end.
-const ROUTINE_REPLICAS_MAX: usize = 16;
+const ROUTINE_REPLICAS_MAX: usize = 4;
 
 /// How long to pause after a pass.
 struct Pace {
@@ -39,46 +39,46 @@ pub(super) struct Candidate {
     pub(super) shard: ShardId,
     pub(super) churn: Churn,
     /// Whether its tenant has used up the quota.
-    pub(super) is_full: bool,
+    pub(super) is_at_quota: bool,
+    /// Whether writes wait for its space, because of the quota or a full disk.
+    pub(super) is_urgent: bool,
 }
 
 /// The compactions that this node has run since it started.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     compacted: BTreeMap<ShardId, (Churn, Instant)>,
-    /// The start and the end of the last pass.
-    last_pass: Option<(Instant, Instant)>,
+    /// When the pause after the last pass ends, for urgent and for other replicas.
+    rests_until: Option<(Instant, Instant)>,
 }
 
 impl Schedule {
-    /// Returns the replicas of the next pass: those of full tenants, or else those that have waited longest.
+    /// Returns the replicas of the next pass: the urgent ones, or else those that have waited longest.
     pub(super) fn due(&mut self, candidates: &[Candidate], now: Instant) -> Vec<Candidate> {
         let present: BTreeSet<ShardId> = candidates.iter().map(|candidate| candidate.shard).collect();
         self.compacted.retain(|shard, _| present.contains(shard));
-        let is_due = |Candidate { shard, churn, is_full }: &Candidate| {
+        let is_due = |Candidate { shard, churn, is_at_quota, is_urgent }: &Candidate| {
             let before = self.compacted.get(shard).map(|(before, _)| *before).unwrap_or_default();
-            let (has_changed, pace) =
-                if *is_full { (*churn != before, URGENT) } else { (churn.deletions != before.deletions, ROUTINE) };
-            has_changed && self.has_paused(&pace, now)
+            let has_changed = if *is_at_quota { *churn != before } else { churn.deletions != before.deletions };
+            has_changed
+                && self.rests_until.is_none_or(|(urgent, routine)| now >= if *is_urgent { urgent } else { routine })
         };
         let (urgent, mut routine): (Vec<_>, Vec<_>) =
-            candidates.iter().copied().filter(is_due).partition(|due| due.is_full);
+            candidates.iter().copied().filter(is_due).partition(|due| due.is_urgent);
         routine.sort_by_key(|due| self.compacted.get(&due.shard).map(|(_, at)| *at));
         routine.truncate(ROUTINE_REPLICAS_MAX);
         if urgent.is_empty() { routine } else { urgent }
     }
 
-    /// Records a pass, and the replicas that it has compacted up to their counters.
-    pub(super) fn note_pass(&mut self, compacted: &[Candidate], start: Instant, end: Instant) {
-        self.compacted.extend(compacted.iter().map(|replica| (replica.shard, (replica.churn, end))));
-        self.last_pass = Some((start, end));
-    }
-
-    fn has_paused(&self, pace: &Pace, now: Instant) -> bool {
-        self.last_pass.is_none_or(|(start, end)| {
-            let pause = end.duration_since(start).saturating_mul(pace.pause_factor).max(pace.pause_min);
-            now.duration_since(end) >= pause
-        })
+    /// Records a pass. Unless it was finished, its replicas stay due, behind the others.
+    pub(super) fn note_pass(&mut self, replicas: &[Candidate], is_finished: bool, start: Instant, end: Instant) {
+        for replica in replicas {
+            let before = self.compacted.get(&replica.shard).map(|(before, _)| *before).unwrap_or_default();
+            self.compacted.insert(replica.shard, (if is_finished { replica.churn } else { before }, end));
+        }
+        let after = |pace: Pace| end + end.duration_since(start).saturating_mul(pace.pause_factor).max(pace.pause_min);
+        let was_urgent = replicas.iter().any(|replica| replica.is_urgent);
+        self.rests_until = Some((if was_urgent { after(URGENT) } else { end }, after(ROUTINE)));
     }
 }
 
@@ -92,7 +92,7 @@ mod tests {
 
     fn candidate(shard: u64, last_commit: u64, deletions: u64, is_full: bool) -> Candidate {
         let churn = Churn { last_commit: Timestamp(last_commit), safepoint: Timestamp(last_commit), deletions };
-        Candidate { shard: ShardId(shard), churn, is_full }
+        Candidate { shard: ShardId(shard), churn, is_at_quota: is_full, is_urgent: is_full }
     }
 
     #[test]
@@ -112,7 +112,9 @@ mod tests {
     fn a_full_tenant_with_only_live_data_is_compacted_once() {
         let (mut schedule, now) = (Schedule::default(), Instant::now());
         let (full, written) = (candidate(1, 5, 2, true), candidate(1, 6, 2, true));
-        schedule.note_pass(&[full], now, now);
+        schedule.note_pass(&[full], false, now, now);
+        assert_eq!(schedule.due(&[full], now + HOUR), [full], "the pass lacked space");
+        schedule.note_pass(&[full], true, now, now);
         assert!(schedule.due(&[full], now + HOUR).is_empty());
         assert_eq!(schedule.due(&[written], now + HOUR), [written]);
     }
@@ -132,7 +134,7 @@ mod tests {
                     continue;
                 }
                 let end = now + Duration::from_secs(10);
-                schedule.note_pass(&due, now, end);
+                schedule.note_pass(&due, true, now, end);
                 due.iter().for_each(|replica| passes[usize::try_from(replica.shard.0).unwrap()] += 1);
                 now = end;
             }
