@@ -54,8 +54,13 @@ impl ClusterState<'_> {
 
     /// Returns the flags for a node's advertised addresses, and for the cluster secret if the cluster has one.
     fn flags(&self, address: &str, http: &str) -> String {
-        let secret = if self.any(|status| status.is_secured) { " --cluster-secret-file FILE" } else { "" };
+        let secret = self.secret_flag();
         format!("{} {}{secret}", address_flags("--", address), address_flags("--http-", http))
+    }
+
+    /// Returns the flag for the cluster secret after a space, or nothing if the cluster has no secret.
+    pub(super) fn secret_flag(&self) -> &'static str {
+        if self.any(|status| status.is_secured) { " --cluster-secret-file FILE" } else { "" }
     }
 
     fn any(&self, has: impl Fn(&NodeStatus) -> bool) -> bool {

@@ -28,6 +28,8 @@ use kv_proto::pb::raft::v1::IntroduceRequest;
 use kv_proto::words::nodes;
 use kv_raft::recovery::force_sole_voter;
 use kv_raft::recovery::survey::{SurveyedReplica, survey};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::plan::Plan;
 use super::report::Report;
@@ -140,12 +142,23 @@ async fn ensure_lost(own: &StoppedNode, view: &CatalogView, lost: &[u64]) -> Res
     let probe = |id: u64| async move {
         let node = view.node(NodeId(id))?;
         let settings = Settings { tls: Some(own.keyring.connector()), ..Default::default() };
-        let channel = dial(&node.address, settings).await.ok()?;
-        let request = timed(IntroduceRequest::default(), PROBE_TIMEOUT);
-        (unary::call(channel, request).await.ok()?.instance_id == node.instance_id).then_some(id)
+        let identify = async {
+            let channel = dial(&node.address, settings).await.ok()?;
+            unary::call(channel, timed(IntroduceRequest::default(), PROBE_TIMEOUT)).await.ok()
+        };
+        let is_running =
+            timeout(PROBE_TIMEOUT, identify).await.ok().flatten().map(|found| found.instance_id == node.instance_id);
+        if is_running.is_none() && matches!(timeout(PROBE_TIMEOUT, TcpStream::connect(&node.address)).await, Ok(Ok(_)))
+        {
+            let _ = writeln!(
+                io::stderr(),
+                "warning: {} accepts connections, but does not identify itself: make sure that node {id} is not running there",
+                node.address
+            );
+        }
+        is_running?.then_some(id)
     };
-    let responses = join_all(lost.iter().map(|id| tokio::time::timeout(PROBE_TIMEOUT, probe(*id)))).await;
-    let running: Vec<u64> = responses.into_iter().flatten().flatten().collect();
+    let running: Vec<u64> = join_all(lost.iter().map(|id| probe(*id))).await.into_iter().flatten().collect();
     ensure!(
         running.is_empty(),
         "--lost-nodes names {}, which responded just now: start this node, and run `kvctl doctor`",

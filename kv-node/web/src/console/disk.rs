@@ -47,7 +47,7 @@ pub(super) async fn page(context: &PageContext) -> PageResult {
 
 fn with_data_columns<'a, T>(table: Table<'a, &'a T>, data: fn(&T) -> &DataUsageView) -> Table<'a, &'a T> {
     table
-        .number("Live", human::size, move |row| Some(data(row).live_bytes))
+        .number("Live", human::size_on_disk, move |row| Some(data(row).live_bytes))
         .number("Retained", human::size, move |row| Some(data(row).retained_bytes))
         .number("Pinned", human::size, move |row| Some(data(row).pinned_bytes))
         .number("Garbage", human::size, move |row| Some(data(row).garbage_bytes))

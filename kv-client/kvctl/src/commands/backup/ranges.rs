@@ -98,6 +98,9 @@ impl ClusterRanges {
             ]);
         }
         let Self { cluster_id, restore_command, .. } = self;
-        format!("{}\n\nTo restore the latest state of cluster {cluster_id}:\n  {restore_command}", grid.render(style))
+        format!(
+            "{}\n\nThese are the latest periods without a gap. Older backups restore too.\nTo restore the latest state of cluster {cluster_id}:\n  {restore_command}",
+            grid.render(style)
+        )
     }
 }

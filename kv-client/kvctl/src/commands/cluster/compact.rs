@@ -59,7 +59,24 @@ impl Context {
             after = self.used_bytes(&args.nodes).await.unwrap_or_default();
         }
         self.output.show(document(&nodes, &before, &after), |style| table(&nodes, &before, &after).render(style))?;
+        self.warn_of_unapplied_deletions(&args.nodes).await;
         Ok(if nodes.iter().any(|node| node.state.is_failure()) { Exit::Problems } else { Exit::Ok })
+    }
+
+    /// Names those of the chosen nodes, or of all, that are too full to follow a leader which has space.
+    pub(crate) async fn warn_of_unapplied_deletions(&self, chosen: &[u64]) {
+        let nodes = self.nodes().await.unwrap_or_default();
+        let statuses = nodes.iter().filter_map(|listing| listing.status.as_ref());
+        for status in statuses.filter(|status| chosen.is_empty() || chosen.contains(&status.node_id)) {
+            if nodes.len() > 1 && status.disk_free_bytes < status.disk_free_min_bytes / 2 {
+                self.output.warn(&format!(
+                    "node {} has less than half of disk_free_min, so it may not have applied recent deletions and releases: \
+                     free other files, or lower disk_free_min below {} with `kvctl settings set`",
+                    status.node_id,
+                    human::size(status.disk_free_bytes)
+                ));
+            }
+        }
     }
 
     /// Measures the nodes that respond. A refusal gives no sizes, because a user may compact without seeing them.

@@ -36,6 +36,7 @@ impl Context {
             usage.map_err(|error| error.read("show the disk usage").needing_level("disk usage reports", DISK_USAGE))?;
         let view = DiskView::of(&usage);
         self.output.show(json!(view), |style| report(&view, style))?;
+        self.warn_of_unapplied_deletions(&args.nodes).await;
         Ok(if view.nodes.is_empty() { Exit::Unavailable } else { Exit::Ok })
     }
 }
@@ -57,7 +58,12 @@ fn size(bytes: u64) -> Text {
 }
 
 fn data_cells(data: &DataUsageView) -> [Text; 4] {
-    [data.live_bytes, data.retained_bytes, data.pinned_bytes, data.garbage_bytes].map(size)
+    [
+        human::size_on_disk(data.live_bytes).into(),
+        size(data.retained_bytes),
+        size(data.pinned_bytes),
+        size(data.garbage_bytes),
+    ]
 }
 
 fn nodes(view: &DiskView) -> Grid {
