@@ -21,6 +21,8 @@ pub(super) struct ClusterRanges {
     cluster_id: String,
     keyspaces: Vec<KeyspaceCoverage>,
     restore_command: String,
+    /// Whether a keyspace has a backup from before its range.
+    has_earlier_backups: bool,
 }
 
 fn state(keyspace: &KeyspaceCoverage) -> (&'static str, Tone) {
@@ -32,15 +34,22 @@ fn state(keyspace: &KeyspaceCoverage) -> (&'static str, Tone) {
     }
 }
 
+/// Returns whether `backup` holds a state of the keyspace from before its range.
+fn precedes(backup: &Manifest, keyspace: &KeyspaceCoverage) -> bool {
+    backup.keyspaces.contains_key(&keyspace.name)
+        && keyspace.range.is_some_and(|range| backup.timestamp().millis() < range.from_ms)
+}
+
 impl ClusterRanges {
     /// Reads the ranges of every cluster that has one of `backups`, which are ordered by time.
     pub(super) async fn read<'m>(
         target: &Target,
         backups: impl IntoIterator<Item = &'m Manifest>,
     ) -> Result<Vec<Self>> {
+        let backups: Vec<&Manifest> = backups.into_iter().collect();
         // A restore starts from the latest backup of all keyspaces, or else from the latest one.
         let mut starts = BTreeMap::<&str, &Manifest>::new();
-        for manifest in backups {
+        for &manifest in &backups {
             let start = starts.entry(&manifest.cluster_id).or_insert(manifest);
             if manifest.has_all || !start.has_all {
                 *start = manifest;
@@ -54,7 +63,10 @@ impl ClusterRanges {
             });
             let command = restore_command(&target.to_string(), has_later, start.users.is_some());
             let restore_command = if starts.len() > 1 { format!("{command} --backup {}", start.id) } else { command };
-            all.push(Self { cluster_id: start.cluster_id.clone(), keyspaces, restore_command });
+            let has_earlier_backups = backups.iter().any(|backup| {
+                backup.cluster_id == start.cluster_id && keyspaces.iter().any(|keyspace| precedes(backup, keyspace))
+            });
+            all.push(Self { cluster_id: start.cluster_id.clone(), keyspaces, restore_command, has_earlier_backups });
         }
         Ok(all)
     }
@@ -98,8 +110,13 @@ impl ClusterRanges {
             ]);
         }
         let Self { cluster_id, restore_command, .. } = self;
+        let earlier = if self.has_earlier_backups {
+            "\n\nOnly the latest period without gaps is shown. Earlier backups exist: use --backup ID or --at TIME."
+        } else {
+            ""
+        };
         format!(
-            "{}\n\nThese are the latest periods without a gap. Older backups restore too.\nTo restore the latest state of cluster {cluster_id}:\n  {restore_command}",
+            "{}{earlier}\n\nTo restore the latest state of cluster {cluster_id}:\n  {restore_command}",
             grid.render(style)
         )
     }

@@ -12,6 +12,7 @@ use kv_backup::restore::{self, At, Report, restore_keyspaces, starting_point};
 use kv_backup::users::{RestoredUsers, Users};
 use kv_proto::datetime;
 use kv_proto::timestamp::Timestamp;
+use kv_view::human;
 use serde_json::json;
 
 use crate::commands::backup::restore_report::{restored_json, restored_table, statement};
@@ -159,6 +160,7 @@ impl Context {
         let is_latest = args.backup.is_none() && before.is_none();
         let damaged = if is_latest { damaged_after(&target, &id).await.map_err(failed)? } else { Vec::new() };
         let omits_users = manifest.users.is_some() && !args.users && options.keyspaces.is_empty();
+        let users_as_of = args.users.then(|| human::datetime(manifest.timestamp().millis()));
         if args.users {
             options.users = Some(Users::read(&target, &manifest).await.map_err(failed)?);
         }
@@ -203,13 +205,17 @@ impl Context {
             "keyspaces": restored.iter().map(|one| restored_json(&report, one)).collect::<Vec<_>>(),
             "users": returned.users,
             "roles": returned.roles,
+            "users_as_of": users_as_of,
             "kept": returned.kept,
             "warnings": warnings,
             "resumed": resumed,
         });
         self.output.show(json, |style| {
             let would = if args.dry_run { "would be restored" } else { "is restored" };
-            format!("backup {id} {would}\n\n{}{}", restored_table(&report).render(style), statement(&returned))
+            let as_of = users_as_of.as_ref().map_or_else(String::new, |time| {
+                format!("\n\nUsers and roles are as of the backup, {time}: repeat any later changes to them")
+            });
+            format!("backup {id} {would}\n\n{}{}{as_of}", restored_table(&report).render(style), statement(&returned))
         })?;
         if !resumed.is_empty() {
             let verb = if args.dry_run { "would continue" } else { "continued" };
