@@ -33,6 +33,23 @@ pub(super) fn is_response(start: &[u8]) -> bool {
         && [(r#""header":{"#, r#""raft_term":"#), (r#""kvs":[{"#, r#""mod_revision":"#)]
             .iter()
             .any(|(outer, inner)| text.contains(*outer) && text.contains(*inner))
+        && !has_other_field(&text)
+}
+
+/// Returns whether JSON, which may be cut off, has a top-level field that no response has.
+fn has_other_field(text: &str) -> bool {
+    let text = text.replace(r"\\", "_").replace(r#"\""#, "_");
+    // The parts alternate between syntax and the content of a string.
+    let mut parts = text.split('"');
+    let (mut depth, mut name) = (0_usize, "");
+    while let Some(syntax) = parts.next() {
+        if depth == 1 && syntax.starts_with(':') && !FIELDS.contains(&name) {
+            return true;
+        }
+        depth = (depth + syntax.matches('{').count()).saturating_sub(syntax.matches('}').count());
+        name = parts.next().unwrap_or_default();
+    }
+    false
 }
 
 /// Returns whether an object looks like an entry that was extracted from a response without decoding it.
@@ -80,11 +97,6 @@ struct Seen {
 
 impl Seen {
     fn read_entries<R: Read>(&mut self, stream: &mut JsonStream<R>, sink: &mut Sink) -> Result<(), Failure> {
-        // A pipe with `--format json` is recognised only after the unit of its positions was chosen.
-        let counts_lines = sink.locator.unit == "line";
-        if counts_lines {
-            sink.share_lines();
-        }
         let mut has_more = stream.open(b'[', b']')?;
         while has_more {
             let fragment = stream.value()?;
@@ -92,7 +104,7 @@ impl Seen {
             self.entries += 1;
             self.leased += usize::from(object.get("lease").is_some_and(|id| id.get().trim_matches('"') != "0"));
             self.has_values |= object.get("value").is_some();
-            let position = if counts_lines { fragment.line } else { self.entries };
+            let position = self.entries;
             sink.read_to(stream.consumed());
             sink.put(position, record(position, &object))?;
             has_more = stream.advance(b']')?;

@@ -11,7 +11,6 @@ use std::path::Path;
 use kv_proto::timestamp;
 use serde_json::value::RawValue;
 
-use super::etcd_json;
 use super::json_entry::ObjectMapper;
 use super::json_stream::{Fragment, JsonStream};
 use super::record::{BlockingInput, Locator, Record, Sink};
@@ -69,9 +68,6 @@ pub(super) fn read(file: &Path, chosen: &ColumnArgs, encodings: Encodings, sink:
     let bridge = sink.bridge();
     let feed = BlockingInput::open(file, bridge.clone())?;
     let start = bridge.wait(feed.input.peek()).and_then(Result::ok).unwrap_or_default();
-    if etcd_json::is_response(&start) {
-        return etcd_json::read(feed, sink);
-    }
     let mut mapper = ObjectMapper::new(chosen)?;
     match Layout::of(&start) {
         Layout::Lines => read_lines(Lines::new(feed.input, Input::name(file)), &mut mapper, chosen, encodings, sink)?,

@@ -52,9 +52,9 @@ impl<'a> ObjectMapper<'a> {
         // A decoded key such as `/app` is valid base64 too, so only the user knows which it is.
         if std::mem::take(&mut self.is_first) && self.chosen.key_column.is_none() && etcd_json::is_encoded_entry(object)
         {
-            let why = "this entry of etcd seems to be in base64: import the unchanged output of `etcdctl get -w json`, \
-                       or pass --key-column key --value-column value to store the text as it is";
-            return Err(sink.locator.fault(line, why));
+            let why = "the first entry seems to be in base64, and is stored as it is: to decode etcd's entries, \
+                       import the unchanged output of `etcdctl get -w json`";
+            sink.warn(why);
         }
         let record = self.record(line, object, whole);
         let ColumnArgs { key_column, value_column, .. } = self.chosen;

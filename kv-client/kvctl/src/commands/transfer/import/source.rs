@@ -69,7 +69,7 @@ impl SourceFormat {
         }
         let by_name = || FileFormat::of_name(file).map(Self::from).ok_or_else(|| file_format::unknown_format(file));
         match explicit {
-            None | Some(Self::Jsonl | Self::Etcd) if etcd_json::is_response(&start) => Ok(Self::EtcdJson),
+            None | Some(Self::Etcd) if etcd_json::is_response(&start) => Ok(Self::EtcdJson),
             Some(source) => Ok(source),
             None if start.starts_with(SQLITE) => Ok(Self::Sqlite),
             None if kv_dumps::is_redis(&start) => Ok(Self::Rdb),

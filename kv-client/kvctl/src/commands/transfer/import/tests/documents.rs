@@ -94,7 +94,7 @@ async fn the_output_of_etcdctl_is_decoded() {
     let expected = owned([("/a", "1"), ("/bin", "\u{fffd}\0"), ("/empty", ""), ("/l", "x")]);
     let pretty = format!("{:#}", serde_json::from_str::<serde_json::Value>(ETCDCTL).unwrap());
     for file in [saved_forms(ETCDCTL), saved_forms(&pretty)].concat() {
-        for options in ["", "--format json", "--format etcd", "--format etcd-json"] {
+        for options in ["", "--format etcd", "--format etcd-json"] {
             assert_eq!(pairs("keys.txt", &file, options).await, expected);
         }
     }
@@ -121,14 +121,25 @@ async fn data_that_the_output_of_etcdctl_lacks_is_reported() {
 #[tokio::test]
 async fn edited_output_of_etcdctl_is_not_misread() {
     for (file, part) in [
-        (r#"[{"key":"L2E=","mod_revision":2,"value":"MQ=="}]"#, "seems to be in base64"),
         (r#"{"kvs":[{"key":"/a","mod_revision":2}]}"#, "entry 1: key is not in base64"),
         (r#"{"kvs":[{"key":"L2E=","mod_revision":2}"#, "truncated"),
         (r#"{"header":{"raft_term":2},"members":[]}"#, "not the output of"),
     ] {
-        let why = found("a.json", file.as_bytes(), "").await.unwrap_err();
+        let why = found("a.json", file.as_bytes(), "--format etcd-json").await.unwrap_err();
         assert!(why.contains(part), "{file}: {why}");
     }
     let decoded = br#"[{"key":"/app","mod_revision":2,"value":"1"}]"#;
     assert_eq!(pairs("a.json", decoded, "").await, owned([("/app", "1")]));
+}
+
+#[tokio::test]
+async fn json_that_resembles_the_output_of_etcdctl_is_stored_unchanged() {
+    let ambiguous = br#"[{"key":"/app","mod_revision":2,"value":"true"}]"#;
+    assert_eq!(pairs("a.json", ambiguous, "").await, owned([("/app", "true")]));
+    let (_, warnings) = found_with_warnings("a.json", ambiguous, "").await.unwrap();
+    assert!(warnings.iter().any(|warning| warning.contains("seems to be in base64")), "{warnings:?}");
+    let entry = br#"{"header":{"raft_term":2},"key":"a","value":"1"}"#;
+    assert_eq!(pairs("a.jsonl", entry, "").await, owned([("a", "1")]));
+    let response = br#"{"header":{"raft_term":2}}"#;
+    assert_eq!(pairs("a.json", response, "--format json").await, owned([("header", r#"{"raft_term":2}"#)]));
 }
