@@ -50,7 +50,7 @@ fn is_pascal(name: &str) -> bool {
 #[test]
 fn packages_are_versioned_and_match_their_directories() {
     let files = ours();
-    assert_eq!(files.len(), 8);
+    assert_eq!(files.len(), 9);
     for file in files {
         let directory = file.package().replace('.', "/");
         let (path, _) = file.name().rsplit_once('/').unwrap();

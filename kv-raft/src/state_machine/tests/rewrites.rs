@@ -89,7 +89,11 @@ impl Site {
 
     fn flush(&self) {
         self.engine.flush_now().unwrap();
-        // The meta table is still compacted automatically.
+        self.await_compactions();
+    }
+
+    /// RocksDB still compacts the meta table, after a flush and after the end of a snapshot.
+    fn await_compactions(&self) {
         self.engine.store().raw_db().wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
     }
 
@@ -131,7 +135,9 @@ impl Site {
     }
 
     fn checksum(&self) -> u64 {
-        self.engine.checksum(SHARD).unwrap().1
+        let (_, checksum) = self.engine.checksum(SHARD).unwrap();
+        self.await_compactions();
+        checksum
     }
 }
 
