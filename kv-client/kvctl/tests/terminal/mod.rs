@@ -226,7 +226,7 @@ async fn tab_completes_a_word_and_moves_past_it() {
     let fake = Fake::start().await;
     let mut terminal = Terminal::start(fake.address(), &["shell"]);
     terminal.reads("kv> ").await;
-    terminal.press("comp\tba\t\r").await;
+    terminal.press("compl\tba\t\r").await;
     terminal.reads("_kvctl()").await;
 }
 
