@@ -13,7 +13,8 @@ use kv_client::Timestamp;
 use crate::archive::{begins_after, directory, number};
 use crate::error::Result;
 use crate::forward::SegmentIndex;
-use crate::listing::{Backup, of_cluster, restorable};
+use crate::listing::{Backup, done, restorable, with_baselines};
+use crate::manifest::Manifest;
 use crate::plan::last_complete_millisecond;
 use crate::record::{ArchiveId, Record};
 use crate::target::{File, Target};
@@ -57,8 +58,21 @@ pub fn read<'a>(
     only: &'a [String],
 ) -> LocalBoxFuture<'a, Result<Vec<KeyspaceCoverage>>> {
     // Boxing compiles the future once, in this crate, instead of in every caller.
+    Box::pin(async move { of_backups(target, cluster_id, done(target).await?, only).await })
+}
+
+/// Like [`read`], for a caller that has read the target's finished backups.
+///
+/// # Errors
+/// If the target cannot be read.
+pub fn of_backups<'a>(
+    target: &'a Target,
+    cluster_id: &'a str,
+    listed: Vec<Manifest>,
+    only: &'a [String],
+) -> LocalBoxFuture<'a, Result<Vec<KeyspaceCoverage>>> {
     Box::pin(async move {
-        let backups = of_cluster(target, cluster_id).await?;
+        let backups = with_baselines(target, cluster_id, listed).await?;
         let records = Record::read_all(target, cluster_id).await?;
         let intact = restorable(backups.iter().map(|backup| &backup.manifest));
         let mut all = Vec::new();

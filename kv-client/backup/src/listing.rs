@@ -104,9 +104,14 @@ impl Backup {
 
 /// Lists the finished backups and baselines of a cluster, the oldest first.
 pub(crate) async fn of_cluster(target: &Target, cluster_id: &str) -> Result<Vec<Backup>> {
+    with_baselines(target, cluster_id, done(target).await?).await
+}
+
+/// Like [`of_cluster`], for a caller that has read the target's finished backups.
+pub(crate) async fn with_baselines(target: &Target, cluster_id: &str, listed: Vec<Manifest>) -> Result<Vec<Backup>> {
     let mut backups = Vec::new();
-    for (target, is_baseline) in [(target.clone(), false), (baselines(target), true)] {
-        let own = done(&target).await?.into_iter().filter(|manifest| manifest.cluster_id == cluster_id);
+    for (manifests, is_baseline) in [(listed, false), (done(&baselines(target)).await?, true)] {
+        let own = manifests.into_iter().filter(|manifest| manifest.cluster_id == cluster_id);
         backups.extend(own.map(|manifest| Backup { manifest, is_baseline }));
     }
     backups.sort_by_key(|backup| backup.manifest.at);

@@ -57,7 +57,8 @@ impl ClusterRanges {
         }
         let mut all = Vec::new();
         for start in starts.values() {
-            let keyspaces = coverage::read(target, &start.cluster_id, &[]).await?;
+            let listed = backups.iter().copied().cloned().collect();
+            let keyspaces = coverage::of_backups(target, &start.cluster_id, listed, &[]).await?;
             let has_later = keyspaces.iter().any(|keyspace| {
                 keyspace.is_archived || keyspace.range.is_some_and(|range| range.until_ms > start.timestamp().millis())
             });
