@@ -26,7 +26,7 @@ const IDLE_DIVISOR: u64 = 6;
 const BUSY_DIVISOR: u64 = 2;
 const TOLERATED_BYTES_MIN: u64 = 4 << 20;
 
-/// Under writes, 1/N of the blob files and of the SST files that refer to them may be unreferenced values.
+/// At most 1/N of the blob files and of the SST files that refer to them may be unreferenced values.
 const BLOB_DIVISOR: u64 = 4;
 const BLOB_BYTES_MIN: u64 = 1 << 20;
 
@@ -161,24 +161,22 @@ impl Planner {
     fn excess_garbage(&mut self, survey: &Survey, conditions: Conditions<'_>) -> (bool, bool) {
         let needed = survey.usage.needed();
         let limit = |bytes: u64| bytes.min(conditions.headroom.max(needed / SCARCE_DIVISOR)) + TOLERATED_BYTES_MIN;
+        let blob_bytes: u64 = survey.blobs.iter().map(|blob| blob.file.bytes).sum();
+        let in_blobs_max = (blob_bytes + latest(survey).referrer_bytes()) / BLOB_DIVISOR;
+        let in_blobs = survey.unreferenced_blob_bytes() >= in_blobs_max.clamp(BLOB_BYTES_MIN, limit(in_blobs_max));
         let tolerated = match conditions.demand {
             Demand::Busy { written_bytes } => {
                 self.is_reclaiming = false;
                 let in_tables: u64 = survey.files().map(SurveyedFile::garbage).sum();
-                let blob_bytes: u64 = survey.blobs.iter().map(|blob| blob.file.bytes).sum();
-                let in_blobs_max = (blob_bytes + latest(survey).referrer_bytes()) / BLOB_DIVISOR;
                 // The recent writes are those of two flush intervals, and level 0 collects eight.
                 let in_first_level = written_bytes.saturating_mul(4).min(survey.first_level_bytes);
-                return (
-                    in_tables > limit(needed / BUSY_DIVISOR + in_first_level),
-                    survey.unreferenced_blob_bytes() >= in_blobs_max.clamp(BLOB_BYTES_MIN, limit(in_blobs_max)),
-                );
+                return (in_tables > limit(needed / BUSY_DIVISOR + in_first_level), in_blobs);
             }
             Demand::Idle => limit(needed / IDLE_DIVISOR) >> u32::from(self.is_reclaiming),
             Demand::All { written_bytes } => written_bytes,
         };
         self.is_reclaiming = survey.reclaimable_bytes() > tolerated;
-        (self.is_reclaiming, self.is_reclaiming)
+        (self.is_reclaiming, self.is_reclaiming || in_blobs)
     }
 }
 
