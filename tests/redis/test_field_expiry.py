@@ -89,7 +89,8 @@ class FieldExpiry(unittest.TestCase):
             with connect(self.nodes[1]) as listener:
                 listener.call("SUBSCRIBE", f"__keyspace@0__:{key}")
                 fields: list[Word] = ["HSETEX", key, "PX", field_ms, "FIELDS", 300, *PAIRS]
-                self.server.call_all([["MULTI"], fields, ["PEXPIRE", key, key_ms] if key_ms else ["PING"], ["EXEC"]])
+                expiry: list[Word] = ["PEXPIRE", key, key_ms] if key_ms else ["PING"]
+                self.server.call_all([["MULTI"], fields, expiry, ["EXEC"]])
                 events: list[str] = []
                 while not {"del", "expired"} & set(events):
                     events.append(listener.read().items[2].text.decode())

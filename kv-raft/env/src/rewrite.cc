@@ -108,12 +108,14 @@ class GuardedFile final : public rocksdb::FSWritableFileOwnerWrapper {
   using FSWritableFileOwnerWrapper::PositionedAppend;
 
   IOStatus Append(const Slice& data, const IOOptions& options, IODebugContext* debug) override {
-    return may_write(data) ? target()->Append(data, options, debug) : cancelled();
+    if (!may_write(data)) return cancelled();
+    return target()->Append(data, options, debug);
   }
 
   IOStatus PositionedAppend(const Slice& data, uint64_t offset, const IOOptions& options,
                             IODebugContext* debug) override {
-    return may_write(data) ? target()->PositionedAppend(data, offset, options, debug) : cancelled();
+    if (!may_write(data)) return cancelled();
+    return target()->PositionedAppend(data, offset, options, debug);
   }
 
  private:
