@@ -1,4 +1,4 @@
-//! Tells users' keys from the rows that leases, locks, consumer groups, standbys and Redis store among them.
+//! Distinguishes users' keys from the rows that leases, locks, consumer groups, standbys and Redis store among them.
 //!
 //! [`Row::class`] classifies a row, and [`RowClass::handling`] says what each tool does with that class. A prefix alone
 //! reserves no key: `consumer:{42}:email` is a user's. Where a name is ambiguous, as `lock:{7}` is, the row's other

@@ -57,7 +57,7 @@ impl TakeSnapshot {
         Self { pin_id: Some(pin_id), ..self }
     }
 
-    /// Tells operators what holds the snapshot: up to 32 ASCII letters, digits, spaces and hyphens.
+    /// Names the holder of the snapshot: up to 32 ASCII letters, digits, spaces and hyphens.
     pub fn purpose(self, purpose: &'static str) -> Self {
         Self { purpose, ..self }
     }

@@ -16,7 +16,7 @@ const LAG_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
     let reports = cluster.nodes.values().filter_map(|(_, status)| *status).flat_map(|status| &status.consumers);
-    // Two nodes report a group for a moment after a leader transfer.
+    // Two nodes briefly report the same group after a leader transfer.
     let groups: BTreeMap<_, _> = reports.map(|group| ((&group.keyspace, &group.name), group)).collect();
     groups.into_values().filter_map(finding_of).collect()
 }

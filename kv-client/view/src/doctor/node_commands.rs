@@ -47,7 +47,7 @@ impl ClusterState<'_> {
         let living = self.nodes.values().filter(|(_, status)| status.is_some()).map(|(node, _)| node.address.as_str());
         let members: Vec<&str> = living.filter(|member| *member != address).take(JOIN_ADDRESSES_MAX).collect();
         let members = members.join(",");
-        // Without a secret, a new node refuses to listen on the network unless it is told to.
+        // Without a secret, a new node refuses to listen on the network unless it has this flag.
         let open = if self.any(|status| status.is_open && !status.is_secured) { " --open-to-the-network" } else { "" };
         format!("kv-node --data-dir EMPTY-DIR {} --join {members}{open}", self.flags(address, http))
     }
