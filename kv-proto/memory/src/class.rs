@@ -1,0 +1,70 @@
+//! The kinds of memory with their guaranteed shares, and the owners of charges.
+
+/// The account is divided into this many parts.
+const PARTS: usize = 32;
+
+macro_rules! classes {
+    ($($(#[$doc:meta])+ $class:ident $name:literal $parts:literal,)+) => {
+        /// A kind of memory. The classes are in the order in which a request passes them.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Class {
+            $($(#[$doc])+ $class,)+
+        }
+
+        impl Class {
+            /// All classes, in order.
+            pub const ALL: [Self; [$($name),+].len()] = [$(Self::$class),+];
+
+            /// Returns the label of the class in metrics.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$class => $name,)+
+                }
+            }
+
+            /// Returns the share of an account that no other class can take.
+            pub(crate) fn guaranteed_bytes(self, capacity: usize) -> usize {
+                match self {
+                    $(Self::$class => capacity / PARTS * $parts,)+
+                }
+            }
+        }
+
+        const _: () = assert!(3 * (0 $(+ $parts)+) <= 2 * PARTS, "at least a third of the account is shared");
+    };
+}
+
+classes! {
+    /// Arriving requests of callers without valid credentials. This class does not borrow.
+    Anonymous "anonymous" 1,
+    /// Arriving gRPC messages and HTTP bodies, and their decompression.
+    Uploads "uploads" 2,
+    /// Arriving messages of other nodes. A refusal ends the stream that carries all requests which a node forwards.
+    Forwarded "forwarded" 1,
+    /// The state of open watches and of waiters for locks, which may last for days.
+    Watches "watches" 1,
+    /// Redis commands, from their first byte until their reply.
+    RedisRequests "redis_requests" 2,
+    /// Responses and watch events that clients have not read yet.
+    Responses "responses" 2,
+    /// The data of large Redis commands and scripts while the leader evaluates them.
+    RedisRounds "redis_rounds" 1,
+    /// Admitted requests, above all writes.
+    Requests "requests" 4,
+    /// Lease renewals and the requests of administrators, if they find no room among the other requests.
+    Priority "priority" 1,
+    /// The most that running disk reads can return. No client can delay their release.
+    Reads "reads" 3,
+    /// The values that replicas read and write while they apply log entries.
+    Apply "apply" 2,
+}
+
+/// Whom a charge serves. An id of 0 stands for an unknown owner, which has no limit of its own.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Owner {
+    /// Identifies the tenant or, for a keyspace without one, the keyspace.
+    pub tenant: u32,
+    /// Identifies the connection. Set it for memory that the client releases at its own pace.
+    pub client: u32,
+}

@@ -1,0 +1,29 @@
+//! A node's one memory account for work in progress: requests, reads, responses, watches and applied entries.
+//!
+//! Code takes a [`Charge`] of a [`Class`] for an [`Owner`], resizes it to the memory that it needs, and drops it
+//! afterwards. A charge that does not fit is refused, or waits in order (docs/adr/0101).
+//!
+//! Invariants:
+//! - each class has a guaranteed share, and borrows from the rest, which all classes share;
+//! - a tenant or a client leaves a part of the free memory to the others;
+//! - one charge of each class at a time may exceed every limit. This *overdraft* serves a request that is larger than
+//!   the account, and keeps charges that grow from deadlocking. So code that holds a charge may wait for that charge or
+//!   for one of a later class, but never for a second charge of the same or an earlier class.
+//!
+//! Not here: the caches and write buffers of the storage engines, which have fixed shares of the memory budget
+//! (kv-node-base, `config::memory`).
+
+mod stall;
+
+mod account;
+
+mod ledger;
+
+mod class;
+
+#[cfg(test)]
+mod tests;
+
+pub use account::{Account, Charge};
+pub use class::{Class, Owner};
+pub use stall::{Stall, StallTimer};

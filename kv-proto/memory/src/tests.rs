@@ -1,0 +1,149 @@
+//! Limits, the order of waiters, the overdraft and the stall rule.
+
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use proptest::prelude::*;
+use tokio::time::sleep;
+
+use crate::{Account, Charge, Class, Owner, StallTimer};
+
+const MIB: usize = 1 << 20;
+const SECOND: Duration = Duration::from_secs(1);
+
+fn response(account: &Account, tenant: u32, client: u32) -> Charge {
+    account.charge(Class::Responses, Owner { tenant, client })
+}
+
+/// Takes charges of 1 MiB until one is refused.
+fn fill(mut new: impl FnMut() -> Charge) -> Vec<Charge> {
+    std::iter::from_fn(|| Some(new())).map_while(|mut one| one.try_resize(MIB).then_some(one)).collect()
+}
+
+fn gets(charge: &mut Charge, bytes: usize) -> bool {
+    charge.resize(bytes).now_or_never().is_some()
+}
+
+#[test]
+fn a_client_and_a_tenant_leave_memory_for_the_others() {
+    // Responses can get 36 MiB of shared memory and 4.5 of their own.
+    let account = Account::new(96 * MIB);
+    let first_client = fill(|| response(&account, 1, 1));
+    let other_clients = fill(|| response(&account, 1, 0));
+    let other_tenant = fill(|| response(&account, 2, 0));
+    assert_eq!([first_client.len(), other_clients.len(), other_tenant.len()], [20, 10, 7]);
+    assert!(response(&account, 1, 1).try_resize(100), "a small response needs no share");
+}
+
+#[test]
+fn every_class_keeps_its_guaranteed_share() {
+    let account = Account::new(96 * MIB);
+    let held = Class::ALL.map(|class| fill(|| account.charge(class, Owner::default())));
+    assert!(held.iter().all(|charges| charges.len() >= 2), "{held:?}");
+    assert_eq!(held[Class::Anonymous as usize].len(), 2, "anonymous callers do not borrow");
+    assert!(held.iter().map(Vec::len).sum::<usize>() <= 96);
+}
+
+#[test]
+fn waiters_are_served_in_order_and_are_not_overtaken() {
+    let account = Account::new(96 * MIB);
+    let mut held = fill(|| response(&account, 1, 0));
+    let [mut overdrawn, mut large, mut later] = [1, 2, 3].map(|client| response(&account, 1, client));
+    assert!(gets(&mut overdrawn, 500 * MIB) && overdrawn.is_overdrawn());
+    assert!(!gets(&mut large, 4 * MIB));
+    held.truncate(held.len() - 2);
+    assert!(!gets(&mut later, MIB) && account.is_contended());
+    assert!(gets(&mut response(&account, 2, 4), MIB), "another tenant does not queue");
+    held.truncate(held.len() - 2);
+    assert_eq!([large.bytes(), later.bytes()], [4 * MIB, 0]);
+    drop(overdrawn);
+    assert!(gets(&mut later, MIB) && later.is_overdrawn());
+}
+
+#[test]
+fn a_client_at_its_limit_takes_no_overdraft_and_delays_no_other() {
+    let account = Account::new(96 * MIB);
+    let mut unread = fill(|| response(&account, 1, 1));
+    let mut next = response(&account, 1, 1);
+    assert!(!gets(&mut next, MIB));
+    assert!(response(&account, 1, 2).try_resize(MIB));
+    unread.pop();
+    assert!(gets(&mut next, MIB) && !next.is_overdrawn());
+}
+
+proptest! {
+    /// Each job grows to its size in steps, and ends once it has it.
+    #[test]
+    fn growing_charges_stay_within_the_account_and_all_complete(
+        jobs in prop::collection::vec((0..3_usize, 0..3_u32, 0..4_u32, 1..40_usize, 1..2 * MIB), 1..40),
+    ) {
+        let account = Account::new(16 * MIB);
+        let mut jobs: Vec<_> = jobs
+            .into_iter()
+            .map(|(class, tenant, client, steps, step)| {
+                (account.charge(Class::ALL[class], Owner { tenant, client }), 1, steps, step)
+            })
+            .collect();
+        while !jobs.is_empty() {
+            let mut has_moved = false;
+            jobs.retain_mut(|(charge, next, steps, step)| {
+                let has_grown = gets(charge, *next * *step);
+                has_moved |= has_grown;
+                *next += usize::from(has_grown);
+                next <= steps
+            });
+            prop_assert!(has_moved || jobs.iter().any(|(charge, next, _, step)| charge.bytes() == next * step));
+            let covered = jobs.iter().filter(|(charge, ..)| !charge.is_overdrawn()).map(|(charge, ..)| charge.bytes());
+            prop_assert!(covered.sum::<usize>() <= account.capacity());
+        }
+        prop_assert_eq!((Class::ALL.map(|class| account.used(class)).iter().sum::<usize>(), account.waiting()), (0, 0));
+    }
+}
+
+/// Returns an account with a waiter, and the charges that keep it so.
+fn contended() -> (Account, [Charge; 2]) {
+    let account = Account::new(0);
+    let mut charges = [1, 2].map(|client| response(&account, 0, client));
+    assert_eq!(charges.each_mut().map(|charge| gets(charge, MIB)), [true, false]);
+    (account, charges)
+}
+
+fn is_stalled(timer: &mut StallTimer, account: &Account) -> bool {
+    timer.poll_stalled(account, &mut Context::from_waker(Waker::noop()))
+}
+
+/// Returns whether a client that moves this much per second is dropped within a minute.
+async fn is_dropped(account: &Account, held_bytes: usize, bytes_per_second: usize) -> bool {
+    let mut timer = StallTimer::default();
+    for _ in 0..60 {
+        if is_stalled(&mut timer, account) {
+            return true;
+        }
+        sleep(SECOND).await;
+        timer.moved(bytes_per_second, held_bytes);
+    }
+    false
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_required_rate_grows_with_the_memory_but_stays_below_four_megabits() {
+    let (account, charges) = contended();
+    assert!(!is_dropped(&account, 4 * MIB, 64 << 10).await);
+    assert!(is_dropped(&account, 16 * MIB, 64 << 10).await);
+    assert!(!is_dropped(&account, 512 * MIB, 450_000).await);
+    drop(charges);
+    assert!(!is_dropped(&account, 512 * MIB, 1).await, "no other charge waits");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_of_the_node_does_not_count_against_the_client() {
+    let (account, _charges) = contended();
+    let mut timer = StallTimer::default();
+    assert!(!is_stalled(&mut timer, &account));
+    timer.moved(1, 16 * MIB);
+    sleep(20 * SECOND).await;
+    assert!(!is_stalled(&mut timer, &account));
+    sleep(11 * SECOND).await;
+    assert!(is_stalled(&mut timer, &account));
+}
