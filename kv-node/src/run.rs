@@ -198,7 +198,7 @@ async fn serve(mut config: Config, signals: &mut Signals, hangups: Signal) -> Re
         readiness.set("files", Check::Warned(why));
     }
     let status = Arc::new(Status::new(Arc::clone(&telemetry), Arc::clone(&readiness)));
-    let admission = Arc::new(Admission::new(config.requests_max, config.memory().requests));
+    let admission = Arc::new(Admission::new(config.requests_max, config.memory().account()));
     let cancel = CancellationToken::new();
     let keyring = Arc::new(Keyring::open(&config)?);
     let watchers = TaskTracker::new();

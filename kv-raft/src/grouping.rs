@@ -149,6 +149,12 @@ impl Grouping {
         self.group.lock().closed_until.is_some_and(|until| Instant::now() < until + self.hold_max)
     }
 
+    /// Returns the number of groups that have ended.
+    #[cfg(test)]
+    pub(crate) fn number(&self) -> u64 {
+        self.group.lock().number
+    }
+
     /// Returns whether any group closed recently, which means that many clients use several shards.
     pub(crate) fn is_busy(&self) -> bool {
         self.group.lock().last_closed.is_some_and(|closed| closed.elapsed() < BUSY_FOR)

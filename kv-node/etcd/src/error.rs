@@ -77,6 +77,7 @@ errors! {
     KeyspaceDeleted => FailedPrecondition, "the keyspace was deleted, so its revisions are void: read the keys again";
     ResponseTooLarge => ResourceExhausted,
         "the response does not fit in the node's memory: set a limit, use RangeStream, or raise memory_budget";
+    Changed => Unavailable, "the keyspace's revisions were raised while the response was being sent: read it again";
     ResultsLost => Unknown,
         "the write was applied, but its results do not fit in the node's memory: read them at the previous revision";
     CampaignExpired => Unknown, "election: session is expired";

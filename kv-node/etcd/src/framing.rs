@@ -8,15 +8,21 @@ use std::task::Poll;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
+use kv_memory::Charge;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use crate::budget::Charge;
 use crate::error::Error;
 
 /// etcd's default limit on a received message. It is also the size of a watch's fragments.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 2 << 20;
+
+/// The largest protobuf message, less a margin for the fields of a response other than its keys or events.
+pub(crate) const RESPONSE_BYTES_MAX: usize = i32::MAX as usize - (1 << 10);
+
+/// A large response is encoded in pieces of about this size.
+pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
 /// A compression flag, and the length as 32 bits.
 const PREFIX_BYTES: usize = 5;

@@ -8,22 +8,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_memory::{Charge, Class};
 use kv_proto::encoded::decode;
 use kv_proto::errors::ServiceError;
+use kv_proto::pb::etcd::etcdserverpb::TxnRequest;
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut};
 use kv_proto::pb::etcd::shard::call::Kind;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::budget::Budget;
 use crate::error::Error;
 use crate::framing::{Body, MessageReader, charged, frame, until_stopped};
 use crate::method::Method;
 use crate::node::{Caller, Node};
 use crate::recipes::{self, RecipeClient};
-use crate::shard::{RetryLimits, Shard};
-use crate::turns::Turns;
+use crate::shard::{Memory, RetryLimits, Shard};
 use crate::watch::{WatchService, pause_if_closed};
 use crate::{lease, maintenance, range, txn};
 
@@ -33,12 +33,8 @@ const WAITERS_MAX: usize = 16_384;
 /// The settings that all frontends of a node share.
 #[derive(Clone)]
 pub struct Settings {
-    /// The memory for requests, responses and queued events.
-    pub budget: Budget,
-    /// The memory for the watches themselves. It is separate, because idle watches hold it for days.
-    pub watch_budget: Budget,
-    /// The memory for new events until they are queued. It is separate, or a large list would stall all watches.
-    pub feed_budget: Budget,
+    /// The memory for requests, responses and watches.
+    pub memory: Memory,
     /// The interval of periodic progress notifications.
     pub progress_interval: Duration,
     /// Ends long-lived streams, so that their clients resume at another node.
@@ -51,6 +47,8 @@ pub struct Request {
     pub method: Method,
     /// The client.
     pub caller: Arc<dyn Caller>,
+    /// Identifies the client's connection in the memory account.
+    pub client: u32,
     /// The time that the client's `grpc-timeout` leaves.
     pub timeout: Option<Duration>,
     /// Whether the call has the metadata `hasleader`.
@@ -65,7 +63,6 @@ pub struct Request {
 pub struct Frontend {
     node: Arc<dyn Node>,
     settings: Settings,
-    turns: Arc<Turns>,
     watches: Arc<WatchService>,
     waiters: Arc<Semaphore>,
 }
@@ -74,34 +71,21 @@ impl Frontend {
     /// Creates a frontend. Its keyspace need not exist yet.
     #[must_use]
     pub fn new(node: Arc<dyn Node>, settings: Settings) -> Self {
-        let settings = Settings {
-            budget: settings.budget.for_store(),
-            watch_budget: settings.watch_budget.for_store(),
-            ..settings
-        };
-        let turns = Arc::new(Turns::new(&settings.budget));
-        let watches = WatchService::new(
-            settings.budget.clone(),
-            settings.watch_budget.clone(),
-            settings.feed_budget.clone(),
-            settings.progress_interval,
-        );
-        Self { node, settings, turns, watches, waiters: Arc::new(Semaphore::new(WAITERS_MAX)) }
-    }
-
-    /// Returns this store's handle to the memory for responses.
-    #[must_use]
-    pub fn budget(&self) -> &Budget {
-        &self.settings.budget
+        let watches = WatchService::new(settings.progress_interval);
+        Self { node, settings, watches, waiters: Arc::new(Semaphore::new(WAITERS_MAX)) }
     }
 
     /// Serves a call of a method that is not public.
     pub async fn serve(&self, request: Request) -> Result<Body, Error> {
-        let Request { method, caller, timeout, requires_leader, uses_tls, body } = request;
+        let Request { method, caller, client, timeout, requires_leader, uses_tls, body } = request;
         let deadline = timeout.filter(|_| !method.may_block()).and_then(|time| Instant::now().checked_add(time));
-        let shard =
-            Shard::open(Arc::clone(&self.node), Arc::clone(&self.turns), RetryLimits { deadline, requires_leader })
-                .await;
+        let shard = Shard::open(
+            Arc::clone(&self.node),
+            self.settings.memory.clone(),
+            client,
+            RetryLimits { deadline, requires_leader },
+        )
+        .await;
         let shard = match shard {
             Err(error) if method == Method::Watch => return Err(pause_if_closed(error).await),
             shard => shard?,
@@ -115,13 +99,11 @@ impl Frontend {
         }
         let message = requests.single().await?;
         // Admission control does not see a request while it waits for its next attempt.
-        let budget = if method.may_block() { &self.settings.watch_budget } else { &self.settings.budget };
-        let mut request_charge = budget.charge();
-        request_charge.grow(message.len())?;
+        let mut request_charge = charge_request(&shard, request_class(method), message.len())?;
         if method.is_recipe() {
             return Box::pin(self.serve_recipe(shard, caller, method, message, timeout)).await;
         }
-        let mut charge = self.settings.budget.charge();
+        let mut charge = shard.charge(Class::Responses);
         let caller = &*caller;
         if matches!(method, Method::LeaseLeases | Method::Status | Method::Defragment) {
             // These requests have no fields, but must be well-formed.
@@ -135,7 +117,14 @@ impl Frontend {
             Method::DeleteRange => {
                 txn::single(&shard, caller, RequestDeleteRange(decode(message)?), &mut charge).await?
             }
-            Method::Txn => frame(&txn::run(&shard, caller, decode(message)?, &mut charge).await?),
+            Method::Txn => {
+                let bytes = message.len();
+                let txn: TxnRequest = decode(message)?;
+                if !txn.is_write() {
+                    request_charge = charge_request(&shard, Class::Queries, bytes)?;
+                }
+                frame(&txn::run(&shard, caller, txn, &mut charge).await?)
+            }
             Method::Compact => frame(&maintenance::compact(&shard, caller, decode(message)?).await?),
             Method::LeaseGrant => frame(&lease::grant(&shard, caller, decode(message)?).await?),
             Method::LeaseRevoke => frame(&lease::revoke(&shard, caller, decode(message)?).await?),
@@ -149,6 +138,7 @@ impl Frontend {
             Method::Defragment => frame(&maintenance::defragment(&shard, caller).await?),
             _ => unreachable!("{method:?} is public, a stream or a recipe"),
         };
+        drop(request_charge);
         Ok(charged(iter::once(response), charge))
     }
 
@@ -159,7 +149,7 @@ impl Frontend {
             Err(error) => return matches!(error, ServiceError::KeyspaceNotFound { .. }),
         };
         let limits = RetryLimits { deadline: None, requires_leader: true };
-        Shard { node: Arc::clone(&self.node), turns: Arc::clone(&self.turns), identity, limits }
+        Shard { node: Arc::clone(&self.node), memory: self.settings.memory.clone(), client: 0, identity, limits }
             .follow_up(&Kind::Status(false).into())
             .await
             .is_ok()
@@ -174,21 +164,42 @@ impl Frontend {
         message: Bytes,
         timeout: Option<Duration>,
     ) -> Result<Body, Error> {
-        let Settings { budget, stop, .. } = &self.settings;
+        let stop = &self.settings.stop;
+        let mut charge = shard.charge(Class::Responses);
         let watches = Arc::clone(&self.watches);
         let waiters = Arc::clone(&self.waiters);
-        let client = Arc::new(RecipeClient { shard, caller, watches, budget: budget.clone(), waiters });
+        let client = Arc::new(RecipeClient { shard, caller, watches, waiters });
         if method == Method::Observe {
             return Ok(until_stopped(recipes::observe(client, &decode(message)?)?, stop));
         }
-        let served = tokio::time::timeout(timeout.unwrap_or(Duration::MAX), recipes::serve(client, method, message));
+        let served = tokio::time::timeout(
+            timeout.unwrap_or(Duration::MAX),
+            recipes::serve(client, method, message, &mut charge),
+        );
         let response = tokio::select! {
             biased;
             served = served => served.map_err(|_| Error::DeadlineExceeded)??,
             () = stop.cancelled(), if method.may_block() => return Err(Error::Stopped),
         };
-        let mut charge = budget.charge();
-        charge.grow(response.len())?;
+        charge.set(response.len());
         Ok(charged(iter::once(response), charge))
     }
+}
+
+/// Returns the class that holds the request of a method.
+fn request_class(method: Method) -> Class {
+    if method.may_block() {
+        Class::Watches
+    } else if matches!(method, Method::Range | Method::RangeStream | Method::Leader) {
+        Class::Queries
+    } else {
+        Class::Requests
+    }
+}
+
+fn charge_request(shard: &Shard, class: Class, bytes: usize) -> Result<Charge, Error> {
+    let mut charge = shard.charge(class);
+    // A waiter for a lock would keep the overdraft for days.
+    let fits = if class == Class::Watches { charge.try_resize(bytes) } else { charge.try_overdraw(bytes) };
+    if fits { Ok(charge) } else { Err(Error::TooManyRequests) }
 }

@@ -14,7 +14,7 @@ mod parser;
 mod printer;
 mod schema;
 
-pub use requests::{UploadBudget, to_protobuf};
+pub use requests::to_protobuf;
 pub use responses::{JsonResponse, error_body, http_status, to_json};
 pub use routes::{is_gateway_path, route};
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
+use kv_memory::Charge;
 use kv_proto::encoded::decode;
 use kv_proto::etcd::LEASE_SECONDS_MAX;
 use kv_proto::pb::etcd::etcdserverpb::{
@@ -16,7 +17,6 @@ use kv_proto::pb::etcd::etcdserverpb::{
 use kv_proto::pb::etcd::shard::call::Kind;
 use kv_proto::pb::etcd::shard::{Lease, LeaseRequest, Refusal, Reply};
 
-use crate::budget::Charge;
 use crate::error::Error;
 use crate::framing::{Body, MessageReader, frame};
 use crate::node::Caller;
@@ -83,12 +83,11 @@ pub(crate) async fn time_to_live(
     let mut keys = Vec::new();
     loop {
         // Every page is the caller's own call, because the shard checks who owns the lease.
-        let reply = shard.call(caller, &Kind::Lease(LeaseRequest { id, keys_from }).into()).await?;
+        let reply = shard.read(Some(caller), &Kind::Lease(LeaseRequest { id, keys_from }).into(), charge).await?;
         let header = Some(shard.header(&reply));
         let Some(lease) = lease_of(reply)? else {
             return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..LeaseTimeToLiveResponse::default() });
         };
-        charge.grow(lease.keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum())?;
         keys.extend(lease.keys);
         if lease.next_key.is_empty() {
             let ttl = lease.remaining_seconds;
@@ -106,10 +105,9 @@ pub(crate) async fn list(
     let mut leases = Vec::new();
     let mut from = 0;
     loop {
-        let reply = accepted(shard.call(caller, &Kind::Leases(from).into()).await?)?;
+        let reply = accepted(shard.read(Some(caller), &Kind::Leases(from).into(), charge).await?)?;
         let header = Some(shard.header(&reply));
         let page = reply.leases.ok_or(Error::IncompleteReply)?;
-        charge.grow(page.ids.len() * size_of::<LeaseStatus>())?;
         leases.extend(page.ids.into_iter().map(|id| LeaseStatus { id }));
         if page.next == 0 {
             return Ok(LeaseLeasesResponse { header, leases });

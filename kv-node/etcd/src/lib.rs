@@ -19,18 +19,16 @@ mod txn;
 mod range;
 mod validate;
 mod shard;
-mod turns;
 pub mod node;
 mod framing;
-mod budget;
 mod error;
 
-pub use budget::Budget;
 pub use error::Error;
 pub use framing::Body;
 pub use frontend::{Frontend, Request, Settings};
 pub use maintenance::VERSION;
 pub use method::Method;
+pub use shard::Memory;
 pub use unauthenticated::UNAUTHENTICATED_BYTES_MAX;
 
 #[cfg(test)]

@@ -17,6 +17,8 @@ pub struct Identity {
     pub cluster_id: u64,
     /// The node's id.
     pub member_id: u64,
+    /// The owner of the keyspace's memory in the node's account.
+    pub tenant: u32,
 }
 
 /// The storage quota of a keyspace's tenant.

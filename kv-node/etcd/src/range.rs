@@ -1,5 +1,8 @@
 //! Range and RangeStream: reads a range in pages at one revision.
 //!
+//! A range in key order may be larger than the node's memory. gRPC needs the length of a message before its content, so
+//! such a range is read twice: to measure it, and then page by page as the client receives it.
+//!
 //! Invariants: only the first page is authorized, linearizable and refused after a compaction. All replicas have the
 //! same keys at a revision, so any of them may serve the other pages.
 //!
@@ -11,22 +14,23 @@ use std::iter;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use kv_memory::Charge;
 use kv_proto::pb::etcd::etcdserverpb::range_request::SortOrder;
 use kv_proto::pb::etcd::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader};
+use kv_proto::pb::etcd::mvccpb::KeyValue;
 use kv_proto::pb::etcd::shard::call::Kind;
-use kv_proto::pb::etcd::shard::{Call, Page, PageRequest, Refusal};
+use kv_proto::pb::etcd::shard::{Call, Page, PageRequest, Reply};
 use prost::Message as _;
 
-use self::collector::{Collector, memory};
-use crate::budget::Charge;
+use self::collector::Collector;
 use crate::error::Error;
-use crate::framing::{Body, charged, frame, prefix};
+use crate::framing::{Body, PIECE_BYTES, RESPONSE_BYTES_MAX, charged, frame, prefix};
 use crate::node::Caller;
-use crate::shard::{Shard, accepted};
+use crate::shard::{Shard, accepted, key_value_bytes, reply_bytes};
 use crate::validate;
 
-/// A large response is encoded in pieces of about this size.
-const PIECE_BYTES: usize = 256 << 10;
+/// A range in key order is kept in memory, and so read only once, up to 1/N of the account.
+const WHOLE_RANGE_DIVISOR: usize = 8;
 
 /// A range that is being read.
 pub(crate) struct RangeReader {
@@ -65,33 +69,61 @@ impl RangeReader {
         caller: &dyn Caller,
         charge: &mut Charge,
     ) -> Result<ResponseHeader, Error> {
-        let reply = accepted(shard.call(caller, &self.page_request(self.collector.wanted(), false)).await?)?;
+        let reply =
+            accepted(shard.read(Some(caller), &self.page_request(self.collector.wanted(), false), charge).await?)?;
         let header = shard.header(&reply);
         if self.revision <= 0 {
             self.revision = reply.revision;
         }
-        let page = reply.page.ok_or(Error::IncompleteReply)?;
-        self.next_key = page.next_key;
-        self.collector.add(page.kvs, page.count, charge)?;
+        self.collect(reply)?;
+        charge.set(self.collector.bytes);
         Ok(header)
     }
 
-    /// Reads the next page, without collecting it.
-    pub(crate) async fn next_page(&mut self, shard: &Shard, limit: usize) -> Result<Page, Error> {
-        let call = self.page_request(limit, true);
-        let mut reply = shard.follow_up(&call).await?;
-        if reply.refusal() != Refusal::None {
-            // The nearest replica may not have reached the revision.
-            reply = shard.follow_up(&Call { serializable: false, ..call }).await?;
-        }
+    /// Reads the next page, without collecting it, and adds it to `charge`.
+    pub(crate) async fn next_page(&mut self, shard: &Shard, limit: usize, charge: &mut Charge) -> Result<Page, Error> {
+        let reply = shard.read(None, &self.page_request(limit, true), charge).await?;
+        self.advance(reply)
+    }
+
+    fn advance(&mut self, reply: Reply) -> Result<Page, Error> {
         let page = accepted(reply)?.page.ok_or(Error::IncompleteReply)?;
         self.next_key = page.next_key.clone();
         Ok(page)
     }
 
+    fn collect(&mut self, reply: Reply) -> Result<(), Error> {
+        self.advance(reply).map(|page| self.collector.add(page.kvs, page.count))
+    }
+
+    /// Collects the next page. `charge` covers the collected keys, and possibly more.
     async fn collect_page(&mut self, shard: &Shard, charge: &mut Charge) -> Result<(), Error> {
-        let page = self.next_page(shard, self.collector.wanted()).await?;
-        self.collector.add(page.kvs, page.count, charge)
+        let other_bytes = charge.bytes() - self.collector.bytes;
+        let page = self.next_page(shard, self.collector.wanted(), charge).await?;
+        self.collector.add(page.kvs, page.count);
+        charge.set(other_bytes + self.collector.bytes);
+        Ok(())
+    }
+
+    /// Collects the remaining pages of a range in key order, without waiting for memory. Once they do not fit, it drops
+    /// all keys, and returns their encoded length.
+    async fn collect_or_measure(&mut self, shard: &Shard, charge: &mut Charge) -> Result<usize, Error> {
+        let bytes_max = charge.account().capacity() / WHOLE_RANGE_DIVISOR;
+        let mut dropped_length = 0;
+        while !self.is_done() {
+            let reply = shard.follow_up(&self.page_request(self.collector.wanted(), true)).await?;
+            let bytes = self.collector.bytes + reply_bytes(&reply);
+            let is_kept = dropped_length == 0 && bytes <= bytes_max && charge.try_resize(bytes);
+            self.collect(reply)?;
+            if !is_kept {
+                dropped_length += only_keys(self.collector.take_final()).encoded_len();
+            }
+            charge.set(self.collector.bytes);
+            if dropped_length > RESPONSE_BYTES_MAX {
+                return Err(Error::ResponseTooLarge);
+            }
+        }
+        Ok(dropped_length)
     }
 
     /// Collects the remaining pages. Returns the response without its header.
@@ -110,6 +142,11 @@ fn validated(request: RangeRequest) -> Result<RangeReader, Error> {
     Ok(RangeReader::new(request, revision))
 }
 
+/// Returns a part of a response. Concatenated protobuf messages decode as one.
+fn only_keys(kvs: Vec<KeyValue>) -> RangeResponse {
+    RangeResponse { kvs, ..RangeResponse::default() }
+}
+
 /// Serves Range.
 pub(crate) async fn unary(
     shard: &Shard,
@@ -118,12 +155,18 @@ pub(crate) async fn unary(
     mut charge: Charge,
 ) -> Result<Body, Error> {
     let mut reader = validated(request)?;
-    let header = Some(reader.begin(shard, caller, &mut charge).await?);
-    let mut response = RangeResponse { header, ..reader.finish(shard, &mut charge).await? };
+    let header = reader.begin(shard, caller, &mut charge).await?;
+    if !reader.is_done() && !reader.collector.sorts() {
+        let keys_length = Box::pin(reader.collect_or_measure(shard, &mut charge)).await?;
+        if keys_length > 0 {
+            return Ok(read_again(shard.clone(), reader, header, keys_length, charge));
+        }
+    }
+    let mut response = RangeResponse { header: Some(header), ..reader.finish(shard, &mut charge).await? };
     if charge.bytes() <= PIECE_BYTES {
         return Ok(charged(iter::once(frame(&response)), charge));
     }
-    // Concatenated protobuf messages decode as one, so the keys are never in memory twice.
+    // The keys are never in memory twice.
     let mut start = prefix(response.encoded_len(), 0);
     let mut kvs = std::mem::take(&mut response.kvs).into_iter();
     response.encode_raw(&mut start);
@@ -133,12 +176,30 @@ pub(crate) async fn unary(
         while bytes < PIECE_BYTES
             && let Some(kv) = kvs.next()
         {
-            bytes += memory(&kv);
+            bytes += key_value_bytes(&kv);
             piece.kvs.push(kv);
         }
         (bytes > 0).then(|| piece.encode_to_vec())
     });
     Ok(charged(iter::once(start).chain(rest).map(Bytes::from), charge))
+}
+
+/// Returns the response of a range that was only measured. A page is read once the transport has taken the previous one.
+fn read_again(shard: Shard, measured: RangeReader, header: ResponseHeader, keys_length: usize, charge: Charge) -> Body {
+    let reader = Some(RangeReader::new(measured.collector.request.clone(), measured.revision));
+    let fields = RangeResponse { header: Some(header), ..measured.collector.finish() };
+    let mut start = prefix(fields.encoded_len() + keys_length, 0);
+    fields.encode_raw(&mut start);
+    let next = |(mut chunks, unsent): (RangeChunks, usize)| async move {
+        if unsent == 0 {
+            return Ok(None);
+        }
+        let piece = only_keys(chunks.next().await?.ok_or(Error::Changed)?.kvs).encode_to_vec();
+        let unsent = unsent.checked_sub(piece.len()).ok_or(Error::Changed)?;
+        Ok(Some((piece.into(), (chunks, unsent))))
+    };
+    let keys = stream::try_unfold((RangeChunks { shard, reader, header, charge }, keys_length), next);
+    stream::iter([Ok(start.into())]).chain(keys).boxed()
 }
 
 /// Serves RangeStream. A page is read once the transport has taken the previous one.
@@ -156,7 +217,7 @@ pub(crate) async fn streamed(
         return Err(Error::FilteredStream);
     }
     let header = reader.begin(&shard, caller, &mut charge).await?;
-    let chunks = RangeChunks { shard, reader: Some(reader), header, charge, sent_bytes: 0 };
+    let chunks = RangeChunks { shard, reader: Some(reader), header, charge };
     let next = |mut chunks: RangeChunks| async move {
         let chunk = chunks.next().await?;
         Ok(chunk.map(|chunk| (frame(&RangeStreamResponse { range_response: Some(chunk) }), chunks)))
@@ -164,25 +225,23 @@ pub(crate) async fn streamed(
     Ok(stream::try_unfold(chunks, next).boxed())
 }
 
-/// The state of a RangeStream.
+/// A range that is sent while it is read.
 struct RangeChunks {
     shard: Shard,
     /// `None` after the last chunk.
     reader: Option<RangeReader>,
     header: ResponseHeader,
+    /// Covers the collected keys, and the previous chunk until the next one is due.
     charge: Charge,
-    /// The previous chunk's part of the charge.
-    sent_bytes: usize,
 }
 
 impl RangeChunks {
     async fn next(&mut self) -> Result<Option<RangeResponse>, Error> {
-        self.charge.shrink(self.sent_bytes);
+        self.charge.set(self.reader.as_ref().map_or(0, |reader| reader.collector.bytes));
         while let Some(reader) = self.reader.as_mut().filter(|reader| !reader.is_done()) {
             let kvs = reader.collector.take_final();
             if !kvs.is_empty() {
-                self.sent_bytes = kvs.iter().map(memory).sum();
-                return Ok(Some(RangeResponse { kvs, ..RangeResponse::default() }));
+                return Ok(Some(only_keys(kvs)));
             }
             reader.collect_page(&self.shard, &mut self.charge).await?;
         }

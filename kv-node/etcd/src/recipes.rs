@@ -10,6 +10,7 @@ mod client;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_memory::Charge;
 use kv_proto::encoded::decode;
 use kv_proto::pb::etcd::etcdserverpb::PutRequest;
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request::RequestPut;
@@ -29,13 +30,18 @@ use crate::method::Method;
 
 /// Serves a unary method. Returns the encoded response.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the other methods belong to other services")]
-pub(crate) async fn serve(client: Arc<RecipeClient>, method: Method, message: Bytes) -> Result<Bytes, Error> {
+pub(crate) async fn serve(
+    client: Arc<RecipeClient>,
+    method: Method,
+    message: Bytes,
+    charge: &mut Charge,
+) -> Result<Bytes, Error> {
     Ok(match method {
         Method::Lock => frame(&lock(client, decode(message)?).await?),
         Method::Unlock => frame(&unlock(&client, decode(message)?).await?),
         Method::Campaign => frame(&campaign(client, decode(message)?).await?),
         Method::Proclaim => frame(&proclaim(&client, decode(message)?).await?),
-        Method::Leader => frame(&leader(&client, decode(message)?).await?),
+        Method::Leader => frame(&leader(&client, decode(message)?, charge).await?),
         Method::Resign => frame(&resign(&client, decode(message)?).await?),
         _ => unreachable!("{method:?} is no unary method of Lock or Election"),
     })
@@ -67,8 +73,8 @@ async fn proclaim(client: &RecipeClient, request: ProclaimRequest) -> Result<Pro
     if result.succeeded { Ok(ProclaimResponse { header: Some(result.header) }) } else { Err(Error::NotElected) }
 }
 
-async fn leader(client: &RecipeClient, request: LeaderRequest) -> Result<LeaderResponse, Error> {
-    let result = client.read(vec![oldest(&request.name)]).await?;
+async fn leader(client: &RecipeClient, request: LeaderRequest, charge: &mut Charge) -> Result<LeaderResponse, Error> {
+    let result = client.read(vec![oldest(&request.name)], charge).await?;
     let [leader, _] = result.found;
     Ok(LeaderResponse { header: Some(result.header), kv: Some(leader.ok_or(Error::NoCandidate)?) })
 }

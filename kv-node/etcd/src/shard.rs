@@ -2,20 +2,23 @@
 //!
 //! Invariants:
 //! - a write is repeated only if it was certainly not applied. A lease renewal is idempotent, and counts as a read;
-//! - all reads of one [`Shard`] come from one keyspace, even if another has taken its name meanwhile.
+//! - all reads of one [`Shard`] come from one keyspace, even if another has taken its name meanwhile;
+//! - a read that waits for memory holds no reply.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_memory::{Account, Charge, Class, Owner};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::etcd::etcdserverpb::ResponseHeader;
+use kv_proto::pb::etcd::mvccpb::KeyValue;
 use kv_proto::pb::etcd::shard::call::Kind;
 use kv_proto::pb::etcd::shard::{Call, Refusal, Reply};
+use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::Error;
 use crate::node::{Caller, Identity, Node};
-use crate::turns::Turns;
 
 /// The limit of one attempt, and of all attempts at a call if the client sets no deadline. It is etcd's default.
 const CALL_TIMEOUT: Duration = Duration::from_secs(7);
@@ -77,18 +80,49 @@ impl Attempts {
     }
 }
 
+/// The memory that a request or stream may use.
+#[derive(Clone)]
+pub struct Memory {
+    /// The node's account.
+    pub account: Account,
+    /// The largest response that must be assembled as a whole, such as a sorted range.
+    pub whole_bytes_max: usize,
+}
+
+/// Returns the memory of a key and its value, which exceeds their encoded size.
+pub(crate) fn key_value_bytes(kv: &KeyValue) -> usize {
+    size_of::<KeyValue>() + kv.key.len() + kv.value.len()
+}
+
+/// Returns the memory of a reply's keys, values and events.
+pub(crate) fn reply_bytes(reply: &Reply) -> usize {
+    let found = reply.results.iter().filter_map(|result| result.found.as_ref());
+    let keys = reply.lease.iter().flat_map(|lease| &lease.keys);
+    found.chain(reply.page.iter().flat_map(|page| &page.kvs)).map(key_value_bytes).sum::<usize>()
+        + keys.map(|key| size_of_val(key) + key.len()).sum::<usize>()
+        + reply.leases.as_ref().map_or(0, |leases| size_of_val(&*leases.ids))
+        + reply.events.as_ref().map_or(0, |events| events.encoded_len())
+}
+
 /// The shard of a keyspace, as one request or stream uses it.
 #[derive(Clone)]
 pub(crate) struct Shard {
     pub(crate) node: Arc<dyn Node>,
-    pub(crate) turns: Arc<Turns>,
+    pub(crate) memory: Memory,
+    /// The client's connection, or 0 for work that several clients share.
+    pub(crate) client: u32,
     pub(crate) identity: Identity,
     pub(crate) limits: RetryLimits,
 }
 
 impl Shard {
     /// Finds the keyspace, or creates it.
-    pub(crate) async fn open(node: Arc<dyn Node>, turns: Arc<Turns>, limits: RetryLimits) -> Result<Self, Error> {
+    pub(crate) async fn open(
+        node: Arc<dyn Node>,
+        memory: Memory,
+        client: u32,
+        limits: RetryLimits,
+    ) -> Result<Self, Error> {
         let mut attempts = Attempts::new(limits);
         loop {
             let mut found = node.identity();
@@ -96,40 +130,89 @@ impl Shard {
                 found = timeout_at(attempts.deadline, node.create_keyspace()).await.map_err(|_| Error::TimedOut)?;
             }
             match found {
-                Ok(identity) => return Ok(Self { node, turns, identity, limits }),
+                Ok(identity) => return Ok(Self { node, memory, client, identity, limits }),
                 Err(error) => sleep(attempts.pause_after(error)?).await,
             }
         }
     }
 
+    /// Returns an empty charge of the keyspace's tenant and the client.
+    pub(crate) fn charge(&self, class: Class) -> Charge {
+        // A write ends however slowly its client reads.
+        let client = if class == Class::Requests { 0 } else { self.client };
+        self.memory.account.charge(class, Owner { tenant: self.identity.tenant, client })
+    }
+
+    /// Waits in order until a charge has this size, or until the client's deadline.
+    pub(crate) async fn reserve(&self, charge: &mut Charge, bytes: usize) -> Result<(), Error> {
+        let Some(deadline) = self.limits.deadline else {
+            charge.resize(bytes).await;
+            return Ok(());
+        };
+        timeout_at(deadline, charge.resize(bytes)).await.map_err(|_| Error::TooManyRequests)
+    }
+
+    /// Makes a read, and adds its reply to `charge`. If that does not fit, waits for the memory and reads again.
+    pub(crate) async fn read(
+        &self,
+        mut caller: Option<&dyn Caller>,
+        call: &Call,
+        charge: &mut Charge,
+    ) -> Result<Reply, Error> {
+        let held = charge.bytes();
+        loop {
+            let bytes = {
+                let reply = self.call_as(caller, call).await?;
+                let bytes = held + reply_bytes(&reply);
+                if bytes > self.memory.whole_bytes_max {
+                    return Err(Error::ResponseTooLarge);
+                }
+                if charge.try_overdraw(bytes) {
+                    return Ok(reply);
+                }
+                bytes
+            };
+            Box::pin(self.reserve(charge, bytes)).await?;
+            // The read has been authorized and counted. Only the shard knows who may see a lease.
+            caller = caller.filter(|_| matches!(call.kind, Some(Kind::Lease(_) | Kind::Leases(_))));
+        }
+    }
+
     /// Makes a call for a client. The reply may be a refusal.
     pub(crate) async fn call(&self, caller: &dyn Caller, call: &Call) -> Result<Reply, Error> {
-        let reply = self.retry(Some(caller), call).await?;
-        if call.serializable && reply.refusal() == Refusal::FutureRevision {
-            // Go's STM reads locally at the revision of its first read, which came from the leader.
-            return Box::pin(self.retry(None, &Call { serializable: false, ..call.clone() })).await;
-        }
-        Ok(reply)
+        self.call_as(Some(caller), call).await
     }
 
     /// Makes a read that needs no authorization. The reply may be a refusal.
     pub(crate) async fn follow_up(&self, call: &Call) -> Result<Reply, Error> {
-        // A local replica may reply at once, so a long series of reads would never yield.
-        tokio::task::yield_now().await;
-        self.retry(None, call).await
+        self.call_as(None, call).await
+    }
+
+    async fn call_as(&self, caller: Option<&dyn Caller>, call: &Call) -> Result<Reply, Error> {
+        if caller.is_none() {
+            // A local replica may reply at once, so a long series of reads would never yield.
+            tokio::task::yield_now().await;
+        }
+        let reply = self.retry(caller, call).await?;
+        // The nearest replica may not have reached the revision of an earlier page, or of the first read of Go's STM.
+        let is_continuation = matches!(&call.kind, Some(Kind::Page(page)) if page.is_continuation);
+        let may_lag =
+            reply.refusal() == Refusal::FutureRevision || (is_continuation && reply.refusal() != Refusal::None);
+        if call.serializable && may_lag {
+            return Box::pin(self.retry(None, &Call { serializable: false, ..call.clone() })).await;
+        }
+        Ok(reply)
     }
 
     async fn retry(&self, caller: Option<&dyn Caller>, call: &Call) -> Result<Reply, Error> {
         let is_idempotent = !call.is_write() || matches!(call.kind, Some(Kind::Renew(_)));
         let mut attempts = Attempts::new(self.limits);
         loop {
-            let turn = self.turns.take(call, attempts.deadline).await?;
             let timeout = attempts.timeout()?;
             let result = match caller {
                 Some(caller) => caller.call(call.clone(), timeout).await,
                 None => self.node.follow_up(call.clone(), timeout).await,
             };
-            drop(turn);
             let mut error = match result {
                 Ok(reply) if is_idempotent => return self.check_identity().map(|()| reply),
                 Ok(reply) => return Ok(reply),

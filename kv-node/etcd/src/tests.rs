@@ -2,5 +2,4 @@
 
 mod requests;
 mod watches;
-mod fairness;
 mod node;

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kv_memory::Charge;
 use kv_proto::etcd::Selection;
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request;
 use kv_proto::pb::etcd::etcdserverpb::response_op::Response;
@@ -18,13 +19,12 @@ use kv_proto::pb::etcd::mvccpb::KeyValue;
 use kv_proto::pb::etcd::shard::call::Kind;
 use kv_proto::pb::etcd::shard::{Call, OperationResult};
 
-use crate::budget::Charge;
 use crate::error::Error;
 use crate::framing::frame;
 use crate::node::Caller;
 use crate::range::RangeReader;
 use crate::range::collector::Collector;
-use crate::shard::{Shard, accepted};
+use crate::shard::{Shard, accepted, reply_bytes};
 use crate::validate;
 
 /// Serves Put or DeleteRange. Returns the encoded response.
@@ -56,7 +56,18 @@ pub(crate) async fn run(
         && txn
             .all_operations()
             .all(|operation| matches!(operation, Request::RequestRange(range) if range.serializable));
-    let reply = accepted(shard.call(caller, &Call { serializable, ..Kind::Txn(txn.clone()).into() }).await?)?;
+    let call = Call { serializable, ..Kind::Txn(txn.clone()).into() };
+    let mut reply;
+    if call.is_write() {
+        reply = accepted(shard.call(caller, &call).await?)?;
+        if !charge.try_overdraw(reply_bytes(&reply)) {
+            // A write cannot be repeated, but its results can be read again once there is memory for them.
+            reply.results.iter_mut().for_each(|result| result.is_deferred |= result.found.take().is_some());
+        }
+    } else {
+        reply = accepted(Box::pin(shard.read(Some(caller), &call, charge)).await?)?;
+    }
+    drop(call);
     let header = Some(shard.header(&reply));
     let changes = reply.results.iter().filter(|result| result.changed > 0).count();
     let mut replay = Replay {
@@ -158,7 +169,7 @@ impl<'a> Replay<'a> {
         if !result.is_deferred {
             let mut collector = Collector::new(range);
             if let Some(found) = result.found {
-                collector.add(vec![found], 1, self.charge)?;
+                collector.add(vec![found], 1);
             }
             return Ok(collector.finish());
         }
@@ -188,8 +199,9 @@ impl<'a> Replay<'a> {
             written.extend(version.clone());
         }
         let mut reader = RangeReader::new(range, self.before);
+        let other_bytes = self.charge.bytes();
         while !reader.is_done() {
-            let page = reader.next_page(self.shard, usize::MAX).await?;
+            let page = reader.next_page(self.shard, usize::MAX, self.charge).await?;
             let mut kvs = page.kvs;
             kvs.retain(|kv| {
                 !self.puts.contains_key(&kv.key) && !self.deletions.iter().any(|keys| keys.contains(&kv.key))
@@ -198,7 +210,8 @@ impl<'a> Replay<'a> {
                 kvs.insert(kvs.partition_point(|other| other.key < kv.key), kv);
             }
             let count = kvs.len() as i64;
-            reader.collector.add(kvs, count, self.charge)?;
+            reader.collector.add(kvs, count);
+            self.charge.set(other_bytes + reader.collector.bytes);
         }
         Ok(reader.collector.finish())
     }

@@ -11,6 +11,8 @@
 
 mod stream;
 mod feed;
+
+mod large_revision;
 mod events;
 
 use std::sync::Arc;
@@ -21,7 +23,6 @@ use tonic::Code;
 
 use self::feed::SharedFeed;
 use self::stream::WatchStream;
-use crate::budget::Budget;
 use crate::error::Error;
 use crate::framing::{Body, MessageReader};
 use crate::node::Caller;
@@ -41,19 +42,12 @@ pub(crate) async fn pause_if_closed(error: Error) -> Error {
 /// The state that the watch streams of a keyspace share.
 pub(crate) struct WatchService {
     feed: SharedFeed,
-    budget: Budget,
-    watch_budget: Budget,
     progress_interval: Duration,
 }
 
 impl WatchService {
-    pub(crate) fn new(
-        budget: Budget,
-        watch_budget: Budget,
-        feed_budget: Budget,
-        progress_interval: Duration,
-    ) -> Arc<Self> {
-        Arc::new(Self { feed: SharedFeed::new(feed_budget), budget, watch_budget, progress_interval })
+    pub(crate) fn new(progress_interval: Duration) -> Arc<Self> {
+        Arc::new(Self { feed: SharedFeed::default(), progress_interval })
     }
 
     /// Serves one stream. As in etcd, its watches continue after the client's last request.

@@ -3,34 +3,34 @@
 //!
 //! Invariants:
 //! - no message is expanded beyond [`MESSAGE_BYTES_MAX`]; a service's own, lower limit then applies to the result;
-//! - the decoder of a stream keeps a buffer as large as its largest message. The part of that size which the client has
-//!   not actually sent is charged to a node-wide budget, so a few bytes on each of many streams cannot exhaust memory;
+//! - the part of a message's size which the client has not actually sent is charged to the memory account until the
+//!   next message is due, so a few bytes on each of many calls cannot exhaust memory;
 //! - an async thread decompresses at most [`INLINE_BYTES_MAX`] before other tasks run;
-//! - a caller that is not authenticated uses none of the budget, so it cannot take the budget from other callers.
+//! - a caller that is not authenticated uses none of the account, so it cannot take memory from other callers.
 //!
 //! Not here: responses (`compress`).
 
 use std::io::Read;
-use std::sync::Arc;
 
-use axum::body::{Body, BodyDataStream};
+use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue};
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use kv_memory::{Account, Charge, Class, Owner};
 use kv_net::compression::Encoding;
 use kv_net::compression::grpc::{COMPRESSED, ENCODING, PREFIX_BYTES, REQUEST_ENCODING};
-use kv_node_state::admission::DecompressionBudget;
 use kv_node_state::errors::overloaded;
 use kv_proto::errors::ServiceError;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_raft::blocking::spawn_blocking;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use super::elements::ElementCounter;
 use super::partial_messages::is_of_client;
+use super::streaming::{MessageReader, invalid};
 
 pub(super) const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 const ACCEPTED: &str = "gzip,zstd,identity";
@@ -42,21 +42,21 @@ const FREE_BYTES: usize = 16 << 10;
 /// consists of empty blocks takes milliseconds for each KiB.
 const INLINE_BYTES_MAX: usize = 1 << 10;
 
+/// A permit for each blocking thread that decompresses. The other threads are left to the disk.
+static THREADS: Semaphore = Semaphore::const_new(2);
+
 /// Replaces the body of a compressed request with an uncompressed one. Returns whether the request was compressed.
 ///
-/// `budget` is called only for a compressed request, and returns None if the caller is not authenticated.
-pub fn request(
-    request: &mut Request,
-    budget: impl FnOnce(&Request) -> Option<DecompressionBudget>,
-) -> Result<bool, Status> {
+/// `memory` is called only for a compressed request, and returns None if the caller is not authenticated.
+pub fn request(request: &mut Request, memory: impl FnOnce(&Request) -> Option<Account>) -> Result<bool, Status> {
     let headers = request.headers();
     let encoding = match headers.get(REQUEST_ENCODING).or(headers.get(ENCODING)).map(HeaderValue::as_bytes) {
         None | Some(b"identity") => return Ok(false),
         Some(name) => Encoding::named(name).ok_or_else(|| unsupported(name))?,
     };
     request.headers_mut().remove(ENCODING);
-    let budget = budget(request);
-    let messages = Messages::new(std::mem::take(request.body_mut()), encoding, budget);
+    let memory = memory(request);
+    let messages = Messages::new(std::mem::take(request.body_mut()), encoding, memory);
     let state = (messages, request.uri().clone());
     *request.body_mut() = Body::from_stream(stream::try_unfold(state, |(mut messages, uri)| async move {
         let Some(message) = messages.next().await? else { return Ok::<_, Status>(None) };
@@ -82,10 +82,6 @@ fn unsupported(encoding: &[u8]) -> Status {
     status
 }
 
-fn invalid(why: &str) -> Status {
-    ServiceError::invalid("request", why).into()
-}
-
 fn unauthenticated() -> Status {
     let why = format!(
         "without valid credentials, a compressed message may have {INLINE_BYTES_MAX} bytes and expand to {FREE_BYTES}: \
@@ -96,53 +92,28 @@ fn unauthenticated() -> Status {
 
 /// The messages of one compressed request.
 struct Messages {
-    chunks: BodyDataStream,
+    reader: MessageReader,
     encoding: Encoding,
-    buffer: BytesMut,
-    received_bytes: usize,
-    largest_message_bytes: usize,
     /// None for a caller that is not authenticated.
-    budget: Option<DecompressionBudget>,
-    charge: Option<OwnedSemaphorePermit>,
+    charge: Option<Charge>,
 }
 
 impl Messages {
-    fn new(body: Body, encoding: Encoding, budget: Option<DecompressionBudget>) -> Self {
-        let chunks = body.into_data_stream();
-        let buffer = BytesMut::new();
-        Self { chunks, encoding, buffer, received_bytes: 0, largest_message_bytes: 0, budget, charge: None }
+    fn new(body: Body, encoding: Encoding, memory: Option<Account>) -> Self {
+        let charge = memory.map(|memory| memory.charge(Class::Uploads, Owner::default()));
+        Self { reader: MessageReader::new(body), encoding, charge }
     }
 
     /// The next message, uncompressed and with its prefix.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        loop {
-            if let Some(mut message) = self.take_message()? {
-                if message.first() == Some(&COMPRESSED) {
-                    message = self.decompress(message.slice(PREFIX_BYTES..)).await?;
-                }
-                self.update_charge(message.len())?;
-                return Ok(Some(message));
-            }
-            match self.chunks.next().await {
-                Some(chunk) => {
-                    let chunk = chunk.map_err(|error| Status::from_error(error.into_inner()))?;
-                    self.received_bytes = self.received_bytes.saturating_add(chunk.len());
-                    self.buffer.extend_from_slice(&chunk);
-                }
-                None if self.buffer.is_empty() => return Ok(None),
-                None => return Err(invalid("ends in the middle of a message")),
-            }
+        self.charge_expansion(0)?;
+        let Some(sent) = self.reader.next().await.transpose()? else { return Ok(None) };
+        if sent.first() != Some(&COMPRESSED) {
+            return Ok(Some(sent));
         }
-    }
-
-    /// The next message as it was sent, with its prefix. None until all of it has arrived.
-    fn take_message(&mut self) -> Result<Option<Bytes>, Status> {
-        let Some(mut field) = self.buffer.get(1..PREFIX_BYTES) else { return Ok(None) };
-        let length = field.get_u32() as usize;
-        if length > MESSAGE_BYTES_MAX {
-            return Err(invalid(&format!("has a message of {length} bytes; at most {MESSAGE_BYTES_MAX}")));
-        }
-        Ok((self.buffer.len() >= PREFIX_BYTES + length).then(|| self.buffer.split_to(PREFIX_BYTES + length).freeze()))
+        let message = self.decompress(sent.slice(PREFIX_BYTES..)).await?;
+        self.charge_expansion(message.len().saturating_sub(sent.len() + FREE_BYTES))?;
+        Ok(Some(message))
     }
 
     async fn decompress(&mut self, compressed: Bytes) -> Result<Bytes, Status> {
@@ -152,12 +123,12 @@ impl Messages {
             // One HTTP/2 frame can hold hundreds of these messages.
             tokio::task::yield_now().await;
         }
-        let expanded = match &self.budget {
+        let expanded = match &self.charge {
             None if is_inline => return expand(encoding, &compressed, FREE_BYTES)?.ok_or_else(unauthenticated),
             None => return Err(unauthenticated()),
             Some(_) if is_inline => expand(encoding, &compressed, MESSAGE_BYTES_MAX)?,
-            Some(budget) => {
-                let thread = Arc::clone(&budget.threads).acquire_owned().await;
+            Some(_) => {
+                let thread = THREADS.acquire().await;
                 let job = spawn_blocking(move || {
                     let _thread = thread;
                     expand(encoding, &compressed, MESSAGE_BYTES_MAX)
@@ -170,16 +141,13 @@ impl Messages {
         })
     }
 
-    fn update_charge(&mut self, message_bytes: usize) -> Result<(), Status> {
-        let Some(budget) = &self.budget else { return Ok(()) };
-        self.largest_message_bytes = self.largest_message_bytes.max(message_bytes);
-        let due = self.largest_message_bytes.saturating_sub(self.received_bytes.saturating_add(FREE_BYTES));
-        self.charge = None;
-        if due > 0 {
-            let permit = Arc::clone(&budget.bytes).try_acquire_many_owned(u32::try_from(due).unwrap_or(u32::MAX));
-            self.charge = Some(permit.map_err(|_| overloaded("the node's budget of decompressed requests"))?);
+    fn charge_expansion(&mut self, bytes: usize) -> Result<(), Status> {
+        let Some(charge) = &mut self.charge else { return Ok(()) };
+        if charge.try_overdraw(bytes) {
+            Ok(())
+        } else {
+            Err(overloaded("the node's budget of decompressed requests").into())
         }
-        Ok(())
     }
 }
 
@@ -228,13 +196,13 @@ mod tests {
         }
     }
 
-    fn messages(encoding: Encoding, chunks: Vec<Vec<u8>>, budget: &DecompressionBudget) -> Messages {
+    fn messages(encoding: Encoding, chunks: Vec<Vec<u8>>, budget: &Account) -> Messages {
         let body = Body::from_stream(stream::iter(chunks).map(Ok::<_, Infallible>));
         Messages::new(body, encoding, Some(budget.clone()))
     }
 
     async fn first(encoding: Encoding, body: Vec<u8>) -> Result<Option<Bytes>, Status> {
-        messages(encoding, vec![body], &DecompressionBudget::new(MESSAGE_BYTES_MAX)).next().await
+        messages(encoding, vec![body], &Account::new(MESSAGE_BYTES_MAX)).next().await
     }
 
     #[tokio::test]
@@ -246,7 +214,7 @@ mod tests {
                 [framed(1, &compress(encoding, b"one")), framed(0, b"two"), framed(1, &two_members), framed(1, &empty)];
             for chunk_bytes in [1, 7, 1000] {
                 let chunks = body.concat().chunks(chunk_bytes).map(<[u8]>::to_vec).collect();
-                let mut messages = messages(encoding, chunks, &DecompressionBudget::new(0));
+                let mut messages = messages(encoding, chunks, &Account::new(0));
                 for expected in ["one", "two", "three", ""] {
                     assert_eq!(messages.next().await.unwrap().unwrap(), framed(0, expected.as_bytes()));
                 }
@@ -280,7 +248,7 @@ mod tests {
 
     #[tokio::test]
     async fn open_streams_share_a_budget_for_bytes_that_were_not_sent() {
-        let budget = DecompressionBudget::new(1 << 20);
+        let budget = Account::new(1 << 20);
         let large = framed(1, &compress(Encoding::Zstd, &vec![0; 1 << 20]));
         let open = |chunks: &[&Vec<u8>]| messages(Encoding::Zstd, chunks.iter().copied().cloned().collect(), &budget);
         let mut holder = open(&[&large, &framed(0, &vec![0; 1 << 20])]);
@@ -289,9 +257,9 @@ mod tests {
         open(&[&framed(1, &compress(Encoding::Zstd, &[0; FREE_BYTES]))]).next().await.unwrap();
 
         holder.next().await.unwrap();
-        assert_eq!(budget.bytes.available_permits(), 1 << 20, "the client has sent as much as its stream holds");
+        assert_eq!(budget.used(Class::Uploads), 0, "the next message was sent uncompressed");
         open(&[&large]).next().await.unwrap();
-        assert_eq!(budget.bytes.available_permits(), 1 << 20, "a stream that ends returns its charge");
+        assert_eq!(budget.used(Class::Uploads), 0, "a stream that ends returns its charge");
     }
 
     /// Gzip of the empty message, longer than [`INLINE_BYTES_MAX`].
@@ -301,9 +269,9 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_long_message_waits_for_a_blocking_thread() {
-        let budget = DecompressionBudget::new(0);
-        let count = budget.threads.available_permits() as u32;
-        let threads = budget.threads.acquire_many(count).await.unwrap();
+        let budget = Account::new(0);
+        let count = 2;
+        let threads = THREADS.acquire_many(count).await.unwrap();
         let chunks = vec![framed(1, &compress(Encoding::Gzip, b"short")), long_gzip()];
         let mut messages = messages(Encoding::Gzip, chunks, &budget);
         assert_eq!(messages.next().await.unwrap().unwrap(), framed(0, b"short"));

@@ -33,7 +33,7 @@ use tonic_health::server::HealthReporter;
 pub use super::decompress::request as decompress_request;
 use super::{Listener, compress, decompress, gate, overdue};
 use crate::malformed;
-use crate::partial_messages::PartialMessages;
+use crate::partial_messages::meter_unauthenticated;
 use crate::unsent::UnsentResponses;
 
 /// Service names for health checks: the empty name, which probes use for the whole node, and the client-facing
@@ -60,8 +60,8 @@ pub struct GrpcListener {
     serving: Serving,
     streams: Streams,
     health: HealthReporter,
-    /// The budgets for partly received messages, which the etcd ports share.
-    pub message_budgets: http2::MessageBudgets,
+    /// The responses that are being sent, also those of the etcd ports.
+    pub unsent: UnsentResponses,
     /// All services behind the authentication middleware, for in-process calls from other protocols.
     pub routes: axum::Router,
     /// The connection limiter that all protocols share.
@@ -94,24 +94,20 @@ impl GrpcListener {
         let serving = Serving::default();
         let (connections, limits) = incoming(port, config, &serving);
         let routes = axum::Router::new();
-        let message_budgets = http2::MessageBudgets::new(config);
-        let mut grpc = Self { serving, limits, routes, streams, health, message_budgets };
-        shared.connection_limiter.get_or_init(|| Arc::clone(&grpc.limits)).set_clients_max(shared.connection_limit());
-        let admission = Arc::clone(&shared.admission);
-        let routes = with_reflection(services(&grpc.serving).add_service(health_service));
         let unsent = UnsentResponses::default();
-        grpc.serving
-            .tasks()
-            .spawn_boxed(unsent.clone().run(move || admission.answers_need_room(), grpc.serving.stop().clone()));
-        let state =
-            Arc::new(CallState { shared, unsent, compression, unauthenticated_messages: PartialMessages::new(0) });
+        let mut grpc = Self { serving, limits, routes, streams, health, unsent: unsent.clone() };
+        shared.connection_limiter.get_or_init(|| Arc::clone(&grpc.limits)).set_clients_max(shared.connection_limit());
+        let memory = shared.admission.memory().clone();
+        let routes = with_reflection(services(&grpc.serving).add_service(health_service));
+        grpc.serving.tasks().spawn_boxed(unsent.clone().run(memory.clone(), grpc.serving.stop().clone()));
+        let state = Arc::new(CallState { shared, unsent, compression });
         grpc.routes = routes
             .into_axum_router()
             .layer(axum::middleware::map_response(malformed::respond))
             .layer(axum::middleware::from_fn(overdue::answer))
             .layer(axum::middleware::from_fn_with_state(state, admit_contained));
         let routes = grpc.routes.clone().layer(axum::middleware::from_fn(limits::admit));
-        let server = http2::Http2Server::new(Routes::from(routes), config, grpc.message_budgets.clone());
+        let server = http2::Http2Server::new(Routes::from(routes), config, memory);
         grpc.serving.run("the gRPC listener", SHUTDOWN_TIMEOUT, server.serve(Box::pin(connections)));
         grpc.follow(readiness).await;
         grpc
@@ -161,9 +157,6 @@ struct CallState {
     shared: Arc<NodeShared>,
     unsent: UnsentResponses,
     compression: CompressionMetrics,
-    /// A second, minimal budget for the partly received messages of callers without valid credentials, so that they
-    /// cannot exhaust the node's.
-    unauthenticated_messages: Arc<PartialMessages>,
 }
 
 /// Passes a call through the gate to its service, decompressed, and answers INTERNAL if either panics. Then compresses
@@ -171,10 +164,10 @@ struct CallState {
 async fn admit_contained(state: State<Arc<CallState>>, mut request: Request, next: Next) -> Response {
     let shared = Arc::clone(&state.shared);
     let is_authenticated = |request: &Request| gate::is_authenticated(&shared, request);
-    request = state.unauthenticated_messages.meter_unauthenticated(request, is_authenticated);
+    request = meter_unauthenticated(shared.admission.memory(), request, is_authenticated);
     // Messages are decompressed when the service reads them, so never for a caller that the gate refuses.
     let budget =
-        |request: &Request| gate::is_authenticated(&shared, request).then(|| shared.admission.decompression().clone());
+        |request: &Request| gate::is_authenticated(&shared, request).then(|| shared.admission.memory().clone());
     let is_compressed = match decompress::request(&mut request, budget) {
         Ok(is_compressed) => is_compressed,
         Err(status) => return status.into_http(),

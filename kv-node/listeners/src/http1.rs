@@ -1,6 +1,7 @@
 //! Serves HTTP/1.1 on an etcd port, for the JSON gateway and for health checks.
 //!
-//! Invariants: a connection is closed if it is idle between requests, or does not read its response. A request that
+//! Invariants: a connection is closed if it is idle between requests, or does not read its response. While the memory
+//! account is contended, it must also read fast enough. A request that
 //! waits for an event or a lock has no time limit, and is dropped when its client disconnects.
 
 use std::io;
@@ -13,6 +14,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use kv_memory::{Account, StallTimer};
 use kv_node_base::log;
 use kv_node_state::connections::Connection;
 use kv_raft::panics::{Scope, contain_future};
@@ -39,6 +41,7 @@ const BUFFER_BYTES: usize = 16 << 10;
 pub fn serve(
     connection: Connection,
     routes: axum::Router,
+    memory: Account,
     closing: CancellationToken,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
@@ -51,7 +54,8 @@ pub fn serve(
             routes.clone().call(request.map(axum::body::Body::new))
         });
         let running = async {
-            let mut served = pin!(builder.serve_connection(TokioIo::new(MonitoredStream::new(connection)), service));
+            let mut served =
+                pin!(builder.serve_connection(TokioIo::new(MonitoredStream::new(connection, memory)), service));
             if let Some(ended) = closing.run_until_cancelled(served.as_mut()).await {
                 return ended;
             }
@@ -81,19 +85,24 @@ fn builder() -> Builder {
 struct MonitoredStream<S> {
     stream: S,
     stall_timer: Option<Pin<Box<Sleep>>>,
+    memory: Account,
+    stall: StallTimer,
     /// The byte that a check for a disconnect has read.
     peeked: Option<u8>,
 }
 
 impl<S: AsyncRead + Unpin> MonitoredStream<S> {
-    fn new(stream: S) -> Self {
-        Self { stream, stall_timer: None, peeked: None }
+    fn new(stream: S, memory: Account) -> Self {
+        Self { stream, stall_timer: None, memory, stall: StallTimer::default(), peeked: None }
     }
 
     fn fail_if_stalled<T>(&mut self, poll: Poll<io::Result<T>>, context: &mut Context<'_>) -> Poll<io::Result<T>> {
         if poll.is_ready() {
             self.stall_timer = None;
             return poll;
+        }
+        if self.stall.poll_stalled(&self.memory, context) {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         let timer = self.stall_timer.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT)));
         timer.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
@@ -135,6 +144,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MonitoredStream<S> {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let poll = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        if let Poll::Ready(Ok(bytes)) = poll {
+            self.stall.moved(bytes, 0);
+        }
         self.fail_if_stalled(poll, cx)
     }
 
@@ -171,7 +183,7 @@ mod tests {
                 _ => Body::empty(),
             }))
         });
-        let served = builder().serve_connection(TokioIo::new(MonitoredStream::new(server)), service);
+        let served = builder().serve_connection(TokioIo::new(MonitoredStream::new(server, Account::new(0))), service);
         let started = Instant::now();
         tokio::select! {
             _ = served => {}

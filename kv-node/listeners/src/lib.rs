@@ -14,6 +14,7 @@ pub mod grpc;
 mod compress;
 pub mod gate;
 pub mod decompress;
+pub mod streaming;
 mod partial_messages;
 mod elements;
 mod overdue;

@@ -20,7 +20,9 @@ pub async fn respond(response: Response) -> Response {
         return response;
     }
     match Status::from_header_map(response.headers()) {
-        Some(status) if is_of_decoder(&status) => described(&status).into_http(),
+        Some(status) if is_of_decoder(&status) => {
+            Status::from(ServiceError::invalid("request", status.message())).into_http()
+        }
         Some(_) | None => response,
     }
 }
@@ -28,10 +30,4 @@ pub async fn respond(response: Response) -> Response {
 fn is_of_decoder(status: &Status) -> bool {
     let begins = |(code, says): &(Code, &str)| status.code() == *code && status.message().starts_with(says);
     status.details().is_empty() && DECODER_SAYS.iter().any(begins)
-}
-
-/// Converts a decoding failure to the API's error format, and returns any other status unchanged.
-#[must_use]
-pub fn described(status: &Status) -> Status {
-    if is_of_decoder(status) { ServiceError::invalid("request", status.message()).into() } else { status.clone() }
 }

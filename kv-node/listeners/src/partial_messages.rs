@@ -1,128 +1,70 @@
 //! Bounds the memory of gRPC messages between their first byte and their decoding, before admission control sees them.
 //!
-//! A message over budget is refused instead of delayed, because HTTP/2 would buffer a stream's window of it anyway.
+//! A message that does not fit is refused instead of delayed, because HTTP/2 would buffer a stream's window of it anyway.
 //!
 //! Invariants:
-//! - a message is refused only if other messages alone exhaust the budget, so some message always completes;
+//! - one message at a time can take the overdraft of its class, so some message always completes;
 //! - small messages and the methods that only nodes call are never refused. A forwarded request is exempt on a
-//!   connection with a node's certificate. In a cluster without certificates, it uses a budget apart from the clients'.
+//!   connection with a node's certificate. In a cluster without certificates, it has a class apart from the clients'.
 //!
-//! Not here: the budget of decoded requests (`admission`); expanding compressed messages (`decompress`).
+//! Not here: the memory of decoded requests (`admission`); expanding compressed messages (`decompress`).
 
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::Uri;
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
+use kv_memory::{Account, Charge, Class, Owner, StallTimer};
 use kv_net::compression::grpc::{COMPRESSED, PREFIX_BYTES};
 use kv_node_state::errors::overloaded;
 use kv_node_state::security::access::methods::{AccessRule, access_rule};
 use kv_proto::errors::ServiceError;
-use kv_proto::limits::MESSAGE_BYTES_MAX;
-use tokio::time::{Sleep, sleep};
 use tonic::Status;
 
 use super::elements::{ElementCounter, UNCOUNTED_BYTES_MAX};
 
-/// The part of a message that is not charged. A client must also send this much per [`STALL_TIMEOUT`].
-const FREE_BYTES: u64 = 64 << 10;
+/// The part of a message that is not charged.
+const FREE_BYTES: usize = 64 << 10;
 
-/// How long a message may stall while more than half of the budget is in use.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A node's budget for messages that are still arriving.
-pub(super) struct PartialMessages {
-    bytes: AtomicU64,
-    bytes_max: u64,
+/// Wraps the body of a call.
+pub(super) fn meter<B>(memory: &Account, class: Class, uri: Uri, body: B) -> MeteredBody<B> {
+    let charge = memory.charge(class, Owner::default());
+    MeteredBody { body, uri, charge, prefix: 0, prefix_bytes: 0, missing_bytes: 0, large: None }
 }
 
-impl PartialMessages {
-    /// Creates the budget of a node with this `request_bytes_max`.
-    pub(super) fn new(request_bytes: u64) -> Arc<Self> {
-        let bytes_max = request_bytes.max(MESSAGE_BYTES_MAX as u64).saturating_mul(2);
-        Arc::new(Self { bytes: AtomicU64::new(0), bytes_max })
+/// Meters a call whose messages are read although its caller has no valid credentials, and no other call.
+pub(super) fn meter_unauthenticated(
+    memory: &Account,
+    request: Request,
+    is_authenticated: impl FnOnce(&Request) -> bool,
+) -> Request {
+    let is_open = matches!(access_rule(request.uri().path()), Some(AccessRule::Public | AccessRule::PerMessage));
+    if !is_open || is_authenticated(&request) {
+        return request;
     }
-
-    /// Wraps the body of a call.
-    pub(super) fn meter<B>(self: &Arc<Self>, uri: Uri, body: B) -> MeteredBody<B> {
-        MeteredBody { body, uri, budget: Arc::clone(self), prefix: 0, prefix_bytes: 0, missing_bytes: 0, large: None }
-    }
-
-    /// Meters a call whose messages are read although its caller has no valid credentials, and no other call.
-    pub(super) fn meter_unauthenticated(
-        self: &Arc<Self>,
-        request: Request,
-        is_authenticated: impl FnOnce(&Request) -> bool,
-    ) -> Request {
-        let is_open = matches!(access_rule(request.uri().path()), Some(AccessRule::Public | AccessRule::PerMessage));
-        if !is_open || is_authenticated(&request) {
-            return request;
-        }
-        let uri = request.uri().clone();
-        request.map(|body| axum::body::Body::new(self.meter(uri, body)))
-    }
+    let uri = request.uri().clone();
+    request.map(|body| axum::body::Body::new(meter(memory, Class::Anonymous, uri, body)))
 }
 
 fn budget_full() -> ServiceError {
     overloaded("the node's budget of partly received requests")
 }
 
-/// A large message that is arriving. Dropping it releases its charge.
+/// A large message that is arriving.
 struct LargeMessage {
-    budget: Arc<PartialMessages>,
     counter: Option<ElementCounter>,
-    received_bytes: u64,
-    charged_bytes: u64,
-    /// Started when `charged_bytes` had the given value.
-    stall_timer: Option<(Pin<Box<Sleep>>, u64)>,
-}
-
-impl Drop for LargeMessage {
-    fn drop(&mut self) {
-        self.budget.bytes.fetch_sub(self.charged_bytes, Ordering::Relaxed);
-    }
-}
-
-impl LargeMessage {
-    /// Charges the bytes that have arrived.
-    fn charge(&mut self) -> Result<(), ServiceError> {
-        let more = self.received_bytes.saturating_sub(FREE_BYTES) - self.charged_bytes;
-        let others = self.budget.bytes.fetch_add(more, Ordering::Relaxed) - self.charged_bytes;
-        self.charged_bytes += more;
-        if more > 0 && others > self.budget.bytes_max { Err(budget_full()) } else { Ok(()) }
-    }
-
-    /// Returns whether the message must make room for others.
-    fn poll_stalled(&mut self, context: &mut Context<'_>) -> bool {
-        let charged_bytes = self.charged_bytes;
-        if charged_bytes == 0 {
-            return false;
-        }
-        loop {
-            let start = || (Box::pin(sleep(STALL_TIMEOUT)), charged_bytes);
-            let (timer, charged_before) = self.stall_timer.get_or_insert_with(start);
-            if timer.as_mut().poll(context).is_pending() {
-                return false;
-            }
-            let is_needed = self.budget.bytes.load(Ordering::Relaxed) > self.budget.bytes_max / 2;
-            if is_needed && charged_bytes - *charged_before < FREE_BYTES {
-                return true;
-            }
-            self.stall_timer = None;
-        }
-    }
+    received_bytes: usize,
+    stall: StallTimer,
 }
 
 /// A request body that follows the framing of its messages, without copying them.
 pub(super) struct MeteredBody<B> {
     body: B,
     uri: Uri,
-    budget: Arc<PartialMessages>,
+    /// The memory of `large`.
+    charge: Charge,
     /// The first `prefix_bytes` bytes of the next message's prefix, as a big-endian number.
     prefix: u64,
     prefix_bytes: usize,
@@ -141,7 +83,8 @@ impl<B> MeteredBody<B> {
             }
             let (piece, rest) = data.split_at(data.len().min(self.missing_bytes));
             if let Some(large) = &mut self.large {
-                large.received_bytes += piece.len() as u64;
+                large.received_bytes += piece.len();
+                large.stall.moved(piece.len(), large.received_bytes);
                 large.counter.as_mut().map_or(Ok(()), |counter| counter.feed(piece))?;
             }
             self.missing_bytes -= piece.len();
@@ -150,7 +93,11 @@ impl<B> MeteredBody<B> {
             }
             data = rest;
         }
-        self.large.as_mut().map_or(Ok(()), |large| large.charge())
+        if self.charge.try_overdraw(self.charged_bytes()) { Ok(()) } else { Err(budget_full()) }
+    }
+
+    fn charged_bytes(&self) -> usize {
+        self.large.as_ref().map_or(0, |large| large.received_bytes.saturating_sub(FREE_BYTES))
     }
 
     fn take_prefix_byte(&mut self, byte: u8) {
@@ -164,11 +111,9 @@ impl<B> MeteredBody<B> {
         (self.prefix, self.prefix_bytes) = (0, 0);
         if self.missing_bytes > UNCOUNTED_BYTES_MAX && is_of_client(self.uri.path()) {
             self.large = Some(Box::new(LargeMessage {
-                budget: Arc::clone(&self.budget),
                 counter: if is_compressed { None } else { ElementCounter::new(self.uri.path(), self.missing_bytes) },
                 received_bytes: 0,
-                charged_bytes: 0,
-                stall_timer: None,
+                stall: StallTimer::default(),
             }));
         }
     }
@@ -193,13 +138,15 @@ impl<B: Body<Data = Bytes, Error: Into<axum::BoxError>> + Unpin> Body for Metere
             Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(Status::from_error(error.into())))),
             Poll::Ready(None) => return Poll::Ready(None),
             Poll::Pending => {
-                if !this.large.as_mut().is_some_and(|large| large.poll_stalled(context)) {
+                let holder = this.large.as_mut().filter(|large| large.received_bytes > FREE_BYTES);
+                if !holder.is_some_and(|large| large.stall.poll_stalled(this.charge.account(), context)) {
                     return Poll::Pending;
                 }
                 budget_full()
             }
         };
         this.large = None;
+        this.charge.set(0);
         Poll::Ready(Some(Err(refusal.into())))
     }
 
@@ -222,10 +169,10 @@ mod tests {
     use super::*;
 
     /// A call that sends this much of a compressed message of 8 MiB, and then stalls.
-    fn call(budget: &Arc<PartialMessages>, path: &'static str, bytes: usize) -> MeteredBody<axum::body::Body> {
+    fn call(memory: &Account, path: &'static str, bytes: usize) -> MeteredBody<axum::body::Body> {
         let data = [&[COMPRESSED, 0, 0x80, 0, 0][..], &vec![0; bytes]].concat();
         let frames = stream::iter([Ok::<_, Infallible>(data)]).chain(stream::pending());
-        budget.meter(Uri::from_static(path), axum::body::Body::from_stream(frames))
+        meter(memory, Class::Uploads, Uri::from_static(path), axum::body::Body::from_stream(frames))
     }
 
     async fn is_accepted(call: &mut MeteredBody<axum::body::Body>) -> bool {
@@ -236,28 +183,34 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn partial_messages_share_a_budget_and_a_stalled_one_makes_room() {
         const PUT: &str = "/kv.v1.KvService/Put";
-        let budget = PartialMessages::new(0);
-        let mut calls = [(); 4].map(|()| call(&budget, PUT, 7 << 20));
+        // Two messages fit, and a third has the overdraft.
+        let memory = Account::new(40 << 20);
+        let mut calls = [(); 4].map(|()| call(&memory, PUT, 7 << 20));
         for (index, call) in calls.iter_mut().enumerate() {
             assert_eq!(is_accepted(call).await, index < 3);
         }
-        assert!(is_accepted(&mut call(&budget, PUT, 1000)).await);
-        assert!(is_accepted(&mut call(&budget, "/kv.raft.v1.TransportService/Exchange", 7 << 20)).await);
-        assert!(!is_accepted(&mut calls[0]).await);
-        assert!(is_accepted(&mut call(&budget, PUT, 7 << 20)).await);
+        assert!(is_accepted(&mut call(&memory, PUT, 1000)).await);
+        assert!(is_accepted(&mut call(&memory, "/kv.raft.v1.TransportService/Exchange", 7 << 20)).await);
+        let keep_refusing = async {
+            while !is_accepted(&mut call(&memory, PUT, 7 << 20)).await {
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            }
+        };
+        assert!(!tokio::join!(is_accepted(&mut calls[0]), keep_refusing).0);
+        assert!(is_accepted(&mut call(&memory, PUT, 7 << 20)).await);
         drop(calls);
-        assert_eq!(budget.bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(memory.used(Class::Uploads), 0);
     }
 
     #[tokio::test]
     async fn unauthenticated_callers_cannot_exhaust_the_budget_of_the_node() {
         const PIPELINE: &str = "/kv.v1.KvService/Pipeline";
-        let [node, unauthenticated] = [32 << 20, 0].map(PartialMessages::new);
+        let node = Account::new(96 << 20);
         // Returns the call if its message was accepted.
         let start = async |path: &'static str, is_authenticated: bool| {
             let body = axum::body::Body::new(call(&node, path, 7 << 20));
             let request = axum::http::Request::post(path).body(body).unwrap();
-            let mut body = unauthenticated.meter_unauthenticated(request, |_| is_authenticated).into_body();
+            let mut body = meter_unauthenticated(&node, request, |_| is_authenticated).into_body();
             let frame = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await.unwrap();
             frame.is_ok().then_some(body)
         };
@@ -265,7 +218,7 @@ mod tests {
         for path in [PIPELINE, "/grpc.health.v1.Health/Check"].repeat(6) {
             accepted.extend(start(path, false).await);
         }
-        assert_eq!(accepted.len(), 3);
+        assert_eq!(accepted.len(), 1);
         assert!(start(PIPELINE, true).await.is_some());
         accepted.clear();
         assert!(start(PIPELINE, false).await.is_some());

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use kv_node_state::admission::Permit;
+use kv_memory::Charge;
 use kv_proto::pb::v1::PipelineResponse;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -22,7 +22,7 @@ pub const METADATA: &str = "kv-receipts";
 /// The shortest time between two receipts.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-type Outgoing = (Result<PipelineResponse, Status>, Vec<Permit>);
+type Outgoing = (Result<PipelineResponse, Status>, Vec<Charge>);
 
 /// The receipts of one connection. They go to the newest stream that asked for them.
 #[derive(Default)]

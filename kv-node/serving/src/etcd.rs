@@ -22,7 +22,7 @@ use kv_node_base::time::now_ms;
 use kv_node_catalog::access::Access;
 use kv_node_state::connections::port::Serving;
 use kv_node_state::node::shared::TenantConnection;
-use kv_node_state::router::creating;
+use kv_node_state::router::{creating, tenant_of};
 use kv_node_state::security::access::caller::{Caller, CallerPermissions, NamedKeyspace};
 use kv_node_state::security::access::denial::AccessError;
 use kv_proto::errors::ServiceError;
@@ -161,7 +161,12 @@ impl kv_etcd::node::Node for ServedKeyspace {
         // Clients expect the Raft term to grow under one cluster id, and a new lineage may start at a lower term.
         let lineage = keyspace.lineage.as_ref().map_or(0, |lineage| lineage.generation);
         let cluster_id = self.cluster_hash ^ u64::from(keyspace.keyspace_id).reverse_bits() ^ lineage;
-        Ok(Identity { keyspace_id: keyspace.keyspace_id, cluster_id, member_id: shared.node().0 })
+        Ok(Identity {
+            keyspace_id: keyspace.keyspace_id,
+            cluster_id,
+            member_id: shared.node().0,
+            tenant: tenant_of(keyspace),
+        })
     }
 
     async fn create_keyspace(&self) -> Result<Identity, ServiceError> {

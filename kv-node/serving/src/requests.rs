@@ -29,6 +29,7 @@ pub mod encryption;
 pub mod reserve;
 pub mod copies;
 pub mod lease_access;
+pub mod lease_use;
 pub mod local;
 pub mod max_age;
 pub mod observations;
@@ -126,11 +127,6 @@ trait Kind {
     /// Returns how long a write may wait to share a log entry with other writes (group commit).
     fn batch_delay(&self) -> Duration {
         Duration::ZERO
-    }
-
-    /// Returns whether the response may contain values, and so needs capacity in the response budget.
-    fn asks_for_values(&self) -> bool {
-        true
     }
 }
 
@@ -293,7 +289,7 @@ impl Keys {
         self.as_slice().iter().map(AsRef::as_ref)
     }
 
-    fn as_slice(&self) -> &[Bytes] {
+    pub(crate) fn as_slice(&self) -> &[Bytes] {
         match self {
             Self::One(key) => slice::from_ref(key),
             Self::Many(keys) | Self::WithRanges { keys, .. } => keys,
@@ -359,12 +355,6 @@ pub fn mix_session(request: &mut Request, mask: &[u8; 16]) {
 #[must_use]
 pub fn cost(request: &Request) -> u64 {
     u64::try_from(kind(request).bytes()).unwrap_or(u64::MAX)
-}
-
-/// Returns whether the response may contain values, and so needs capacity in the response budget.
-#[must_use]
-pub fn asks_for_values(request: &Request) -> bool {
-    kind(request).asks_for_values()
 }
 
 /// Returns whether the request goes through the Raft log.

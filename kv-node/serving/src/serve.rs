@@ -4,8 +4,7 @@
 //! Invariants:
 //! - a request ends by its deadline, and is not started if it arrives too late;
 //! - a write is sent to another node only after an error that proves it was not applied;
-//! - a request's resources are released when its future, its [`Write`] or its response's permit is dropped;
-//! - a read fails if its response exceeds the budget, but a write's result is always returned.
+//! - a request's resources are released when its future, its [`Write`] or its response's charge is dropped.
 //!
 //! Not here: validation (`requests::validate`); routing decisions (`router`); execution on a replica
 //! (`requests::local`).
@@ -17,6 +16,7 @@ mod forward;
 mod lag;
 mod lease_access;
 mod leases;
+mod memory;
 mod pacing;
 mod policy;
 mod proposal;
@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use kv_memory::Charge;
 use kv_node_base::refusals::not_ready;
 use kv_node_catalog::{CatalogView, LeaderRecord, ShardInfo};
 use kv_node_state::admission::Permit;
@@ -77,6 +78,8 @@ pub struct Server {
     redis_deadlines: Arc<RedisDeadlines>,
     /// The client that this handle serves, for the query statistics and the audit log.
     client_address: Option<IpAddr>,
+    /// The connection that reads the responses, or `None` if the caller charges them to the memory account itself.
+    reader: Option<u32>,
 }
 
 /// The local replica that serves a request, with the routing state that selected it.
@@ -120,7 +123,7 @@ struct Admission {
 }
 
 /// A request's result. A response comes with the resources to hold until it is sent.
-pub type Served<H = Permit> = Result<(Response, H), Explained>;
+pub type Served<H = Charge> = Result<(Response, H), Explained>;
 
 /// A write that was proposed to the local replica. It keeps only the state needed to respond or to route the write
 /// again.
@@ -151,6 +154,7 @@ impl Server {
             coordinator: Arc::new(Coordinator::new()),
             counters: Arc::default(),
             client_address: None,
+            reader: None,
         }
     }
 
@@ -230,7 +234,13 @@ impl Server {
         answer: ProposeResult,
     ) -> ControlFlow<Served, RequestFuture<'_>> {
         match response(&self.local(&target, call.admission.deadline), &call.request, answer) {
-            Ok(response) => ControlFlow::Break(self.served(call, response)),
+            Ok(response) => {
+                let mut memory = self.response_memory();
+                match self.charge_response(&call.request, &response, &mut memory) {
+                    Ok(()) => ControlFlow::Break(self.served(call, response, memory)),
+                    Err(_) => ControlFlow::Continue(self.dispatch(call, Vec::new())),
+                }
+            }
             Err(error) => self.refused(call, error),
         }
     }
@@ -262,17 +272,24 @@ impl Server {
         served
     }
 
-    fn served(&self, AdmittedRequest { request, arrived, admission }: AdmittedRequest, response: Response) -> Served {
+    fn served(
+        &self,
+        AdmittedRequest { request, arrived, admission }: AdmittedRequest,
+        mut response: Response,
+        memory: Charge,
+    ) -> Served {
         panic_failpoint!("request.served", request);
         if let (Request::BatchWrite(batch), Response::BatchWrite(written)) = (&*request, &response)
             && written.succeeded
         {
             self.redis_deadlines.add_published(batch, admission.cipher.as_deref(), written.commit_timestamp);
         }
+        self.note_leases(&admission.origin, &request, &response);
         if let Response::Etcd(etcd) = &response {
             self.audit_lease_denial(&admission.origin, &request, etcd);
         }
-        let mut served = charge_response(&request, admission.permit, admission.cipher, response);
+        let decrypted = admission.cipher.map_or(Ok(()), |cipher| requests::encryption::decrypt(&mut response, &cipher));
+        let mut served = decrypted.map(|()| (response, memory)).map_err(Explained::from);
         let is_sampled = self.record_end(&request, arrived, &served);
         self.record_query(&admission.origin, &request, &mut served, is_sampled);
         if let (Request::Scan(scan), Ok((Response::Scan(page), _))) = (&*request, &served) {
@@ -308,15 +325,12 @@ impl Server {
             requests::check(request, self.shared.cluster_id(), grpc)?;
         }
         let cost = requests::cost(request);
-        let permit = self.shared.admission.admit(cost).or_else(|refused| {
-            // Without authentication every client has all permissions, and none is known to be an administrator.
-            let is_known = matches!(caller, Caller::Operator | Caller::User(_));
-            let is_administrator = is_known && permissions.may(Verb::Operate, "").is_ok();
-            if is_administrator { self.shared.admission.admit_reserved(cost) } else { Err(refused) }
-        })?;
-        if requests::asks_for_values(request) {
-            self.shared.admission.admit_answer()?;
-        }
+        // Without authentication every client has all permissions, and none is known to be an administrator.
+        let is_administrator =
+            || matches!(caller, Caller::Operator | Caller::User(_)) && permissions.may(Verb::Operate, "").is_ok();
+        // The etcd frontend has already charged its requests.
+        let bytes = if matches!(request, Request::Etcd(_)) && self.reader.is_none() { 0 } else { cost as usize };
+        let permit = self.charge_request(request, bytes, is_administrator)?;
         // The margin for sending the response may have used up the whole timeout.
         if timeout.is_zero() {
             return Err(errors::deadline("queue", Outcome::NotApplied).into());
@@ -326,17 +340,29 @@ impl Server {
     }
 
     /// Returns a future that routes an admitted request and completes it.
-    fn dispatch(&self, call: AdmittedRequest, tried: Vec<NodeId>) -> RequestFuture<'_> {
+    fn dispatch(&self, mut call: AdmittedRequest, mut tried: Vec<NodeId>) -> RequestFuture<'_> {
         Box::pin(async move {
             let deadline = call.admission.deadline;
-            let answer = match &call.admission.lease_check {
-                None => self.execute(&call.request, deadline, tried).await,
-                // Boxed to keep the future small for all other requests.
-                Some(check) => Box::pin(self.execute_with_check(check, &call.request, deadline, tried)).await,
-            };
-            match answer {
-                Ok(response) => self.served(call, response),
-                Err(error) => self.failed(&call, error),
+            let mut memory = self.response_memory();
+            loop {
+                let bytes = {
+                    let tried = std::mem::take(&mut tried);
+                    let answer = match &call.admission.lease_check {
+                        None => self.execute(&call.request, deadline, tried).await,
+                        // Boxed to keep the future small for all other requests.
+                        Some(check) => Box::pin(self.execute_with_check(check, &call.request, deadline, tried)).await,
+                    };
+                    match answer {
+                        Ok(response) => match self.charge_response(&call.request, &response, &mut memory) {
+                            Ok(()) => return self.served(call, response, memory),
+                            Err(bytes) => bytes,
+                        },
+                        Err(error) => return self.failed(&call, error),
+                    }
+                };
+                if let Err(error) = Box::pin(call.await_memory(&mut memory, bytes)).await {
+                    return self.failed(&call, error);
+                }
             }
         })
     }
@@ -354,10 +380,12 @@ impl Server {
         let shard = Arc::clone(shard);
         let replica = self.shared.host.replica(shard.id());
         let hosted = replica.as_deref().map(forward::hosted);
+        let is_quiet = self.shared.disk_reads.work().record_request(space.tenant, keys.as_slice().len());
         match (routing.plan(header, &shard, requests::need(request), hosted, tried), replica) {
             (RoutePlan::Refuse(error), _) => Err(error),
             (RoutePlan::Forward { node, address }, _) => Ok(RouteStep::Forward { shard, node, address }),
             (RoutePlan::Serve, Some(replica)) => {
+                replica.set_quiet(is_quiet);
                 Ok(RouteStep::Local(LocalTarget { view, space, shard, replica }, keys))
             }
             // The replica went away between the plan and now.
@@ -502,22 +530,6 @@ fn knows_more(header: &RequestHeader, view: &CatalogView) -> bool {
 fn moved(error: &ServiceError) -> bool {
     error.outcome() == Outcome::NotApplied
         && matches!(error, ServiceError::NotLeader { .. } | ServiceError::NoLeader { .. })
-}
-
-/// Decrypts a response, and moves the permit's charge from the request to the response.
-fn charge_response(
-    request: &Request,
-    mut permit: Permit,
-    cipher: Option<Arc<TenantCipher>>,
-    mut response: Response,
-) -> Served {
-    if let Some(cipher) = cipher {
-        requests::encryption::decrypt(&mut response, &cipher)?;
-    }
-    match permit.answered(requests::response_bytes(&response)) {
-        Err(no_room) if !requests::is_write(request) => Err(no_room.into()),
-        Ok(()) | Err(_) => Ok((response, permit)),
-    }
 }
 
 #[cfg(test)]

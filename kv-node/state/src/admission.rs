@@ -1,41 +1,33 @@
 //! Admission control: limits the requests that a node has in flight, and rejects writes while its disk is nearly full.
 //!
-//! Requests and unsent responses have separate memory budgets of the same size. Clients that stop reading therefore
-//! block only requests that would return more data.
+//! A request is already in memory when it is admitted, so waiting would save nothing. If it does not fit, it is refused.
 //!
-//! Each limit keeps a reserve for its own remedy: administrators may exceed the request budget a little, and a
-//! read-only node accepts deletions and snapshots.
+//! Each limit keeps a reserve for its own remedy: administrators may exceed the limits a little, and a read-only node
+//! accepts deletions and snapshots.
 //!
-//! Invariants:
-//! - apart from that reserve, only the responses of accepted writes can exceed a budget, because a write's result is
-//!   always sent;
-//! - dropping a [`Permit`] releases all of its charge, however the request ended.
+//! Invariants: dropping a [`Permit`] releases all of its charge, however the request ended.
 //!
-//! Not here: a request's cost (`requests`); a replica's queues (kv-raft); limits per connection or stream
-//! (kv-node-listeners, `services::pipeline`); how long a response keeps its permit (kv-node-listeners).
+//! Not here: the limits of tenants and clients (kv-memory); a request's cost (`requests`); its response (`serve`); a
+//! replica's queues (kv-raft); limits per connection or stream (kv-node-listeners, `services::pipeline`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use kv_memory::{Account, Charge, Class, Owner};
 use kv_proto::errors::ServiceError;
-use kv_proto::limits::MESSAGE_BYTES_MAX;
-use tokio::sync::Semaphore;
 
 use crate::errors::overloaded;
 
 /// Retry delay for writes to a read-only node. Disk space is unlikely to be freed sooner.
 const READ_ONLY_RETRY: Duration = Duration::from_secs(2);
 
-/// Bytes charged to every request for its task state and response, in addition to its payload.
-const REQUEST_OVERHEAD: u64 = 512;
+/// Bytes charged to every request and response for its task state, in addition to its payload.
+pub const OVERHEAD_BYTES: usize = 512;
 
-/// The requests by which administrators may exceed `requests_max`.
+/// The requests with priority by which a node may exceed `requests_max`.
 const RESERVED_REQUESTS: u64 = 64;
-
-/// The bytes by which administrators may exceed the request budget: one request of any size.
-const RESERVED_BYTES: u64 = MESSAGE_BYTES_MAX as u64;
 
 /// What a write does to the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,107 +50,67 @@ pub struct ReadOnly {
     pub refuses_from: DiskUse,
 }
 
-/// A node's request and response budgets.
+/// A node's memory account, and its limits on requests.
 #[derive(Debug)]
 pub struct Admission {
     requests_max: AtomicU64,
-    bytes_max: u64,
-    requests: AtomicU64,
-    bytes: AtomicU64,
-    answer_bytes: AtomicU64,
-    decompression: DecompressionBudget,
+    requests: Arc<AtomicU64>,
+    memory: Account,
     read_only: ArcSwapOption<ReadOnly>,
 }
 
-/// A charge against the request budget while a request runs, then against the response budget until the response is
-/// sent.
+/// An admitted request's memory, and its place among `requests_max`.
 #[derive(Debug)]
 pub struct Permit {
-    admission: Arc<Admission>,
-    held: Charge,
+    place: Option<Place>,
+    _memory: Charge,
 }
 
-#[derive(Clone, Copy, Debug)]
-enum Charge {
-    Request { bytes: u64 },
-    Response { bytes: u64 },
-}
-
-/// The memory and the threads that all compressed requests of a node share.
-#[derive(Clone, Debug)]
-pub struct DecompressionBudget {
-    /// A permit for each byte by which requests are expanded.
-    pub bytes: Arc<Semaphore>,
-    /// A permit for each blocking thread that decompresses.
-    pub threads: Arc<Semaphore>,
-}
-
-impl DecompressionBudget {
-    /// Leaves the other blocking threads to the disk.
-    const THREADS: usize = 2;
-
-    /// Creates a budget by which all requests together may expand.
-    #[must_use]
-    pub fn new(bytes: usize) -> Self {
-        Self {
-            bytes: Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))),
-            threads: Arc::new(Semaphore::new(Self::THREADS)),
-        }
-    }
-}
+#[derive(Debug)]
+struct Place(Arc<AtomicU64>);
 
 impl Admission {
-    /// Creates budgets of `requests_max` concurrent requests, and `bytes_max` bytes each for requests and responses.
+    /// Creates a limit of `requests_max` concurrent requests, and an account of `account_bytes`.
     #[must_use]
-    pub fn new(requests_max: u32, bytes_max: u64) -> Self {
-        let decompression_bytes = usize::try_from(bytes_max).unwrap_or(usize::MAX).max(MESSAGE_BYTES_MAX);
+    pub fn new(requests_max: u32, account_bytes: u64) -> Self {
         Self {
             requests_max: AtomicU64::new(requests_max.into()),
-            bytes_max,
-            requests: AtomicU64::new(0),
-            bytes: AtomicU64::new(0),
-            answer_bytes: AtomicU64::new(0),
-            decompression: DecompressionBudget::new(decompression_bytes),
+            requests: Arc::default(),
+            memory: Account::new(usize::try_from(account_bytes).unwrap_or(usize::MAX)),
             read_only: ArcSwapOption::empty(),
         }
     }
 
-    /// Admits a request of `cost` bytes, or rejects it without waiting.
+    /// Returns the node's memory account.
+    #[must_use]
     #[inline]
-    pub fn admit(self: &Arc<Self>, cost: u64) -> Result<Permit, ServiceError> {
-        self.admit_within(cost, self.requests_max.load(Ordering::Relaxed), self.bytes_max)
+    pub fn memory(&self) -> &Account {
+        &self.memory
     }
 
-    /// Like [`Self::admit`], but may use the reserve for administrators.
-    pub fn admit_reserved(self: &Arc<Self>, cost: u64) -> Result<Permit, ServiceError> {
-        let requests_max = self.requests_max.load(Ordering::Relaxed) + RESERVED_REQUESTS;
-        self.admit_within(cost, requests_max, self.bytes_max.saturating_add(RESERVED_BYTES))
-    }
-
+    /// Admits a request of `bytes`, or rejects it without waiting. Most requests need no call of `owner`.
     #[inline]
-    fn admit_within(self: &Arc<Self>, cost: u64, requests_max: u64, bytes_max: u64) -> Result<Permit, ServiceError> {
-        if self.requests.fetch_add(1, Ordering::Relaxed) >= requests_max {
-            self.requests.fetch_sub(1, Ordering::Relaxed);
+    pub fn admit(&self, class: Class, bytes: usize, owner: impl FnOnce() -> Owner) -> Result<Permit, ServiceError> {
+        let reserved = if class == Class::Priority { RESERVED_REQUESTS } else { 0 };
+        // Create the place first, so that dropping it on rejection restores the counter.
+        let place = Place(Arc::clone(&self.requests));
+        if self.requests.fetch_add(1, Ordering::Relaxed) >= self.requests_max.load(Ordering::Relaxed) + reserved {
             return Err(overloaded("the node's budget of requests"));
         }
-        let bytes = cost.saturating_add(REQUEST_OVERHEAD);
-        // Create the permit first, so that dropping it on rejection restores both counters.
-        let permit = Permit { admission: Arc::clone(self), held: Charge::Request { bytes } };
-        let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        if before.saturating_add(bytes) > bytes_max {
-            return Err(overloaded("the node's budget of request bytes"));
+        let bytes = bytes.saturating_add(OVERHEAD_BYTES);
+        let mut memory = self.memory.charge(class, Owner::default());
+        if !memory.try_small(bytes) {
+            memory.set_owner(owner());
+            if !memory.try_overdraw(bytes) {
+                return Err(overloaded("the node's budget of request bytes"));
+            }
         }
-        Ok(permit)
+        Ok(Permit { place: Some(place), _memory: memory })
     }
 
-    /// Returns whether requests hold more than half of their byte budget.
+    /// Returns whether writes hold more than half of what one tenant can get.
     pub fn is_half_full(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > self.bytes_max / 2
-    }
-
-    /// The budget for decompressing requests.
-    pub fn decompression(&self) -> &DecompressionBudget {
-        &self.decompression
+        self.memory.used(Class::Requests) > self.memory.capacity() / 6
     }
 
     /// Changes the limit on concurrent requests.
@@ -177,18 +129,6 @@ impl Admission {
         }
     }
 
-    /// Fails if the response budget is exhausted. Applies to requests that may return values.
-    #[inline]
-    pub fn admit_answer(&self) -> Result<(), ServiceError> {
-        if self.held_answers() < self.bytes_max { Ok(()) } else { Err(response_budget_full()) }
-    }
-
-    /// Returns whether more than half of the response budget is in use.
-    #[must_use]
-    pub fn answers_need_room(&self) -> bool {
-        self.held_answers() > self.bytes_max / 2
-    }
-
     /// Makes the node read-only, or writable again with `None`.
     pub fn set_read_only(&self, read_only: Option<ReadOnly>) {
         self.read_only.store(read_only.map(Arc::new));
@@ -203,96 +143,65 @@ impl Admission {
     /// Returns the number of requests in flight and their total bytes.
     #[must_use]
     pub fn held(&self) -> (u64, u64) {
-        (self.requests.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
+        let bytes = [Class::Queries, Class::Requests, Class::Priority].map(|class| self.memory.used(class) as u64);
+        (self.requests.load(Ordering::Relaxed), bytes.iter().sum())
     }
 
     /// Returns the total bytes of unsent responses.
     #[must_use]
     pub fn held_answers(&self) -> u64 {
-        self.answer_bytes.load(Ordering::Relaxed)
-    }
-
-    #[inline]
-    fn release(&self, held: Charge) {
-        match held {
-            Charge::Request { bytes } => {
-                self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-                self.requests.fetch_sub(1, Ordering::Relaxed);
-            }
-            Charge::Response { bytes } => _ = self.answer_bytes.fetch_sub(bytes, Ordering::Relaxed),
-        }
+        self.memory.used(Class::Responses) as u64
     }
 }
 
 impl Permit {
-    /// Replaces the request's charge with one for a response of `bytes` bytes.
-    ///
-    /// Fails if that exceeds the response budget. The caller must then drop the response to a read, but still send the
-    /// response to a write.
-    #[inline]
-    pub fn answered(&mut self, bytes: usize) -> Result<(), ServiceError> {
-        let bytes = u64::try_from(bytes).unwrap_or(u64::MAX).saturating_add(REQUEST_OVERHEAD);
-        let admission = &self.admission;
-        let before = admission.answer_bytes.fetch_add(bytes, Ordering::Relaxed);
-        admission.release(std::mem::replace(&mut self.held, Charge::Response { bytes }));
-        if before.saturating_add(bytes) > admission.bytes_max { Err(response_budget_full()) } else { Ok(()) }
+    /// Stops counting the request towards `requests_max`. For a request that waits for its client to read.
+    pub fn leave_place(&mut self) {
+        self.place = None;
     }
 }
 
-impl Drop for Permit {
+impl Drop for Place {
     #[inline]
     fn drop(&mut self) {
-        self.admission.release(self.held);
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
-}
-
-fn response_budget_full() -> ServiceError {
-    overloaded("the node's budget of unread responses")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const MIB: usize = 1 << 20;
+
+    fn write(admission: &Admission, tenant: u32, bytes: usize) -> Result<Permit, ServiceError> {
+        admission.admit(Class::Requests, bytes, || Owner { tenant, client: 0 })
+    }
+
     #[test]
     fn a_full_budget_refuses_requests_until_a_permit_is_released() {
-        let admission = Arc::new(Admission::new(2, 10 << 20));
-        let first = admission.admit(0).unwrap();
-        let second = admission.admit(0).unwrap();
-        let refused = admission.admit(0).unwrap_err();
+        let admission = Admission::new(2, 10 << 20);
+        let first = write(&admission, 1, 0).unwrap();
+        let second = write(&admission, 1, 0).unwrap();
+        let refused = write(&admission, 1, 0).unwrap_err();
         assert_eq!(refused.reason(), "OVERLOADED");
         assert!(refused.retry_after().is_some());
         drop(first);
-        drop(admission.admit(0).unwrap());
+        drop(write(&admission, 1, 0).unwrap());
         drop(second);
         assert_eq!(admission.held(), (0, 0));
     }
 
     #[test]
     fn a_request_that_exceeds_the_byte_budget_reserves_nothing() {
-        let admission = Arc::new(Admission::new(100, 1 << 20));
-        let held = admission.admit(1 << 19).unwrap();
-        assert!(admission.admit(1 << 19).unwrap_err().to_string().contains("request bytes"));
-        assert!(admission.admit(u64::MAX).is_err());
+        let admission = Admission::new(100, 96 << 20);
+        let held: Vec<_> = std::iter::from_fn(|| write(&admission, 1, MIB).ok()).collect();
+        assert!((30..36).contains(&held.len()), "one tenant gets about a third of the account: {}", held.len());
+        assert!(write(&admission, 1, MIB).unwrap_err().to_string().contains("request bytes"));
+        assert!(write(&admission, 1, usize::MAX).is_err());
+        assert!(write(&admission, 2, 4 * MIB).is_ok());
         drop(held);
         assert_eq!(admission.held(), (0, 0));
-    }
-
-    #[test]
-    fn a_response_replaces_its_request_in_the_budget_and_is_refused_beyond_it() {
-        let admission = Arc::new(Admission::new(1, 1 << 20));
-        let mut first = admission.admit(1000).unwrap();
-        first.answered(1 << 19).unwrap();
-        assert_eq!((admission.held(), admission.held_answers()), ((0, 0), (1 << 19) + REQUEST_OVERHEAD));
-        let mut other = admission.admit(0).unwrap();
-        let refused = other.answered(1 << 19).unwrap_err();
-        assert_eq!((refused.reason(), refused.retry_after().is_some()), ("OVERLOADED", true));
-        let mut none_more = admission.admit(1 << 19).expect("answers keep no request out");
-        assert!(none_more.answered(0).is_err(), "what is sent all the same counts");
-        assert!(admission.answers_need_room() && admission.admit_answer().is_err());
-        drop((first, other, none_more));
-        assert_eq!((admission.held(), admission.held_answers()), ((0, 0), 0));
-        assert!(!admission.answers_need_room() && admission.admit_answer().is_ok());
     }
 
     #[test]
@@ -310,13 +219,15 @@ mod tests {
 
     #[test]
     fn administrators_have_a_bounded_reserve_beyond_both_limits() {
-        let admission = Arc::new(Admission::new(1, 1024));
-        let _client = admission.admit(500).unwrap();
-        assert!(admission.admit(0).is_err());
-        drop(admission.admit_reserved(RESERVED_BYTES / 2).unwrap());
-        assert!(admission.admit_reserved(2 * RESERVED_BYTES).is_err());
-        let reserved: Vec<_> = (0..RESERVED_REQUESTS).map(|_| admission.admit_reserved(0).unwrap()).collect();
-        assert!(admission.admit_reserved(0).is_err());
+        let admission = Admission::new(1, 96 << 20);
+        let administer = |bytes| admission.admit(Class::Priority, bytes, Owner::default);
+        let _client = write(&admission, 0, 500).unwrap();
+        assert!(write(&admission, 0, 0).is_err());
+        let largest = administer(90 * MIB).unwrap();
+        assert!(administer(90 * MIB).is_err());
+        drop(largest);
+        let reserved: Vec<_> = (0..RESERVED_REQUESTS).map(|_| administer(0).unwrap()).collect();
+        assert!(administer(0).is_err());
         drop(reserved);
         assert_eq!(admission.held().0, 1);
     }

@@ -14,6 +14,7 @@ pub mod connections;
 pub mod admission;
 pub mod contention;
 pub mod disk_reads;
+pub mod work;
 pub mod timeouts;
 pub mod errors;
 pub mod router;

@@ -39,6 +39,15 @@ pub struct Space {
     pub is_etcd: bool,
     /// Whether it holds the rows of a Redis database under another name.
     pub is_redis_copy: bool,
+    /// The owner of its memory and work on a node; see [`tenant_of`].
+    pub tenant: u32,
+}
+
+/// Identifies a keyspace's tenant by an even number or, if it has none, the keyspace itself by an odd one.
+#[must_use]
+#[inline]
+pub fn tenant_of(keyspace: &kv_proto::pb::admin::v1::Keyspace) -> u32 {
+    if keyspace.tenant_id == 0 { keyspace.keyspace_id << 1 | 1 } else { (keyspace.tenant_id as u32) << 1 }
 }
 
 impl Space {
@@ -148,6 +157,7 @@ impl RoutingState<'_> {
             keeps_history: keyspace.retention_seconds > 0,
             is_etcd: keyspace.etcd.is_some(),
             is_redis_copy: keyspace.is_redis_copy,
+            tenant: tenant_of(keyspace),
         })
     }
 

@@ -31,7 +31,7 @@ macro_rules! classes {
             }
         }
 
-        const _: () = assert!(3 * (0 $(+ $parts)+) <= 2 * PARTS, "at least a third of the account is shared");
+        const _: () = assert!(4 * (0 $(+ $parts)+) <= 3 * PARTS, "at least a quarter of the account is shared");
     };
 }
 
@@ -46,13 +46,21 @@ classes! {
     Watches "watches" 1,
     /// Redis commands, from their first byte until their reply.
     RedisRequests "redis_requests" 2,
+    /// Large Redis commands, which must not starve the others. Each is larger than a guaranteed share would be.
+    RedisLarge "redis_large" 0,
+    /// Large Redis commands from other nodes. In one class with their senders, two nodes could wait for each other.
+    RedisForwarded "redis_forwarded" 0,
+    /// Unread responses of REST and the console. They are reserved while the reads that produce them run.
+    HttpResponses "http_responses" 1,
+    /// Admitted reads. They are apart from writes, because they may wait for a client to read earlier responses.
+    Queries "queries" 1,
     /// Responses and watch events that clients have not read yet.
     Responses "responses" 2,
     /// The data of large Redis commands and scripts while the leader evaluates them.
     RedisRounds "redis_rounds" 1,
-    /// Admitted requests, above all writes.
+    /// Admitted writes.
     Requests "requests" 4,
-    /// Lease renewals and the requests of administrators, if they find no room among the other requests.
+    /// Lease renewals, and the requests of administrators and quiet tenants, if their own class refuses them.
     Priority "priority" 1,
     /// The most that running disk reads can return. No client can delay their release.
     Reads "reads" 3,

@@ -15,7 +15,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
@@ -46,6 +46,7 @@ pub(super) struct Proposals {
     ended: Notify,
     /// Signals a pause, which must not wait for the next commit group.
     pausing: Notify,
+    is_quiet: AtomicBool,
 }
 
 impl Proposals {
@@ -269,17 +270,24 @@ impl Replica {
         Ok((is_first, begins && queue.begin_another(), queue.waiting.len()))
     }
 
-    /// Makes this shard propose single writes without waiting for other shards, and announce their commits to its
-    /// followers at once, for the watchers there.
+    /// Makes this shard announce its commits to its followers at once, for the watchers there.
     pub fn favour_latency(&self) {
         self.outbound.favours_latency.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether the shard is too quiet to wait for busy ones, given the size of its previous entry.
-    pub(super) fn skips_group(&self, previous_commands: usize) -> bool {
-        self.outbound.favours_latency.load(Ordering::Relaxed)
-            && previous_commands <= 1
-            && self.proposals.queue.lock().waiting.len() <= 1
+    /// Sets whether the shard's tenant does so little work that its entries and read rounds do not wait for those of
+    /// busy shards.
+    #[inline]
+    pub fn set_quiet(&self, is_quiet: bool) {
+        // A store on every request would make the CPUs contend for the cache line.
+        if self.skips_groups() != is_quiet {
+            self.proposals.is_quiet.store(is_quiet, Ordering::Relaxed);
+        }
+    }
+
+    #[inline]
+    pub(super) fn skips_groups(&self) -> bool {
+        self.proposals.is_quiet.load(Ordering::Relaxed)
     }
 
     fn commit_groups(&self) -> &Grouping {
@@ -314,11 +322,10 @@ impl Replica {
     /// Proposes entries until no queued command is due.
     async fn propose_waiting(self: Arc<Self>) {
         let groups = self.commit_groups();
-        let mut count = 0;
         loop {
             let paused = self.proposals.pausing.notified();
             // An entry that may release a contended lock does not wait.
-            if self.proposals.is_next_entry_small() && !self.locks.has_waiting() && !self.skips_group(count) {
+            if self.proposals.is_next_entry_small() && !self.locks.has_waiting() && !self.skips_groups() {
                 tokio::select! {
                     biased;
                     () = groups.turn() => {}
@@ -364,7 +371,7 @@ impl Replica {
                 }
                 callers.push(waiting.caller);
             }
-            count = commands.len();
+            let count = commands.len();
             if count == 0 {
                 self.proposals.queue.lock().land(in_flight, None);
                 continue;

@@ -245,7 +245,9 @@ impl Replica {
             // Let runnable tasks add more reads. This is free if there are none.
             tokio::task::yield_now().await;
             let groups = (witness == ReadIndexSource::Quorum).then_some(&self.context.read_groups);
-            if let Some(groups) = groups.filter(|_| !self.reads.quorum.lock().waiting.is_empty()) {
+            if let Some(groups) =
+                groups.filter(|_| !self.skips_groups() && !self.reads.quorum.lock().waiting.is_empty())
+            {
                 groups.turn().await;
             }
             let readers = {

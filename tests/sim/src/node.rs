@@ -140,7 +140,7 @@ async fn serve(world: &World, node: usize, known_feature_level: u32) -> Result<E
     let listener = bind(config.listen).await.map_err(|error| error.to_string())?;
     let mut telemetry = Telemetry::new(&LABELS);
     let log_metrics = LogMetrics::new(&mut telemetry.registry);
-    let admission = Arc::new(Admission::new(config.requests_max, config.memory().requests));
+    let admission = Arc::new(Admission::new(config.requests_max, config.memory().account()));
     let readiness = Arc::<Readiness>::default();
     let parts = StartParts {
         config: Arc::clone(&config),

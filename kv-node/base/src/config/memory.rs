@@ -1,13 +1,13 @@
-//! Chooses the node's memory budget, and divides it among caches, write buffers and requests in flight.
+//! Chooses the node's memory budget, and divides it among caches, write buffers and the account for work in progress.
 //!
 //! These are the parts that grow with load. The rest of the budget covers the program itself, idle Raft groups,
 //! connection buffers, compactions and allocator overhead.
 //!
-//! Invariants: the default shares add up to at most three quarters of the budget; an explicit budget and its shares
+//! Invariants: the default shares add up to at most seven eighths of the budget; an explicit budget and its shares
 //! are the same on every machine.
 //!
 //! Not here: finding the process's limit (`memory_limit`); how the storage engines subdivide their shares
-//! (`kv_raft::log_store`, `kv_raft::data_engine`).
+//! (`kv_raft::log_store`, `kv_raft::data_engine`); the classes of the account (kv-memory).
 
 use bytesize::ByteSize;
 use kv_raft::timing::FLUSH_BYTES_DEFAULT;
@@ -53,12 +53,6 @@ impl Config {
         if self.memory_budget == 0 { (budget / 4).max(budget.min(FALLBACK_BUDGET_BYTES)) } else { budget }
     }
 
-    /// Returns the memory for the responses and watches of etcd clients. Like a large Redis command, an unpaged list is
-    /// a short peak. Most responses exist twice while they are encoded.
-    pub fn etcd_budget(&self) -> u64 {
-        self.large_command_budget() / 2
-    }
-
     /// Returns the part of the budget that replaces the disk of a memory node.
     pub fn memory_file_bytes(&self) -> u64 {
         self.memory_budget() / 2
@@ -97,7 +91,7 @@ pub struct Memory {
     pub data_cache: u64,
     /// Writes the data engine has not flushed.
     pub data_write_buffer: u64,
-    /// Requests in flight; the same amount again is for unread responses. Queued work holds slices of the requests.
+    /// The setting `request_bytes_max`, which sizes the [account](Self::account).
     pub requests: u64,
 }
 
@@ -118,7 +112,14 @@ impl Memory {
         }
     }
 
-    /// Returns the sum of all shares, including unread responses.
+    /// Returns the size of the memory account. One tenant's requests can get about a third of it, as can its responses.
+    #[must_use]
+    pub fn account(&self) -> u64 {
+        self.requests.saturating_mul(3)
+    }
+
+    /// Returns the sum that must fit the budget. It omits a third of the account, so that the settings of earlier
+    /// releases stay valid.
     #[must_use]
     pub fn total(&self) -> u64 {
         [self.log, self.data_cache, self.data_write_buffer, self.requests, self.requests]

@@ -288,8 +288,8 @@ settings! {
     requests_max: u32 = 65_536, plain "NUMBER", Live,
         "Maximum number of concurrent requests per node";
     request_bytes_max: u64 = 0, size "SIZE", OnRestart,
-        "Maximum total size of concurrent requests, and separately of unread responses; 0: an eighth of \
-         memory_budget, at most 1GiB if that is automatic";
+        "A third of the memory for requests, responses and watches in progress; 0: an eighth of memory_budget, at \
+         most 1GiB if that is automatic";
     stream_calls_max: u32 = 4096, plain "NUMBER", OnRestart,
         "Maximum number of calls in flight on one pipelined stream";
     stream_bytes_max: u64 = 16 << 20, size "SIZE", OnRestart,

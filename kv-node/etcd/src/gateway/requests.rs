@@ -2,13 +2,14 @@
 //!
 //! Invariants: nothing is read until the frontend asks for a message, so the body of a refused call is not parsed.
 
-use std::sync::Arc;
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kv_memory::{Account, Charge, Class, Owner, StallTimer};
 use kv_proto::etcd::TXN_ELEMENTS_MAX;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tonic::Code;
 
@@ -33,29 +34,9 @@ const DEPTH_MAX: usize = 127;
 /// How long one request may take to arrive. A stream may be idle between its requests.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A node's memory for objects that wait for their next piece. Nothing has authorized them yet, so they must not use the
-/// budget of responses. An object that arrives in one piece needs none of it. Clones share it.
-#[derive(Clone)]
-pub struct UploadBudget {
-    authenticated: Arc<Semaphore>,
-    unauthenticated: Arc<Semaphore>,
-}
-
-impl UploadBudget {
-    /// Creates a budget that fits at least one request of the largest size.
-    #[must_use]
-    pub fn new(bytes: u64) -> Self {
-        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX).clamp(TEXT_BYTES_MAX, Semaphore::MAX_PERMITS);
-        Self {
-            authenticated: Arc::new(Semaphore::new(bytes)),
-            unauthenticated: Arc::new(Semaphore::new(TEXT_BYTES_MAX)),
-        }
-    }
-}
-
 /// Translates the JSON body of a call to the messages that the frontend reads.
 #[must_use]
-pub fn to_protobuf(method: Method, json: Body, budget: &UploadBudget) -> Body {
+pub fn to_protobuf(method: Method, json: Body, memory: &Account) -> Body {
     let signature = schema::signature(method);
     let is_open = method.is_public() || method == Method::Watch;
     let reader = ObjectReader {
@@ -63,8 +44,7 @@ pub fn to_protobuf(method: Method, json: Body, budget: &UploadBudget) -> Body {
         unread: Bytes::new(),
         fields: schema::fields(signature.input_type()),
         text_bytes_max: if is_open { UNAUTHENTICATED_TEXT_BYTES_MAX } else { TEXT_BYTES_MAX },
-        budget: Arc::clone(if is_open { &budget.unauthenticated } else { &budget.authenticated }),
-        charge: None,
+        charge: memory.charge(if is_open { Class::Anonymous } else { Class::Uploads }, Owner::default()),
         text_bytes: 0,
     };
     if signature.client_streaming() {
@@ -85,8 +65,8 @@ struct ObjectReader {
     unread: Bytes,
     fields: &'static [Field],
     text_bytes_max: usize,
-    budget: Arc<Semaphore>,
-    charge: Option<OwnedSemaphorePermit>,
+    /// Covers an object while it waits for its next piece.
+    charge: Charge,
     /// The text of the current request so far, including whitespace and ignored text.
     text_bytes: usize,
 }
@@ -110,7 +90,7 @@ impl ObjectReader {
             return Ok(None);
         }
         let message = in_time(self.read_object()).await?;
-        self.charge = None;
+        self.charge.set(0);
         self.text_bytes = 0;
         Ok(Some((message, self)))
     }
@@ -118,15 +98,6 @@ impl ObjectReader {
     fn count(&mut self, bytes: usize) -> Result<(), Error> {
         self.text_bytes += bytes;
         if self.text_bytes > self.text_bytes_max { Err(Error::TooLarge) } else { Ok(()) }
-    }
-
-    fn grow_charge(&mut self, bytes: usize) -> Result<(), Error> {
-        let more = Arc::clone(&self.budget).try_acquire_many_owned(bytes as u32).map_err(|_| Error::TooManyRequests)?;
-        match &mut self.charge {
-            Some(charge) => charge.merge(more),
-            None => self.charge = Some(more),
-        }
-        Ok(())
     }
 
     /// Returns false at the end of the body.
@@ -143,12 +114,24 @@ impl ObjectReader {
         }
     }
 
+    /// Waits for more of an object, unless the client has stalled while others need its memory.
+    async fn next_piece(&mut self, stall: &mut StallTimer) -> Result<Option<Bytes>, Error> {
+        poll_fn(|context| match self.body.poll_next_unpin(context) {
+            Poll::Pending if stall.poll_stalled(self.charge.account(), context) => {
+                Poll::Ready(Err(Error::TooManyRequests))
+            }
+            polled @ (Poll::Ready(_) | Poll::Pending) => polled.map(Option::transpose),
+        })
+        .await
+    }
+
     async fn read_object(&mut self) -> Result<Bytes, Error> {
         if !self.unread.starts_with(b"{") {
             return Err(invalid_json("expected an object"));
         }
         let mut scanner = ObjectScanner::default();
         let mut text = Vec::new();
+        let mut stall = StallTimer::default();
         loop {
             let end = scanner.find_end(&self.unread)?;
             let length = end.unwrap_or(self.unread.len());
@@ -157,8 +140,12 @@ impl ObjectReader {
             if end.is_some() {
                 break;
             }
-            self.grow_charge(length)?;
-            self.unread = self.body.try_next().await?.ok_or_else(|| invalid_json("the body ends inside an object"))?;
+            if !self.charge.try_overdraw(text.len()) {
+                return Err(Error::TooManyRequests);
+            }
+            stall.moved(length, text.len());
+            self.unread =
+                self.next_piece(&mut stall).await?.ok_or_else(|| invalid_json("the body ends inside an object"))?;
         }
         let message = parse(self.fields, &text)?;
         let mut framed = prefix(message.len(), message.len());

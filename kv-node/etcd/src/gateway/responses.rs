@@ -6,12 +6,12 @@
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kv_memory::Charge;
 use serde_json::Value;
 use tonic::Code;
 
 use super::printer::{Printer, Progress};
 use super::schema;
-use crate::budget::Budget;
 use crate::error::Error;
 use crate::framing::Body;
 use crate::method::Method;
@@ -33,12 +33,12 @@ pub enum JsonResponse {
 }
 
 /// Translates the frontend's response. Waits for its first message, because an earlier error sets the HTTP status.
-pub async fn to_json(method: Method, body: Body, budget: &Budget) -> Result<JsonResponse, Error> {
+/// The results of a stream get charges like the empty `charge`.
+pub async fn to_json(method: Method, body: Body, mut charge: Charge) -> Result<JsonResponse, Error> {
     let signature = schema::signature(method);
     let reader = ResponseReader { body, printer: Printer::new(schema::fields(signature.output_type())) };
     if signature.server_streaming() {
-        let budget = budget.clone();
-        let mut results = stream::try_unfold(reader, move |reader| reader.next_result(budget.clone())).boxed();
+        let mut results = stream::try_unfold(reader, move |reader| reader.next_result(charge.take())).boxed();
         return Ok(match results.try_next().await? {
             Some(first) => JsonResponse::Results(stream::iter([Ok(first)]).chain(results).boxed()),
             None => JsonResponse::Whole(Bytes::new()),
@@ -91,7 +91,7 @@ impl ResponseReader {
     }
 
     /// Returns the next result of a stream, or a piece of a very large one.
-    async fn next_result(mut self, budget: Budget) -> Result<Option<(Bytes, Self)>, Error> {
+    async fn next_result(mut self, mut charge: Charge) -> Result<Option<(Bytes, Self)>, Error> {
         if self.printer.open_message_bytes().is_some() {
             let mut json = String::new();
             if self.print(&mut json).await? == Progress::MessageEnded {
@@ -100,13 +100,14 @@ impl ResponseReader {
             return Ok(Some((json.into(), self)));
         }
         let mut json = String::from(r#"{"result":"#);
-        let mut charge = budget.charge();
         loop {
             let progress = self.print(&mut json).await?;
             if self.printer.open_message_bytes() > Some(WHOLE_RESULT_BYTES_MAX) {
                 return Ok(Some((json.into(), self)));
             }
-            charge.grow(json.len() - charge.bytes()).map_err(Error::for_stream)?;
+            if !charge.try_resize(json.len()) {
+                return Err(Error::TooManyRequests.for_stream());
+            }
             match progress {
                 Progress::NeedsInput => return Ok(None),
                 Progress::OutputFull => {}

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use kv_memory::{Account, Charge, Class, Owner};
 use kv_proto::pb::etcd::etcdserverpb::{PutRequest, RangeResponse, ResponseHeader, WatchResponse};
 use kv_proto::pb::etcd::mvccpb::{Event, KeyValue};
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -13,9 +14,9 @@ use tonic::Code;
 
 use super::fuzzing::print_request;
 use super::routes::{NOT_SERVED, SERVED};
-use super::{JsonResponse, UploadBudget, route, schema, to_json, to_protobuf};
+use super::{JsonResponse, route, schema, to_json, to_protobuf};
 use crate::framing::{Body, charged, frame};
-use crate::{Budget, Error, Method};
+use crate::{Error, Method};
 
 const MEBIBYTE: usize = 1 << 20;
 
@@ -25,7 +26,7 @@ fn pieces(bytes: impl AsRef<[u8]>, size: usize) -> Body {
 }
 
 async fn translate(method: Method, json: &str, piece_bytes: usize) -> Result<Vec<Bytes>, Error> {
-    to_protobuf(method, pieces(json, piece_bytes), &UploadBudget::new(0)).try_collect().await
+    to_protobuf(method, pieces(json, piece_bytes), &Account::new(0)).try_collect().await
 }
 
 async fn canonical(method: Method, json: &str) -> String {
@@ -115,7 +116,7 @@ async fn size_depth_and_the_number_of_objects_are_limited() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stalled_request_is_charged_until_it_times_out_but_a_stream_may_be_idle() {
-    let budget = UploadBudget::new(0);
+    let budget = Account::new(0);
     let stalled =
         |method, json: &str| to_protobuf(method, pieces(json, 4096).chain(stream::pending()).boxed(), &budget);
     let partial = format!("{{{}", " ".repeat(3 * MEBIBYTE));
@@ -131,7 +132,8 @@ async fn a_stalled_request_is_charged_until_it_times_out_but_a_stream_may_be_idl
 
 #[tokio::test]
 async fn stalled_logins_block_neither_whole_logins_nor_other_uploads() {
-    let budget = UploadBudget::new(0);
+    // Of 32 KiB each, 127 logins fit and one has the overdraft. Small charges have their own share.
+    let budget = Account::new(127 * MEBIBYTE * 4 / 3 + 4096);
     let partial = format!("{{{}", " ".repeat((32 << 10) - 1));
     let mut stalled = Vec::new();
     for _ in 0..128 {
@@ -141,11 +143,16 @@ async fn stalled_logins_block_neither_whole_logins_nor_other_uploads() {
         stalled.push(login);
     }
     let start = |method, piece_bytes| to_protobuf(method, pieces("{}", piece_bytes), &budget);
-    assert_eq!(start(Method::Authenticate, 1).try_next().await, Err(Error::TooManyRequests));
+    let mut another = to_protobuf(Method::Authenticate, pieces(&partial, 4096), &budget);
+    assert_eq!(another.try_next().await, Err(Error::TooManyRequests));
     assert!(start(Method::Authenticate, 2).try_next().await.is_ok());
     assert!(start(Method::Put, 1).try_next().await.is_ok());
     drop(stalled);
     assert!(start(Method::Authenticate, 1).try_next().await.is_ok());
+}
+
+fn empty_charge(account: &Account) -> Charge {
+    account.charge(Class::Responses, Owner::default())
 }
 
 #[tokio::test]
@@ -165,7 +172,9 @@ async fn each_result_is_one_line_however_its_message_is_divided() {
     let framed = frame(&response).repeat(2);
     for size in 1..=framed.len() {
         let body = pieces(&framed, size).chain(stream::iter([Err(Error::Stopped)])).boxed();
-        let Ok(JsonResponse::Results(lines)) = to_json(Method::Watch, body, &Budget::new(MEBIBYTE)).await else {
+        let Ok(JsonResponse::Results(lines)) =
+            to_json(Method::Watch, body, empty_charge(&Account::new(2 * MEBIBYTE))).await
+        else {
             panic!("not a stream")
         };
         assert_eq!(lines.collect::<Vec<_>>().await, [Ok(expected.into()), Ok(expected.into()), Err(Error::Stopped)]);
@@ -174,10 +183,10 @@ async fn each_result_is_one_line_however_its_message_is_divided() {
 
 #[tokio::test]
 async fn an_unsent_result_is_charged() {
-    let budget = Budget::new(MEBIBYTE);
+    let budget = Account::new(2 * MEBIBYTE);
     let events = vec![Event { kv: Some(key_value(50_000)), ..Event::default() }; 10];
     let framed = frame(&WatchResponse { events, ..WatchResponse::default() });
-    let respond = || to_json(Method::Watch, pieces(&framed, MEBIBYTE), &budget);
+    let respond = || to_json(Method::Watch, pieces(&framed, MEBIBYTE), empty_charge(&budget));
     let Ok(JsonResponse::Results(lines)) = respond().await else { panic!("not a stream") };
     let unsent: Vec<_> = lines.collect().await;
     assert_eq!(unsent.len(), 1);
@@ -190,7 +199,8 @@ async fn an_unsent_result_is_charged() {
 async fn very_large_results_are_sent_in_pieces_and_need_no_budget() {
     let events = vec![Event { kv: Some(key_value(1000)), ..Event::default() }; 5000];
     let body = pieces(frame(&WatchResponse { events, ..WatchResponse::default() }).repeat(2), MEBIBYTE);
-    let Ok(JsonResponse::Results(sent)) = to_json(Method::Watch, body, &Budget::new(MEBIBYTE)).await else {
+    let Ok(JsonResponse::Results(sent)) = to_json(Method::Watch, body, empty_charge(&Account::new(2 * MEBIBYTE))).await
+    else {
         panic!("not a stream")
     };
     let text = String::from_utf8(sent.try_collect::<Vec<_>>().await.unwrap().concat()).unwrap();
@@ -200,16 +210,18 @@ async fn very_large_results_are_sent_in_pieces_and_need_no_budget() {
 
 #[tokio::test]
 async fn a_large_unary_response_is_sent_in_pieces_under_the_charge_of_the_frontend() {
-    let budget = Budget::new(MEBIBYTE);
-    let mut charge = budget.charge();
-    charge.grow(MEBIBYTE).unwrap();
+    let budget = Account::new(2 * MEBIBYTE);
+    let mut charge = empty_charge(&budget);
+    charge.set(MEBIBYTE);
     let framed = frame(&RangeResponse { kvs: vec![key_value(999); 1000], count: 1000, ..RangeResponse::default() });
     let body = charged([framed].into_iter(), charge);
-    let Ok(JsonResponse::Pieces(body)) = to_json(Method::Range, body, &budget).await else { panic!("not in pieces") };
+    let Ok(JsonResponse::Pieces(body)) = to_json(Method::Range, body, empty_charge(&budget)).await else {
+        panic!("not in pieces")
+    };
     let unsent: Vec<Bytes> = body.try_collect().await.unwrap();
-    assert!(budget.is_low() && unsent.iter().all(|piece| piece.len() < 70_000));
+    assert!(budget.used(Class::Responses) == MEBIBYTE && unsent.iter().all(|piece| piece.len() < 70_000));
     let json: Value = serde_json::from_slice(&unsent.concat()).unwrap();
     assert_eq!(json["kvs"][999]["value"], "/".repeat(1332));
     drop(unsent);
-    assert!(!budget.is_low());
+    assert_eq!(budget.used(Class::Responses), 0);
 }

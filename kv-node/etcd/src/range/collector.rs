@@ -7,28 +7,24 @@ use kv_proto::pb::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv_proto::pb::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use kv_proto::pb::etcd::mvccpb::KeyValue;
 
-use crate::budget::Charge;
-use crate::error::Error;
+use crate::shard::key_value_bytes;
 
 /// The result of a range so far.
 pub(crate) struct Collector {
     pub(super) request: RangeRequest,
     limit: usize,
     kvs: Vec<KeyValue>,
+    /// The memory of `kvs`.
+    pub(crate) bytes: usize,
     /// The keys that passed the filters, including those that were not kept.
     matched: usize,
     count: i64,
 }
 
-/// Returns the memory of a key and its value, which exceeds their encoded size.
-pub(crate) fn memory(kv: &KeyValue) -> usize {
-    size_of::<KeyValue>() + kv.key.len() + kv.value.len()
-}
-
 impl Collector {
     pub(crate) fn new(request: RangeRequest) -> Self {
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        Self { request, limit, kvs: Vec::new(), matched: 0, count: 0 }
+        Self { request, limit, kvs: Vec::new(), bytes: 0, matched: 0, count: 0 }
     }
 
     pub(super) fn has_filters(&self) -> bool {
@@ -63,7 +59,7 @@ impl Collector {
     }
 
     /// Takes the next `count` keys of the range, of which `kvs` has at least the wanted ones.
-    pub(crate) fn add(&mut self, mut kvs: Vec<KeyValue>, count: i64, charge: &mut Charge) -> Result<(), Error> {
+    pub(crate) fn add(&mut self, mut kvs: Vec<KeyValue>, count: i64) {
         self.count += count;
         let received = kvs.len();
         kvs.truncate(self.wanted());
@@ -84,18 +80,21 @@ impl Collector {
                 kv.value = Bytes::copy_from_slice(&kv.value);
             }
         }
-        charge.grow(kvs.iter().map(memory).sum())?;
+        self.bytes += kvs.iter().map(key_value_bytes).sum::<usize>();
         self.kvs.append(&mut kvs);
         if self.kvs.len() > self.limit {
             self.sort();
-            charge.shrink(self.kvs.drain(self.limit..).map(|kv| memory(&kv)).sum());
+            self.bytes -= self.kvs.drain(self.limit..).map(|kv| key_value_bytes(&kv)).sum::<usize>();
         }
-        Ok(())
     }
 
     /// Removes the keys whose place in the result is final.
     pub(super) fn take_final(&mut self) -> Vec<KeyValue> {
-        if self.sorts() { Vec::new() } else { std::mem::take(&mut self.kvs) }
+        if self.sorts() {
+            return Vec::new();
+        }
+        self.bytes = 0;
+        std::mem::take(&mut self.kvs)
     }
 
     /// Returns the response without its header.

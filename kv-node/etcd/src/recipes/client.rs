@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
+use kv_memory::{Charge, Class};
 use kv_proto::encoded::decode;
 use kv_proto::pb::etcd::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kv_proto::pb::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -19,7 +20,6 @@ use kv_proto::pb::etcd::mvccpb::{Event, KeyValue};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use crate::budget::Budget;
 use crate::error::Error;
 use crate::framing::{MessageReader, frame};
 use crate::node::Caller;
@@ -35,7 +35,6 @@ pub(crate) struct RecipeClient {
     pub(crate) shard: Shard,
     pub(crate) caller: Arc<dyn Caller>,
     pub(crate) watches: Arc<WatchService>,
-    pub(crate) budget: Budget,
     /// Bounds the keyspace's waiters, including those that are being withdrawn.
     pub(crate) waiters: Arc<Semaphore>,
 }
@@ -49,16 +48,31 @@ pub(super) struct TxnResult {
 }
 
 impl RecipeClient {
+    /// Returns an empty charge for a result.
+    pub(super) fn charge(&self) -> Charge {
+        self.shard.charge(Class::Responses)
+    }
+
     pub(super) async fn txn(
         &self,
         compare: Vec<Compare>,
         success: Vec<Request>,
         failure: Vec<Request>,
     ) -> Result<TxnResult, Error> {
+        self.charged_txn(compare, success, failure, &mut self.charge()).await
+    }
+
+    async fn charged_txn(
+        &self,
+        compare: Vec<Compare>,
+        success: Vec<Request>,
+        failure: Vec<Request>,
+        charge: &mut Charge,
+    ) -> Result<TxnResult, Error> {
         let branch = |all: Vec<Request>| all.into_iter().map(|one| RequestOp { request: Some(one) }).collect();
         let request = TxnRequest { compare, success: branch(success), failure: branch(failure) };
         // The box keeps an idle waiter small.
-        let response = Box::pin(txn::run(&self.shard, &*self.caller, request, &mut self.budget.charge())).await?;
+        let response = Box::pin(txn::run(&self.shard, &*self.caller, request, charge)).await?;
         let mut ranges = response.responses.into_iter().filter_map(|operation| {
             let Some(Response::ResponseRange(range)) = operation.response else { return None };
             Some(range.kvs.into_iter().next())
@@ -67,14 +81,20 @@ impl RecipeClient {
         Ok(TxnResult { header: response.header.unwrap_or_default(), succeeded: response.succeeded, found })
     }
 
-    pub(super) async fn read(&self, ranges: Vec<RangeRequest>) -> Result<TxnResult, Error> {
-        self.txn(vec![], ranges.into_iter().map(Request::RequestRange).collect(), vec![]).await
+    /// Replaces `charge` with the memory of the result.
+    pub(super) async fn read(&self, ranges: Vec<RangeRequest>, charge: &mut Charge) -> Result<TxnResult, Error> {
+        charge.set(0);
+        self.charged_txn(vec![], ranges.into_iter().map(Request::RequestRange).collect(), vec![], charge).await
     }
 
     /// Repeats a read of the current state through outages and overload, unless the caller requires a leader.
-    pub(super) async fn read_with_retries(&self, ranges: Vec<RangeRequest>) -> Result<TxnResult, Error> {
+    pub(super) async fn read_with_retries(
+        &self,
+        ranges: Vec<RangeRequest>,
+        charge: &mut Charge,
+    ) -> Result<TxnResult, Error> {
         loop {
-            match self.read(ranges.clone()).await {
+            match self.read(ranges.clone(), charge).await {
                 Err(error) if error.is_transient() && error != Error::NoLeader => sleep(BACKOFF_MAX).await,
                 result => return result,
             }

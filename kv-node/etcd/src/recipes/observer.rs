@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
+use kv_memory::Charge;
 use kv_proto::limits::KEY_BYTES_MAX;
 use kv_proto::pb::etcd::etcdserverpb::ResponseHeader;
 use kv_proto::pb::etcd::mvccpb::event::EventType;
@@ -23,6 +24,8 @@ struct Observer {
     /// The events of the leader's key, or of the whole queue if the last read found it empty.
     events: BoxStream<'static, Event>,
     header: ResponseHeader,
+    /// Covers the last response if it came from a read. `events` covers the others.
+    charge: Charge,
     /// The key and `mod_revision` of the last response, unless the queue has been empty since.
     reported: Option<(Vec<u8>, i64)>,
 }
@@ -33,7 +36,8 @@ pub(crate) fn observe(client: Arc<RecipeClient>, request: &LeaderRequest) -> Res
     }
     let name = Bytes::copy_from_slice(&request.name);
     let events = stream::empty().boxed();
-    let observer = Observer { client, name, events, header: ResponseHeader::default(), reported: None };
+    let charge = client.charge();
+    let observer = Observer { client, charge, name, events, header: ResponseHeader::default(), reported: None };
     let next = |mut observer: Observer| async move { Ok(Some((frame(&observer.next().await?), observer))) };
     Ok(stream::try_unfold(observer, next).boxed())
 }
@@ -41,6 +45,7 @@ pub(crate) fn observe(client: Arc<RecipeClient>, request: &LeaderRequest) -> Res
 impl Observer {
     async fn next(&mut self) -> Result<LeaderResponse, Error> {
         loop {
+            self.charge.set(0);
             let leader = match self.next_put().await {
                 Some(leader) => Some(leader),
                 None => self.read().await?,
@@ -68,7 +73,9 @@ impl Observer {
     }
 
     async fn read(&mut self) -> Result<Option<KeyValue>, Error> {
-        let result = self.client.read_with_retries(vec![oldest(&self.name)]).await?;
+        // The old watch holds memory that the read may have to wait for.
+        self.events = stream::empty().boxed();
+        let result = self.client.read_with_retries(vec![oldest(&self.name)], &mut self.charge).await?;
         let [leader, _] = result.found;
         let watched = leader.as_ref().map_or_else(|| oldest(&self.name), |leader| single(&leader.key));
         self.events = self.client.events(vec![watched], result.header.revision);

@@ -171,7 +171,11 @@ impl Drop for Waiter {
 
 impl QueueEntry {
     async fn may_have_waited(&self, revision: i64) -> Result<bool, Error> {
-        match self.client.read(vec![RangeRequest { revision, ..predecessor(&self.name, revision) }]).await {
+        match self
+            .client
+            .read(vec![RangeRequest { revision, ..predecessor(&self.name, revision) }], &mut self.client.charge())
+            .await
+        {
             Ok(result) => Ok(matches!(result.found, [Some(_), _])),
             Err(Error::Compacted) => Ok(true),
             Err(error) => Err(error),
@@ -182,7 +186,9 @@ impl QueueEntry {
     async fn wait(&self, create_revision: i64) -> Result<Option<(ResponseHeader, KeyValue)>, Error> {
         let Self { client, name, key, .. } = self;
         loop {
-            let result = client.read_with_retries(vec![single(key), predecessor(name, create_revision)]).await?;
+            let result = client
+                .read_with_retries(vec![single(key), predecessor(name, create_revision)], &mut client.charge())
+                .await?;
             let [own, earlier] = result.found;
             let earlier = match (own.filter(|own| own.create_revision == create_revision), earlier) {
                 (Some(_), Some(earlier)) => earlier,
@@ -205,7 +211,8 @@ impl QueueEntry {
             // The deletion never runs. It sends this read through the log, behind the unconfirmed write.
             let [own, _] = client.txn(vec![], vec![RequestRange(single(key))], vec![delete(key)]).await?.found;
             let Some(own) = own.filter(|own| own.version <= version) else { return Ok(()) };
-            let [earlier, _] = client.read(vec![predecessor(name, own.create_revision)]).await?.found;
+            let [earlier, _] =
+                client.read(vec![predecessor(name, own.create_revision)], &mut client.charge()).await?.found;
             let Some(earlier) = earlier else { return Ok(()) };
             let waits = vec![modified_at(key, own.mod_revision), created_at(&earlier.key, earlier.create_revision)];
             if client.txn(waits, vec![delete(key)], vec![]).await?.succeeded {

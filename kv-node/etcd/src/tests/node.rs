@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use kv_memory::{Account, Class};
 use kv_proto::errors::ServiceError;
 use kv_proto::etcd::Selection;
 use kv_proto::ids::ShardId;
@@ -20,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::node::{Caller, Identity, Node, Quota};
-use crate::{Body, Budget, Error, Frontend, Method, Request, Settings};
+use crate::{Body, Error, Frontend, Memory, Method, Request, Settings};
 
 const REPLY_ITEMS_MAX: usize = 3;
 pub(super) const CALL_LATENCY: Duration = Duration::from_millis(10);
@@ -130,7 +131,7 @@ pub(super) struct ScriptedNode {
 #[tonic::async_trait]
 impl Node for ScriptedNode {
     fn identity(&self) -> Result<Identity, ServiceError> {
-        Ok(Identity { keyspace_id: self.state.lock().keyspace_id, cluster_id: 7, member_id: 1 })
+        Ok(Identity { keyspace_id: self.state.lock().keyspace_id, cluster_id: 7, member_id: 1, tenant: 1 })
     }
 
     async fn create_keyspace(&self) -> Result<Identity, ServiceError> {
@@ -195,13 +196,16 @@ impl Fixture {
         let state = Mutex::new(State { revision: 1, ..State::default() });
         let node = Arc::new(ScriptedNode { state, tasks: TaskTracker::new() });
         let settings = Settings {
-            budget: Budget::new(bytes),
-            watch_budget: Budget::new(bytes / 4),
-            feed_budget: Budget::new(bytes / 2),
+            memory: Memory { account: Account::new(bytes), whole_bytes_max: bytes },
             progress_interval: PROGRESS_INTERVAL,
             stop: CancellationToken::new(),
         };
         Self { frontend: Frontend::new(node.clone(), settings.clone()), node, settings, requires_leader: false }
+    }
+
+    /// Returns the memory of responses and queued events.
+    pub(super) fn unread_bytes(&self) -> usize {
+        self.settings.memory.account.used(Class::Responses)
     }
 
     pub(super) fn state(&self) -> parking_lot::MutexGuard<'_, State> {
@@ -211,7 +215,9 @@ impl Fixture {
     pub(super) async fn open(&self, method: Method, body: Body) -> Result<Body, Error> {
         let caller = self.node.clone();
         let requires_leader = self.requires_leader;
-        self.frontend.serve(Request { method, caller, timeout: None, requires_leader, uses_tls: false, body }).await
+        self.frontend
+            .serve(Request { method, caller, client: 0, timeout: None, requires_leader, uses_tls: false, body })
+            .await
     }
 }
 

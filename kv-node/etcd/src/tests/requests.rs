@@ -169,23 +169,43 @@ async fn a_range_stream_reads_pages_on_demand_at_one_revision() {
     assert_eq!(chunks, [("a=5 b=9 c=3".into(), None), ("d=9 e=1 f=7".into(), None), ("h=2".into(), Some(8))]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_response_holds_its_memory_until_it_is_sent() {
+/// Returns a store of twenty keys, which have twice the size of its node's account.
+fn larger_than_memory() -> Fixture {
     let fixture = Fixture::with_budget(1 << 20);
     let value = "v".repeat(100 << 10);
     ('a'..='t').for_each(|key| fixture.state().write(&[(&key.to_string(), &value)]));
-    let range = async |request| call::<RangeResponse>(&fixture, Method::Range, &request).await.map(|all| all.kvs.len());
-    assert_eq!(range(all_keys()).await, Err(Error::ResponseTooLarge));
-    assert_eq!(range(RangeRequest { limit: 2, sort_order: SortOrder::Descend.into(), ..all_keys() }).await, Ok(2));
+    fixture
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_range_in_key_order_may_exceed_the_memory_and_holds_one_page() {
+    let fixture = larger_than_memory();
+    let filtered = RangeRequest { min_mod_revision: 4, limit: 13, ..all_keys() };
+    for (request, first, keys) in [(all_keys(), "a", 20), (filtered, "c", 13)] {
+        let mut pieces = fixture.open(Method::Range, body(frame(&request))).await.unwrap();
+        let read = [pieces.next().await.unwrap(), pieces.next().await.unwrap()];
+        assert!((1..400 << 10).contains(&fixture.unread_bytes()), "{}", fixture.unread_bytes());
+        fixture.state().write(&[("t", "later")]);
+        let all = responses::<RangeResponse>(stream::iter(read).chain(pieces).boxed()).await.unwrap().remove(0);
+        assert_eq!((&*all.kvs[0].key, all.kvs.len(), all.count, all.more), (first.as_bytes(), keys, 20, keys < 20));
+        assert!(all.kvs.iter().all(|kv| kv.value.len() == 100 << 10));
+    }
     let streamed = fixture.open(Method::RangeStream, body(frame(&all_keys()))).await.unwrap();
     assert_eq!(responses::<RangeStreamResponse>(streamed).await.unwrap().len(), 7);
+    assert_eq!(fixture.unread_bytes(), 0);
+}
 
-    let half = RangeRequest { limit: 10, ..all_keys() };
-    let unread = fixture.open(Method::Range, body(frame(&half))).await.unwrap();
-    assert_eq!(range(half.clone()).await, Err(Error::TooManyRequests));
-    assert_eq!(range(RangeRequest { keys_only: true, ..all_keys() }).await, Ok(20));
+#[tokio::test(start_paused = true)]
+async fn a_sorted_range_holds_its_memory_until_it_is_sent_and_the_next_one_waits() {
+    let fixture = larger_than_memory();
+    let range = async |request| call::<RangeResponse>(&fixture, Method::Range, &request).await.map(|all| all.kvs.len());
+    let sorted = |limit| RangeRequest { limit, sort_order: SortOrder::Descend.into(), ..all_keys() };
+    assert_eq!(range(sorted(0)).await, Err(Error::ResponseTooLarge));
+    let unread = fixture.open(Method::Range, body(frame(&sorted(7)))).await.unwrap();
+    let mut waiting = Box::pin(range(sorted(7)));
+    assert!(tokio::time::timeout(Duration::from_secs(60), &mut waiting).await.is_err());
     drop(unread);
-    assert_eq!(range(half).await, Ok(10));
+    assert_eq!(waiting.await, Ok(7));
 }
 
 #[tokio::test(start_paused = true)]

@@ -195,14 +195,14 @@ async fn a_stalled_client_delays_no_other_and_misses_nothing() {
     let value = "v".repeat(200 << 10);
     (0..60).for_each(|_| fixture.state().write(&[("a", &value)]));
     assert_eq!(other.read_until_progress().await, 61);
-    assert!(!fixture.settings.budget.is_low());
+    assert!(fixture.unread_bytes() < 8 << 20);
     assert_eq!(stalled.read_until_progress().await, 61);
     assert_eq!(fixture.state().slow_watches, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_watches_of_a_large_revision_share_its_memory() {
-    let fixture = Fixture::with_budget(64 << 20);
+    let fixture = Fixture::with_budget(128 << 20);
     let mut clients = Vec::new();
     for _ in 0..8 {
         clients.push(Client::watch(&fixture, from(0)).await);
@@ -210,7 +210,7 @@ async fn the_watches_of_a_large_revision_share_its_memory() {
     let value = "v".repeat(1 << 20);
     fixture.state().write(&["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"].map(|key| (key, value.as_str())));
     sleep(SILENCE).await;
-    assert!(!fixture.settings.budget.is_low());
+    assert!(fixture.unread_bytes() < 32 << 20);
     for client in &mut clients {
         assert_eq!(client.read().await, "0: a2 b2 c2 d2 e2 f2 g2 h2 i2 j2");
     }
@@ -325,16 +325,18 @@ async fn streams_end_with_their_keyspace_and_with_the_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revision_beyond_the_budget_ends_only_the_watches_that_need_all_of_it() {
+async fn a_revision_beyond_the_budget_is_sent_page_by_page() {
     let fixture = Fixture::with_budget(1 << 20);
     let mut client = Client::watch(&fixture, from(0)).await;
     client.create(WatchCreateRequest { range_end: "b".into(), ..from(0) });
     assert_eq!(client.read().await, "1: created 1");
+    let mut fragmented = Client::watch(&fixture, WatchCreateRequest { fragment: true, ..from(0) }).await;
     let value = "v".repeat(300 << 10);
     fixture.state().write(&["a", "b", "c", "d"].map(|key| (key, &*value)));
-    assert_eq!(client.read().await, "0: compacted 3, 1: a2");
+    let read = tokio::join!(client.read(), fragmented.read());
+    assert_eq!(read, ("0: a2 b2 c2 d2, 1: a2".into(), "0: a2 b2 c2 ..., 0: d2".into()));
     fixture.state().write(&[("a", "1")]);
-    assert_eq!(client.read().await, "1: a3");
+    assert_eq!(client.read().await, "0: a3, 1: a3");
 }
 
 #[tokio::test(start_paused = true)]
@@ -346,7 +348,7 @@ async fn idle_watches_are_limited_and_take_nothing_from_responses() {
             client.create(WatchCreateRequest { key: "a".repeat(key_bytes).into(), ..from(0) });
             assert_eq!(client.next().await.unwrap().unwrap().canceled, count == expected);
         }
-        assert_eq!(fixture.settings.budget.charge().grow(budget), Ok(()));
+        assert_eq!(fixture.unread_bytes(), 0);
     }
 }
 

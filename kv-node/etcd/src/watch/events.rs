@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_memory::Charge;
 use kv_proto::etcd::Selection;
 use kv_proto::pb::etcd::etcdserverpb::watch_create_request::FilterType;
 use kv_proto::pb::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
@@ -15,13 +16,15 @@ use kv_proto::watch_index::KeySelector;
 use prost::Message as _;
 use prost::encoding::bytes as bytes_field;
 
-use crate::budget::Charge;
 use crate::error::Error;
-use crate::framing::{MESSAGE_BYTES_MAX, prefix};
+use crate::framing::{MESSAGE_BYTES_MAX, PIECE_BYTES, prefix};
 use crate::shard::{Shard, accepted};
 
 /// Revisions share a response up to this size, which is well below gRPC's default limit.
 const RESPONSE_BYTES: usize = 1 << 20;
+
+/// A revision is kept in memory as a whole up to 1/N of the account.
+const WHOLE_REVISION_DIVISOR: usize = 4;
 
 /// How long a read waits for its first revision.
 const WAIT_MS: u32 = 1000;
@@ -40,7 +43,7 @@ pub(super) struct EncodedEvent {
 }
 
 impl EncodedEvent {
-    fn new(mut event: Event) -> Arc<Self> {
+    pub(super) fn new(mut event: Event) -> Arc<Self> {
         let encoded = event.encode_to_vec().into();
         event.prev_kv = None;
         let short_length = event.encoded_len();
@@ -66,6 +69,8 @@ pub(super) struct Batch {
 /// The result of [`read`].
 pub(super) enum Read {
     Events(Batch),
+    /// The first revision does not fit in memory as a whole.
+    Large,
     /// The start is before `oldest`.
     Compacted {
         oldest: i64,
@@ -73,7 +78,14 @@ pub(super) enum Read {
     },
 }
 
-/// Reads the next revisions from `start` on. The batch covers none if the shard stays idle.
+/// Releases all but one byte of a charge, which can then get the overdraft. A stream needs that to wait for memory,
+/// because its queue also holds some, and is not sent meanwhile.
+pub(super) fn keep_place(charge: &mut Charge) {
+    charge.set(1);
+}
+
+/// Reads the next revisions from `start` on. The batch covers none if the shard stays idle. Never waits for
+/// memory: `charge` covers all pages but the last.
 pub(super) async fn read(
     shard: &Shard,
     request: EventsRequest,
@@ -83,6 +95,7 @@ pub(super) async fn read(
     let position = EventPosition { revision: start, offset: 0, commit: 0 };
     let mut request = EventsRequest { start: Some(position), wait_ms: WAIT_MS, ..request };
     let mut events = Vec::new();
+    let mut bytes = 0;
     loop {
         let reply = shard.follow_up(&Kind::Events(request.clone()).into()).await?;
         if reply.refusal() == Refusal::Compacted {
@@ -92,19 +105,23 @@ pub(super) async fn read(
         let page = accepted(reply)?.events.ok_or(Error::IncompleteReply)?;
         let next = page.next.ok_or(Error::IncompleteReply)?;
         let more: Vec<_> = page.events.into_iter().map(EncodedEvent::new).collect();
-        charge.grow(memory(&more))?;
+        bytes += memory(&more);
         events.extend(more);
         if next.offset == 0 || next.revision > start {
             // The next read repeats the beginning of an incomplete revision.
             events.retain(|event| event.revision < next.revision);
             return Ok(Read::Events(Batch { events, next: next.revision.max(start), term }));
         }
+        if bytes > charge.account().capacity() / WHOLE_REVISION_DIVISOR || !charge.try_resize(bytes.max(charge.bytes()))
+        {
+            return Ok(Read::Large);
+        }
         request.start = Some(next);
         request.is_continuation = true;
     }
 }
 
-fn field_length(field: &Bytes) -> usize {
+pub(super) fn field_length(field: &Bytes) -> usize {
     bytes_field::encoded_len(EVENTS_FIELD, field)
 }
 
@@ -117,8 +134,19 @@ pub(super) struct Response {
 
 impl Response {
     pub(super) fn new(fields: &WatchResponse, events: Vec<Bytes>) -> Self {
+        let events_length = events.iter().map(field_length).sum();
+        Self::beginning(fields, events, events_length)
+    }
+
+    /// Returns further events of the response before.
+    pub(super) fn continuation(events: Vec<Bytes>) -> Self {
+        Self { head: Vec::new(), events: events.into_iter() }
+    }
+
+    /// Begins a response whose events will have `events_length` bytes in all.
+    pub(super) fn beginning(fields: &WatchResponse, events: Vec<Bytes>, events_length: usize) -> Self {
         let length = fields.encoded_len();
-        let mut head = prefix(length + events.iter().map(field_length).sum::<usize>(), length);
+        let mut head = prefix(length + events_length, length);
         fields.encode_raw(&mut head);
         Self { head, events: events.into_iter() }
     }
@@ -131,7 +159,7 @@ impl Iterator for Response {
         let mut piece = std::mem::take(&mut self.head);
         let mut count = 0;
         let mut length = 0;
-        while let Some(event) = self.events.as_slice().get(count).filter(|_| length < MESSAGE_BYTES_MAX) {
+        while let Some(event) = self.events.as_slice().get(count).filter(|_| length < PIECE_BYTES) {
             count += 1;
             length += field_length(event);
         }
@@ -152,9 +180,9 @@ pub(super) struct WatchSpec {
     omits_puts: bool,
     omits_deletions: bool,
     prev_kv: bool,
-    fragment: bool,
+    pub(super) fragment: bool,
     /// The current and the compacted revision when the watch was created.
-    created: i64,
+    pub(super) created: i64,
     compacted: i64,
 }
 
@@ -214,25 +242,31 @@ impl WatchSpec {
         for revision in events.chunk_by(|left, right| left.revision == right.revision) {
             let more: usize = revision.iter().map(|event| self.field(event).len()).sum();
             if bytes + more > RESPONSE_BYTES {
-                self.encode(header, &std::mem::take(&mut fields), &mut responses);
+                self.encode(header, &std::mem::take(&mut fields), false, &mut responses);
                 bytes = 0;
             }
             bytes += more;
             fields.extend(revision.iter().map(|event| self.field(event)));
             header.revision = revision.first().map_or(0, |event| event.revision).max(self.created);
         }
-        self.encode(header, &fields, &mut responses);
+        self.encode(header, &fields, false, &mut responses);
         responses
     }
 
     /// The versions that the compacted revision replaced are hidden, even if the feed still has them.
-    fn field(&self, event: &EncodedEvent) -> Bytes {
+    pub(super) fn field(&self, event: &EncodedEvent) -> Bytes {
         let has_previous = self.prev_kv && event.revision > self.compacted;
         if has_previous { event.encoded.clone() } else { event.encoded.slice(..event.short_length) }
     }
 
-    /// Appends one response with these events, or its fragments.
-    fn encode(&self, header: ResponseHeader, mut fields: &[Bytes], responses: &mut Vec<Response>) {
+    /// Appends one response with these events, or its fragments, of which more follow if `continues`.
+    pub(super) fn encode(
+        &self,
+        header: ResponseHeader,
+        mut fields: &[Bytes],
+        continues: bool,
+        responses: &mut Vec<Response>,
+    ) {
         let mut head = WatchResponse { header: Some(header), watch_id: self.id, ..WatchResponse::default() };
         while !fields.is_empty() {
             let mut length = head.encoded_len();
@@ -241,7 +275,7 @@ impl WatchSpec {
                 !self.fragment || length < MESSAGE_BYTES_MAX
             });
             let (taken, rest) = fields.split_at(fitting.count().max(1));
-            head.fragment = !rest.is_empty();
+            head.fragment = continues || !rest.is_empty();
             responses.push(Response::new(&head, taken.to_vec()));
             fields = rest;
         }

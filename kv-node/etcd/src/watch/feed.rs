@@ -4,13 +4,13 @@
 //! - the feed never waits for a stream. It detaches a watch whose events do not fit, and says where it must resume;
 //! - one lock covers the feed's revision and all queues, so a stream takes its events with the revision they reach.
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use kv_memory::{Charge, Class};
 use kv_proto::pb::etcd::shard::EventsRequest;
 use kv_proto::watch_index::Index;
 use parking_lot::Mutex;
@@ -19,7 +19,6 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::events::{Batch, EncodedEvent, Read, WatchSpec, memory, read};
-use crate::budget::{Budget, Charge};
 use crate::error::Error;
 use crate::shard::{BACKOFF_MAX, RetryLimits, Shard};
 
@@ -103,11 +102,9 @@ impl FeedState {
         self.last_id
     }
 
-    fn distribute(&mut self, batch: Batch, budget: &Budget) {
-        let batch_charge = LazyCell::new(|| {
-            let mut charge = budget.charge();
-            charge.grow(memory(&batch.events)).ok().map(|()| Arc::new(charge))
-        });
+    fn distribute(&mut self, batch: Batch, mut charge: Charge) {
+        let bytes = memory(&batch.events);
+        let batch_charge = (bytes > QUEUE_BYTES_MAX && charge.try_resize(bytes)).then(move || Arc::new(charge));
         let mut matches: BTreeMap<AttachmentId, Vec<Arc<EncodedEvent>>> = BTreeMap::new();
         for event in &batch.events {
             self.index.find(&event.key, |id| {
@@ -123,7 +120,8 @@ impl FeedState {
             let bytes = memory(&events);
             let shared = if bytes > QUEUE_BYTES_MAX { batch_charge.clone() } else { None };
             let own_bytes = if shared.is_some() { QUEUE_BYTES_MAX + events.len() * REFERENCE_BYTES } else { bytes };
-            if queue.charge.bytes() < QUEUE_BYTES_MAX && queue.charge.grow(own_bytes).is_ok() {
+            let queued = queue.charge.bytes();
+            if queued < QUEUE_BYTES_MAX && queue.charge.try_resize(queued + own_bytes) {
                 queue.items.push(Delivery {
                     watch_id: watch.spec.id,
                     attachment: id,
@@ -146,6 +144,13 @@ impl FeedState {
         self.recent_bytes += memory(&events);
         self.recent.extend(events);
         self.forget_before(0);
+    }
+
+    fn charge_recent(&mut self, charge: &mut Charge) {
+        if !charge.try_resize(self.recent_bytes) {
+            self.forget_before(i64::MAX);
+            charge.set(0);
+        }
     }
 
     /// Drops the recent events before a revision, and those beyond the size limit.
@@ -198,8 +203,6 @@ impl FeedState {
 struct FeedTask {
     state: Arc<Mutex<FeedState>>,
     shard: Shard,
-    budget: Budget,
-    batch_budget: Budget,
 }
 
 impl FeedTask {
@@ -214,16 +217,19 @@ impl FeedTask {
         };
         let mut period_began = Instant::now();
         let mut period_start = 0;
+        let mut recent = self.shard.charge(Class::Watches);
         let failure = loop {
             let start = self.state.lock().next;
             if period_began.elapsed() >= RECENT_PERIOD {
                 self.state.lock().forget_before(std::mem::replace(&mut period_start, start));
                 period_began = Instant::now();
             }
-            match read(&self.shard, request.clone(), start, &mut self.batch_budget.charge()).await {
-                Ok(Read::Events(batch)) => self.state.lock().distribute(batch, &self.budget),
+            self.state.lock().charge_recent(&mut recent);
+            let mut charge = self.shard.charge(Class::Responses);
+            match read(&self.shard, request.clone(), start, &mut charge).await {
+                Ok(Read::Events(batch)) => self.state.lock().distribute(batch, charge),
                 Ok(Read::Compacted { current, .. }) => self.state.lock().skip_to(current + 1),
-                Err(Error::ResponseTooLarge) => self.state.lock().skip_to(start + 1),
+                Ok(Read::Large) => self.state.lock().skip_to(start + 1),
                 Err(Error::NoLeader) => self.state.lock().report_no_leader(),
                 Err(error) if error.is_transient() => tokio::time::sleep(BACKOFF_MAX).await,
                 Err(error) => break error,
@@ -249,11 +255,10 @@ struct Feed {
 }
 
 impl Feed {
-    fn start(shard: &Shard, next: i64, budget: Budget, batch_budget: Budget) -> Arc<Self> {
+    fn start(shard: &Shard, next: i64) -> Arc<Self> {
         let state = Arc::new(Mutex::new(FeedState { next, recent_start: next, ..FeedState::default() }));
         let limits = RetryLimits { deadline: None, requires_leader: true };
-        let task =
-            FeedTask { state: Arc::clone(&state), shard: Shard { limits, ..shard.clone() }, budget, batch_budget };
+        let task = FeedTask { state: Arc::clone(&state), shard: Shard { limits, client: 0, ..shard.clone() } };
         let stop = CancellationToken::new();
         shard.node.spawn(stop.clone().run_until_cancelled_owned(task.run()).map(drop).boxed());
         Arc::new(Self { state, keyspace_id: shard.identity.keyspace_id, _stop: stop.drop_guard() })
@@ -261,28 +266,27 @@ impl Feed {
 }
 
 /// The feed of a keyspace, if it has one.
+#[derive(Default)]
 pub(super) struct SharedFeed {
     feed: Mutex<Weak<Feed>>,
-    batch_budget: Budget,
 }
 
 impl SharedFeed {
-    pub(super) fn new(batch_budget: Budget) -> Self {
-        Self { feed: Mutex::default(), batch_budget }
-    }
-
     /// Gives a stream a queue. If no feed runs, one starts after the revision `current`.
-    pub(super) fn subscribe(&self, shard: &Shard, current: i64, budget: &Budget, wake: Arc<Notify>) -> Subscription {
+    pub(super) fn subscribe(&self, shard: &Shard, current: i64, wake: Arc<Notify>) -> Subscription {
         let mut shared = self.feed.lock();
         let is_usable =
             |feed: &Arc<Feed>| feed.keyspace_id == shard.identity.keyspace_id && feed.state.lock().failure.is_none();
-        let feed = shared
-            .upgrade()
-            .filter(is_usable)
-            .unwrap_or_else(|| Feed::start(shard, current + 1, budget.clone(), self.batch_budget.clone()));
+        let feed = shared.upgrade().filter(is_usable).unwrap_or_else(|| Feed::start(shard, current + 1));
         *shared = Arc::downgrade(&feed);
         let requires_leader = shard.limits.requires_leader;
-        let queue = Queue { items: Vec::new(), charge: budget.charge(), wake, requires_leader, has_lost_leader: false };
+        let queue = Queue {
+            items: Vec::new(),
+            charge: shard.charge(Class::Responses),
+            wake,
+            requires_leader,
+            has_lost_leader: false,
+        };
         let mut state = feed.state.lock();
         let stream = state.new_id();
         state.queues.insert(stream, queue);
@@ -312,7 +316,7 @@ impl Subscription {
         }
         let passed = state.recent.range(state.recent.partition_point(|event| event.revision < start)..);
         let events: Vec<_> = passed.filter(|event| spec.keys().contains(&event.key)).cloned().collect();
-        charge.grow(memory(&events)).ok()?;
+        charge.try_resize(memory(&events)).then_some(())?;
         let id = state.new_id();
         state.index.add(id, &spec.selector());
         state.attachments.insert(id, Attachment { spec: Arc::clone(spec), stream: self.stream, start });

@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use kv_memory::{Charge, Class};
 use kv_proto::encoded::decode;
 use kv_proto::limits::KEY_BYTES_MAX;
 use kv_proto::pb::etcd::etcdserverpb::watch_request::RequestUnion;
@@ -20,14 +20,14 @@ use kv_proto::pb::etcd::shard::{EventPosition, EventsRequest, Reply};
 use tokio::sync::Notify;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 
-use super::events::{EncodedEvent, Read, Response, WatchSpec, read};
+use super::events::{EncodedEvent, Read, Response, WatchSpec, keep_place, memory, read};
 use super::feed::{AttachmentId, Content, Subscription};
+use super::large_revision::LargeRevision;
 use super::{REFUSAL_DELAY, WatchService, pause_if_closed};
-use crate::budget::Charge;
 use crate::error::Error;
 use crate::framing::MessageReader;
 use crate::node::Caller;
-use crate::shard::{BACKOFF_MAX, Shard, accepted};
+use crate::shard::{Shard, accepted};
 
 /// The `watch_id` of a response that concerns no single watch.
 const NO_WATCH: i64 = -1;
@@ -40,10 +40,6 @@ const WATCHES_MAX: usize = 16_384;
 
 /// The memory that is charged for a watch beside its keys.
 const WATCH_BYTES: usize = 512;
-
-/// After a read that ran out of memory, a stream pauses for a random time, up to this multiple of the read's duration.
-const REREAD_PAUSE_FACTOR: u32 = 16;
-const REREAD_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -97,6 +93,8 @@ pub(super) struct WatchStream {
     responses: VecDeque<Response>,
     response_charges: Vec<Charge>,
     batch_charges: Vec<Arc<Charge>>,
+    /// A revision that follows the responses.
+    large: Option<Box<LargeRevision>>,
     /// The error that follows the responses.
     failure: Option<Error>,
 }
@@ -117,7 +115,7 @@ impl WatchStream {
             wake: Arc::default(),
             ticks,
             watches: BTreeMap::new(),
-            watches_charge: service.watch_budget.charge(),
+            watches_charge: shard.charge(Class::Watches),
             next_id: 0,
             behind: VecDeque::new(),
             header: ResponseHeader::default(),
@@ -126,6 +124,7 @@ impl WatchStream {
             responses: VecDeque::new(),
             response_charges: Vec::new(),
             batch_charges: Vec::new(),
+            large: None,
             failure: None,
             service,
             shard,
@@ -146,7 +145,11 @@ impl WatchStream {
             }
             self.response_charges.clear();
             self.batch_charges.clear();
-            self.failure = self.round().await.err();
+            self.large.take_if(|large| large.is_sent() || !self.watches.contains_key(&large.spec.id));
+            match &mut self.large {
+                Some(large) => self.responses.extend(Box::pin(large.next_page(&self.shard)).await?),
+                None => self.failure = self.round().await.err(),
+            }
         }
     }
 
@@ -172,8 +175,10 @@ impl WatchStream {
     }
 
     async fn handle(&mut self, messages: Vec<Result<Bytes, Error>>) -> Result<(), Error> {
-        let mut charge = self.service.budget.charge();
-        charge.grow(messages.iter().flatten().map(Bytes::len).sum())?;
+        let mut charge = self.shard.charge(Class::Queries);
+        if !charge.try_overdraw(messages.iter().flatten().map(Bytes::len).sum()) {
+            return Err(Error::TooManyRequests);
+        }
         let status = accepted(self.shard.follow_up(&Kind::Status(false).into()).await?)?;
         self.header = self.shard.header(&status);
         for message in messages {
@@ -223,7 +228,9 @@ impl WatchStream {
         if spec.id != 0 && self.watches.contains_key(&spec.id) {
             return Ok(Some(DUPLICATE_ID.to_owned()));
         }
-        if self.watches.len() >= WATCHES_MAX || self.watches_charge.grow(watch_memory(&spec)).is_err() {
+        if self.watches.len() >= WATCHES_MAX
+            || !self.watches_charge.try_resize(self.watches_charge.bytes() + watch_memory(&spec))
+        {
             return Ok(Some(Error::TooManyRequests.cancel_reason()));
         }
         if spec.id == 0 {
@@ -232,9 +239,8 @@ impl WatchStream {
         }
         let id = spec.id;
         let start = if spec.start_revision == 0 { status.revision + 1 } else { spec.start_revision };
-        self.subscription.get_or_insert_with(|| {
-            self.service.feed.subscribe(&self.shard, status.revision, &self.service.budget, Arc::clone(&self.wake))
-        });
+        self.subscription
+            .get_or_insert_with(|| self.service.feed.subscribe(&self.shard, status.revision, Arc::clone(&self.wake)));
         self.watches.insert(id, Box::new(Watch { spec: Arc::new(spec), phase: Phase::Behind, is_quiet: true }));
         self.shard.node.count_watches(1);
         self.reported = self.reported.max(status.revision);
@@ -262,7 +268,7 @@ impl WatchStream {
             Phase::Attached(attachment) => self.subscription.iter().for_each(|feed| feed.leave(attachment)),
             Phase::Compacted => {}
         }
-        self.watches_charge.shrink(watch_memory(&watch.spec));
+        self.watches_charge.set(self.watches_charge.bytes() - watch_memory(&watch.spec));
         self.shard.node.count_watches(-1);
         if self.watches.is_empty() {
             self.subscription = None;
@@ -281,7 +287,7 @@ impl WatchStream {
     /// Attaches a watch to the feed. Returns false if it is too far behind.
     fn join(&mut self, id: i64, start: i64) -> bool {
         let Some((watch, feed)) = self.watches.get_mut(&id).zip(self.subscription.as_ref()) else { return false };
-        let mut charge = self.service.budget.charge();
+        let mut charge = self.shard.charge(Class::Responses);
         let Some((attachment, events)) = feed.join(&watch.spec, start, &mut charge) else { return false };
         watch.phase = Phase::Attached(attachment);
         self.response_charges.push(charge);
@@ -294,27 +300,46 @@ impl WatchStream {
         if self.join(id, start) {
             return Ok(());
         }
-        let Some(request) = self.watches.get(&id).map(|watch| watch.spec.events_request()) else { return Ok(()) };
-        let mut charge = self.service.budget.charge();
-        let began = Instant::now();
-        match read(&self.shard, request, start, &mut charge).await {
-            Ok(Read::Events(batch)) => {
-                self.behind.push_back((id, batch.next));
-                self.response_charges.push(charge);
-                self.send_events(id, batch.events);
+        let Some(spec) = self.watches.get(&id).map(|watch| Arc::clone(&watch.spec)) else { return Ok(()) };
+        let mut charge = self.shard.charge(Class::Responses);
+        keep_place(&mut charge);
+        loop {
+            let bytes = match read(&self.shard, spec.events_request(), start, &mut charge).await? {
+                Read::Events(batch) if charge.try_overdraw(memory(&batch.events)) => {
+                    self.behind.push_back((id, batch.next));
+                    self.response_charges.push(charge);
+                    self.send_events(id, batch.events);
+                    return Ok(());
+                }
+                Read::Events(batch) => memory(&batch.events),
+                Read::Large => break,
+                Read::Compacted { oldest, .. } => {
+                    self.end_compacted(id, oldest);
+                    return Ok(());
+                }
+            };
+            self.shard.reserve(&mut charge, bytes).await?;
+        }
+        drop(charge);
+        self.begin_large(spec, start).await
+    }
+
+    async fn begin_large(&mut self, spec: Arc<WatchSpec>, revision: i64) -> Result<(), Error> {
+        let id = spec.id;
+        match LargeRevision::measure(&self.shard, spec, self.header, revision).await {
+            Ok(large) => {
+                self.behind.push_back((id, revision + 1));
+                self.reported = self.reported.max(revision);
+                self.large = Some(Box::new(large));
+                self.cancel_if_revoked(id);
             }
-            Ok(Read::Compacted { oldest, .. }) => self.end_compacted(id, oldest),
             // After any other cancellation, the client would resume at the same revision, and fail again.
             Err(Error::ResponseTooLarge) => {
-                tracing::warn!(revision = start, "an etcd watch ends as compacted: a revision does not fit in memory");
-                self.end_compacted(id, start + 1);
-            }
-            Err(Error::TooManyRequests) => {
-                drop(charge);
-                self.behind.push_back((id, start));
-                // Watches that read a large revision together would keep taking the memory from each other.
-                let pause = (began.elapsed() * REREAD_PAUSE_FACTOR).min(REREAD_PAUSE_MAX);
-                sleep(BACKOFF_MAX + pause.mul_f64(rand::random())).await;
+                tracing::warn!(
+                    revision,
+                    "an etcd watch ends as compacted: a revision exceeds the largest gRPC message"
+                );
+                self.end_compacted(id, revision + 1);
             }
             Err(error) => return Err(error),
         }

@@ -17,6 +17,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use kv_memory::{Account, Class};
 use kv_net::pacer::Pacer;
 use kv_net::tls::authority::Holder;
 use kv_net::watchdog::{Watchdog, ping_timeout};
@@ -33,7 +34,7 @@ use tonic::codegen::Service as _;
 use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 
-use crate::partial_messages::PartialMessages;
+use crate::partial_messages;
 use crate::receipts::{self, Receipts};
 
 /// The path of the stream on which another node sends Raft messages.
@@ -70,28 +71,12 @@ pub struct Http2Server {
     connections: JoinSet<()>,
     closing: CancellationToken,
     pacer: Arc<Pacer>,
-    budgets: MessageBudgets,
-}
-
-/// The budgets for partly received messages, which all ports of a node share.
-#[derive(Clone)]
-pub struct MessageBudgets {
-    client_messages: Arc<PartialMessages>,
-    /// The budget for nodes without a certificate. It is separate, because a refusal ends the stream that carries all
-    /// requests which a node forwards. It is limited, because a client can claim to be such a node.
-    node_messages: Arc<PartialMessages>,
-}
-
-impl MessageBudgets {
-    pub(super) fn new(config: &Config) -> Self {
-        let bytes = config.memory().requests;
-        Self { client_messages: PartialMessages::new(bytes), node_messages: PartialMessages::new(bytes) }
-    }
+    memory: Account,
 }
 
 impl Http2Server {
     /// Creates a server without connections.
-    pub fn new(routes: Routes, config: &Config, budgets: MessageBudgets) -> Self {
+    pub fn new(routes: Routes, config: &Config, memory: Account) -> Self {
         let keepalive = Keepalive::new(config);
         let mut builder = Builder::new(TokioExecutor::new());
         builder
@@ -112,7 +97,7 @@ impl Http2Server {
             connections: JoinSet::new(),
             closing: CancellationToken::new(),
             pacer: Arc::new(Pacer::new(CONNECTIONS_PER_ROUND)),
-            budgets,
+            memory,
         }
     }
 
@@ -147,7 +132,7 @@ impl Http2Server {
         let ping_interval =
             if is_node { self.keepalive.interval } else { self.keepalive.ping_interval(self.connections.len() as u64) };
         let routes = self.routes.clone();
-        let MessageBudgets { client_messages, node_messages } = self.budgets.clone();
+        let memory = self.memory.clone();
         let is_starting = Arc::new(AtomicBool::new(is_paced));
         let awaits_request = Arc::clone(&is_starting);
         let receipts = Arc::new(Receipts::default());
@@ -171,10 +156,13 @@ impl Http2Server {
                 request.extensions_mut().insert(progress.clone());
             }
             let uri = request.uri().clone();
-            let budget = if peer.counts_as_node(&request) { &node_messages } else { &client_messages };
+            // A node without a certificate is metered, because a client can claim to be one.
+            let class = if peer.counts_as_node(&request) { Class::Forwarded } else { Class::Uploads };
             // The JSON gateway limits its own bodies, which have no gRPC framing.
             let is_exempt = is_node || kv_etcd::gateway::is_gateway_path(uri.path());
-            let meter = |body| if is_exempt { Body::new(body) } else { Body::new(budget.meter(uri, body)) };
+            let meter = |body| {
+                if is_exempt { Body::new(body) } else { Body::new(partial_messages::meter(&memory, class, uri, body)) }
+            };
             let call = Arc::clone(&calls);
             routes.clone().call(request.map(meter)).inspect(move |_| drop(call))
         });

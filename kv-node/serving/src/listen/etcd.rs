@@ -13,13 +13,11 @@ use std::io;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
-use kv_etcd::gateway::UploadBudget;
-use kv_etcd::{Budget, Settings};
+use kv_etcd::{Memory, Settings};
 use kv_net::listen::TcpListener;
 use kv_node_listeners::Listener;
 use kv_node_listeners::grpc::http2::Http2Server;
 use kv_node_listeners::http1::{self, SHUTDOWN_TIMEOUT};
-use kv_node_listeners::unsent::UnsentResponses;
 use kv_node_state::connections::port::{Port, Serving};
 use kv_node_state::connections::{Connection, accept};
 use kv_raft::tasks::SpawnBoxed as _;
@@ -52,20 +50,12 @@ impl EtcdPorts {
             return Self { serving };
         }
         let config = &server.shared().config;
-        let budget = Budget::new(usize::try_from(config.etcd_budget()).unwrap_or(usize::MAX));
-        let progress_interval = config.etcd_progress_interval;
-        let watch_budget = budget.separate_part(4);
-        let feed_budget = budget.separate_part(2);
-        let settings = Settings {
-            budget: budget.clone(),
-            watch_budget,
-            feed_budget,
-            progress_interval,
-            stop: serving.stop().clone(),
-        };
-        let uploads = UploadBudget::new(config.memory().requests);
-        let unsent = UnsentResponses::default();
-        serving.tasks().spawn_boxed(unsent.clone().run(move || budget.is_low(), serving.stop().clone()));
+        let account = server.shared().admission.memory().clone();
+        // Such a response has the overdraft, so it may exceed the budget by this much.
+        let whole_bytes_max = (config.memory_budget() / 2).min(i32::MAX as u64) as usize;
+        let memory = Memory { account, whole_bytes_max };
+        let settings =
+            Settings { memory, progress_interval: config.etcd_progress_interval, stop: serving.stop().clone() };
         let mut keyspaces = BTreeMap::new();
         for (name, port) in ports {
             let stores = keyspaces.entry(name).or_insert_with_key(|name| {
@@ -74,9 +64,7 @@ impl EtcdPorts {
             let service = EtcdService {
                 server: server.clone(),
                 stores: Arc::clone(stores),
-                budget: settings.budget.clone(),
-                uploads: uploads.clone(),
-                unsent: unsent.clone(),
+                unsent: grpc.unsent.clone(),
                 grpc: grpc.routes.clone(),
                 stop: serving.stop().clone(),
             };
@@ -90,7 +78,8 @@ impl EtcdPorts {
 
 fn serve_port(port: Port, routes: axum::Router, server: &Server, grpc: &Grpc, serving: &Serving) {
     let config = &server.shared().config;
-    let http2 = Http2Server::new(routes.clone().into(), config, grpc.message_budgets.clone());
+    let memory = server.shared().admission.memory().clone();
+    let http2 = Http2Server::new(routes.clone().into(), config, memory.clone());
     let tasks = serving.tasks().clone();
     let stop = serving.stop().clone();
     let closing = serving.stop_accepting().clone();
@@ -100,12 +89,13 @@ fn serve_port(port: Port, routes: axum::Router, server: &Server, grpc: &Grpc, se
         // A token of its own, because every poll locks the token.
         let closing = closing.child_token();
         let routes = routes.clone();
+        let memory = memory.clone();
         async move {
             let mut connection = accepted.ok()?;
             if connection.is_http2().await {
                 return Some(Ok(connection));
             }
-            tasks.spawn_boxed(http1::serve(connection, routes, closing, stop));
+            tasks.spawn_boxed(http1::serve(connection, routes, memory, closing, stop));
             None
         }
     };

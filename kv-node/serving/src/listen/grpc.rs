@@ -11,13 +11,11 @@ use kv_node_base::panics::supervise;
 use kv_node_listeners::Listener;
 use kv_node_listeners::grpc::{GrpcListener, Streams};
 use kv_node_state::connections::port::{Port, Serving};
-use kv_proto::limits::MESSAGE_BYTES_MAX;
-use kv_proto::pb::v1::kv_service_server::KvServiceServer;
 use kv_raft::tasks::SpawnBoxed as _;
 use tonic::service::Routes;
 
 use crate::serve::Server;
-use crate::services::kv::KvApi;
+use crate::services::kv::{KvApi, KvRoutes};
 use crate::watch::Feeds;
 
 /// The running gRPC listener, with the key-value API.
@@ -54,10 +52,7 @@ impl Grpc {
                 Server::resolve_transactions,
             ));
             tasks.spawn_boxed(supervise("lease cleanup", server, stop.clone(), Server::end_leases));
-            let api = KvServiceServer::new(api)
-                .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .max_encoding_message_size(MESSAGE_BYTES_MAX);
-            others.add_service(api)
+            others.add_service(KvRoutes::from(api))
         });
         let starting = GrpcListener::start(port, shared, config, streams, routes);
         Box::pin(async move { Self { listener: starting.await, feeds } })

@@ -1,6 +1,7 @@
 //! The `BatchGet` request: reads several keys from one consistent state of a shard.
 
 use bytes::Bytes;
+use kv_node_state::work::ReadKind;
 use kv_proto::errors::ServiceError;
 use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_GET_BYTES_MAX, KEY_BYTES_MAX};
 use kv_proto::pb::v1::{BatchGetRequest, BatchGetResponse, ReadOptions};
@@ -88,7 +89,8 @@ async fn find(
             let wanted: Vec<&[u8]> = wanted.iter().map(AsRef::as_ref).collect();
             view.get_many(&wanted, at, BATCH_GET_BYTES_MAX)
         };
-        match call.blocking(get_many).await? {
+        let bytes_max = (keys.len() * call.value_bytes_max()).min(BATCH_GET_BYTES_MAX + call.value_bytes_max());
+        match call.blocking(ReadKind::Point, bytes_max, get_many).await? {
             Err(DataError::Locked(transactions)) => call.released(&transactions, &mut priority).await?,
             found => break (found.map_err(|error| call.failed(error, at))?, at),
         }

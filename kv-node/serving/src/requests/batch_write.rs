@@ -72,10 +72,6 @@ impl Kind for BatchWriteRequest {
     fn level(&self) -> u32 {
         writes(self).level()
     }
-
-    fn asks_for_values(&self) -> bool {
-        !self.conditions.is_empty()
-    }
 }
 
 impl Write for BatchWriteRequest {

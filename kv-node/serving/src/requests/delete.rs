@@ -39,10 +39,6 @@ impl Kind for DeleteRequest {
     fn write(&self) -> Option<&dyn Write> {
         Some(self)
     }
-
-    fn asks_for_values(&self) -> bool {
-        false
-    }
 }
 
 impl Write for DeleteRequest {

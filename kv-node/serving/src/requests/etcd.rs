@@ -116,10 +116,6 @@ impl Kind for EtcdRequest {
     fn level(&self) -> u32 {
         ETCD
     }
-
-    fn asks_for_values(&self) -> bool {
-        !call_of(self).is_write()
-    }
 }
 
 impl Write for EtcdRequest {

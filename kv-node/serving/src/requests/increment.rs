@@ -67,10 +67,6 @@ impl Kind for IncrementRequest {
     fn level(&self) -> u32 {
         COUNTERS
     }
-
-    fn asks_for_values(&self) -> bool {
-        false
-    }
 }
 
 impl Write for IncrementRequest {

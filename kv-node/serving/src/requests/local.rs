@@ -10,9 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_node_base::refusals::{not_ready, refused};
 use kv_node_catalog::{CatalogView, ShardInfo};
+use kv_node_state::disk_reads::ReadPlan;
 use kv_node_state::errors::{self, internal};
 use kv_node_state::node::NodeShared;
 use kv_node_state::router::{RoutingState, Space};
+use kv_node_state::work::ReadKind;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -213,12 +215,21 @@ impl Call<'_> {
         errors::data(error, self.shard, asked(at))
     }
 
-    /// Runs a disk read on a blocking thread, and stops waiting for it at the deadline.
+    /// Returns the size of the keyspace's largest possible value.
+    #[must_use]
+    pub fn value_bytes_max(&self) -> usize {
+        if self.space.is_etcd { kv_proto::etcd::VALUE_BYTES_MAX } else { kv_proto::limits::VALUE_BYTES_MAX }
+    }
+
+    /// Runs a disk read that returns at most `bytes_max` on a blocking thread, and stops waiting for it at the deadline.
     pub async fn blocking<T: Send + 'static>(
         &self,
+        kind: ReadKind,
+        bytes_max: usize,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServiceError> {
-        self.by_deadline(self.shared.disk_reads.alone(work)).await
+        let plan = ReadPlan { tenant: self.space.tenant, kind, bytes_max };
+        self.by_deadline(self.shared.disk_reads.alone(plan, work)).await
     }
 
     /// Reads a key from disk. Reads of the latest version are batched with those of other requests.
@@ -229,9 +240,10 @@ impl Call<'_> {
         at: Option<Timestamp>,
     ) -> Result<Option<Versioned>, ServiceError> {
         let key = key.clone();
+        let plan = ReadPlan { tenant: self.space.tenant, kind: ReadKind::Point, bytes_max: self.value_bytes_max() };
         let found = match at {
-            None => self.by_deadline(self.shared.disk_reads.batched(PointRead { view, key })).await?,
-            Some(at) => self.blocking(move || view.get_at(&key, at)).await?,
+            None => self.by_deadline(self.shared.disk_reads.batched(plan, PointRead { view, key })).await?,
+            Some(at) => self.blocking(plan.kind, plan.bytes_max, move || view.get_at(&key, at)).await?,
         };
         found.map_err(|error| self.failed(error, at))
     }

@@ -135,10 +135,6 @@ impl Kind for ParticipateRequest {
             | TransactionStep::Unspecified => Duration::ZERO,
         }
     }
-
-    fn asks_for_values(&self) -> bool {
-        !self.conditions.is_empty()
-    }
 }
 
 impl Write for ParticipateRequest {

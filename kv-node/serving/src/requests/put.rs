@@ -45,10 +45,6 @@ impl Kind for PutRequest {
     fn level(&self) -> u32 {
         level_of(self.expiry.as_ref())
     }
-
-    fn asks_for_values(&self) -> bool {
-        false
-    }
 }
 
 impl Write for PutRequest {

@@ -63,10 +63,6 @@ impl Kind for ReleaseSnapshotRequest {
     fn needs_disk_space(&self) -> bool {
         false
     }
-
-    fn asks_for_values(&self) -> bool {
-        false
-    }
 }
 
 impl Write for ReleaseSnapshotRequest {

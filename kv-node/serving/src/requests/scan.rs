@@ -12,6 +12,7 @@ use bytes::Bytes;
 use kv_node_state::errors::range_changed;
 use kv_node_state::router::no_shard;
 use kv_node_state::timeouts::GrpcTimeout;
+use kv_node_state::work::ReadKind;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::Layout;
@@ -29,9 +30,6 @@ use crate::requests::local::Call;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::validate::{self, Violations};
 
-/// Estimated bytes per entry, for admission control before the page is read.
-const ENTRY_ESTIMATE: usize = 4 << 10;
-
 /// The longest time for which a page is read, however distant its deadline. Other reads may wait for the thread.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -44,7 +42,7 @@ impl Kind for ScanRequest {
     }
 
     fn bytes(&self) -> usize {
-        entries_max(self).saturating_mul(ENTRY_ESTIMATE).min(PAGE_BYTES_MAX)
+        [&self.start, &self.end, &self.prefix, &self.cursor].iter().map(|field| field.len()).sum()
     }
 
     /// Routes to the shard that owns the cursor's position, or the scan's start if there is no cursor.
@@ -221,7 +219,10 @@ async fn read_page(
         let clock = call.shared.clock.clone();
         let view = if is_bulk_page(scan, at) { view.without_caching() } else { view };
         let (view, _cancel_on_drop) = view.cancellable();
-        match call.blocking(move || job.run(&view, &clock)).await? {
+        match call
+            .blocking(ReadKind::Scan, job.bytes_max + call.value_bytes_max(), move || job.run(&view, &clock))
+            .await?
+        {
             Err(DataError::Locked(transactions)) => call.released(&transactions, &mut priority).await?,
             page => return Ok((page.map_err(|error| call.failed(error, at))?, at)),
         }

@@ -64,10 +64,6 @@ impl Kind for TakeSnapshotRequest {
     fn level(&self) -> u32 {
         if self.since == 0 { TRANSACTIONS } else { SCHEDULES }
     }
-
-    fn asks_for_values(&self) -> bool {
-        false
-    }
 }
 
 /// Returns the operations that pin a snapshot, plus the history from `since` if that is nonzero. Returns none if

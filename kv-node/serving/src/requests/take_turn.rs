@@ -38,10 +38,6 @@ impl Kind for TakeTurnRequest {
     }
 
     fn for_each_expiry(&mut self, _visit: ExpiryVisitor<'_>) {}
-
-    fn asks_for_values(&self) -> bool {
-        false
-    }
 }
 
 impl KindResponse for TakeTurnResponse {

@@ -61,10 +61,6 @@ impl Kind for TransactRequest {
     fn level(&self) -> u32 {
         writes(self).level()
     }
-
-    fn asks_for_values(&self) -> bool {
-        false
-    }
 }
 
 impl Write for TransactRequest {

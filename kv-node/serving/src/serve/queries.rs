@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kv_node_catalog::access::Principal;
+use kv_node_state::connections::limits::Peer;
 use kv_node_state::observe::activity::observation::LARGE_VALUE_BYTES;
 use kv_node_state::observe::activity::queries::describe_client;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
@@ -22,7 +23,7 @@ use crate::requests::{self, observations};
 /// The facts from a request's admission that the statistics need when it completes.
 pub(super) struct QueryOrigin {
     pub(super) user: Option<Arc<Principal>>,
-    is_node: bool,
+    pub(super) is_node: bool,
     is_large: bool,
 }
 
@@ -39,6 +40,12 @@ impl Server {
     #[must_use]
     pub fn for_client(&self, client_address: Option<IpAddr>) -> Self {
         Self { client_address, ..self.clone() }
+    }
+
+    /// Like [`Self::for_client`], and also charges the responses to the connection that will read them.
+    #[must_use]
+    pub fn for_connection(&self, peer: Option<&Peer>) -> Self {
+        Self { client_address: Peer::ip(peer), reader: Some(peer.map_or(0, Peer::client)), ..self.clone() }
     }
 
     /// Records a successful request if it is noteworthy or sampled, and then hides a scan's cost from users.

@@ -2,23 +2,24 @@
 //!
 //! Not here: request logic (`serve`, `watch`).
 
+use std::convert::Infallible;
 use std::net::IpAddr;
 use std::ops::ControlFlow;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use futures::{Stream, StreamExt as _};
+use futures::StreamExt as _;
+use kv_memory::Charge;
 use kv_node_base::panics;
 use kv_node_base::time::now_ms;
-use kv_node_listeners::malformed::described;
 use kv_node_listeners::receipts::Receipts;
-use kv_node_state::admission::Permit;
+use kv_node_listeners::streaming::{self, Messages};
 use kv_node_state::connections::limits::Peer;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Outcome, ServiceError};
-use kv_proto::pb::v1::kv_service_server::KvService;
+use kv_proto::limits::MESSAGE_BYTES_MAX;
+use kv_proto::pb::v1::kv_service_server::{KvService, KvServiceServer};
 use kv_proto::pb::v1::pipeline_call::Request as Call;
 use kv_proto::pb::v1::pipeline_reply::Response as Reply;
 use kv_proto::pb::v1::{
@@ -35,13 +36,15 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::body::Body;
+use tonic::codegen::{BoxFuture, Service, http};
+use tonic::server::NamedService;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::pipeline::{self, MESSAGES_UNSENT, ReplyStream, Serve, StreamLimits};
 use crate::requests;
 use crate::requests::validate;
 use crate::serve::{PendingCall, RequestFuture, Served, Server, Write};
-use crate::watch::stream::UNSENT;
 use crate::watch::{self, Feeds};
 
 /// The response header of a `Pipeline` stream that identifies the user whose sessions its writes belong to; 0 without a
@@ -112,20 +115,18 @@ macro_rules! answer {
     ($api:ident, $request:ident, $kind:ident) => {{
         let grpc = grpc_timeout(&$request);
         let caller = caller(&$request);
-        let server = $api.server.for_client(client_address(&$request));
+        let server = $api.server.for_connection($request.extensions().get());
         match server.call(&caller, traced($request.map(Call::$kind)), grpc).await? {
-            (Reply::$kind(response), permit) => {
+            (Reply::$kind(response), charge) => {
                 let mut response = Response::new(response);
-                // `listen::unsent` releases the permit once the response is sent.
-                response.extensions_mut().insert(Arc::new(permit));
+                // `unsent` releases the charge once the response is sent.
+                response.extensions_mut().insert(Arc::new(charge));
                 Ok(response)
             }
             _ => Err(mismatched()),
         }
     }};
 }
-
-type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl KvService for KvApi {
@@ -199,7 +200,7 @@ impl KvService for KvApi {
     ) -> Result<Response<Self::ScanStreamStream>, Status> {
         let grpc = grpc_timeout(&request);
         let caller = caller(&request);
-        let server = self.server.for_client(client_address(&request));
+        let server = self.server.for_connection(request.extensions().get());
         let request = request.into_inner();
         requests::scan::check_stream(&request, self.server.shared().cluster_id(), grpc)?;
         let first = Pages {
@@ -211,7 +212,7 @@ impl KvService for KvApi {
         };
         // Backpressure: a page is read only after the transport has taken the previous one.
         let pages = futures::stream::try_unfold((Some(first), None), async |(pages, taken)| {
-            drop::<Option<Permit>>(taken);
+            drop::<Option<Charge>>(taken);
             match pages {
                 Some(pages) => pages.next().await.map(Some),
                 None => Ok(None),
@@ -224,6 +225,25 @@ impl KvService for KvApi {
         &self,
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
+        self.open_pipeline(request.map(|messages| messages.boxed()))
+    }
+
+    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
+        self.open_watch(request.map(|messages| messages.boxed()))
+    }
+
+    async fn list_routes(&self, request: Request<ListRoutesRequest>) -> Result<Response<ListRoutesResponse>, Status> {
+        let grpc = grpc_timeout(&request);
+        let server = self.server.for_client(client_address(&request));
+        Ok(Response::new(server.list_routes(&caller(&request), request.get_ref(), grpc)?))
+    }
+}
+
+impl KvApi {
+    fn open_pipeline(
+        &self,
+        request: Request<Messages<PipelineRequest>>,
+    ) -> Result<Response<Messages<PipelineResponse>>, Status> {
         let caller = caller(&request);
         let address = client_address(&request);
         let anonymous_stream = address
@@ -239,8 +259,8 @@ impl KvService for KvApi {
         if let Some(receipts) = request.extensions().get::<Arc<Receipts>>() {
             receipts.subscribe(&outbound);
         }
-        let inbound = request.into_inner().map(|message| message.map_err(|status| described(&status)));
-        let server = self.server.for_client(address);
+        let server = self.server.for_connection(request.extensions().get());
+        let inbound = request.into_inner();
         let limits = self.limits;
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
@@ -257,37 +277,74 @@ impl KvService for KvApi {
             metrics.streams.dec();
             drop((anonymous_stream, counted));
         });
-        let mut response: Response<Self::PipelineStream> = Response::new(Box::pin(ReplyStream::new(messages)));
+        let mut response: Response<Messages<PipelineResponse>> = Response::new(Box::pin(ReplyStream::new(messages)));
         if let Some(user_id) = user_id {
             response.metadata_mut().insert(USER_ID, user_id.into());
         }
         Ok(response)
     }
 
-    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
+    fn open_watch(
+        &self,
+        request: Request<Messages<WatchRequest>>,
+    ) -> Result<Response<Messages<WatchResponse>>, Status> {
         let caller = caller(&request);
         let counted = self.server.shared().count_connection(&caller)?;
         let address = client_address(&request);
-        let (out, messages) = mpsc::channel(UNSENT);
+        let (out, messages) = self.feeds.outbox(request.extensions().get::<Peer>().map_or(0, Peer::client));
         let feeds = Arc::clone(&self.feeds);
         // A request that cannot be read ends the stream, and the client learns why.
         let (unreadable, failure) = mpsc::channel(1);
         let requests = request.into_inner().inspect(move |message| {
             if let Err(status) = message {
-                let _ = unreadable.try_send(Err(described(status)));
+                let _ = unreadable.try_send(Err(status.clone()));
             }
         });
         self.tasks.spawn(async move {
             let _ = contain_future(Scope::Request, watch::stream::run(feeds, caller, address, requests, out)).await;
             drop(counted);
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(messages).map(Ok).chain(ReceiverStream::new(failure)))))
+        Ok(Response::new(Box::pin(messages.map(Ok).chain(ReceiverStream::new(failure)))))
+    }
+}
+
+/// Routes the calls of `KvService`. Its two long-lived streams bypass tonic's codec, which would keep their buffers.
+#[derive(Clone)]
+pub struct KvRoutes {
+    api: Arc<KvApi>,
+    generated: KvServiceServer<KvApi>,
+}
+
+impl From<KvApi> for KvRoutes {
+    fn from(api: KvApi) -> Self {
+        let api = Arc::new(api);
+        let generated = KvServiceServer::from_arc(Arc::clone(&api))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        Self { api, generated }
+    }
+}
+
+impl NamedService for KvRoutes {
+    const NAME: &'static str = KvServiceServer::<KvApi>::NAME;
+}
+
+impl Service<http::Request<Body>> for KvRoutes {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
     }
 
-    async fn list_routes(&self, request: Request<ListRoutesRequest>) -> Result<Response<ListRoutesResponse>, Status> {
-        let grpc = grpc_timeout(&request);
-        let server = self.server.for_client(client_address(&request));
-        Ok(Response::new(server.list_routes(&caller(&request), request.get_ref(), grpc)?))
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let response = match request.uri().path() {
+            "/kv.v1.KvService/Pipeline" => streaming::response(self.api.open_pipeline(streaming::request(request))),
+            "/kv.v1.KvService/Watch" => streaming::response(self.api.open_watch(streaming::request(request))),
+            _ => return self.generated.call(request),
+        };
+        Box::pin(std::future::ready(Ok(response)))
     }
 }
 
@@ -299,7 +356,7 @@ struct StreamCalls<'a> {
 }
 
 impl<'a> Serve for StreamCalls<'a> {
-    type Resources = Permit;
+    type Resources = Charge;
     type Proposed = Write;
     type RequestFuture = RequestFuture<'a>;
 
@@ -326,12 +383,12 @@ struct Pages {
 }
 
 impl Pages {
-    /// Reads the next page. Returns it with the state for the following page, if any, and its permit.
-    async fn next(mut self) -> Result<(ScanStreamResponse, (Option<Self>, Option<Permit>)), Status> {
+    /// Reads the next page. Returns it with the state for the following page, if any, and its charge.
+    async fn next(mut self) -> Result<(ScanStreamResponse, (Option<Self>, Option<Charge>)), Status> {
         let left = i32::try_from(self.left).unwrap_or(i32::MAX);
         let mut request = self.scan.clone();
         request.page_size = request.page_size.min(left);
-        let (Reply::Scan(mut page), permit) = self.server.call(&self.caller, Call::Scan(request), self.grpc).await?
+        let (Reply::Scan(mut page), charge) = self.server.call(&self.caller, Call::Scan(request), self.grpc).await?
         else {
             return Err(mismatched());
         };
@@ -339,6 +396,6 @@ impl Pages {
         self.left = self.left.saturating_sub(page.count.unwrap_or(page.entries.len() as u64));
         self.scan.cursor = page.cursor.clone();
         let more = self.left > 0 && !page.cursor.is_empty();
-        Ok((ScanStreamResponse { page: Some(page) }, (more.then_some(self), Some(permit))))
+        Ok((ScanStreamResponse { page: Some(page) }, (more.then_some(self), Some(charge))))
     }
 }

@@ -4,7 +4,7 @@
 //! Invariants:
 //! - calls and bytes in flight (apart from the message being read) and unsent replies are bounded. At a limit the
 //!   stream is not read, so a slow client slows only itself;
-//! - a reply keeps its permit until the transport polls for the next message (the transport may coalesce small
+//! - a reply keeps its charge until the transport polls for the next message (the transport may coalesce small
 //!   messages);
 //! - a disconnect drops all of the client's calls in flight;
 //! - an invalid or panicking call fails alone; every call gets exactly one reply, unless the stream ends first.
@@ -48,7 +48,7 @@ pub const MESSAGES_UNSENT: usize = 2;
 /// Maximum size of a batch of replies. A larger reply is sent alone.
 const GATHERED_BYTES: usize = 1 << 20;
 
-/// Bytes of unsent replies at which the stream stops reading and advancing calls.
+/// Bytes of unsent replies at which the stream stops reading calls and completing writes.
 const UNSENT_BYTES: usize = 4 << 20;
 
 /// The number of a call is its slot plus a multiple of this. The multiple changes when beginning a call panics: that
@@ -67,10 +67,10 @@ pub struct StreamLimits {
     pub bytes: u64,
 }
 
-/// A message for the transport, with the permits of its replies.
+/// A message for the transport, with the charges of its replies.
 type Outgoing<H> = (Result<PipelineResponse, Status>, Vec<H>);
 
-/// Completed replies that wait to be sent, with their sizes and permits.
+/// Completed replies that wait to be sent, with their sizes and charges.
 struct ReplyQueue<H> {
     replies: VecDeque<(PipelineReply, usize, Option<H>)>,
     bytes: usize,
@@ -110,7 +110,7 @@ impl<H> ReplyQueue<H> {
 /// The response stream of a pipeline, which the transport polls.
 pub struct ReplyStream<H> {
     messages: mpsc::Receiver<Outgoing<H>>,
-    /// The permits of the message that the transport is sending.
+    /// The charges of the message that the transport is sending.
     holds: Vec<H>,
 }
 
@@ -180,8 +180,8 @@ pub async fn run<S: Serve>(
     let mut ready = ReplyQueue { replies: VecDeque::new(), bytes: 0, window: WriteWindow::default() };
     let mut open = true;
     loop {
-        // Batch all completed calls into one message. At the limit, stop advancing calls, so that they do not all load
-        // values for a client that is not reading.
+        // Batch all completed calls into one message. Running calls always advance, because they hold turns
+        // and memory that other clients need. The memory account bounds their replies.
         if answers.is_empty() {
             answers.extend(poll_fn(|context| serve.poll_answers(context)).now_or_never().into_iter().flatten());
         }
@@ -201,9 +201,7 @@ pub async fn run<S: Serve>(
                 }
             }
         }
-        while ready.bytes < UNSENT_BYTES
-            && let Some(Some((reply, bytes))) = running.next().now_or_never()
-        {
+        while let Some(Some((reply, bytes))) = running.next().now_or_never() {
             running_bytes -= bytes;
             ready.push(reply);
         }
@@ -225,7 +223,7 @@ pub async fn run<S: Serve>(
             && ready.bytes < UNSENT_BYTES;
         let unsent = !ready.replies.is_empty();
         tokio::select! {
-            Some((reply, bytes)) = running.next(), if ready.bytes < UNSENT_BYTES => {
+            Some((reply, bytes)) = running.next() => {
                 running_bytes -= bytes;
                 ready.push(reply);
             }

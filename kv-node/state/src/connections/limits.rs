@@ -103,6 +103,17 @@ impl Peer {
         if self.is_asked { self.proven == Some(Holder::Node) } else { is_of_node(request) }
     }
 
+    /// Returns a nonzero hash that identifies the connection in the memory account.
+    #[must_use]
+    #[inline]
+    pub fn client(&self) -> u32 {
+        let host = match self.address.ip() {
+            std::net::IpAddr::V4(ip) => ip.to_bits(),
+            std::net::IpAddr::V6(ip) => ip.to_bits() as u32,
+        };
+        (host.wrapping_mul(0x9e37_79b1) ^ u32::from(self.address.port())).max(1)
+    }
+
     /// Returns whether the connection crosses the network in plaintext.
     #[must_use]
     pub fn is_remote_plaintext(peer: Option<&Self>) -> bool {

@@ -114,22 +114,18 @@ async fn a_backlogged_follower_refuses_only_large_appends_until_it_has_recovered
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_single_write_of_a_shard_that_favours_latency_skips_the_commit_group() {
+async fn only_a_quiet_shard_skips_a_closed_commit_group() {
     let directory = tempfile::tempdir().unwrap();
     let context = context(&engines(directory.path()), &Timing::default());
     let replica = lead(&context).await;
-    let mut first = replica.propose(put()).boxed();
-    let mut second = replica.propose(put()).boxed();
-    let queue_writes = async {
-        assert!(futures::poll!(&mut first).is_pending());
-        assert!(!replica.skips_group(0), "an ordinary shard waits");
-        replica.favour_latency();
-        assert_eq!([0, 1, 2].map(|previous_commands| replica.skips_group(previous_commands)), [true, true, false]);
-        assert!(futures::poll!(&mut second).is_pending());
-        assert!(!replica.skips_group(0), "two queued writes wait");
-    };
-    replica.without_proposals(queue_writes).await;
-    first.await.unwrap();
-    second.await.unwrap();
+    let groups = &context.transport().inner().commit_groups;
+    for is_quiet in [true, false] {
+        replica.set_quiet(is_quiet);
+        let members = [(); 2].map(|()| groups.join(100, true));
+        replica.propose(put()).await.unwrap();
+        // Only an entry that waits starts the next group.
+        assert_eq!(groups.number() == 0, is_quiet);
+        drop(members);
+    }
     end(context, replica).await;
 }

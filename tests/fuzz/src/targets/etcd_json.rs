@@ -4,7 +4,8 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_etcd::Method;
 use kv_etcd::gateway::fuzzing::print_request;
-use kv_etcd::gateway::{UploadBudget, route, to_protobuf};
+use kv_etcd::gateway::{route, to_protobuf};
+use kv_memory::Account;
 use kv_proto::pb::etcd::etcdserverpb::{TxnRequest, WatchRequest};
 use prost::Message as _;
 
@@ -19,7 +20,7 @@ pub(super) const TARGET: Target = Target {
 
 fn translate(method: Method, json: &[u8], piece_bytes: usize) -> Option<Vec<Bytes>> {
     let pieces: Vec<_> = json.chunks(piece_bytes).map(Bytes::copy_from_slice).map(Ok).collect();
-    block_on(to_protobuf(method, stream::iter(pieces).boxed(), &UploadBudget::new(0)).try_collect()).ok()
+    block_on(to_protobuf(method, stream::iter(pieces).boxed(), &Account::new(0)).try_collect()).ok()
 }
 
 /// The fields are a path and a body. Chunking changes nothing, and each message is valid and survives printing.

@@ -6,8 +6,8 @@ use std::convert::Infallible;
 use axum::body::{Body, to_bytes};
 use bytes::Bytes;
 use kv_client::WatchPosition;
+use kv_memory::Account;
 use kv_net::compression::{Compression, Compressor, Encoding};
-use kv_node::admission::DecompressionBudget;
 use kv_node::listen::grpc::decompress_request;
 use kv_node::requests::scan::cursor::{self, Fingerprint};
 use kv_node::requests::{self, validate};
@@ -44,7 +44,7 @@ fn body(encoding: Encoding, input: &[u8]) -> Option<()> {
         let chunks: Vec<Result<_, Infallible>> = input.chunks(chunk_bytes).map(|chunk| Ok(chunk.to_vec())).collect();
         let request = axum::http::Request::builder().header("grpc-encoding", encoding.name());
         let mut request = request.body(Body::from_stream(futures::stream::iter(chunks))).unwrap();
-        decompress_request(&mut request, |_| Some(DecompressionBudget::new(MESSAGE_BYTES_MAX))).unwrap();
+        decompress_request(&mut request, |_| Some(Account::new(MESSAGE_BYTES_MAX))).unwrap();
         block_on(to_bytes(request.into_body(), MESSAGE_BYTES_MAX)).ok()
     };
     let whole = expand(usize::MAX);

@@ -17,10 +17,13 @@ use axum::response::{IntoResponse as _, Response};
 use futures::future::BoxFuture;
 use futures::stream::{self, Fuse};
 use futures::{StreamExt as _, TryStreamExt as _};
-use kv_etcd::gateway::{JsonResponse, UploadBudget, error_body, http_status, route, to_json, to_protobuf};
-use kv_etcd::{Budget, Error, Method};
+use kv_etcd::gateway::{JsonResponse, error_body, http_status, route, to_json, to_protobuf};
+use kv_etcd::node::Node as _;
+use kv_etcd::{Error, Method};
+use kv_memory::{Class, Owner};
 use kv_node_base::panics;
 use kv_node_listeners::unsent::UnsentResponses;
+use kv_node_state::connections::limits::Peer;
 use kv_node_state::timeouts::{GrpcTimeout, grpc_timeout};
 use kv_raft::panics::{Scope, contain_future};
 use parking_lot::Mutex;
@@ -56,8 +59,6 @@ type GrpcCall<'a> = dyn Fn(Method, Request) -> BoxFuture<'a, Result<CallResponse
 /// The parts of an etcd port that the gateway uses.
 pub(super) struct Gateway<'a> {
     pub(super) server: &'a Server,
-    pub(super) budget: &'a Budget,
-    pub(super) uploads: &'a UploadBudget,
     pub(super) unsent: &'a UnsentResponses,
     pub(super) call: Box<GrpcCall<'a>>,
 }
@@ -94,7 +95,7 @@ impl Gateway<'_> {
         #[cfg(not(feature = "sim"))]
         kv_web::check_origin(head, &|host| kv_node_listeners::answers_to(self.server.shared(), host)).map_err(
             |why| {
-                let address = kv_node_state::connections::limits::Peer::ip(head.extensions.get());
+                let address = Peer::ip(head.extensions.get());
                 self.server.shared().audit_denial(&Default::default(), address, "etcd", why.clone());
                 Error::Other(Code::PermissionDenied, why)
             },
@@ -118,10 +119,13 @@ impl Gateway<'_> {
         head: Parts,
         json: kv_etcd::Body,
     ) -> Result<Response, Error> {
-        let request = grpc_request(method, head, to_protobuf(method, json, self.uploads));
+        let memory = self.server.shared().admission.memory();
+        let client = head.extensions.get().map_or(0, Peer::client);
+        let request = grpc_request(method, head, to_protobuf(method, json, memory));
         let started = async {
             let CallResponse { body, store } = (self.call)(method, request).await?;
-            to_json(method, body, store.as_ref().map_or(self.budget, |store| store.frontend.budget())).await
+            let tenant = store.and_then(|store| store.keyspace.identity().ok()).map_or(0, |identity| identity.tenant);
+            to_json(method, body, memory.charge(Class::Responses, Owner { tenant, client })).await
         };
         let headers = [("content-type", JSON), ("grpc-metadata-content-type", "application/grpc")];
         Ok(match until(deadline, Box::pin(started)).await? {

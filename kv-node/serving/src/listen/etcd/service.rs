@@ -3,25 +3,21 @@
 //!
 //! Invariants: an unauthenticated caller reaches no store; of kv's own services, only gRPC health is reachable.
 
-use std::convert::Infallible;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 
 use axum::extract::Request;
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, StatusCode, Version};
+use axum::http::{StatusCode, Version};
 use axum::response::{IntoResponse as _, Response};
-use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use http_body::Frame;
-use kv_etcd::gateway::{UploadBudget, is_gateway_path};
+use kv_etcd::gateway::is_gateway_path;
 use kv_etcd::unauthenticated::refuse_watches;
-use kv_etcd::{Budget, Error, Method, VERSION};
+use kv_etcd::{Error, Method, VERSION};
+use kv_memory::Account;
 use kv_node_base::panics;
 use kv_node_listeners::decompress;
+use kv_node_listeners::streaming::GrpcBody;
 use kv_node_listeners::unsent::UnsentResponses;
-use kv_node_state::admission::DecompressionBudget;
 use kv_node_state::connections::limits::Peer;
 use kv_node_state::timeouts::{GrpcTimeout, due, grpc_timeout};
 use kv_raft::panics::{Scope, contain_future};
@@ -46,8 +42,6 @@ const NOT_FOUND: &str =
 pub(super) struct EtcdService {
     pub(super) server: Server,
     pub(super) stores: Arc<Stores>,
-    pub(super) budget: Budget,
-    pub(super) uploads: UploadBudget,
     pub(super) unsent: UnsentResponses,
     /// The services of the gRPC port.
     pub(super) grpc: axum::Router,
@@ -67,8 +61,6 @@ impl EtcdService {
         if is_gateway_path(request.uri().path()) {
             let gateway = Gateway {
                 server: &self.server,
-                budget: &self.budget,
-                uploads: &self.uploads,
                 unsent: &self.unsent,
                 call: Box::new(move |method, request| Box::pin(self.call(method, request))),
             };
@@ -90,7 +82,7 @@ impl EtcdService {
         self.server.metrics().etcd.count(name, result.is_ok());
         match result {
             Ok(CallResponse { body, .. }) => {
-                let body = axum::body::Body::new(GrpcBody(Some(body)));
+                let body = axum::body::Body::new(GrpcBody::new(body));
                 self.unsent.watch(([(CONTENT_TYPE, GRPC)], body).into_response())
             }
             Err(error) => Status::from(error).into_http(),
@@ -130,8 +122,9 @@ impl EtcdService {
         };
         let requires_leader = request.headers().get("hasleader").is_some_and(|value| value == "true");
         let uses_tls = peer.is_secured;
-        let body = messages(request, Some(shared.admission.decompression()))?;
-        let request = kv_etcd::Request { method, caller, timeout, requires_leader, uses_tls, body };
+        let client = peer.client();
+        let body = messages(request, Some(shared.admission.memory()))?;
+        let request = kv_etcd::Request { method, caller, client, timeout, requires_leader, uses_tls, body };
         let body = store.frontend.serve(request).await?;
         Ok(CallResponse { body, store: Some(store) })
     }
@@ -167,9 +160,9 @@ impl EtcdService {
     }
 }
 
-/// Returns the uncompressed body of a call. An unauthenticated caller has no budget for decompression.
-fn messages(mut request: Request, budget: Option<&DecompressionBudget>) -> Result<kv_etcd::Body, Error> {
-    decompress::request(&mut request, |_| budget.cloned())?;
+/// Returns the uncompressed body of a call. An unauthenticated caller has no memory for decompression.
+fn messages(mut request: Request, memory: Option<&Account>) -> Result<kv_etcd::Body, Error> {
+    decompress::request(&mut request, |_| memory.cloned())?;
     Ok(request.into_body().into_data_stream().map_err(body_error).boxed())
 }
 
@@ -177,29 +170,4 @@ fn messages(mut request: Request, budget: Option<&DecompressionBudget>) -> Resul
 fn body_error(error: axum::Error) -> Error {
     let status = Status::from_error(error.into_inner());
     if status.code() == Code::ResourceExhausted { Error::TooManyRequests } else { status.into() }
-}
-
-/// The frontend's response, followed by trailers with its status. `None` after the trailers.
-struct GrpcBody(Option<kv_etcd::Body>);
-
-impl http_body::Body for GrpcBody {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let Some(body) = &mut self.0 else { return Poll::Ready(None) };
-        let status = match ready!(body.poll_next_unpin(context)) {
-            Some(Ok(piece)) => return Poll::Ready(Some(Ok(Frame::data(piece)))),
-            Some(Err(error)) => error.into(),
-            None => Status::ok(""),
-        };
-        self.0 = None;
-        let mut trailers = HeaderMap::new();
-        // Trailers without a status are an error for the client too.
-        let _ = status.add_header(&mut trailers);
-        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
-    }
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use kv_node_state::admission::DiskUse;
 use kv_node_state::errors;
+use kv_node_state::work::ReadKind;
 use kv_proto::errors::ServiceError;
+use kv_proto::limits::ANSWER_BYTES_MAX;
 use kv_proto::pb::etcd::shard::call::Kind as CallKind;
 use kv_proto::pb::etcd::shard::{self, EventsRequest, Status};
 use kv_proto::pb::v1::{EtcdRequest, EtcdResponse, ReadOptions};
@@ -51,7 +53,14 @@ pub(in crate::requests) async fn read(request: &EtcdRequest, call: &Call<'_>) ->
 async fn read_from_disk(view: ReadView, asked: shard::Call, call: &Call<'_>) -> Result<shard::Reply, ServiceError> {
     let (view, _cancel_on_drop) = view.cancellable();
     let now = Timestamp::from_millis(call.shared.clock.millis().unwrap_or(0));
-    call.blocking(move || view.etcd_read(&asked, now)).await?.map_err(|error| call.failed(error, None))
+    let (kind, bytes_max) = match &asked.kind {
+        Some(CallKind::Page(page)) if page.range_end.is_empty() => (ReadKind::Point, call.value_bytes_max()),
+        Some(CallKind::Txn(txn)) if txn.all_compared().all(|keys| keys.is_single()) => {
+            (ReadKind::Point, ANSWER_BYTES_MAX)
+        }
+        _ => (ReadKind::Scan, ANSWER_BYTES_MAX),
+    };
+    call.blocking(kind, bytes_max, move || view.etcd_read(&asked, now)).await?.map_err(|error| call.failed(error, None))
 }
 
 /// Returns a view, after raising the revisions if that is due. A follower then redirects the call to the leader.
@@ -79,7 +88,9 @@ async fn await_events(request: &EventsRequest, call: &Call<'_>) -> Result<ReadVi
         Some(changes) => changes,
         None => {
             let data = data.clone();
-            call.blocking(move || data.follow(shard)).await?.map_err(|error| call.failed(error, None))?
+            call.blocking(ReadKind::Point, 0, move || data.follow(shard))
+                .await?
+                .map_err(|error| call.failed(error, None))?
         }
     };
     let now = Instant::now();

@@ -1,0 +1,107 @@
+//! Charges requests and their responses to the node's memory account.
+//!
+//! The size of a response is known only once it exists. If it does not fit, and its request changed nothing, it is
+//! dropped. The request then waits in order for that much memory, and runs again.
+//!
+//! Invariants: a waiting request holds no response; the result of an applied write is always returned.
+//!
+//! Not here: the memory of running disk reads (kv-node-state, `disk_reads`); how long a response keeps its charge
+//! (kv-node-listeners, `unsent`).
+
+use kv_memory::{Charge, Class, Owner};
+use kv_node_state::admission::{OVERHEAD_BYTES, Permit};
+use kv_node_state::errors::overloaded;
+use kv_proto::errors::ServiceError;
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::pipeline_reply::Response;
+use tokio::time::timeout_at;
+
+use super::{AdmittedRequest, Server};
+use crate::requests;
+
+/// A quiet tenant's larger requests have no priority, because they could take the overdraft from administrators.
+const QUIET_BYTES_MAX: usize = 4 << 10;
+
+impl Server {
+    /// Admits a request of `bytes`. One that its class refuses may still have priority.
+    #[inline]
+    pub(super) fn charge_request(
+        &self,
+        request: &Request,
+        bytes: usize,
+        is_administrator: impl FnOnce() -> bool,
+    ) -> Result<Permit, ServiceError> {
+        let admission = &self.shared.admission;
+        let admitted = if requests::is_write(request) {
+            admission.admit(Class::Requests, bytes, || Owner { client: 0, ..self.memory_owner(request) })
+        } else {
+            admission.admit(Class::Queries, bytes, || self.memory_owner(request))
+        };
+        admitted.or_else(|refused| {
+            let owner = Owner { client: 0, ..self.memory_owner(request) };
+            if is_administrator() {
+                admission.admit(Class::Priority, bytes, Owner::default)
+            } else if requests::copies::is_renewal(request)
+                || (bytes <= QUIET_BYTES_MAX && self.shared.disk_reads.work().is_quiet(owner.tenant))
+            {
+                let mut permit = admission.admit(Class::Priority, bytes, || owner)?;
+                // The places beyond `requests_max` stay free for administrators.
+                permit.leave_place();
+                Ok(permit)
+            } else {
+                Err(refused)
+            }
+        })
+    }
+
+    /// Returns an empty charge for a response.
+    #[inline]
+    pub(super) fn response_memory(&self) -> Charge {
+        self.shared.admission.memory().charge(Class::Responses, Owner::default())
+    }
+
+    /// Resizes `memory` for a response. Fails with the size to wait for if the response must be dropped.
+    #[inline]
+    pub(super) fn charge_response(
+        &self,
+        request: &Request,
+        response: &Response,
+        memory: &mut Charge,
+    ) -> Result<(), usize> {
+        if self.reader.is_none() {
+            return Ok(());
+        }
+        let bytes = requests::response_bytes(response) + OVERHEAD_BYTES;
+        if !memory.try_small(bytes) {
+            memory.set_owner(self.memory_owner(request));
+            if !is_repeatable(request, response) {
+                memory.set(bytes);
+            } else if !memory.try_overdraw(bytes) {
+                return Err(bytes);
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the owner of a request. Routing refuses a request whose keyspace is unknown.
+    fn memory_owner(&self, request: &Request) -> Owner {
+        let space = self.shared.routing(&self.shared.view.load()).space(requests::header(request));
+        Owner { tenant: space.map_or(0, |space| space.tenant), client: self.reader.unwrap_or(0) }
+    }
+}
+
+impl AdmittedRequest {
+    /// Waits for the memory of a response, until the request's deadline.
+    pub(super) async fn await_memory(&mut self, memory: &mut Charge, bytes: usize) -> Result<(), ServiceError> {
+        self.admission.permit.leave_place();
+        let waited = timeout_at(self.admission.deadline, memory.resize(bytes)).await;
+        waited.map_err(|_| overloaded("the node's budget of unread responses"))
+    }
+}
+
+/// Returns whether a request changed nothing. A write whose condition failed returns the current value.
+fn is_repeatable(request: &Request, response: &Response) -> bool {
+    matches!(response, Response::CompareAndSet(set) if !set.succeeded)
+        || matches!(response, Response::BatchWrite(batch) if !batch.succeeded)
+        || !requests::is_write(request)
+}
