@@ -15,6 +15,7 @@ mod count;
 mod ordering;
 mod repeat;
 mod wire;
+mod reservation;
 
 use std::collections::VecDeque;
 use std::future::poll_fn;

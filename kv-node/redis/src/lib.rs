@@ -26,9 +26,7 @@ mod client;
 pub mod request;
 mod failure;
 pub mod node;
-mod budget;
 
-pub use budget::BufferBudgets;
 pub use client::Port;
 pub use connection::Stream;
 pub use frontend::Frontend;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use kv_memory::{Account, Owner};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
@@ -17,8 +18,6 @@ use kv_proto::slot::Slot;
 use kv_values::round::JobResponse;
 use kv_values::version::RedisVersion;
 use tokio::sync::oneshot;
-
-use crate::budget::BufferBudgets;
 
 /// Receives the result of a job. An error's outcome states whether the job may have been applied. A retryable error is
 /// reported only after its queue has made no progress for ten seconds. A dropped sender means that the outcome is unknown.
@@ -152,8 +151,13 @@ pub trait Node: Send + Sync {
         if self.node_info().is_ready { Availability::Available } else { Availability::Unavailable }
     }
 
-    /// Returns the memory budgets that all connections share.
-    fn buffer_budgets(&self) -> &BufferBudgets;
+    /// Returns the node's memory account.
+    fn memory(&self) -> &Account;
+
+    /// Returns the size above which a request or transaction is refused, because the node has too little memory.
+    fn request_bytes_max(&self) -> usize {
+        usize::MAX
+    }
 
     /// Returns whether so many jobs are in flight that a pipeline should wait for its own before it submits more.
     fn is_congested(&self) -> bool {
@@ -198,6 +202,11 @@ pub trait Caller: Send + Sync {
 
     /// Charges a job to the tenant's quotas and records it in the audit log, if the keyspace's policy requires that.
     fn admit(&self, database: u32, job: &Job) -> Result<(), ServiceError>;
+
+    /// Returns the owner of the memory that the connection holds while it uses a database.
+    fn owner(&self, _database: u32) -> Owner {
+        Owner::default()
+    }
 
     /// Records in the audit log, if the node has one, that a command was denied with this error.
     fn audit_denial(&self, _database: u32, _command: &str, _error: &str) {}

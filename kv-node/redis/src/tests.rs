@@ -18,12 +18,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
+use kv_memory::{Account, Class};
 use kv_resp::Reply;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::time::{sleep, timeout};
 
 use self::fake::World;
-use crate::{BufferBudgets, Frontend, Port};
+use crate::{Frontend, Port};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -43,10 +44,14 @@ impl Cluster {
         Self { frontends: [world.frontend(1), world.frontend(2)], world }
     }
 
-    fn with_budgets(bytes: usize, request_bytes_max: usize) -> Self {
+    fn with_memory(bytes: usize) -> Self {
         let cluster = Self::new();
-        assert!(cluster.world.budgets.set(BufferBudgets::new(bytes, request_bytes_max)).is_ok());
+        assert!(cluster.world.memory.set(Account::new(bytes)).is_ok());
         cluster
+    }
+
+    fn holds_no_memory(&self) -> bool {
+        Class::ALL.into_iter().all(|class| self.world.memory().used(class) == 0)
     }
 
     fn connect(&self, node: usize, port: Port) -> Client {

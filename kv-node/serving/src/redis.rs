@@ -36,15 +36,15 @@ mod tasks;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use kv_memory::{Account, Owner};
 use kv_node_base::config::live::REDIS_VERSION;
 use kv_node_base::panics::supervise;
 use kv_node_base::refusals::{not_ready, refused};
-use kv_node_state::admission::{Admission, Permit};
 use kv_node_state::node::NodeShared;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
-use kv_redis::{BufferBudgets, Frontend};
-use kv_values::limits::LARGE_REQUEST_BYTES;
+use kv_redis::Frontend;
+use kv_values::rows::keyspace;
 use kv_values::version::RedisVersion;
 
 use self::database::Databases;
@@ -62,12 +62,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The additional time for a job that is making progress, such as a long script or a staged transaction.
 const LARGE_JOB_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The most memory for one request, as a multiple of the node's request budget. With the default settings, a job of half
+/// The most memory for one request, as a multiple of `request_bytes_max`. With the default settings, a job of half
 /// this size is the largest that Redis clients may send.
 const LARGE_REQUESTS_FACTOR: u64 = 5;
-
-/// More than a budget adds to the size of a job.
-const PERMIT_OVERHEAD_BYTES_MAX: u64 = 4 << 10;
 
 /// The minimum time allowed for a round. With less, it would only produce unknown outcomes.
 const ROUND_TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -78,12 +75,6 @@ pub struct Redis {
     submitter: Arc<Submitter>,
     executor: Arc<Executor>,
     databases: Arc<Databases>,
-    /// The memory budget for jobs that arrive over gRPC. It is separate from the node's request budget, which the jobs'
-    /// writes need.
-    budget: Arc<Admission>,
-    /// The same for large jobs. It is separate so that they cannot starve ordinary ones.
-    large_requests: Arc<Admission>,
-    buffers: BufferBudgets,
     /// The node's `request_bytes_max`.
     request_bytes: u64,
     stalled_shards: Arc<StalledShards>,
@@ -96,11 +87,6 @@ impl Redis {
     #[must_use]
     pub fn new(server: Server) -> Arc<Self> {
         let request_bytes = server.shared().config.memory().requests;
-        let large_bytes = request_bytes.saturating_mul(LARGE_REQUESTS_FACTOR);
-        let [budget, large_requests] =
-            [request_bytes, large_bytes].map(|bytes| Arc::new(Admission::new(u32::MAX, bytes)));
-        let buffers =
-            BufferBudgets::new(request_bytes as usize, (large_bytes as usize).saturating_add(LARGE_REQUEST_BYTES));
         let tasks = Tasks::default();
         let databases = Arc::new(Databases::new(server.clone(), tasks.clone()));
         let executor = Arc::new(Executor::new(server.clone(), Arc::clone(&databases), tasks.clone()));
@@ -110,9 +96,6 @@ impl Redis {
             submitter,
             executor,
             databases,
-            budget,
-            large_requests,
-            buffers,
             request_bytes,
             stalled_shards: Arc::default(),
             feeds: OnceLock::new(),
@@ -150,11 +133,13 @@ impl Redis {
         self.server.shared()
     }
 
-    /// Charges jobs of this size that arrived over gRPC to their memory budget.
-    fn reserve(&self, bytes: usize) -> Result<Permit, ServiceError> {
-        // A sender retries for as long as the node is overloaded, so jobs that can never fit get another error.
-        check_size(bytes, self.request_bytes.saturating_mul(LARGE_REQUESTS_FACTOR) - PERMIT_OVERHEAD_BYTES_MAX)?;
-        if bytes > LARGE_REQUEST_BYTES { &self.large_requests } else { &self.budget }.admit(bytes as u64)
+    fn memory(&self) -> &Account {
+        self.shared().admission.memory()
+    }
+
+    /// Returns the owner of the memory that a connection holds for a database. A missing database has no tenant.
+    pub(crate) fn owner(&self, database: u32, client: u32) -> Owner {
+        Owner { tenant: self.databases.space(keyspace(database)).map_or(0, |space| space.tenant), client }
     }
 }
 

@@ -76,7 +76,7 @@ impl Connection {
         let dependency = if is_queued { Dependency::Free } else { self.dependency(command, &request.words) };
         let bytes =
             request.frame.len() + if matches!(command.run, Handler::Exec) { self.transaction.bytes() } else { 0 };
-        // Backpressure: deep pipelines wait in their sockets instead of filling the budget and being refused.
+        // Backpressure: deep pipelines wait in their sockets instead of filling the shard queues.
         let is_throttled = self.pipeline.queue_id().is_some() && self.session.shared.node.is_congested();
         if is_throttled || !self.pipeline.allows(dependency, bytes) {
             return Some(request);

@@ -6,14 +6,15 @@
 
 use kv_resp::Reply;
 
+use super::reservation::STEP_BYTES;
 use super::{Connection, InFlightRequest, RequestState};
 use crate::commands::Handler;
 use crate::failure::Result;
 use crate::pipeline::Dependency;
 use crate::request::words_of;
 
-/// Smaller replies are not worth repeating their commands.
-pub(super) const LARGE_REPLY_BYTES: usize = 1 << 20;
+/// Smaller replies are not worth repeating their commands. Each connection may exceed the account by one of them.
+pub(super) const LARGE_REPLY_BYTES: usize = STEP_BYTES;
 
 impl InFlightRequest {
     fn is_plain_read(&self) -> bool {

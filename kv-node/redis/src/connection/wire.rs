@@ -1,4 +1,4 @@
-//! Buffered socket I/O for a Redis connection. Both buffers are charged to the node's memory budgets: a request from
+//! Buffered socket I/O for a Redis connection. Both buffers are charged to the node's memory account: a request from
 //! its announcement until its reply, and replies until the client has read them.
 
 use std::pin::{Pin, pin};
@@ -6,23 +6,24 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, BytesMut};
+use kv_memory::Class;
 use kv_resp::{Protocol, Reply};
 use kv_values::limits::LARGE_REQUEST_BYTES;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Sleep, sleep, timeout};
 
-use crate::budget::{Reservation, STEP_BYTES};
+use super::reservation::{Reservation, STEP_BYTES};
 use crate::request::{Decoded, Decoder};
 use crate::session::Session;
 
-/// A connection with more input uses the budget for large requests. A deep pipeline of small commands has less.
+/// A connection with more input is charged as a large request. A deep pipeline of small commands has less.
 const LARGE_INPUT_BYTES: usize = 2 * LARGE_REQUEST_BYTES;
 /// How far to read ahead of a request that cannot start yet, in order to detect a disconnect.
 const AHEAD_BYTES_MAX: usize = 64 << 10;
 /// The output buffer limit. It is large because many libraries send a whole pipeline before reading any reply, and
 /// would deadlock if the node stopped reading.
 const UNWRITTEN_BYTES_MAX: usize = 256 << 20;
-/// The output buffer limit of a client without valid credentials, which must take nothing from the node's budget.
+/// The output buffer limit of a client without valid credentials, which must take nothing from the node's account.
 const UNAUTHENTICATED_BYTES_MAX: usize = STEP_BYTES;
 /// An output buffer that has grown beyond this size is freed once it is empty.
 const KEPT_BYTES_MAX: usize = 64 << 10;
@@ -84,11 +85,11 @@ impl Wire {
             session,
             input: Decoder::default(),
             output: BytesMut::new(),
-            input_memory: Reservation::default(),
+            input_memory: Reservation::new(Class::RedisRequests),
             large_input_memory: None,
             is_repaying: false,
             is_oversized: false,
-            output_memory: Reservation::default(),
+            output_memory: Reservation::new(Class::Responses),
             output_bytes_peak: 0,
             expected_reply_bytes: 0,
             is_unauthenticated: false,
@@ -105,33 +106,30 @@ impl Wire {
         self.awaits_input = false;
     }
 
-    /// Reads once if the memory budget allows it, and returns whether that made progress.
+    /// Reads once if the memory account allows it, and returns whether that made progress.
     pub(super) fn read(&mut self, context: &mut Context<'_>, backlog: Backlog) -> bool {
         let Backlog { queued_bytes, running_bytes, is_stalled } = backlog;
-        let budgets = self.session.shared.node.buffer_budgets();
-        self.is_oversized = self.input.bytes() + queued_bytes > budgets.request_bytes_max;
-        if !is_stalled && self.input.announced_bytes() + queued_bytes > budgets.request_bytes_max {
+        let request_bytes_max = self.session.shared.node.request_bytes_max();
+        self.is_oversized = self.input.bytes() + queued_bytes > request_bytes_max;
+        if !is_stalled && self.input.announced_bytes() + queued_bytes > request_bytes_max {
             self.input.refuse();
         }
         let input_bytes = if is_stalled { self.input.bytes() } else { self.input.announced_bytes() };
         let bytes = input_bytes + queued_bytes + running_bytes;
         if bytes > LARGE_INPUT_BYTES {
-            self.large_input_memory.get_or_insert_default();
+            self.large_input_memory.get_or_insert(Reservation::new(Class::RedisLarge));
         } else if bytes <= STEP_BYTES {
             self.large_input_memory = None;
         }
-        if self.large_input_memory.as_mut().is_some_and(|large| large.try_fit(&budgets.large_requests, bytes)) {
-            self.input_memory = Reservation::default();
+        if self.large_input_memory.as_mut().is_some_and(|large| large.poll_fit(&self.session, bytes, context)) {
+            self.input_memory.release();
         }
-        let (memory, budget) = match &mut self.large_input_memory {
-            Some(large) => (large, &budgets.large_requests),
-            None => (&mut self.input_memory, &budgets.requests),
-        };
+        let memory = self.large_input_memory.as_mut().unwrap_or(&mut self.input_memory);
         if self.is_repaying && running_bytes + queued_bytes == 0 {
             // Otherwise an endless pipeline would keep the overdraft.
             memory.release_overdraft();
         }
-        let fits = memory.poll_fit(budget, bytes, context);
+        let fits = memory.poll_fit(&self.session, bytes, context);
         self.is_repaying = memory.has_overdraft() && running_bytes > 0;
         if !fits || self.is_repaying || !self.is_reading || (is_stalled && self.input.bytes() >= AHEAD_BYTES_MAX) {
             return false;
@@ -144,7 +142,7 @@ impl Wire {
         };
         let Poll::Ready(read) = read else {
             self.awaits_input = true;
-            self.is_broken |= running_bytes == 0 && !is_stalled && memory.poll_stalled(budget, context);
+            self.is_broken |= running_bytes == 0 && !is_stalled && memory.poll_stalled(context);
             return false;
         };
         match read {
@@ -187,8 +185,7 @@ impl Wire {
     /// Returns whether the expected reply, if any, has its memory.
     pub(super) fn poll_reply_memory(&mut self, context: &mut Context<'_>) -> bool {
         let bytes = self.output_bytes_peak + self.expected_reply_bytes;
-        self.expected_reply_bytes == 0
-            || self.output_memory.poll_fit(&self.session.shared.node.buffer_budgets().replies, bytes, context)
+        self.expected_reply_bytes == 0 || self.output_memory.poll_fit(&self.session, bytes, context)
     }
 
     pub(super) fn reply(&mut self, reply: &Reply, protocol: Protocol) {
@@ -206,11 +203,14 @@ impl Wire {
         self.count_output();
     }
 
-    /// Updates the output's reservation, and returns whether the budget allowed that.
+    /// Updates the output's reservation, and returns whether the account allowed that.
     fn count_output(&mut self) -> bool {
         self.output_bytes_peak = self.output_bytes_peak.max(self.output.len());
-        let bytes = self.output_bytes_peak + self.expected_reply_bytes;
-        self.output_memory.try_fit(&self.session.shared.node.buffer_budgets().replies, bytes)
+        let fits = self.output_memory.try_fit(&self.session, self.output_bytes_peak + self.expected_reply_bytes);
+        if !fits {
+            self.output_memory.force(self.output_bytes_peak);
+        }
+        fits
     }
 
     /// Returns the size of both buffers.
@@ -224,7 +224,7 @@ impl Wire {
 
     /// Returns whether the client must read before more replies can be buffered.
     pub(super) fn is_full(&self) -> bool {
-        !self.output_memory.covers(self.output_bytes_peak)
+        !self.output_memory.may_grow(self.output_bytes_peak)
             || self.output.len() >= UNWRITTEN_BYTES_MAX
             || (self.is_unauthenticated && self.output.len() > UNAUTHENTICATED_BYTES_MAX)
     }
@@ -266,8 +266,7 @@ impl Wire {
             stream.poll_write(context, &self.output).map_ok(|bytes| self.wrote(bytes))
         };
         let has_moved = done.is_ready();
-        self.is_broken |=
-            !has_moved && self.output_memory.poll_stalled(&self.session.shared.node.buffer_budgets().replies, context);
+        self.is_broken |= !has_moved && self.output_memory.poll_stalled(context);
         match done {
             Poll::Ready(result) => self.is_broken |= result.is_err(),
             Poll::Pending if self.is_reading && !self.is_full() => {}
@@ -296,7 +295,9 @@ impl Wire {
         if !self.is_broken && self.is_written() {
             let _ = timeout(LINGER_TIMEOUT, self.stream.shutdown()).await;
         }
-        (self.input, self.output, self.input_memory, self.large_input_memory, self.output_memory) = Default::default();
+        (self.input, self.output, self.large_input_memory) = Default::default();
+        self.input_memory.release();
+        self.output_memory.release();
         self.stream = Box::new(tokio::io::empty());
     }
 }

@@ -60,7 +60,7 @@ async fn a_long_pipeline_is_served_although_nothing_is_read_before_its_end() {
         client.expect(&format!("x..; {count}")).await;
     }
     client.check("PING", "PONG").await;
-    assert!(cluster.world.budgets().is_unused());
+    assert!(cluster.holds_no_memory());
 }
 
 #[tokio::test]
@@ -111,10 +111,11 @@ async fn a_request_for_which_the_node_has_no_room_is_refused_alone() {
             "OK; QUEUED; QUEUED; ERR..128 MiB; EXECABORT..",
         )
         .await;
-    let cluster = Cluster::with_budgets(1 << 20, 1 << 20);
+    let cluster = Cluster::with_memory(3 << 20);
+    cluster.world.request_bytes_max.set(1 << 20).unwrap();
     let mut client = cluster.client(1);
     client.check(&format!("ECHO {large}; PING"), "OOM ..; PONG").await;
-    until(async || cluster.world.budgets().is_unused()).await;
+    until(async || cluster.holds_no_memory()).await;
 }
 
 #[tokio::test]

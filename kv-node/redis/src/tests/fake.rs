@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use kv_memory::Account;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
@@ -20,10 +21,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::Frontend;
 use crate::node::{
     Availability, Caller, Identity, Node, NodeInfo, PendingJob, QueueShard, ShardQueueId, ShardSlots, UserPermissions,
 };
-use crate::{BufferBudgets, Frontend};
 
 type Asked = (ShardQueueId, Job, oneshot::Sender<Result<JobResponse, ServiceError>>);
 
@@ -47,8 +48,10 @@ pub(crate) struct World {
     pub(crate) availability_checks: AtomicU64,
     /// The number of relay requests.
     pub(crate) relayed: AtomicU64,
-    /// Ample, unless a test sets them first.
-    pub(crate) budgets: OnceLock<BufferBudgets>,
+    /// Ample, unless a test sets it first.
+    pub(crate) memory: OnceLock<Account>,
+    /// Unlimited, unless a test sets it.
+    pub(crate) request_bytes_max: OnceLock<usize>,
     frontends: Mutex<BTreeMap<u64, Weak<Frontend>>>,
 }
 
@@ -106,8 +109,8 @@ impl State {
 }
 
 impl World {
-    pub(crate) fn budgets(&self) -> &BufferBudgets {
-        self.budgets.get_or_init(|| BufferBudgets::new(1 << 30, 1 << 30))
+    pub(crate) fn memory(&self) -> &Account {
+        self.memory.get_or_init(|| Account::new(3 << 30))
     }
 
     pub(crate) fn frontend(self: &Arc<Self>, node: u64) -> Arc<Frontend> {
@@ -218,8 +221,12 @@ impl Node for Fake {
         }
     }
 
-    fn buffer_budgets(&self) -> &BufferBudgets {
-        self.1.budgets()
+    fn memory(&self) -> &Account {
+        self.1.memory()
+    }
+
+    fn request_bytes_max(&self) -> usize {
+        self.1.request_bytes_max.get().copied().unwrap_or(usize::MAX)
     }
 }
 

@@ -8,7 +8,7 @@ const VALUE_BYTES: usize = 2 << 20;
 
 /// Each value needs an overdraft.
 fn small_cluster() -> Cluster {
-    Cluster::with_budgets(1 << 20, 64 << 20)
+    Cluster::with_memory(3 << 20)
 }
 
 #[tokio::test]
@@ -21,13 +21,13 @@ async fn requests_that_exceed_the_budget_take_turns() {
         cluster.client(1).check(&commands, "OK; OK; QUEUED; QUEUED; [OK OK]").await;
     };
     let observe = async {
-        until(async || cluster.world.budgets().waiters() == 3).await;
+        until(async || cluster.world.memory().waiting() == 3).await;
         cluster.until(|state| state.paused.iter().flatten().count() == 1).await;
         cluster.client(1).check("PING", "PONG").await;
         cluster.world.state.lock().resume();
     };
     tokio::join!(join_all((0..4).map(write)), observe);
-    until(async || cluster.world.budgets().is_unused()).await;
+    until(async || cluster.holds_no_memory()).await;
 }
 
 #[tokio::test]
@@ -38,11 +38,46 @@ async fn reads_with_replies_that_do_not_fit_are_repeated_in_order() {
     slow.send("GET b").await;
     cluster.until(|state| state.evaluated == 3).await;
     waiting.send("GET b; GET {b}n; PING; INCR {b}n").await;
-    until(async || cluster.world.budgets().waiters() == 1).await;
+    until(async || cluster.world.memory().waiting() == 1).await;
     writer.check("SET b short; INCR {b}n", "OK; 2").await;
     assert_eq!(slow.next().await.len(), VALUE_BYTES);
     waiting.expect("short; 2; PONG; 3").await;
-    until(async || cluster.world.budgets().is_unused()).await;
+    until(async || cluster.holds_no_memory()).await;
+}
+
+#[tokio::test]
+async fn a_large_request_that_is_still_arriving_does_not_delay_an_ordinary_one() {
+    let cluster = small_cluster();
+    let [mut large, mut ordinary] = [(); 2].map(|()| cluster.client(1));
+    large.stream.write_all(format!("*2\r\n$4\r\nECHO\r\n${}\r\nx", 16 << 20).as_bytes()).await.unwrap();
+    until(async || cluster.world.memory().used(Class::RedisLarge) > 0).await;
+    ordinary.check(&format!("SET b {}", "x".repeat(VALUE_BYTES)), "OK").await;
+    ordinary.until_info("connected_clients:2").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_replies_of_many_connections_stay_within_the_account() {
+    const REPLY_BYTES: usize = 900 << 10;
+    let cluster = small_cluster();
+    cluster.client(1).check(&format!("SET b {}", "x".repeat(REPLY_BYTES)), "OK").await;
+    let mut clients = [(); 20].map(|()| cluster.client(1));
+    join_all(clients.iter_mut().map(|client| client.send("GET b"))).await;
+    // One reply fits, and one has the overdraft.
+    until(async || cluster.world.memory().waiting() == 18).await;
+    assert!(cluster.world.memory().used(Class::Responses) <= 2 * REPLY_BYTES);
+    assert!(join_all(clients.iter_mut().map(Client::next)).await.iter().all(|reply| reply.len() == REPLY_BYTES));
+}
+
+#[tokio::test]
+async fn the_reply_to_a_write_is_sent_and_charged_although_it_does_not_fit() {
+    let cluster = small_cluster();
+    let [mut slow, mut writer] = [(); 2].map(|()| cluster.client(1));
+    writer.check(&format!("SET b {}", "x".repeat(VALUE_BYTES)), "OK").await;
+    slow.send("GET b").await;
+    until(async || cluster.world.memory().used(Class::Responses) > 0).await;
+    writer.send("GETDEL b").await;
+    until(async || cluster.world.memory().used(Class::Responses) > VALUE_BYTES).await;
+    assert_eq!(writer.next().await.len(), VALUE_BYTES);
 }
 
 #[tokio::test]
@@ -54,7 +89,7 @@ async fn a_repeated_read_is_not_charged_again_and_keeps_its_permissions() {
     slow.send("GET a").await;
     cluster.until(|state| state.evaluated == 3).await;
     waiting.send("GET a; GET b{a}").await;
-    until(async || cluster.world.budgets().waiters() == 1).await;
+    until(async || cluster.world.memory().waiting() == 1).await;
     cluster.world.is_rate_limited.store(true, std::sync::atomic::Ordering::SeqCst);
     assert_eq!(slow.next().await.len(), VALUE_BYTES);
     assert_eq!(waiting.next().await.len(), VALUE_BYTES);
@@ -83,7 +118,7 @@ async fn the_unread_replies_of_an_unauthenticated_client_take_nothing_from_the_b
     client.stream.write_all("PING\r\n".repeat(COMMANDS).as_bytes()).await.unwrap();
     // The paused clock advances only once the connection has nothing left to do.
     sleep(Duration::from_secs(1)).await;
-    assert!(cluster.world.budgets().is_unused());
+    assert!(cluster.holds_no_memory());
     for _ in 0..COMMANDS {
         assert!(client.next().await.starts_with("NOAUTH"));
     }

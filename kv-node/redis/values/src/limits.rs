@@ -12,7 +12,7 @@ pub const ENTRY_BYTES_MAX: usize = STRING_BYTES_MAX + (1 << 20);
 /// The largest request, and the most that the requests of one transaction may add up to.
 pub const REQUEST_BYTES_MAX: usize = 2 * STRING_BYTES_MAX;
 
-/// A request above this size is large: it has a separate memory budget, and is copied off the async threads.
+/// A request above this size is large: it is charged to a separate class of memory, and is copied off the async threads.
 pub const LARGE_REQUEST_BYTES: usize = 4 << 20;
 
 /// A round that holds more memory than this, including its scripts, must reserve it from the node.

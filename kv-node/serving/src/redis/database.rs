@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kv_client::latest::{LocalRetry, RetryPolicy, WriteSequencer};
+use kv_memory::{Class, Owner};
 use kv_node_base::refusals::refused;
 use kv_node_state::errors::internal;
 use kv_node_state::node::NodeShared;
@@ -34,7 +35,7 @@ use kv_raft::replica::Replica;
 use kv_values::rows::{Among, Batch, Edit, Position, Row, keyspace};
 use tokio::time::{Instant, sleep};
 
-use super::large_rounds::{LargeRoundClaim, LargeRounds};
+use super::large_rounds::LargeRoundClaim;
 use super::tasks::Tasks;
 use super::{LARGE_JOB_TIMEOUT, unknown};
 use crate::requests::scan::{cursor, ranges::Bounds};
@@ -53,11 +54,12 @@ const RETRY_POLICY: RetryPolicy = RetryPolicy {
 /// The simulation stages batches of more edits than this, because it cannot afford batches that exceed a request.
 const SIMULATED_EDITS_MAX: usize = 8;
 
-/// Opens the databases of a node, which share its write sessions and its memory for large rounds.
+/// Opens the databases of a node, which share its write sessions.
 pub(super) struct Databases {
     server: Server,
     sequencer: Arc<WriteSequencer>,
-    large_rounds: LargeRounds,
+    /// See [`LargeRoundClaim::new`].
+    resident_bytes_max: u64,
     tasks: Tasks,
 }
 
@@ -84,9 +86,8 @@ pub(super) struct Database {
 
 impl Databases {
     pub(super) fn new(server: Server, tasks: Tasks) -> Self {
-        let config = &server.shared().config;
-        let large_rounds = LargeRounds::new(config.large_command_budget(), config.memory_budget());
-        Self { server, sequencer: WriteSequencer::new(), large_rounds, tasks }
+        let resident_bytes_max = server.shared().config.memory_budget() / 2;
+        Self { server, sequencer: WriteSequencer::new(), resident_bytes_max, tasks }
     }
 
     /// Returns a database's keyspace, if its options allow Redis data.
@@ -117,6 +118,8 @@ impl Databases {
         let server = self.server.clone();
         let sequencer = Arc::clone(&self.sequencer);
         let owner = rand::random_range(1..u64::MAX);
+        let charge =
+            self.shared().admission.memory().charge(Class::RedisRounds, Owner { tenant: space.tenant, client: 0 });
         Ok(Database {
             server,
             sequencer,
@@ -128,7 +131,7 @@ impl Databases {
             conflicts: 0,
             uses_disk_reserve: false,
             owner,
-            large_round: Arc::new(self.large_rounds.claim()),
+            large_round: Arc::new(LargeRoundClaim::new(charge, self.resident_bytes_max)),
         })
     }
 

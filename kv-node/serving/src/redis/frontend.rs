@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use futures::{FutureExt as _, future};
+use kv_memory::Account;
 use kv_node_base::config::live;
 use kv_node_base::version;
 use kv_node_catalog::ShardInfo;
@@ -25,18 +26,17 @@ use kv_proto::slot::{SLOTS, Slot};
 use kv_raft::clock::TimeBasis;
 use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain_future};
+use kv_redis::Frontend;
 use kv_redis::node::{Availability, CpuTime, Node, NodeInfo, PendingJob, QueueShard, ShardQueueId, ShardSlots};
-use kv_redis::{BufferBudgets, Frontend};
+use kv_values::limits::LARGE_REQUEST_BYTES;
 use kv_values::rows::{DATABASES, head_key, keyspace, user_key};
 use kv_values::version::RedisVersion;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{COMMAND_TIMEOUT, Redis, announced_version, availability, known_leader};
-use crate::watch::stream::{UNSENT, run};
+use super::{COMMAND_TIMEOUT, LARGE_REQUESTS_FACTOR, Redis, announced_version, availability, known_leader};
+use crate::watch::stream::run;
 
 struct NodeAdapter {
     redis: Arc<Redis>,
@@ -65,9 +65,9 @@ impl Redis {
             ..StartWatch::default()
         };
         let request = WatchRequest { watch_id: 1, request: Some(watch_request::Request::Start(start)) };
-        let (out, messages) = mpsc::channel(UNSENT);
+        let (out, messages) = feeds.outbox(0);
         let runs = run(feeds, Caller::Node, None, stream::iter([Ok(request)]).chain(stream::pending()), out);
-        stream::select(ReceiverStream::new(messages).map(|message| message.response), runs.map(|()| None).into_stream())
+        stream::select(messages.map(|message| message.response), runs.map(|()| None).into_stream())
             .take_while(|message| {
                 future::ready(matches!(message, Some(WatchMessage::Started(_) | WatchMessage::Changes(_))))
             })
@@ -243,12 +243,16 @@ impl Node for NodeAdapter {
         availability::of(self.redis.shared())
     }
 
-    fn buffer_budgets(&self) -> &BufferBudgets {
-        &self.redis.buffers
+    fn memory(&self) -> &Account {
+        self.redis.memory()
+    }
+
+    fn request_bytes_max(&self) -> usize {
+        (self.redis.request_bytes.saturating_mul(LARGE_REQUESTS_FACTOR) as usize).saturating_add(LARGE_REQUEST_BYTES)
     }
 
     fn is_congested(&self) -> bool {
-        self.redis.submitter.is_congested() || self.redis.budget.is_half_full()
+        self.redis.submitter.is_congested()
     }
 
     fn run_blocking(&self, work: &mut dyn FnMut()) {

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use kv_memory::{Charge, Class, Owner};
 use kv_node_base::refusals::{not_ready, refused};
 use kv_node_base::time::now_ms;
-use kv_node_state::errors::{deadline, internal};
+use kv_node_state::connections::limits::Peer;
+use kv_node_state::errors::{deadline, internal, overloaded};
 use kv_node_state::router::NO_LEADER_RETRY;
 use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_node_state::timeouts::{GrpcTimeout, grpc_timeout};
@@ -24,7 +26,7 @@ use kv_redis::node::{QueueShard, ShardQueueId};
 use kv_resp::{Reply, error_code, is_temporary_error};
 use kv_values::commands::find;
 use kv_values::errors::CommandError;
-use kv_values::limits::{ENTRY_BYTES_MAX, REQUEST_BYTES_MAX};
+use kv_values::limits::{ENTRY_BYTES_MAX, LARGE_REQUEST_BYTES, REQUEST_BYTES_MAX};
 use kv_values::round::{JobBatch, JobResponse, job_batch_name, may_write, only_scans};
 use kv_values::rows::DATABASES;
 use tokio::time::{Instant, timeout_at};
@@ -33,15 +35,18 @@ use tonic::{Request, Response, Status};
 
 use super::large_messages::{self, LargeMessages};
 use super::submit::{job_bytes, slot_of};
-use super::{LARGE_JOB_TIMEOUT, Redis};
+use super::{LARGE_JOB_TIMEOUT, LARGE_REQUESTS_FACTOR, Redis, check_size};
 use crate::requests::validate::{self, Violations};
 use crate::services::kv::client_address;
 
-/// Large enough for one largest element. A request is decoded before it is charged to a memory budget.
+/// Large enough for one largest element.
 const EXECUTE_REQUEST_BYTES_MAX: usize = ENTRY_BYTES_MAX + (1 << 20);
 
 /// Large enough for a job batch with the largest transaction that the frontend accepts.
 const EVALUATE_REQUEST_BYTES_MAX: usize = REQUEST_BYTES_MAX + MESSAGE_BYTES_MAX;
+
+/// Like the reply to a write, a reply up to this size is sent even if the memory account has no room.
+const SMALL_REPLY_BYTES: usize = 4 << 10;
 
 #[derive(Clone)]
 struct Api {
@@ -87,13 +92,24 @@ fn check(request: &ExecuteRequest, cluster: &str, grpc: GrpcTimeout) -> Result<D
 }
 
 impl Api {
+    /// Charges jobs that have arrived. They are already in memory, so they are refused instead of waiting for room.
+    fn charge(&self, class: Class, owner: Owner, bytes: usize) -> Result<Charge, ServiceError> {
+        // A sender retries for as long as the node is overloaded, so jobs that can never fit get another error.
+        check_size(bytes, self.redis.request_bytes.saturating_mul(LARGE_REQUESTS_FACTOR))?;
+        let mut charge = self.redis.memory().charge(class, owner);
+        if charge.try_overdraw(bytes) { Ok(charge) } else { Err(overloaded("the node's memory for Redis commands")) }
+    }
+
+    /// Runs a transaction, and returns its replies with their charge. If the replies to a read do not fit, they are
+    /// dropped, and the read is repeated once their memory is reserved.
     async fn run(
         &self,
         caller: &Caller,
         address: Option<IpAddr>,
+        owner: Owner,
         request: ExecuteRequest,
         grpc: GrpcTimeout,
-    ) -> Result<Vec<Reply>, ServiceError> {
+    ) -> Result<(Vec<Reply>, Charge), ServiceError> {
         let redis = &self.redis;
         let shared = self.redis.shared();
         let timeout = check(&request, shared.cluster_id(), grpc)?;
@@ -103,7 +119,9 @@ impl Api {
         let job =
             Job { commands, is_transaction: true, rights: redis.permissions(caller, database)?, ..Job::default() };
         redis.admit(caller, address, database, &job)?;
-        let _permit = redis.reserve(job_bytes(&job))?;
+        let bytes = job_bytes(&job);
+        let class = if bytes > LARGE_REQUEST_BYTES { Class::RedisLarge } else { Class::RedisRequests };
+        let _request_charge = self.charge(class, owner, bytes)?;
         let writes = may_write(&job);
         let is_scan = only_scans(&job);
         let mut job_batch = JobBatch { jobs: vec![job], ..JobBatch::default() };
@@ -124,21 +142,32 @@ impl Api {
         };
         let queue_id = ShardQueueId::new(database, shard);
         let job_batch = Arc::new(job_batch);
-        let delivered =
-            timeout_at(until, redis.submitter.deliver(queue_id, Arc::clone(&job_batch), until).boxed()).await;
-        let answers = delivered.unwrap_or_else(|_| Err(deadline("propose", Outcome::Unknown)));
-        let answers =
-            answers.map_err(|error| if writes { error } else { redis.submitter.unapplied(queue_id, error) })?;
-        let answer = answers
-            .into_iter()
-            .flatten()
-            .next()
-            .ok_or_else(|| internal("the job produced no response", Outcome::Unknown))?;
-        if let Some(job) = job_batch.jobs.first().filter(|_| !is_maintenance) {
-            redis.submitter.record_query(database, job, &answer, &|| address.map(|address| address.to_string()));
+        let mut charge = redis.memory().charge(Class::Responses, owner);
+        loop {
+            let delivered =
+                timeout_at(until, redis.submitter.deliver(queue_id, Arc::clone(&job_batch), until).boxed()).await;
+            let answers = delivered.unwrap_or_else(|_| Err(deadline("propose", Outcome::Unknown)));
+            let answers =
+                answers.map_err(|error| if writes { error } else { redis.submitter.unapplied(queue_id, error) })?;
+            let mut answer = answers
+                .into_iter()
+                .flatten()
+                .next()
+                .ok_or_else(|| internal("the job produced no response", Outcome::Unknown))?;
+            self.frontend.publish(std::mem::take(&mut answer.publications));
+            let bytes = answer.reply.bytes();
+            if !charge.try_overdraw(bytes) && !writes && bytes > SMALL_REPLY_BYTES {
+                drop(answer);
+                let reserved = timeout_at(until, charge.resize(bytes)).await;
+                reserved.map_err(|_| overloaded("the node's memory for unread responses"))?;
+                continue;
+            }
+            charge.set(bytes);
+            if let Some(job) = job_batch.jobs.first().filter(|_| !is_maintenance) {
+                redis.submitter.record_query(database, job, &answer, &|| address.map(|address| address.to_string()));
+            }
+            return Ok((replies(answer.reply)?, charge));
         }
-        self.frontend.publish(answer.publications);
-        replies(answer.reply)
     }
 }
 
@@ -163,15 +192,18 @@ impl RedisService for Api {
         let grpc = grpc_timeout(request.metadata().get("grpc-timeout").map(|value| value.as_encoded_bytes()));
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
         let (address, database) = (client_address(&request), request.get_ref().database);
-        let replies = self.run(&caller, address, request.into_inner(), grpc).await.inspect_err(|error| {
-            if matches!(error, ServiceError::PermissionDenied { .. }) {
-                self.redis.audit_denial(&caller, address, database, "exec", &error.to_string());
-            }
-        })?;
-        let bytes = replies.iter().map(Reply::bytes).sum();
-        Ok(large_messages::response(bytes, || ExecuteResponse {
+        let owner = self.redis.owner(database, request.extensions().get::<Peer>().map_or(0, Peer::client));
+        let (replies, charge) =
+            self.run(&caller, address, owner, request.into_inner(), grpc).await.inspect_err(|error| {
+                if matches!(error, ServiceError::PermissionDenied { .. }) {
+                    self.redis.audit_denial(&caller, address, database, "exec", &error.to_string());
+                }
+            })?;
+        let mut response = large_messages::response(charge.bytes(), || ExecuteResponse {
             replies: replies.into_iter().map(Into::into).collect(),
-        }))
+        });
+        response.extensions_mut().insert(Arc::new(charge));
+        Ok(response)
     }
 }
 
@@ -186,7 +218,15 @@ impl RedisPeerService for Api {
             )
             .into());
         }
-        let _permit = self.redis.reserve(jobs.iter().map(job_bytes).sum())?;
+        let bytes = jobs.iter().map(job_bytes).sum();
+        let _charge = if bytes > LARGE_REQUEST_BYTES {
+            self.charge(Class::RedisForwarded, Owner::default(), bytes)?
+        } else {
+            // Small commands never wait. Their sender has admitted them, and sends one batch per queue at a time.
+            let mut charge = self.redis.memory().charge(Class::RedisRequests, Owner::default());
+            charge.set(bytes);
+            charge
+        };
         let until = Instant::now() + Duration::from_millis(timeout_ms.into());
         let queue_id = ShardQueueId::new(database, QueueShard::from_wire(shard_id));
         let job_batch = JobBatch { jobs, name: Some(name), is_repeat };

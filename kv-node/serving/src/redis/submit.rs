@@ -9,9 +9,9 @@ mod observations;
 mod deliver;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kv_node_base::refusals::not_ready;
-use kv_node_state::admission::{Admission, Permit};
 use kv_node_state::node::NodeShared;
 use kv_node_state::router::NO_LEADER_RETRY;
 use kv_proto::errors::{Outcome, ServiceError};
@@ -27,6 +27,9 @@ use super::tasks::Tasks;
 use super::{LARGE_REQUESTS_FACTOR, check_size};
 use crate::serve::Server;
 
+/// The state of an unfinished job in its connection and in its task.
+const JOB_STATE_BYTES: usize = 512;
+
 /// Sends the jobs of this node's clients to the nodes that evaluate them.
 pub(super) struct Submitter {
     server: Server,
@@ -34,17 +37,29 @@ pub(super) struct Submitter {
     executor: Arc<Executor>,
     /// Jobs that wait for the next job batch of their shard queue.
     jobs: Queues<QueuedJob>,
-    /// Counts the jobs of Redis connections. It refuses none, because connections wait for their buffers instead.
-    queued: Arc<Admission>,
+    /// The size of the unfinished jobs of Redis connections. It only signals congestion, because the connections are
+    /// charged for their requests.
+    queued_bytes: Arc<AtomicUsize>,
     /// The node's `request_bytes_max`.
     request_bytes: u64,
     tasks: Tasks,
 }
 
+/// Counts a job in [`Submitter::queued_bytes`] until it is dropped.
+struct QueuedBytes {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Drop for QueuedBytes {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
 impl Submitter {
     pub(super) fn new(server: Server, executor: Arc<Executor>, tasks: Tasks, request_bytes: u64) -> Self {
-        let queued = Arc::new(Admission::new(u32::MAX, u64::MAX));
-        Self { server, executor, jobs: Queues::default(), queued, request_bytes, tasks }
+        Self { server, executor, jobs: Queues::default(), queued_bytes: Arc::default(), request_bytes, tasks }
     }
 
     /// Drops the queued jobs, and any that are submitted later.
@@ -52,9 +67,9 @@ impl Submitter {
         self.jobs.close();
     }
 
-    /// Returns whether the unfinished jobs of Redis connections exceed half of the node's request budget.
+    /// Returns whether the unfinished jobs of Redis connections exceed half of `request_bytes_max`.
     pub(super) fn is_congested(&self) -> bool {
-        self.queued.held().1 > self.request_bytes / 2
+        self.queued_bytes.load(Ordering::Relaxed) as u64 > self.request_bytes / 2
     }
 
     /// Returns the error for a job that changed nothing. A timeout is replaced by its likely cause.
@@ -69,10 +84,12 @@ impl Submitter {
     }
 
     /// Counts a job of a Redis connection, unless it is too large for this node.
-    fn count_queued(&self, bytes: usize) -> Result<Permit, ServiceError> {
+    fn count_queued(&self, bytes: usize) -> Result<QueuedBytes, ServiceError> {
         check_size(bytes, self.request_bytes.saturating_mul(LARGE_REQUESTS_FACTOR) / 2 + LARGE_REQUEST_BYTES as u64)?;
         // One large job must not throttle all pipelines.
-        self.queued.admit(bytes.min(LARGE_REQUEST_BYTES) as u64)
+        let bytes = bytes.min(LARGE_REQUEST_BYTES) + JOB_STATE_BYTES;
+        self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Ok(QueuedBytes { total: Arc::clone(&self.queued_bytes), bytes })
     }
 
     fn shared(&self) -> &Arc<NodeShared> {

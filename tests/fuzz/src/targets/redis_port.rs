@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::stream::{self, BoxStream, StreamExt as _};
+use kv_memory::Account;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::pb::redis::v1::{Job, RelayRequest, RelayResponse, Rights};
@@ -12,7 +13,7 @@ use kv_proto::slot::Slot;
 use kv_redis::node::{
     Caller, Identity, Node, NodeInfo, PendingJob, QueueShard, ShardQueueId, ShardSlots, UserPermissions,
 };
-use kv_redis::{BufferBudgets, Frontend, Port};
+use kv_redis::{Frontend, Port};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::database::{Database, commands, is_error};
@@ -142,9 +143,9 @@ impl Node for Database {
         }
     }
 
-    fn buffer_budgets(&self) -> &BufferBudgets {
-        static BUDGETS: OnceLock<BufferBudgets> = OnceLock::new();
-        BUDGETS.get_or_init(|| BufferBudgets::new(64 << 20, 320 << 20))
+    fn memory(&self) -> &Account {
+        static MEMORY: OnceLock<Account> = OnceLock::new();
+        MEMORY.get_or_init(|| Account::new(192 << 20))
     }
 }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
+use kv_memory::Owner;
 use kv_node_base::time::now_ms;
 use kv_node_catalog::access::admin_role;
 use kv_node_listeners::gate;
@@ -107,6 +108,10 @@ impl node::Caller for ConnectionCaller {
         }
         let redis = Arc::clone(&self.redis);
         Ok(Arc::new(Self { redis, routes: self.routes.clone(), peer: self.peer.clone(), caller, counted }))
+    }
+
+    fn owner(&self, database: u32) -> Owner {
+        self.redis.owner(database, self.peer.client())
     }
 
     fn audit_denial(&self, database: u32, command: &str, error: &str) {

@@ -8,7 +8,6 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use kv_node_base::panics;
-use kv_node_state::admission::Permit;
 use kv_node_state::errors::deadline;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::pb::redis::v1::Job;
@@ -18,8 +17,8 @@ use kv_values::round::{JobBatch, JobResponse, may_write};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::Submitter;
 use super::progress::Progress;
+use super::{QueuedBytes, Submitter};
 use crate::redis::ROUND_TIMEOUT_MIN;
 
 /// The limits of one job batch, which roughly match the capacity of an execution round.
@@ -39,7 +38,7 @@ pub(super) struct QueuedJob {
 struct Requester {
     answer: oneshot::Sender<Result<JobResponse, ServiceError>>,
     submitted: Instant,
-    _permit: Permit,
+    _queued: QueuedBytes,
 }
 
 /// Returns the memory that a job is charged for.
@@ -53,7 +52,7 @@ impl Submitter {
         let (answer, pending) = oneshot::channel();
         let bytes = job_bytes(&job);
         let caller = match self.count_queued(bytes) {
-            Ok(_permit) => Requester { answer, submitted: Instant::now(), _permit },
+            Ok(_queued) => Requester { answer, submitted: Instant::now(), _queued },
             Err(too_large) => {
                 let _ = answer.send(Err(too_large));
                 return pending;
