@@ -2,11 +2,12 @@
 
 import json
 import os
+import socket
 import subprocess
 import sys
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from http_client import KEYS, Json, complete_report, fetch, ok, watch
@@ -206,6 +207,36 @@ class Rest(unittest.TestCase):
             killing = threads.submit(kill_in_turn)
             list(threads.map(count, range(len(counted))))
             killing.result()
+
+
+class StalledClients(unittest.TestCase):
+    """Clients that stop reading or sending hold all the memory for HTTP bodies."""
+
+    def stall(self, node: Node, request: bytes) -> None:
+        connection = self.enterContext(socket.create_connection((node.host, http_port())))
+        connection.settimeout(1)
+        # The node stops reading once it has no memory for the request.
+        with suppress(TimeoutError):
+            connection.sendall(request)
+
+    @long_tier("outlasts the ten seconds after which a client counts as stalled")
+    def test_a_read_gets_the_memory_of_clients_that_do_not_read(self) -> None:
+        with cluster("--memory-budget=128MiB", size=1, shards=1) as (node,):
+            value = bytes(1 << 20)
+            ok(node, f"PUT {KEYS}/k", value)
+            for _ in range(20):
+                self.stall(node, f"GET {KEYS}/k?raw&timeout=60s HTTP/1.1\r\nHost: {node.host}\r\n\r\n".encode() * 16)
+            until(lambda: self.assertEqual(fetch(node, f"GET {KEYS}/k?raw&timeout=500ms").status, 429))
+            self.assertEqual(fetch(node, f"PUT {KEYS}/other", value).status, 200)
+            self.assertEqual(fetch(node, f"GET {KEYS}/k?raw&timeout=60s").body, value)
+
+    @long_tier("outlasts the ten seconds after which a client counts as stalled")
+    def test_a_write_gets_the_memory_of_clients_that_do_not_send(self) -> None:
+        with cluster("--memory-budget=128MiB", size=1, shards=1) as (node,):
+            head = f"PUT {KEYS}/k HTTP/1.1\r\nHost: {node.host}\r\nContent-Length: {8 << 20}\r\n\r\n"
+            for _ in range(4):
+                self.stall(node, head.encode() + bytes(7 << 20))
+            self.assertEqual(fetch(node, f"PUT {KEYS}/k", bytes(1 << 20)).status, 200)
 
 
 class Schema(unittest.TestCase):

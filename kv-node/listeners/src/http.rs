@@ -71,7 +71,7 @@ impl Status {
     pub fn started(&self, node: Arc<NodeShared>, grpc: &GrpcListener) {
         let bridge =
             Bridge { routes: grpc.routes.clone(), shared: Arc::clone(&node), telemetry: Arc::clone(&self.telemetry) };
-        let web = Web::new(Arc::new(bridge), node.config.memory().requests);
+        let web = Web::new(Arc::new(bridge), node.admission.memory().clone());
         self.web.store(Some(Arc::new((web, Arc::clone(&grpc.limits)))));
         assert!(self.node.set(node).is_ok(), "a node starts once");
     }
@@ -169,6 +169,7 @@ async fn web(
     }
     request.extensions_mut().clear();
     request.extensions_mut().insert(peer);
+    request.extensions_mut().insert(from.unsent_bytes(web.memory()));
     let mut response = web.answer(request).await;
     if let Some(OriginRefusal(reason)) = response.extensions_mut().remove::<OriginRefusal>() {
         audit_denial(reason);

@@ -13,11 +13,12 @@ use std::time::Duration;
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::{Extensions, HeaderMap, HeaderValue};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use kv_client::Trace;
 use kv_client::latest::{LocalRetry, RetryPolicy, WriteSequencer};
+use kv_memory::{Account, Charge, Class, Owner};
 use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_proto::pb::v1::RequestHeader;
 use kv_proto::rpc::Rpc;
@@ -28,8 +29,8 @@ use tonic::{Code, Request, Status};
 
 use self::idempotency::WriteSession;
 use crate::barrier::Barriers;
-use crate::budget::Budget;
 use crate::problem::Problem;
+use crate::url;
 
 /// The default timeout of a request, long enough for several elections.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,6 +71,11 @@ pub trait Node: Send + Sync {
         false
     }
 
+    /// Returns the owner of the memory of a request with these extensions. `keyspace` is the one that its path names.
+    fn owner(&self, _extensions: &Extensions, _keyspace: Option<&str>) -> Owner {
+        Owner::default()
+    }
+
     /// Returns whether the node accepts requests with this `Host` name.
     fn answers_to(&self, host: &str) -> bool;
 }
@@ -82,8 +88,7 @@ pub struct ActionAttempt;
 /// The state that all HTTP requests share.
 pub(crate) struct Shared {
     pub(crate) node: Arc<dyn Node>,
-    pub(crate) bodies: Budget,
-    pub(crate) answers: Budget,
+    pub(crate) memory: Account,
     pub(crate) barriers: Barriers,
     /// Counts the administrative changes made through this node. Each one invalidates cached cluster state.
     pub(crate) changes: AtomicU64,
@@ -91,11 +96,10 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(node: Arc<dyn Node>, budget: u64) -> Self {
+    pub(crate) fn new(node: Arc<dyn Node>, memory: Account) -> Self {
         Self {
             node,
-            bodies: Budget::new(budget),
-            answers: Budget::new(budget),
+            memory,
             barriers: Barriers::default(),
             changes: AtomicU64::new(0),
             sequencer: WriteSequencer::new(),
@@ -104,6 +108,7 @@ impl Shared {
 }
 
 /// One HTTP request.
+#[derive(Clone)]
 pub(crate) struct Call {
     pub(crate) shared: Arc<Shared>,
     pub(crate) head: Parts,
@@ -134,6 +139,13 @@ impl Call {
     /// Returns a header. A header that is not text counts as empty, not as absent.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.head.headers.get(name).map(|value| value.to_str().unwrap_or_default().trim())
+    }
+
+    /// Returns an empty charge for memory of this request.
+    pub(crate) fn charge(&self, class: Class) -> Charge {
+        let keyspace = self.head.uri.path().strip_prefix("/v1/keyspaces/").and_then(|rest| rest.split('/').next());
+        let keyspace = keyspace.and_then(|name| String::from_utf8(url::decode(name)).ok());
+        self.shared.memory.charge(class, self.shared.node.owner(&self.head.extensions, keyspace.as_deref()))
     }
 
     /// Ends a request of many steps at its deadline. Each step would otherwise still get a minimal timeout.

@@ -86,7 +86,7 @@ pub(crate) async fn answer(call: Call, summaries: &Cache) -> Result<Response, Pr
                     )
                 }
             };
-            (status, Html(context.call.shared.answers.hold(shown.into_string().into())?)).into_response()
+            (status, Html(shown.into_string())).into_response()
         }
     })
 }

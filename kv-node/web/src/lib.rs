@@ -12,9 +12,9 @@ mod rest;
 mod observer;
 mod summary;
 mod restore_checks;
+mod responses;
 mod call;
 mod barrier;
-mod budget;
 mod problem;
 mod url;
 
@@ -22,4 +22,5 @@ pub use call::{ActionAttempt, Node};
 pub use guard::check_origin;
 pub use observer::Observer;
 pub use problem::Problem;
+pub use responses::UnsentBytes;
 pub use web::{OriginRefusal, Web};

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use axum::http::Request;
+use kv_memory::Account;
 use kv_proto::pb::admin::v1::Alert;
 use kv_view::doctor::alerts;
 
@@ -22,8 +23,8 @@ impl Observer {
     /// Creates an observer. Its calls carry no credentials, so `node` must authenticate them.
     #[must_use]
     pub fn new(node: Arc<dyn Node>) -> Self {
-        // An observer holds no HTTP bodies, and needs no budget for them.
-        Self { shared: Arc::new(Shared::new(node, 0)), last: None }
+        // An observer holds no HTTP bodies, and needs no memory for them.
+        Self { shared: Arc::new(Shared::new(node, Account::new(0))), last: None }
     }
 
     /// Polls all nodes, and returns an alert for each current problem, most severe first. Needs no quorum.

@@ -31,6 +31,7 @@ use axum::response::{IntoResponse as _, Response};
 use self::route::{Kind, Route};
 use crate::call::Call;
 use crate::problem::{Problem, Reason};
+use crate::responses;
 
 /// All routes, grouped by their heading in the API reference.
 static ROUTES: LazyLock<[(&str, Vec<Route>); 10]> = LazyLock::new(|| {
@@ -61,9 +62,13 @@ pub(crate) async fn answer(mut call: Call, body: Body) -> Result<Response, Probl
         let others: Vec<_> = routes().filter(|route| route.matches(path).is_some()).map(|route| route.method).collect();
         return Ok(no_route(path, &others.join(", ")));
     };
-    let (fields, _held) = input::gather(&mut call, route, named, body).await?;
+    let (fields, _charge) = input::gather(&mut call, route, named, body).await?;
     let call = Arc::new(call);
-    let response = (route.run)(Arc::clone(&call), fields).await.into_response();
+    let response = if route.is_read() {
+        responses::read(&call, || (route.run)(Arc::clone(&call), fields.clone())).await.into_response()
+    } else {
+        responses::written(&call, (route.run)(Arc::clone(&call), fields).await.into_response()).await
+    };
     Ok(match route.kind {
         Kind::Read | Kind::Write => {
             let response = compression::compress(&call, response).await;

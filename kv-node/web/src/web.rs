@@ -6,9 +6,11 @@ use axum::extract::Request;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse as _, Response};
+use futures::FutureExt as _;
+use kv_memory::Account;
 
 use crate::call::{Call, Node, Shared};
-use crate::{console, guard, rest};
+use crate::{console, guard, responses, rest};
 
 /// The Content Security Policy: pages load resources only from this node, and cannot be framed.
 const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
@@ -26,10 +28,16 @@ pub struct Web {
 }
 
 impl Web {
-    /// Creates the handler. Request bodies and unread responses may each use `budget` bytes of memory.
+    /// Creates the handler. Request bodies and unread responses are charged to `memory`.
     #[must_use]
-    pub fn new(node: Arc<dyn Node>, budget: u64) -> Self {
-        Self { shared: Arc::new(Shared::new(node, budget)), summaries: Default::default() }
+    pub fn new(node: Arc<dyn Node>, memory: Account) -> Self {
+        Self { shared: Arc::new(Shared::new(node, memory)), summaries: Default::default() }
+    }
+
+    /// Returns the account to which bodies are charged.
+    #[must_use]
+    pub fn memory(&self) -> &Account {
+        &self.shared.memory
     }
 
     /// Handles a request. Its extensions are passed along with each gRPC call to the node.
@@ -42,7 +50,7 @@ impl Web {
             let call = Call::new(Arc::clone(&self.shared), head);
             let answered = match guarded {
                 Ok(()) if is_rest => rest::answer(call, body).await,
-                Ok(()) => console::answer(call, &self.summaries).await,
+                Ok(()) => responses::read(&call, || console::answer(call.clone(), &self.summaries).boxed()).await,
                 Err(problem) => Err(problem),
             };
             let mut response = answered.into_response();

@@ -4,13 +4,17 @@
 use std::sync::Arc;
 
 use axum::Router;
+use axum::http::Extensions;
 use axum::http::uri::PathAndQuery;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use kv_memory::Owner;
 use kv_net::compression::{Compression, Compressor, Encoding};
+use kv_node_state::connections::limits::Peer;
 use kv_node_state::node::NodeShared;
 use kv_node_state::observe::metrics::Telemetry;
 use kv_proto::codec::BytesCodec;
+use kv_proto::pb::v1::RequestHeader;
 use tonic::client::Grpc;
 use tonic::{Request, Status};
 
@@ -63,6 +67,12 @@ impl kv_web::Node for Bridge {
 
     fn is_redis_copy(&self, keyspace: &str) -> bool {
         self.shared.view.load().keyspace(keyspace).is_some_and(|found| found.is_redis_copy)
+    }
+
+    fn owner(&self, extensions: &Extensions, keyspace: Option<&str>) -> Owner {
+        let header = keyspace.map(|name| RequestHeader { keyspace: name.to_owned(), ..RequestHeader::default() });
+        let space = header.and_then(|header| self.shared.routing(&self.shared.view.load()).space(&header).ok());
+        Owner { tenant: space.map_or(0, |space| space.tenant), client: extensions.get().map_or(0, Peer::client) }
     }
 
     fn answers_to(&self, host: &str) -> bool {

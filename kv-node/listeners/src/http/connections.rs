@@ -7,7 +7,7 @@
 //! administrative requests are served from the small pool.
 //!
 //! Invariants: REST clients and idle connections cannot lock out probes; a connection that neither completes a request
-//! nor reads a response is closed.
+//! nor reads a response is closed; so is one that stalls with an unsent response while the memory account is contended.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,11 +20,13 @@ use std::time::Duration;
 use axum::extract::connect_info::Connected;
 use axum::serve::IncomingStream;
 use futures::future::BoxFuture;
+use kv_memory::{Account, StallTimer};
 use kv_net::listen::canonical;
 use kv_net::tls::acceptor::Acceptor;
 use kv_node_state::connections::limits::{ConnectionLimiter, ConnectionPermit, Peer};
 use kv_node_state::connections::{Stream, begins};
 use kv_proto::limits::TIMEOUT_MS_MAX;
+use kv_web::UnsentBytes;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
@@ -89,11 +91,21 @@ struct State {
     probe_permit: Option<OwnedSemaphorePermit>,
     permit: Option<Arc<ConnectionPermit>>,
     evicted: CancellationToken,
+    /// Set by the first REST or console request.
+    memory: Option<Account>,
+    unsent: UnsentBytes,
 }
 
 impl ConnectionHandle {
     pub(super) fn is_secured(&self) -> bool {
         self.state.lock().is_secured
+    }
+
+    /// Returns the count of the connection's unsent responses, and applies the stall rule of `memory` to them.
+    pub(super) fn unsent_bytes(&self, memory: &Account) -> UnsentBytes {
+        let mut state = self.state.lock();
+        state.memory.get_or_insert_with(|| memory.clone());
+        state.unsent.clone()
     }
 
     /// Moves the connection to the client pool and returns its peer. If the pool is exhausted, the connection stays in
@@ -123,6 +135,9 @@ pub(super) struct TimedConnection {
     state: Arc<Mutex<State>>,
     life: Pin<Box<Sleep>>,
     evicted: Pin<Box<WaitForCancellationFutureOwned>>,
+    stall: StallTimer,
+    /// The socket accepted nothing of the latest write.
+    is_write_blocked: bool,
 }
 
 /// The state of a connection's handshake. It runs on the first read, so that it does not delay the accept loop.
@@ -146,13 +161,19 @@ impl axum::serve::Listener for LimitedListener {
             HandshakeState::Handshaking(Box::pin(async move { begins(stream, &tls).await.map(|(stream, _)| stream) }));
         let token = CancellationToken::new();
         let evicted = Box::pin(token.clone().cancelled_owned());
-        let state =
-            Arc::new(Mutex::new(State { is_secured: false, until, probe_permit, permit: None, evicted: token }));
+        let state = Arc::new(Mutex::new(State {
+            is_secured: false,
+            until,
+            probe_permit,
+            permit: None,
+            evicted: token,
+            memory: None,
+            unsent: UnsentBytes::default(),
+        }));
         self.arrivals.push_back((Instant::now(), Arc::downgrade(&state)));
-        (
-            TimedConnection { stream, state, life: Box::pin(tokio::time::sleep_until(until)), evicted },
-            canonical(address),
-        )
+        let life = Box::pin(tokio::time::sleep_until(until));
+        let stall = StallTimer::default();
+        (TimedConnection { stream, state, life, evicted, stall, is_write_blocked: false }, canonical(address))
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -174,6 +195,20 @@ impl TimedConnection {
         }
         Ok(())
     }
+
+    /// Waits for the client, and fails if it has stalled. Reads call this too, because HTTP/2 flow control holds a
+    /// response back without blocking a write.
+    fn wait<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+        let state = self.state.lock();
+        match state.memory.as_ref().filter(|_| self.is_write_blocked || state.unsent.get() > 0) {
+            Some(memory) if self.stall.poll_stalled(memory, cx) => {
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
+            Some(_) => {}
+            None => self.stall = StallTimer::default(),
+        }
+        Poll::Pending
+    }
 }
 
 impl AsyncRead for TimedConnection {
@@ -186,7 +221,8 @@ impl AsyncRead for TimedConnection {
             self.stream = begun.map_or(HandshakeState::Ended, HandshakeState::Established);
         }
         let HandshakeState::Established(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
-        Pin::new(stream).poll_read(cx, buf)
+        let read = Pin::new(stream).poll_read(cx, buf);
+        if read.is_pending() { self.wait(cx) } else { read }
     }
 }
 
@@ -205,12 +241,16 @@ impl AsyncWrite for TimedConnection {
         let HandshakeState::Established(stream) = &mut self.stream else {
             return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
         };
-        let written = ready!(Pin::new(stream).poll_write_vectored(cx, bufs));
-        let mut state = self.state.lock();
+        let written = Pin::new(stream).poll_write_vectored(cx, bufs)?;
+        self.is_write_blocked = written.is_pending();
+        let Poll::Ready(bytes) = written else { return self.wait(cx) };
+        let Self { state, stall, .. } = &mut *self;
+        let mut state = state.lock();
+        stall.moved(bytes, state.unsent.get());
         if state.permit.is_some() {
             state.until = Instant::now() + IDLE_TIMEOUT;
         }
-        Poll::Ready(written)
+        Poll::Ready(Ok(bytes))
     }
 
     /// Without vectored writes, hyper would copy responses into its own buffer, which no budget accounts for.

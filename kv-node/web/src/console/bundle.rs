@@ -39,5 +39,5 @@ pub(super) async fn download(mut call: Call) -> Result<Response, Problem> {
     });
     let disposition = format!("attachment; filename=\"{}\"", bundle.file_name);
     let headers = [(CONTENT_TYPE, "application/json".to_owned()), (CONTENT_DISPOSITION, disposition)];
-    Ok((headers, call.shared.answers.hold(bundle.content.into())?).into_response())
+    Ok((headers, bundle.content).into_response())
 }

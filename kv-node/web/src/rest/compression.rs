@@ -11,6 +11,7 @@ use axum::http::header::{CONTENT_ENCODING, VARY};
 use axum::response::Response;
 
 use crate::call::Call;
+use crate::responses;
 
 pub(super) async fn compress(call: &Call, response: Response) -> Response {
     if !call.header("accept-encoding").is_some_and(accepts_gzip) || response.body().size_hint().exact().is_none() {
@@ -19,8 +20,8 @@ pub(super) async fn compress(call: &Call, response: Response) -> Response {
     let (mut head, body) = response.into_parts();
     let plain = to_bytes(body, usize::MAX).await.expect("a body of known length is in memory");
     let compressed = call.shared.node.gzip(&plain).await;
-    // The plain body is already charged to the budget, so it can be sent even if the budget is exhausted.
-    let Some(compressed) = compressed.and_then(|body| call.shared.answers.hold(body.into()).ok()) else {
+    // The plain body is already charged, so it can be sent even if the account has no room.
+    let Some(compressed) = compressed.and_then(|body| responses::hold(call, body.into()).ok()) else {
         return Response::from_parts(head, plain.into());
     };
     head.headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));

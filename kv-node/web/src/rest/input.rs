@@ -2,22 +2,24 @@
 //!
 //! Invariants: no field is silently ignored. For example, a misspelt `dry_run` must fail rather than apply the change.
 
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use futures::StreamExt as _;
+use kv_memory::{Charge, Class, StallTimer};
 use kv_proto::limits::{BATCH_OPERATIONS_MAX, MESSAGE_BYTES_MAX, TIMEOUT_MS_MAX};
 use kv_proto::pb::access::v1::GetCallerRequest;
 use kv_view::text::{binary, shorten};
 use serde_json::{Map, Value};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
 
 use super::fields::duration;
 use super::route::{Kind, RestResult, Route};
-use crate::budget::SMALL_BYTES;
 use crate::call::{ActionAttempt, Call};
 use crate::problem::{Reason, invalid};
+use crate::responses::SMALL_BYTES;
 use crate::url;
 
 /// Long enough to upload the largest body at 2 Mbit/s. The request's own timeout starts after the upload.
@@ -27,13 +29,13 @@ const ITEMS_MAX: usize = 24 * BATCH_OPERATIONS_MAX;
 /// Headers that make a write safe. A route that does not support one must refuse the request.
 const SAFEGUARDS: [&str; 3] = ["If-Match", "If-None-Match", "Idempotency-Key"];
 
-/// Returns the request's fields, and the body's reservation in the memory budget.
+/// Returns the request's fields, and the charge of a large body.
 pub(super) async fn gather(
     call: &mut Call,
     route: &Route,
     named: Vec<(String, Vec<u8>)>,
     body: Body,
-) -> RestResult<(Value, Option<OwnedSemaphorePermit>)> {
+) -> RestResult<(Value, Option<Charge>)> {
     let began = Instant::now();
     let late = |_| Reason::BodyLate.with(format!("the request body was not received within {BODY_TIMEOUT:?}"));
     let (body, held) = timeout(BODY_TIMEOUT, read(call, body)).await.map_err(late)??;
@@ -61,7 +63,7 @@ pub(super) async fn gather(
 }
 
 fn check_safeguards(call: &Call, route: &Route) -> RestResult<()> {
-    for name in SAFEGUARDS.into_iter().filter(|_| route.method != "GET" && route.kind != Kind::Read) {
+    for name in SAFEGUARDS.into_iter().filter(|_| !route.is_read()) {
         let is_supported = route.headers.iter().any(|(own, _)| *own == name)
             || (name == "Idempotency-Key" && route.kind == Kind::Write);
         match call.head.headers.get_all(name).iter().count() {
@@ -74,7 +76,7 @@ fn check_safeguards(call: &Call, route: &Route) -> RestResult<()> {
     Ok(())
 }
 
-async fn read(call: &mut Call, body: Body) -> RestResult<(Vec<u8>, Option<OwnedSemaphorePermit>)> {
+async fn read(call: &mut Call, body: Body) -> RestResult<(Vec<u8>, Option<Charge>)> {
     let too_large = || {
         Reason::TooLarge.with(format!(
             "the body exceeds {MESSAGE_BYTES_MAX} bytes; the limit is 1 MiB per value and 4 MiB per batch"
@@ -85,23 +87,33 @@ async fn read(call: &mut Call, body: Body) -> RestResult<(Vec<u8>, Option<OwnedS
     }
     let mut chunks = body.into_data_stream();
     let mut bytes = Vec::new();
-    let mut held = None::<OwnedSemaphorePermit>;
-    while let Some(chunk) = chunks.next().await {
-        let chunk = chunk.map_err(|error| invalid("body", format!("could not be read completely: {error}")))?;
-        bytes.extend_from_slice(&chunk);
-        match &mut held {
-            _ if bytes.len() > MESSAGE_BYTES_MAX => return Err(too_large()),
-            Some(held) => held.merge(call.shared.bodies.take(chunk.len())?),
-            None if bytes.len() > SMALL_BYTES => {
-                // Authenticate first, so that anonymous clients cannot use up the budget.
-                call.head.extensions.insert(ActionAttempt);
-                call.ask(GetCallerRequest {}).await?;
-                held = Some(call.shared.bodies.take(bytes.len())?);
+    let mut held = None::<Charge>;
+    let mut stall = StallTimer::default();
+    loop {
+        let next = poll_fn(|context| match chunks.poll_next_unpin(context) {
+            Poll::Pending if held.as_ref().is_some_and(|held| stall.poll_stalled(held.account(), context)) => {
+                Poll::Ready(Err(Reason::BodyLate.with("the request body stalled, and the node needed its memory")))
             }
-            None => {}
+            next @ (Poll::Pending | Poll::Ready(_)) => next.map(Ok),
+        });
+        let Some(chunk) = next.await? else { return Ok((bytes, held)) };
+        let chunk = chunk.map_err(|error| invalid("body", format!("could not be read completely: {error}")))?;
+        stall.moved(chunk.len(), bytes.len());
+        let length = bytes.len() + chunk.len();
+        if length > MESSAGE_BYTES_MAX {
+            return Err(too_large());
         }
+        if length > SMALL_BYTES && held.is_none() {
+            // Authenticate first, so that anonymous clients cannot use up the memory.
+            call.head.extensions.insert(ActionAttempt);
+            call.ask(GetCallerRequest {}).await?;
+            held = Some(call.charge(Class::Uploads));
+        }
+        if let Some(held) = &mut held {
+            held.resize(length).await;
+        }
+        bytes.extend_from_slice(&chunk);
     }
-    Ok((bytes, held))
 }
 
 /// Parses the body. Form and plain-text bodies are refused, because any web page can make a browser send them without a

@@ -157,7 +157,7 @@ impl RestResponse for GetResult {
     fn respond(self, call: &Call) -> RestResult<Response> {
         match self {
             Self::Entry(entry) => EntryView::of(&entry, true).respond(call),
-            Self::Bare(value) => Ok(([(CONTENT_TYPE, OCTET_STREAM)], call.shared.answers.hold(value)?).into_response()),
+            Self::Bare(value) => Ok(([(CONTENT_TYPE, OCTET_STREAM)], value).into_response()),
             Self::Unchanged => Ok(StatusCode::NOT_MODIFIED.into_response()),
         }
     }
@@ -211,9 +211,9 @@ pub(super) fn refused(position: u32, key: &[u8], current: Option<pb::KeyValue>) 
         .map_or_else(|| "does not exist".to_owned(), |entry| format!("has version {}", entry.commit_timestamp));
     let mut problem = Reason::ConditionFailed.with(format!("condition failed: key {} {now}", show(key)));
     problem.0.failed_condition = Some(position);
-    // Errors bypass the memory budget, so a large value is omitted.
+    // This error is sent even if the memory account has no room, so a large value is omitted.
     problem.0.current =
-        Some(current.map(|entry| EntryView::of(&entry, entry.value.len() <= crate::budget::SMALL_BYTES)));
+        Some(current.map(|entry| EntryView::of(&entry, entry.value.len() <= crate::responses::SMALL_BYTES)));
     problem
 }
 

@@ -57,8 +57,7 @@ impl<T: Serialize + JsonSchema> RestResponse for T {
     }
 
     fn respond(self, call: &Call) -> RestResult<Response> {
-        let body = call.shared.answers.hold(document(&self, call.is_dry).into())?;
-        Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
+        Ok(([(CONTENT_TYPE, "application/json")], document(&self, call.is_dry)).into_response())
     }
 }
 
@@ -177,6 +176,11 @@ impl Route {
 
     pub(super) fn with_headers(self, headers: &'static [(&'static str, &'static str)]) -> Self {
         Self { headers, ..self }
+    }
+
+    /// Returns whether the route changes nothing, so that it may run again.
+    pub(super) fn is_read(&self) -> bool {
+        self.method == "GET" || self.kind == Kind::Read
     }
 
     pub(super) fn has_body(&self) -> bool {

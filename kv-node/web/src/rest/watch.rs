@@ -14,6 +14,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use kv_memory::{Charge, Class};
 use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::v1 as pb;
@@ -25,7 +26,6 @@ use kv_view::entries::ChangeView;
 use prost::Message as _;
 use schemars::SchemaGenerator;
 use serde_json::{Value, json};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
@@ -33,9 +33,9 @@ use self::event_id::EventIds;
 use super::fields;
 use super::route::{RestResponse, RestResult, Route, document, inputs, outputs, route};
 use crate::barrier::{self, Scope};
-use crate::budget::SMALL_BYTES;
 use crate::call::{Call, decode};
 use crate::problem::{Problem, invalid};
+use crate::responses::{self, SMALL_BYTES};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -99,8 +99,8 @@ struct Events {
     /// Changes that have not been sent yet. `reached` is the position after them, and is set once all have arrived.
     changes: VecDeque<pb::KeyChange>,
     reached: Option<(KeyRange, Timestamp)>,
-    /// The reservations for `changes` in the response memory budget.
-    held: Vec<OwnedSemaphorePermit>,
+    /// The charge for the large messages in `changes`.
+    held: Option<Charge>,
     left: u64,
     keys_only: bool,
     previous: bool,
@@ -151,7 +151,7 @@ async fn watch_keys(call: Arc<Call>, input: Watch) -> RestResult<Events> {
         begins_after,
         changes: VecDeque::new(),
         reached: None,
-        held: Vec::new(),
+        held: None,
         left: input.limit.unwrap_or(u64::MAX),
         keys_only,
         previous,
@@ -230,7 +230,7 @@ impl Events {
     /// Returns the next event. An error event ends the stream.
     async fn next(&mut self) -> Option<Bytes> {
         let event = self.await_event().await.transpose()?;
-        Some(event.and_then(|event| self.call.shared.answers.hold(event.into())).unwrap_or_else(|problem| {
+        Some(event.and_then(|event| responses::hold(&self.call, event.into())).unwrap_or_else(|problem| {
             (self.left, self.changes, self.held) = Default::default();
             format!("event: error\ndata: {}\n\n", json!(problem.0)).into()
         }))
@@ -241,7 +241,7 @@ impl Events {
         while self.left > 0 {
             let event = self.commit();
             if self.changes.is_empty() {
-                self.held.clear();
+                self.held = None;
             }
             if event.is_some() {
                 return Ok(event);
@@ -261,7 +261,10 @@ impl Events {
     fn gather(&mut self, message: pb::WatchChanges) -> RestResult<()> {
         let bytes = message.encoded_len();
         if bytes > SMALL_BYTES {
-            self.held.push(self.call.shared.answers.take(bytes)?);
+            let held = self.held.get_or_insert_with(|| self.call.charge(Class::HttpResponses));
+            if !held.try_overdraw(held.bytes() + bytes) {
+                return Err(responses::overloaded());
+            }
         }
         self.changes.extend(message.changes.into_iter().filter(|change| change.place > self.begins_after.0));
         let reached = message.position.filter(|_| !message.goes_on);

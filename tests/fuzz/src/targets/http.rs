@@ -27,7 +27,7 @@ pub(super) const TARGET: Target = Target {
 
 /// Ends handlers that repeat a call until the node's answer changes.
 const CALLS_MAX: usize = 64;
-const BUDGET_BYTES: u64 = 64 << 20;
+const ACCOUNT_BYTES: usize = 192 << 20;
 
 /// Answers a Get with `value`, and any other call with an empty message.
 struct Node {
@@ -69,7 +69,10 @@ fn answer(head: &str, body: &[u8]) -> Option<Response<Bytes>> {
     let value = Bytes::copy_from_slice(body);
     let request = request.body(Body::from(value.clone())).ok()?;
     block_on(async {
-        let web = kv_web::Web::new(Arc::new(Node { value, calls: AtomicUsize::new(0) }), BUDGET_BYTES);
+        let web = kv_web::Web::new(
+            Arc::new(Node { value, calls: AtomicUsize::new(0) }),
+            kv_memory::Account::new(ACCOUNT_BYTES),
+        );
         let (head, body) = web.answer(request).await.into_parts();
         Some(Response::from_parts(head, to_bytes(body, usize::MAX).await.ok()?))
     })

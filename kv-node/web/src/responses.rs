@@ -1,0 +1,202 @@
+//! Charges large HTTP responses to the node's memory account until the client has read them.
+//!
+//! The size of a response is known only once it exists. If the response to a read does not fit, it is dropped, and the
+//! read is repeated once the memory is reserved.
+//!
+//! Invariants: the response to a write is always sent.
+//!
+//! Not here: request bodies (`rest::input`); disconnecting clients that do not read (kv-node-listeners, `http`).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use axum::body::{HttpBody as _, to_bytes};
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kv_memory::{Charge, Class};
+use kv_proto::errors::ServiceError;
+use tokio::time::timeout_at;
+
+use crate::call::Call;
+use crate::problem::Problem;
+
+/// Bodies up to this size are not charged and count as connection overhead, so large bodies cannot starve them.
+pub(crate) const SMALL_BYTES: usize = 32 << 10;
+
+/// An extension of a request that counts the charged bytes which its connection has not sent yet. Clones share the count.
+#[derive(Clone, Debug, Default)]
+pub struct UnsentBytes(Arc<AtomicUsize>);
+
+impl UnsentBytes {
+    /// Returns the count.
+    #[must_use]
+    pub fn get(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+struct ChargedBytes {
+    bytes: Bytes,
+    unsent: UnsentBytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for ChargedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for ChargedBytes {
+    fn drop(&mut self) {
+        self.unsent.0.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+    }
+}
+
+/// Returns the error for a response that finds no memory.
+pub(crate) fn overloaded() -> Problem {
+    let queue = "the node's memory for unread HTTP responses".to_owned();
+    ServiceError::Overloaded { queue, retry_after: Duration::from_secs(1) }.into()
+}
+
+/// Runs a read, and repeats it until its response fits or the request's deadline has passed.
+pub(crate) async fn read<'a>(
+    call: &Call,
+    run: impl Fn() -> BoxFuture<'a, Result<Response, Problem>>,
+) -> Result<Response, Problem> {
+    let mut reserved = None;
+    loop {
+        let response = run().await.into_response();
+        let Some(bytes) = large_size(&response) else { return Ok(response) };
+        let mut charge = reserved.unwrap_or_else(|| call.charge(Class::HttpResponses));
+        if charge.try_overdraw(bytes) {
+            return Ok(attach_to_response(call, response, charge).await);
+        }
+        drop(response);
+        timeout_at(call.deadline, charge.resize(bytes)).await.map_err(|_| overloaded())?;
+        reserved = Some(charge);
+    }
+}
+
+/// Charges the response to a write, even if it does not fit.
+pub(crate) async fn written(call: &Call, response: Response) -> Response {
+    let Some(bytes) = large_size(&response) else { return response };
+    let mut charge = call.charge(Class::HttpResponses);
+    if !charge.try_overdraw(bytes) {
+        charge.set(bytes);
+    }
+    attach_to_response(call, response, charge).await
+}
+
+/// Charges a part of a body until it has been sent, or fails without waiting.
+pub(crate) fn hold(call: &Call, bytes: Bytes) -> Result<Bytes, Problem> {
+    if bytes.len() <= SMALL_BYTES {
+        return Ok(bytes);
+    }
+    let mut charge = call.charge(Class::HttpResponses);
+    if charge.try_overdraw(bytes.len()) { Ok(attach(call, bytes, charge)) } else { Err(overloaded()) }
+}
+
+/// Returns the size of a body that needs a charge. A stream charges its parts instead.
+fn large_size(response: &Response) -> Option<usize> {
+    response.body().size_hint().exact().map(|bytes| bytes as usize).filter(|bytes| *bytes > SMALL_BYTES)
+}
+
+async fn attach_to_response(call: &Call, response: Response, charge: Charge) -> Response {
+    let (head, body) = response.into_parts();
+    let bytes = to_bytes(body, usize::MAX).await.expect("a body of known length is in memory");
+    Response::from_parts(head, attach(call, bytes, charge).into())
+}
+
+fn attach(call: &Call, bytes: Bytes, charge: Charge) -> Bytes {
+    let unsent = call.head.extensions.get::<UnsentBytes>().cloned().unwrap_or_default();
+    unsent.0.fetch_add(bytes.len(), Ordering::Relaxed);
+    Bytes::from_owner(ChargedBytes { bytes, unsent, _charge: charge })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use axum::http::StatusCode;
+    use futures::stream::BoxStream;
+    use futures::{FutureExt as _, future, poll};
+    use kv_memory::Account;
+    use tokio::time::Instant;
+    use tonic::{Request, Status};
+
+    use super::*;
+    use crate::call::{Node, Shared};
+
+    /// Larger than the account, so that it needs the overdraft.
+    const LARGE_BYTES: usize = 2 << 20;
+
+    struct NoServices;
+
+    #[tonic::async_trait]
+    impl Node for NoServices {
+        async fn call(&self, path: &'static str, _: Request<Bytes>) -> Result<Bytes, Status> {
+            Err(Status::unimplemented(path))
+        }
+
+        async fn stream(
+            &self,
+            path: &'static str,
+            _: Request<Bytes>,
+        ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+            Err(Status::unimplemented(path))
+        }
+
+        fn answers_to(&self, _: &str) -> bool {
+            true
+        }
+    }
+
+    fn call() -> Call {
+        let shared = Shared::new(Arc::new(NoServices), Account::new(1 << 20));
+        Call::new(Arc::new(shared), axum::http::Request::new(()).into_parts().0)
+    }
+
+    fn large() -> Response {
+        vec![0; LARGE_BYTES].into_response()
+    }
+
+    #[test]
+    fn unread_responses_block_large_ones_until_they_are_released() {
+        let call = call();
+        let large = Bytes::from(vec![0; LARGE_BYTES]);
+        let unread = hold(&call, large.clone()).unwrap();
+        assert!(hold(&call, large.clone()).is_err() && hold(&call, "small".into()).is_ok());
+        drop(unread);
+        assert!(hold(&call, large).is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_read_that_does_not_fit_is_repeated_in_its_turn() {
+        let call = call();
+        let runs = AtomicUsize::new(0);
+        let run = || {
+            runs.fetch_add(1, Ordering::Relaxed);
+            future::ok(large()).boxed()
+        };
+        let unread = written(&call, large()).await;
+        let mut waiting = pin!(read(&call, run));
+        assert!(poll!(&mut waiting).is_pending());
+        drop(unread);
+        let response = waiting.await.unwrap();
+        assert_eq!((runs.load(Ordering::Relaxed), call.shared.memory.used(Class::HttpResponses)), (2, LARGE_BYTES));
+        drop(response);
+        assert_eq!(call.shared.memory.used(Class::HttpResponses), 0);
+    }
+
+    #[tokio::test]
+    async fn without_room_a_read_fails_at_its_deadline_and_a_write_is_answered() {
+        let call = Call { deadline: Instant::now(), ..call() };
+        let _unread = [written(&call, large()).await, written(&call, large()).await];
+        assert_eq!(call.shared.memory.used(Class::HttpResponses), 2 * LARGE_BYTES);
+        let refusal = read(&call, || future::ok(large()).boxed()).await.unwrap_err();
+        assert_eq!(refusal.status(), StatusCode::TOO_MANY_REQUESTS);
+    }
+}
