@@ -84,8 +84,8 @@ pub(crate) mod ffi {
         pub has_range_tombstones: bool,
         /// Its encoded samples.
         pub samples: Vec<u8>,
-        /// Whether the whole file was read, because it has no stored samples.
-        pub was_scanned: bool,
+        /// Whether an older build wrote the file, and it was not scanned for samples.
+        pub lacks_samples: bool,
     }
 
     /// A compaction of chosen files.
@@ -213,7 +213,7 @@ pub(crate) mod ffi {
         fn blob_bytes(db: &RawDb, table: &RawTable, start: &[u8], end: &[u8]) -> Result<u64>;
         fn add_sample_collector(options: Pin<&mut RawOptions>);
         fn list_files(db: &RawDb, table: &RawTable) -> FileList;
-        fn file_properties(db: &RawDb, table: &RawTable, file: &TableFile) -> Result<FileProperties>;
+        fn file_properties(db: &RawDb, table: &RawTable, file: &TableFile, may_scan: bool) -> Result<FileProperties>;
         fn has_row(db: &RawDb, table: &RawTable, key: &[u8], sequence: u64, ignored_files: &[u64]) -> Result<bool>;
         fn ingest(db: &RawDb, files: &[ExternalFile]) -> Result<bool>;
 

@@ -159,7 +159,8 @@ FileList list_files(const rocksdb_t& db, const rocksdb_column_family_handle_t& t
   return files;
 }
 
-FileProperties file_properties(const rocksdb_t& db, const rocksdb_column_family_handle_t& table, const TableFile& file) {
+FileProperties file_properties(const rocksdb_t& db, const rocksdb_column_family_handle_t& table, const TableFile& file,
+                               bool may_scan) {
   const std::string first = text({file.first_key.data(), file.first_key.size()});
   const std::string after = first + '\0';
   const rocksdb::Range range(first, after);
@@ -182,6 +183,8 @@ FileProperties file_properties(const rocksdb_t& db, const rocksdb_column_family_
     result.samples = copy_bytes(bytes(samples->second));
     return result;
   }
+  result.lacks_samples = !may_scan;
+  if (!may_scan) return result;
   // An older build wrote the file. Its offsets are not readable, so all rows are taken to compress equally.
   constexpr size_t kSequenceBytes = 8;
   const uint64_t raw_bytes = std::max<uint64_t>(properties.raw_key_size + properties.raw_value_size, 1);
@@ -193,7 +196,6 @@ FileProperties file_properties(const rocksdb_t& db, const rocksdb_column_family_
     offset += ratio * static_cast<double>(key.size() + kSequenceBytes + value.size());
   });
   result.samples = sampler->encode();
-  result.was_scanned = true;
   return result;
 }
 

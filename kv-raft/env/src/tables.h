@@ -29,7 +29,8 @@ void add_blob_collector(rocksdb_options_t& options);
 uint64_t blob_bytes(const rocksdb_t& db, const rocksdb_column_family_handle_t& table, Bytes start, Bytes end);
 void add_sample_collector(rocksdb_options_t& options);
 FileList list_files(const rocksdb_t& db, const rocksdb_column_family_handle_t& table);
-FileProperties file_properties(const rocksdb_t& db, const rocksdb_column_family_handle_t& table, const TableFile& file);
+FileProperties file_properties(const rocksdb_t& db, const rocksdb_column_family_handle_t& table, const TableFile& file,
+                               bool may_scan);
 bool has_row(const rocksdb_t& db, const rocksdb_column_family_handle_t& table, Bytes key, uint64_t sequence,
              rust::Slice<const uint64_t> ignored_files);
 // Returns false if the call must be repeated. The files of one column family are adjacent.

@@ -35,9 +35,15 @@ pub fn list_files(db: &DB, table: &ColumnFamily) -> FileList {
     ffi::list_files(raw_db(db), raw_table(table))
 }
 
-/// Returns the properties of an SST file, or `None` if a compaction has replaced it.
-pub fn file_properties(db: &DB, table: &ColumnFamily, file: &TableFile) -> io::Result<Option<FileProperties>> {
-    match ffi::file_properties(raw_db(db), raw_table(table), file) {
+/// Returns the properties of an SST file, or `None` if a compaction has replaced it. With `may_scan`, a file that
+/// stores no samples is read in full to take them.
+pub fn file_properties(
+    db: &DB,
+    table: &ColumnFamily,
+    file: &TableFile,
+    may_scan: bool,
+) -> io::Result<Option<FileProperties>> {
+    match ffi::file_properties(raw_db(db), raw_table(table), file, may_scan) {
         Err(_) if list_files(db, table).tables.iter().all(|live| live.number != file.number) => Ok(None),
         result => result.map(Some).map_err(io::Error::other),
     }

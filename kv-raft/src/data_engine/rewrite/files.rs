@@ -85,6 +85,8 @@ pub(super) struct SurveyedFile {
     pub(super) blob_files: Arc<BTreeMap<u64, u64>>,
     /// Whether the file does not use the active storage key.
     pub(super) is_stale: bool,
+    /// Whether the last attempt to examine the file has failed.
+    pub(super) is_unreadable: bool,
 }
 
 impl SurveyedFile {
@@ -104,6 +106,17 @@ pub(super) struct SurveyedBlobFile {
     pub(super) is_stale: bool,
 }
 
+/// What a survey is taken for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Examines new and outdated files.
+    Garbage,
+    /// Also reads which storage key each file uses.
+    Reencryption,
+    /// Also examines the files whose estimates precede the last flush, without making them due for later surveys.
+    Usage,
+}
+
 /// The files of a node at one moment.
 #[derive(Debug, Default)]
 pub struct Survey {
@@ -120,6 +133,10 @@ pub struct Survey {
     pub usage: Usage,
     /// False if files are left for the next survey. Those without an earlier estimate count as live.
     pub is_complete: bool,
+    /// Whether files of an older build still await their scan for samples. They count as live.
+    pub has_unscanned_files: bool,
+    /// The failure to read an SST file, if any. No step takes such a file.
+    pub read_error: Option<String>,
 }
 
 impl Survey {
@@ -183,7 +200,7 @@ pub(super) struct Candidate {
     pub(super) cost: u64,
     /// The disk space that must be free.
     pub(super) space: u64,
-    /// Whether a running compaction has taken one of the files.
+    /// Whether a running compaction has taken one of the files, or one is unreadable.
     pub(super) is_busy: bool,
     /// Stays the same if the step only copies its files. `None` if a copy is all that the step is for.
     pub(super) fingerprint: Option<u64>,

@@ -166,7 +166,7 @@ impl<'s> Tree<'s> {
             cost += input.file.bytes.saturating_sub(dropped);
         }
         let step = Step { table: self.table, files, level, blob_files: Vec::new(), is_purge: false };
-        let is_busy = inputs.iter().any(|input| input.file.is_being_compacted);
+        let is_busy = inputs.iter().any(|input| input.file.is_being_compacted || input.is_unreadable);
         Candidate { step, gain, cost, space: cost, is_busy, fingerprint: Some(fingerprint.finish()) }
     }
 }

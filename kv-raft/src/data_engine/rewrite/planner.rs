@@ -132,10 +132,12 @@ impl Planner {
         let garbage = [in_tables.then(|| selection.table_garbage()), in_blobs.then(|| selection.blob_garbage())];
         let garbage = cheapest(garbage.into_iter().flatten().flatten());
         let precedes = |best: &Candidate| conditions.is_disk_full || best.cost <= best.gain / DROP_FACTOR;
-        self.has_garbage = garbage.is_some() || selection.has_busy_files || selection.missing_space.is_some();
-        let first_level = if conditions.is_disk_full { selection.small_files() } else { None };
+        let is_held_up = selection.has_busy_files || selection.missing_space.is_some();
+        self.has_garbage = garbage.is_some() || is_held_up || survey.has_unscanned_files;
+        let small_files = selection.small_files();
+        let first_level = small_files.clone().filter(|_| conditions.is_disk_full);
         let chosen = first_level.or(garbage.clone().filter(precedes)).or_else(|| {
-            let mut kinds = [garbage, selection.replica_files(), selection.stale_files(), selection.small_files()];
+            let mut kinds = [garbage, selection.replica_files(), selection.stale_files(), small_files];
             self.turn = (self.turn + 1) % kinds.len();
             kinds.rotate_left(self.turn);
             kinds.into_iter().flatten().next()
@@ -151,7 +153,7 @@ impl Planner {
         plan
     }
 
-    /// Returns whether the last plan has found garbage that should go, whichever step it chose.
+    /// Returns whether the last plan has found garbage that should go, or could not rule it out, whichever step it chose.
     #[must_use]
     pub fn has_garbage(&self) -> bool {
         self.has_garbage
@@ -246,8 +248,10 @@ impl Selection<'_> {
         self.first_runnable(tables.chain(blobs.filter(|blobs| blobs.step.blob_files.len() > 1)))
     }
 
+    /// Selects none while an unscanned file may refer to them, because moving some of their values would free nothing.
     fn blob_files(&self, selects: impl Fn(&SurveyedBlobFile) -> bool) -> Vec<BlobFile> {
-        self.survey.blobs.iter().filter(|blob| selects(blob)).map(|blob| blob.file).collect()
+        let selected = self.survey.blobs.iter().filter(|blob| !self.survey.has_unscanned_files && selects(blob));
+        selected.map(|blob| blob.file).collect()
     }
 
     fn first_runnable(&mut self, mut candidates: impl Iterator<Item = Candidate>) -> Option<Candidate> {

@@ -4,7 +4,7 @@
 //! The results are kept for as long as the file exists, because a dead row stays dead.
 //!
 //! Invariants: a survey does a bounded amount of I/O, and the next one continues; garbage counts for the planner only
-//! once a rewrite could drop it.
+//! once a rewrite could drop it; a file that awaits its scan or cannot be read holds up no other file.
 //!
 //! Not here: the sizes that operators see (`usage`).
 
@@ -17,24 +17,40 @@ use kv_env::keys::KeyId;
 use kv_env::samples::{Sample, Samples};
 use kv_env::tables::{self, FileProperties, TableFile};
 
-use super::files::{Survey, SurveyedBlobFile, SurveyedFile, Usage, overlaps};
+use super::files::{Purpose, Survey, SurveyedBlobFile, SurveyedFile, Usage, overlaps};
 use super::usage::Owners;
 use crate::data_engine::DataEngine;
 use crate::data_engine::mvcc::gc::Collector;
 use crate::data_engine::options::{FIRST_LEVEL_FILES, Table};
 use crate::data_engine::store::Store;
 
-/// The work of one survey, in lookups. Opening a file and scanning it are counted as the lookups that take as long.
+/// The work of one survey, in lookups. Opening a file is counted as the lookups that take as long.
 const LOOKUPS_MAX: u64 = 4096;
 const LOOKUPS_PER_OPEN: u64 = 4;
-const SCANNED_BYTES_PER_LOOKUP: u64 = 16 << 10;
+
+/// A survey begins no further scan of a file without samples after this much.
+const SCANNED_BYTES_MAX: u64 = 64 << 20;
 
 /// What earlier surveys have found.
 #[derive(Default)]
 pub(crate) struct SurveyCache {
     files: BTreeMap<u64, SampledFile>,
+    failures: BTreeMap<u64, ReadFailure>,
     /// The active storage key, and whether each file uses another.
     stale: (Option<KeyId>, BTreeMap<u64, bool>),
+}
+
+/// The failure of the last attempt to examine a file.
+struct ReadFailure {
+    message: String,
+    is_retry_due: bool,
+}
+
+/// What one survey has done so far.
+#[derive(Default)]
+struct Effort {
+    lookups: u64,
+    scanned_bytes: u64,
 }
 
 struct SampledFile {
@@ -49,14 +65,22 @@ struct SampledFile {
 }
 
 impl DataEngine {
-    /// Makes the next surveys look for rows that have died since their files were last examined.
+    /// Makes the next surveys look for rows that have died since their files were last examined, and try the
+    /// unreadable files again.
     pub fn outdate_survey(&self) {
-        self.0.survey.lock().files.values_mut().for_each(|file| file.is_outdated = true);
+        let mut cache = self.0.survey.lock();
+        cache.files.values_mut().for_each(|file| file.is_outdated = true);
+        cache.failures.values_mut().for_each(|failure| failure.is_retry_due = true);
     }
 
     /// Examines new and outdated files, and returns the state of all. With `finds_stale_files`, it also reads which
     /// storage key each uses. Blocking.
     pub fn survey(&self, finds_stale_files: bool) -> io::Result<Survey> {
+        self.survey_for(if finds_stale_files { Purpose::Reencryption } else { Purpose::Garbage })
+    }
+
+    pub(super) fn survey_for(&self, purpose: Purpose) -> io::Result<Survey> {
+        let finds_stale_files = purpose == Purpose::Reencryption;
         let mut cache = self.0.survey.lock();
         let store = self.store();
         let mut survey = Survey {
@@ -68,26 +92,31 @@ impl DataEngine {
         if self.0.writing_out.is_closed() {
             return Ok(survey);
         }
-        let (mut lookups, mut present) = (0, BTreeSet::new());
+        let mut effort = Effort::default();
+        let mut present = BTreeSet::new();
         for table in Table::ALL {
             let list = store.files(table);
             // RocksDB also flushes by itself. It keeps the rows that one of its snapshots can read.
             let flushed = list.tables.iter().map(|file| file.last_sequence).fold(store.flushed_sequence(), u64::max);
             let examination = Examination {
                 store,
+                purpose,
                 table,
                 files: &list.tables,
                 sequence: flushed.min(store.oldest_snapshot_sequence()),
             };
-            survey.is_complete &= examination.run(&mut cache.files, &mut lookups)?;
+            survey.is_complete &= examination.run(&mut cache, &mut effort);
             let sequence = examination.sequence;
             let (collector, owners) = (self.0.safepoints.collector(table), Owners::of(self, table));
             for file in list.tables {
                 present.insert(file.number);
-                let is_stale =
-                    finds_stale_files && cache.is_stale(store, file.number, &store.table_path(file.number))?;
-                let mut surveyed = SurveyedFile { file, is_stale, ..SurveyedFile::default() };
+                let is_unreadable = cache.failures.contains_key(&file.number);
+                let is_stale = finds_stale_files
+                    && !is_unreadable
+                    && cache.is_stale(store, file.number, &store.table_path(file.number))?;
+                let mut surveyed = SurveyedFile { file, is_stale, is_unreadable, ..SurveyedFile::default() };
                 if let Some(sampled) = cache.files.get(&surveyed.file.number) {
+                    survey.has_unscanned_files |= sampled.properties.lacks_samples && !is_unreadable;
                     sampled.estimate(&mut surveyed, &collector, sequence);
                     sampled.rows.iter().for_each(|(row, _)| owners.count(row, &mut survey));
                 }
@@ -106,11 +135,22 @@ impl DataEngine {
         survey.usage.live = sizes.sum::<u64>().saturating_sub(retained + pinned + garbage);
         cache.files.retain(|number, _| present.contains(number));
         cache.stale.1.retain(|number, _| present.contains(number));
+        cache.failures.retain(|number, _| present.contains(number));
+        survey.read_error = cache.failures.values().next().map(|failure| failure.message.clone());
         Ok(survey)
     }
 }
 
 impl SurveyCache {
+    fn may_read(&self, file: &TableFile) -> bool {
+        self.failures.get(&file.number).is_none_or(|failure| failure.is_retry_due)
+    }
+
+    fn note_failure(&mut self, path: &Path, file: &TableFile, error: &io::Error) {
+        let message = format!("{} cannot be examined: {error}", path.display());
+        self.failures.insert(file.number, ReadFailure { message, is_retry_due: false });
+    }
+
     fn is_stale(&mut self, store: &Store, number: u64, path: &Path) -> io::Result<bool> {
         let (key, files) = &mut self.stale;
         if std::mem::replace(key, store.environment().active_key()) != *key {
@@ -125,37 +165,68 @@ impl SurveyCache {
 /// The examination of one table's files as of a sequence number.
 struct Examination<'a> {
     store: &'a Store,
+    purpose: Purpose,
     table: Table,
     files: &'a [TableFile],
     sequence: u64,
 }
 
 impl Examination<'_> {
-    /// Returns false if work is left.
-    fn run(&self, cache: &mut BTreeMap<u64, SampledFile>, lookups: &mut u64) -> io::Result<bool> {
+    /// Returns false if work other than scans is left. All files are opened first, because a lookup needs the
+    /// properties of the files that overlap.
+    fn run(&self, cache: &mut SurveyCache, effort: &mut Effort) -> bool {
         for file in self.files {
-            if cache.contains_key(&file.number) {
+            if cache.files.contains_key(&file.number) || !cache.may_read(file) {
                 continue;
             }
-            if *lookups >= LOOKUPS_MAX {
-                return Ok(false);
+            if effort.lookups >= LOOKUPS_MAX {
+                return false;
             }
-            let Some(properties) = tables::file_properties(self.store.db(), self.store.table(self.table), file)? else {
-                return Ok(false);
-            };
-            *lookups += LOOKUPS_PER_OPEN + u64::from(properties.was_scanned) * file.bytes / SCANNED_BYTES_PER_LOOKUP;
-            cache.insert(file.number, SampledFile::new(file, properties));
+            effort.lookups += LOOKUPS_PER_OPEN;
+            match self.load(file, false, &mut cache.files) {
+                Ok(true) => {}
+                Ok(false) => return false,
+                Err(error) => cache.note_failure(&self.store.table_path(file.number), file, &error),
+            }
         }
         for (position, file) in self.files.iter().enumerate() {
+            let Some(sampled) = cache.files.get(&file.number).filter(|_| cache.may_read(file)) else { continue };
             // A row after the sequence number would seem deleted.
-            if file.last_sequence <= self.sequence && cache.get(&file.number).is_some_and(|file| file.is_outdated) {
-                if *lookups >= LOOKUPS_MAX {
-                    return Ok(false);
+            let may_look_up = file.last_sequence <= self.sequence;
+            let is_due =
+                sampled.is_outdated || (self.purpose == Purpose::Usage && sampled.looked_up_at < self.sequence);
+            let result = if sampled.properties.lacks_samples {
+                if effort.scanned_bytes >= SCANNED_BYTES_MAX {
+                    continue;
                 }
-                *lookups += 1 + self.look_up(file, position, cache)?;
+                effort.scanned_bytes += file.bytes;
+                self.load(file, true, &mut cache.files).and_then(|is_present| {
+                    if is_present && may_look_up { self.look_up(file, position, &mut cache.files) } else { Ok(0) }
+                })
+            } else if !may_look_up || !is_due {
+                continue;
+            } else if effort.lookups >= LOOKUPS_MAX {
+                return false;
+            } else {
+                self.look_up(file, position, &mut cache.files)
+            };
+            match result {
+                Ok(lookups) => {
+                    effort.lookups += 1 + lookups;
+                    cache.failures.remove(&file.number);
+                }
+                Err(error) => cache.note_failure(&self.store.table_path(file.number), file, &error),
             }
         }
-        Ok(true)
+        true
+    }
+
+    /// Reads a file's properties and samples. Returns false if a compaction has replaced the file.
+    fn load(&self, file: &TableFile, may_scan: bool, cache: &mut BTreeMap<u64, SampledFile>) -> io::Result<bool> {
+        let properties = tables::file_properties(self.store.db(), self.store.table(self.table), file, may_scan)?;
+        let is_present = properties.is_some();
+        cache.extend(properties.map(|properties| (file.number, SampledFile::new(file, properties))));
+        Ok(is_present)
     }
 
     /// Finds the samples of a file that newer rows have replaced. Returns the number of lookups.

@@ -125,3 +125,16 @@ fn stale_files_take_turns_with_garbage() {
     let plans = [(); 4].map(|()| describe(planner.plan(&survey, conditions(BUSY, 1000))));
     assert!(["empty [10]", "empty [11]"].iter().all(|step| plans.iter().any(|plan| plan == step)), "{plans:?}");
 }
+
+#[test]
+fn unscanned_and_unreadable_files_hold_up_only_the_steps_that_depend_on_them() {
+    let unscanned = |survey| Survey { has_unscanned_files: true, ..survey };
+    assert_eq!(plan(&unscanned(two_levels(48, 52)), ALL, 20), "purge [2]");
+    let mut planner = Planner::default();
+    assert_eq!(planner.plan(&unscanned(blobs(&[(64, 60)])), conditions(ALL, 1000)), Plan::Done);
+    assert!(planner.has_garbage(), "`kvctl compact` must wait for the scans");
+
+    let mut damaged = two_levels(48, 52);
+    damaged.tables.get_mut(&Table::Latest).unwrap()[2].is_unreadable = true;
+    assert_eq!(plan(&damaged, ALL, 1000), "purge [1]");
+}

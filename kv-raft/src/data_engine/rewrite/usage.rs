@@ -10,7 +10,7 @@ use kv_env::samples::Sample;
 use kv_proto::ids::ShardId;
 use kv_proto::timestamp::Timestamp;
 
-use super::files::{Survey, Usage};
+use super::files::{Purpose, Survey, Usage};
 use crate::data_engine::layout::range_map::RangeMap;
 use crate::data_engine::mvcc::gc::end_of;
 use crate::data_engine::options::Table;
@@ -87,11 +87,10 @@ fn kinds_in(table: Table) -> impl Iterator<Item = RowKind> {
 impl DataEngine {
     /// Measures the flushed data. Blocking.
     pub fn usage(&self) -> io::Result<DiskUsage> {
-        self.outdate_survey();
         let mut survey = Survey::default();
         for _ in 0..SURVEYS_MAX {
-            if !survey.is_complete {
-                survey = self.survey(false)?;
+            if !survey.is_complete || survey.has_unscanned_files {
+                survey = self.survey_for(Purpose::Usage)?;
             }
         }
         let store = self.store();

@@ -288,20 +288,45 @@ async fn an_idle_node_recompresses_text_once_and_leaves_incompressible_values_al
     assert!(site.bytes() < 14_000_000 && written < 25_000_000, "{} bytes after writing {written}", site.bytes());
 }
 
-#[tokio::test]
-async fn the_garbage_of_a_file_without_samples_is_found() {
-    let site = Site::new(Duration::ZERO);
+/// Ingests a file of 2 MB as an older build wrote it, and returns its path.
+fn ingest_without_samples(site: &Site, first: u64) -> std::path::PathBuf {
     let (options, path) = (rocksdb::Options::default(), site.dir.path().join("external"));
     let mut writer = rocksdb::SstFileWriter::create(&options);
     writer.open(&path).unwrap();
     let (mut random, mut value) = (SmallRng::seed_from_u64(1), [0; SMALL_BYTES]);
-    for number in 0..500 {
+    for number in first..first + 500 {
         random.fill(&mut value[..]);
         writer.put(key(number), value).unwrap();
     }
     writer.finish().unwrap();
+    site.engine.store().ingest(&[(Table::Latest, path)]).unwrap();
+    let paths = std::fs::read_dir(site.dir.path()).unwrap().map(|entry| entry.unwrap().path());
+    paths.filter(|path| path.extension().is_some_and(|end| end == "sst")).max().unwrap()
+}
+
+#[tokio::test]
+async fn an_unreadable_file_is_reported_and_holds_up_no_other_file() {
+    let site = Site::new(Duration::ZERO);
+    ingest_without_samples(&site, 0);
+    let damaged = ingest_without_samples(&site, 500);
+    let file = std::fs::OpenOptions::new().write(true).open(&damaged).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&file, &[0; 100], 1_000_000).unwrap();
     let store = site.engine.store();
-    store.ingest(&[(Table::Latest, path)]).unwrap();
+    let mut deletions = rocksdb::WriteBatch::default();
+    (0..400).for_each(|number| deletions.delete_cf(store.raw_table(Table::Latest), key(number)));
+    store.write(deletions).unwrap();
+    site.flush();
+    site.reclaim(ALL, u64::MAX);
+    assert!(site.bytes() < 2_600_000, "{} bytes", site.bytes());
+    let error = site.engine.survey(false).unwrap().read_error.unwrap();
+    assert!(error.contains(damaged.to_str().unwrap()), "{error}");
+}
+
+#[tokio::test]
+async fn the_garbage_of_a_file_without_samples_is_found() {
+    let site = Site::new(Duration::ZERO);
+    ingest_without_samples(&site, 0);
+    let store = site.engine.store();
     let mut deletions = rocksdb::WriteBatch::default();
     (0..400).for_each(|number| deletions.delete_cf(store.raw_table(Table::Latest), key(number)));
     store.write(deletions).unwrap();

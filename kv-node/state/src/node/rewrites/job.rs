@@ -61,6 +61,8 @@ struct Job {
     aborted_at: Option<Instant>,
     waiting_since: Option<Instant>,
     has_work: bool,
+    /// Reported as a stall, while the work on the other files goes on.
+    read_error: Option<String>,
 }
 
 /// A running compaction of whole replicas.
@@ -94,6 +96,7 @@ pub(in crate::node) async fn run(shared: Arc<NodeShared>, cancel: CancellationTo
         let of_log = job.reencryption.pass(&shared).await;
         let Some(of_data) = cancel.run_until_cancelled(job.pass(&shared)).await else { return };
         let problem = of_data.as_ref().err().or(of_log.as_ref().err()).map(ToString::to_string);
+        let problem = job.read_error.clone().or(problem);
         job.reencryption.report_problem(&shared, problem.as_deref());
         report_stall(&shared, problem);
         let pause = async {
@@ -150,6 +153,8 @@ impl Job {
         let survey = survey.await?;
         self.surveys.end(survey.is_complete, Instant::now());
         shared.rewrites.0.lock().usage = survey.usage;
+        self.read_error =
+            survey.read_error.as_ref().map(|error| format!("{error}: check the disk, or replace the node"));
         let is_urgent = matches!(demand, Demand::All { .. });
         if survey.is_complete && !self.step(shared, &survey, demand).await? {
             return Ok(Next::Poll);
@@ -242,6 +247,10 @@ impl Job {
         };
         let plan = off_async_threads(|| self.planner.plan(survey, conditions));
         let plan = if room == 0 && matches!(plan, Plan::Run(_)) { Plan::NoSpace(0) } else { plan };
+        // The next scans may find steps, or steps that fit the disk.
+        if survey.has_unscanned_files && !matches!(plan, Plan::Run(_)) {
+            return Ok(true);
+        }
         if let Some(request) = self.request.take_if(|_| !self.planner.has_garbage()) {
             shared.rewrites.0.lock().completed = request.ticket;
         }
