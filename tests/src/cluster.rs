@@ -346,6 +346,13 @@ impl Cluster {
         Ok(sum)
     }
 
+    /// Returns how many requests the rate limits have rejected on node `number`.
+    pub async fn rate_limited_requests(&self, number: usize) -> Result<u64> {
+        let (_, metrics) = http::get(&self.node(number).http_address(), "/metrics").await?;
+        let series = metrics.lines().filter(|line| line.starts_with("kv_requests_rate_limited_total{"));
+        Ok(series.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum())
+    }
+
     /// Returns a counter without labels of node `number`. Counters restart at 0 with each start of the node.
     pub async fn counter_of_node(&self, number: usize, name: &str) -> Result<u64> {
         let (_, metrics) = http::get(&self.node(number).http_address(), "/metrics").await?;

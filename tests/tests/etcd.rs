@@ -9,6 +9,7 @@ mod login;
 mod ports;
 mod import;
 mod recovery;
+mod renewals;
 mod security;
 mod settings;
 mod standby;

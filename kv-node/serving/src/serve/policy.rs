@@ -3,18 +3,20 @@
 //!
 //! Invariants: the policy is applied once, by the node that the client contacted; values are encrypted before they are
 //! forwarded or proposed, and decrypted on their way back to the client; administrative calls do not pass here, so no
-//! limit blocks its own removal.
+//! limit blocks its own removal; a renewal within its lease's allowance counts toward no rate limit.
 //!
 //! Not here: authentication and authorization (`security::access`).
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kv_node_base::time::now_ms;
 use kv_node_catalog::CatalogView;
+use kv_node_catalog::access::Principal;
 use kv_node_catalog::policies::Policy;
-use kv_node_state::security::access::caller::Caller;
+use kv_node_state::security::access::caller::{Caller, CallerPermissions};
 use kv_node_state::security::audit::actor::Actor;
 use kv_node_state::security::audit::chain::Event;
 use kv_node_state::security::audit::{Repeatable, keyed};
@@ -25,8 +27,11 @@ use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::AuditLevel;
 use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::pipeline_reply::Response;
 
 use super::Server;
+use super::queries::QueryOrigin;
+use crate::requests::lease_use::{LeaseUse, Liveness};
 use crate::requests::validate::Violations;
 use crate::requests::{self, encryption, max_age};
 
@@ -50,6 +55,13 @@ pub struct RequestUsage<'r> {
     pub keys: &'r dyn Fn() -> Vec<&'r [u8]>,
 }
 
+/// The names of a request's client and leases in the renewal allowance. Each user has its own allowance for a lease, so
+/// that it cannot use up the holder's.
+struct AllowanceKeys {
+    client: u64,
+    leases: Vec<u64>,
+}
+
 impl Server {
     /// Validates a request by the limits of its keyspace, and returns its timeout. The keyspace is looked up only for a
     /// request that fails the usual limits.
@@ -69,15 +81,21 @@ impl Server {
         view: &CatalogView,
         request: &mut Request,
     ) -> Result<Option<Arc<TenantCipher>>, ServiceError> {
+        let is_exempt = self.take_renewal_allowance(caller, view, request);
         let Some((keyspace, policy)) = self.policy_of(view, request) else {
-            return self.limit_caller(caller, view).map(|()| None);
+            return if is_exempt { Ok(None) } else { self.limit_caller(caller, view).map(|()| None) };
         };
         let is_write = requests::is_write(request);
         let adds = requests::adds_data(request, &policy.keyspace);
         let does = requests::audit_name(request);
         let keys = || requests::audit_keys(request);
         let address = self.client_address;
-        self.account(caller, view, policy, &RequestUsage { address, does, is_write, adds, keys: &keys })?;
+        let used = RequestUsage { address, does, is_write, adds, keys: &keys };
+        if is_exempt {
+            self.record(caller, view, policy, &Ok(()), &used);
+        } else {
+            self.account(caller, view, policy, &used)?;
+        }
         // Keys replicated from a primary cluster keep their original expiry.
         if let Some(max_age) = policy.max_age.filter(|_| requests::header(request).link == 0) {
             max_age::limit_age(request, max_age, now_ms())?;
@@ -85,6 +103,47 @@ impl Server {
         let Some(cipher) = self.shared.cipher(keyspace)? else { return Ok(None) };
         encryption::encrypt(request, &cipher)?;
         Ok(Some(cipher))
+    }
+
+    /// Returns whether a request only keeps leases alive, and their allowance covers it.
+    fn take_renewal_allowance(&self, caller: &Caller, view: &CatalogView, request: &Request) -> bool {
+        let Some(used) = LeaseUse::of(request).filter(|_| *caller != Caller::Node) else { return false };
+        let Some(access) = used.access else { return false };
+        let Ok(permissions) = caller.permissions(view.access(), now_ms) else { return false };
+        let user = if let CallerPermissions::Bound(principal) = &permissions { Some(&**principal) } else { None };
+        self.allowance_keys(user, view, request, &used)
+            .is_some_and(|keys| self.shared.quotas.renewals.take(keys.client, &keys.leases, access, Instant::now()))
+    }
+
+    /// Tells the renewal allowance whether the leases of a completed request exist. This is done without any rate limit
+    /// too, so that a new limit finds the leases known.
+    pub(super) fn note_leases(&self, origin: &QueryOrigin, request: &Request, response: &Response) {
+        let Some(used) = LeaseUse::of(request).filter(|_| !origin.is_node) else { return };
+        let view = self.shared.view.load();
+        let Some(keys) = self.allowance_keys(origin.user.as_deref(), &view, request, &used) else { return };
+        let allowance = &self.shared.quotas.renewals;
+        match used.liveness(response) {
+            Liveness::Alive { ttl } => allowance.note_alive(keys.client, &keys.leases, ttl, Instant::now()),
+            Liveness::Missing => allowance.note_missing(&keys.leases),
+        }
+    }
+
+    /// Returns `None` for a forwarded request, and for an unknown keyspace.
+    fn allowance_keys(
+        &self,
+        user: Option<&Principal>,
+        view: &CatalogView,
+        request: &Request,
+        used: &LeaseUse<'_>,
+    ) -> Option<AllowanceKeys> {
+        let header = Some(requests::header(request)).filter(|header| header.hops == 0)?;
+        let keyspace = self.shared.routing(view).space(header).ok()?.id.0;
+        let scope = (keyspace, user.map(|principal| principal.user.user_id));
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        Some(AllowanceKeys {
+            client: hasher.hash_one((scope, self.client_address)),
+            leases: used.leases.iter().map(|lease| hasher.hash_one((scope, lease))).collect(),
+        })
     }
 
     /// Returns the id and the policy of the request's keyspace, if this node must apply one.

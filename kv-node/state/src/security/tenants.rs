@@ -4,5 +4,6 @@
 
 pub mod quotas;
 pub mod caller_rates;
+pub mod renewals;
 mod token_bucket;
 pub mod cipher;

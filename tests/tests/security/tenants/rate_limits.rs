@@ -3,6 +3,8 @@
 //! The unit tests of `caller_rates` cover the sharing of a limit between nodes, and the parent module covers the limits
 //! of tenants.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, bail, ensure};
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::CALLER_RATE_LIMITS;
@@ -132,6 +134,53 @@ async fn limits_apply_to_open_connections_of_every_protocol_and_never_to_adminis
         Ok(())
     })
     .await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_renewals_of_leases_and_locks_count_toward_no_limit_unless_they_come_in_a_loop() -> Result<()> {
+    const TTL: Duration = Duration::from_secs(6);
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1).secure()).await?;
+    for command in ["tenant create shop", "keyspace create shop --tenant shop", "user create ann --admin --no-password"]
+    {
+        run(&cluster, command).await?;
+    }
+    let application = Application::create(&cluster, "ann").await?;
+    let tls = cluster.secured().context("the cluster is secure")?.anonymous_connector()?;
+    let client = kv_client::Client::builder()
+        .endpoints(cluster.endpoints())
+        .tls(tls)
+        .credentials(kv_client::connection::Credentials::token(&application.key))
+        .build_lazy()?;
+    let shop = client.keyspace("shop");
+    let mut locks = Vec::new();
+    let mut leases = Vec::new();
+    for number in 0..BURST {
+        locks.push(shop.lock(number.to_string()).ttl(TTL).await?);
+        leases.push(shop.lease(100 * TTL).grant().await?);
+    }
+    for owner in ["tenant update shop", "user update ann", &format!("api-key update {}", application.id)] {
+        run(&cluster, &format!("{owner} --ops 1")).await?;
+    }
+    let rejections = || cluster.rate_limited_requests(1);
+    let before = rejections().await?;
+    for lease in &leases {
+        ensure!(shop.renew_lease(*lease).await?.is_some());
+    }
+    let first_ttl_ends = std::time::Instant::now() + TTL;
+    wait::until("two renewals of every lock", HANG_TIMEOUT, || async {
+        ensure!(locks.iter().all(|lock| lock.validity().until() > Some(first_ttl_ends + TTL / 3)));
+        Ok(())
+    })
+    .await?;
+    ensure!(rejections().await? == before, "a renewal was rejected");
+    wait::until("a loop of renewals to be limited", HANG_TIMEOUT, || async {
+        shop.renew_lease(leases[0]).await?;
+        ensure!(rejections().await? > before);
+        Ok(())
+    })
+    .await?;
+    ensure!(locks.iter().all(kv_client::Lock::is_held));
     cluster.finish().await
 }
 

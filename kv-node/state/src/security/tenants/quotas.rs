@@ -12,6 +12,7 @@ use kv_proto::pb::raft::v1::TenantUse;
 use parking_lot::Mutex;
 
 use super::caller_rates::CallerRates;
+use super::renewals::RenewalAllowance;
 pub use super::token_bucket::RateDecision;
 use super::token_bucket::{REPORT_TTL, TokenBucket};
 
@@ -30,6 +31,8 @@ pub struct Quotas {
     tenants: Mutex<BTreeMap<u64, Account>>,
     /// The rate limits of users and API keys.
     pub callers: CallerRates,
+    /// The renewals that count toward no rate limit.
+    pub renewals: RenewalAllowance,
 }
 
 impl Account {
