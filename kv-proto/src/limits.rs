@@ -110,6 +110,13 @@ pub const fn disk_resume_level(threshold: u64) -> u64 {
     threshold.saturating_add(threshold / 8)
 }
 
+/// Returns the free disk space below which a node lags behind leaders that have space, and refuses writes that copy
+/// values.
+#[must_use]
+pub const fn disk_critical_level(disk_free_min: u64) -> u64 {
+    disk_free_min / 2
+}
+
 /// How often a request may be forwarded: once for a stale route, and once for a leader change.
 pub const HOPS_MAX: u32 = 2;
 

@@ -22,6 +22,7 @@ use kv_proto::pb::admin::v1::{
 };
 use kv_proto::phrases::WAITING_FOR;
 
+pub use self::disks::read_only_shards;
 use crate::document::document;
 use crate::human;
 use crate::shards::leader_of;

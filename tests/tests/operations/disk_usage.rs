@@ -88,6 +88,8 @@ async fn disk_explains_the_files_and_compact_frees_only_garbage_on_a_read_only_n
         .await?;
     }
     let table = text(&cluster, "disk", 0).await?;
+    let small = table.lines().find(|line| line.starts_with("default ")).context("no row of the default keyspace")?;
+    ensure!(small.matches("< 1 MiB").count() == 2, "USED and LIVE are estimates: {table}");
     ensure!(table.contains("Keyspace pinned is pinned by") && table.contains("Node 1 is read-only"), "{table}");
     cluster.finish_storm().await
 }

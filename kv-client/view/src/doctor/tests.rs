@@ -151,7 +151,7 @@ fn a_dead_node_and_a_lagging_replica_and_a_full_disk_are_each_named_with_a_comma
     assert_eq!(
         what,
         "node 2 (127.0.0.1:7002) refuses writes, because its disk is full: 102.4 MiB of 100.0 GiB free in /data/2; \
-         writes need 288.0 MiB"
+         writes need 288.0 MiB; writes to shards 2 to 7 are blocked, because too few voters run and have space"
     );
     assert_eq!(commands, ["df -h /data/2", "kvctl shard list", "scripts/cluster add-node", "kvctl node drain 2"]);
     let (what, commands) = text(&facts, "replica-lagging");

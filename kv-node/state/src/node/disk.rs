@@ -22,7 +22,7 @@ use std::time::Duration;
 use kv_node_base::config::Config;
 use kv_node_base::log;
 use kv_node_base::stalls;
-use kv_proto::limits::disk_resume_level;
+use kv_proto::limits::{disk_critical_level, disk_resume_level};
 use kv_raft::disk_space::{Space, space};
 use kv_raft::replica::DiskSpace;
 use kv_raft::ticks;
@@ -89,7 +89,7 @@ fn level(was: DiskSpace, free: u64, free_min: u64, unflushed: u64) -> DiskSpace 
     // Unflushed data raises the floor only so far, because a running flush counts twice: in memory and on the disk.
     if is_below((floor(free_min) + unflushed).min(free_min / 4), DiskSpace::None) {
         DiskSpace::None
-    } else if is_below(free_min / 2, DiskSpace::Critical) {
+    } else if is_below(disk_critical_level(free_min), DiskSpace::Critical) {
         DiskSpace::Critical
     } else if is_below(free_min, DiskSpace::Low) {
         DiskSpace::Low
@@ -101,7 +101,8 @@ fn level(was: DiskSpace, free: u64, free_min: u64, unflushed: u64) -> DiskSpace 
 /// Returns which writes a durable node refuses while it is short of space, and what the client can do.
 fn restriction(room: DiskSpace, Measurement { space, free_min, unflushed }: Measurement, scarcity: &str) -> ReadOnly {
     // The copies that deletions make are in memory at first, where the free space does not show them.
-    let has_room_for_copies = room == DiskSpace::Low && space.free.saturating_sub(unflushed) >= free_min / 2;
+    let has_room_for_copies =
+        room == DiskSpace::Low && space.free.saturating_sub(unflushed) >= disk_critical_level(free_min);
     let (refuses_from, advice) = if room == DiskSpace::None {
         (DiskUse::Frees, "even deletions need more: free other files, or grow the disk".to_owned())
     } else if has_room_for_copies {
@@ -118,7 +119,7 @@ fn restriction(room: DiskSpace, Measurement { space, free_min, unflushed }: Meas
 fn pause(room: DiskSpace, free: u64, free_min: u64, interval: Duration) -> Duration {
     let next = match room {
         DiskSpace::Plenty => free_min,
-        DiskSpace::Low => free_min / 2,
+        DiskSpace::Low => disk_critical_level(free_min),
         DiskSpace::Critical => floor(free_min),
         DiskSpace::None => return interval,
     };

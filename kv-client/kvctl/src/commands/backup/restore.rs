@@ -178,11 +178,6 @@ impl Context {
             }
         })?;
         report.warnings.extend(damaged);
-        if args.users && matches!(options.at, At::Timestamp(_) | At::Latest) {
-            report.warnings.push(format!(
-                "users, roles and tenants are those of backup {id}: the archive has no later changes to them"
-            ));
-        }
         if omits_users {
             report
                 .warnings

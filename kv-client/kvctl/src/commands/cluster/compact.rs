@@ -11,6 +11,7 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use kv_proto::levels::DISK_USAGE;
+use kv_proto::limits::disk_critical_level;
 use kv_proto::pb::admin::v1::{CompactRequest, GetCompactionRequest, GetCompactionResponse, GetDiskUsageRequest};
 use kv_view::disk::NodeDiskView;
 use kv_view::human;
@@ -68,7 +69,7 @@ impl Context {
         let nodes = self.nodes().await.unwrap_or_default();
         let statuses = nodes.iter().filter_map(|listing| listing.status.as_ref());
         for status in statuses.filter(|status| chosen.is_empty() || chosen.contains(&status.node_id)) {
-            if nodes.len() > 1 && status.disk_free_bytes < status.disk_free_min_bytes / 2 {
+            if nodes.len() > 1 && status.disk_free_bytes < disk_critical_level(status.disk_free_min_bytes) {
                 self.output.warn(&format!(
                     "node {} has less than half of disk_free_min, so it may not have applied recent deletions and releases: \
                      free other files, or lower disk_free_min below {} with `kvctl settings set`",

@@ -82,7 +82,7 @@ fn nodes(view: &DiskView) -> Grid {
 fn keyspaces(view: &DiskView) -> Grid {
     let mut grid = Grid::new(&["KEYSPACE", ">USED", ">LIVE", ">RETAINED", ">PINNED", ">GARBAGE", ">RETENTION=-"]);
     for keyspace in &view.keyspaces {
-        let mut cells = vec![Text::from(&keyspace.keyspace), size(keyspace.data.total_bytes)];
+        let mut cells = vec![Text::from(&keyspace.keyspace), human::size_on_disk(keyspace.data.total_bytes).into()];
         cells.extend(data_cells(&keyspace.data));
         cells.push(match keyspace.retention_seconds {
             0 => human::NOTHING.into(),

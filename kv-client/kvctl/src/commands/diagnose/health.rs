@@ -10,8 +10,8 @@ use kv_net::dial::{Settings, dial};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{SYSTEM_KEYSPACE, SYSTEM_SHARD};
 use kv_proto::pb::admin::v1::admin_service_client::AdminServiceClient;
-use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeState, NodeStatus, ReplicaRole, ShardListing};
-use kv_view::doctor::NO_ANSWER_IN_TIME;
+use kv_proto::pb::admin::v1::{GetNodeStatusRequest, NodeState, ReplicaRole, ShardListing};
+use kv_view::doctor::{NO_ANSWER_IN_TIME, read_only_shards};
 use kv_view::human;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -150,8 +150,7 @@ impl Context {
         let has_down_replica = |listing: &&ShardListing| listing.replicas.iter().any(|replica| replica.role == "down");
         let degraded = shards.iter().flatten().filter(has_down_replica).count();
         let nodes = if healthy { self.nodes().await.unwrap_or_default() } else { Vec::new() };
-        let statuses: Vec<_> = nodes.into_iter().filter_map(|listing| listing.status).collect();
-        let read_only = read_only_shards(shards.as_deref().unwrap_or_default(), &statuses);
+        let read_only = read_only_shards(shards.as_deref().unwrap_or_default(), &nodes);
         let json = json!({
             "healthy": healthy,
             "endpoints": probes.iter().map(probe_json).collect::<Vec<_>>(),
@@ -179,26 +178,6 @@ impl Context {
         })?;
         Ok(if healthy { Exit::Ok } else { Exit::Problems })
     }
-}
-
-/// Returns the data shards in which full disks leave no voter that accepts writes, or no majority that stores them.
-fn read_only_shards(shards: &[ShardListing], statuses: &[NodeStatus]) -> Vec<u64> {
-    let descriptors = shards.iter().filter_map(|listing| listing.shard.as_ref());
-    let read_only = descriptors.filter(|shard| {
-        let voters = shard.replicas.iter().filter(|replica| replica.role() == ReplicaRole::Voter);
-        let voters: Vec<_> =
-            voters.map(|voter| statuses.iter().find(|status| status.node_id == voter.node_id)).collect();
-        shard.shard_id != SYSTEM_SHARD.0 && lacks_space(&voters)
-    });
-    read_only.map(|shard| shard.shard_id).collect()
-}
-
-/// A voter without a status is down.
-fn lacks_space(voters: &[Option<&NodeStatus>]) -> bool {
-    let running = || voters.iter().flatten();
-    let storing = running().filter(|status| status.disk_free_bytes >= status.disk_free_min_bytes / 2).count();
-    running().any(|status| status.read_only)
-        && (running().all(|status| status.read_only) || storing <= voters.len() / 2)
 }
 
 fn probe_json(probe: &Probe) -> Value {
@@ -257,20 +236,6 @@ mod tests {
         assert!(text.starts_with("not healthy: shards 4 and 6 have no leader, shard 5 has no quorum\n"), "{text}");
         let text = verdict(true, 7, &UnavailableShards::default(), None, Style::default());
         assert_eq!(text, "healthy: all 7 shards have a leader");
-    }
-
-    #[test]
-    fn a_shard_is_read_only_if_full_and_dead_voters_leave_no_majority() {
-        let node = |free| NodeStatus {
-            disk_free_bytes: free,
-            disk_free_min_bytes: 100,
-            read_only: free < 100,
-            ..Default::default()
-        };
-        let nodes = [500, 80, 30].map(node);
-        let [well, low, full] = nodes.each_ref().map(Some);
-        let voters = [[well, well, full], [well, low, None], [None; 3], [well, full, None], [low; 3]];
-        assert_eq!(voters.map(|voters| lacks_space(&voters)), [false, false, false, true, true]);
     }
 
     #[test]
