@@ -2,7 +2,7 @@
 //!
 //! Not here: measuring a group's backlog (kv-node-admin, `consumers`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kv_proto::pb::admin::v1::ConsumerStatus;
@@ -15,10 +15,20 @@ use crate::text::{shell_word, show};
 const LAG_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn findings(cluster: &ClusterState<'_>) -> Vec<Finding> {
-    let reports = cluster.nodes.values().filter_map(|(_, status)| *status).flat_map(|status| &status.consumers);
+    let statuses = || cluster.nodes.values().filter_map(|(_, status)| *status);
+    let reports = statuses().flat_map(|status| &status.consumers);
     // Two nodes briefly report the same group after a leader transfer.
     let groups: BTreeMap<_, _> = reports.map(|group| ((&group.keyspace, &group.name), group)).collect();
-    groups.into_values().filter_map(finding_of).collect()
+    let keyspaces: BTreeSet<_> = statuses().flat_map(|status| &status.unmonitored_consumer_keyspaces).collect();
+    groups.into_values().filter_map(finding_of).chain(keyspaces.into_iter().map(|name| unmonitored(name))).collect()
+}
+
+fn unmonitored(keyspace: &str) -> Finding {
+    let subject = format!("keyspace {keyspace}");
+    let what =
+        format!("{subject} has consumer groups that are not monitored: they are too many, or their names too long");
+    finding(Severity::Note, "consumer-unmonitored", &subject, what)
+        .help("list the groups, to check them or to delete unused ones", format!("kvctl -k {keyspace} consumer list"))
 }
 
 fn finding_of(group: &ConsumerStatus) -> Option<Finding> {

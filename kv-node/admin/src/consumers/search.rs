@@ -49,6 +49,9 @@ const GROUPS_MAX: usize = 1000;
 /// A group with a longer name is not monitored, because the statuses of all nodes must fit in one message.
 const NAME_BYTES_MAX: usize = 255;
 
+/// The node's status names this many keyspaces with groups that are not monitored.
+const UNMONITORED_KEYSPACES_MAX: usize = 16;
+
 /// The end of the key of a group's first position. Applications are far likelier to use the key of its definition.
 const FIRST_PART_SUFFIX: &str = "}:part:0";
 
@@ -66,7 +69,48 @@ struct Search {
     /// The shard's last commit and range at that time; `None` before the first search.
     covered: Option<(Timestamp, KeyRange)>,
     at: Instant,
+    found: GroupNames,
+}
+
+/// The groups of one shard. The search ends once it has more than [`GROUPS_MAX`] names.
+#[derive(Default)]
+struct GroupNames {
     names: Vec<String>,
+    has_long_names: bool,
+}
+
+impl GroupNames {
+    fn add(&mut self, name: String) {
+        if name.len() <= NAME_BYTES_MAX { self.names.push(name) } else { self.has_long_names = true }
+    }
+}
+
+/// Selects the groups to monitor. They are ranked within their keyspace, so that the limit drops those of the keyspace
+/// with the most.
+#[derive(Default)]
+struct Selection {
+    ranked: BTreeSet<(usize, Group)>,
+    counts: BTreeMap<u32, usize>,
+    /// The keyspaces with groups that were not selected.
+    unmonitored: BTreeSet<String>,
+}
+
+impl Selection {
+    fn add(&mut self, keyspace: &Keyspace, found: &GroupNames) {
+        let generation = keyspace.lineage.as_ref().map_or(0, |lineage| lineage.generation);
+        let count = self.counts.entry(keyspace.keyspace_id).or_default();
+        let room = GROUPS_MAX.saturating_sub(*count);
+        if found.has_long_names || found.names.len() > room {
+            self.unmonitored.insert(keyspace.name.clone());
+        }
+        for name in found.names.iter().take(room) {
+            *count += 1;
+            self.ranked.insert((*count, Group { keyspace: keyspace.name.clone(), name: name.clone(), generation }));
+            if self.ranked.len() > GROUPS_MAX {
+                self.unmonitored.extend(self.ranked.pop_last().map(|(_, group)| group.keyspace));
+            }
+        }
+    }
 }
 
 /// Publishes the groups whenever they change. Runs until it is dropped.
@@ -76,16 +120,17 @@ pub(super) async fn run(shared: &NodeShared, found: watch::Sender<BTreeSet<Group
         ticks::sleep((shared.started.elapsed() / 16).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
         let view = shared.view.load_full();
         let mut earlier = std::mem::take(&mut searches);
-        // Groups are ranked within their keyspace, so that the limit drops those of the keyspace with the most.
-        let mut ranked = BTreeSet::<(usize, Group)>::new();
-        let mut counts = BTreeMap::<u32, usize>::new();
+        let mut selection = Selection::default();
         for replica in shared.host.replicas() {
             let id = replica.shard();
             let Some(shard) = view.shard(id).filter(|_| id != SYSTEM_SHARD && replica.is_leader()) else { continue };
             let keyspace = view.keyspace_by_id(KeyspaceId(shard.descriptor.keyspace_id));
             let Some(keyspace) = keyspace.filter(|keyspace| may_have_groups(keyspace)) else { continue };
-            let mut search =
-                earlier.remove(&id).unwrap_or_else(|| Search { covered: None, at: Instant::now(), names: Vec::new() });
+            let mut search = earlier.remove(&id).unwrap_or_else(|| Search {
+                covered: None,
+                at: Instant::now(),
+                found: GroupNames::default(),
+            });
             let commit = replica.last_commit();
             let covered = Some((commit, shard.range.clone()));
             let quiet_for = Duration::from_millis(now_ms().saturating_sub(commit.millis()));
@@ -95,20 +140,14 @@ pub(super) async fn run(shared: &NodeShared, found: watch::Sender<BTreeSet<Group
                 && is_due
                 && let Some(names) = names_in(&replica, KeyspaceId(keyspace.keyspace_id), layout(keyspace)).await
             {
-                search = Search { covered, at: Instant::now(), names };
+                search = Search { covered, at: Instant::now(), found: names };
             }
-            let generation = keyspace.lineage.as_ref().map_or(0, |lineage| lineage.generation);
-            let count = counts.entry(keyspace.keyspace_id).or_default();
-            for name in search.names.iter().take(GROUPS_MAX.saturating_sub(*count)) {
-                *count += 1;
-                ranked.insert((*count, Group { keyspace: keyspace.name.clone(), name: name.clone(), generation }));
-                if ranked.len() > GROUPS_MAX {
-                    ranked.pop_last();
-                }
-            }
+            selection.add(keyspace, &search.found);
             searches.insert(id, search);
         }
-        let groups: BTreeSet<Group> = ranked.into_iter().map(|(_, group)| group).collect();
+        *shared.unmonitored_consumer_keyspaces.lock() =
+            selection.unmonitored.into_iter().take(UNMONITORED_KEYSPACES_MAX).collect();
+        let groups: BTreeSet<Group> = selection.ranked.into_iter().map(|(_, group)| group).collect();
         if *found.borrow() != groups {
             found.send_replace(groups);
         }
@@ -123,20 +162,20 @@ fn may_have_groups(keyspace: &Keyspace) -> bool {
 }
 
 /// Returns the names of a replica's groups, or `None` if the replica cannot be read now.
-async fn names_in(replica: &Replica, keyspace: KeyspaceId, layout: Layout) -> Option<Vec<String>> {
-    let mut names = Vec::new();
+async fn names_in(replica: &Replica, keyspace: KeyspaceId, layout: Layout) -> Option<GroupNames> {
+    let mut found = GroupNames::default();
     let mut next = Some(Bytes::new());
-    while names.len() < GROUPS_MAX
+    while found.names.len() <= GROUPS_MAX
         && let Some(from) = next.take()
     {
         let view = replica.read(ReadMode::Stale { max_staleness: None }).await.ok()?.without_caching();
         let view = if from.is_empty() { view } else { view.without_recent_writes() };
         let step = spawn_blocking(move || step(&view, keyspace, layout, from)).await.ok()??;
-        names.extend(step.names);
+        step.names.into_iter().for_each(|name| found.add(name));
         next = step.next;
         sleep(step.pause).await;
     }
-    Some(names)
+    Some(found)
 }
 
 /// The result of one step of a search.
@@ -190,12 +229,26 @@ fn visit(keyspace: KeyspaceId, layout: Layout, encoded: &Bytes) -> ScanAction {
 
 fn group_name(key: &[u8]) -> Option<String> {
     let name = std::str::from_utf8(key).ok()?.strip_prefix(CONSUMER_PREFIX)?.strip_suffix(FIRST_PART_SUFFIX)?;
-    (name.len() <= NAME_BYTES_MAX).then(|| name.to_owned())
+    Some(name.to_owned())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_keyspaces_with_too_many_groups_or_too_long_names_are_reported() {
+        let mut selection = Selection::default();
+        let shards = [("few", 10, 1), ("many", GROUPS_MAX, 1), ("long", 1, NAME_BYTES_MAX + 1)];
+        for ((name, groups, width), keyspace_id) in shards.into_iter().zip(1..) {
+            let mut found = GroupNames::default();
+            (0..groups).for_each(|number| found.add(format!("{number:width$}")));
+            selection.add(&Keyspace { keyspace_id, name: name.into(), ..Keyspace::default() }, &found);
+        }
+        assert_eq!(selection.ranked.len(), GROUPS_MAX);
+        assert!(selection.ranked.iter().all(|(_, group)| group.keyspace != "long"));
+        assert_eq!(Vec::from_iter(selection.unmonitored), ["long", "many"]);
+    }
 
     #[test]
     fn the_search_for_groups_seeks_past_other_keys() {
@@ -208,8 +261,6 @@ mod tests {
             assert_eq!(action("cart"), prefix(slot));
             assert_eq!(action("consumer:{42}:email"), ScanAction::Leave);
             assert_eq!(action("consumer:{mails}:part:0"), ScanAction::Take);
-            let long_name = "n".repeat(NAME_BYTES_MAX + 1);
-            assert_eq!(action(&format!("consumer:{{{long_name}}}:part:0")), ScanAction::Leave);
             assert_eq!(action("order"), behind);
         }
     }

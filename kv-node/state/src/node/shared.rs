@@ -106,6 +106,8 @@ pub struct NodeShared {
     pub alerts: Mutex<AlertState>,
     /// The consumer groups that this node monitors.
     pub consumers: Mutex<Vec<ConsumerStatus>>,
+    /// Some of the keyspaces with groups that the monitor omits.
+    pub unmonitored_consumer_keyspaces: Mutex<Vec<String>>,
     /// The prediction of when the disk will be full.
     pub forecast: Mutex<Option<DiskForecast>>,
     /// This node's audit log.

@@ -15,6 +15,7 @@ use std::time::Instant;
 
 use futures::future::BoxFuture;
 use kv_client::connection::{ConnectionOptions, NodePool};
+use kv_memory::Account;
 use kv_node_base::config::Config;
 use kv_node_base::data_path::DataPath;
 use kv_node_base::identity::{DataDirectory, Identity, IdentityError, Stage, random_id, starts};
@@ -166,7 +167,8 @@ impl Node {
         }
         failpoint!("start.claimed");
         encryption.follow(current.load().catalog())?;
-        let engines = open_engines(&directory, &config, encryption.storage(), log_metrics).await?;
+        let memory = admission.memory().clone();
+        let engines = open_engines(&directory, &config, encryption.storage(), log_metrics, memory).await?;
         let past = starts::begin(directory.starts_file(), engines.log.position())?;
         let leaders = Arc::new(Leaders::default());
         let clock = Clock::new(config.clock_offset_max);
@@ -212,10 +214,11 @@ impl Node {
         host.publish_split_children(&current);
         let changed = Arc::new(Notify::new());
         let editor = Editor::new(Arc::clone(&host), Arc::clone(&leaders), Arc::clone(&changed));
-        let disk_reads = Arc::new(DiskReads::new(multi_get, config.worker_threads()));
+        let disk_reads = Arc::new(DiskReads::new(multi_get, config.worker_threads(), admission.memory().clone()));
         let shared = Arc::new(NodeShared {
             activity: Activity::new(&config),
             consumers: parking_lot::Mutex::default(),
+            unmonitored_consumer_keyspaces: parking_lot::Mutex::default(),
             forecast: parking_lot::Mutex::default(),
             directory: directory.path().clone(),
             identity,
@@ -387,6 +390,7 @@ pub async fn open_engines(
     config: &Config,
     storage: Storage,
     metrics: Arc<LogMetrics>,
+    memory: Account,
 ) -> Result<Engines, StartError> {
     let log_dir = directory.log_dir();
     let data_dir = directory.data_dir();
@@ -399,6 +403,7 @@ pub async fn open_engines(
         background_threads: config.background_threads(),
         open_files: OpenFiles::of_process().tables,
         known_level: config.known_feature_level,
+        memory,
         ..DataOptions::default()
     };
     let opened = kv_raft::blocking::spawn_blocking(move || -> Result<Engines, StartError> {

@@ -80,6 +80,11 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         given_up_node_ids: shared.host.context().transport().given_up().into_iter().map(|node| node.0).collect(),
         cores: std::thread::available_parallelism().map_or(0, |cores| u32::try_from(cores.get()).unwrap_or(u32::MAX)),
         consumers: if asked.brief || asked.without_sizes { Vec::new() } else { shared.consumers.lock().clone() },
+        unmonitored_consumer_keyspaces: if asked.brief || asked.without_sizes {
+            Vec::new()
+        } else {
+            shared.unmonitored_consumer_keyspaces.lock().clone()
+        },
         cores_used: shared.host.context().cores_used(),
         // The controller's frequent polls do not need the limits, and the simulation must not depend on its host.
         resources: (!asked.brief && !asked.without_sizes && !cfg!(feature = "sim")).then(|| node_resources(shared)),

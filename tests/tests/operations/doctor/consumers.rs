@@ -95,3 +95,14 @@ async fn monitoring_a_group_and_probing_the_quorum_wake_no_shard() -> Result<()>
     .await?;
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_that_is_not_monitored_is_noted() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let name = "n".repeat(256);
+    cluster.client().await?.keyspace("default").consumer(name.as_str()).await?.leave().await;
+    await_doctor(&cluster, "consumer-unmonitored", true).await?;
+    expect(&cluster.endpoints(), &["consumer", "delete", &name], 0).await?;
+    await_doctor(&cluster, "consumer-unmonitored", false).await?;
+    cluster.finish().await
+}
