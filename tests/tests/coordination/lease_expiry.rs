@@ -10,7 +10,7 @@ use kv_proto::ids::LeaseId;
 use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{BatchWriteRequest, Expiry, PutOperation, WriteOperation};
-use kv_tests::clients::raw;
+use kv_tests::clients::{kvctl, raw};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
@@ -102,5 +102,31 @@ async fn keys_of_many_leases_are_deleted_in_few_log_entries_and_across_a_failove
     cluster.node_mut(leader).kill().await?;
     await_deleted(&client, "shared/", HANG_TIMEOUT).await?;
     cluster.start_missing().await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cleanup_that_cannot_read_its_leases_is_a_stall_until_it_can() -> Result<()> {
+    let mut cluster = Cluster::start(Settings::default().shards(1)).await?;
+    let create = ["keyspace", "create", "spread", "--replicas", "1", "--shards", "3"];
+    kvctl::expect(&cluster.endpoints(), &create, 0).await?;
+    let spread = cluster.client().await?.keyspace("spread");
+    for number in 0..64 {
+        let lease = spread.lease(Duration::from_secs(3600)).grant().await?;
+        spread.put(number.to_string(), "v").lease(lease).await?;
+    }
+    cluster.node_mut(3).kill().await?;
+    wait::until("doctor to report the stall", HANG_TIMEOUT, || async {
+        let report = kvctl::kvctl(&cluster.endpoints()[..1], &["-o", "json", "doctor", "--quick"]).await?.stdout;
+        ensure!(report.contains("cleanup of ended leases"), "{report}");
+        Ok(())
+    })
+    .await?;
+    cluster.restart(3).await?;
+    wait::until("the stall to end", HANG_TIMEOUT, || async {
+        ensure!(cluster.counter_total("kv_stalled_jobs").await? == 0);
+        Ok(())
+    })
+    .await?;
     cluster.finish().await
 }

@@ -14,7 +14,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_node_base::log;
+use kv_node_base::{log, stalls};
 use kv_node_catalog::ShardInfo;
 use kv_proto::ids::ShardId;
 use kv_proto::keys::{self, SLOT_PREFIX_BYTES};
@@ -99,6 +99,11 @@ async fn collect_slots(workers: &Workers, slots: &RangeInclusive<Slot>) -> bool 
     }
 }
 
+/// Records a round of a sweep, with a shard whose sweep has failed if there is one.
+fn record_round(job: &'static str, failed: Option<ShardId>) {
+    stalls::record(job, failed.map(|shard| format!("the rows of shard {shard} cannot be read or deleted")));
+}
+
 impl Redis {
     pub(super) async fn sweep(self: Arc<Self>) {
         tokio::join!(self.collect_garbage(), self.free_expired_values(), self.search_orphans());
@@ -111,14 +116,19 @@ impl Redis {
             sleep(SWEEP_INTERVAL).await;
             let shards = self.led_shards();
             collected.retain(|shard, _| shards.contains_key(shard));
+            let mut failed = None;
             for (id, LedShard { database, slots, commits }) in shards {
                 if collected.get(&id) != Some(&commits.shard)
                     && let Some(workers) = self.workers(database).await
-                    && collect_slots(&workers, &slots).await
                 {
-                    collected.insert(id, commits.shard);
+                    if collect_slots(&workers, &slots).await {
+                        collected.insert(id, commits.shard);
+                    } else {
+                        failed = Some(id);
+                    }
                 }
             }
+            record_round("Redis garbage collection", failed);
         }
     }
 
@@ -159,6 +169,7 @@ impl Redis {
             searches.retain(|shard, _| shards.contains_key(shard));
             let may_search = Instant::now() >= paused_until;
             let mut search_time = Duration::ZERO;
+            let mut failed = None;
             for (id, LedShard { database, slots, commits }) in shards {
                 let linked = linked_values.entry(id).or_default();
                 if let Some(written) = written.get(&database) {
@@ -176,12 +187,15 @@ impl Redis {
                 if let Ok(found) = result {
                     searches.insert(id, Search { began, commits, has_renamed_values: found.has_renamed() });
                     *linked = found;
+                } else {
+                    failed = Some(id);
                 }
                 if commit_time.is_some() {
                     collect_slots(&workers, &slots).await;
                 }
             }
             if may_search {
+                record_round("Redis orphan search", failed);
                 paused_until = Instant::now() + (search_time * SEARCH_PAUSE_FACTOR).min(IDLE_SWEEP_INTERVAL);
             }
         }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use kv_node_base::log;
+use kv_node_base::{log, stalls};
 use kv_node_catalog::view::layout;
 use kv_node_state::errors::internal;
 use kv_proto::errors::{Outcome, ServiceError};
@@ -56,6 +56,8 @@ impl Server {
         let hints = self.shared.host.context().data().lease_ends();
         let mut waiting: BTreeMap<ShardId, Candidates> = BTreeMap::new();
         let mut busy_shards = BTreeSet::new();
+        // The lease shards whose last check has failed.
+        let mut failures = BTreeMap::<ShardId, String>::new();
         let mut checks = FuturesUnordered::new();
         let mut next_poll = Instant::now() + POLL_INTERVAL_MIN;
         let mut next_hints = Instant::now();
@@ -66,8 +68,12 @@ impl Server {
             };
             tokio::select! {
                 () = stop.cancelled() => return,
-                Some(lease_shard) = checks.next() => {
+                Some((lease_shard, failure)) = checks.next() => {
                     busy_shards.remove(&lease_shard);
+                    match failure {
+                        Some(failure) => failures.insert(lease_shard, failure),
+                        None => failures.remove(&lease_shard),
+                    };
                 }
                 () = hinted => {
                     let leases: BTreeSet<LeaseId> = hints.take().into_iter().collect();
@@ -76,6 +82,8 @@ impl Server {
                 }
                 () = sleep_until(next_poll) => {
                     let count = self.add_candidates(&mut waiting, Replica::keeping_leases);
+                    failures.retain(|lease_shard, _| waiting.contains_key(lease_shard));
+                    stalls::record("cleanup of ended leases", failures.values().next());
                     next_poll = ticks::deadline(poll_interval(count));
                 }
             }
@@ -114,8 +122,9 @@ impl Server {
         count
     }
 
-    /// Checks leases at their lease shard and releases the keys of those that are gone. Returns `lease_shard`.
-    async fn release_ended(&self, lease_shard: ShardId, candidates: Candidates) -> ShardId {
+    /// Checks leases at their lease shard and releases the keys of those that are gone. Returns `lease_shard`, and why
+    /// the check has failed if it has.
+    async fn release_ended(&self, lease_shard: ShardId, candidates: Candidates) -> (ShardId, Option<String>) {
         let mut leases: Vec<LeaseId> = candidates.iter().map(|(lease, _)| *lease).collect();
         leases.dedup();
         let mut parts: Vec<&[LeaseId]> = leases.chunks(LEASES_PER_READ).collect();
@@ -135,11 +144,11 @@ impl Server {
                 }
                 Err(error) => {
                     log::debug!(shard = %lease_shard, %error, "could not check leases; the next poll retries");
-                    break;
+                    return (lease_shard, Some(format!("the leases in shard {lease_shard} cannot be read: {error}")));
                 }
             }
         }
-        lease_shard
+        (lease_shard, None)
     }
 
     /// Returns those of `leases` that no longer exist.

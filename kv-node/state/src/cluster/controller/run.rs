@@ -14,8 +14,8 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use kv_node_base::config::{Config, live};
-use kv_node_base::log;
 use kv_node_base::time::now_ms;
+use kv_node_base::{log, stalls};
 use kv_node_catalog::current::CurrentCatalog;
 use kv_node_catalog::{Records, store, view};
 use kv_node_planner::controller::downtime::DowntimeTracker;
@@ -121,6 +121,8 @@ pub struct Controller {
     unsplittable: BTreeMap<u64, Instant>,
     /// The cached catalog records, and the log entry of shard 1 at which they were read.
     read: Option<(Option<LogId>, Arc<Records>)>,
+    /// Why the current round could not read or change the catalog. Failed steps on shards show as stuck actions instead.
+    failure: Option<String>,
 }
 
 impl Controller {
@@ -152,6 +154,7 @@ impl Controller {
             observation: SharedObservation::default(),
             unsplittable: BTreeMap::new(),
             read: None,
+            failure: None,
         }
     }
 
@@ -195,6 +198,7 @@ impl Controller {
                     None => return,
                 },
             };
+            stalls::record("placement", self.failure.take());
             let rest = (begun.elapsed() * DEBOUNCE_FACTOR).min(BUSY_INTERVAL);
             let changed = async {
                 tokio::time::sleep(rest).await;
@@ -243,6 +247,7 @@ impl Controller {
             Ok(records) => records,
             Err(error) => {
                 log::info!(%error, "the catalog cannot be read now");
+                self.failure = Some(format!("the catalog cannot be read: {error}"));
                 return true;
             }
         };
@@ -275,6 +280,7 @@ impl Controller {
             Ok(view) => view,
             Err(error) => {
                 log::warn!(%error, "the catalog cannot be read");
+                self.failure = Some(format!("the catalog cannot be read: {error}"));
                 return None;
             }
         };
@@ -292,6 +298,7 @@ impl Controller {
             }
             Ok(Err(error)) => {
                 log::warn!(%error, "the catalog cannot be read");
+                self.failure = Some(format!("the catalog cannot be read: {error}"));
                 None
             }
             Err(_) => None,
@@ -329,7 +336,7 @@ impl Controller {
     }
 
     /// Applies a catalog step. Returns false if the write failed, for example because the plan is outdated.
-    async fn change(&self, replica: &Replica, records: &Records, step: Step) -> bool {
+    async fn change(&mut self, replica: &Replica, records: &Records, step: Step) -> bool {
         let Step::Catalog { change, why, check } = step else { return true };
         if let Some(check) = check
             && let Err(reason) = self.check(&check).await
@@ -345,6 +352,7 @@ impl Controller {
             }
             Err(error) => {
                 log::info!(why, %error, "the catalog was not changed");
+                self.failure = Some(format!("the catalog cannot be changed: {error}"));
                 false
             }
         }
