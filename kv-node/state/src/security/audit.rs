@@ -88,7 +88,7 @@ impl Audit {
     pub fn record(&self, trail: Trail, event: Event) {
         let Some(shared) = &self.0 else { return };
         let event = event.truncated();
-        shared.inbox.lock().queues.entry(trail).or_default().offer(event);
+        shared.inbox.lock().offer(trail, event);
         shared.wake_writer();
     }
 

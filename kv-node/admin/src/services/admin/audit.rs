@@ -146,8 +146,9 @@ impl AdminApi {
             let copies = if request.with_copies { former_copies(&logs, &view) } else { Vec::new() };
             let mut newest = NewestLines::new(limit(&request));
             for reader in copies.iter().map(|copy| copy.node_id).chain([node_id]).map(|node| logs.reader(node)) {
-                let trails = reader.trails().into_iter().filter(|trail| *trail != Trail::Checkpoints);
-                for text in trails.flat_map(|trail| reader.lines(trail)) {
+                let listing = reader.list();
+                let trails = listing.trails().into_iter().filter(|trail| *trail != Trail::Checkpoints);
+                for text in trails.flat_map(|trail| listing.lines(trail)) {
                     match Line::read(&text) {
                         Some((line, _)) if is_asked(&line.event) => newest.add(LineOrder::of(&line), text),
                         Some(_) => {}

@@ -34,6 +34,13 @@ pub(super) struct AuditFiles {
 #[derive(Clone, Debug)]
 pub struct Reader(pub(super) DataPath);
 
+/// The files of a log at one moment. The directory has files of every tenant, so a query lists it once for all trails.
+#[derive(Debug)]
+pub struct Listing {
+    directory: DataPath,
+    trails: BTreeMap<Trail, Vec<DataPath>>,
+}
+
 /// Returns the file size at which a trail with this size limit rotates.
 pub(super) fn file_bytes(path: &DataPath, trail_bytes: u64) -> u64 {
     trail_bytes / FILES as u64 / if path.is_in_memory() { MEMORY_DIVISOR } else { 1 }
@@ -99,16 +106,32 @@ impl AuditFiles {
 }
 
 impl Reader {
+    /// Lists the files of all trails.
+    #[must_use]
+    pub fn list(&self) -> Listing {
+        let mut trails = BTreeMap::<Trail, Vec<DataPath>>::new();
+        for ((trail, _), path) in files(&self.0).unwrap_or_default() {
+            trails.entry(trail).or_default().push(path);
+        }
+        Listing { directory: self.0.clone(), trails }
+    }
+}
+
+impl Listing {
     /// Returns the trails that have files.
     #[must_use]
     pub fn trails(&self) -> BTreeSet<Trail> {
-        files(&self.0).unwrap_or_default().into_keys().map(|(trail, _)| trail).collect()
+        self.trails.keys().copied().collect()
     }
 
     /// Iterates over the complete lines of a trail, oldest first. Skips files that were deleted in the meantime.
     pub fn lines(&self, trail: Trail) -> impl Iterator<Item = String> + use<> {
-        let files =
-            trail_files(&self.0, trail).unwrap_or_default().into_iter().filter_map(|path| path.reader().ok()?);
+        let mut files = self.trails.get(&trail).cloned().unwrap_or_default();
+        // A busy trail may have replaced all of its listed files.
+        if files.first().is_some_and(|oldest| matches!(oldest.reader(), Ok(None))) {
+            files = trail_files(&self.directory, trail).unwrap_or_default();
+        }
+        let files = files.into_iter().filter_map(|path| path.reader().ok()?);
         files.flat_map(|file| lines(file).map_while(Result::ok).map_while(|line| complete_line(&line)))
     }
 }
@@ -183,7 +206,7 @@ mod tests {
 
     fn read(directory: &AuditFiles) -> (Vec<String>, Option<String>) {
         let mut check = ChainVerifier::default();
-        let lines = Reader(directory.path.clone()).lines(Trail::Cluster);
+        let lines = Reader(directory.path.clone()).list().lines(Trail::Cluster);
         let who = lines.filter_map(|line| Some(check.line(&line)?.event.who)).collect();
         (who, check.wrong)
     }
@@ -217,6 +240,18 @@ mod tests {
             assert_eq!(who, expected);
             assert_eq!(wrong, None);
         }
+    }
+
+    #[test]
+    fn a_listing_finds_the_lines_of_a_trail_that_has_replaced_its_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut directory = AuditFiles::open(dir.path(), Trail::Cluster, 1).unwrap();
+        let listing = Reader(directory.path.clone()).list();
+        for _ in 0..2 * FILES {
+            directory.rotate_at(1).unwrap();
+            directory.append(vec![event("a")], 0).unwrap();
+        }
+        assert_eq!(listing.lines(Trail::Cluster).count(), FILES);
     }
 
     #[test]

@@ -5,9 +5,6 @@ use std::time::{Duration, Instant};
 
 use super::chain::Event;
 
-/// Further events are dropped and counted once this many bytes wait.
-const QUEUED_BYTES_MAX: u64 = 8 << 20;
-
 /// Repeats are summarized in one line with a count per window of this length.
 const REPEAT_WINDOW: Duration = Duration::from_secs(60);
 
@@ -35,15 +32,15 @@ struct Repeats {
 #[derive(Default)]
 pub(super) struct TrailQueue {
     events: Vec<Event>,
-    bytes: u64,
+    pub(super) bytes: u64,
     lost: u64,
     repeats: BTreeMap<(Repeatable, [String; 4]), Repeats>,
 }
 
 impl TrailQueue {
-    /// Queues an event, or counts it as lost if the queue is full.
-    pub(super) fn offer(&mut self, event: Event) {
-        if self.bytes < QUEUED_BYTES_MAX { self.push(event) } else { self.lost += 1 }
+    /// Queues an event, or counts it as lost if `bytes_max` or more wait.
+    pub(super) fn offer(&mut self, event: Event, bytes_max: u64) {
+        if self.bytes < bytes_max { self.push(event) } else { self.lost += 1 }
     }
 
     /// Queues an event even if the queue is full. The caller must bound the number of such events.
@@ -119,8 +116,8 @@ mod tests {
 
     #[test]
     fn a_full_queue_counts_dropped_requests_and_still_takes_denials() {
-        let mut queue = TrailQueue { bytes: QUEUED_BYTES_MAX, ..TrailQueue::default() };
-        queue.offer(Event::default());
+        let mut queue = TrailQueue { bytes: 100, ..TrailQueue::default() };
+        queue.offer(Event::default(), 100);
         queue.summarize(Repeatable::Denial, Event::of_node(1, "denied"), Instant::now());
         assert_eq!(queue.take(), Some((vec![Event::of_node(1, "denied")], 1)));
     }

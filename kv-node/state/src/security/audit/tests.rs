@@ -16,7 +16,7 @@ fn event(does: &str) -> Event {
 }
 
 fn lines(audit: &Audit, trail: Trail) -> Vec<Line> {
-    audit.logs().unwrap().reader(1).lines(trail).map(|text| Line::read(&text).unwrap().0).collect()
+    audit.logs().unwrap().reader(1).list().lines(trail).map(|text| Line::read(&text).unwrap().0).collect()
 }
 
 fn wrong(audit: &Audit) -> String {

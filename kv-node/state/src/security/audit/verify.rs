@@ -15,7 +15,8 @@ use super::trail::Trail;
 pub fn verify(reader: &Reader, node_id: u64, marks: &[AuditMark], is_partial: bool) -> NodeAudit {
     let mut verdict = NodeAudit { node_id, ..NodeAudit::default() };
     let mut recorded: BTreeMap<(u64, String), AuditMark> = BTreeMap::new();
-    let mut trails: BTreeSet<Trail> = reader.trails();
+    let mut listing = reader.list();
+    let mut trails: BTreeSet<Trail> = listing.trails();
     trails.extend(marks.iter().filter_map(|mark| Trail::named(&mark.trail)));
     while let Some(trail) = trails.pop_first() {
         let name = trail.name();
@@ -24,7 +25,7 @@ pub fn verify(reader: &Reader, node_id: u64, marks: &[AuditMark], is_partial: bo
         let known: Vec<&AuditMark> = marks.iter().filter(|mark| mark.trail == name).chain(&own).collect();
         let mut chain = ChainVerifier::default();
         let mut last = 0;
-        for text in reader.lines(trail) {
+        for text in listing.lines(trail) {
             verdict.lines += 1;
             let Some(line) = chain.line(&text) else { continue };
             last = line.number;
@@ -40,6 +41,10 @@ pub fn verify(reader: &Reader, node_id: u64, marks: &[AuditMark], is_partial: bo
             if mark.number > highest.number {
                 *highest = mark;
             }
+        }
+        if trail == Trail::Checkpoints {
+            // A checkpoint may name a line in a file that is newer than the first listing.
+            listing = reader.list();
         }
         let newest = known.iter().map(|mark| mark.number).max().unwrap_or_default();
         if newest > last && !is_partial {

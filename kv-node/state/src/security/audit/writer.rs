@@ -30,10 +30,19 @@ pub(super) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 /// A file takes at least this many writes, so that its last write exceeds the size limit by little.
 const WRITES_PER_FILE_MIN: u64 = 8;
 
+/// Further events of a trail are dropped and counted once this many bytes of it wait.
+const TRAIL_QUEUED_BYTES_MAX: u64 = 8 << 20;
+
+/// Once this much waits in all tenants' trails, each is limited to an equal share of it. They then hold less than twice
+/// this size, and no tenant can take the share of another.
+const TENANTS_QUEUED_BYTES: u64 = 16 << 20;
+
 /// The state that requests share with the writer thread. Its lock is never held during I/O.
 #[derive(Default)]
 pub(super) struct Inbox {
     pub(super) queues: BTreeMap<Trail, TrailQueue>,
+    /// The bytes that [`Inbox::offer`] has queued in the trails of tenants.
+    tenant_bytes: u64,
     pub(super) waiters: Vec<oneshot::Sender<()>>,
     /// Whether to write all counts and checkpoints without waiting until they are due.
     pub(super) flushes: bool,
@@ -41,6 +50,20 @@ pub(super) struct Inbox {
     pub(super) tenants: u64,
     /// The latest line of each trail that has been opened.
     pub(super) latest: BTreeMap<Trail, AuditMark>,
+}
+
+impl Inbox {
+    /// Queues an event, or counts it as lost if its trail's queue is full.
+    pub(super) fn offer(&mut self, trail: Trail, event: Event) {
+        let queue = self.queues.entry(trail).or_default();
+        if !matches!(trail, Trail::Tenant(_)) {
+            return queue.offer(event, TRAIL_QUEUED_BYTES_MAX);
+        }
+        let sharers = if self.tenant_bytes < TENANTS_QUEUED_BYTES { 1 } else { self.tenants.max(1) };
+        let before = queue.bytes;
+        queue.offer(event, TENANTS_QUEUED_BYTES.div_ceil(sharers).min(TRAIL_QUEUED_BYTES_MAX));
+        self.tenant_bytes += queue.bytes - before;
+    }
 }
 
 pub(super) struct Writer {
@@ -76,6 +99,7 @@ impl Writer {
             }
             let taken: Vec<_> =
                 inbox.queues.iter_mut().filter_map(|(trail, queue)| Some((*trail, queue.take()?))).collect();
+            inbox.tenant_bytes = 0;
             let waiters = std::mem::take(&mut inbox.waiters);
             drop(inbox);
             for (trail, (events, lost)) in taken {
@@ -141,4 +165,21 @@ fn batches(events: Vec<Event>, batch_bytes: u64) -> impl Iterator<Item = Vec<Eve
         }
         (!batch.is_empty()).then_some(batch)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_queues_of_all_tenants_are_bounded_together_and_leave_each_tenant_its_share() {
+        let mut inbox = Inbox { tenants: 10, ..Inbox::default() };
+        let event = Event::of_node(1, &"x".repeat(10_000));
+        for tenant in 0..10 {
+            (0..1000).for_each(|_| inbox.offer(Trail::Tenant(tenant), event.clone()));
+        }
+        let sizes: Vec<u64> = inbox.queues.values().map(|queue| queue.bytes).collect();
+        assert!(sizes[0] >= TRAIL_QUEUED_BYTES_MAX && sizes[9] >= TENANTS_QUEUED_BYTES / 10, "{sizes:?}");
+        assert!(sizes.iter().sum::<u64>() < 2 * TENANTS_QUEUED_BYTES, "{sizes:?}");
+    }
 }
