@@ -153,7 +153,10 @@ impl StoppedNode {
         let encryption =
             Arc::new(StorageEncryption::open(directory.path(), &config, &keyring).map_err(StartError::from)?);
         let view = CurrentCatalog::open_with(directory.catalog_file(), false, encryption.clone())?.load();
-        let engines = open_engines(&directory, &config, encryption.storage(), LogMetrics::unregistered()).await?;
+        // A recovery applies no entries, so it needs no account of the configured size.
+        let memory = kv_raft::data_engine::DataOptions::default().memory;
+        let engines =
+            open_engines(&directory, &config, encryption.storage(), LogMetrics::unregistered(), memory).await?;
         Ok(Self { identity, keyring, view, engines, directory })
     }
 

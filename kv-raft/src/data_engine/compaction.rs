@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering;
 use rocksdb::properties::{self, PropName};
 
 use super::DataEngine;
-use super::options::{BASE_LEVEL_FLUSHES, Table, table_memtable_bytes, urgent_threads};
+use super::error::DataError;
+use super::options::{BASE_LEVEL_FLUSHES, Table, memtable_bytes, table_memtable_bytes, urgent_threads};
 use super::store::Store;
 use crate::flow::backlog::{Backlog, Urgency};
 
@@ -115,6 +116,16 @@ impl DataEngine {
 }
 
 impl Store {
+    /// Flushes if the memtables have twice their share of the memory. Flow control prevents that for ordinary writes,
+    /// but cannot pace the copies that committed entries make. Blocking.
+    pub(crate) fn flush_if_behind(&self) -> Result<(), DataError> {
+        let of_table = |table| self.number_property(table, properties::CUR_SIZE_ALL_MEM_TABLES);
+        // The progress of a background flush depends on real time, which the simulation could not replay.
+        let is_behind = !cfg!(feature = "sim")
+            && Table::ALL.map(of_table).iter().sum::<u64>() / 2 > memtable_bytes(self.options()) as u64;
+        if is_behind { self.flush() } else { Ok(()) }
+    }
+
     /// Changes an option of a table. Blocking.
     pub(super) fn set_option(&self, table: Table, name: &str, value: &str) {
         self.set_options(table, &[(name, value)]);

@@ -29,7 +29,7 @@ pub(crate) struct RowHeader {
 }
 
 impl RowHeader {
-    fn of_row(row: &[u8]) -> Result<Self, DataError> {
+    pub(crate) fn of_row(row: &[u8]) -> Result<Self, DataError> {
         read_version(row).map(|(stamp, value)| Self { stamp, value_bytes: value.len() })
     }
 
@@ -46,7 +46,8 @@ impl RowHeader {
 }
 
 impl Store {
-    fn may_have_headers(&self) -> bool {
+    /// Returns false if the `headers` table is certainly empty.
+    pub(crate) fn may_have_headers(&self) -> bool {
         self.separation().has_headers.load(Ordering::Acquire)
     }
 
@@ -96,8 +97,13 @@ impl Store {
 
     /// Like [`Store::get`] on the `latest` table, but returns only the header.
     pub(crate) fn header(&self, key: &[u8]) -> Result<Option<RowHeader>, DataError> {
-        let copy = if self.may_have_headers() { self.get(Table::Headers, key, RowHeader::decode)? } else { None };
+        let copy = self.large_header(key)?;
         copy.map_or_else(|| self.get(Table::Latest, key, RowHeader::of_row), |header| Ok(Some(header)))
+    }
+
+    /// Like [`Store::header`], but finds only a large row. A miss rarely needs the disk.
+    pub(crate) fn large_header(&self, key: &[u8]) -> Result<Option<RowHeader>, DataError> {
+        if self.may_have_headers() { self.get(Table::Headers, key, RowHeader::decode) } else { Ok(None) }
     }
 
     /// Returns the header of a row that an iterator has left unread. Without a snapshot, the row must not change

@@ -24,6 +24,7 @@ mod expired;
 mod headers;
 mod interface;
 mod journal;
+mod large_chunk;
 mod layout;
 mod lease_ends;
 mod leased;
@@ -82,6 +83,7 @@ pub(crate) use self::etcd::shard::{CallError, EtcdShard, lease_ttl_ms, lease_val
 pub(crate) use self::expired::NextExpiry;
 pub(crate) use self::headers::RowHeader;
 pub(crate) use self::interface::Batch;
+pub(crate) use self::large_chunk::{ChunkValues, RowValue};
 pub(crate) use self::layout::areas::Areas;
 pub(crate) use self::layout::extents::{Extent, Journal};
 pub(crate) use self::layout::parts::RowKind;
@@ -93,7 +95,7 @@ pub(crate) use self::mvcc::gc::SafepointGuard;
 pub use self::mvcc::pinned_snapshots::PinnedSnapshot;
 pub(crate) use self::mvcc::pinned_snapshots::PinnedSnapshots;
 pub use self::options::DataOptions;
-pub(crate) use self::options::Table;
+pub(crate) use self::options::{BLOB_BYTES_MIN, Table};
 pub use self::read::ReadView;
 pub use self::replica_state::ReplicaRecord;
 pub(crate) use self::replica_state::{LocalReplicaState, Progress};
@@ -218,11 +220,9 @@ impl DataEngine {
         self.0.store.level()
     }
 
-    /// Returns the size of the values whose expiry one command may change, in mebibytes. By default it is a quarter of
-    /// the memory budget, because applying the command holds about three copies.
+    /// Returns the size of the values whose expiry one command may change, in mebibytes.
     pub(crate) fn rewrite_mib_max(&self) -> u32 {
-        const MIB_MIN: u32 = 32;
-        u32::try_from(2 * (self.0.store.options().write_buffer_bytes >> 20)).unwrap_or(u32::MAX).max(MIB_MIN)
+        u32::try_from(self.0.store.rewrite_bytes_max() >> 20).unwrap_or(u32::MAX)
     }
 
     /// Returns the persisted feature level. Builds that do not support it reject the directory.
@@ -403,7 +403,8 @@ impl DataEngine {
         self.0.writing_out.close();
         let engine = self.clone();
         let stopped = crate::blocking::spawn_blocking(move || {
-            // A cancelled flush would count as a failure of the disk.
+            // A cancelled flush would count as a failure of the disk. The last chunk of a stopped replica may flush too.
+            engine.replica_states().iter().for_each(|replica_state| drop(replica_state.writer()));
             drop(engine.0.flushing.lock());
             engine.0.store.db().cancel_all_background_work(true);
             drop(engine.0.compacting.lock());

@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_memory::Account;
 use kv_proto::levels::NEWEST;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, CompactionPri, DBCompressionType, Env,
@@ -34,6 +35,8 @@ pub struct DataOptions {
     pub verify_bytes: u64,
     /// The highest feature level that this process supports; see [`kv_proto::levels`].
     pub known_level: u32,
+    /// The node's memory account, for the values that replicas copy while they apply log entries.
+    pub memory: Account,
 }
 
 impl Default for DataOptions {
@@ -46,6 +49,7 @@ impl Default for DataOptions {
             open_files: 512,
             verify_bytes: 128 << 20,
             known_level: NEWEST,
+            memory: Account::new(192 << 20),
         }
     }
 }
@@ -110,7 +114,7 @@ const BLOCK_BYTES: usize = 8 << 10;
 
 /// Rows of this size are stored in blob files. Each would fill a block of its own, so separating it neither worsens its
 /// compression nor adds a read to a scan.
-pub(super) const BLOB_BYTES_MIN: usize = BLOCK_BYTES;
+pub(crate) const BLOB_BYTES_MIN: usize = BLOCK_BYTES;
 
 /// Bloom-equivalent filter bits per key, for a false positive rate of 1%.
 const FILTER_BITS: f64 = 10.0;
@@ -356,7 +360,8 @@ pub(super) fn change_buffer_bytes(options: &DataOptions) -> usize {
     options.write_buffer_bytes / CHANGE_BUFFER_DIVISOR
 }
 
-fn memtable_bytes(options: &DataOptions) -> usize {
+/// Returns the memory for all memtables.
+pub(super) fn memtable_bytes(options: &DataOptions) -> usize {
     let left = options.write_buffer_bytes - replica_buffers_bytes(options);
     left.max(MEMTABLE_BYTES_MIN * MEMTABLES)
 }

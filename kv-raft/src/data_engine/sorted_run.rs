@@ -5,10 +5,10 @@
 //! The rows still come from the Raft log, and each replica decides for itself. A run is merely a large write batch: it
 //! is ingested atomically with its other rows and the applied log id, and after a crash the log is replayed.
 //!
-//! Invariants: a run's key range has no rows in RocksDB, so none in the row cache either; all earlier writes are durable
-//! before a run is; a failure fails the engine.
+//! Invariants: the key range of a load's run has no rows in RocksDB, so none in the row cache either; all earlier writes
+//! are durable before a run is; a failure fails the engine.
 //!
-//! Not here: reads of a run's keys, which end the run (`write_buffer`).
+//! Not here: reads of a run's keys, which end the run (`write_buffer`); runs that replace rows (`large_chunk`).
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -90,7 +90,8 @@ pub(super) struct SortedRun {
     pending: BTreeMap<Table, BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
     pending_bytes: usize,
     progress: Arc<Progress>,
-    _permit: OwnedSemaphorePermit,
+    /// Present if the run belongs to a bulk load.
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl SortedRun {
@@ -114,7 +115,7 @@ impl SortedRun {
             }
             if run.is_none() {
                 let Ok(permit) = Arc::clone(&store.ingestion().permits).try_acquire_owned() else { return Ok(false) };
-                *run = Some(Self::begin(store, first.key(), Arc::clone(progress), permit)?);
+                *run = Some(Self::begin(store, first.key(), Arc::clone(progress), Some(permit))?);
             }
         }
         let Some(run) = run else { return Ok(false) };
@@ -122,20 +123,40 @@ impl SortedRun {
         run.append(store, writes, rows).map(|()| true)
     }
 
-    fn begin(
+    pub(super) fn begin(
         store: &Store,
         first: &[u8],
         progress: Arc<Progress>,
-        permit: OwnedSemaphorePermit,
+        permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Self, DataError> {
         let directory = store.checked(ScratchDir::new(store, "run"))?;
         let file = open_file(store, &directory, Table::Latest)?;
         let first = Bytes::copy_from_slice(first);
         let keys = first.clone()..=first;
-        Ok(Self { file, directory, keys, pending: BTreeMap::new(), pending_bytes: 0, progress, _permit: permit })
+        Ok(Self { file, directory, keys, pending: BTreeMap::new(), pending_bytes: 0, progress, permit })
     }
 
-    fn append(&mut self, store: &Store, writes: &BufferedWrites, rows: &[&LatestRow]) -> Result<(), DataError> {
+    /// Appends a row of the `latest` table whose key may exist in RocksDB. `None` deletes the row.
+    pub(super) fn replace(&mut self, store: &Store, key: &[u8], row: Option<&[u8]>) -> Result<(), DataError> {
+        store.checked(self.file.with_dependent_mut(|_, file| match row {
+            Some(row) => file.put(key, row),
+            None => file.delete(key),
+        }))?;
+        let copy = store.header_copy(row.unwrap_or_default())?;
+        if copy.is_some() || store.large_header(key)?.is_some() {
+            self.defer(Table::Headers, key.to_vec(), copy);
+        }
+        self.keys = self.keys.start().clone()..=Bytes::copy_from_slice(key);
+        Ok(())
+    }
+
+    /// Appends `rows`, whose keys are new, and the rows of `writes` for the other tables.
+    pub(super) fn append(
+        &mut self,
+        store: &Store,
+        writes: &BufferedWrites,
+        rows: &[&LatestRow],
+    ) -> Result<(), DataError> {
         for (key, row) in rows.iter().filter_map(|row| Some((row.key(), row.row()?))) {
             store.checked(self.file.with_dependent_mut(|_, file| file.put(key, row)))?;
             if let Some(copy) = store.header_copy(row)? {
@@ -152,7 +173,7 @@ impl SortedRun {
         Ok(())
     }
 
-    fn defer(&mut self, table: Table, key: Vec<u8>, row: Option<Vec<u8>>) {
+    pub(super) fn defer(&mut self, table: Table, key: Vec<u8>, row: Option<Vec<u8>>) {
         self.pending_bytes += pending_bytes(&key, row.as_deref());
         self.pending.entry(table).or_default().insert(key, row);
     }
@@ -187,6 +208,9 @@ impl SortedRun {
         failpoint!("data.ingest");
         store.ingest(&files)?;
         failpoint!("data.ingested");
+        if self.permit.is_none() {
+            return Ok(());
+        }
         #[cfg(feature = "sim")]
         crate::simulated::count("ingested_files");
         store.ingestion().files.fetch_add(1, Ordering::Relaxed);

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kv_env::{DAMAGED_HEADER, DAMAGED_RECORD, Environment};
+use kv_memory::Account;
 use rocksdb::{
     ColumnFamily, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
@@ -202,6 +203,18 @@ impl Store {
 
     pub(super) fn options(&self) -> &DataOptions {
         &self.options
+    }
+
+    /// Returns the node's memory account.
+    pub(crate) fn memory(&self) -> &Account {
+        &self.options.memory
+    }
+
+    /// Returns the size of the values whose expiry one command may change while this node leads. By default it is a
+    /// quarter of the memory budget, because watchers read the whole command from memory.
+    pub(super) fn rewrite_bytes_max(&self) -> usize {
+        const BYTES_MIN: usize = 32 << 20;
+        (self.options.write_buffer_bytes >> 20).saturating_mul(2 << 20).max(BYTES_MIN)
     }
 
     pub(super) fn environment(&self) -> &Environment {

@@ -191,7 +191,7 @@ pub(super) struct BufferedWrites {
 }
 
 impl BufferedWrites {
-    fn add(&mut self, changed: ChunkWrites, progress: Arc<Progress>) {
+    pub(super) fn add(&mut self, changed: ChunkWrites, progress: Arc<Progress>) {
         let ChunkWrites { latest, deleted_ranges, is_bulk_load, once, sessions, membership, quarantined, .. } = changed;
         self.has_ordinary_rows |= !is_bulk_load && !latest.is_empty();
         self.deleted_ranges.extend(deleted_ranges);
@@ -345,6 +345,18 @@ impl LocalReplicaState {
     /// Frees the memory of the write buffer. The rows of a bulk load may stay in its sorted run. Blocking.
     pub(crate) fn make_room(&self, store: &Store) -> Result<(), DataError> {
         self.drain(store, Drain::Memory)
+    }
+
+    /// Adds a complete run to the drained buffer, and ingests it. Meanwhile, reads of its keys wait. Blocking.
+    pub(super) fn add_run(&self, store: &Store, complete: SortedRun, last_commit: Timestamp) -> Result<(), DataError> {
+        let mut run = self.write_buffer.run.lock();
+        let mut rows = self.write_buffer.rows.write();
+        assert!(rows.is_empty(), "the buffer was drained under the writer lock");
+        rows.last_commit = last_commit;
+        rows.run_keys = Some(complete.keys());
+        drop(rows);
+        *run = Some(complete);
+        self.finish_run(store, &mut run)
     }
 
     fn drain(&self, store: &Store, drain: Drain) -> Result<(), DataError> {

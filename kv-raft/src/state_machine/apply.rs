@@ -15,15 +15,17 @@ use typed_arena::Arena;
 
 use super::commands::{Applier, Effects, EntryCommands, EntryPlace};
 use super::etcd::EtcdWriter;
+use super::footprint::Footprint;
 use super::history::HistoryWriter;
 use super::overlay::Overlay;
 use super::session::Sessions;
 use super::transactions::Transactions;
 use crate::admin_command::AdminCommand;
+use crate::blocking::off_async_threads;
 use crate::command::{Command, EtcdOperation, Expected, LEASED, Operation, Replies};
 use crate::data_engine::{
-    ChunkChanges, DataEngine, DataError, LocalReplicaState, Progress, RowKind, Store, Table, TransactionRecord, keys,
-    rows,
+    ChunkChanges, ChunkValues, DataEngine, DataError, EtcdShard, LocalReplicaState, Progress, RowKind, Store, Table,
+    TransactionRecord, keys, rows,
 };
 use crate::transaction::{Step, TransactionId};
 use crate::types::{Entry, LogId, StoredMembership};
@@ -58,6 +60,8 @@ pub(crate) struct Chunk<'a> {
     has_ordinary_commands: bool,
     /// How many of the first entries no proposer waits for. Their refusals omit the current value, which may be large.
     pub(crate) unawaited: usize,
+    /// Whether memory is reserved for its copies. They must then leave the memory that is over its budget.
+    pub(crate) is_charged: bool,
     /// How many operations its commands hold.
     operations: usize,
 }
@@ -217,6 +221,42 @@ impl Core {
             || chunk.finished.iter().any(is_slow)
     }
 
+    /// Returns the memory to reserve for a chunk, or 0 if it copies at most `free_bytes` of stored values. Ends the chunk
+    /// with the entry that may reach [`WRITTEN_BYTES_MAX`]. May block on the disk.
+    pub(crate) fn measure(&mut self, chunk: &mut Chunk<'_>, free_bytes: usize) -> Result<usize, DataError> {
+        let store = self.engine.store();
+        let may_rewrite = chunk.may_be_slow || chunk.patched_bytes > 0 || !chunk.finished.is_empty();
+        if !may_rewrite && !store.may_have_headers() {
+            return Ok(0);
+        }
+        let progress = self.replica_state.progress();
+        let keeps_history = self.replica_state.keeps_history(&progress.pins, progress.last_commit);
+        if !may_rewrite && !keeps_history && progress.revisions.is_none() {
+            return Ok(0);
+        }
+        // The rows of a destroyed replica may be gone.
+        let writer = self.replica_state.writer();
+        if writer.destroyed {
+            return Err(DataError::NotHeld(self.replica_state.shard));
+        }
+        let areas = &progress.areas;
+        let state = Overlay::new(store, &self.replica_state, areas, &mut self.sessions, &mut self.transactions, false);
+        let mut footprint = Footprint::new(state, EtcdShard::of(&progress), keeps_history);
+        let mut bytes = 0;
+        let mut entries = 0;
+        while let Some((_, content)) = chunk.entries.get(entries).filter(|_| bytes < WRITTEN_BYTES_MAX) {
+            if let Content::Commands(entry) = content {
+                // A command for keys that have moved is refused, and their extents are unknown here.
+                for command in entry.commands.iter().filter(|command| command.is_within(&progress.range)) {
+                    bytes += footprint.add(command)?;
+                }
+            }
+            entries += 1;
+        }
+        chunk.entries.truncate(entries);
+        Ok(if bytes > free_bytes { ChunkValues::new(store, &self.replica_state).memory_bytes(bytes) } else { 0 })
+    }
+
     pub(crate) fn engine(&self) -> &DataEngine {
         &self.engine
     }
@@ -285,13 +325,14 @@ impl Core {
             arena: &arena,
             reads: chunk.reads,
             overlay,
+            values: ChunkValues::new(&store, &replica_state),
             history: HistoryWriter::new(&store, &replica_state, &areas),
             etcd: EtcdWriter::new(&progress, &arena, followed.is_some()),
             progress,
             effects: Effects { followed, ..Effects::default() },
         };
         let replies = chunk.apply_entries(&mut applier)?;
-        let Applier { mut overlay, etcd, mut progress, effects, .. } = applier;
+        let Applier { mut overlay, values, etcd, mut progress, effects, .. } = applier;
         let Effects { mut changed, copies, followed, commits_staged, .. } = effects;
         progress.pins = std::mem::take(overlay.pins_mut());
         progress.drop_obsolete_journals();
@@ -305,9 +346,15 @@ impl Core {
         let revisions = etcd.map(EtcdWriter::into_buffered).unwrap_or_default();
         let followed = followed.map(|ends| ChunkChanges::new(&changed.latest, &ends, commits_staged, revisions));
         replica_state.raise_floor(progress.safepoint);
-        replica_state.write_buffer.add(&store, changed, Arc::clone(&progress));
+        if values.is_large() {
+            off_async_threads(|| replica_state.write_large_chunk(&store, changed, &values, &progress))?;
+        } else {
+            replica_state.write_buffer.add(&store, changed, Arc::clone(&progress));
+        }
         replica_state.publish(progress);
-        if let Some(noted) = followed {
+        if values.has_omitted() {
+            replica_state.change_buffer.restart(&replica_state.progress());
+        } else if let Some(noted) = followed {
             replica_state.change_buffer.push(noted, last_commit);
         }
         self.transactions.release()?;
@@ -318,8 +365,22 @@ impl Core {
         if let Some(checked) = quarantined {
             replica_state.quarantine(checked);
         }
+        if chunk.is_charged {
+            self.return_to_budget()?;
+        }
         drop(writer);
         Ok(replies)
+    }
+
+    /// Waits until the write buffers and memtables have room for the rows of the last chunk.
+    fn return_to_budget(&self) -> Result<(), DataError> {
+        let store = self.engine.store();
+        off_async_threads(|| {
+            if store.write_buffer().is_full() {
+                self.make_room()?;
+            }
+            store.flush_if_behind()
+        })
     }
 }
 

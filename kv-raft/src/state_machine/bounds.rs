@@ -14,21 +14,23 @@ use std::collections::BTreeMap;
 use kv_proto::limits::VALUE_BYTES_MAX;
 use kv_proto::timestamp::Timestamp;
 
-use super::decide::View;
+use super::decide::View as _;
+use super::overlay::Overlay;
 use super::session::Admission;
 use crate::command::{Command, Operation, SessionTag};
+use crate::data_engine::DataError;
 
 /// A batch ends after the command with which it has written and returned values of this size.
 const BATCH_VALUE_BYTES_MAX: usize = 8 << 20;
 
 /// Returns whether a batch ends before `command`. Its earlier commands have written and returned `value_bytes`.
-pub(super) fn ends_before<V: View>(
-    view: &V,
+pub(super) fn ends_before(
+    view: &Overlay<'_, '_>,
     commit: Timestamp,
     command: &Command<'_>,
     value_bytes: usize,
     rewrite_mib_max: u32,
-) -> Result<bool, V::Error> {
+) -> Result<bool, DataError> {
     if value_bytes >= BATCH_VALUE_BYTES_MAX {
         return Ok(true);
     }
@@ -50,13 +52,13 @@ pub(super) fn rewrites(command: &Command<'_>) -> usize {
     command.operations.iter().filter(|operation| matches!(operation, Operation::Expire { .. })).count()
 }
 
-/// Returns whether `operations` change the expiry of more than `bytes_max` of values. It holds one value at a time.
-fn rewrites_more<V: View>(
-    view: &V,
+/// Returns whether `operations` change the expiry of more than `bytes_max` of values.
+fn rewrites_more(
+    view: &Overlay<'_, '_>,
     commit: Timestamp,
     operations: &[Operation<'_>],
     bytes_max: usize,
-) -> Result<bool, V::Error> {
+) -> Result<bool, DataError> {
     let mut written = BTreeMap::new();
     let mut bytes = 0;
     for operation in operations {
@@ -66,8 +68,8 @@ fn rewrites_more<V: View>(
             bytes += if let Some(size) = written.get(key) {
                 *size
             } else {
-                let stored = view.version(key)?.filter(|version| version.stamp.is_alive(commit));
-                stored.map_or(0, |version| version.value.len())
+                let stored = view.header(key)?.filter(|header| header.stamp.is_alive(commit));
+                stored.map_or(0, |header| header.value_bytes)
             };
             if bytes > bytes_max {
                 return Ok(true);

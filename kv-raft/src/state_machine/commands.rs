@@ -17,7 +17,7 @@ use super::overlay::Overlay;
 use super::range_deletion::RangeDeletion;
 use super::{bounds, patches, steps};
 use crate::command::{Command, Reply};
-use crate::data_engine::{ChunkWrites, Copies, DataError, LocalReplicaState, Progress, rows};
+use crate::data_engine::{ChunkValues, ChunkWrites, Copies, DataError, LocalReplicaState, Progress, rows};
 use crate::transaction::{Step, is_staged};
 use crate::types::LogId;
 
@@ -58,6 +58,7 @@ pub(super) struct Applier<'a, 's> {
     /// Whether any command must read before it writes.
     pub(super) reads: bool,
     pub(super) overlay: Overlay<'a, 's>,
+    pub(super) values: ChunkValues<'a>,
     pub(super) history: HistoryWriter<'s>,
     pub(super) etcd: Option<EtcdWriter<'a>>,
     pub(super) progress: Progress,
@@ -139,7 +140,7 @@ impl<'a> Applier<'a, '_> {
             revision: progress.revisions.as_ref().map(|revisions| revisions.current),
         };
         let before = changed.latest.len();
-        let put_bytes = put(changed, &location, written, edits, overlay)?;
+        let put_bytes = put(changed, &mut self.values, &location, written, edits, overlay)?;
         // The values of a refused command's patches stay in memory too.
         let mut held_bytes = put_bytes.max(patched_bytes);
         held_bytes += deletion.as_ref().map_or(0, RangeDeletion::cost_bytes);

@@ -30,7 +30,7 @@ use crate::command::{
     Reply, SessionTag, encrypted_fingerprint,
 };
 use crate::data_engine::rows::VersionHeader;
-use crate::data_engine::{Access, TransactionRecord};
+use crate::data_engine::{Access, RowValue, TransactionRecord};
 use crate::transaction::TransactionId;
 
 /// The stored version of a key.
@@ -67,9 +67,9 @@ pub(crate) enum Edit<'a> {
     /// value, because a small command can replace gibibytes.
     Keep { key: &'a [u8] },
     /// Writes a key.
-    Put { key: &'a [u8], value: Cow<'a, [u8]>, ends: Lifetime, revisions: KeyRevisions },
+    Put { key: &'a [u8], value: RowValue<'a>, ends: Lifetime, revisions: KeyRevisions },
     /// Extends a lease without creating a new version.
-    Renew { key: &'a [u8], value: Cow<'a, [u8]>, stamp: VersionHeader },
+    Renew { key: &'a [u8], value: RowValue<'a>, stamp: VersionHeader },
     /// Deletes a key that exists.
     Delete { key: &'a [u8] },
     /// Adds a key to the expiry index.
@@ -222,10 +222,10 @@ pub(super) fn operate<'a, V: View>(
     let mut deleted = 0;
     for operation in operations {
         match *operation {
-            Operation::Put { key, value } => changes.put(key, Cow::Borrowed(value), Lifetime::Never),
+            Operation::Put { key, value } => changes.put(key, RowValue::New(value), Lifetime::Never),
             Operation::PutUntil { key, value, expiry } => {
                 changes.unmark(key)?;
-                changes.put(key, Cow::Borrowed(value), changes.ends(expiry));
+                changes.put(key, RowValue::New(value), changes.ends(expiry));
             }
             Operation::Delete { key } => deleted += u32::from(changes.delete(key)?),
             Operation::Expire { key, expiry } => {
@@ -344,7 +344,7 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
         self.touched(key).map_or_else(|| self.view.stamp(key), Ok)
     }
 
-    fn put(&mut self, key: &'a [u8], value: Cow<'a, [u8]>, ends: Lifetime) {
+    fn put(&mut self, key: &'a [u8], value: RowValue<'a>, ends: Lifetime) {
         self.keep(key);
         self.touch(key, Some(VersionHeader::new(self.commit, ends)));
         self.edits.extend(ends.marked().map(|expires| Edit::Mark { key, expires }));
@@ -360,7 +360,7 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
                 expiry.map(|expiry| self.ends(expiry)).unwrap_or_default()
             }
         };
-        self.put(key, Cow::Borrowed(value), ends);
+        self.put(key, RowValue::New(value), ends);
         Ok(())
     }
 
@@ -383,13 +383,9 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
         let Some(found) = self.found(key)?.filter(|found| found.is_alive(self.commit)) else { return Ok(()) };
         let written = self.edits.iter().rev().find_map(|edit| {
             let Edit::Put { key: written, value, .. } = edit else { return None };
-            (*written == key).then(|| value.clone())
+            (*written == key).then_some(*value)
         });
-        let value = match written {
-            Some(value) => Some(value),
-            None => self.view.version(key)?.map(|version| Cow::Owned(version.value.into_owned())),
-        };
-        let Some(value) = value else { return Ok(()) };
+        let value = written.unwrap_or(RowValue::Unchanged);
         if let (Lifetime::Lease { until: before, owner }, Lifetime::Lease { until, owner: user }) = (found.ends, ends) {
             // A renewal never changes the owner, and one user cannot use it to end the lease of another.
             let is_foreign = owner != NO_OWNER && user != NO_OWNER && user != owner;

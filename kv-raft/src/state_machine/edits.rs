@@ -10,7 +10,9 @@ use super::decide::{Edit, View as _};
 use super::overlay::Overlay;
 use crate::command::{LEASED, Lifetime};
 use crate::data_engine::rows::VersionHeader;
-use crate::data_engine::{Areas, ChunkWrites, DataError, LatestRow, Table, TransactionRecord, keys, rows};
+use crate::data_engine::{
+    Areas, ChunkValues, ChunkWrites, DataError, LatestRow, RowHeader, RowValue, Table, TransactionRecord, keys, rows,
+};
 
 /// A command's storage prefixes and its position in the log.
 pub(super) struct CommandLocation<'p> {
@@ -26,6 +28,7 @@ pub(super) struct CommandLocation<'p> {
 /// Converts the edits of one command to rows, and adds them to `changed`. Returns the size of the written values.
 pub(super) fn put<'a>(
     changed: &mut ChunkWrites,
+    values: &mut ChunkValues<'a>,
     at: &CommandLocation<'_>,
     commit: Timestamp,
     edits: Vec<Edit<'a>>,
@@ -44,23 +47,27 @@ pub(super) fn put<'a>(
             // `HistoryWriter` has copied the version.
             Edit::Keep { .. } => {}
             Edit::Put { key, value, ends, revisions } => {
-                written_bytes += value.len();
                 let stamp = VersionHeader { commit, ends, revisions };
-                changed.latest.push(LatestRow::new(at.areas.of(key), key, stamp, &value));
+                let make = |value: &[u8]| LatestRow::new(at.areas.of(key), key, stamp, value);
+                let (row, value, value_bytes) = make_row(overlay, values, key, value, make)?;
+                written_bytes += value_bytes;
+                changed.latest.push(row);
                 changed.first_expiry = changed.first_expiry.into_iter().chain(ends.at()).min();
                 changed.note_leased(key, ends);
-                overlay.record(key, || Some((stamp, value)));
+                overlay.record(key, Some((RowHeader { stamp, value_bytes }, value)));
                 note(key);
             }
             Edit::Renew { key, value, stamp } => {
-                written_bytes += value.len();
-                changed.latest.push(LatestRow::renewed(at.areas.of(key), key, stamp, &value));
+                let make = |value: &[u8]| LatestRow::renewed(at.areas.of(key), key, stamp, value);
+                let (row, value, value_bytes) = make_row(overlay, values, key, value, make)?;
+                written_bytes += value_bytes;
+                changed.latest.push(row);
                 changed.note_leased(key, stamp.ends);
-                overlay.record(key, || Some((stamp, value)));
+                overlay.record(key, Some((RowHeader { stamp, value_bytes }, value)));
             }
             Edit::Delete { key } => {
                 changed.latest.push(LatestRow::deleted(at.areas.of(key), key, commit));
-                overlay.record(key, || None);
+                overlay.record(key, None);
                 note(key);
             }
             Edit::Mark { key, expires } => {
@@ -94,4 +101,25 @@ pub(super) fn put<'a>(
         changed.once.push((Table::Changes, change, Some(keys_changed)));
     }
     Ok(written_bytes)
+}
+
+/// Makes the row of a write, with an empty value if the chunk holds too many. Also returns the real value, relative to
+/// the state before the chunk, and its size.
+#[inline]
+fn make_row<'a>(
+    overlay: &Overlay<'a, '_>,
+    values: &mut ChunkValues<'a>,
+    key: &[u8],
+    value: RowValue<'a>,
+    make: impl Fn(&[u8]) -> LatestRow,
+) -> Result<(LatestRow, RowValue<'a>, usize), DataError> {
+    let value = if matches!(value, RowValue::Unchanged) { overlay.chunk_value(key) } else { value };
+    let made = match value {
+        RowValue::New(new) => Some((make(if values.is_full() { &[] } else { new }), new.len())),
+        RowValue::Unchanged if values.is_full() => overlay.header(key)?.map(|old| (make(&[]), old.value_bytes)),
+        RowValue::Unchanged => overlay.read_value(key, |_, old| (make(old), old.len()))?,
+    };
+    let (row, value_bytes) = made.ok_or_else(|| rows::damaged("rewritten key"))?;
+    values.add(&row, value, value_bytes);
+    Ok((row, value, value_bytes))
 }

@@ -19,7 +19,7 @@ use crate::blocking::off_async_threads;
 use crate::data_engine::{Areas, Batch, ChunkWrites, Copies, DataError, LocalReplicaState, Store, Table, keys, rows};
 
 /// The size of old versions at which a chunk writes them ahead.
-const COLLECTED_BYTES_MAX: usize = 2 << 20;
+pub(super) const COLLECTED_BYTES_MAX: usize = 2 << 20;
 
 /// Writes the old versions of one chunk.
 pub(super) struct HistoryWriter<'s> {
@@ -70,6 +70,7 @@ impl<'s> HistoryWriter<'s> {
             self.store.put(&mut batch, table, key, row.unwrap_or_default());
         }
         self.collected_bytes = 0;
-        self.store.write(batch)
+        self.store.write(batch)?;
+        self.store.flush_if_behind()
     }
 }

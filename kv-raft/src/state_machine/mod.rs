@@ -4,6 +4,9 @@
 //! and the state must never be ahead of the log; a snapshot is installed only after conflicting entries are durably
 //! truncated; every responder gets a reply.
 //!
+//! **Memory.** A chunk that copies stored values first waits for a charge of the node's account. It waits without any
+//! lock, and a chunk that holds a charge waits only for the disk, so the queue always advances.
+//!
 //! **Snapshots and purging.** openraft purges the log up to its latest snapshot, so it must learn only of durable
 //! state. At run time, [`SnapshotBuilder`] reports the state of the last flush, without any data. At startup,
 //! `get_current_snapshot` flushes before it returns.
@@ -21,6 +24,7 @@ mod counter;
 mod decide;
 mod edits;
 mod etcd;
+mod footprint;
 mod history;
 mod overlay;
 mod patches;
@@ -45,7 +49,8 @@ use std::time::Instant;
 
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
-use kv_proto::ids::ShardId;
+use kv_memory::{Charge, Class, Owner};
+use kv_proto::ids::{SYSTEM_SHARD, ShardId};
 use kv_proto::pb::admin::v1::EventKind;
 use kv_proto::timestamp::Timestamp;
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
@@ -75,7 +80,8 @@ const CHUNK_ENTRIES: usize = 256;
 /// The size at which a chunk ends. A single entry may be larger.
 const CHUNK_BYTES: usize = 2 << 20;
 
-/// Larger chunks are applied off the async threads. At this size, copying costs about as much as the handoff.
+/// Larger chunks are applied off the async threads. At this size, copying costs about as much as the handoff. A chunk
+/// that copies no more than this of stored values needs no charge, so it never waits for the chunks of other shards.
 const INLINE_BYTES: usize = 64 << 10;
 
 /// Lets the state machine wait for the local log to become durable.
@@ -109,6 +115,14 @@ pub struct StateMachine {
     checks: Option<Arc<NewestView>>,
     needed: PinSet<u64>,
     is_left: Arc<AtomicBool>,
+}
+
+/// The result of trying to apply a chunk.
+enum Attempt {
+    /// The replies of its first entries.
+    Applied(Vec<Replies>),
+    /// Nothing was applied, because the charge must wait for this size.
+    Needs(Charge, usize),
 }
 
 impl DataEngine {
@@ -208,9 +222,9 @@ impl StateMachine {
         failpoint!("apply.wait");
         self.log.wait_durable(last).await?;
         failpoint!("apply.write");
-        let mut replies = self.decide_and_write(&entries, bytes)?;
+        let mut replies = self.decide_and_write(&entries, bytes).await?;
         while let Some(rest @ [_, ..]) = entries.get(replies.len()..) {
-            replies.extend(self.decide_and_write(rest, bytes)?);
+            replies.extend(self.decide_and_write(rest, bytes).await?);
         }
         failpoint!("apply.reply");
         #[cfg(feature = "sim")]
@@ -247,23 +261,62 @@ impl StateMachine {
     }
 
     /// Applies one or more of the first entries, and returns their replies.
-    fn decide_and_write(&self, entries: &[EntryResponder<ShardRaft>], bytes: usize) -> Result<Vec<Replies>, DataError> {
+    async fn decide_and_write(
+        &self,
+        entries: &[EntryResponder<ShardRaft>],
+        bytes: usize,
+    ) -> Result<Vec<Replies>, DataError> {
         let mut chunk = Chunk::decode(self.shard, entries.iter().map(|(entry, _)| entry))?;
         // The simulation compares the replies of all replicas.
         chunk.unawaited =
             entries.iter().take_while(|(_, responder)| !cfg!(feature = "sim") && responder.is_none()).count();
+        let mut charge = None;
+        loop {
+            let (waiting, needed) = match self.try_apply(&mut chunk, bytes, &mut charge)? {
+                Attempt::Applied(replies) => return Ok(replies),
+                Attempt::Needs(waiting, needed) => (waiting, needed),
+            };
+            charge.insert(waiting).resize(needed).await;
+            // The engine may have closed meanwhile.
+            if self.is_left.load(Ordering::Acquire) {
+                return Err(DataError::NotHeld(self.shard));
+            }
+        }
+    }
+
+    /// Applies the first entries of a chunk, unless `charge` cannot grow at once to the memory that they need.
+    fn try_apply(
+        &self,
+        chunk: &mut Chunk<'_>,
+        bytes: usize,
+        charge: &mut Option<Charge>,
+    ) -> Result<Attempt, DataError> {
         let mut core = self.core.lock();
         let is_full = core.engine().store().write_buffer().is_full();
-        let blocks = bytes > INLINE_BYTES || core.may_be_slow(&chunk, INLINE_BYTES) || is_full;
+        let blocks = bytes > INLINE_BYTES || core.may_be_slow(chunk, INLINE_BYTES) || is_full;
         let mut apply = || {
+            let needed = core.measure(chunk, INLINE_BYTES)?;
+            chunk.is_charged = needed > 0;
+            if chunk.is_charged {
+                // Each shard counts as a tenant, so that a chunk which fits does not queue behind those that do not.
+                let owner = Owner { tenant: (self.shard.0 % u64::from(u32::MAX)) as u32 + 1, client: 0 };
+                let account = core.engine().store().memory();
+                let charge = charge.get_or_insert_with(|| account.charge(Class::Apply, owner));
+                if self.shard == SYSTEM_SHARD {
+                    // The whole cluster depends on the catalog, so it never waits.
+                    charge.set(needed);
+                } else if !charge.try_overdraw(needed) {
+                    return Ok(Attempt::Needs(charge.take(), needed));
+                }
+            }
             if is_full {
                 core.make_room()?;
             }
-            core.apply(&chunk)
+            core.apply(chunk).map(Attempt::Applied)
         };
-        let replies = if blocks { off_async_threads(apply) } else { apply() };
+        let attempt = if blocks { off_async_threads(apply) } else { apply() };
         core.engine().write_out_if_due();
-        replies
+        attempt
     }
 
     async fn blocking<T: Send + 'static>(

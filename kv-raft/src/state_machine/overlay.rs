@@ -21,7 +21,7 @@ use crate::blocking::off_async_threads;
 use crate::command::{Command, Lifetime, SessionTag, Versioned};
 use crate::data_engine::rows::{VersionHeader, damaged, read_version};
 use crate::data_engine::{
-    Areas, Buffered, DataError, EtcdShard, LocalReplicaState, PinnedSnapshots, RowHeader, Store, Table,
+    Areas, Buffered, DataError, EtcdShard, LocalReplicaState, PinnedSnapshots, RowHeader, RowValue, Store, Table,
     TransactionRecord, keys,
 };
 use crate::transaction::{Commit, Step};
@@ -29,8 +29,8 @@ use crate::transaction::{Commit, Step};
 /// The writes of earlier commands in the chunk. `None` is a deletion.
 type Written<'a> = BTreeMap<&'a [u8], Option<Stored<'a>>>;
 
-/// A version written earlier in the chunk.
-type Stored<'a> = (VersionHeader, Cow<'a, [u8]>);
+/// A version written earlier in the chunk. An unchanged value is the one from before the chunk.
+type Stored<'a> = (RowHeader, RowValue<'a>);
 
 /// Receives a key and its header, and returns whether the iteration ends.
 type Visitor<'v> = &'v mut dyn FnMut(&[u8], RowHeader) -> bool;
@@ -48,6 +48,8 @@ pub(crate) struct Overlay<'a, 's> {
     keeps_history: bool,
     /// None if no command of the chunk reads.
     written: Option<Written<'a>>,
+    /// Whether a later command may read the writes of the current one.
+    is_recording: bool,
     /// Headers that were read ahead for the current command, in key order.
     preloaded: Vec<(&'a [u8], VersionHeader)>,
     /// One key with its current version, until the next write.
@@ -74,6 +76,7 @@ impl<'a, 's> Overlay<'a, 's> {
             pins,
             keeps_history,
             written: reads.then(Written::new),
+            is_recording: true,
             preloaded: Vec::new(),
             prefetched: None,
         }
@@ -114,16 +117,43 @@ impl<'a, 's> Overlay<'a, 's> {
     }
 
     /// Makes a write visible to later commands.
-    pub(crate) fn record(&mut self, key: &'a [u8], version: impl FnOnce() -> Option<Stored<'a>>) {
+    pub(crate) fn record(&mut self, key: &'a [u8], version: Option<Stored<'a>>) {
         self.prefetched = None;
-        if let Some(written) = &mut self.written {
-            written.insert(key, version());
+        if let Some(written) = self.written.as_mut().filter(|_| self.is_recording) {
+            written.insert(key, version);
         }
     }
 
     /// Stops recording writes, once the chunk's last command has been evaluated.
     pub(crate) fn end_reads(&mut self) {
-        self.written = None;
+        self.is_recording = false;
+    }
+
+    /// Returns a key's current value, relative to the state before the chunk.
+    pub(super) fn chunk_value(&self, key: &[u8]) -> RowValue<'a> {
+        self.earlier(key).flatten().map_or(RowValue::Unchanged, |(_, value)| *value)
+    }
+
+    /// Returns the header of a key's current version, without reading a blob.
+    pub(super) fn header(&self, key: &[u8]) -> Result<Option<RowHeader>, DataError> {
+        match self.earlier(key) {
+            Some(version) => Ok(version.map(|(header, _)| *header)),
+            None => self.stored(key, RowHeader::of_row, |key| self.store.header(key)),
+        }
+    }
+
+    /// Returns whether any replica of this node may have a value of the size of a blob.
+    pub(super) fn may_have_large_values(&self) -> bool {
+        self.store.may_have_headers()
+    }
+
+    /// Returns the size of a key's value before the chunk. A small one may count as 0, which saves a disk read.
+    pub(super) fn large_value_bytes(&self, key: &[u8]) -> Result<usize, DataError> {
+        if !self.may_have_large_values() {
+            return Ok(0);
+        }
+        let header = self.stored(key, RowHeader::of_row, |key| self.store.large_header(key))?;
+        Ok(header.map_or(0, |header| header.value_bytes))
     }
 
     pub(crate) fn sessions_mut(&mut self) -> &mut Sessions {
@@ -189,8 +219,7 @@ impl<'a, 's> Overlay<'a, 's> {
                 if found == Some(key) {
                     stored.advance();
                 }
-                let header = |(stamp, value): &Stored<'_>| RowHeader { stamp: *stamp, value_bytes: value.len() };
-                if version.as_ref().is_some_and(|version| ends(key, header(version))) {
+                if version.is_some_and(|(header, _)| ends(key, header)) {
                     return Ok(true);
                 }
             } else if let Some((key, header)) = found.zip(header) {
@@ -217,12 +246,13 @@ impl<'a, 's> Overlay<'a, 's> {
         let (start, end) = keys::attachments_from(extent, lease, &[]);
         let mut stored = self.store.scan(Table::Meta, &start, &end);
         let written = self.written.iter().flatten().filter_map(|(key, version)| Some((*key, version.as_ref()?)));
-        let mut earlier =
-            written.filter(|(key, (stamp, _))| stamp.ends == Lifetime::With(lease) && shard.is_visible(key)).peekable();
+        let mut earlier = written
+            .filter(|(key, (header, _))| header.stamp.ends == Lifetime::With(lease) && shard.is_visible(key))
+            .peekable();
         loop {
             let found = stored.row()?.map(|(key, _)| keys::attached_key(key));
-            while let Some((key, (_, value))) = earlier.next_if(|(key, _)| found.is_none_or(|found| *key < found)) {
-                if ends(key, value.len()) {
+            while let Some((key, (header, _))) = earlier.next_if(|(key, _)| found.is_none_or(|found| *key < found)) {
+                if ends(key, header.value_bytes) {
                     return Ok(());
                 }
             }
@@ -247,13 +277,15 @@ impl<'a, 's> Overlay<'a, 's> {
         if let Some(version) = self.prefetched(key) {
             return Ok(version.map(|version| read(VersionHeader::of(version), &version.value)));
         }
-        if let Some(version) = self.earlier(key) {
-            return Ok(version.map(|(stamp, value)| read(*stamp, value)));
+        match self.earlier(key) {
+            Some(None) => Ok(None),
+            Some(Some((header, RowValue::New(value)))) => Ok(Some(read(header.stamp, value))),
+            Some(Some((header, RowValue::Unchanged))) => self.read_stored_value(key, |_, old| read(header.stamp, old)),
+            None => self.read_stored_value(key, read),
         }
-        self.read_stored_value(key, read)
     }
 
-    /// Like [`Overlay::read_value`], for a key that the chunk has not written.
+    /// Like [`Overlay::read_value`], but ignores the writes of the chunk.
     fn read_stored_value<T>(
         &self,
         key: &[u8],
@@ -303,17 +335,17 @@ impl View for Overlay<'_, '_> {
             return Ok(self.preloaded.get(at).map(|(_, stamp)| *stamp));
         }
         if let Some(version) = self.earlier(key) {
-            return Ok(version.map(|(stamp, _)| *stamp));
+            return Ok(version.map(|(header, _)| header.stamp));
         }
         let stored = |key: &[u8]| Ok(self.store.header(key)?.map(|header| header.stamp));
         self.stored(key, |row| Ok(read_version(row)?.0), stored)
     }
 
     fn version(&self, key: &[u8]) -> Result<Option<Version<'_>>, DataError> {
-        if let Some(version) = self.earlier(key) {
-            return Ok(version.map(|(stamp, value)| Version { stamp: *stamp, value: Cow::Borrowed(value) }));
+        if let Some(Some((header, RowValue::New(value)))) = self.earlier(key) {
+            return Ok(Some(Version { stamp: header.stamp, value: Cow::Borrowed(value) }));
         }
-        self.read_stored_value(key, |stamp, value| Version { stamp, value: Cow::Owned(value.to_vec()) })
+        self.read_value(key, |stamp, value| Version { stamp, value: Cow::Owned(value.to_vec()) })
     }
 
     fn walk(&self, range: &KeyRange, ends: &mut dyn FnMut(&[u8], VersionHeader) -> bool) -> Result<(), DataError> {

@@ -36,8 +36,8 @@ use super::session::{Outcome, Sessions};
 use super::steps::finish;
 use super::transactions::Transactions;
 use crate::command::{Command, Condition, Expected, Expiry, LEASED, Lifetime, NO_OWNER, Operation, Reply, SessionTag};
-use crate::data_engine::TransactionRecord;
 use crate::data_engine::rows::VersionHeader;
+use crate::data_engine::{RowValue, TransactionRecord};
 use crate::transaction::{Commit, Prepared, Step, encode_participants};
 
 #[derive(Default)]
@@ -244,17 +244,23 @@ impl Model {
             Reply::ClockAhead { commit } => writeln!(out, "{} is too late", stamp(commit)),
         };
         let before = self.keys.clone();
+        let resolve = |key: &[u8], value: RowValue<'_>| match value {
+            RowValue::New(value) => value.to_vec(),
+            RowValue::Unchanged => before[key].1.clone(),
+        };
         for edit in edits {
             let _ = match edit {
                 Edit::Keep { key } => before.get(key).map_or(Ok(()), |(VersionHeader { commit: start, .. }, value)| {
                     writeln!(out, "  keep {}={} of [{}, {})", text(key), text(value), stamp(*start), stamp(commit))
                 }),
                 Edit::Put { key, value, ends, .. } => {
-                    self.keys.insert(key.to_vec(), (VersionHeader::new(commit, ends), value.to_vec()));
+                    let value = resolve(key, value);
+                    self.keys.insert(key.to_vec(), (VersionHeader::new(commit, ends), value.clone()));
                     writeln!(out, "  put {}={}{}", text(key), text(&value), until(ends))
                 }
                 Edit::Renew { key, value, stamp: renewed } => {
-                    self.keys.insert(key.to_vec(), (renewed, value.to_vec()));
+                    let value = resolve(key, value);
+                    self.keys.insert(key.to_vec(), (renewed, value.clone()));
                     writeln!(out, "  renew {}={}{}", text(key), text(&value), until(renewed.ends))
                 }
                 Edit::SetAttached { .. } => unreachable!("`decide` does not index attached keys"),

@@ -40,7 +40,8 @@ const LINGER: Duration = Duration::from_secs(60);
 const CHANGE_OVERHEAD: usize = 96;
 
 /// The budget for staged transactions, as a multiple of that for other changes. A staged transaction commits faster
-/// than a watcher can read, so it must fit as a whole: by default, this is twice the largest Redis value.
+/// than a watcher can read, so it must fit as a whole: by default, this is twice the largest Redis value. Other chunks
+/// that overflow the ordinary budget use it too.
 const STAGED_BUDGET_FACTOR: usize = 8;
 
 /// A change to one key.
@@ -130,11 +131,20 @@ impl ChangeBufferBudget {
         staged.chunks.push_back(chunk);
     }
 
+    fn share(&self) -> usize {
+        self.most / self.buffers.load(Ordering::Relaxed).max(1)
+    }
+
+    /// Returns whether a new chunk is too large to stay. Each buffer keeps its newest chunk even beyond its share, so
+    /// many shards would otherwise hold a multiple of the budget.
+    fn overflows(&self, chunk_bytes: usize) -> bool {
+        self.used.load(Ordering::Relaxed) + chunk_bytes > self.most.saturating_mul(2) && chunk_bytes > self.share()
+    }
+
     /// Returns whether a buffer of `own` bytes must shrink: the budget is exceeded, and the buffer is above its equal
     /// share.
     fn is_over(&self, own: usize) -> bool {
-        let share = self.most / self.buffers.load(Ordering::Relaxed).max(1);
-        own > share && self.used.load(Ordering::Relaxed) > self.most
+        own > self.share() && self.used.load(Ordering::Relaxed) > self.most
     }
 }
 
@@ -271,6 +281,11 @@ impl ChangeBuffer {
         self.is_active.load(Ordering::Relaxed)
     }
 
+    /// Returns whether a watcher reads the buffer.
+    pub(crate) fn is_followed(&self) -> bool {
+        self.followers.load(Ordering::Acquire) > 0
+    }
+
     /// Starts buffering, or prolongs it. The caller holds the replica's writer lock.
     pub(crate) fn begin(&self, space: &Arc<ChangeBufferBudget>, progress: &Progress) {
         let mut state = self.state.lock();
@@ -285,12 +300,17 @@ impl ChangeBuffer {
             if let Some(mut chunk) = rows.chunk {
                 state.revisions.extend(rows.revisions.into_iter().map(Arc::new));
                 // Only a node that serves a watcher spends the additional memory.
-                chunk.is_staged &= self.followers.load(Ordering::Acquire) > 0;
+                let overflows = state.space.overflows(chunk.bytes);
+                chunk.is_staged = (chunk.is_staged || overflows) && self.is_followed();
+                let is_dropped = overflows && !chunk.is_staged;
                 if chunk.is_staged {
                     let charge = StagedChunk { buffer: Arc::downgrade(self), last: chunk.last, bytes: chunk.bytes };
                     staged = Some((Arc::clone(&state.space), charge));
                 }
                 state.push(chunk);
+                while is_dropped && !state.chunks.is_empty() {
+                    state.forget_oldest();
+                }
             }
             state.reached = reached;
         }
@@ -352,7 +372,7 @@ impl ChangeBuffer {
         part
     }
 
-    /// Empties the buffer after a snapshot was installed, because the intervening changes are unknown.
+    /// Empties the buffer after changes that are not in memory: an installed snapshot, or a very large chunk.
     pub(crate) fn restart(&self, progress: &Progress) {
         if let Some(state) = self.state.lock().as_mut() {
             let space = Arc::clone(&state.space);
@@ -382,7 +402,7 @@ impl ChangeBuffer {
             state.forget_oldest();
         }
         let is_left = |state: &BufferState| state.left.is_some_and(|left| left.elapsed() >= LINGER);
-        if self.followers.load(Ordering::Acquire) == 0 && state.as_ref().is_some_and(is_left) {
+        if !self.is_followed() && state.as_ref().is_some_and(is_left) {
             self.is_active.store(false, Ordering::Relaxed);
             *state = None;
         }
@@ -501,6 +521,24 @@ mod tests {
             left: None,
         };
         Arc::new(ChangeBuffer { state: Mutex::new(Some(state)), followers: 1.into(), ..ChangeBuffer::default() })
+    }
+
+    #[test]
+    fn the_newest_chunks_of_many_shards_stay_within_the_budgets() {
+        for followers in [0, 1] {
+            let space = ChangeBufferBudget::new(1000);
+            let buffers: Vec<_> = (0..24).map(|_| watched(&space)).collect();
+            for buffer in &buffers {
+                buffer.followers.store(followers, Ordering::Relaxed);
+                let last = Timestamp(1);
+                let chunk =
+                    BufferedChunk { last, rows: Arc::new([]), bytes: 1000, made: Instant::now(), is_staged: false };
+                buffer.push(ChunkChanges { chunk: Some(chunk), revisions: Vec::new() }, last);
+                assert!(followers == 0 || buffer.after(Timestamp(0), None, usize::MAX).is_ok());
+            }
+            let kept = buffers.iter().filter(|buffer| buffer.after(Timestamp(0), None, usize::MAX).is_ok()).count();
+            assert_eq!(kept, 2 + followers * STAGED_BUDGET_FACTOR);
+        }
     }
 
     #[test]

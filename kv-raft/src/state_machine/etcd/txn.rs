@@ -82,6 +82,8 @@ pub(super) struct TxnChanges {
     pub(super) in_order: Vec<KeyChange>,
     /// The deleted keys, with their headers.
     pub(super) deleted: BTreeMap<Bytes, VersionHeader>,
+    /// The keys whose puts keep the value. Their changes have an empty one.
+    pub(super) unchanged_values: BTreeSet<Bytes>,
     put: BTreeSet<Bytes>,
 }
 
@@ -190,7 +192,8 @@ impl Evaluator<'_> {
             kept = self.shard.key_value(Bytes::new(), self.state.get(&key)?.ok_or(Refusal::KeyNotFound)?);
             self.work.add(kept.value.len())?;
         }
-        let value = if put.ignore_value { kept.value } else { put.value.clone() };
+        let value = if put.ignore_value { Bytes::new() } else { put.value.clone() };
+        changes.unchanged_values.extend(put.ignore_value.then(|| key.clone()));
         let lease = if put.ignore_lease { kept.lease } else { put.lease };
         changes.put.insert(key.clone());
         changes.in_order.push(KeyChange::Put { key, value, lease });

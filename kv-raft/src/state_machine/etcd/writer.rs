@@ -1,6 +1,8 @@
 //! Accompanies the commands of one chunk through `apply`: translates etcd operations, numbers the edits, and collects
 //! the events for the change buffer.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use kv_proto::ids::LeaseId;
 use kv_proto::key_range::KeyRange;
@@ -17,8 +19,8 @@ use super::{lease_end, numbering};
 use crate::command::{Command, EtcdOperation, Expiry, Operation, Reply, Versioned};
 use crate::data_engine::rows::{VersionHeader, damaged};
 use crate::data_engine::{
-    CallError, DataError, EtcdShard, LatestRow, Progress, RevisionChanges, Revisions, lease_ttl_ms, lease_value,
-    usable_lease,
+    CallError, DataError, EtcdShard, LatestRow, Progress, RevisionChanges, Revisions, RowValue, lease_ttl_ms,
+    lease_value, usable_lease,
 };
 use crate::state_machine::decide::{Edit, View as _};
 use crate::state_machine::overlay::Overlay;
@@ -39,6 +41,8 @@ pub(crate) struct EtcdWriter<'a> {
     /// The reply to the current command, if it is a call.
     reply: Option<CallReply>,
     work: Work,
+    /// The keys whose values the current command keeps. Its puts have empty values until they are numbered.
+    unchanged_values: BTreeSet<Bytes>,
     /// The versions that the current command replaces, if its revision is buffered.
     replaced: Vec<Option<Versioned>>,
     bufferable_bytes: usize,
@@ -55,6 +59,7 @@ impl<'a> EtcdWriter<'a> {
             returnable_bytes: 0,
             reply: None,
             work: Work::default(),
+            unchanged_values: BTreeSet::new(),
             replaced: Vec::new(),
             bufferable_bytes: if is_watched { BUFFERED_BYTES_MAX } else { 0 },
             buffered: Vec::new(),
@@ -130,6 +135,7 @@ impl<'a> EtcdWriter<'a> {
                 }
                 let (reply, changes) =
                     Evaluator { state: overlay, shard, call, work, returnable_bytes }.evaluate(txn)?;
+                self.unchanged_values = changes.unchanged_values;
                 overlay.preload(changes.deleted.into_iter().map(|(key, header)| (keep(key), header)).collect());
                 operations.extend(changes.in_order.into_iter().map(|change| match change {
                     KeyChange::Put { key, value, lease: 0 } => Operation::Put { key: keep(key), value: keep(value) },
@@ -186,6 +192,14 @@ impl<'a> EtcdWriter<'a> {
         mut edits: Vec<Edit<'a>>,
         commit: Timestamp,
     ) -> Result<Vec<Edit<'a>>, DataError> {
+        let unchanged_values = std::mem::take(&mut self.unchanged_values);
+        for edit in &mut edits {
+            if let Edit::Put { key, value, .. } = edit
+                && unchanged_values.contains(*key)
+            {
+                *value = RowValue::Unchanged;
+            }
+        }
         edits.extend(lease_end::delete_attached(overlay, &self.shard, &edits, commit, &mut self.work, self.arena)?);
         let edits = numbering::number(overlay, &mut self.shard, edits)?;
         for key in edits.iter().filter_map(Edit::changed_key).filter(|key| self.shard.is_visible(key)) {

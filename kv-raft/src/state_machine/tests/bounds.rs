@@ -1,6 +1,7 @@
 //! Small entries and single pages do bounded work, however large the values and however many the tombstones.
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 
 use super::crash::copy_data_directory;
 use super::reads::{rest, spec};
@@ -148,7 +149,7 @@ async fn a_bounded_batch_ends_by_the_values_that_it_rewrites_or_returns() {
         let commands: Vec<_> = commands.iter().map(EncodedCommand::new).collect();
         let batch = CommandBatch::with_limit(Timestamp::from_millis(index), &commands, rewrite_mib_max);
         let entry = Entry { log_id: log_id(index), payload: EntryPayload::Normal(batch) };
-        machine.decide_and_write(&[(entry, None)], 0).unwrap()[0].0.len()
+        machine.decide_and_write(&[(entry, None)], 0).now_or_never().unwrap().unwrap()[0].0.len()
     };
     let command = |operations| Command { session: None, conditions: Vec::new(), operations };
     let expire = |number: usize| Operation::Expire { key: &keys[number], expiry: Some(Expiry::After(1_000_000)) };
@@ -178,7 +179,7 @@ async fn refusals_that_no_proposer_waits_for_hold_no_values() {
     let (_engine, machine, keys) = with_large_values(dir.path()).await;
     let conditions = vec![Condition { key: &keys[0], expected: Expected::Exists(false) }];
     let refused = batch(NEXT, Timestamp::from_millis(NEXT), &[Command { conditions, ..put(&keys[0], b"v") }]);
-    let replies = machine.decide_and_write(&[(refused, None)], 0).unwrap();
+    let replies = machine.decide_and_write(&[(refused, None)], 0).await.unwrap();
     assert_eq!(replies[0].0, [Reply::Refused { condition: 0, current: None }]);
 }
 

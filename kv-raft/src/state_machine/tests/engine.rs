@@ -276,7 +276,7 @@ async fn the_write_buffer_stays_within_its_budget() {
     for index in 1..=500_u64 {
         let key = index.to_be_bytes();
         let entry = batch(index, Timestamp::from_millis(index), &[put(&key, &value)]);
-        machine.decide_and_write(&[(entry, None)], 0).unwrap();
+        futures::FutureExt::now_or_never(machine.decide_and_write(&[(entry, None)], 0)).unwrap().unwrap();
         let write_buffer = engine.store().write_buffer().bytes();
         assert!((10_000..budget + 20_000).contains(&write_buffer), "{write_buffer} bytes after entry {index}");
     }

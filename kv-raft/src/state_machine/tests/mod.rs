@@ -15,6 +15,7 @@ mod etcd;
 mod expiry;
 mod fire;
 mod levels;
+mod memory;
 mod reads;
 mod rewrites;
 mod reclaim;

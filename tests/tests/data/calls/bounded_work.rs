@@ -3,6 +3,8 @@
 //! Overwrites, deletions, expiry changes, failed conditions and watches use bounded memory, and a scan page ends after
 //! a bounded number of bytes or tombstones.
 
+mod paused_watchers;
+
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -11,11 +13,12 @@ use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::{CasResult, Entry, Keyspace, TimeToLive};
 use kv_proto::errors::ServiceError;
+use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::watch_request::Request;
 use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{
-    BatchWriteRequest, ExpireOperation, RequestHeader, StartWatch, WatchPosition, WatchRequest, WatchResponse,
+    BatchWriteRequest, ExpireOperation, Expiry, RequestHeader, StartWatch, WatchPosition, WatchRequest, WatchResponse,
     WriteOperation,
 };
 use kv_tests::clients::raw;
@@ -113,10 +116,60 @@ async fn concurrent_expiry_changes_of_large_values_use_bounded_memory_even_after
 
     site.cluster.kill_all().await?;
     site.cluster.start_all().await?;
-    for key in &keys {
+    ensure_all_expire(&keyspace, &keys).await?;
+    ensure_peak_below(site.cluster.node(1), limit, "after the restart")?;
+    site.cluster.finish().await
+}
+
+/// Gives all `keys` of the keyspace `docs` a TTL with one batch.
+async fn expire_all(node: &NodeProcess, keys: &[String]) -> Result<()> {
+    let header = raw::header().map(|header| RequestHeader { keyspace: "docs".to_owned(), ..header });
+    let expiry = Some(Expiry { when: Some(When::AfterMs(3_600_000)) });
+    let expire = |key: &String| Operation::Expire(ExpireOperation { key: key.clone().into(), expiry });
+    let operations = keys.iter().map(|key| WriteOperation { operation: Some(expire(key)) }).collect();
+    let request = BatchWriteRequest { header, conditions: Vec::new(), operations };
+    ensure!(raw::kv(&node.address()).await?.batch_write(request).await?.into_inner().succeeded);
+    Ok(())
+}
+
+async fn ensure_all_expire(keyspace: &Keyspace, keys: &[String]) -> Result<()> {
+    for key in keys {
         let ttl = keyspace.ttl(key).await?;
         ensure!(ttl.is_some_and(|ttl| ttl != TimeToLive::Forever), "{key}: {ttl:?}");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_batch_changes_the_expiry_of_large_values_in_many_shards_in_bounded_memory() -> Result<()> {
+    let mut site = Site::start(small_nodes(1)).await?;
+    let keyspace = site.keyspace("docs", "--hash --shards 20").await?;
+    let keys = fill_large(&keyspace, 320).await?;
+    site.cluster.node_mut(1).stop().await?;
+    site.cluster.restart(1).await?;
+    let limit = peak_mib(site.cluster.node(1))? + ADDED_MIB_MAX;
+    expire_all(site.cluster.node(1), &keys).await?;
+    ensure_all_expire(&keyspace, &keys).await?;
+    ensure_peak_below(site.cluster.node(1), limit, "after the batch")?;
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_small_node_applies_the_entry_of_a_large_leader_in_bounded_memory() -> Result<()> {
+    let mut site = Site::start(small_nodes(1).line("flush_interval = \"1h\"").expect("memory limit")).await?;
+    let keyspace = site.keyspace("docs", "--range").await?;
+    let keys = fill_large(&keyspace, 200).await?;
+    site.cluster.node_mut(1).stop().await?;
+    site.cluster.node_mut(1).set_variables(vec![("KV_MEMORY_BUDGET", "8GiB".to_owned())]);
+    site.cluster.restart(1).await?;
+    let limit = peak_mib(site.cluster.node(1))? + ADDED_MIB_MAX;
+    expire_all(site.cluster.node(1), &keys).await?;
+
+    // The node replays its own entry with a smaller budget.
+    site.cluster.kill_all().await?;
+    site.cluster.node_mut(1).set_variables(Vec::new());
+    site.cluster.start_all().await?;
+    ensure_all_expire(&keyspace, &keys).await?;
     ensure_peak_below(site.cluster.node(1), limit, "after the restart")?;
     site.cluster.finish().await
 }

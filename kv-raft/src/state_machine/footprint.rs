@@ -1,0 +1,155 @@
+//! Estimates the size of the stored values that a log entry will copy, so that a replica can reserve memory before it
+//! reads them. It reads only headers.
+//!
+//! An entry's own size says little: a few bytes can change the expiry of a large value, replace it while old versions
+//! are kept, or commit a prepared transaction. The estimate ignores conditions, and counts both branches of a command.
+//!
+//! Invariants: the estimate decides only when a chunk is applied and where it ends, never its result.
+//!
+//! Not here: waiting for the memory (`state_machine`); bounding the memory of a chunk (`history`,
+//! `data_engine::large_chunk`).
+
+use std::collections::BTreeMap;
+
+use kv_proto::limits::VALUE_BYTES_MAX;
+use kv_proto::pb::etcd::etcdserverpb::TxnRequest;
+use kv_proto::pb::etcd::etcdserverpb::request_op::Request;
+use kv_proto::pb::etcd::shard::Call;
+use kv_proto::pb::etcd::shard::call::Kind;
+use prost::Message as _;
+
+use super::history::COLLECTED_BYTES_MAX;
+use super::overlay::Overlay;
+use crate::command::{Command, EtcdOperation, Expected, LEASED, Operation};
+use crate::data_engine::rows::damaged;
+use crate::data_engine::{BLOB_BYTES_MIN, DataError, EtcdShard};
+use crate::transaction::{Step, TransactionId};
+
+/// Stands for the values of a range or of a lease: the most old versions that a chunk holds at once.
+const UNKNOWN_KEYS_BYTES: usize = COLLECTED_BYTES_MAX + VALUE_BYTES_MAX;
+
+/// The estimate for the entries of one chunk so far.
+pub(super) struct Footprint<'c, 's> {
+    /// The state before the chunk.
+    state: Overlay<'c, 's>,
+    etcd: Option<EtcdShard>,
+    /// Whether writes copy the values that they replace.
+    copies_old_values: bool,
+    /// The sizes of the large values that the chunk has written.
+    written: BTreeMap<Vec<u8>, usize>,
+    /// The transactions that the chunk has prepared.
+    prepared: BTreeMap<TransactionId, &'c Command<'c>>,
+}
+
+impl<'c, 's> Footprint<'c, 's> {
+    pub(super) fn new(state: Overlay<'c, 's>, etcd: Option<EtcdShard>, keeps_history: bool) -> Self {
+        // The events of an etcd keyspace hold the replaced values.
+        let copies_old_values = keeps_history || etcd.is_some();
+        Self { state, etcd, copies_old_values, written: BTreeMap::new(), prepared: BTreeMap::new() }
+    }
+
+    /// Returns the size of the values that the chunk's next command copies.
+    pub(super) fn add(&mut self, command: &'c Command<'c>) -> Result<usize, DataError> {
+        let mut bytes = 0;
+        for condition in &command.conditions {
+            if matches!(condition.expected, Expected::Value(_) | Expected::EncryptedAs(_)) {
+                // A command compares one value at a time.
+                bytes = bytes.max(self.state.large_value_bytes(condition.key)?);
+            }
+        }
+        self.copies_old_values |= command.operations.iter().any(|one| matches!(one, Operation::PinSnapshot { .. }));
+        let id = command.session.map(|tag| tag.transaction());
+        match command.step() {
+            None => bytes += self.operations(&command.operations)?,
+            Some(Step::Prepare { .. }) => self.prepared.extend(id.map(|id| (id, command))),
+            Some(Step::Finish { commit: Some(_) }) => {
+                if let Some(part) = id.and_then(|id| self.prepared.remove(&id)) {
+                    bytes += self.part(part)?;
+                } else if let Some((_, _, part)) = self.state.prepared(command) {
+                    bytes += self.part(&Command::decode(&part).map_err(|_| damaged("prepared transaction"))?)?;
+                }
+            }
+            Some(Step::Finish { commit: None } | Step::Inquire | Step::Forget) => {}
+        }
+        Ok(bytes)
+    }
+
+    /// The values of a prepared command are not a part of the entry that commits it.
+    fn part(&mut self, part: &Command<'_>) -> Result<usize, DataError> {
+        let value_bytes: usize = part.operations.iter().filter_map(put_of).map(|(_, value)| value.len()).sum();
+        Ok(value_bytes + self.operations(&part.operations)?)
+    }
+
+    fn operations(&mut self, operations: &[Operation<'_>]) -> Result<usize, DataError> {
+        let mut bytes = 0;
+        for operation in operations {
+            if let Some((key, value)) = put_of(operation).filter(|(_, value)| value.len() >= BLOB_BYTES_MIN) {
+                self.written.insert(key.to_vec(), value.len());
+            }
+            bytes += match *operation {
+                Operation::Expire { key, .. } => self.rewritten(key)?,
+                Operation::Patch { key, value_bytes, .. } => usize::from(value_bytes) + self.replaced(key)?,
+                Operation::Collect { expired: LEASED, .. } if self.etcd.is_some() => self.replaced_unknown(),
+                Operation::Put { key, .. }
+                | Operation::PutUntil { key, .. }
+                | Operation::Delete { key }
+                | Operation::Collect { key, .. }
+                | Operation::Release { key, .. }
+                | Operation::SetCounter { key, .. } => self.replaced(key)?,
+                Operation::DeleteRange { .. } => self.replaced_unknown(),
+                Operation::Etcd(EtcdOperation::Call { encoded, .. }) => {
+                    match Call::decode(encoded).map_err(|_| damaged("etcd call"))?.kind {
+                        Some(Kind::Txn(txn)) => self.etcd_txn(&txn)?,
+                        Some(Kind::Revoke(_)) => self.replaced_unknown(),
+                        _ => 0,
+                    }
+                }
+                Operation::Etcd(EtcdOperation::Release { .. } | EtcdOperation::Recovered)
+                | Operation::Step(_)
+                | Operation::Otherwise
+                | Operation::PinSnapshot { .. }
+                | Operation::Since { .. }
+                | Operation::HeldBy { .. }
+                | Operation::Unpin { .. }
+                | Operation::Ingest => 0,
+            };
+        }
+        Ok(bytes)
+    }
+
+    fn etcd_txn(&self, txn: &TxnRequest) -> Result<usize, DataError> {
+        let Some(shard) = &self.etcd else { return Ok(0) };
+        let of = |operation: &Request| match operation {
+            Request::RequestPut(put) if put.ignore_value => self.rewritten(&shard.encode(&put.key)),
+            Request::RequestPut(put) => self.replaced(&shard.encode(&put.key)),
+            Request::RequestDeleteRange(one) if one.range_end.is_empty() => self.replaced(&shard.encode(&one.key)),
+            Request::RequestDeleteRange(_) => Ok(self.replaced_unknown()),
+            Request::RequestRange(_) | Request::RequestTxn(_) => Ok(0),
+        };
+        txn.all_operations().map(of).sum()
+    }
+
+    /// Returns the copies for a write that keeps the key's value.
+    fn rewritten(&self, key: &[u8]) -> Result<usize, DataError> {
+        let stored = self.state.header(key)?.map_or(0, |header| header.value_bytes);
+        let bytes = stored.max(self.written.get(key).copied().unwrap_or(0));
+        Ok(if self.copies_old_values { 2 * bytes } else { bytes })
+    }
+
+    /// Returns the copies for a write that replaces or deletes the key's value.
+    fn replaced(&self, key: &[u8]) -> Result<usize, DataError> {
+        if self.copies_old_values { self.state.large_value_bytes(key) } else { Ok(0) }
+    }
+
+    fn replaced_unknown(&self) -> usize {
+        if self.copies_old_values && self.state.may_have_large_values() { UNKNOWN_KEYS_BYTES } else { 0 }
+    }
+}
+
+fn put_of<'a>(operation: &Operation<'a>) -> Option<(&'a [u8], &'a [u8])> {
+    if let Operation::Put { key, value } | Operation::PutUntil { key, value, .. } = *operation {
+        Some((key, value))
+    } else {
+        None
+    }
+}
