@@ -172,6 +172,7 @@ async fn admit_contained(state: State<Arc<CallState>>, mut request: Request, nex
         Ok(is_compressed) => is_compressed,
         Err(status) => return status.into_http(),
     };
+    let client = request.extensions().get().map_or(0, limits::Peer::client);
     let encoding = compress::negotiate(&shared, &request);
     let response = contain_future(Scope::Request, gate::admit(State(shared), request, next)).await;
     let mut response = response.unwrap_or_else(|panicked| tonic::Status::from(panics::error(panicked)).into_http());
@@ -181,7 +182,7 @@ async fn admit_contained(state: State<Arc<CallState>>, mut request: Request, nex
     if let Some(encoding) = encoding {
         response = compress::response(response, encoding, &state.compression);
     }
-    state.unsent.watch(response)
+    state.unsent.watch(response, client)
 }
 
 async fn set_serving(health: &HealthReporter, serving: bool) {

@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use kv_memory::{Account, StallTimer};
+use kv_memory::{Account, Class, StallTimer};
 use kv_node_base::log;
 use kv_node_state::connections::Connection;
 use kv_raft::panics::{Scope, contain_future};
@@ -47,6 +47,7 @@ pub fn serve(
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let peer = connection.connect_info();
+        let client = peer.client();
         let mut builder = builder();
         builder.keep_alive(!peer.permit.is_overflow());
         let service = service_fn(move |mut request: hyper::Request<Incoming>| {
@@ -55,7 +56,7 @@ pub fn serve(
         });
         let running = async {
             let mut served =
-                pin!(builder.serve_connection(TokioIo::new(MonitoredStream::new(connection, memory)), service));
+                pin!(builder.serve_connection(TokioIo::new(MonitoredStream::new(connection, memory, client)), service));
             if let Some(ended) = closing.run_until_cancelled(served.as_mut()).await {
                 return ended;
             }
@@ -86,14 +87,25 @@ struct MonitoredStream<S> {
     stream: S,
     stall_timer: Option<Pin<Box<Sleep>>>,
     memory: Account,
+    client: u32,
     stall: StallTimer,
+    /// What the client held by the overdraft when it last kept the node waiting.
+    overdrawn_bytes: usize,
     /// The byte that a check for a disconnect has read.
     peeked: Option<u8>,
 }
 
 impl<S: AsyncRead + Unpin> MonitoredStream<S> {
-    fn new(stream: S, memory: Account) -> Self {
-        Self { stream, stall_timer: None, memory, stall: StallTimer::default(), peeked: None }
+    fn new(stream: S, memory: Account, client: u32) -> Self {
+        Self {
+            stream,
+            stall_timer: None,
+            memory,
+            client,
+            stall: StallTimer::default(),
+            overdrawn_bytes: 0,
+            peeked: None,
+        }
     }
 
     fn fail_if_stalled<T>(&mut self, poll: Poll<io::Result<T>>, context: &mut Context<'_>) -> Poll<io::Result<T>> {
@@ -101,6 +113,7 @@ impl<S: AsyncRead + Unpin> MonitoredStream<S> {
             self.stall_timer = None;
             return poll;
         }
+        self.overdrawn_bytes = self.memory.overdrawn_by(Class::Responses, self.client);
         if self.stall.poll_stalled(&self.memory, context) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
@@ -145,7 +158,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MonitoredStream<S> {
     ) -> Poll<io::Result<usize>> {
         let poll = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         if let Poll::Ready(Ok(bytes)) = poll {
-            self.stall.moved(bytes, 0);
+            let held_bytes = self.overdrawn_bytes;
+            self.stall.moved(bytes, held_bytes);
         }
         self.fail_if_stalled(poll, cx)
     }
@@ -183,7 +197,8 @@ mod tests {
                 _ => Body::empty(),
             }))
         });
-        let served = builder().serve_connection(TokioIo::new(MonitoredStream::new(server, Account::new(0))), service);
+        let served =
+            builder().serve_connection(TokioIo::new(MonitoredStream::new(server, Account::new(0), 1)), service);
         let started = Instant::now();
         tokio::select! {
             _ = served => {}

@@ -28,9 +28,8 @@ use super::elements::{ElementCounter, UNCOUNTED_BYTES_MAX};
 /// The part of a message that is not charged.
 const FREE_BYTES: usize = 64 << 10;
 
-/// Wraps the body of a call.
-pub(super) fn meter<B>(memory: &Account, class: Class, uri: Uri, body: B) -> MeteredBody<B> {
-    let charge = memory.charge(class, Owner::default());
+/// Wraps the body of a call, whose large messages use `charge`.
+pub(super) fn meter<B>(charge: Charge, uri: Uri, body: B) -> MeteredBody<B> {
     MeteredBody { body, uri, charge, prefix: 0, prefix_bytes: 0, missing_bytes: 0, large: None }
 }
 
@@ -45,7 +44,7 @@ pub(super) fn meter_unauthenticated(
         return request;
     }
     let uri = request.uri().clone();
-    request.map(|body| axum::body::Body::new(meter(memory, Class::Anonymous, uri, body)))
+    request.map(|body| axum::body::Body::new(meter(memory.charge(Class::Anonymous, Owner::default()), uri, body)))
 }
 
 fn budget_full() -> ServiceError {
@@ -172,7 +171,11 @@ mod tests {
     fn call(memory: &Account, path: &'static str, bytes: usize) -> MeteredBody<axum::body::Body> {
         let data = [&[COMPRESSED, 0, 0x80, 0, 0][..], &vec![0; bytes]].concat();
         let frames = stream::iter([Ok::<_, Infallible>(data)]).chain(stream::pending());
-        meter(memory, Class::Uploads, Uri::from_static(path), axum::body::Body::from_stream(frames))
+        meter(
+            memory.charge(Class::Uploads, Owner::default()),
+            Uri::from_static(path),
+            axum::body::Body::from_stream(frames),
+        )
     }
 
     async fn is_accepted(call: &mut MeteredBody<axum::body::Body>) -> bool {

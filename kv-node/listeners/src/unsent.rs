@@ -22,7 +22,7 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
 use http_body::Frame;
-use kv_memory::{Account, Charge, Stall};
+use kv_memory::{Account, Charge, Class, Stall};
 use kv_node_base::{log, panics};
 use kv_raft::panics::{Panicked, Scope, contain};
 use kv_raft::ticks;
@@ -53,6 +53,9 @@ struct PendingResponse {
     content: Option<Content>,
     /// `None` while the client has read everything, and the stream waits for its next message.
     stall: Option<Stall>,
+    client: u32,
+    /// What the client held by the overdraft at the last check. An etcd response keeps its charge in its body.
+    overdrawn_bytes: usize,
 }
 
 struct Content {
@@ -71,14 +74,19 @@ struct NotRead;
 
 impl UnsentResponses {
     /// Registers a response and wraps its body to track progress.
-    pub fn watch(&self, response: Response) -> Response {
+    pub fn watch(&self, response: Response, client: u32) -> Response {
         let (mut parts, body) = response.into_parts();
         let charge = parts.extensions.remove::<Arc<Charge>>();
         if body.is_end_stream() {
             return Response::from_parts(parts, body);
         }
         let content = Some(Content { body, rest: Bytes::new(), is_remainder: false, _charge: charge });
-        let answer = Arc::new(Mutex::new(PendingResponse { content, stall: Some(Stall::default()) }));
+        let answer = Arc::new(Mutex::new(PendingResponse {
+            content,
+            stall: Some(Stall::default()),
+            client,
+            overdrawn_bytes: 0,
+        }));
         let mut answers = self.0.lock();
         let number = answers.next;
         answers.next += 1;
@@ -90,7 +98,7 @@ impl UnsentResponses {
     /// Drops stalled responses whenever the account is contended, until `stop` is cancelled.
     pub async fn run(self, memory: Account, stop: CancellationToken) {
         while stop.run_until_cancelled(ticks::sleep(STALL_POLL_INTERVAL)).await.is_some() {
-            let dropped = self.drop_stalled(memory.is_contended());
+            let dropped = self.drop_stalled(&memory, memory.is_contended());
             if dropped > 0 {
                 log::warn!(answers = dropped, "dropped unread responses to free memory");
             }
@@ -98,13 +106,14 @@ impl UnsentResponses {
     }
 
     /// Checks every response, and drops the stalled ones if the account is contended. Returns how many were dropped.
-    fn drop_stalled(&self, is_contended: bool) -> usize {
+    fn drop_stalled(&self, memory: &Account, is_contended: bool) -> usize {
         let answers: Vec<_> = self.0.lock().pending.values().cloned().collect();
         let now = Instant::now();
         let take_stalled = |answer: &Arc<Mutex<PendingResponse>>| {
             let mut answer = answer.lock();
             // A wait counts from the first check that sees it, so that sending needs no clock.
             let is_stalled = answer.stall.as_mut()?.wait() <= now;
+            answer.overdrawn_bytes = memory.overdrawn_by(Class::Responses, answer.client);
             answer.content.take_if(|_| is_stalled && is_contended)
         };
         answers.iter().filter_map(take_stalled).count()
@@ -148,7 +157,7 @@ impl HttpBody for TrackedBody {
         let mut answer = self.answer.lock();
         let answer = &mut *answer;
         let Some(content) = &mut answer.content else { return Poll::Ready(Some(Err(axum::Error::new(NotRead)))) };
-        answer.stall.get_or_insert_default().moved(CHUNK_BYTES, content.rest.len());
+        answer.stall.get_or_insert_default().moved(CHUNK_BYTES, content.rest.len().max(answer.overdrawn_bytes));
         if !content.rest.is_empty() {
             return Poll::Ready(Some(Ok(content.piece())));
         }
@@ -189,7 +198,7 @@ impl Drop for TrackedBody {
 mod tests {
     use axum::body::to_bytes;
     use futures::{FutureExt as _, StreamExt as _};
-    use kv_memory::{Class, Owner};
+    use kv_memory::Owner;
 
     use super::*;
 
@@ -217,7 +226,7 @@ mod tests {
     #[test]
     fn a_response_is_sent_in_chunks_and_holds_its_charge_until_the_last() {
         let (unsent, account) = (UnsentResponses::default(), account());
-        let mut body = unsent.watch(answer(&account, vec![7; LONG])).into_body();
+        let mut body = unsent.watch(answer(&account, vec![7; LONG]), 1).into_body();
         for bytes in [CHUNK_BYTES, CHUNK_BYTES, CHUNK_BYTES, 1] {
             assert_ne!(account.used(Class::Responses), 0);
             assert_eq!(next(&mut body), Some(Some(Ok(bytes))));
@@ -229,14 +238,14 @@ mod tests {
     #[tokio::test]
     async fn chunking_preserves_the_response_body() {
         let given: Vec<u8> = (0..LONG).map(|n| u8::try_from(n % 251).unwrap()).collect();
-        let sent = UnsentResponses::default().watch(answer(&account(), given.clone())).into_body();
+        let sent = UnsentResponses::default().watch(answer(&account(), given.clone()), 1).into_body();
         assert_eq!(to_bytes(sent, usize::MAX).await.unwrap(), given);
     }
 
     #[test]
     fn a_chunk_does_not_keep_the_rest_of_the_response_in_memory() {
         let whole = Bytes::from(vec![7; LONG]);
-        let mut body = UnsentResponses::default().watch(answer(&account(), whole.clone())).into_body();
+        let mut body = UnsentResponses::default().watch(answer(&account(), whole.clone()), 1).into_body();
         for _ in 0..4 {
             let frame = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).now_or_never();
             let piece = frame.unwrap().unwrap().unwrap().into_data().unwrap();
@@ -249,18 +258,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_unread_response_is_dropped_only_if_the_account_is_contended() {
         let (unsent, account) = (UnsentResponses::default(), account());
-        let mut never = unsent.watch(answer(&account, "small")).into_body();
-        let mut begun = unsent.watch(answer(&account, vec![7; 2 * LONG])).into_body();
+        let mut never = unsent.watch(answer(&account, "small"), 1).into_body();
+        let mut begun = unsent.watch(answer(&account, vec![7; 2 * LONG]), 1).into_body();
         for is_contended in [true, false, false] {
-            assert_eq!(unsent.drop_stalled(is_contended), 0);
+            assert_eq!(unsent.drop_stalled(&account, is_contended), 0);
             tokio::time::sleep(STALL_TIMEOUT).await;
         }
         (0..4).for_each(|_| assert_eq!(next(&mut begun), Some(Some(Ok(CHUNK_BYTES)))));
-        assert_eq!(unsent.drop_stalled(true), 1, "the one that is being read is left alone");
+        assert_eq!(unsent.drop_stalled(&account, true), 1, "the one that is being read is left alone");
         assert_ne!(account.used(Class::Responses), 0);
         tokio::time::sleep(STALL_TIMEOUT).await;
-        assert_eq!(unsent.drop_stalled(true), 1);
-        assert_eq!((unsent.drop_stalled(true), account.used(Class::Responses)), (0, 0));
+        assert_eq!(unsent.drop_stalled(&account, true), 1);
+        assert_eq!((unsent.drop_stalled(&account, true), account.used(Class::Responses)), (0, 0));
         for body in [&mut never, &mut begun] {
             assert!(next(body).flatten().unwrap().unwrap_err().contains("was not read"));
         }
@@ -270,11 +279,11 @@ mod tests {
     async fn a_stream_between_two_messages_waits_for_no_reader() {
         let (unsent, account) = (UnsentResponses::default(), account());
         let messages = futures::stream::iter([Ok::<_, std::io::Error>("message")]).chain(futures::stream::pending());
-        let mut body = unsent.watch(answer(&account, Body::from_stream(messages))).into_body();
+        let mut body = unsent.watch(answer(&account, Body::from_stream(messages)), 1).into_body();
         assert_eq!(next(&mut body), Some(Some(Ok("message".len()))));
         assert_eq!(next(&mut body), None);
         for _ in 0..3 {
-            assert_eq!(unsent.drop_stalled(true), 0);
+            assert_eq!(unsent.drop_stalled(&account, true), 0);
             tokio::time::sleep(STALL_TIMEOUT).await;
         }
         assert_ne!(account.used(Class::Responses), 0);
@@ -283,7 +292,7 @@ mod tests {
     #[test]
     fn an_answer_without_a_body_is_not_watched() {
         let (unsent, account) = (UnsentResponses::default(), account());
-        let response = unsent.watch(answer(&account, Body::empty()));
+        let response = unsent.watch(answer(&account, Body::empty()), 1);
         assert_eq!((unsent.0.lock().pending.len(), account.used(Class::Responses)), (0, 0));
         drop(response);
     }

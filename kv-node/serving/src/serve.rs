@@ -238,7 +238,7 @@ impl Server {
                 let mut memory = self.response_memory();
                 match self.charge_response(&call.request, &response, &mut memory) {
                     Ok(()) => ControlFlow::Break(self.served(call, response, memory)),
-                    Err(_) => ControlFlow::Continue(self.dispatch(call, Vec::new())),
+                    Err(bytes) => ControlFlow::Continue(self.repeat(call, memory, bytes)),
                 }
             }
             Err(error) => self.refused(call, error),
@@ -340,31 +340,30 @@ impl Server {
     }
 
     /// Returns a future that routes an admitted request and completes it.
-    fn dispatch(&self, mut call: AdmittedRequest, mut tried: Vec<NodeId>) -> RequestFuture<'_> {
+    fn dispatch(&self, call: AdmittedRequest, tried: Vec<NodeId>) -> RequestFuture<'_> {
         Box::pin(async move {
-            let deadline = call.admission.deadline;
-            let mut memory = self.response_memory();
-            loop {
-                let bytes = {
-                    let tried = std::mem::take(&mut tried);
-                    let answer = match &call.admission.lease_check {
-                        None => self.execute(&call.request, deadline, tried).await,
-                        // Boxed to keep the future small for all other requests.
-                        Some(check) => Box::pin(self.execute_with_check(check, &call.request, deadline, tried)).await,
-                    };
-                    match answer {
-                        Ok(response) => match self.charge_response(&call.request, &response, &mut memory) {
-                            Ok(()) => return self.served(call, response, memory),
-                            Err(bytes) => bytes,
-                        },
-                        Err(error) => return self.failed(&call, error),
+            let (memory, bytes) = match self.attempt(&call, tried).await {
+                Ok(response) => {
+                    let mut memory = self.response_memory();
+                    match self.charge_response(&call.request, &response, &mut memory) {
+                        Ok(()) => return self.served(call, response, memory),
+                        Err(bytes) => (memory, bytes),
                     }
-                };
-                if let Err(error) = Box::pin(call.await_memory(&mut memory, bytes)).await {
-                    return self.failed(&call, error);
                 }
-            }
+                Err(error) => return self.failed(&call, error),
+            };
+            self.repeat(call, memory, bytes).await
         })
+    }
+
+    /// Executes an admitted request once.
+    async fn attempt(&self, call: &AdmittedRequest, tried: Vec<NodeId>) -> Result<Response, ServiceError> {
+        let deadline = call.admission.deadline;
+        match &call.admission.lease_check {
+            None => self.execute(&call.request, deadline, tried).await,
+            // Boxed to keep the future small for all other requests.
+            Some(check) => Box::pin(self.execute_with_check(check, &call.request, deadline, tried)).await,
+        }
     }
 
     /// Makes one routing decision, excluding the nodes in `tried`.

@@ -87,6 +87,8 @@ impl<Get: Send + 'static, Found: Send + 'static> DiskReads<Get, Found> {
     /// The turn comes first, so that only reads that are about to start reserve memory.
     async fn admit(&self, ReadPlan { tenant, kind, bytes_max }: ReadPlan) -> Option<(Turn, Charge)> {
         let turn = self.work.turn(tenant, kind).await?;
+        // A tenant's scans have an owner of their own, so that its point reads do not queue behind them.
+        let tenant = if kind == ReadKind::Scan { !tenant } else { tenant };
         let mut memory = self.memory.charge(Class::Reads, Owner { tenant, client: 0 });
         memory.resize(bytes_max).await;
         Some((turn, memory))

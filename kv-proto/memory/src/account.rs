@@ -105,7 +105,15 @@ impl Account {
     /// Returns whether a charge is waiting or was just refused. Stalled clients must then give up their memory.
     #[must_use]
     pub fn is_contended(&self) -> bool {
-        self.waiting() > 0 || self.0.last_refusal.lock().is_some_and(|at| at.elapsed() < CONTENTION_PERIOD)
+        let ledger = self.0.ledger.lock();
+        Class::ALL.into_iter().any(|class| class.drops_slow_clients() && ledger.has_waiters(class))
+            || self.0.last_refusal.lock().is_some_and(|at| at.elapsed() < CONTENTION_PERIOD)
+    }
+
+    /// Returns the size of the charge that has the overdraft of a class, if it belongs to this client, and otherwise 0.
+    #[must_use]
+    pub fn overdrawn_by(&self, class: Class, client: u32) -> usize {
+        self.0.ledger.lock().overdrawn_by(class, client)
     }
 
     #[inline]
@@ -214,7 +222,7 @@ impl Charge {
 
     fn try_in_ledger(&mut self, bytes: usize, may_overdraw: bool) -> bool {
         let fits = self.in_ledger(bytes, |ledger, id, bytes| ledger.try_resize(id, bytes, may_overdraw));
-        if !fits {
+        if !fits && self.class.drops_slow_clients() {
             *self.account.0.last_refusal.lock() = Some(Instant::now());
         }
         fits

@@ -68,6 +68,14 @@ classes! {
     Apply "apply" 2,
 }
 
+impl Class {
+    /// Returns whether a shortage in this class is a reason to drop slow clients. Reads and entries soon get the memory
+    /// of their own class, and neither anonymous callers nor idle watches may cost another client its stream.
+    pub(crate) fn drops_slow_clients(self) -> bool {
+        !matches!(self, Self::Anonymous | Self::Watches | Self::Reads | Self::Apply)
+    }
+}
+
 /// Whom a charge serves. An id of 0 stands for an unknown owner, which has no limit of its own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Owner {

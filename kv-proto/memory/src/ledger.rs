@@ -92,6 +92,15 @@ impl Ledger {
         self.waiting
     }
 
+    pub(crate) fn has_waiters(&self, class: Class) -> bool {
+        !self.classes[class as usize].waiters.is_empty()
+    }
+
+    pub(crate) fn overdrawn_by(&self, class: Class, client: u32) -> usize {
+        let holder = self.classes[class as usize].overdraft.map(|id| &self.entries[id]);
+        holder.filter(|holder| holder.owner.client == client).map_or(0, |holder| holder.bytes)
+    }
+
     pub(crate) fn bytes(&self, id: EntryId) -> usize {
         self.entries[id].bytes
     }

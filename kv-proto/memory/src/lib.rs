@@ -8,7 +8,8 @@
 //! - a tenant or a client leaves a part of the free memory to the others;
 //! - one charge of each class at a time may exceed every limit. This *overdraft* serves a request that is larger than
 //!   the account, and keeps charges that grow from deadlocking. So code that holds a charge may wait for that charge or
-//!   for one of a later class, but never for a second charge of the same or an earlier class.
+//!   for one of a later class, but not for a second charge of the same or an earlier class, unless nothing ever
+//!   waits for the class that it holds.
 //!
 //! Not here: the caches and write buffers of the storage engines, which have fixed shares of the memory budget
 //! (kv-node-base, `config::memory`).

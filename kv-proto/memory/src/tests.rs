@@ -27,12 +27,12 @@ fn gets(charge: &mut Charge, bytes: usize) -> bool {
 
 #[test]
 fn a_client_and_a_tenant_leave_memory_for_the_others() {
-    // Responses can get 36 MiB of shared memory and 4.5 of their own.
+    // Responses can get 30 MiB of shared memory and 4.5 of their own.
     let account = Account::new(96 * MIB);
     let first_client = fill(|| response(&account, 1, 1));
     let other_clients = fill(|| response(&account, 1, 0));
     let other_tenant = fill(|| response(&account, 2, 0));
-    assert_eq!([first_client.len(), other_clients.len(), other_tenant.len()], [20, 10, 7]);
+    assert_eq!([first_client.len(), other_clients.len(), other_tenant.len()], [17, 8, 7]);
     assert!(response(&account, 1, 1).try_resize(100), "a small response needs no share");
 }
 
@@ -40,7 +40,10 @@ fn a_client_and_a_tenant_leave_memory_for_the_others() {
 fn every_class_keeps_its_guaranteed_share() {
     let account = Account::new(96 * MIB);
     let held = Class::ALL.map(|class| fill(|| account.charge(class, Owner::default())));
-    assert!(held.iter().all(|charges| charges.len() >= 2), "{held:?}");
+    for (class, charges) in Class::ALL.into_iter().zip(&held) {
+        let only_borrows = matches!(class, Class::RedisLarge | Class::RedisForwarded);
+        assert!(charges.len() >= 2 || only_borrows, "{class:?} got {} MiB", charges.len());
+    }
     assert_eq!(held[Class::Anonymous as usize].len(), 2, "anonymous callers do not borrow");
     assert!(held.iter().map(Vec::len).sum::<usize>() <= 96);
 }
@@ -107,6 +110,15 @@ fn contended() -> (Account, [Charge; 2]) {
     let mut charges = [1, 2].map(|client| response(&account, 0, client));
     assert_eq!(charges.each_mut().map(|charge| gets(charge, MIB)), [true, false]);
     (account, charges)
+}
+
+#[test]
+fn ordinary_queues_and_anonymous_callers_drop_no_slow_client() {
+    let account = Account::new(0);
+    let mut reads = [(); 2].map(|()| account.charge(Class::Reads, Owner::default()));
+    assert_eq!(reads.each_mut().map(|charge| gets(charge, MIB)), [true, false]);
+    assert!(!account.charge(Class::Anonymous, Owner::default()).try_resize(MIB) && !account.is_contended());
+    assert!(!response(&account, 0, 0).try_resize(MIB) && account.is_contended());
 }
 
 fn is_stalled(timer: &mut StallTimer, account: &Account) -> bool {

@@ -46,13 +46,6 @@ impl Config {
         if fits { budget } else { budget.max(FALLBACK_BUDGET_BYTES) }
     }
 
-    /// Returns the memory that concurrent large Redis commands and scripts may use, with all copies of their data. With
-    /// an automatic budget, it comes from the other half of the limit.
-    pub fn large_command_budget(&self) -> u64 {
-        let budget = self.memory_budget();
-        if self.memory_budget == 0 { (budget / 4).max(budget.min(FALLBACK_BUDGET_BYTES)) } else { budget }
-    }
-
     /// Returns the part of the budget that replaces the disk of a memory node.
     pub fn memory_file_bytes(&self) -> u64 {
         self.memory_budget() / 2

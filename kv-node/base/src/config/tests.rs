@@ -180,10 +180,10 @@ fn a_large_automatic_budget_goes_to_the_data_cache_and_an_explicit_one_keeps_its
     let shares = |buffer, data_cache| Memory { log: buffer, data_cache, data_write_buffer: buffer, requests: buffer };
     let automatic = limited_to(128 << 30);
     assert_eq!(automatic.memory(), shares(1 << 30, 44 << 30));
-    assert_eq!(automatic.large_command_budget(), 16 << 30);
+    assert_eq!(automatic.memory().account(), 3 << 30);
     let explicit = Config { memory_budget: 64 << 30, ..automatic };
     assert_eq!(explicit.memory(), shares(8 << 30, 16 << 30));
-    assert_eq!(explicit.large_command_budget(), 64 << 30);
+    assert_eq!(explicit.memory().account(), 24 << 30);
 }
 
 #[test]

@@ -17,7 +17,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use kv_memory::{Account, Class};
+use kv_memory::{Account, Class, Owner};
 use kv_net::pacer::Pacer;
 use kv_net::tls::authority::Holder;
 use kv_net::watchdog::{Watchdog, ping_timeout};
@@ -157,11 +157,15 @@ impl Http2Server {
             }
             let uri = request.uri().clone();
             // A node without a certificate is metered, because a client can claim to be one.
-            let class = if peer.counts_as_node(&request) { Class::Forwarded } else { Class::Uploads };
+            let charge = if peer.counts_as_node(&request) {
+                memory.charge(Class::Forwarded, Owner::default())
+            } else {
+                memory.charge(Class::Uploads, Owner { tenant: 0, client: peer.client() })
+            };
             // The JSON gateway limits its own bodies, which have no gRPC framing.
             let is_exempt = is_node || kv_etcd::gateway::is_gateway_path(uri.path());
             let meter = |body| {
-                if is_exempt { Body::new(body) } else { Body::new(partial_messages::meter(&memory, class, uri, body)) }
+                if is_exempt { Body::new(body) } else { Body::new(partial_messages::meter(charge, uri, body)) }
             };
             let call = Arc::clone(&calls);
             routes.clone().call(request.map(meter)).inspect(move |_| drop(call))

@@ -154,9 +154,10 @@ impl Api {
                 .flatten()
                 .next()
                 .ok_or_else(|| internal("the job produced no response", Outcome::Unknown))?;
+            let is_repeatable = !writes && answer.publications.is_empty();
             self.frontend.publish(std::mem::take(&mut answer.publications));
             let bytes = answer.reply.bytes();
-            if !charge.try_overdraw(bytes) && !writes && bytes > SMALL_REPLY_BYTES {
+            if !charge.try_overdraw(bytes) && is_repeatable && bytes > SMALL_REPLY_BYTES {
                 drop(answer);
                 let reserved = timeout_at(until, charge.resize(bytes)).await;
                 reserved.map_err(|_| overloaded("the node's memory for unread responses"))?;

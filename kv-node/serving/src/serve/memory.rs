@@ -16,7 +16,7 @@ use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use tokio::time::timeout_at;
 
-use super::{AdmittedRequest, Server};
+use super::{AdmittedRequest, RequestFuture, Server};
 use crate::requests;
 
 /// A quiet tenant's larger requests have no priority, because they could take the overdraft from administrators.
@@ -83,19 +83,30 @@ impl Server {
         Ok(())
     }
 
+    /// Waits until `memory` has `bytes` for a response that was dropped, and runs the request again.
+    pub(super) fn repeat(&self, mut call: AdmittedRequest, mut memory: Charge, mut bytes: usize) -> RequestFuture<'_> {
+        call.admission.permit.leave_place();
+        Box::pin(async move {
+            while timeout_at(call.admission.deadline, memory.resize(bytes)).await.is_ok() {
+                bytes = match self.attempt(&call, Vec::new()).await {
+                    Ok(response) => match self.charge_response(&call.request, &response, &mut memory) {
+                        Ok(()) => return self.served(call, response, memory),
+                        Err(bytes) => bytes,
+                    },
+                    // The condition now holds, but the session has recorded the refusal. The client handles that when
+                    // it retries, and would not expect it from its first attempt.
+                    Err(ServiceError::SessionStale { .. }) => break,
+                    Err(error) => return self.failed(&call, error),
+                };
+            }
+            self.failed(&call, overloaded("the node's budget of unread responses"))
+        })
+    }
+
     /// Finds the owner of a request. Routing refuses a request whose keyspace is unknown.
     fn memory_owner(&self, request: &Request) -> Owner {
         let space = self.shared.routing(&self.shared.view.load()).space(requests::header(request));
         Owner { tenant: space.map_or(0, |space| space.tenant), client: self.reader.unwrap_or(0) }
-    }
-}
-
-impl AdmittedRequest {
-    /// Waits for the memory of a response, until the request's deadline.
-    pub(super) async fn await_memory(&mut self, memory: &mut Charge, bytes: usize) -> Result<(), ServiceError> {
-        self.admission.permit.leave_place();
-        let waited = timeout_at(self.admission.deadline, memory.resize(bytes)).await;
-        waited.map_err(|_| overloaded("the node's budget of unread responses"))
     }
 }
 

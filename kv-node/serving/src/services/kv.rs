@@ -213,6 +213,9 @@ impl KvService for KvApi {
         // Backpressure: a page is read only after the transport has taken the previous one.
         let pages = futures::stream::try_unfold((Some(first), None), async |(pages, taken)| {
             drop::<Option<Charge>>(taken);
+            // tonic asks for a further page before it sends a small one. A read that began now would keep its turn at
+            // the disk for as long as the client does not read.
+            tokio::task::yield_now().await;
             match pages {
                 Some(pages) => pages.next().await.map(Some),
                 None => Ok(None),

@@ -66,6 +66,7 @@ pub(super) struct Gateway<'a> {
 impl Gateway<'_> {
     pub(super) async fn respond(&self, request: Request) -> Response {
         let (head, body) = request.into_parts();
+        let client = head.extensions.get().map_or(0, Peer::client);
         let is_http2 = head.version == Version::HTTP_2;
         let body = SharedBody(Arc::new(Mutex::new(body.into_data_stream().fuse())));
         let (method, result) = match self.check_head(&head) {
@@ -77,7 +78,7 @@ impl Gateway<'_> {
         };
         self.server.metrics().etcd.count(method.map_or("other", Method::name), result.is_ok());
         match result {
-            Ok(response) if is_http2 => self.unsent.watch(response),
+            Ok(response) if is_http2 => self.unsent.watch(response, client),
             // The registry would divide a result into several chunks. HTTP/1.1 has a write timeout instead.
             Ok(response) => response,
             Err(error) => {

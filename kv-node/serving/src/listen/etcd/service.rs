@@ -75,6 +75,7 @@ impl EtcdService {
         if HEALTH_METHODS.contains(&request.uri().path()) {
             return self.grpc.clone().call(request).await.into_response();
         }
+        let client = request.extensions().get().map_or(0, Peer::client);
         let (name, result) = match Method::of_path(request.uri().path()) {
             Ok(method) => (method.name(), self.call(method, request).await),
             Err(error) => ("other", Err(error)),
@@ -83,7 +84,7 @@ impl EtcdService {
         match result {
             Ok(CallResponse { body, .. }) => {
                 let body = axum::body::Body::new(GrpcBody::new(body));
-                self.unsent.watch(([(CONTENT_TYPE, GRPC)], body).into_response())
+                self.unsent.watch(([(CONTENT_TYPE, GRPC)], body).into_response(), client)
             }
             Err(error) => Status::from(error).into_http(),
         }
