@@ -1,8 +1,8 @@
 //! JSON documents for request activity: single requests, explanations of their latency, time series and events.
 
 use kv_proto::pb::admin::v1::{
-    ActivityPoint, Cause, ClusterEvent, ExplainResponse, GetActivityResponse, HeatRow, NodeActivity, RequestRecord,
-    RequestStage,
+    ActivityPoint, Cause, ClassMemory, ClusterEvent, ExplainResponse, GetActivityResponse, HeatRow, NodeActivity,
+    RequestRecord, RequestStage,
 };
 
 use crate::document::document;
@@ -87,6 +87,15 @@ document! {
         log_sync_us: u64 = point.log_sync_us,
         level0_files: u64 = point.level0_files,
         compaction_debt_bytes: u64 = point.compaction_debt_bytes,
+        /// The use of the memory account. Classes that held less than 64 KiB are omitted.
+        memory_classes: Vec<ClassMemoryView> = point.memory_classes.iter().map(ClassMemoryView::of).collect(),
+    }
+
+    /// The memory that one class of work holds in a node's memory account.
+    ClassMemoryView(class: &ClassMemory) {
+        /// The label `class` of the metric `kv_memory_account_bytes`.
+        name: String = class.name.clone(),
+        used_bytes: u64 = class.used_bytes,
     }
 
     /// Sampled request counts for one part of a keyspace, per time step.

@@ -142,6 +142,9 @@ fn activity(nodes: u64) -> pb::GetActivityResponse {
         log_sync_us: wave(step * 2, 900),
         level0_files: step % 5,
         compaction_debt_bytes: (step % 5) << 27,
+        memory_classes: [("requests", wave(step, 90 << 20)), ("responses", wave(step * 2, 240 << 20))]
+            .map(|(name, used_bytes)| pb::ClassMemory { name: name.to_owned(), used_bytes })
+            .into(),
     };
     let node = |node_id: u64| pb::NodeActivity {
         node_id,
@@ -195,7 +198,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         answer::<pb::ListShardsRequest>(pb::ListShardsResponse { shards }),
         answer::<pb::GetActivityRequest>(activity(count.into())),
     ];
-    let web = Arc::new(kv_web::Web::new(Arc::new(Generated(answers.into())), 0));
+    let web = Arc::new(kv_web::Web::new(Arc::new(Generated(answers.into())), kv_memory::Account::new(64 << 20)));
     let routes = axum::Router::new().fallback(move |request| async move { web.answer(request).await });
     Ok(axum::serve(tokio::net::TcpListener::bind(address).await?, routes).await?)
 }

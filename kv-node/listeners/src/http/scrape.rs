@@ -6,6 +6,7 @@
 use std::fmt;
 use std::sync::atomic::AtomicU64;
 
+use kv_memory::{Account, Class};
 use kv_node_base::log;
 use kv_node_base::time::now_ms;
 use kv_node_state::node::{NodeShared, disk, disk_usage, status};
@@ -38,6 +39,7 @@ fn write(text: &mut String, counted: &Registry, node: Option<&NodeShared>) -> fm
     if let Some(node) = node {
         let mut now = Registry::default();
         of_node(&mut now, node);
+        of_memory(&mut now, node.admission.memory());
         of_caches(&mut now, node);
         of_compactions(&mut now, node);
         of_disk_usage(&mut now, node);
@@ -82,6 +84,17 @@ fn of_node(now: &mut Registry, node: &NodeShared) {
         gauge(now, "kv_disk_free_bytes", "Free space on the file system of the data directory", space.free);
         gauge(now, "kv_disk_total_bytes", "Size of the file system of the data directory", space.total);
     }
+}
+
+fn of_memory(now: &mut Registry, account: &Account) {
+    let used = Family::<[(&str, &str); 1], Gauge>::default();
+    now.register("kv_memory_account_bytes", "Memory that is reserved for work in progress, by class", used.clone());
+    for class in Class::ALL {
+        used.get_or_create(&[("class", class.name())]).set(signed(account.used(class) as u64));
+    }
+    let help = "Size of the memory account, which all classes share";
+    gauge(now, "kv_memory_account_limit_bytes", help, account.capacity() as u64);
+    gauge(now, "kv_memory_account_waiters", "Reservations that wait for memory", account.waiting() as u64);
 }
 
 fn of_caches(now: &mut Registry, node: &NodeShared) {

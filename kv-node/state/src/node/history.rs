@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use kv_memory::Class;
 use kv_node_base::time::now_ms;
 use kv_node_base::version;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
 use kv_proto::levels;
-use kv_proto::pb::admin::v1::{ActivityPoint, ClusterEvent, EventKind, FetchHistoryRequest, NodeState};
+use kv_proto::pb::admin::v1::{ActivityPoint, ClassMemory, ClusterEvent, EventKind, FetchHistoryRequest, NodeState};
 use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
@@ -35,6 +36,8 @@ const SILENT_POLLS_MIN: u32 = 5;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of removed nodes, by descending id, whose histories a restarted node fetches again.
 const REMOVED_NODES_MAX: usize = 5;
+/// A sample omits a class of the memory account that holds less, which keeps a day of samples small.
+const CLASS_BYTES_MIN: u64 = 64 << 10;
 
 /// Runs until cancelled.
 pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
@@ -70,12 +73,17 @@ async fn sample_resources(shared: &Arc<NodeShared>) {
 /// Measures everything but the CPU, whose use is a difference. Blocking.
 fn resources(shared: &NodeShared) -> ActivityPoint {
     let storage = storage_status(shared);
+    let classes = Class::ALL.into_iter().filter_map(|class| {
+        let used_bytes = shared.admission.memory().used(class) as u64;
+        (used_bytes >= CLASS_BYTES_MIN).then(|| ClassMemory { name: class.name().to_owned(), used_bytes })
+    });
     ActivityPoint {
         resident_bytes: resident_bytes(),
         disk_used_bytes: node_space(shared).map_or(0, |space| space.total.saturating_sub(space.free)),
         log_sync_us: storage.log_sync_us,
         level0_files: storage.level0_files,
         compaction_debt_bytes: storage.compaction_debt_bytes,
+        memory_classes: classes.collect(),
         ..ActivityPoint::default()
     }
 }

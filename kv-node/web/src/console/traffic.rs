@@ -3,6 +3,7 @@
 //! Not here: drawing a chart (`chart`).
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use kv_proto::pb::admin::v1::GetActivityRequest;
 use kv_view::activity::{ActivityView, NodeActivityView, PointView};
@@ -110,21 +111,56 @@ fn resources(activity: &ActivityView, only: Option<u64>) -> Markup {
         };
         chart::lines(title, activity, &highest(nodes, measure).into_iter().map(line).collect::<Vec<_>>(), show)
     };
-    let mebibytes: fn(f64) -> String = |mib| human::size(human::whole(mib * f64::from(MIB)));
-    let gibibytes: fn(f64) -> String = |gib| human::size(human::whole(gib * f64::from(GIB)));
-    // The axis is rounded in the unit of its labels.
     let bytes = |title: &str, measure: Measure| {
-        let is_large = activity.points.iter().any(|point| measure(point) >= u64::from(GIB));
-        if is_large { draw(title, measure, GIB, gibibytes) } else { draw(title, measure, MIB, mebibytes) }
+        let (unit, show) = size_unit(activity.points.iter().map(measure).max().unwrap_or(0));
+        draw(title, measure, unit, show)
     };
     html! { div.charts {
         (draw("CPU, percent of one core", |point| point.cpu_millicores, 10, |percent| format!("{percent:.0}%")))
         (bytes("Resident memory", |point| point.resident_bytes))
+        (memory_by_class(activity, only))
         (bytes("Disk space used", |point| point.disk_used_bytes))
         (draw("Log sync time", |point| point.log_sync_us, 1000, |ms| human::micros(human::whole(ms * 1000.0))))
         (bytes("Compaction debt", |point| point.compaction_debt_bytes))
         (draw("Files in level 0", |point| point.level0_files, 1, |files| format!("{files:.0}")))
     } }
+}
+
+/// Returns the unit of a chart of sizes and the format of its labels. The axis is rounded in that unit.
+fn size_unit(highest_bytes: u64) -> (u32, fn(f64) -> String) {
+    if highest_bytes >= u64::from(GIB) {
+        (GIB, |gib| human::size(human::whole(gib * f64::from(GIB))))
+    } else {
+        (MIB, |mib| human::size(human::whole(mib * f64::from(MIB))))
+    }
+}
+
+/// Charts the classes of the memory account with the highest peaks, for one node or for the highest of any node.
+fn memory_by_class(activity: &ActivityView, only: Option<u64>) -> Markup {
+    let (title, points) = match only {
+        None => ("Memory by class, highest node", activity.points.as_slice()),
+        Some(id) => {
+            let node = activity.nodes.iter().find(|node| node.node == id);
+            ("Memory by class", node.map(|node| node.points.as_slice()).unwrap_or_default())
+        }
+    };
+    let used = |point: &PointView, name: &str| {
+        point.memory_classes.iter().find(|class| class.name == name).map_or(0, |class| class.used_bytes)
+    };
+    let samples = || points.iter().flat_map(|point| &point.memory_classes);
+    let mut names = Vec::from_iter(samples().map(|class| class.name.as_str()).collect::<BTreeSet<_>>());
+    names.sort_by_cached_key(|name| Reverse(points.iter().map(|point| used(point, name)).max()));
+    names.truncate(LINES_MAX);
+    names.sort_unstable();
+    if names.is_empty() {
+        names.push("all classes");
+    }
+    let (unit, show) = size_unit(samples().map(|class| class.used_bytes).max().unwrap_or(0));
+    let line = |name: &str| {
+        let value = |point: &PointView| (point.resident_bytes > 0).then(|| used(point, name) as f64 / f64::from(unit));
+        Line { name: name.replace('_', " "), values: points.iter().map(value).collect() }
+    };
+    chart::lines(title, activity, &names.into_iter().map(line).collect::<Vec<_>>(), show)
 }
 
 fn by_node(activity: &ActivityView) -> Markup {

@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::pb::admin::v1::{GetActivityRequest, ListNodesRequest};
-use kv_tests::clients::kvctl;
+use kv_proto::pb::v1::GetRequest;
+use kv_tests::clients::bare::Http2Connection;
+use kv_tests::clients::{kvctl, raw};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
+use kv_tests::open_metrics::Exposition;
 use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
 
@@ -29,6 +32,28 @@ async fn the_status_has_the_sync_time_and_the_console_charts_resources() -> Resu
     let (_, page) = http::get(&cluster.node(1).http_address(), "/console/nodes").await?;
     let chart = page.split("<figure").find(|chart| chart.contains("Resident memory")).context("the chart of memory")?;
     ensure!(chart.contains("node 1") && chart.contains("h0"), "the chart has no line: {chart}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unread_response_appears_in_the_metric_and_the_chart_of_memory_by_class() -> Result<()> {
+    let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
+    let node = cluster.node(1);
+    cluster.client().await?.put("large", vec![b'v'; 1 << 20]).await?;
+    let mut connection = Http2Connection::connect(&node.address(), 0).await?;
+    let get = GetRequest { header: raw::header(), key: "large".into(), read: None };
+    let unread = connection.call("kv.v1.KvService/Get", None, &get).await?;
+    wait::until("the metric and the chart to show the response", HANG_TIMEOUT, || async {
+        let metrics = Exposition::parse(&http::get(&node.http_address(), "/metrics").await?.1)?;
+        let held = metrics.value("kv_memory_account_bytes", &[("class", "responses")])?;
+        ensure!(f64::from(1 << 20) <= held && held < metrics.value("kv_memory_account_limit_bytes", &[])?, "{held}");
+        let (_, page) = http::get(&node.http_address(), "/console/nodes").await?;
+        let chart = page.split("<figure").find(|chart| chart.contains("Memory by class")).context("no chart")?;
+        ensure!(chart.contains("MiB</b> <i>responses</i>"), "{chart}");
+        Ok(())
+    })
+    .await?;
+    drop((unread, connection));
     cluster.finish().await
 }
 

@@ -154,7 +154,7 @@ pub(super) struct Series {
 impl Series {
     /// Adds a tick of this node. A clock that steps back closes a tick twice.
     pub(super) fn close(&mut self, number: u64, tally: &Tally, samples: HeatSamples) {
-        let mut point = ActivityPoint { p99_us: tally.p99_us(), recorded: true, ..tally.point };
+        let mut point = ActivityPoint { p99_us: tally.p99_us(), recorded: true, ..tally.point.clone() };
         combine_point(&mut point, &self.points.remove(&number).unwrap_or_default(), u64::saturating_add);
         let mut heat = self.heat.remove(&number).unwrap_or_default();
         heat.extend(samples.into_cells());
@@ -183,7 +183,7 @@ impl Series {
     pub(super) fn since(&self, since_ms: u64) -> Vec<HistoryTick> {
         let ticks = self.points.range(since_ms / TICK_MS..).map(|(number, point)| HistoryTick {
             number: *number,
-            point: Some(*point),
+            point: Some(point.clone()),
             heat: self.heat.get(number).cloned().unwrap_or_default(),
         });
         ticks.collect()
@@ -229,6 +229,12 @@ fn combine_point(into: &mut ActivityPoint, point: &ActivityPoint, counts: Combin
     into.log_sync_us = into.log_sync_us.max(point.log_sync_us);
     into.level0_files = into.level0_files.max(point.level0_files);
     into.compaction_debt_bytes = into.compaction_debt_bytes.max(point.compaction_debt_bytes);
+    for class in &point.memory_classes {
+        match into.memory_classes.iter_mut().find(|known| known.name == class.name) {
+            Some(known) => known.used_bytes = known.used_bytes.max(class.used_bytes),
+            None => into.memory_classes.push(class.clone()),
+        }
+    }
 }
 
 fn combine(into: &mut NodeActivity, points: &[ActivityPoint], heat: Vec<HeatRow>, counts: Combine) {
