@@ -101,8 +101,8 @@ async fn a_group_that_is_not_monitored_is_noted() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1)).await?;
     let name = "n".repeat(256);
     cluster.client().await?.keyspace("default").consumer(name.as_str()).await?.leave().await;
-    await_doctor(&cluster, "consumer-unmonitored", true).await?;
+    await_doctor(&cluster, "are not monitored", true).await?;
     expect(&cluster.endpoints(), &["consumer", "delete", &name], 0).await?;
-    await_doctor(&cluster, "consumer-unmonitored", false).await?;
+    await_doctor(&cluster, "are not monitored", false).await?;
     cluster.finish().await
 }
