@@ -38,7 +38,11 @@ def page(parts: Sequence[Part], stages: Mapping[str, Sequence[str]]) -> str:
         "Tests": tests(parts, stages),
         "Checked operations": operations(runs),
         "Simulation": simulation(runs.of_kind("simulation")),
-        "Pressure": pressure(runs.of_kind("pressure-operation")) + bulk_loads(runs.of_kind("bulk-load")),
+        "Pressure": [
+            *pressure(runs.of_kind("pressure-operation")),
+            *bulk_loads(runs.of_kind("bulk-load")),
+            *readers(runs.of_kind("readers")),
+        ],
         "Soak": soak(runs.of_kind("soak-protocol")) + resources(runs.of_kind("soak-resource")),
         "Fuzzing": fuzzing(runs.of_kind("fuzz")),
         "Mutants": mutants(runs.of_kind("mutants")),
@@ -172,6 +176,17 @@ def bulk_loads(runs: Runs) -> list[str]:
     ]
     header = ["bulk load, MiB", "time", "peak memory, MiB", "most level-0 files", "write stops"]
     return [figures([*header, "slowest other put", "repair sends data after"], rows, labels=0)] if rows else []
+
+
+def readers(runs: Runs) -> list[str]:
+    def row(name: str, each: Runs) -> list[str]:
+        peak = max(each, key=lambda run: run.number("peak_bytes"))
+        counts = [f"{each.total('loads'):,}", f"{each.most('callers'):,}"]
+        return [name, *counts, memory(peak), f"{each.most('slowest_ms'):,} ms"]
+
+    rows = [row(name, each) for name, each in runs.grouped("name").items()]
+    header = ["readers", "loads", "callers at once", "peak memory, MiB", "slowest request of another tenant"]
+    return [figures(header, rows)] if rows else []
 
 
 def soak(protocols: Runs) -> list[str]:

@@ -6,5 +6,6 @@ pub mod language;
 pub mod kvctl;
 pub mod python;
 pub mod raw;
+pub mod schema;
 pub mod secured;
 pub mod bare;

@@ -7,6 +7,7 @@
 //! `disks::disk_full`.
 
 mod bulk_load;
+mod readers;
 mod scenario;
 mod site;
 

@@ -30,6 +30,7 @@ impl Http2Connection {
     /// Connects with an initial stream window of `window` bytes.
     pub async fn connect(address: &str, window: u32) -> Result<Self> {
         let stream = TcpStream::connect(address).await.with_context(|| format!("connecting to {address}"))?;
+        stream.set_nodelay(true)?;
         let builder = h2::client::Builder::new().initial_window_size(window).to_owned();
         let (requests, connection) = or_timeout(builder.handshake(stream)).await??;
         let mut tasks = JoinSet::new();
@@ -51,13 +52,30 @@ impl Http2Connection {
         if let Some(timeout) = grpc_timeout {
             request = request.header("grpc-timeout", timeout);
         }
-        let body = framed(message)?;
+        let body = framed(&message.encode_to_vec())?;
         let mut ready = or_timeout(self.requests.clone().ready()).await??;
         let (response, mut stream) = ready.send_request(request.body(())?, false)?;
         // A node that replies with headers only, as it does after an expired deadline, may already have closed the
         // stream. The response reports that error.
         _ = stream.send_data(body.freeze(), true);
         Ok(or_timeout(response).await??)
+    }
+
+    /// Sends an encoded message without waiting for the response. The request stream stays open unless `is_last`.
+    pub async fn send(
+        &self,
+        method: &str,
+        encoded: &[u8],
+        is_last: bool,
+    ) -> Result<(ResponseFuture, SendStream<Bytes>)> {
+        let request = Request::post(format!("http://kv/{method}"))
+            .header("content-type", "application/grpc")
+            .header("te", "trailers");
+        let mut ready = or_timeout(self.requests.clone().ready()).await??;
+        let (response, mut stream) = ready.send_request(request.body(())?, false)?;
+        // The response reports that the node has already closed the stream.
+        _ = stream.send_data(framed(encoded)?.freeze(), is_last);
+        Ok((response, stream))
     }
 
     /// Sends all but the last byte of a message. The call stays open while its stream is kept.
@@ -70,7 +88,7 @@ impl Http2Connection {
         let request = Request::post(format!("http://kv/{method}"))
             .header("content-type", "application/grpc")
             .header("user-agent", user_agent);
-        let mut body = framed(message)?;
+        let mut body = framed(&message.encode_to_vec())?;
         body.truncate(body.len() - 1);
         let mut ready = or_timeout(self.requests.clone().ready()).await??;
         let (response, mut stream) = ready.send_request(request.body(())?, false)?;
@@ -79,13 +97,12 @@ impl Http2Connection {
     }
 }
 
-/// Encodes a message with its gRPC prefix.
-fn framed(message: &impl Message) -> Result<BytesMut> {
-    let encoded = message.encode_to_vec();
+/// Adds the gRPC prefix to an encoded message.
+fn framed(encoded: &[u8]) -> Result<BytesMut> {
     let mut body = BytesMut::with_capacity(5 + encoded.len());
     body.put_u8(0);
     body.put_u32(u32::try_from(encoded.len())?);
-    body.extend_from_slice(&encoded);
+    body.extend_from_slice(encoded);
     Ok(body)
 }
 

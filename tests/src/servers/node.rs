@@ -342,9 +342,21 @@ impl NodeProcess {
 
     /// The resident set size of the process, in bytes.
     pub fn resident_bytes(&self) -> Result<u64> {
-        let pid = self.pid().with_context(|| format!("node {} is not started", self.number))?;
-        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
+        self.status_bytes("VmRSS:")
+    }
+
+    /// Returns the highest resident set size since the last call, in bytes.
+    pub fn take_peak_bytes(&self) -> Result<u64> {
+        let peak = self.status_bytes("VmHWM:")?;
+        // Resets the high-water mark: see proc_pid_clear_refs(5).
+        fs::write(format!("/proc/{}/clear_refs", self.process()?.as_raw_nonzero()), "5")?;
+        Ok(peak)
+    }
+
+    fn status_bytes(&self, field: &str) -> Result<u64> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.process()?.as_raw_nonzero()))?;
+        let line = status.lines().find_map(|line| line.strip_prefix(field));
+        let line = line.with_context(|| format!("node {} has exited", self.number))?;
         Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
     }
 

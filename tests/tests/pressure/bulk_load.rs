@@ -10,9 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use kv_client::Client;
-use kv_proto::pb::admin::v1::SetBalanceRequest;
 use kv_tests::campaign::Campaign;
-use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, limit};
@@ -58,7 +56,8 @@ async fn a_bulk_load_blocks_nothing_at_a_budget_of_512_mib() -> Result<()> {
 async fn load_and_repair(budget_mib: u64, data: &DataSet) -> Result<()> {
     let mut campaign = Campaign::new("bulk-load");
     let mut site = Site::start(Settings::default(), budget_mib, &[KEYSPACE]).await?;
-    move_leaders_to_first_node(&site).await?;
+    // Keeps the leaders off the node that will be wiped, because an election takes longer than a put may.
+    site::move_leaders_to_first_node(&site.cluster).await?;
     let endpoints = site.cluster.endpoints();
     let client = Client::builder().endpoints(endpoints.clone()).timeout(HANG_TIMEOUT).connect().await?;
     client.put("bystander", "first").await?;
@@ -114,19 +113,6 @@ async fn load_and_repair(budget_mib: u64, data: &DataSet) -> Result<()> {
     client.close().await;
     site.cluster.finish_storm().await?;
     campaign.finish()
-}
-
-/// Keeps the leaders off the node that will be wiped, because an election takes longer than a put may.
-async fn move_leaders_to_first_node(site: &Site) -> Result<()> {
-    site.cluster.admin().await?.service().set_balance(with_change_timeout(SetBalanceRequest { paused: true })).await?;
-    site::poll("node 1 to lead all shards", HANG_TIMEOUT, || async {
-        let mut admin = site.cluster.admin().await?;
-        admin.lead_all(1).await;
-        let replicas = admin.node_status().await?.replicas;
-        ensure!(replicas.iter().all(|replica| replica.role == "leader"), "the replicas of node 1 are {replicas:?}");
-        Ok(())
-    })
-    .await
 }
 
 async fn wait_for_repair_data(site: &Site) -> Result<()> {

@@ -8,13 +8,15 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, ReplicaRole};
+use kv_proto::pb::admin::v1::{CreateKeyspaceRequest, KeyspaceKind, ReplicaRole, SetBalanceRequest};
+use kv_tests::clients::admin::with_change_timeout;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::faults::cpu_limit::CpuLimit;
 use kv_tests::faults::disk::SmallDisk;
 use kv_tests::{http, wait};
+use kv_tier::HANG_TIMEOUT;
 use tokio::io::AsyncWriteExt as _;
 
 use super::data_set::{self, DataSet};
@@ -116,17 +118,7 @@ impl Site {
 
     /// Returns the highest resident memory of any node since the last call, in bytes.
     pub(crate) fn take_peak_memory(&self) -> Result<u64> {
-        let mut peak = 0;
-        for number in NODES {
-            let pid = self.pid(number)?;
-            let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-            let field = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-            let field = field.with_context(|| format!("node {number} has exited"))?;
-            peak = peak.max(field.trim().trim_end_matches(" kB").parse::<u64>()? << 10);
-            // Resets the high-water mark: see proc_pid_clear_refs(5).
-            fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
-        }
-        Ok(peak)
+        self.cluster.nodes().try_fold(0, |peak, node| Ok(node.take_peak_bytes()?.max(peak)))
     }
 
     /// Kills [`LOST_NODE`], empties its data directory, and starts it again without waiting for it.
@@ -160,6 +152,19 @@ impl Site {
         })
         .await
     }
+}
+
+/// Makes node 1 lead all shards, and pauses the balancer.
+pub(crate) async fn move_leaders_to_first_node(cluster: &Cluster) -> Result<()> {
+    cluster.admin().await?.service().set_balance(with_change_timeout(SetBalanceRequest { paused: true })).await?;
+    poll("node 1 to lead all shards", HANG_TIMEOUT, || async {
+        let mut admin = cluster.admin().await?;
+        admin.lead_all(1).await;
+        let replicas = admin.node_status().await?.replicas;
+        ensure!(replicas.iter().all(|replica| replica.role == "leader"), "the replicas of node 1 are {replicas:?}");
+        Ok(())
+    })
+    .await
 }
 
 pub(crate) async fn metrics_at(http_address: &str) -> Result<Metrics> {

@@ -3,8 +3,6 @@
 //! Redis arguments are tested in tests/redis/test_extreme_numbers.py, and the errors for invalid requests in
 //! `bad_input`.
 
-mod schema;
-
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::stream;
 use kv_proto::errors::ServiceError;
@@ -15,6 +13,7 @@ use kv_proto::pb::v1::{
     pipeline_reply,
 };
 use kv_tests::clients::admin::with_change_timeout;
+use kv_tests::clients::schema::Schema;
 use kv_tests::clients::{kvctl, raw};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::logs;
@@ -25,8 +24,6 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::Code;
-
-use self::schema::Schema;
 
 /// In a signed field, `u64::MAX` is -1.
 const GATE_NUMBERS: &[u64] = &[0, i32::MAX as u64, i64::MAX as u64, u64::MAX];

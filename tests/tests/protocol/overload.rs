@@ -5,24 +5,28 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
+use h2::RecvStream;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::{
-    BatchGetRequest, GetRequest, PipelineCall, PipelineRequest, PutRequest, ScanRequest, ScanStreamRequest,
-    pipeline_call,
+    BatchGetRequest, GetRequest, PipelineCall, PipelineRequest, PutRequest, RequestHeader, ScanRequest,
+    ScanStreamRequest, pipeline_call,
 };
 use kv_tests::clients::bare::{self, Http2Connection};
 use kv_tests::clients::raw::{self, header};
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
 use kv_tests::load::idle_clients::raise_file_limit;
+use kv_tests::open_metrics::Exposition;
 use kv_tests::{http, runs, wait};
 use kv_tier::{HANG_TIMEOUT, limit};
+use prost::Message as _;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use tonic::codegen::http::Response;
 
 /// The HTTP/2 preface and an empty SETTINGS frame, after which the client sends nothing.
 const HALF_OPEN: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00";
@@ -112,10 +116,33 @@ async fn readers_that_do_not_read_leave_memory_bounded() -> Result<()> {
 
 /// The number of batch gets of 3 MiB each that have no flow-control window: 600 MiB if the node built all responses.
 const UNREAD: usize = 200;
-/// A node that needs the memory drops unread responses within a minute.
-const DROP_TIMEOUT: Duration = Duration::from_secs(75);
+const UNREAD_CONNECTIONS: usize = 4;
+/// The timeout of those gets, for which they wait for memory.
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// While other requests wait for memory, a node drops a response that has been unread for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[ignore = "long tier: waits up to a minute for the node to drop unread responses"]
+/// Sends a connection's share of the gets at once. Returns the responses that the node built, and requires that each
+/// other get waited before it was refused.
+async fn send_unread(connection: &Http2Connection, get: &BatchGetRequest) -> Result<Vec<Response<RecvStream>>> {
+    let timeout_ms = UNREAD_TIMEOUT.as_millis().try_into()?;
+    let header = Some(RequestHeader { timeout_ms, ..RequestHeader::default() });
+    let message = BatchGetRequest { header, ..get.clone() }.encode_to_vec();
+    let call = async || {
+        let started = Instant::now();
+        let (response, _requests) = connection.send("kv.v1.KvService/BatchGet", &message, true).await?;
+        let response = tokio::time::timeout(HANG_TIMEOUT, response).await??;
+        let waited = started.elapsed();
+        match bare::status(response.headers()) {
+            None => Ok(Some(response)),
+            Some(ServiceError::Overloaded { .. }) if waited >= UNREAD_TIMEOUT / 2 => Ok(None),
+            Some(other) => bail!("a get while responses are unread, after {waited:?}: {other:?}"),
+        }
+    };
+    Ok(try_join_all((0..UNREAD / UNREAD_CONNECTIONS).map(|_| call())).await?.into_iter().flatten().collect())
+}
+
+#[ignore = "long tier: waits for the node to drop unread responses"]
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_are_bounded_block_no_write_and_are_dropped() -> Result<()> {
     let cluster = Cluster::start(Settings::default().nodes(1).shards(1).expect("dropped unread responses")).await?;
@@ -134,36 +161,49 @@ async fn unread_responses_are_bounded_block_no_write_and_are_dropped() -> Result
     let get = BatchGetRequest { header: header(), keys, read: None };
     let before = cluster.node(1).resident_bytes()?;
 
-    let (mut unread, mut refused) = (Vec::new(), 0);
-    // Uses four connections, so that the node's budget limits the responses, not the budget of one connection.
+    let started = Instant::now();
     let mut connections = Vec::new();
-    for _ in 0..4 {
+    for _ in 0..UNREAD_CONNECTIONS {
         connections.push(Http2Connection::connect(&address, 0).await?);
     }
-    for bare in &mut connections {
-        for _ in 0..UNREAD / 4 {
-            let response = bare.call("kv.v1.KvService/BatchGet", None, &get).await?;
-            match bare::status(response.headers()) {
-                None => unread.push(response),
-                Some(ServiceError::Overloaded { .. }) => refused += 1,
-                Some(other) => bail!("a get while responses are unread: {other:?}"),
-            }
-        }
-    }
+    let mut unread = send_unread(&connections[0], &get).await?;
+    let of_first = unread.len();
+    kv.batch_get(get.clone()).await.context("a get beside one connection that does not read")?;
+    ensure!(started.elapsed() < STALL_TIMEOUT, "the get had to wait until responses were dropped");
+
+    // With more connections, the node's account limits the responses, not the share of one connection.
+    let others = try_join_all(connections[1..].iter().map(|connection| send_unread(connection, &get))).await?;
+    unread.extend(others.into_iter().flatten());
     kv.put(put("during".to_owned(), Bytes::from_static(b"value")))
         .await
         .context("a write while responses are unread")?;
     let grown = cluster.node(1).resident_bytes()?.saturating_sub(before);
-    println!("{} responses of 3 MiB unread, {refused} refused: {} KiB more", unread.len(), grown >> 10);
-    ensure!(!unread.is_empty() && refused > 0, "{} unread, {refused} refused", unread.len());
+    println!(
+        "{} responses of 3 MiB unread, {of_first} on the first connection: {} KiB more",
+        unread.len(),
+        grown >> 10
+    );
+    ensure!(0 < of_first && of_first < unread.len() && unread.len() < UNREAD, "{of_first} of {}", unread.len());
     ensure!(grown < GROWTH_MAX, "memory grew by {grown} bytes");
+    let metric = async |name: &str, labels: &[(&str, &str)]| {
+        Exposition::parse(&http::get(&cluster.node(1).http_address(), "/metrics").await?.1)?.value(name, labels)
+    };
+    let account_bytes = metric("kv_memory_account_limit_bytes", &[]).await?;
+    ensure!((of_first * (3 << 20)) as f64 <= account_bytes / 2.0, "one connection got {of_first} responses");
 
-    // The clients stay connected and acknowledge pings, so only the node can drop the responses.
-    wait::until("unread responses to be dropped", DROP_TIMEOUT, || async {
-        kv.clone().batch_get(get.clone()).await?;
+    // The clients stay connected and acknowledge pings, so only the node can drop the responses. It does so while other
+    // gets wait. Those that it then serves are cancelled, which frees their memory.
+    wait::until("unread responses to be dropped", 3 * STALL_TIMEOUT, || async {
+        let held = metric("kv_memory_account_bytes", &[("class", "responses")]).await?;
+        if held > 0.0 {
+            send_unread(&connections[0], &get).await?;
+            bail!("responses hold {held} bytes");
+        }
         Ok(())
     })
     .await?;
+    ensure!(started.elapsed() >= STALL_TIMEOUT, "responses were dropped after {:?}", started.elapsed());
+    kv.batch_get(get.clone()).await.context("a get after the responses were dropped")?;
     wait::until("the memory to be freed", limit(Duration::from_secs(30)), || async {
         let held = cluster.node(1).resident_bytes()?.saturating_sub(before);
         ensure!(held < grown / 2, "{held} of {grown} bytes are still held");

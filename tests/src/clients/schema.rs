@@ -1,19 +1,24 @@
 //! Builds and sends gRPC requests from the protobuf schema, so that new methods and fields are tested without being
 //! listed.
 //!
-//! A request is written as `path.to.field=value`, separated by spaces. A repeated field gets one element.
+//! A request is written as `path.to.field=value`, separated by spaces. A repeated message gets one element in each
+//! part of the request, and `;` separates the parts.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context as _, Result};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use kv_proto::codec::BytesCodec;
 use kv_tier::HANG_TIMEOUT;
 use prost::Message as _;
 use prost::encoding::{bytes as length_delimited, fixed64, uint64};
-use prost_types::field_descriptor_proto::Type;
-use prost_types::{DescriptorProto, FileDescriptorProto, FileDescriptorSet, MethodDescriptorProto};
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{
+    DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet, MethodDescriptorProto,
+};
+use serde_json::{Map, Value};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
@@ -23,20 +28,31 @@ const PEER_SERVICES: [&str; 3] = ["TransportService", "PeerService", "RedisPeerS
 
 static NEXT_UNIQUE: AtomicU64 = AtomicU64::new(1);
 
-pub(super) struct Schema(Vec<FileDescriptorProto>);
+/// The messages and services of an API.
+#[derive(Debug)]
+pub struct Schema(Vec<FileDescriptorProto>);
 
-pub(super) struct Method<'s> {
+/// A method of a [`Schema`].
+#[derive(Debug)]
+pub struct Method<'s> {
     schema: &'s Schema,
     path: String,
     descriptor: &'s MethodDescriptorProto,
 }
 
 impl Schema {
-    pub(super) fn load() -> Result<Self> {
+    /// Loads the native API.
+    pub fn load() -> Result<Self> {
         Ok(Self(FileDescriptorSet::decode(kv_proto::FILE_DESCRIPTOR_SET)?.file))
     }
 
-    pub(super) fn client_methods(&self) -> impl Iterator<Item = Method<'_>> {
+    /// Loads the methods of the etcd API that nodes serve.
+    pub fn load_etcd() -> Result<Self> {
+        Ok(Self(FileDescriptorSet::decode(kv_proto::ETCD_DESCRIPTOR_SET)?.file))
+    }
+
+    /// Returns all methods except those that only nodes call.
+    pub fn client_methods(&self) -> impl Iterator<Item = Method<'_>> {
         let services = self.0.iter().flat_map(|file| file.service.iter().map(move |service| (file, service)));
         services.filter(|(_, service)| !PEER_SERVICES.contains(&service.name())).flat_map(move |(file, service)| {
             service.method.iter().map(move |descriptor| {
@@ -50,6 +66,12 @@ impl Schema {
         let (package, name) = full_name.trim_start_matches('.').rsplit_once('.')?;
         let files = self.0.iter().filter(|file| file.package() == package);
         files.flat_map(|file| &file.message_type).find(|message| message.name() == name)
+    }
+
+    fn field(&self, message: &str, name: &str) -> Result<&FieldDescriptorProto> {
+        let descriptor = self.message(message).with_context(|| format!("no message {message}"))?;
+        let field = descriptor.field.iter().find(|field| field.name() == name);
+        field.with_context(|| format!("{message} has no field {name}"))
     }
 
     /// Adds the paths of a message's numbers and enums. A message in a oneof counts only if `request` chooses it.
@@ -69,11 +91,6 @@ impl Schema {
 
     /// Encodes fields in their order, so that the last value of a field or oneof wins.
     fn encode(&self, message: &str, fields: &[(&str, &str)]) -> Result<Vec<u8>> {
-        let descriptor = self.message(message).with_context(|| format!("no message {message}"))?;
-        let find = |name: &str| {
-            let field = descriptor.field.iter().find(|field| field.name() == name);
-            field.with_context(|| format!("{message} has no field {name}"))
-        };
         let mut encoded = Vec::new();
         let mut nested: BTreeMap<&str, Vec<(&str, &str)>> = BTreeMap::new();
         for &(path, value) in fields {
@@ -81,7 +98,7 @@ impl Schema {
                 nested.entry(name).or_default().push((rest, value));
                 continue;
             }
-            let field = find(path)?;
+            let field = self.field(message, path)?;
             let tag = field.number().unsigned_abs();
             if matches!(field.r#type(), Type::String | Type::Bytes) {
                 length_delimited::encode(tag, &value.as_bytes().to_vec(), &mut encoded);
@@ -92,7 +109,7 @@ impl Schema {
             }
         }
         for (name, fields) in nested {
-            let field = find(name)?;
+            let field = self.field(message, name)?;
             length_delimited::encode(
                 field.number().unsigned_abs(),
                 &self.encode(field.type_name(), &fields)?,
@@ -101,28 +118,81 @@ impl Schema {
         }
         Ok(encoded)
     }
+
+    /// Sets a field in the JSON form of a message. A repeated field has one element.
+    fn set_json(&self, message: &str, object: &mut Value, path: &str, value: &str) -> Result<()> {
+        let (name, rest) = path.split_once('.').unwrap_or((path, ""));
+        let field = self.field(message, name)?;
+        let is_repeated = field.label() == Label::Repeated;
+        let empty = Value::Object(Map::new());
+        let entry = object.as_object_mut().context("only a message has fields")?.entry(name);
+        let slot = entry.or_insert(if is_repeated { Value::Array(vec![empty]) } else { empty });
+        let slot = if is_repeated { slot.get_mut(0).context("the array is empty")? } else { slot };
+        *slot = match field.r#type() {
+            Type::Message => return self.set_json(field.type_name(), slot, rest, value),
+            Type::String => value.into(),
+            Type::Bytes => BASE64_STANDARD.encode(value).into(),
+            Type::Bool => (value != "0").into(),
+            _ => value.parse::<u64>()?.into(),
+        };
+        Ok(())
+    }
+}
+
+fn fields(part: &str) -> Vec<(&str, &str)> {
+    part.split(' ').filter_map(|field| field.split_once('=')).collect()
 }
 
 impl Method<'_> {
-    pub(super) fn name(&self) -> &str {
+    /// The name without the service.
+    #[must_use]
+    pub fn name(&self) -> &str {
         self.descriptor.name()
     }
 
-    pub(super) fn numeric_fields(&self, request: &str) -> Vec<String> {
+    /// The name with the service, such as `kv.v1.KvService/Get`.
+    #[must_use]
+    pub fn full_name(&self) -> &str {
+        self.path.trim_start_matches('/')
+    }
+
+    /// Whether the client sends a stream of requests.
+    #[must_use]
+    pub fn has_request_stream(&self) -> bool {
+        self.descriptor.client_streaming()
+    }
+
+    /// Encodes a request as protobuf.
+    pub fn encode(&self, request: &str) -> Result<Bytes> {
+        let parts = request.split(';').map(|part| self.schema.encode(self.descriptor.input_type(), &fields(part)));
+        Ok(parts.collect::<Result<Vec<_>>>()?.concat().into())
+    }
+
+    /// Encodes a request of one part as JSON.
+    pub fn encode_json(&self, request: &str) -> Result<String> {
+        let mut object = Value::Object(Map::new());
+        for (path, value) in fields(request) {
+            self.schema.set_json(self.descriptor.input_type(), &mut object, path, value)?;
+        }
+        Ok(object.to_string())
+    }
+
+    /// Returns the paths of the numbers and enums that can be added to a request.
+    #[must_use]
+    pub fn numeric_fields(&self, request: &str) -> Vec<String> {
         let mut paths = Vec::new();
         self.schema.add_numeric_fields(self.descriptor.input_type(), "", request, &mut paths);
         paths
     }
 
     /// Sends a request and waits for its first response. Each `#` becomes 16 digits that no other request has.
-    pub(super) async fn call(&self, channel: &Channel, request: &str) -> Result<Result<(), Status>> {
+    pub async fn call(&self, channel: &Channel, request: &str) -> Result<Result<(), Status>> {
         let request = request.replace('#', &format!("{:016}", NEXT_UNIQUE.fetch_add(1, Ordering::Relaxed)));
-        let fields: Vec<_> = request.split_whitespace().filter_map(|field| field.split_once('=')).collect();
-        let message = Bytes::from(self.schema.encode(self.descriptor.input_type(), &fields)?);
+        let message = self.encode(&request)?;
         let (sender, requests) = tokio::sync::mpsc::channel(1);
         sender.send(message).await?;
         // A watch ends with its request stream, which therefore stays open until the response has arrived.
-        let _sender = self.descriptor.client_streaming().then_some(sender);
+        let _sender = self.has_request_stream().then_some(sender);
         let mut grpc = tonic::client::Grpc::new(channel.clone());
         grpc.ready().await?;
         let path = self.path.parse()?;

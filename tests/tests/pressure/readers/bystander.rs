@@ -1,0 +1,117 @@
+//! The client of another tenant, which writes, reads large values and renews leases during a load. It retries nothing,
+//! so each refusal fails the test.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use kv_proto::pb::v1::kv_service_client::KvServiceClient;
+use kv_proto::pb::v1::{
+    BatchWriteRequest, Condition, ExpireOperation, Expiry, GetRequest, PutRequest, RequestHeader, WriteOperation,
+    condition, expiry, write_operation,
+};
+use kv_tests::clients::raw;
+use kv_tests::cluster::Cluster;
+use kv_tier::limit;
+use kv_workloads::etcd::{EtcdClient, pb};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+
+pub(super) const KEYSPACE: &str = "quiet";
+pub(super) const STORE: &str = "quiet-store";
+
+/// Also the timeout of each request.
+const LEASE_TTL: Duration = Duration::from_secs(10);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) struct Bystander {
+    kv: KvServiceClient<Channel>,
+    etcd: EtcdClient,
+    etcd_lease: i64,
+    large_value: Bytes,
+    pub(super) requests: Cell<u64>,
+    pub(super) slowest: Cell<Duration>,
+}
+
+fn header() -> Option<RequestHeader> {
+    raw::header().map(|header| RequestHeader { keyspace: KEYSPACE.to_owned(), ..header })
+}
+
+fn lease_expiry() -> Option<Expiry> {
+    Some(Expiry { when: Some(expiry::When::LeaseMs(limit(LEASE_TTL).as_millis() as u64)) })
+}
+
+fn put(key: &'static str, value: Bytes) -> PutRequest {
+    PutRequest { header: header(), key: key.into(), value, expiry: None }
+}
+
+impl Bystander {
+    /// Connects to a node, writes the large values and takes the leases.
+    pub(super) async fn start(cluster: &Cluster, node: usize, large_value: Bytes) -> Result<Self> {
+        let mut kv = raw::kv(&cluster.node(node).address()).await?;
+        let etcd = cluster.etcd_client(node, STORE).await?;
+        kv.put(put("large", large_value.clone())).await?;
+        etcd.put("large", large_value.clone()).await?;
+        kv.put(PutRequest { expiry: lease_expiry(), ..put("lease", Bytes::new()) }).await?;
+        let grant = pb::LeaseGrantRequest { id: 0, ttl: limit(LEASE_TTL).as_secs().try_into()? };
+        let etcd_lease = etcd.call(grant).await?.id;
+        Ok(Self { kv, etcd, etcd_lease, large_value, requests: Cell::default(), slowest: Cell::default() })
+    }
+
+    /// Returns only when a request fails.
+    pub(super) async fn run(&self) -> Result<Infallible> {
+        let mut renewals = self.etcd.keep_alive(self.etcd_lease).await?;
+        renewals.receive().await?;
+        tokio::select! {
+            failed = self.repeat("put", async || self.put().await) => failed,
+            failed = self.repeat("large get", async || self.get().await) => failed,
+            failed = self.repeat("lease renewal", async || self.renew().await) => failed,
+            failed = self.repeat("etcd put", async || Ok(self.etcd.put("small", "v").await.map(drop)?)) => failed,
+            failed = self.repeat("large etcd get", async || self.etcd_get().await) => failed,
+            failed = self.repeat("etcd lease renewal", async || {
+                renewals.send(pb::LeaseKeepAliveRequest { id: self.etcd_lease }).await?;
+                ensure!(renewals.receive().await?.ttl > 0, "the lease has ended");
+                Ok(())
+            }) => failed,
+        }
+    }
+
+    async fn repeat(&self, name: &str, mut request: impl AsyncFnMut() -> Result<()>) -> Result<Infallible> {
+        loop {
+            let started = Instant::now();
+            let outcome = timeout(limit(LEASE_TTL), request()).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+            outcome.with_context(|| format!("another tenant's {name} failed after {:.1?}", started.elapsed()))?;
+            self.slowest.set(self.slowest.get().max(started.elapsed()));
+            self.requests.set(self.requests.get() + 1);
+            sleep(REQUEST_INTERVAL).await;
+        }
+    }
+
+    async fn put(&self) -> Result<()> {
+        self.kv.clone().put(put("small", "v".into())).await?;
+        Ok(())
+    }
+
+    async fn get(&self) -> Result<()> {
+        let response = self.kv.clone().get(GetRequest { header: header(), key: "large".into(), read: None }).await?;
+        ensure!(response.into_inner().entry.is_some_and(|entry| entry.value == self.large_value), "wrong value");
+        Ok(())
+    }
+
+    async fn etcd_get(&self) -> Result<()> {
+        ensure!(self.etcd.get("large").await?.is_some_and(|entry| entry.value == self.large_value), "wrong value");
+        Ok(())
+    }
+
+    async fn renew(&self) -> Result<()> {
+        let exists = Condition { key: "lease".into(), expected: Some(condition::Expected::Exists(true)) };
+        let renewal =
+            write_operation::Operation::Expire(ExpireOperation { key: "lease".into(), expiry: lease_expiry() });
+        let operations = vec![WriteOperation { operation: Some(renewal) }];
+        let batch = BatchWriteRequest { header: header(), conditions: vec![exists], operations };
+        ensure!(self.kv.clone().batch_write(batch).await?.into_inner().succeeded, "the lease has ended");
+        Ok(())
+    }
+}
