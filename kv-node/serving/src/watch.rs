@@ -7,7 +7,7 @@
 //! position when its keys move to another shard, or the shard to another node.
 //!
 //! Invariants: a watch receives every change of a key exactly once and in order, or else an error; the changes of one
-//! command are delivered together.
+//! command are delivered together; the state of a watch and the changes that it holds are charged to the memory account.
 //!
 //! Not here: retaining changes (the change buffer in kv-raft).
 
@@ -17,6 +17,7 @@ mod delivery;
 mod watcher;
 mod part;
 mod feed;
+mod outbox;
 mod marker;
 mod read_limit;
 
@@ -37,6 +38,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::feed::Feed;
+use self::outbox::{Messages, Outbox};
 use self::read_limit::ReadLimit;
 
 /// The change feeds of a node, one per watched shard.
@@ -61,9 +63,14 @@ impl Feeds {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        let replays = ReadLimit::half_of_cpus();
-        let lookups = ReadLimit::half_of_cpus();
+        let replays = ReadLimit::half_of_cpus(shared.admission.memory(), feed::REPLAY_BYTES_MAX);
+        let lookups = ReadLimit::half_of_cpus(shared.admission.memory(), delivery::LOOKUP_BYTES_MAX);
         Arc::new(Self { shared, metrics, feeds: Mutex::default(), replays, lookups, tasks, stop })
+    }
+
+    /// Creates both ends of a watch stream for a connection, or for the node itself if `client` is 0.
+    pub(crate) fn outbox(&self, client: u32) -> (Arc<Outbox>, Messages) {
+        Outbox::new(client, self.replays.reads_max)
     }
 
     /// Returns the feed of a local replica, starting it if necessary.

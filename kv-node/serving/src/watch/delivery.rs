@@ -17,6 +17,7 @@ use kv_proto::bookmark::RESTORE_MARKER_KEY;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys;
+use kv_proto::limits::VALUE_BYTES_MAX;
 use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::{KeyChange, KeyValue, WatchChanges};
 use kv_proto::positions::position;
@@ -25,6 +26,7 @@ use kv_raft::data_engine::{Change, DataError, ReadView};
 use tokio::sync::MutexGuard;
 
 use super::feed::ChangeBatch;
+use super::outbox::{Turn, UNSENT};
 use super::read_limit::ReadLimit;
 use super::watcher::Watcher;
 
@@ -34,50 +36,49 @@ const MESSAGE_BYTES: usize = 1 << 20;
 /// Maximum number of previous values per lookup.
 const LOOKUP_BATCH_MAX: usize = 256;
 
+/// A lookup ends with the value that fills a message.
+pub(super) const LOOKUP_BYTES_MAX: usize = MESSAGE_BYTES + VALUE_BYTES_MAX;
+
+/// The previous values that a batch holds at once: a lookup, and the messages that are built, queued and being sent.
+const PREVIOUS_BYTES_MAX: usize = LOOKUP_BYTES_MAX + (UNSENT + 2) * MESSAGE_BYTES;
+
 impl Watcher {
-    /// Sends the changes that match this watch. Returns whether there were any.
-    pub(super) async fn send_matching(
-        &self,
-        range: &KeyRange,
-        mut batch: ChangeBatch,
-        history: Option<ReadView>,
-    ) -> Result<bool, ServiceError> {
-        let layout = self.space.layout;
+    /// Returns whether a change of a part's range concerns this watch.
+    pub(super) fn takes(&self, change: &Change) -> bool {
         let takes = |key: Bytes| self.selector.takes(&key) && self.slots.is_none_or(|slots| slots.hold(&key));
-        batch
-            .changes
-            .retain(|change| self.options.takes(change) && keys::decode(layout, &change.key).is_some_and(takes));
-        let has_changes = !batch.changes.is_empty();
-        if has_changes {
-            self.send_batch(range, batch, history).await?;
-        }
-        Ok(has_changes)
+        self.options.takes(change) && keys::decode(self.space.layout, &change.key).is_some_and(takes)
     }
 
-    /// Sends changes and the new position. Previous values are read from `history`.
+    /// Sends changes, which `turn` covers, and the new position. Previous values are read from `history`.
     pub(super) async fn send_batch(
         &self,
         range: &KeyRange,
         ChangeBatch { changes, reached }: ChangeBatch,
         history: Option<ReadView>,
+        mut turn: Turn,
     ) -> Result<(), ServiceError> {
         let cipher = self.cipher()?;
         let mut left: VecDeque<Change> = changes.into_iter().filter(|change| self.options.takes(change)).collect();
-        let mut message = WatchChanges::default();
+        let mut message = WatchChanges { changes: Vec::with_capacity(left.len()), ..WatchChanges::default() };
         let mut bytes = 0;
         let mut last = None;
+        let mut first = match &history {
+            Some(history) if !left.is_empty() => Some(self.reserve_replaced(history, &left, &mut turn).await?),
+            _ => None,
+        };
         let _alone = self.begin_sending().await;
         while !left.is_empty() {
-            let before = match &history {
-                Some(history) => replaced(history, &left, &self.feeds.lookups).await?,
-                None => vec![None; left.len()],
+            let before = match (first.take(), &history) {
+                (Some(first), _) => first,
+                (None, Some(history)) => replaced(history, &left, &self.feeds.lookups).await?,
+                (None, None) => vec![None; left.len()],
             };
             for (change, before) in left.drain(..before.len()).zip(before) {
                 let own = change.bytes() + before.as_ref().map_or(0, |before| before.value.len());
                 if bytes > 0 && bytes + own > MESSAGE_BYTES {
                     message.goes_on = last == Some(change.position);
                     message.position = last.filter(|_| !message.goes_on).map(|last| position(range, last));
-                    self.send(Response::Changes(std::mem::take(&mut message))).await;
+                    self.send(Response::Changes(std::mem::take(&mut message)), None).await;
                     bytes = 0;
                 }
                 bytes += own;
@@ -87,8 +88,29 @@ impl Watcher {
         }
         message.position = Some(position(range, reached));
         message.timestamp = self.feeds.shared.response_timestamp(reached);
-        self.send(Response::Changes(message)).await;
+        self.send(Response::Changes(message), Some(turn)).await;
         Ok(())
+    }
+
+    /// Reads the previous values of the first changes, and adds the memory for all previous values to `turn`.
+    async fn reserve_replaced(
+        &self,
+        history: &ReadView,
+        changes: &VecDeque<Change>,
+        turn: &mut Turn,
+    ) -> Result<Vec<Option<Versioned>>, ServiceError> {
+        let changes_bytes = turn.charge.bytes();
+        loop {
+            let first = replaced(history, changes, &self.feeds.lookups).await?;
+            let first_bytes: usize = first.iter().flatten().map(|before| before.value.len()).sum();
+            let later_bytes = (changes.len() - first.len()).saturating_mul(VALUE_BYTES_MAX);
+            let bytes = changes_bytes + first_bytes.saturating_add(later_bytes).min(PREVIOUS_BYTES_MAX);
+            if turn.charge.try_overdraw(bytes) {
+                return Ok(first);
+            }
+            drop(first);
+            turn.reserve(bytes).await;
+        }
     }
 
     /// Excludes the watch's other parts from sending, because the client reassembles consecutive messages.
@@ -99,7 +121,11 @@ impl Watcher {
     }
 
     /// Decrypts and relays the messages that another node sent for one part, after [`Watcher::begin_sending`].
-    pub(super) async fn relay(&self, mut messages: Vec<WatchChanges>) -> Result<(), ServiceError> {
+    pub(super) async fn relay(
+        &self,
+        mut messages: Vec<WatchChanges>,
+        mut turn: Option<Turn>,
+    ) -> Result<(), ServiceError> {
         if let Some(cipher) = self.cipher()? {
             let entries = messages.iter_mut().flat_map(|message| &mut message.changes).flat_map(|change| {
                 let is_there = !change.deleted;
@@ -109,8 +135,8 @@ impl Watcher {
                 entry.value = decrypt(&cipher, &entry.key, &entry.value)?;
             }
         }
-        for message in messages {
-            self.send(Response::Changes(message)).await;
+        for (later, message) in (0..messages.len()).rev().zip(messages) {
+            self.send(Response::Changes(message), turn.take_if(|_| later == 0)).await;
         }
         Ok(())
     }
@@ -118,7 +144,8 @@ impl Watcher {
     /// Marks the position of a watch that began before the upgrade was finished. The caller holds `send_lock`.
     async fn send_late_marker(&self) {
         if let Some(marker) = self.take_marker() {
-            self.send(Response::Changes(WatchChanges { position: Some(marker), ..WatchChanges::default() })).await;
+            let message = WatchChanges { position: Some(marker), ..WatchChanges::default() };
+            self.send(Response::Changes(message), None).await;
         }
     }
 

@@ -6,31 +6,34 @@
 //! Not here: catching up and delivering to the client (`part`).
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use kv_memory::Charge;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
+use kv_proto::limits::BATCH_BYTES_MAX;
+use kv_proto::pb::v1::KeyChange;
 use kv_proto::slot::Slots;
 use kv_proto::timestamp::Timestamp;
 use kv_proto::watch_index::{Index, KeySelector};
 use kv_raft::data_engine::{Change, ChangeSubscription, Changes, DataEngine, DataError, Gap, ReadView};
 use kv_raft::types::LeaderInfo;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use super::outbox::{Outbox, Turn};
 use super::read_limit::ReadLimit;
 
 /// Bytes of changes per read.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Capacity of a subscriber's queue, in batches and in bytes. A single batch may be larger. On overflow the subscriber
-/// is detached.
-const QUEUE_BATCHES_MAX: usize = 8;
-const QUEUE_BYTES_MAX: usize = 128 << 10;
+/// A page from disk ends with a whole commit. Only rewritten values, as of new expiry times, can make it larger.
+pub(super) const REPLAY_BYTES_MAX: usize = PAGE_BYTES + BATCH_BYTES_MAX;
 
 /// Minimum interval between progress notifications while the position advances. They go out in small steps, so that
 /// they do not delay changes.
@@ -57,33 +60,91 @@ pub(super) struct ChangeBatch {
 }
 
 impl ChangeBatch {
-    fn bytes(&self) -> usize {
-        self.changes.iter().map(Change::bytes).sum()
+    /// Returns the memory that the changes take until they are sent.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.changes.iter().map(memory_bytes).sum()
+    }
+}
+
+fn memory_bytes(change: &Change) -> usize {
+    change.bytes() + size_of::<Change>() + size_of::<KeyChange>()
+}
+
+/// The changes that a feed has handed to a watch, and that wait for the watch's turn.
+struct Queue {
+    batch: ChangeBatch,
+    /// Whether the watch has yet to take `batch`, which may be a progress notification without changes.
+    has_news: bool,
+    /// The position up to which all matching changes were queued when the subscriber was detached.
+    left_at: Option<Timestamp>,
+    /// Covers `batch`, and the changes that the feed is about to add.
+    charge: Charge,
+    outbox: Arc<Outbox>,
+    waker: Option<Waker>,
+}
+
+impl Queue {
+    fn try_reserve(&mut self, bytes: usize) -> bool {
+        self.outbox.try_queue(&mut self.charge, bytes)
+    }
+
+    fn push(&mut self, mut changes: Vec<Change>, reached: Timestamp) {
+        if self.batch.changes.is_empty() {
+            self.batch.changes = changes;
+        } else {
+            self.batch.changes.append(&mut changes);
+        }
+        self.batch.reached = self.batch.reached.max(reached);
+        self.has_news = true;
+        self.wake();
+    }
+
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+impl Drop for Queue {
+    fn drop(&mut self) {
+        let bytes = self.charge.bytes();
+        self.outbox.dequeue(&mut self.charge, bytes);
     }
 }
 
 /// A watch's subscription to a feed.
 pub(super) struct Subscription {
-    batches: mpsc::Receiver<ChangeBatch>,
-    /// The position up to which all matching changes were queued when the subscriber was detached.
-    left_at: Arc<AtomicU64>,
-    /// Total bytes of the queued batches.
-    queued_bytes: Arc<AtomicUsize>,
+    queue: Arc<Mutex<Queue>>,
     id: u64,
     feed: Arc<Feed>,
 }
 
 impl Subscription {
-    /// Returns all queued batches as one or, once detached, the position from which the watch must catch up.
-    pub(super) async fn next(&mut self) -> Result<ChangeBatch, Timestamp> {
-        let batch = self.batches.recv().await;
-        let mut batch = batch.ok_or_else(|| Timestamp(self.left_at.load(Ordering::Acquire)))?;
-        while let Ok(mut next) = self.batches.try_recv() {
-            batch.changes.append(&mut next.changes);
-            batch.reached = batch.reached.max(next.reached);
-        }
-        self.queued_bytes.fetch_sub(batch.bytes(), Ordering::Relaxed);
-        Ok(batch)
+    /// Waits for a batch. Once the watch is detached and has taken all, returns the position from which to catch up.
+    pub(super) fn news(&self) -> impl Future<Output = Result<(), Timestamp>> {
+        poll_fn(|context| {
+            let mut queue = self.queue.lock();
+            match queue.left_at {
+                _ if queue.has_news => Poll::Ready(Ok(())),
+                Some(left_at) => Poll::Ready(Err(left_at)),
+                None => {
+                    queue.waker = Some(context.waker().clone());
+                    Poll::Pending
+                }
+            }
+        })
+    }
+
+    /// Takes all queued changes, and moves their memory to a new turn.
+    pub(super) fn take(&self, turn: &mut Turn) -> ChangeBatch {
+        let queue = &mut *self.queue.lock();
+        let batch = ChangeBatch { changes: std::mem::take(&mut queue.batch.changes), reached: queue.batch.reached };
+        queue.has_news = false;
+        let bytes = batch.memory_bytes();
+        turn.charge.set(bytes);
+        queue.outbox.dequeue(&mut queue.charge, bytes);
+        batch
     }
 }
 
@@ -100,11 +161,11 @@ struct Subscriber {
     range: KeyRange,
     /// The position up to which the watch had all changes when it subscribed.
     joined_at: Timestamp,
-    /// The matching changes of the page that the feed is distributing.
+    /// The memory for the matching changes of the page that the feed is distributing.
+    matched_bytes: usize,
+    /// Those changes, if they fit in the queue.
     matched: Vec<Change>,
-    batches: mpsc::Sender<ChangeBatch>,
-    left_at: Arc<AtomicU64>,
-    queued_bytes: Arc<AtomicUsize>,
+    queue: Arc<Mutex<Queue>>,
 }
 
 impl Subscriber {
@@ -115,12 +176,9 @@ impl Subscriber {
             && self.slots.is_none_or(|slots| slots.hold(key))
     }
 
-    /// Queues the matched changes as a batch. Returns false if the queue is full.
-    fn queue_matched(&mut self, reached: Timestamp) -> bool {
-        let batch = ChangeBatch { changes: std::mem::take(&mut self.matched), reached };
-        let bytes = batch.bytes();
-        let before = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        (before == 0 || before + bytes <= QUEUE_BYTES_MAX) && self.batches.try_send(batch).is_ok()
+    /// Queues the matched changes, if any, and the position after them.
+    fn queue_matched(&mut self, reached: Timestamp) {
+        self.queue.lock().push(std::mem::take(&mut self.matched), reached.max(self.joined_at));
     }
 }
 
@@ -128,7 +186,7 @@ struct State {
     position: Timestamp,
     range: KeyRange,
     index: Index,
-    subscribers: BTreeMap<u64, Subscriber>,
+    subscribers: BTreeMap<u64, Box<Subscriber>>,
     next: u64,
     /// Since when the feed has had no subscribers.
     empty: Option<Instant>,
@@ -139,7 +197,9 @@ impl State {
     fn leave(&mut self, id: u64) {
         let Some(subscriber) = self.subscribers.remove(&id) else { return };
         self.index.remove(id, &subscriber.selector);
-        subscriber.left_at.store(self.position.max(subscriber.joined_at).0, Ordering::Release);
+        let mut queue = subscriber.queue.lock();
+        queue.left_at = Some(self.position.max(subscriber.joined_at));
+        queue.wake();
         if self.subscribers.is_empty() {
             self.empty = Some(Instant::now());
         }
@@ -158,25 +218,43 @@ impl State {
             gone.into_iter().for_each(|id| self.leave(id));
             self.range = found.range;
         }
+        // Reserve first, or a page would be copied for each of thousands of watches that have no room for it.
         let mut concerned = Vec::new();
-        for change in found.changes {
+        let mut wanted = Vec::new();
+        for change in &found.changes {
             let Some(key) = keys::decode(layout, &change.key) else { continue };
-            self.index.find(&key, |id| {
-                if let Some(subscriber) = self.subscribers.get_mut(&id)
-                    && subscriber.needs(&change, &key)
-                {
-                    concerned.extend(subscriber.matched.is_empty().then_some(id));
-                    subscriber.matched.push(change.clone());
-                }
+            let mut is_wanted = false;
+            self.for_each_match(change, &key, |id, subscriber| {
+                concerned.extend((subscriber.matched_bytes == 0).then_some(id));
+                subscriber.matched_bytes += memory_bytes(change);
+                is_wanted = true;
             });
+            wanted.extend(is_wanted.then_some((change, key)));
         }
-        let reached = found.reached;
-        for id in concerned {
-            if !self.subscribers.get_mut(&id).is_some_and(|subscriber| subscriber.queue_matched(reached)) {
-                self.leave(id);
+        for id in &concerned {
+            let Some(subscriber) = self.subscribers.get_mut(id) else { continue };
+            if !subscriber.queue.lock().try_reserve(std::mem::take(&mut subscriber.matched_bytes)) {
+                self.leave(*id);
             }
         }
-        self.position = reached;
+        for (change, key) in wanted {
+            self.for_each_match(change, &key, |_, subscriber| subscriber.matched.push(change.clone()));
+        }
+        for id in &concerned {
+            if let Some(subscriber) = self.subscribers.get_mut(id) {
+                subscriber.queue_matched(found.reached);
+            }
+        }
+        self.position = found.reached;
+    }
+
+    /// Visits the subscribers that need a change of a user key.
+    fn for_each_match(&mut self, change: &Change, key: &[u8], mut visit: impl FnMut(u64, &mut Subscriber)) {
+        self.index.find(key, |id| {
+            if let Some(subscriber) = self.subscribers.get_mut(&id).filter(|subscriber| subscriber.needs(change, key)) {
+                visit(id, subscriber);
+            }
+        });
     }
 
     /// Returns the interval between rounds of progress notifications.
@@ -186,13 +264,10 @@ impl State {
     }
 
     /// Notifies the next few subscribers of the position. Returns the id at which to continue, if any.
-    fn mark(&self, from: u64) -> Option<u64> {
-        let mut left = self.subscribers.range(from..);
-        for (_, subscriber) in left.by_ref().take(self.subscribers.len() / PROGRESS_STEPS + 1) {
-            // A subscriber with a full queue has batches pending, and needs no notification.
-            let reached = self.position.max(subscriber.joined_at);
-            let _ = subscriber.batches.try_send(ChangeBatch { changes: Vec::new(), reached });
-        }
+    fn mark(&mut self, from: u64) -> Option<u64> {
+        let step = self.subscribers.len() / PROGRESS_STEPS + 1;
+        let mut left = self.subscribers.range_mut(from..);
+        left.by_ref().take(step).for_each(|(_, subscriber)| subscriber.queue_matched(self.position));
         left.next().map(|(id, _)| *id)
     }
 }
@@ -221,6 +296,11 @@ impl Feed {
 
     pub(super) fn has_ended(&self) -> bool {
         self.state.lock().ended
+    }
+
+    /// Returns whether the change buffer reaches back to a position.
+    pub(super) fn is_buffered(&self, position: Timestamp, range: &KeyRange) -> bool {
+        self.follower.knows(position, range).is_ok()
     }
 
     /// Reads the changes after a position from the change buffer, for a watch that is catching up.
@@ -262,13 +342,15 @@ impl Feed {
     }
 
     /// Subscribes a watch at a position. Returns `None` if the feed has ended, is ahead of that position, or does not
-    /// cover the range.
+    /// cover the range. `charge` is an empty charge for the queue.
     pub(super) fn join(
         self: &Arc<Self>,
         selector: &KeySelector,
         slots: Option<Slots>,
         range: &KeyRange,
         position: Timestamp,
+        outbox: &Arc<Outbox>,
+        charge: Charge,
     ) -> Option<Subscription> {
         let mut state = self.state.lock();
         if state.ended || position < state.position || !state.range.covers(range) {
@@ -276,27 +358,27 @@ impl Feed {
         }
         let id = state.next;
         state.next += 1;
-        let (sender, batches) = mpsc::channel(QUEUE_BATCHES_MAX);
-        let left_at = Arc::new(AtomicU64::new(position.0));
-        let queued_bytes = Arc::<AtomicUsize>::default();
-        let selector = selector.clone();
-        let range = range.clone();
-        let left = Arc::clone(&left_at);
-        state.index.add(id, &selector);
-        let own = Arc::clone(&queued_bytes);
+        let queue = Arc::new(Mutex::new(Queue {
+            batch: ChangeBatch { changes: Vec::new(), reached: position },
+            has_news: false,
+            left_at: None,
+            charge,
+            outbox: Arc::clone(outbox),
+            waker: None,
+        }));
         let subscriber = Subscriber {
-            selector,
+            selector: selector.clone(),
             slots,
-            range,
+            range: range.clone(),
             joined_at: position,
+            matched_bytes: 0,
             matched: Vec::new(),
-            batches: sender,
-            left_at: left,
-            queued_bytes: own,
+            queue: Arc::clone(&queue),
         };
-        state.subscribers.insert(id, subscriber);
+        state.index.add(id, selector);
+        state.subscribers.insert(id, Box::new(subscriber));
         state.empty = None;
-        Some(Subscription { batches, left_at, queued_bytes, id, feed: Arc::clone(self) })
+        Some(Subscription { queue, id, feed: Arc::clone(self) })
     }
 
     /// Runs the feed until the replica is gone or leaderless, the feed is idle, or `stop` is cancelled.

@@ -4,24 +4,28 @@
 //!
 //! Not here: finding the shard for a key range (`watcher`).
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use kv_node_base::refusals::not_ready;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::limits::BATCH_BYTES_MAX;
 use kv_proto::pb::v1::watch_response::Response;
-use kv_proto::pb::v1::{WatchChanges, WatchRequest, WatchResponse};
+use kv_proto::pb::v1::{KeyChange, WatchChanges, WatchRequest, WatchResponse};
 use kv_proto::positions::Positions;
 use kv_proto::timestamp::Timestamp;
-use kv_raft::data_engine::{Gap, ReadView};
+use kv_raft::data_engine::Gap;
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Streaming;
 
-use super::feed::{ChangeBatch, Feed};
+use super::feed::{ChangeBatch, Feed, Subscription};
+use super::outbox::{Lane, Turn};
 use super::watcher::Watcher;
 
 /// Backoff before a part is reopened, so that the catalog and the local replica can agree on the range.
@@ -33,6 +37,16 @@ const COLLECTED_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
 
 /// How long a partly relayed command may keep the watch's other parts waiting for its next message.
 const NEXT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long relayed changes may wait for the client before the watch at the other node is closed. Its unread messages
+/// would fill the flow-control window that all requests to that node share.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The memory of an idle part besides its keys: its future, and its subscription and queue at the feed.
+pub(super) const PART_BYTES: usize = 1 << 10;
+
+/// The additional memory of a part at another node, mostly the buffers of its gRPC stream.
+const REMOTE_BYTES: usize = 16 << 10;
 
 /// The source of a part's changes.
 pub(super) enum Source {
@@ -48,7 +62,7 @@ pub(super) enum Source {
 pub(super) struct Remote {
     pub(super) answers: Streaming<WatchResponse>,
     /// Keeps the remote watch alive, which ends when this sender is dropped.
-    pub(super) requests: mpsc::Sender<WatchRequest>,
+    pub(super) _requests: mpsc::Sender<WatchRequest>,
 }
 
 /// The key range of a watch within one shard.
@@ -63,92 +77,133 @@ pub(super) struct WatchPart {
 pub(super) type ResumePoints = Vec<(KeyRange, Timestamp)>;
 
 impl WatchPart {
+    /// Returns the memory that the part takes while it is idle.
+    pub(super) fn state_bytes(&self) -> usize {
+        let remote_bytes = if matches!(self.source, Source::Local(_)) { 0 } else { REMOTE_BYTES };
+        PART_BYTES + remote_bytes + self.range.start().len() + self.range.end().len()
+    }
+
     /// Delivers changes until the source no longer serves the keys, and returns where to resume. Fails if the watch
     /// cannot continue.
-    pub(super) async fn follow(self, watcher: &Watcher) -> Result<ResumePoints, ServiceError> {
+    pub(super) fn follow(self, watcher: &Watcher) -> BoxFuture<'_, Result<ResumePoints, ServiceError>> {
         let Self { range, position, source } = self;
         match source {
-            Source::Local(feed) => follow_local(&feed, range, position, watcher).await,
-            Source::Remote(other) => Box::pin(follow_remote(*other, range, position, watcher)).await,
-            Source::Pending => Ok(vec![(range, position)]),
+            Source::Local(feed) => LocalPart { watcher, feed, range, position, reported: position }.follow().boxed(),
+            Source::Remote(other) => follow_remote(*other, range, position, watcher).boxed(),
+            Source::Pending => std::future::ready(Ok(vec![(range, position)])).boxed(),
         }
     }
 }
 
-/// Returns a view for reading previous values, if the watch requests them. Fails if the replica is gone, so that
-/// another node takes over.
-fn history_view(feed: &Feed, watcher: &Watcher) -> Result<Option<ReadView>, Gap> {
-    if watcher.options.previous { feed.view().map(Some).ok_or(Gap::Ended) } else { Ok(None) }
+/// A part that follows this node's replica.
+struct LocalPart<'a> {
+    watcher: &'a Watcher,
+    feed: Arc<Feed>,
+    range: KeyRange,
+    /// The position up to which all changes were delivered.
+    position: Timestamp,
+    /// The position that the client knows.
+    reported: Timestamp,
 }
 
-async fn follow_local(
-    feed: &Arc<Feed>,
-    range: KeyRange,
-    mut position: Timestamp,
-    watcher: &Watcher,
-) -> Result<ResumePoints, ServiceError> {
-    let mut reported = position;
-    loop {
-        // Catch up with the feed before subscribing.
-        let found = match feed.after(position, &range) {
+impl LocalPart<'_> {
+    /// Catches up with the feed, subscribes, and starts over when it is detached. All work happens in boxed futures,
+    /// because every idle or waiting part pays for the size of this one.
+    async fn follow(mut self) -> Result<ResumePoints, ServiceError> {
+        let watcher = self.watcher;
+        'serving: loop {
+            let is_served = if self.feed.is_buffered(self.position, &self.range) {
+                let turn = watcher.turn(Lane::Live).await;
+                Box::pin(self.send_page(turn)).await?
+            } else {
+                let _replay = watcher.replays.acquire().await;
+                let turn = watcher.turn(Lane::Replay).await;
+                Box::pin(self.send_page(turn)).await?
+            };
+            if !is_served {
+                break;
+            }
+            let Some(subscription) = self.join() else {
+                if self.feed.has_ended() {
+                    break;
+                }
+                tokio::task::yield_now().await;
+                continue;
+            };
+            let left_at = loop {
+                if let Err(left_at) = subscription.news().await {
+                    break left_at;
+                }
+                let turn = watcher.turn(Lane::Live).await;
+                if !Box::pin(self.send_queued(&subscription, turn)).await? {
+                    break 'serving;
+                }
+            };
+            self.position = self.position.max(left_at);
+        }
+        Ok(vec![(self.range, self.position)])
+    }
+
+    fn join(&self) -> Option<Subscription> {
+        let Watcher { selector, slots, out, .. } = self.watcher;
+        self.feed.join(selector, *slots, &self.range, self.position, out, self.watcher.response_charge())
+    }
+
+    /// Reads and sends the next changes. Returns false if the part must be reopened.
+    async fn send_page(&mut self, mut turn: Turn) -> Result<bool, ServiceError> {
+        while let Some(page) = self.read_page().await {
+            let bytes = page.memory_bytes();
+            if turn.charge.try_overdraw(bytes) {
+                return self.send(page, turn).await;
+            }
+            drop(page);
+            turn.reserve(bytes).await;
+        }
+        self.send(ChangeBatch { changes: Vec::new(), reached: self.position }, turn).await?;
+        tokio::time::sleep(REOPEN_BACKOFF).await;
+        Ok(false)
+    }
+
+    /// Returns `None` if the keys have moved, or if another node may still have the changes that this one lacks.
+    async fn read_page(&self) -> Option<ChangeBatch> {
+        let found = match self.feed.after(self.position, &self.range) {
             Err(Gap::Since(_)) => {
-                let _turn = watcher.replay_turns.acquire().await;
-                feed.history_after(position, &range, &watcher.feeds.replays).await
+                self.feed.history_after(self.position, &self.range, &self.watcher.feeds.replays).await
             }
             found => found,
         };
-        let mut found = match found {
-            Ok(found) if found.range.covers(&range) => found,
-            // The keys have moved, or another node may still have the changes that this one lacks.
-            Ok(_) | Err(Gap::Ended | Gap::Since(_)) => {
-                if position > reported {
-                    watcher.send_batch(&range, ChangeBatch { changes: Vec::new(), reached: position }, None).await?;
-                }
-                tokio::time::sleep(REOPEN_BACKOFF).await;
-                return Ok(vec![(range, position)]);
-            }
-        };
-        found.changes.retain(|change| range.contains(&change.key));
-        let Ok(history) = history_view(feed, watcher) else { return Ok(vec![(range, position)]) };
-        let has_changes = watcher
-            .send_matching(&range, ChangeBatch { changes: found.changes, reached: found.reached }, history)
-            .await?;
-        position = found.reached;
-        if has_changes {
-            reported = position;
-            continue;
+        let mut found = found.ok().filter(|found| found.range.covers(&self.range))?;
+        found.changes.retain(|change| self.range.contains(&change.key) && self.watcher.takes(change));
+        found.changes.shrink_to_fit();
+        Some(ChangeBatch { changes: found.changes, reached: found.reached })
+    }
+
+    async fn send_queued(&mut self, subscription: &Subscription, mut turn: Turn) -> Result<bool, ServiceError> {
+        let batch = subscription.take(&mut turn);
+        self.send(batch, turn).await
+    }
+
+    /// Sends a batch, unless it tells the client nothing new. Returns false if previous values are needed and the
+    /// replica is gone, so that another node takes over.
+    async fn send(&mut self, batch: ChangeBatch, turn: Turn) -> Result<bool, ServiceError> {
+        // Progress counts as new, so that the client can resume from here even if no change follows for long.
+        if batch.changes.is_empty() && batch.reached <= self.reported {
+            return Ok(true);
         }
-        if position > reported {
-            // Report progress now, so that the client can resume from here even if no change follows for long.
-            watcher.send_batch(&range, ChangeBatch { changes: Vec::new(), reached: position }, None).await?;
-            reported = position;
+        let needs_history = self.watcher.options.previous && !batch.changes.is_empty();
+        let history = if needs_history { self.feed.view() } else { None };
+        if needs_history && history.is_none() {
+            return Ok(false);
         }
-        let Some(mut subscription) = feed.join(&watcher.selector, watcher.slots, &range, position) else {
-            if feed.has_ended() {
-                return Ok(vec![(range, position)]);
-            }
-            tokio::task::yield_now().await;
-            continue;
-        };
-        loop {
-            match subscription.next().await {
-                Ok(batch) => {
-                    let Ok(history) = history_view(feed, watcher) else { return Ok(vec![(range, position)]) };
-                    position = position.max(batch.reached);
-                    watcher.send_batch(&range, batch, history).await?;
-                    reported = position;
-                }
-                Err(left_at) => {
-                    position = position.max(left_at);
-                    break;
-                }
-            }
-        }
+        self.position = self.position.max(batch.reached);
+        self.reported = self.position;
+        self.watcher.send_batch(&self.range, batch, history, turn).await?;
+        Ok(true)
     }
 }
 
 async fn follow_remote(
-    Remote { mut answers, requests: _requests }: Remote,
+    mut remote: Remote,
     range: KeyRange,
     position: Timestamp,
     watcher: &Watcher,
@@ -156,26 +211,13 @@ async fn follow_remote(
     let mut positions = Positions::default();
     let mut begun = Vec::new();
     let mut begun_bytes = 0;
+    let mut charge = watcher.response_charge();
     positions.reach(&range, position);
     // If the connection breaks for any reason, the part resumes at another node.
-    while let Ok(Some(WatchResponse { response: Some(response), .. })) = answers.message().await {
-        match response {
-            Response::Started(_) => {}
-            Response::Changes(changes) => {
-                note_position(&mut positions, &changes);
-                // Relay only complete commands if possible. After a failover, the next node repeats a partial one.
-                let goes_on = changes.goes_on;
-                begun_bytes += if goes_on { changes.encoded_len() } else { 0 };
-                begun.push(changes);
-                if !goes_on || begun_bytes > COLLECTED_BYTES_MAX {
-                    begun_bytes = 0;
-                    let _alone = watcher.begin_sending().await;
-                    watcher.relay(std::mem::take(&mut begun)).await?;
-                    if goes_on {
-                        relay_rest(&mut answers, &mut positions, watcher).await?;
-                    }
-                }
-            }
+    while let Ok(Some(WatchResponse { response: Some(response), .. })) = remote.answers.message().await {
+        let changes = match response {
+            Response::Started(_) => continue,
+            Response::Changes(changes) => changes,
             Response::Ended(failure) => {
                 let error = ServiceError::from_failure(failure);
                 if !error.retry().helps() {
@@ -183,27 +225,65 @@ async fn follow_remote(
                 }
                 break;
             }
+        };
+        let encoded_bytes = changes.encoded_len();
+        let bytes = charge.bytes() + encoded_bytes + changes.changes.len() * size_of::<KeyChange>();
+        if !charge.try_overdraw(bytes) {
+            // Wait without holding anything, and then fetch these changes again.
+            drop((remote, changes, begun, charge));
+            let mut turn = watcher.turn(Lane::Replay).await;
+            watcher.out.room().await;
+            turn.reserve(bytes).await;
+            break;
         }
+        note_position(&mut positions, &changes);
+        // Relay only complete commands if possible. After a failover, the next node repeats a partial one.
+        let goes_on = changes.goes_on;
+        begun_bytes += encoded_bytes;
+        begun.push(changes);
+        if goes_on && begun_bytes <= COLLECTED_BYTES_MAX {
+            continue;
+        }
+        begun_bytes = 0;
+        let messages = std::mem::take(&mut begun);
+        let turn = Turn::relayed(charge.take());
+        if goes_on {
+            let _alone = watcher.begin_sending().await;
+            watcher.relay(messages, None).await?;
+            relay_rest(&mut remote.answers, &mut positions, watcher, turn).await?;
+            continue;
+        }
+        let mut relay = pin!(async {
+            let _alone = watcher.begin_sending().await;
+            watcher.relay(messages, Some(turn)).await
+        });
+        let Ok(relayed) = timeout(RELAY_TIMEOUT, &mut relay).await else {
+            drop(remote);
+            relay.await?;
+            break;
+        };
+        relayed?;
     }
     Ok(positions.iter().map(|(range, position)| (range.clone(), position)).collect())
 }
 
 /// Relays the remaining messages of a command as they arrive. If they do not, the watch fails with a retryable error,
-/// upon which the client discards the partial command and resumes.
+/// upon which the client discards the partial command and resumes. `turn` has covered the collected messages, and so
+/// suffices for the few that are unsent at a time.
 async fn relay_rest(
     answers: &mut Streaming<WatchResponse>,
     positions: &mut Positions,
     watcher: &Watcher,
+    turn: Turn,
 ) -> Result<(), ServiceError> {
     while let Ok(Ok(Some(WatchResponse { response: Some(Response::Changes(changes)), .. }))) =
         timeout(NEXT_MESSAGE_TIMEOUT, answers.message()).await
     {
         note_position(positions, &changes);
-        let goes_on = changes.goes_on;
-        watcher.relay(vec![changes]).await?;
-        if !goes_on {
-            return Ok(());
+        if !changes.goes_on {
+            return watcher.relay(vec![changes], Some(turn)).await;
         }
+        watcher.relay(vec![changes], None).await?;
     }
     let why = "the node that served this watch stopped in the middle of a large commit".to_owned();
     Err(not_ready(why, REOPEN_BACKOFF))

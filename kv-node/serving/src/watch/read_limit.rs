@@ -1,4 +1,4 @@
-//! Limits the blocking reads that watches run at once.
+//! Limits the blocking reads that watches run at once, and reserves memory for each.
 //!
 //! Replaying history is mostly CPU-bound. With a thread for each shard, one watch would take the CPUs from Raft's
 //! heartbeats and cause elections.
@@ -11,6 +11,7 @@
 use std::num::NonZero;
 use std::sync::Arc;
 
+use kv_memory::{Account, Class, Owner};
 use kv_raft::blocking::spawn_blocking;
 use tokio::sync::Semaphore;
 use tokio::task::JoinError;
@@ -19,30 +20,37 @@ use tokio::task::JoinError;
 pub(super) struct ReadLimit {
     permits: Arc<Semaphore>,
     pub(super) reads_max: usize,
+    memory: Account,
+    /// The most that one read returns.
+    read_bytes: usize,
 }
 
 impl ReadLimit {
     /// Allows one read for every two CPUs, and at least one.
-    pub(super) fn half_of_cpus() -> Self {
+    pub(super) fn half_of_cpus(memory: &Account, read_bytes: usize) -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-        Self::new((cpus / 2).max(1))
+        Self::new((cpus / 2).max(1), memory.clone(), read_bytes)
     }
 
-    fn new(reads_max: usize) -> Self {
-        Self { permits: Arc::new(Semaphore::new(reads_max)), reads_max }
+    fn new(reads_max: usize, memory: Account, read_bytes: usize) -> Self {
+        Self { permits: Arc::new(Semaphore::new(reads_max)), reads_max, memory, read_bytes }
     }
 
-    /// Waits for a permit, then runs `read` on a blocking thread.
+    /// Waits for a permit and for memory, then runs `read` on a blocking thread. The caller must charge or drop the
+    /// result before it waits again.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
-        spawn_blocking(move || {
+        // Without an owner, because a read that waited for its tenant would keep the permit from the other tenants.
+        let mut charge = self.memory.charge(Class::Reads, Owner::default());
+        charge.resize(self.read_bytes).await;
+        let finished = spawn_blocking(move || {
             let _permit = permit;
-            read()
-        })
-        .await
+            (read(), charge)
+        });
+        finished.await.map(|(result, _charge)| result)
     }
 }
 
@@ -54,11 +62,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_cancelled_read_keeps_its_permit_until_its_thread_finishes() {
-        let limit = ReadLimit::new(1);
+    async fn a_cancelled_read_keeps_its_permit_and_its_memory_until_its_thread_finishes() {
+        let memory = Account::new(1 << 20);
+        let limit = ReadLimit::new(1, memory.clone(), 1000);
         let (finish, finished) = oneshot::channel::<()>();
         assert!(limit.run(move || finished.blocking_recv()).now_or_never().is_none());
         assert_eq!(limit.permits.available_permits(), 0);
+        assert_eq!(memory.used(Class::Reads), 1000);
         finish.send(()).unwrap();
         assert_eq!(limit.run(|| 7).await.unwrap(), 7);
     }

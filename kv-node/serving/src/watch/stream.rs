@@ -30,10 +30,11 @@ use kv_raft::panic_failpoint;
 use kv_raft::panics::{Scope, contain, contain_future};
 use kv_raft::tasks::SpawnBoxed as _;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio_util::sync::DropGuard;
 use tonic::Status;
 
+use super::outbox::Outbox;
 use super::part::ResumePoints;
 use super::watcher::{self, WatchOptions, Watcher, span};
 use super::{Feeds, marker};
@@ -43,19 +44,21 @@ use crate::requests::validate::{Violations, header_of};
 /// Maximum number of watches per stream.
 const WATCHES_MAX: usize = 16_384;
 
-/// Capacity of the queue to the client: one message is sent while the next is built.
-pub const UNSENT: usize = 2;
-
 /// The active watches of a stream, by id. Removing an entry cancels its watch. The watches hold weak references, so they
 /// also end if the stream's future is dropped.
 type ActiveWatches = Arc<Mutex<HashMap<u64, DropGuard>>>;
 
+/// Copies a key that a watch keeps, because a slice would keep the whole request in memory.
+fn detached(key: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(key)
+}
+
 fn selector_of(keys: Option<Keys>) -> KeySelector {
     match keys {
         None => KeySelector::Prefix(Bytes::new()),
-        Some(Keys::Key(key)) => KeySelector::Key(key),
-        Some(Keys::Prefix(prefix)) => KeySelector::Prefix(prefix),
-        Some(Keys::Range(UserRange { start, end })) => KeySelector::Range(start, end),
+        Some(Keys::Key(key)) => KeySelector::Key(detached(&key)),
+        Some(Keys::Prefix(prefix)) => KeySelector::Prefix(detached(&prefix)),
+        Some(Keys::Range(UserRange { start, end })) => KeySelector::Range(detached(&start), detached(&end)),
     }
 }
 
@@ -87,7 +90,7 @@ pub async fn run(
     caller: Caller,
     address: Option<IpAddr>,
     requests: impl Stream<Item = Result<WatchRequest, Status>>,
-    out: mpsc::Sender<WatchResponse>,
+    out: Arc<Outbox>,
 ) {
     let mut requests = std::pin::pin!(requests);
     let running = ActiveWatches::default();
@@ -110,7 +113,7 @@ pub async fn run(
             None => Err(ServiceError::invalid("request", "is required").into()),
         };
         if let Err(error) = begun {
-            feeds.stop.run_until_cancelled(out.send(ended(watch_id, &error))).await;
+            feeds.stop.run_until_cancelled(out.send(ended(watch_id, &error), None)).await;
         }
     }
 }
@@ -125,7 +128,7 @@ fn begin(
     address: Option<IpAddr>,
     id: u64,
     start: StartWatch,
-    out: &mpsc::Sender<WatchResponse>,
+    out: &Arc<Outbox>,
     running: &ActiveWatches,
 ) -> Result<(), Explained> {
     let shared = &feeds.shared;
@@ -207,8 +210,8 @@ fn begin(
         slots,
         options,
         send_lock: Default::default(),
-        replay_turns: Semaphore::new(feeds.replays.reads_max),
-        out: out.clone(),
+        replays: Semaphore::new(feeds.replays.reads_max),
+        out: Arc::clone(out),
     };
     watcher.check()?;
     Ok(spawn(watcher, from, running)?)
@@ -219,7 +222,7 @@ fn decode_position(parts: Vec<WatchPosition>) -> Option<Positions> {
     // Each key starts a range that ends at the next key. A gap has no timestamp.
     let mut starts: BTreeMap<Bytes, Option<Timestamp>> = BTreeMap::new();
     for part in parts {
-        let range = KeyRange::new(part.start, part.end)?;
+        let range = KeyRange::new(detached(&part.start), detached(&part.end))?;
         if !range.end().is_empty() {
             let rest = starts.range(..=range.end().clone()).next_back().and_then(|(_, timestamp)| *timestamp);
             starts.insert(range.end().clone(), rest);
@@ -244,6 +247,7 @@ fn decode_position(parts: Vec<WatchPosition>) -> Option<Positions> {
 /// Registers a watch on its stream and runs it.
 fn spawn(watcher: Watcher, from: ResumePoints, running: &ActiveWatches) -> Result<(), ServiceError> {
     let id = watcher.id;
+    let state = watcher.admit(&from)?;
     let stop = watcher.feeds.stop.child_token();
     {
         let mut running = running.lock();
@@ -263,14 +267,14 @@ fn spawn(watcher: Watcher, from: ResumePoints, running: &ActiveWatches) -> Resul
         // Boxed, because each wrapper would hold another copy of the future.
         let run = Box::pin(async {
             panic_failpoint!("watch.run", super::watcher::keys_of(&watcher.selector));
-            watcher.run(from).await
+            watcher.run(from, state).await
         });
         if let Some(result) = stop.run_until_cancelled(contain_future(Scope::Request, run)).await
             && let Err(error) = result.unwrap_or_else(|panicked| Err(panics::error(panicked).into()))
         {
             // Keep the guard, because dropping it would cancel this task before the error is sent.
             let _stop = running.upgrade().and_then(|running| running.lock().remove(&id));
-            stop.run_until_cancelled(Box::pin(watcher.out.send(ended(id, &error)))).await;
+            stop.run_until_cancelled(Box::pin(watcher.out.send(ended(id, &error), None))).await;
         }
         feeds.metrics.watches.dec();
     });

@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, FuturesUnordered};
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _};
+use kv_memory::{Charge, Class, Owner};
 use kv_node_base::refusals::not_ready;
 use kv_node_catalog::ShardInfo;
 use kv_node_state::errors;
@@ -41,13 +42,15 @@ use kv_proto::timestamp::Timestamp;
 use kv_proto::watch_index::KeySelector;
 use kv_raft::data_engine::{Change, ReadKeys, ReadView};
 use kv_raft::replica::ReadMode;
+use prost::Message as _;
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio::time::{Instant, interval, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::Feeds;
 use super::marker::{self, FIRST_POSITION};
-use super::part::{Remote, ResumePoints, Source, WatchPart};
+use super::outbox::{Lane, Outbox, Turn};
+use super::part::{PART_BYTES, Remote, ResumePoints, Source, WatchPart};
 use crate::requests::scan::ranges::below;
 
 /// Timeout for opening a part, long enough for a shard to replace a lost leader.
@@ -70,8 +73,13 @@ const SHARDS_AT_ONCE: usize = 32;
 /// Interval between rechecks of the caller's read permission.
 const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The memory of an idle watch besides its parts, its keys and its header: its task, futures and timer.
+const WATCH_BYTES: usize = 1 << 10;
+
 const NO_HISTORY: &str = "history does not reach back to that timestamp: take a new snapshot, list the keys, and \
                           watch before it expires, or keep history with `kvctl keyspace update NAME --retention 1h`";
+
+const NO_MEMORY: &str = "the memory for watches (raise memory_budget or request_bytes_max)";
 
 /// Selects the changes and fields that a watch receives.
 #[derive(Clone, Copy, Debug)]
@@ -112,8 +120,8 @@ pub(super) struct Watcher {
     /// Keeps the messages of one batch consecutive.
     pub(super) send_lock: Mutex<()>,
     /// Limits the parts that queue for a replay, so that a watch of many shards does not hold up other watches.
-    pub(super) replay_turns: Semaphore,
-    pub(super) out: mpsc::Sender<WatchResponse>,
+    pub(super) replays: Semaphore,
+    pub(super) out: Arc<Outbox>,
 }
 
 /// Returns a range of encoded keys that includes all watched keys, and possibly others.
@@ -189,24 +197,47 @@ impl Watcher {
         Some(marker::encode(shared.cluster_id(), self.generation, self.options.committed_after))
     }
 
-    /// Runs the watch until it fails or the node stops.
-    pub(super) async fn run(&self, from: ResumePoints) -> Result<(), Explained> {
+    fn charge(&self, class: Class) -> Charge {
+        self.feeds.shared.admission.memory().charge(class, Owner { tenant: self.space.tenant, client: self.out.client })
+    }
+
+    /// Returns an empty charge for changes on their way to the client.
+    pub(super) fn response_charge(&self) -> Charge {
+        self.charge(Class::Responses)
+    }
+
+    /// Waits until the stream has room for this watch's next changes.
+    pub(super) fn turn(&self, lane: Lane) -> impl Future<Output = Turn> {
+        self.out.turn(lane, self.response_charge())
+    }
+
+    /// Reserves the memory of this watch with one part for each range. The parts are charged exactly once they are open.
+    pub(super) fn admit(&self, from: &ResumePoints) -> Result<Charge, ServiceError> {
+        let mut state = self.charge(Class::Watches);
+        self.reserve(&mut state, from.len() * PART_BYTES)?;
+        Ok(state)
+    }
+
+    fn reserve(&self, state: &mut Charge, parts_bytes: usize) -> Result<(), ServiceError> {
+        let bytes = WATCH_BYTES + self.header.encoded_len() + keys_of(&self.selector).encoded_len() + parts_bytes;
+        if state.try_resize(bytes) { Ok(()) } else { Err(errors::overloaded(NO_MEMORY)) }
+    }
+
+    /// Runs the watch until it fails or the node stops. `state` is from [`Self::admit`].
+    pub(super) async fn run(&self, from: ResumePoints, mut state: Charge) -> Result<(), Explained> {
         let mut version = self.feeds.shared.current.watch();
         let mut checks = interval(ACCESS_CHECK_INTERVAL);
-        let is_new = from.iter().all(|(_, position)| *position == Timestamp(0));
-        let after_timestamp = if is_new { self.options.committed_after.0 } else { 0 };
-        let opened = Box::pin(self.open(from)).await.map_err(|error| {
-            let lacks_history = after_timestamp != 0 && matches!(error, ServiceError::PositionCollected { .. });
-            if lacks_history { error.because(NO_HISTORY) } else { Explained::from(error) }
-        })?;
-        let mut positions = Positions::default();
-        opened.iter().for_each(|part| positions.reach(&part.range, part.position));
-        let positions = positions.to_pb().into_iter().chain(self.take_marker()).collect();
-        self.send(Response::Started(WatchStarted { positions, after_timestamp })).await;
+        // Boxed, because every idle watch pays for the size of this future.
+        let opened = Box::pin(self.start(from, &mut state)).await?;
         let mut parts: FuturesUnordered<_> = opened.into_iter().map(|part| self.follow_part(part)).collect();
         loop {
             tokio::select! {
-                Some(opened) = parts.next() => parts.extend(opened?.into_iter().map(|part| self.follow_part(part))),
+                Some((ended_bytes, opened)) = parts.next() => {
+                    let opened = opened?;
+                    // A split does not end a watch, even if memory is short.
+                    state.set(state.bytes() - ended_bytes + state_bytes(&opened));
+                    parts.extend(opened.into_iter().map(|part| self.follow_part(part)));
+                }
                 changed = version.changed() => match changed {
                     Ok(()) => self.check()?,
                     Err(_) => return Ok(()),
@@ -217,11 +248,26 @@ impl Watcher {
         }
     }
 
-    /// Follows a part until it ends, then opens the parts that replace it.
-    async fn follow_part(&self, part: WatchPart) -> Result<Vec<WatchPart>, ServiceError> {
-        let left = part.follow(self).await?;
-        // Boxed, because every idle watch pays for the size of this future.
-        Box::pin(self.open(left)).await
+    /// Opens the first parts, and confirms the watch to the client.
+    async fn start(&self, from: ResumePoints, state: &mut Charge) -> Result<Vec<WatchPart>, Explained> {
+        let is_new = from.iter().all(|(_, position)| *position == Timestamp(0));
+        let after_timestamp = if is_new { self.options.committed_after.0 } else { 0 };
+        let opened = Box::pin(self.open(from)).await.map_err(|error| {
+            let lacks_history = after_timestamp != 0 && matches!(error, ServiceError::PositionCollected { .. });
+            if lacks_history { error.because(NO_HISTORY) } else { Explained::from(error) }
+        })?;
+        self.reserve(state, state_bytes(&opened))?;
+        let mut positions = Positions::default();
+        opened.iter().for_each(|part| positions.reach(&part.range, part.position));
+        let positions = positions.to_pb().into_iter().chain(self.take_marker()).collect();
+        self.send(Response::Started(WatchStarted { positions, after_timestamp }), None).await;
+        Ok(opened)
+    }
+
+    /// Follows a part until it ends. Returns the memory that it took, and the parts that replace it.
+    fn follow_part(&self, part: WatchPart) -> impl Future<Output = (usize, Result<Vec<WatchPart>, ServiceError>)> {
+        let bytes = part.state_bytes();
+        part.follow(self).and_then(|left| self.open(left).boxed()).map(move |opened| (bytes, opened))
     }
 
     /// Opens one part per shard of each range, after the range's position. Position 0 starts a new watch.
@@ -400,17 +446,26 @@ impl Watcher {
         // A barrier asks the leader of every shard. Streams that stayed open would fill the connection that forwarded
         // requests share.
         let is_barrier = matches!(self.start_mode(), ReadMode::Snapshot { .. }) && position == Timestamp(0);
-        let source = if is_barrier { Source::Pending } else { Source::Remote(Box::new(Remote { answers, requests })) };
+        let source = if is_barrier {
+            Source::Pending
+        } else {
+            Source::Remote(Box::new(Remote { answers, _requests: requests }))
+        };
         let position = started.positions.iter().map(|position| Timestamp(position.place)).min().unwrap_or(position);
         Ok(WatchPart { range, position, source })
     }
 
-    pub(super) async fn send(&self, response: Response) {
-        if self.out.send(WatchResponse { watch_id: self.id, response: Some(response) }).await.is_err() {
+    /// Queues a message for the client. The last message of a turn carries that turn.
+    pub(super) async fn send(&self, response: Response, turn: Option<Turn>) {
+        if !self.out.send(WatchResponse { watch_id: self.id, response: Some(response) }, turn).await {
             // The stream has ended, and is about to cancel this watch. Until then, it would read its whole backlog.
             std::future::pending::<()>().await;
         }
     }
+}
+
+fn state_bytes(parts: &[WatchPart]) -> usize {
+    parts.iter().map(WatchPart::state_bytes).sum()
 }
 
 /// Converts a selector to its form in a request.
