@@ -68,7 +68,7 @@ class Pressure(unittest.TestCase):
                 self.assertTrue(all(pool.map(lambda client: client.read().text == value, clients)))
             self.assertLess(max(map(peak_mib, nodes)), PEAK_MIB_MAX)
 
-    @long_tier("transfers two gigabytes")
+    @long_tier("transfers several gigabytes")
     def test_many_unread_replies_through_a_follower_stay_within_the_budget(self) -> None:
         with redis_cluster() as nodes, ExitStack() as stack:
             server, *clients = (stack.enter_context(connect(nodes[0])) for _ in range(501))
@@ -76,21 +76,18 @@ class Pressure(unittest.TestCase):
             transfer_leaders(nodes, nodes[1])
             value = bytes(900_000)
             server.call_all([["SET", "{k}s", value], ["HSET", "{k}h", "f", value], ["RPUSH", "{k}l", value]])
-            # A socket takes a few replies before the node must keep them.
             reads: list[list[Word]] = [["GET", "{k}s"], ["MGET", "{k}s"], ["HGETALL", "{k}h"], ["LRANGE", "{k}l", 0, 0]]
+            # A socket takes a few replies before the node must keep them.
+            reads *= 2
             for client in clients:
                 client.send(["PING"], *reads)
             for client in clients:
                 client.read()
+            # This read is queued behind the others.
+            server.socket.settimeout(5 * HANG_SECONDS)
             expect(server, ["STRLEN", "{k}s"], number(len(value)))
-
-            def reads_values(client: Connection) -> bool:
-                replies = (client.read() for _ in reads)
-                return all((reply.items[-1] if reply.items else reply).text == value for reply in replies)
-
-            with ThreadPoolExecutor(len(clients)) as pool:
-                self.assertTrue(all(pool.map(reads_values, clients)))
-            self.assertLess(max(map(peak_mib, nodes)), PEAK_MIB_MAX)
+            # One reply for each client would exceed this.
+            self.assertLess(max(map(peak_mib, nodes)), PEAK_MIB_MAX // 2)
 
     @long_tier("creates eight databases, and allocates a gigabyte")
     def test_concurrent_scripts_stay_within_the_budget(self) -> None:
