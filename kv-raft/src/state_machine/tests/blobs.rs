@@ -206,7 +206,8 @@ async fn a_flipped_bit_in_a_blob_is_not_copied_by_a_snapshot_or_a_collection() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, mut writer) = newest_replica(dir.path(), Duration::ZERO);
     let next = write((&engine, &mut writer), 1, 0..160, LARGE_BYTES).await;
-    write((&engine, &mut writer), next, (1..160).step_by(2), LARGE_BYTES).await;
+    // A flush may divide the values among files at any key. The damaged first file must have the most garbage.
+    write((&engine, &mut writer), next, 1..=80, LARGE_BYTES).await;
     engine.compact(SHARD).unwrap();
 
     let (_sender_dir, sender) = damaged_copy(&engine);
