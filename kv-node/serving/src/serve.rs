@@ -35,7 +35,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use kv_memory::Charge;
 use kv_node_base::refusals::not_ready;
-use kv_node_catalog::{CatalogView, LeaderRecord, ShardInfo};
+use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_node_state::admission::Permit;
 use kv_node_state::errors;
 use kv_node_state::node::NodeShared;
@@ -450,7 +450,7 @@ impl Server {
                     };
                     tried.push(node);
                     self.learn(&shard, node, &error);
-                    if last || !moved(&error) {
+                    if last || !forward::moved(&error) {
                         return Err(error);
                     }
                 }
@@ -501,34 +501,12 @@ impl Server {
             }
         }
     }
-
-    /// Returns whether to forward a request that the local replica rejected.
-    fn may_move(&self, error: &ServiceError, header: &RequestHeader) -> bool {
-        let redirects = header.wrong_node == i32::from(kv_proto::pb::v1::WrongNode::Redirect);
-        !redirects && moved(error)
-    }
-
-    /// Updates the leader cache from the error that node `asked` returned.
-    pub fn learn(&self, shard: &ShardInfo, asked: NodeId, error: &ServiceError) {
-        let (ServiceError::NotLeader { .. } | ServiceError::NoLeader { .. }) = error else { return };
-        self.shared.leaders.forget(shard.id(), asked);
-        let hinted = error.route_hint().and_then(|hint| hint.shard.as_ref()).map(|route| NodeId(route.leader_node_id));
-        if let Some(node) = hinted.filter(|node| node.0 != 0 && *node != asked) {
-            self.shared.leaders.learn(shard.id(), LeaderRecord { term: 0, node });
-        }
-    }
 }
 
 /// Returns whether the client routed with a newer catalog than this node has.
 fn knows_more(header: &RequestHeader, view: &CatalogView) -> bool {
     let known = view.shard(ShardId(header.shard_id)).map_or(0, |info| info.descriptor.epoch);
     header.shard_id != 0 && header.epoch > known
-}
-
-/// Returns whether the request was not applied and another node may be the leader.
-fn moved(error: &ServiceError) -> bool {
-    error.outcome() == Outcome::NotApplied
-        && matches!(error, ServiceError::NotLeader { .. } | ServiceError::NoLeader { .. })
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
+use kv_proto::reserved_keys::ReservedKey;
 
 use super::key_writes;
 use super::key_writes::KeyWrite;
@@ -22,13 +23,15 @@ use super::key_writes::KeyWrite;
 pub enum LeaseName<'r> {
     /// A lease with an id, through either API.
     Id(u64),
-    /// Any other leased key.
+    /// The claim of a lock, an election or a consumer group.
     Key(&'r [u8]),
 }
 
 impl<'r> LeaseName<'r> {
-    fn of(key: &'r [u8]) -> Self {
-        LeaseId::of_key(key).map_or(Self::Key(key), |id| Self::Id(id.0))
+    /// Returns `None` for an application's key. Renewing it rewrites its value, which no rate limit may overlook.
+    fn of(key: &'r [u8]) -> Option<Self> {
+        let is_claim = matches!(ReservedKey::of(key), Some(ReservedKey::Lock | ReservedKey::Consumer));
+        LeaseId::of_key(key).map(|id| Self::Id(id.0)).or(is_claim.then_some(Self::Key(key)))
     }
 }
 
@@ -61,7 +64,7 @@ impl<'r> LeaseUse<'r> {
         }
         let first = key_writes(request).find(KeyWrite::is_lease)?;
         if first.value_bytes.is_some() {
-            return Some(one(None, LeaseName::of(first.key), ttl_of(&first)));
+            return Some(one(None, LeaseName::of(first.key)?, ttl_of(&first)));
         }
         let Request::BatchWrite(batch) = request else { return None };
         Self::of_renewals(batch)
@@ -80,7 +83,7 @@ impl<'r> LeaseUse<'r> {
                 return None;
             }
             shortest = shortest.min(ttl_of(&write)?);
-            leases.push(LeaseName::of(write.key));
+            leases.push(LeaseName::of(write.key)?);
         }
         Some(Self { access: Some(LeaseAccess::Renew), leases, ttl: Some(shortest) })
     }
@@ -139,15 +142,18 @@ mod tests {
 
     #[test]
     fn a_batch_counts_as_renewals_only_if_it_does_nothing_else_and_fails_for_a_missing_key() {
-        let renewals = [("a", When::LeaseMs(9000)), ("b", When::LeaseMs(3000))];
+        let renewals = [("lock:{a}", When::LeaseMs(9000)), ("lock:{b}", When::LeaseMs(3000))];
         let expected = LeaseUse {
             access: Some(LeaseAccess::Renew),
-            leases: vec![LeaseName::Key(b"a"), LeaseName::Key(b"b")],
+            leases: vec![LeaseName::Key(b"lock:{a}"), LeaseName::Key(b"lock:{b}")],
             ttl: Some(Duration::from_secs(3)),
         };
-        assert_eq!(LeaseUse::of(&batch(&renewals, &["a", "b"])), Some(expected));
-        let mixed = batch(&[renewals[0], ("b", When::AfterMs(3000))], &["a", "b"]);
-        for other in [batch(&renewals, &[]), batch(&renewals, &["a", "a"]), batch(&[], &[]), mixed] {
+        assert_eq!(LeaseUse::of(&batch(&renewals, &["lock:{a}", "lock:{b}"])), Some(expected));
+        let mixed = batch(&[renewals[0], ("lock:{b}", When::AfterMs(3000))], &["lock:{a}", "lock:{b}"]);
+        let ordinary = batch(&[("key", When::LeaseMs(3000))], &["key"]);
+        for other in
+            [ordinary, batch(&renewals, &[]), batch(&renewals, &["lock:{a}", "lock:{a}"]), batch(&[], &[]), mixed]
+        {
             assert_eq!(LeaseUse::of(&other), None);
         }
     }

@@ -1,12 +1,13 @@
-//! Prepares a request for forwarding to another node.
+//! Prepares a request for forwarding to another node, and learns from its refusals.
 //!
 //! Invariants: the session is unchanged, so a write that is sent twice is applied once; each hop reduces the timeout
 //! and increments the hop count.
 //!
 //! Not here: choosing the target (`router`); the connection (kv-client).
 
-use kv_node_catalog::ShardInfo;
+use kv_node_catalog::{LeaderRecord, ShardInfo};
 use kv_node_state::router::{LocalLeadership, ReplicaRequirement, RoutePlan};
+use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::NodeId;
 use kv_proto::pb::v1::RequestHeader;
 use kv_proto::pb::v1::pipeline_call::Request;
@@ -29,6 +30,28 @@ impl Server {
             tried,
         )
     }
+
+    /// Returns whether to forward a request that the local replica rejected.
+    pub(super) fn may_move(&self, error: &ServiceError, header: &RequestHeader) -> bool {
+        let redirects = header.wrong_node == i32::from(kv_proto::pb::v1::WrongNode::Redirect);
+        !redirects && moved(error)
+    }
+
+    /// Updates the leader cache from the error that node `asked` returned.
+    pub fn learn(&self, shard: &ShardInfo, asked: NodeId, error: &ServiceError) {
+        let (ServiceError::NotLeader { .. } | ServiceError::NoLeader { .. }) = error else { return };
+        self.shared.leaders.forget(shard.id(), asked);
+        let hinted = error.route_hint().and_then(|hint| hint.shard.as_ref()).map(|route| NodeId(route.leader_node_id));
+        if let Some(node) = hinted.filter(|node| node.0 != 0 && *node != asked) {
+            self.shared.leaders.learn(shard.id(), LeaderRecord { term: 0, node });
+        }
+    }
+}
+
+/// Returns whether the request was not applied and another node may be the leader.
+pub(super) fn moved(error: &ServiceError) -> bool {
+    error.outcome() == Outcome::NotApplied
+        && matches!(error, ServiceError::NotLeader { .. } | ServiceError::NoLeader { .. })
 }
 
 #[inline]
