@@ -160,8 +160,7 @@ impl Fixture {
         }
         let classes = RefCell::default();
         let outcome = tokio::select! {
-            () = sleep(crowd.time) => Ok(()),
-            Err(failure) = bystander.run() => Err(failure),
+            outcome = bystander.run(crowd.time) => outcome,
             never = keep_sampling(self.cluster.node(self.node), &classes) => match never {},
         };
         callers.shutdown().await;

@@ -2,7 +2,6 @@
 //! so each refusal fails the test.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -25,6 +24,8 @@ pub(super) const STORE: &str = "quiet-store";
 /// Also the timeout of each request.
 const LEASE_TTL: Duration = Duration::from_secs(10);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+/// Each kind of request must succeed this often, so that a node which answers nothing cannot pass.
+const REQUESTS_MIN: usize = 3;
 
 pub(super) struct Bystander {
     kv: KvServiceClient<Channel>,
@@ -60,26 +61,24 @@ impl Bystander {
         Ok(Self { kv, etcd, etcd_lease, large_value, requests: Cell::default(), slowest: Cell::default() })
     }
 
-    /// Returns only when a request fails.
-    pub(super) async fn run(&self) -> Result<Infallible> {
-        let mut renewals = self.etcd.keep_alive(self.etcd_lease).await?;
-        renewals.receive().await?;
-        tokio::select! {
-            failed = self.repeat("put", async || self.put().await) => failed,
-            failed = self.repeat("large get", async || self.get().await) => failed,
-            failed = self.repeat("lease renewal", async || self.renew().await) => failed,
-            failed = self.repeat("etcd put", async || Ok(self.etcd.put("small", "v").await.map(drop)?)) => failed,
-            failed = self.repeat("large etcd get", async || self.etcd_get().await) => failed,
-            failed = self.repeat("etcd lease renewal", async || {
-                renewals.send(pb::LeaseKeepAliveRequest { id: self.etcd_lease }).await?;
-                ensure!(renewals.receive().await?.ttl > 0, "the lease has ended");
-                Ok(())
-            }) => failed,
-        }
+    /// Repeats all kinds of requests for at least this time.
+    pub(super) async fn run(&self, time: Duration) -> Result<()> {
+        let end = Instant::now() + time;
+        tokio::try_join!(
+            self.repeat("put", end, async || self.put().await),
+            self.repeat("large get", end, async || self.get().await),
+            self.repeat("lease renewal", end, async || self.renew().await),
+            self.repeat("etcd put", end, async || Ok(self.etcd.put("small", "v").await.map(drop)?)),
+            self.repeat("large etcd get", end, async || self.etcd_get().await),
+            self.repeat("etcd lease renewal", end, async || self.etcd_renew().await),
+        )?;
+        Ok(())
     }
 
-    async fn repeat(&self, name: &str, mut request: impl AsyncFnMut() -> Result<()>) -> Result<Infallible> {
-        loop {
+    async fn repeat(&self, name: &str, end: Instant, request: impl AsyncFn() -> Result<()>) -> Result<()> {
+        let mut count = 0;
+        while count < REQUESTS_MIN || Instant::now() < end {
+            count += 1;
             let started = Instant::now();
             let outcome = timeout(limit(LEASE_TTL), request()).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
             outcome.with_context(|| format!("another tenant's {name} failed after {:.1?}", started.elapsed()))?;
@@ -87,6 +86,7 @@ impl Bystander {
             self.requests.set(self.requests.get() + 1);
             sleep(REQUEST_INTERVAL).await;
         }
+        Ok(())
     }
 
     async fn put(&self) -> Result<()> {
@@ -102,6 +102,11 @@ impl Bystander {
 
     async fn etcd_get(&self) -> Result<()> {
         ensure!(self.etcd.get("large").await?.is_some_and(|entry| entry.value == self.large_value), "wrong value");
+        Ok(())
+    }
+
+    async fn etcd_renew(&self) -> Result<()> {
+        ensure!(self.etcd.keep_alive(self.etcd_lease).await?.receive().await?.ttl > 0, "the lease has ended");
         Ok(())
     }
 

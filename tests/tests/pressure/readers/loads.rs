@@ -126,12 +126,14 @@ const HTTP: &[Row] = &[
     (
         "rest/keyspaces/batch_write",
         Little,
-        r#"POST /v1/keyspaces/files/batch {"conditions":[{"key":"big3","value":"other"}],"operations":[{"key":"k","value":"v"}]}"#,
+        r#"POST /v1/keyspaces/files/batch {"conditions":[{"key":"big3","value":"other"}],
+           "operations":[{"key":"k","value":"v"}]}"#,
     ),
     (
         "rest/keyspaces/transact",
         Little,
-        r#"POST /v1/keyspaces/files/txn {"conditions":[{"key":"big4","value":"other"}],"operations":[{"key":"k","value":"v"}]}"#,
+        r#"POST /v1/keyspaces/files/txn {"conditions":[{"key":"big4","value":"other"}],
+           "operations":[{"key":"k","value":"v"}]}"#,
     ),
     ("rest/keyspaces/watch_keys", Stream, "GET /v1/keyspaces/files/watch?key=live&previous=true"),
     ("rest/keyspaces/watch_keys", Stream, "GET /v1/keyspaces/files/watch?prefix=big&after_version=START"),
