@@ -16,7 +16,7 @@ use kv_tests::servers::node::NodeProcess;
 use kv_tier::HANG_TIMEOUT;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_stream::wrappers::UnboundedReceiverStream;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::{ensure_peak_below, peak_mib, small_nodes, watch_docs};
@@ -32,7 +32,7 @@ const VERSIONS: u8 = 6;
 const ADDED_MIB_MAX: u64 = 96;
 
 /// The requests of a stream, which ends when this is dropped.
-type Requests = mpsc::UnboundedSender<WatchRequest>;
+type Requests = mpsc::Sender<WatchRequest>;
 
 /// Starts watches of the keyspace `docs` with previous values, on a new connection.
 async fn start_watches(
@@ -42,11 +42,11 @@ async fn start_watches(
 ) -> Result<(Requests, Streaming<WatchResponse>)> {
     let header = raw::header().map(|header| RequestHeader { keyspace: "docs".to_owned(), ..header });
     let start = StartWatch { header, after, previous: true, ..StartWatch::default() };
-    let (requests, sent) = mpsc::unbounded_channel();
+    let (requests, sent) = mpsc::channel(count as usize);
     for watch_id in 0..count {
-        requests.send(WatchRequest { watch_id, request: Some(Request::Start(start.clone())) })?;
+        requests.try_send(WatchRequest { watch_id, request: Some(Request::Start(start.clone())) })?;
     }
-    let responses = raw::kv(&node.address()).await?.watch(UnboundedReceiverStream::new(sent)).await?;
+    let responses = raw::kv(&node.address()).await?.watch(ReceiverStream::new(sent)).await?;
     Ok((requests, responses.into_inner()))
 }
 
@@ -83,7 +83,7 @@ impl<'a> PausedStream<'a> {
         let number = |entry: Option<KeyValue>| entry.and_then(|entry| entry.value.first().copied());
         for watch_id in 2..WATCHES_PER_STREAM {
             // Saves reading their values. It fails if the node has dropped the stream.
-            _ = self.requests.send(WatchRequest { watch_id, request: Some(Request::Stop(StopWatch {})) });
+            _ = self.requests.try_send(WatchRequest { watch_id, request: Some(Request::Stop(StopWatch {})) });
         }
         let mut seen = 0;
         while seen < VERSIONS {
