@@ -8,15 +8,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::task::AtomicWaker;
 use kv_proto::pb::v1::UserRange;
-use kv_resp::{Protocol, Reply, encode_push};
+use kv_resp::{Protocol, Reply};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::node::Caller;
+use crate::pushes::Pushes;
 
 /// A subscriber with more unread bytes than this is disconnected.
 pub(crate) const UNREAD_BYTES_MAX: usize = 32 << 20;
@@ -105,8 +106,8 @@ pub(crate) struct State {
     pub(crate) is_caching_set: bool,
     /// The hashes of awaited keys that the client has pushed to, outside a script, since its last handoff of them.
     pub(crate) pushed_keys: Vec<u64>,
-    /// Encoded pushes that the connection task has not collected yet.
-    pushes: BytesMut,
+    /// The pushes that the connection task has not collected yet.
+    pushes: Pushes,
 }
 
 /// Connection settings. Only the connection's own commands change them, and RESET restores the defaults.
@@ -217,7 +218,7 @@ impl Client {
             is_announcing: false,
             is_caching_set: false,
             pushed_keys: Vec::new(),
-            pushes: BytesMut::new(),
+            pushes: Pushes::default(),
         });
         let (waker, has_pushes, is_killed) = Default::default();
         Self { id, port, address, local, since, initial_caller: caller, gone, waker, state, has_pushes, is_killed }
@@ -255,24 +256,24 @@ impl Client {
 
     /// Queues an out-of-band push. `state` must be this client's locked state.
     pub(crate) fn push(&self, state: &mut State, items: &[Reply]) {
-        self.queue(state, |protocol, output| encode_push(items, protocol, output));
+        self.queue(state, |protocol, pushes| pushes.add(items, protocol));
     }
 
     /// Like `push`, for a message that is encoded as an ordinary reply.
     pub(crate) fn push_reply(&self, state: &mut State, reply: &Reply) {
-        self.queue(state, |protocol, output| reply.encode(protocol, output));
+        self.queue(state, |protocol, pushes| pushes.add_reply(reply, protocol));
     }
 
-    fn queue(&self, state: &mut State, encode: impl FnOnce(Protocol, &mut BytesMut)) {
-        if state.pushes.len() > UNREAD_BYTES_MAX {
+    fn queue(&self, state: &mut State, add: impl FnOnce(Protocol, &mut Pushes)) {
+        if state.pushes.bytes() > UNREAD_BYTES_MAX {
             return self.kill();
         }
-        encode(state.settings.protocol, &mut state.pushes);
+        add(state.settings.protocol, &mut state.pushes);
         self.has_pushes.store(true, Ordering::Release);
         self.waker.wake();
     }
 
-    pub(crate) fn take_pushes(&self) -> Option<BytesMut> {
+    pub(crate) fn take_pushes(&self) -> Option<Pushes> {
         self.has_pushes.load(Ordering::Acquire).then(|| {
             let mut state = self.state.lock();
             self.has_pushes.store(false, Ordering::Release);

@@ -43,6 +43,7 @@ use crate::commands::Command;
 use crate::failure::{Failure, Result};
 use crate::node::PendingJob;
 use crate::pipeline::{Dependency, Pipeline};
+use crate::pushes::Pushes;
 use crate::request::Decoded;
 use crate::session::Session;
 use crate::transaction::Transaction;
@@ -86,6 +87,8 @@ struct Connection {
     node: Option<u64>,
     /// A parsed request that must wait for earlier ones.
     next: Option<Decoded>,
+    /// Collected pushes that wait for memory.
+    pushes: Pushes,
     gate: Gate,
     pipeline: Pipeline,
     in_flight: VecDeque<InFlightRequest>,
@@ -209,6 +212,7 @@ impl Connection {
             session,
             settings,
             next: None,
+            pushes: Pushes::default(),
             gate: Gate::default(),
             pipeline: Pipeline::default(),
             in_flight: VecDeque::new(),
@@ -222,7 +226,11 @@ impl Connection {
 
     /// Returns whether parking would lose nothing.
     fn is_idle(&self) -> bool {
-        self.in_flight.is_empty() && self.next.is_none() && self.transaction.is_empty() && self.wire.is_idle()
+        self.in_flight.is_empty()
+            && self.pushes.first().is_none()
+            && self.next.is_none()
+            && self.transaction.is_empty()
+            && self.wire.is_idle()
     }
 
     async fn close(&mut self) {
@@ -262,7 +270,7 @@ impl Connection {
                 self.is_dropping_replies = true;
                 self.session.client.kill();
             }
-            self.take_pushes();
+            self.take_pushes(|wire, bytes| wire.poll_push_memory(bytes, context));
             has_moved |= self.copying(self.wire.unwritten(), |this| this.wire.write(context));
             let is_done = self.is_dropping_replies || (self.is_closing && self.in_flight.is_empty());
             if self.wire.is_broken() || self.session.client.is_killed() || (is_done && self.wire.is_written()) {
@@ -276,7 +284,11 @@ impl Connection {
 
     /// Returns whether no request of any kind can start yet.
     fn is_paused(&self) -> bool {
-        self.pipeline.is_blocked() || self.wire.is_full() || self.is_repeating || self.gate.is_closed()
+        self.pipeline.is_blocked()
+            || self.wire.is_full()
+            || self.wire.expects_reply()
+            || self.is_repeating
+            || self.gate.is_closed()
     }
 
     fn backlog(&self) -> Backlog {
@@ -300,12 +312,17 @@ impl Connection {
         Arc::clone(&self.session.shared).run_blocking(|| work(self))
     }
 
-    fn take_pushes(&mut self) {
+    /// Moves pushes to the output buffer, as long as the large ones `fit`. Disconnects a client that is too far behind.
+    fn take_pushes(&mut self, mut fits: impl FnMut(&mut Wire, usize) -> bool) {
         if let Some(pushes) = self.session.client.take_pushes().filter(|_| !self.is_dropping_replies) {
-            if self.wire.unwritten() > if self.wire.is_full() { UNREAD_BYTES_MIN } else { UNREAD_BYTES_MAX } {
+            let unread_bytes_max = if self.wire.is_full() { UNREAD_BYTES_MIN } else { UNREAD_BYTES_MAX };
+            if self.wire.unwritten() + self.pushes.bytes() > unread_bytes_max {
                 return self.session.client.kill();
             }
-            self.wire.push(&pushes);
+            self.pushes.append(pushes);
+        }
+        while self.pushes.first().is_some_and(|(bytes, is_shared)| !is_shared || fits(&mut self.wire, bytes)) {
+            self.wire.push(&mut self.pushes);
         }
     }
 
@@ -317,9 +334,7 @@ impl Connection {
             && self.wire.poll_reply_memory(context)
             && let Poll::Ready(result) = self.poll_first(context)
         {
-            if self.defers_reply(&result) {
-                continue;
-            }
+            let Some(result) = self.unless_deferred(result) else { continue };
             let Some(in_flight) = self.in_flight.pop_front() else { break };
             self.is_repeating &= !self.in_flight.is_empty();
             let bytes = in_flight.frame.len() + result.as_ref().map_or(0, Reply::bytes);
@@ -370,7 +385,8 @@ impl Connection {
         if let Some(keys) = &in_flight.cached {
             self.report_writes(keys, &result);
         }
-        self.take_pushes();
+        // Earlier pushes precede the reply, whatever the memory.
+        self.take_pushes(|_, _| true);
         let reply = match result {
             Ok(reply) => Some(reply),
             Err(Failure::Error(text)) => Some(Reply::Error(text)),

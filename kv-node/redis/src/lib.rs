@@ -22,6 +22,7 @@ mod relay;
 mod channels;
 mod stats;
 mod client;
+mod pushes;
 #[doc(hidden)] // Public for tests/fuzz.
 pub mod request;
 mod failure;

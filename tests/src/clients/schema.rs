@@ -128,12 +128,18 @@ impl Schema {
         let entry = object.as_object_mut().context("only a message has fields")?.entry(name);
         let slot = entry.or_insert(if is_repeated { Value::Array(vec![empty]) } else { empty });
         let slot = if is_repeated { slot.get_mut(0).context("the array is empty")? } else { slot };
-        *slot = match field.r#type() {
-            Type::Message => return self.set_json(field.type_name(), slot, rest, value),
-            Type::String => value.into(),
-            Type::Bytes => BASE64_STANDARD.encode(value).into(),
-            Type::Bool => (value != "0").into(),
-            _ => value.parse::<u64>()?.into(),
+        let kind = field.r#type();
+        if kind == Type::Message {
+            return self.set_json(field.type_name(), slot, rest, value);
+        }
+        *slot = if kind == Type::String {
+            value.into()
+        } else if kind == Type::Bytes {
+            BASE64_STANDARD.encode(value).into()
+        } else if kind == Type::Bool {
+            (value != "0").into()
+        } else {
+            value.parse::<u64>()?.into()
         };
         Ok(())
     }

@@ -50,6 +50,9 @@ const CONNECTION_WINDOW: u32 = STREAM_WINDOW_BYTES + (4 << 20);
 /// frame, and six times as much of an incomplete header.
 const FRAME_BYTES_MAX: u32 = 128 << 10;
 
+/// The same on a connection that cannot be a node's. h2's read buffer keeps the size of the largest frame.
+const CLIENT_FRAME_BYTES_MAX: u32 = 16 << 10;
+
 /// Bounds the memory of a request's headers. No legitimate headers are longer.
 const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
 
@@ -84,7 +87,6 @@ impl Http2Server {
             .max_concurrent_streams(config.connection_requests_max)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_frame_size(FRAME_BYTES_MAX)
             .keep_alive_timeout(ping_timeout(keepalive.timeout))
             .max_header_list_size(HEADER_LIST_BYTES_MAX)
             .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
@@ -131,6 +133,7 @@ impl Http2Server {
         let is_paced = !is_node && !peer.permit.is_overflow();
         let ping_interval =
             if is_node { self.keepalive.interval } else { self.keepalive.ping_interval(self.connections.len() as u64) };
+        let frame_bytes_max = if is_node || !peer.is_asked { FRAME_BYTES_MAX } else { CLIENT_FRAME_BYTES_MAX };
         let routes = self.routes.clone();
         let memory = self.memory.clone();
         let is_starting = Arc::new(AtomicBool::new(is_paced));
@@ -170,7 +173,7 @@ impl Http2Server {
             let call = Arc::clone(&calls);
             routes.clone().call(request.map(meter)).inspect(move |_| drop(call))
         });
-        let builder = self.builder.keep_alive_interval(ping_interval).clone();
+        let builder = self.builder.keep_alive_interval(ping_interval).max_frame_size(frame_bytes_max).clone();
         // A token of its own, because every poll locks the token.
         let closing = self.closing.child_token();
         let pacer = Arc::clone(&self.pacer);

@@ -25,13 +25,21 @@ impl InFlightRequest {
 }
 
 impl Connection {
-    /// Returns whether this result of the first request was dropped for lack of memory.
-    pub(super) fn defers_reply(&mut self, result: &Result<Reply>) -> bool {
+    /// Returns this result of the first request, unless it must wait for memory. A read's result is then dropped. Another
+    /// result waits only if it is about as large as its request, whose charge then stands for it.
+    pub(super) fn unless_deferred(&mut self, result: Result<Reply>) -> Option<Result<Reply>> {
         let bytes = result.as_ref().map_or(0, Reply::bytes);
-        bytes > LARGE_REPLY_BYTES
-            && self.in_flight.front().is_some_and(InFlightRequest::is_plain_read)
-            && !self.wire.expect_reply(bytes)
-            && self.repeat_reads()
+        if bytes <= LARGE_REPLY_BYTES || self.wire.expect_reply(bytes) {
+            return Some(result);
+        }
+        if self.in_flight.front().is_some_and(InFlightRequest::is_plain_read) && self.repeat_reads() {
+            return None;
+        }
+        let Some(first) = self.in_flight.front_mut().filter(|first| 2 * first.frame.len() >= bytes) else {
+            return Some(result);
+        };
+        first.work = RequestState::Done(result);
+        None
     }
 
     /// Drops the results of all reads in flight, each of which then runs again in its turn. Returns false, and changes

@@ -35,7 +35,7 @@ struct ChargedBuffer {
     /// The latest resize failed, so the charge may be in a queue.
     is_refused: bool,
     /// The buffer has grown although the account had no room.
-    is_forced: bool,
+    has_excess: bool,
     stall: StallTimer,
 }
 
@@ -56,7 +56,7 @@ impl Reservation {
     pub(super) fn may_grow(&self, bytes: usize) -> bool {
         let Some(charged) = self.charged.as_ref().filter(|_| bytes > FREE_BYTES) else { return true };
         let account = charged.charge.account();
-        !charged.is_forced
+        !charged.has_excess
             && (charged_bytes(bytes) <= charged.covered_bytes
                 || (bytes <= account.capacity() / OVERDRAWN_DIVISOR && !account.is_contended()))
     }
@@ -83,12 +83,11 @@ impl Reservation {
         self.fit(session, bytes, |charge, bytes| charge.poll_resize(bytes, context).is_ready())
     }
 
-    /// Charges a buffer that already holds this many bytes, after [`Self::try_fit`] has failed.
-    pub(super) fn force(&mut self, bytes: usize) {
-        let bytes = charged_bytes(bytes);
-        if let Some(charged) = self.charged.as_mut().filter(|charged| bytes > charged.bytes) {
-            charged.charge.set(bytes);
-            (charged.bytes, charged.covered_bytes, charged.is_forced) = (bytes, bytes, true);
+    /// Records that a buffer already holds this many bytes, although [`Self::try_fit`] has failed. Charging the excess
+    /// would take the share of other tenants, so the buffer only stops growing, and its client must read.
+    pub(super) fn note_excess(&mut self, bytes: usize) {
+        if let Some(charged) = &mut self.charged {
+            charged.has_excess = charged_bytes(bytes) > charged.bytes;
         }
     }
 
@@ -101,7 +100,7 @@ impl Reservation {
             let owner = session.client.caller().owner(session.client.settings().database);
             let charge = session.shared.node.memory().charge(self.class, owner);
             let stall = StallTimer::default();
-            Box::new(ChargedBuffer { charge, bytes: 0, covered_bytes: 0, is_refused: false, is_forced: false, stall })
+            Box::new(ChargedBuffer { charge, bytes: 0, covered_bytes: 0, is_refused: false, has_excess: false, stall })
         });
         let bytes = charged_bytes(bytes);
         if bytes == charged.bytes && bytes == charged.covered_bytes && !charged.is_refused {
@@ -110,6 +109,7 @@ impl Reservation {
         charged.is_refused = !resize(&mut charged.charge, bytes);
         if !charged.is_refused {
             charged.bytes = bytes;
+            charged.has_excess = false;
             if !charged.charge.is_overdrawn() {
                 charged.covered_bytes = bytes;
             }
@@ -127,7 +127,7 @@ impl Reservation {
     /// Returns whether the client must be disconnected because it holds up others. Call this while waiting for the
     /// client.
     pub(super) fn poll_stalled(&mut self, context: &mut Context<'_>) -> bool {
-        let holder = self.charged.as_mut().filter(|charged| charged.bytes > 0);
+        let holder = self.charged.as_mut().filter(|charged| charged.bytes > 0 || charged.has_excess);
         holder.is_some_and(|charged| charged.stall.poll_stalled(charged.charge.account(), context))
     }
 }

@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::reservation::{Reservation, STEP_BYTES};
+use crate::pushes::Pushes;
 use crate::request::{Decoded, Decoder};
 use crate::session::Session;
 
@@ -198,9 +199,19 @@ impl Wire {
         self.expect_reply(0);
     }
 
-    pub(super) fn push(&mut self, bytes: &[u8]) {
-        self.output.extend_from_slice(bytes);
+    /// Buffers the first of `pushes`.
+    pub(super) fn push(&mut self, pushes: &mut Pushes) {
+        pushes.move_first(&mut self.output);
         self.count_output();
+    }
+
+    /// Returns whether a push of this size has its memory. It does not overtake a reply that waits.
+    pub(super) fn poll_push_memory(&mut self, bytes: usize, context: &mut Context<'_>) -> bool {
+        !self.expects_reply() && self.output_memory.poll_fit(&self.session, self.output_bytes_peak + bytes, context)
+    }
+
+    pub(super) fn expects_reply(&self) -> bool {
+        self.expected_reply_bytes > 0
     }
 
     /// Updates the output's reservation, and returns whether the account allowed that.
@@ -208,7 +219,7 @@ impl Wire {
         self.output_bytes_peak = self.output_bytes_peak.max(self.output.len());
         let fits = self.output_memory.try_fit(&self.session, self.output_bytes_peak + self.expected_reply_bytes);
         if !fits {
-            self.output_memory.force(self.output_bytes_peak);
+            self.output_memory.note_excess(self.output_bytes_peak);
         }
         fits
     }

@@ -2,8 +2,8 @@
 //! in completion order.
 //!
 //! Invariants:
-//! - calls and bytes in flight (apart from the message being read) and unsent replies are bounded. At a limit the
-//!   stream is not read, so a slow client slows only itself;
+//! - calls (including unsent replies) and bytes in flight are bounded, apart from the message being read. At a limit
+//!   the stream is not read, so a slow client slows only itself. The memory account bounds the size of the replies;
 //! - a reply keeps its charge until the transport polls for the next message (the transport may coalesce small
 //!   messages);
 //! - a disconnect drops all of the client's calls in flight;
@@ -48,9 +48,6 @@ pub const MESSAGES_UNSENT: usize = 2;
 /// Maximum size of a batch of replies. A larger reply is sent alone.
 const GATHERED_BYTES: usize = 1 << 20;
 
-/// Bytes of unsent replies at which the stream stops reading calls and completing writes.
-const UNSENT_BYTES: usize = 4 << 20;
-
 /// The number of a call is its slot plus a multiple of this. The multiple changes when beginning a call panics: that
 /// call may have been proposed, and its answer must not reach the next call in the same slot.
 const SLOTS: usize = 1 << (usize::BITS / 2);
@@ -73,14 +70,12 @@ type Outgoing<H> = (Result<PipelineResponse, Status>, Vec<H>);
 /// Completed replies that wait to be sent, with their sizes and charges.
 struct ReplyQueue<H> {
     replies: VecDeque<(PipelineReply, usize, Option<H>)>,
-    bytes: usize,
     window: WriteWindow,
 }
 
 impl<H> ReplyQueue<H> {
     fn push(&mut self, (reply, held): (PipelineReply, Option<H>)) {
         let bytes = reply.encoded_len();
-        self.bytes += bytes;
         if held.is_some() {
             self.window.succeeded();
         }
@@ -100,7 +95,6 @@ impl<H> ReplyQueue<H> {
             replies.push(reply);
             holds.extend(held);
         }
-        self.bytes -= bytes;
         metrics.stream_messages.inc();
         metrics.stream_replies.inc_by(u64::try_from(replies.len()).unwrap_or(0));
         (Ok(PipelineResponse { replies, calls_max: self.window.calls_max(Instant::now) }), holds)
@@ -177,17 +171,15 @@ pub async fn run<S: Serve>(
     let mut answers = VecDeque::new();
     let mut running = FuturesUnordered::new();
     let mut running_bytes = 0_u64;
-    let mut ready = ReplyQueue { replies: VecDeque::new(), bytes: 0, window: WriteWindow::default() };
+    let mut ready = ReplyQueue { replies: VecDeque::new(), window: WriteWindow::default() };
     let mut open = true;
     loop {
         // Batch all completed calls into one message. Running calls always advance, because they hold turns
-        // and memory that other clients need. The memory account bounds their replies.
+        // and memory that other clients need.
         if answers.is_empty() {
             answers.extend(poll_fn(|context| serve.poll_answers(context)).now_or_never().into_iter().flatten());
         }
-        while ready.bytes < UNSENT_BYTES
-            && let Some((number, answer)) = answers.pop_front()
-        {
+        while let Some((number, answer)) = answers.pop_front() {
             if !matches!(proposed.get(number % SLOTS), Some((expected, _, _, _)) if *expected == number) {
                 continue;
             }
@@ -212,22 +204,17 @@ pub async fn run<S: Serve>(
                 Err(TrySendError::Closed(())) => return,
             }
         }
-        if !answers.is_empty() && ready.bytes < UNSENT_BYTES {
-            continue;
-        }
         if !open && running.is_empty() && proposed.is_empty() && ready.replies.is_empty() {
             return;
         }
-        let room = running.len() + proposed.len() + ready.replies.len() < limits.calls
-            && running_bytes < limits.bytes
-            && ready.bytes < UNSENT_BYTES;
+        let room = running.len() + proposed.len() + ready.replies.len() < limits.calls && running_bytes < limits.bytes;
         let unsent = !ready.replies.is_empty();
         tokio::select! {
             Some((reply, bytes)) = running.next() => {
                 running_bytes -= bytes;
                 ready.push(reply);
             }
-            some = poll_fn(|context| serve.poll_answers(context)), if answers.is_empty() => answers.extend(some),
+            some = poll_fn(|context| serve.poll_answers(context)) => answers.extend(some),
             message = inbound.next(), if open && room => match message {
                 Some(Ok(message)) => {
                     for (position, PipelineCall { id, request }) in message.calls.into_iter().enumerate() {

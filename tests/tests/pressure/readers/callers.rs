@@ -165,7 +165,7 @@ async fn receive_tcp(load: Load, mut stream: TcpStream, enough: usize) -> Result
             break;
         }
         if bytes == 0 {
-            let start = String::from_utf8_lossy(&buffer[..length.min(1024)]);
+            let start = String::from_utf8_lossy(buffer.get(..length.min(1024)).unwrap_or_default());
             // REST reports a failed condition as an error.
             let is_served = if load.protocol == Protocol::Redis {
                 !start.starts_with('-')
