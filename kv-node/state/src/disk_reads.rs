@@ -183,9 +183,9 @@ mod tests {
     use super::*;
     use crate::work::READS_MAX;
 
-    /// A get that returns its number and the size of its batch, after it has passed its barrier.
     const GET: ReadPlan = ReadPlan { tenant: 1, kind: ReadKind::Point, bytes_max: 1 << 20 };
 
+    /// A get that returns its number and the size of its batch, after it has passed its barrier.
     type TestGet = (usize, Option<Arc<Barrier>>);
     type TestReads = Arc<DiskReads<TestGet, (usize, usize)>>;
 
@@ -253,8 +253,8 @@ mod tests {
         with_limit(BATCH_GETS_MAX, async |reads| {
             let plan = ReadPlan { bytes_max: 100 << 20, ..GET };
             let found = join_all((0..20).map(|number| reads.batched(plan, (number, None)))).await;
-            // Three fit the tenant's limit, and one has the overdraft.
-            assert_eq!(found.iter().map(|found| found.unwrap().1).max(), Some(4));
+            // Two fit the tenant's limit, and one has the overdraft.
+            assert_eq!(found.iter().map(|found| found.unwrap().1).max(), Some(3));
             assert_eq!(reads.memory.used(Class::Reads), 0);
         })
         .await;

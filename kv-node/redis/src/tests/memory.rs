@@ -69,16 +69,48 @@ async fn unread_replies_of_many_connections_stay_within_the_account() {
 }
 
 #[tokio::test]
-async fn the_reply_to_a_write_is_sent_and_charged_although_it_does_not_fit() {
+async fn the_reply_to_a_write_is_sent_without_taking_the_memory_of_others() {
     let cluster = small_cluster();
     let [mut slow, mut writer] = [(); 2].map(|()| cluster.client(1));
     writer.check(&format!("SET b {}", "x".repeat(VALUE_BYTES)), "OK").await;
     slow.send("GET b").await;
     until(async || cluster.world.memory().used(Class::Responses) > 0).await;
     writer.send("GETDEL b").await;
-    until(async || cluster.world.memory().used(Class::Responses) > VALUE_BYTES).await;
+    writer.stream.read_buf(&mut writer.read).await.unwrap();
+    assert!(cluster.world.memory().used(Class::Responses) <= VALUE_BYTES);
     assert_eq!(writer.next().await.len(), VALUE_BYTES);
 }
+
+#[tokio::test]
+async fn a_large_echo_waits_for_memory_and_keeps_its_place() {
+    let cluster = small_cluster();
+    let [mut slow, mut waiting] = [(); 2].map(|()| cluster.client(1));
+    let value = "x".repeat(VALUE_BYTES);
+    slow.check(&format!("SET b {value}"), "OK").await;
+    slow.send("GET b").await;
+    until(async || cluster.world.memory().used(Class::Responses) > 0).await;
+    waiting.send(&format!("ECHO {value}; PING")).await;
+    until(async || cluster.world.memory().waiting() == 1).await;
+    assert_eq!(slow.next().await.len(), VALUE_BYTES);
+    waiting.expect(&format!("{value}; PONG")).await;
+    until(async || cluster.holds_no_memory()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscribers_copy_a_large_message_in_turns_and_get_all_messages_in_order() {
+    const MESSAGE_BYTES: usize = 900 << 10;
+    let cluster = small_cluster();
+    let mut subscribers = [(); 20].map(|()| cluster.client(1));
+    join_all(subscribers.iter_mut().map(|client| client.check("SUBSCRIBE c", "[subscribe c 1]"))).await;
+    let message = "x".repeat(MESSAGE_BYTES);
+    cluster.client(1).check(&format!("PUBLISH c {message}; PUBLISH c last"), "20; 20").await;
+    until(async || cluster.world.memory().waiting() == 18).await;
+    assert!(cluster.world.memory().used(Class::Responses) <= 2 * MESSAGE_BYTES);
+    let expected = format!("[message c {message}]; [message c last]");
+    join_all(subscribers.iter_mut().map(|client| client.expect(&expected))).await;
+    until(async || cluster.holds_no_memory()).await;
+}
+
 
 #[tokio::test]
 async fn a_repeated_read_is_not_charged_again_and_keeps_its_permissions() {
