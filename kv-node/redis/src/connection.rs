@@ -87,7 +87,7 @@ struct Connection {
     node: Option<u64>,
     /// A parsed request that must wait for earlier ones.
     next: Option<Decoded>,
-    /// Collected pushes that wait for memory.
+    /// Collected pushes that wait for room in the output buffer.
     pushes: Pushes,
     gate: Gate,
     pipeline: Pipeline,
@@ -227,7 +227,7 @@ impl Connection {
     /// Returns whether parking would lose nothing.
     fn is_idle(&self) -> bool {
         self.in_flight.is_empty()
-            && self.pushes.first().is_none()
+            && self.pushes.bytes() == 0
             && self.next.is_none()
             && self.transaction.is_empty()
             && self.wire.is_idle()
@@ -270,9 +270,10 @@ impl Connection {
                 self.is_dropping_replies = true;
                 self.session.client.kill();
             }
-            self.take_pushes(|wire, bytes| wire.poll_push_memory(bytes, context));
+            self.take_pushes(false);
             has_moved |= self.copying(self.wire.unwritten(), |this| this.wire.write(context));
-            let is_done = self.is_dropping_replies || (self.is_closing && self.in_flight.is_empty());
+            let is_done =
+                self.is_dropping_replies || (self.is_closing && self.in_flight.is_empty() && self.pushes.bytes() == 0);
             if self.wire.is_broken() || self.session.client.is_killed() || (is_done && self.wire.is_written()) {
                 return Poll::Ready(());
             }
@@ -312,17 +313,18 @@ impl Connection {
         Arc::clone(&self.session.shared).run_blocking(|| work(self))
     }
 
-    /// Moves pushes to the output buffer, as long as the large ones `fit`. Disconnects a client that is too far behind.
-    fn take_pushes(&mut self, mut fits: impl FnMut(&mut Wire, usize) -> bool) {
+    /// Moves pushes to the output buffer. Disconnects a client that is too far behind.
+    fn take_pushes(&mut self, precedes_reply: bool) {
         if let Some(pushes) = self.session.client.take_pushes().filter(|_| !self.is_dropping_replies) {
             let unread_bytes_max = if self.wire.is_full() { UNREAD_BYTES_MIN } else { UNREAD_BYTES_MAX };
-            if self.wire.unwritten() + self.pushes.bytes() > unread_bytes_max {
-                return self.session.client.kill();
+            if self.wire.unwritten() + self.pushes.overdue_bytes() > unread_bytes_max {
+                self.session.client.kill();
+            } else {
+                self.pushes.append(pushes);
             }
-            self.pushes.append(pushes);
         }
-        while self.pushes.first().is_some_and(|(bytes, is_shared)| !is_shared || fits(&mut self.wire, bytes)) {
-            self.wire.push(&mut self.pushes);
+        if self.pushes.bytes() > 0 {
+            self.wire.push(&mut self.pushes, precedes_reply);
         }
     }
 
@@ -385,8 +387,7 @@ impl Connection {
         if let Some(keys) = &in_flight.cached {
             self.report_writes(keys, &result);
         }
-        // Earlier pushes precede the reply, whatever the memory.
-        self.take_pushes(|_, _| true);
+        self.take_pushes(true);
         let reply = match result {
             Ok(reply) => Some(reply),
             Err(Failure::Error(text)) => Some(Reply::Error(text)),

@@ -1,83 +1,92 @@
 //! The messages that wait for a client's output buffer, in order.
 //!
-//! Small messages are encoded at once. A large one shares its data with the other subscribers until the connection has
-//! memory for its own copy.
+//! Subscribers share the data of a large message, and each copies it in pieces as its client reads.
 
 use std::collections::VecDeque;
 
-use bytes::BytesMut;
-use kv_resp::{Protocol, Reply, encode_push};
+use bytes::{Bytes, BytesMut};
+use kv_resp::{Protocol, Reply, encode_push, encode_push_head};
 
 const SHARED_BYTES_MIN: usize = 16 << 10;
 
-enum Part {
-    Encoded(BytesMut),
-    Shared(Vec<Reply>, Protocol),
-}
+/// Two of the largest messages.
+const SHARED_ALLOWANCE_BYTES: usize = 8 << 20;
 
-impl Part {
-    fn bytes(&self) -> usize {
-        match self {
-            Self::Encoded(encoded) => encoded.len(),
-            Self::Shared(items, _) => items.iter().map(Reply::bytes).sum(),
-        }
-    }
+enum Part {
+    Copied(BytesMut),
+    Shared(Bytes),
 }
 
 #[derive(Default)]
 pub(crate) struct Pushes {
     parts: VecDeque<Part>,
-    bytes: usize,
+    copied_bytes: usize,
+    shared_bytes: usize,
 }
 
 impl Pushes {
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.copied_bytes + self.shared_bytes
+    }
+
+    /// Returns the size without the shared data that even a fast client has not read yet.
+    pub(crate) fn overdue_bytes(&self) -> usize {
+        self.copied_bytes + self.shared_bytes.saturating_sub(SHARED_ALLOWANCE_BYTES)
     }
 
     /// Adds an out-of-band push.
     pub(crate) fn add(&mut self, items: &[Reply], protocol: Protocol) {
-        let bytes: usize = items.iter().map(Reply::bytes).sum();
-        if bytes < SHARED_BYTES_MIN {
-            return self.encode(|output| encode_push(items, protocol, output));
+        if let [before @ .., Reply::Bulk(data)] = items
+            && data.len() >= SHARED_BYTES_MIN
+        {
+            self.copy(|output| encode_push_head(before, data.len(), protocol, output));
+            self.shared_bytes += data.len();
+            self.parts.push_back(Part::Shared(data.clone()));
+            return self.copy(|output| output.extend_from_slice(b"\r\n"));
         }
-        self.bytes += bytes;
-        self.parts.push_back(Part::Shared(items.to_vec(), protocol));
+        self.copy(|output| encode_push(items, protocol, output));
     }
 
     /// Adds a message that is encoded as an ordinary reply.
     pub(crate) fn add_reply(&mut self, reply: &Reply, protocol: Protocol) {
-        self.encode(|output| reply.encode(protocol, output));
+        self.copy(|output| reply.encode(protocol, output));
     }
 
-    fn encode(&mut self, encode: impl FnOnce(&mut BytesMut)) {
-        if !matches!(self.parts.back(), Some(Part::Encoded(_))) {
-            self.parts.push_back(Part::Encoded(BytesMut::new()));
+    fn copy(&mut self, encode: impl FnOnce(&mut BytesMut)) {
+        if !matches!(self.parts.back(), Some(Part::Copied(_))) {
+            self.parts.push_back(Part::Copied(BytesMut::new()));
         }
-        if let Some(Part::Encoded(output)) = self.parts.back_mut() {
-            self.bytes -= output.len();
+        if let Some(Part::Copied(output)) = self.parts.back_mut() {
+            self.copied_bytes -= output.len();
             encode(output);
-            self.bytes += output.len();
+            self.copied_bytes += output.len();
         }
     }
 
     pub(crate) fn append(&mut self, mut later: Self) {
-        self.bytes += later.bytes;
+        self.copied_bytes += later.copied_bytes;
+        self.shared_bytes += later.shared_bytes;
         self.parts.append(&mut later.parts);
     }
 
-    /// Returns the size of the first part, and whether it is shared.
-    pub(crate) fn first(&self) -> Option<(usize, bool)> {
-        self.parts.front().map(|part| (part.bytes(), matches!(part, Part::Shared(..))))
-    }
-
-    /// Moves the first part to an output buffer.
-    pub(crate) fn move_first(&mut self, output: &mut BytesMut) {
-        let Some(part) = self.parts.pop_front() else { return };
-        self.bytes -= part.bytes();
-        match part {
-            Part::Encoded(encoded) => output.extend_from_slice(&encoded),
-            Part::Shared(items, protocol) => encode_push(&items, protocol, output),
+    /// Moves the messages to an output buffer, but shared data only until the buffer has `fill_bytes`.
+    pub(crate) fn move_to(&mut self, output: &mut BytesMut, fill_bytes: usize) {
+        while let Some(part) = self.parts.front_mut() {
+            match part {
+                Part::Copied(copied) => {
+                    self.copied_bytes -= copied.len();
+                    output.extend_from_slice(copied);
+                }
+                Part::Shared(data) => {
+                    let piece = data.split_to(data.len().min(fill_bytes.saturating_sub(output.len())));
+                    self.shared_bytes -= piece.len();
+                    output.extend_from_slice(&piece);
+                    if !data.is_empty() {
+                        return;
+                    }
+                }
+            }
+            self.parts.pop_front();
         }
     }
 }

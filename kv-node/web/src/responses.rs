@@ -37,19 +37,19 @@ impl UnsentBytes {
     }
 }
 
-struct ChargedBytes {
+struct ChargedBytes<C> {
     bytes: Bytes,
     unsent: UnsentBytes,
-    _charge: Charge,
+    _charge: C,
 }
 
-impl AsRef<[u8]> for ChargedBytes {
+impl<C> AsRef<[u8]> for ChargedBytes<C> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Drop for ChargedBytes {
+impl<C> Drop for ChargedBytes<C> {
     fn drop(&mut self) {
         self.unsent.0.fetch_sub(self.bytes.len(), Ordering::Relaxed);
     }
@@ -110,7 +110,8 @@ async fn attach_to_response(call: &Call, response: Response, charge: Charge) -> 
     Response::from_parts(head, attach(call, bytes, charge).into())
 }
 
-fn attach(call: &Call, bytes: Bytes, charge: Charge) -> Bytes {
+/// Keeps a charge until a part of a body has been sent.
+pub(crate) fn attach(call: &Call, bytes: Bytes, charge: impl Send + 'static) -> Bytes {
     let unsent = call.head.extensions.get::<UnsentBytes>().cloned().unwrap_or_default();
     unsent.0.fetch_add(bytes.len(), Ordering::Relaxed);
     Bytes::from_owner(ChargedBytes { bytes, unsent, _charge: charge })

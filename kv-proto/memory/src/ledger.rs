@@ -5,7 +5,7 @@
 //! first releases memory.
 //!
 //! Invariants: the waiters of a client are served in order, and the clients of a tenant in rotation; a waiter delays no
-//! other tenant, and no other client if only its own client is at its limit.
+//! other tenant, no client that needs little, and no other client if only its own client is at its limit.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::task::Waker;
@@ -16,6 +16,12 @@ use crate::class::{Class, Owner};
 
 /// A tenant may hold this multiple of the free memory. A client may hold as much as is free.
 const TENANT_FACTOR: usize = 3;
+
+/// A client is modest if it holds at most 1/N of the free memory.
+const MODEST_DIVISOR: usize = 4;
+
+/// Replaces [`TENANT_FACTOR`] for a modest client, so that the large responses of its tenant leave room for it.
+const MODEST_TENANT_FACTOR: usize = 7;
 
 /// A client that holds no more than this neither queues nor counts against the limit of its tenant.
 pub(crate) const SMALL_BYTES: usize = 16 << 10;
@@ -188,6 +194,12 @@ impl Ledger {
         bytes <= SMALL_BYTES && self.held_beside(id).1.is_some_and(|held| held + bytes <= SMALL_BYTES)
     }
 
+    fn is_modest(&self, id: EntryId, bytes: usize) -> bool {
+        let entry = &self.entries[id];
+        let left = (self.free(entry.class) + entry.covered).saturating_sub(bytes);
+        self.held_beside(id).1.is_some_and(|held| held + bytes <= left / MODEST_DIVISOR)
+    }
+
     fn exceeded_limit(&self, id: EntryId, bytes: usize) -> Option<Limit> {
         let entry = &self.entries[id];
         let Some(left) = (self.free(entry.class) + entry.covered).checked_sub(bytes) else {
@@ -199,14 +211,17 @@ impl Ledger {
         } else if client.is_some_and(|held| held > 0 && held + bytes > left) {
             Some(Limit::Client)
         } else {
-            tenant.is_some_and(|held| held + bytes > left.saturating_mul(TENANT_FACTOR)).then_some(Limit::Tenant)
+            let exceeds = |factor| tenant.is_some_and(|held| held + bytes > left.saturating_mul(factor));
+            let is_exempt = || !exceeds(MODEST_TENANT_FACTOR) && self.is_modest(id, bytes);
+            (exceeds(TENANT_FACTOR) && !is_exempt()).then_some(Limit::Tenant)
         }
     }
 
     fn would_overtake(&self, id: EntryId, bytes: usize) -> bool {
         let Entry { class, owner, .. } = self.entries[id];
         let Some(waiters) = self.classes[class as usize].waiters.get(&owner.tenant) else { return false };
-        (waiters.is_blocked || waiters.clients.iter().any(|(client, _)| *client == owner.client))
+        ((waiters.is_blocked && !self.is_modest(id, bytes))
+            || waiters.clients.iter().any(|(client, _)| *client == owner.client))
             && !self.is_small(id, bytes)
     }
 
@@ -273,11 +288,15 @@ impl Ledger {
 
     fn next_that_fits(&mut self, class: Class, tenant: u32) -> Option<EntryId> {
         let waiters = self.classes[class as usize].waiters.get(&tenant)?;
-        let mut limits = self.heads(waiters).map(|(id, wait)| (id, self.exceeded_limit(id, wait.bytes)));
-        let next = limits.find(|(_, limit)| *limit != Some(Limit::Client));
+        let mut limits = self.heads(waiters).map(|(id, wait)| (id, wait.bytes, self.exceeded_limit(id, wait.bytes)));
+        let mut next = limits.find(|(_, _, limit)| *limit != Some(Limit::Client));
+        let is_blocked = matches!(next, Some((_, _, Some(_))));
+        if is_blocked {
+            next = limits.find(|(id, bytes, limit)| limit.is_none() && self.is_modest(*id, *bytes));
+        }
         drop(limits);
-        self.classes[class as usize].waiters.get_mut(&tenant)?.is_blocked = matches!(next, Some((_, Some(_))));
-        next.and_then(|(id, limit)| limit.is_none().then_some(id))
+        self.classes[class as usize].waiters.get_mut(&tenant)?.is_blocked = is_blocked;
+        next.map(|(id, _, _)| id)
     }
 
     fn next_for_overdraft(&self, class: Class) -> Option<EntryId> {

@@ -56,12 +56,27 @@ fn waiters_are_served_in_order_and_are_not_overtaken() {
     assert!(gets(&mut overdrawn, 500 * MIB) && overdrawn.is_overdrawn());
     assert!(!gets(&mut large, 4 * MIB));
     held.truncate(held.len() - 2);
-    assert!(!gets(&mut later, MIB) && account.is_contended());
+    assert!(!gets(&mut later, 5 * MIB / 2) && account.is_contended());
     assert!(gets(&mut response(&account, 2, 4), MIB), "another tenant does not queue");
     held.truncate(held.len() - 2);
     assert_eq!([large.bytes(), later.bytes()], [4 * MIB, 0]);
     drop(overdrawn);
-    assert!(gets(&mut later, MIB) && later.is_overdrawn());
+    assert!(gets(&mut later, 5 * MIB / 2) && later.is_overdrawn());
+}
+
+#[test]
+fn modest_clients_pass_the_large_responses_of_their_tenant_but_leave_an_eighth() {
+    let account = Account::new(96 * MIB);
+    let mut large: Vec<_> = (1..=12).map(|client| response(&account, 1, client)).collect();
+    assert_eq!(large.iter_mut().map(|charge| gets(charge, 8 * MIB)).filter(|fits| *fits).count(), 4);
+    let mut clients = 100..;
+    let mut modest = fill(|| response(&account, 1, clients.next().unwrap()));
+    assert_eq!(modest.len(), 6);
+    let mut next = response(&account, 1, 99);
+    assert!(!gets(&mut next, MIB));
+    modest.pop();
+    assert_eq!(next.bytes(), MIB);
+    assert!(response(&account, 2, 98).try_resize(3 * MIB));
 }
 
 #[test]

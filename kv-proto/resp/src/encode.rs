@@ -44,7 +44,18 @@ impl Reply {
 
 /// Appends an out-of-band push, such as a pub/sub message.
 pub fn encode_push(items: &[Reply], protocol: Protocol, out: &mut BytesMut) {
-    list(if protocol == Protocol::Resp3 { b'>' } else { b'*' }, items, protocol, out);
+    list(push_kind(protocol), items, protocol, out);
+}
+
+/// Appends a push up to the data of its last item, a bulk string of `length` bytes. The data and CRLF must follow.
+pub fn encode_push_head(before: &[Reply], length: usize, protocol: Protocol, out: &mut BytesMut) {
+    head(push_kind(protocol), before.len() + 1, out);
+    before.iter().for_each(|item| item.encode(protocol, out));
+    head(b'$', length, out);
+}
+
+fn push_kind(protocol: Protocol) -> u8 {
+    if protocol == Protocol::Resp3 { b'>' } else { b'*' }
 }
 
 /// Appends a command as a client sends it.

@@ -10,7 +10,7 @@ mod read_only;
 mod reply;
 
 pub use decode::{Malformed, decode};
-pub use encode::{Protocol, encode_command, encode_push};
+pub use encode::{Protocol, encode_command, encode_push, encode_push_head};
 pub use error_codes::{error_code, is_temporary_error};
 pub use read_only::is_read_only;
 pub use reply::{Reply, double_text};

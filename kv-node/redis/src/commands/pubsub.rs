@@ -12,7 +12,7 @@ use super::Handler::Now;
 use super::{commands, help, later, sentinel};
 use crate::channels::{glob, is_sentinel_channel, may_listen, notified_database};
 use crate::client::{Port, SubscriptionKind, reads_all};
-use crate::failure::{Failure, Result, TOO_LONG, error};
+use crate::failure::{Failure, Result, error};
 use crate::relay::{RELAY_BYTES_MAX, weight};
 use crate::session::{Session, job};
 
@@ -71,7 +71,7 @@ pub(crate) fn publish(session: &Session, mut args: Args<'_>) -> Result<BoxFuture
     let as_job = job(vec![args.name().into(), channel.clone(), payload.clone()]);
     let message = Publication { channel, payload, is_sharded: kind(&args) == SubscriptionKind::Shard };
     if weight(&message) > RELAY_BYTES_MAX {
-        return Err(TOO_LONG);
+        return Err(error("ERR string exceeds maximum allowed size (4 MiB for a message with its channel)"));
     }
     if session
         .admit(session.client.settings().database, as_job)?

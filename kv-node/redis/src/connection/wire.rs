@@ -69,6 +69,9 @@ pub(super) struct Wire {
     output_bytes_peak: usize,
     /// The size of a reply that is not in `output` yet, but needs memory.
     expected_reply_bytes: usize,
+    /// The size of the pushes that are not in `output` yet.
+    queued_push_bytes: usize,
+
     /// The client had no valid credentials when `output` last grew beyond [`UNAUTHENTICATED_BYTES_MAX`].
     is_unauthenticated: bool,
     is_reading: bool,
@@ -93,6 +96,7 @@ impl Wire {
             output_memory: Reservation::new(Class::Responses),
             output_bytes_peak: 0,
             expected_reply_bytes: 0,
+            queued_push_bytes: 0,
             is_unauthenticated: false,
             is_reading: true,
             awaits_input: false,
@@ -185,7 +189,7 @@ impl Wire {
 
     /// Returns whether the expected reply, if any, has its memory.
     pub(super) fn poll_reply_memory(&mut self, context: &mut Context<'_>) -> bool {
-        let bytes = self.output_bytes_peak + self.expected_reply_bytes;
+        let bytes = self.output_bytes_peak + self.queued_push_bytes + self.expected_reply_bytes;
         self.expected_reply_bytes == 0 || self.output_memory.poll_fit(&self.session, bytes, context)
     }
 
@@ -199,15 +203,11 @@ impl Wire {
         self.expect_reply(0);
     }
 
-    /// Buffers the first of `pushes`.
-    pub(super) fn push(&mut self, pushes: &mut Pushes) {
-        pushes.move_first(&mut self.output);
+    /// Buffers `pushes`: all if a reply follows, and otherwise only the next piece of a large one.
+    pub(super) fn push(&mut self, pushes: &mut Pushes, precedes_reply: bool) {
+        pushes.move_to(&mut self.output, if precedes_reply { usize::MAX } else { KEPT_BYTES_MAX });
+        self.queued_push_bytes = pushes.bytes();
         self.count_output();
-    }
-
-    /// Returns whether a push of this size has its memory. It does not overtake a reply that waits.
-    pub(super) fn poll_push_memory(&mut self, bytes: usize, context: &mut Context<'_>) -> bool {
-        !self.expects_reply() && self.output_memory.poll_fit(&self.session, self.output_bytes_peak + bytes, context)
     }
 
     pub(super) fn expects_reply(&self) -> bool {
@@ -217,9 +217,10 @@ impl Wire {
     /// Updates the output's reservation, and returns whether the account allowed that.
     fn count_output(&mut self) -> bool {
         self.output_bytes_peak = self.output_bytes_peak.max(self.output.len());
-        let fits = self.output_memory.try_fit(&self.session, self.output_bytes_peak + self.expected_reply_bytes);
+        let held_bytes = self.output_bytes_peak + self.queued_push_bytes;
+        let fits = self.output_memory.try_fit(&self.session, held_bytes + self.expected_reply_bytes);
         if !fits {
-            self.output_memory.note_excess(self.output_bytes_peak);
+            self.output_memory.note_excess(held_bytes);
         }
         fits
     }
@@ -235,7 +236,7 @@ impl Wire {
 
     /// Returns whether the client must read before more replies can be buffered.
     pub(super) fn is_full(&self) -> bool {
-        !self.output_memory.may_grow(self.output_bytes_peak)
+        !self.output_memory.may_grow(self.output_bytes_peak + self.queued_push_bytes)
             || self.output.len() >= UNWRITTEN_BYTES_MAX
             || (self.is_unauthenticated && self.output.len() > UNAUTHENTICATED_BYTES_MAX)
     }

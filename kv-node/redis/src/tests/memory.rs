@@ -97,20 +97,23 @@ async fn a_large_echo_waits_for_memory_and_keeps_its_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn subscribers_copy_a_large_message_in_turns_and_get_all_messages_in_order() {
+async fn subscribers_get_large_messages_in_order_while_another_client_holds_the_memory() {
     const MESSAGE_BYTES: usize = 900 << 10;
     let cluster = small_cluster();
     let mut subscribers = [(); 20].map(|()| cluster.client(1));
     join_all(subscribers.iter_mut().map(|client| client.check("SUBSCRIBE c", "[subscribe c 1]"))).await;
+    let mut slow = cluster.client(1);
+    slow.check(&format!("SET b {}", "x".repeat(VALUE_BYTES)), "OK").await;
+    slow.send("GET b").await;
+    until(async || cluster.world.memory().used(Class::Responses) > 0).await;
     let message = "x".repeat(MESSAGE_BYTES);
     cluster.client(1).check(&format!("PUBLISH c {message}; PUBLISH c last"), "20; 20").await;
-    until(async || cluster.world.memory().waiting() == 18).await;
-    assert!(cluster.world.memory().used(Class::Responses) <= 2 * MESSAGE_BYTES);
+    assert!(cluster.world.memory().used(Class::Responses) <= VALUE_BYTES + MESSAGE_BYTES);
     let expected = format!("[message c {message}]; [message c last]");
     join_all(subscribers.iter_mut().map(|client| client.expect(&expected))).await;
+    assert_eq!(slow.next().await.len(), VALUE_BYTES, "nobody has waited for the stall timeout");
     until(async || cluster.holds_no_memory()).await;
 }
-
 
 #[tokio::test]
 async fn a_repeated_read_is_not_charged_again_and_keeps_its_permissions() {

@@ -26,7 +26,7 @@ use kv_view::entries::ChangeView;
 use prost::Message as _;
 use schemars::SchemaGenerator;
 use serde_json::{Value, json};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
 use self::event_id::EventIds;
@@ -83,6 +83,9 @@ outputs! {
 /// proxies from closing the connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// How long a watch waits for memory before it ends.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(60);
+
 type Messages = BoxStream<'static, Result<Bytes, Status>>;
 
 /// The event stream of a running watch.
@@ -99,8 +102,11 @@ struct Events {
     /// Changes that have not been sent yet. `reached` is the position after them, and is set once all have arrived.
     changes: VecDeque<pb::KeyChange>,
     reached: Option<(KeyRange, Timestamp)>,
-    /// The charge for the large messages in `changes`.
-    held: Option<Charge>,
+    /// The memory that the large messages which are arriving need, for their changes and their events.
+    needed_bytes: usize,
+    reserved: Charge,
+    /// Replaces `reserved` once all messages have arrived, and is shared with their events.
+    held: Option<Arc<Charge>>,
     left: u64,
     keys_only: bool,
     previous: bool,
@@ -142,6 +148,8 @@ async fn watch_keys(call: Arc<Call>, input: Watch) -> RestResult<Events> {
         positions = event_id::raise(&positions, begins_after);
     }
     Ok(Events {
+        needed_bytes: 0,
+        reserved: call.charge(Class::HttpResponses),
         call,
         barrier_scope: event_id::span(&positions),
         start,
@@ -230,16 +238,20 @@ impl Events {
     /// Returns the next event. An error event ends the stream.
     async fn next(&mut self) -> Option<Bytes> {
         let event = self.await_event().await.transpose()?;
-        Some(event.and_then(|event| responses::hold(&self.call, event.into())).unwrap_or_else(|problem| {
+        Some(event.unwrap_or_else(|problem| {
             (self.left, self.changes, self.held) = Default::default();
+            self.reserved.set(0);
             format!("event: error\ndata: {}\n\n", json!(problem.0)).into()
         }))
     }
 
-    async fn await_event(&mut self) -> RestResult<Option<String>> {
+    async fn await_event(&mut self) -> RestResult<Option<Bytes>> {
         let until = Instant::now() + KEEPALIVE_INTERVAL;
         while self.left > 0 {
-            let event = self.commit();
+            let event = self.commit().map(|event| match &self.held {
+                Some(held) => responses::attach(&self.call, event.into(), Arc::clone(held)),
+                None => event.into(),
+            });
             if self.changes.is_empty() {
                 self.held = None;
             }
@@ -247,10 +259,15 @@ impl Events {
                 return Ok(event);
             }
             let Ok(message) = timeout_at(until, next(&mut self.messages)).await else {
-                return Ok(Some(format!("id: {}\n\n", self.id())));
+                self.reserved.set(self.needed_bytes);
+                return Ok(Some(format!("id: {}\n\n", self.id()).into()));
             };
             match message? {
-                Some(WatchMessage::Changes(message)) => self.gather(message)?,
+                Some(WatchMessage::Changes(message)) => {
+                    if !self.gather(message) {
+                        self.restart_with_memory().await?;
+                    }
+                }
                 Some(WatchMessage::Started(_) | WatchMessage::Ended(_)) => {}
                 None => break,
             }
@@ -258,18 +275,35 @@ impl Events {
         Ok(None)
     }
 
-    fn gather(&mut self, message: pb::WatchChanges) -> RestResult<()> {
+    /// Returns false if the message finds no memory.
+    fn gather(&mut self, message: pb::WatchChanges) -> bool {
         let bytes = message.encoded_len();
         if bytes > SMALL_BYTES {
-            let held = self.held.get_or_insert_with(|| self.call.charge(Class::HttpResponses));
-            if !held.try_overdraw(held.bytes() + bytes) {
-                return Err(responses::overloaded());
+            self.needed_bytes += 2 * bytes;
+            if !self.reserved.try_overdraw(self.needed_bytes.max(self.reserved.bytes())) {
+                return false;
             }
+        }
+        if !message.goes_on && self.needed_bytes > 0 {
+            self.reserved.set(std::mem::take(&mut self.needed_bytes));
+            self.held = Some(Arc::new(self.reserved.take()));
         }
         self.changes.extend(message.changes.into_iter().filter(|change| change.place > self.begins_after.0));
         let reached = message.position.filter(|_| !message.goes_on);
         self.reached =
             reached.and_then(|at| Some((KeyRange::new(at.start, at.end)?, Timestamp(at.place).max(self.begins_after))));
+        true
+    }
+
+    /// Drops the unsent changes, waits in order for their memory, and then fetches them again.
+    async fn restart_with_memory(&mut self) -> RestResult<()> {
+        self.messages = stream::empty().boxed();
+        self.changes.clear();
+        self.reserved.set(0);
+        let reserve = self.reserved.resize(std::mem::take(&mut self.needed_bytes));
+        timeout(MEMORY_TIMEOUT, reserve).await.map_err(|_| responses::overloaded())?;
+        let start = pb::StartWatch { after: self.positions.to_pb(), ..self.start.clone() };
+        self.messages = begin(&self.call, start, Instant::now() + KEEPALIVE_INTERVAL).await?.0;
         Ok(())
     }
 }
