@@ -12,6 +12,7 @@
 mod begin;
 mod caching;
 mod count;
+mod excess;
 mod ordering;
 mod repeat;
 mod wire;
@@ -33,6 +34,7 @@ use kv_values::round::{JobResponse, Lookups};
 use tokio::time::{interval, sleep};
 
 use self::caching::CachedKeys;
+use self::excess::Excess;
 use self::ordering::Gate;
 use self::repeat::LARGE_REPLY_BYTES;
 pub use self::wire::Stream;
@@ -89,6 +91,8 @@ struct Connection {
     next: Option<Decoded>,
     /// Collected pushes that wait for room in the output buffer.
     pushes: Pushes,
+    excess: Option<Excess>,
+
     gate: Gate,
     pipeline: Pipeline,
     in_flight: VecDeque<InFlightRequest>,
@@ -213,6 +217,7 @@ impl Connection {
             settings,
             next: None,
             pushes: Pushes::default(),
+            excess: None,
             gate: Gate::default(),
             pipeline: Pipeline::default(),
             in_flight: VecDeque::new(),
@@ -271,7 +276,9 @@ impl Connection {
                 self.session.client.kill();
             }
             self.take_pushes(false);
-            has_moved |= self.copying(self.wire.unwritten(), |this| this.wire.write(context));
+            let has_written = self.copying(self.wire.unwritten(), |this| this.wire.write(context));
+            has_moved |= has_written;
+            self.limit_excess(unsent_bytes + self.wire.uncharged_bytes(), has_written, context);
             let is_done =
                 self.is_dropping_replies || (self.is_closing && self.in_flight.is_empty() && self.pushes.bytes() == 0);
             if self.wire.is_broken() || self.session.client.is_killed() || (is_done && self.wire.is_written()) {
@@ -280,6 +287,17 @@ impl Connection {
             if !has_moved {
                 return Poll::Pending;
             }
+        }
+    }
+
+    fn limit_excess(&mut self, bytes: usize, has_written: bool, context: &mut Context<'_>) {
+        if bytes <= 2 * LARGE_REPLY_BYTES {
+            self.excess = None;
+            return;
+        }
+        let excess = self.excess.get_or_insert_with(|| Excess::new(&self.session.shared));
+        if excess.poll_evicted(bytes, has_written, context) {
+            self.session.client.kill();
         }
     }
 

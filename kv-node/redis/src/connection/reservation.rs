@@ -83,6 +83,10 @@ impl Reservation {
         self.fit(session, bytes, |charge, bytes| charge.poll_resize(bytes, context).is_ready())
     }
 
+    pub(super) fn has_excess(&self) -> bool {
+        self.charged.as_ref().is_some_and(|charged| charged.has_excess)
+    }
+
     /// Records that a buffer already holds this many bytes, although [`Self::try_fit`] has failed. Charging the excess
     /// would take the share of other tenants, so the buffer only stops growing, and its client must read.
     pub(super) fn note_excess(&mut self, bytes: usize) {

@@ -225,6 +225,11 @@ impl Wire {
         fits
     }
 
+    /// Returns the size of the output buffer if the account has no room for it, and otherwise 0.
+    pub(super) fn uncharged_bytes(&self) -> usize {
+        if self.output_memory.has_excess() { self.output_bytes_peak } else { 0 }
+    }
+
     /// Returns the size of both buffers.
     pub(super) fn buffered(&self) -> usize {
         self.input.bytes() + self.output.len()

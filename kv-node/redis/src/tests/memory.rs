@@ -81,6 +81,19 @@ async fn the_reply_to_a_write_is_sent_without_taking_the_memory_of_others() {
     assert_eq!(writer.next().await.len(), VALUE_BYTES);
 }
 
+#[tokio::test(start_paused = true)]
+async fn clients_are_disconnected_if_too_many_replies_to_writes_are_unread() {
+    let cluster = small_cluster();
+    let mut other = cluster.client(1);
+    let mut clients = [(); 10].map(|()| cluster.client(1));
+    other.check(&format!("SET b {}", "x".repeat(VALUE_BYTES)), "OK").await;
+    join_all(clients.iter_mut().map(|client| client.send("GETEX b"))).await;
+    cluster.until(|state| state.evaluated == 11).await;
+    sleep(Duration::from_secs(1)).await;
+    // One reply has the overdraft, and one may be uncharged.
+    other.check("INFO clients", "..connected_clients:3\r..").await;
+}
+
 #[tokio::test]
 async fn a_large_echo_waits_for_memory_and_keeps_its_place() {
     let cluster = small_cluster();
