@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::TryStreamExt as _;
+use futures::future::try_join_all;
 use kv_client::Event;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::v1::watch_request::Request;
@@ -14,6 +15,8 @@ use kv_proto::positions::Positions;
 use kv_tests::clients::raw;
 use kv_tests::servers::node::NodeProcess;
 use kv_tier::HANG_TIMEOUT;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -171,5 +174,30 @@ async fn watches_beyond_the_memory_of_a_client_are_refused_and_others_still_star
     let (_requests, mut other) = start_watches(node, 1, Vec::new()).await?;
     ensure!(matches!(next(&mut other).await?.1, Response::Started(_)), "the watch of another client was refused");
     drop((requests, responses));
+    site.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rest_watchers_wait_for_the_memory_of_their_events() -> Result<()> {
+    const WATCHERS: usize = 24;
+    let site = Site::start(small_nodes(1)).await?;
+    let docs = site.keyspace("docs", "--range --retention 1h").await?;
+    let start = docs.put("start", "").await?.0;
+    for version in 0..VERSIONS {
+        docs.put(format!("doc/{version}"), vec![b'x'; 1 << 20]).await?;
+    }
+    let watch = async || {
+        let mut stream = TcpStream::connect(site.cluster.node(1).http_address()).await?;
+        // HTTP/1.0 has no chunks that could divide a key.
+        let target = format!("/v1/keyspaces/docs/watch?after_version={start}&limit={VERSIONS}");
+        stream.write_all(format!("GET {target} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes()).await?;
+        let mut events = String::new();
+        timeout(HANG_TIMEOUT, stream.read_to_string(&mut events)).await??;
+        let versions: Vec<_> = events.split("\"doc/").skip(1).filter_map(|rest| rest.get(..1)?.parse().ok()).collect();
+        let last_line = events.trim_end().lines().next_back().unwrap_or_default();
+        ensure!(versions == Vec::from_iter(0..VERSIONS), "got {versions:?}, and last {last_line:.200}");
+        anyhow::Ok(())
+    };
+    try_join_all((0..WATCHERS).map(|_| watch())).await?;
     site.cluster.finish().await
 }
