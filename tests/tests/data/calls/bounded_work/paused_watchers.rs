@@ -193,7 +193,7 @@ async fn rest_watchers_wait_for_the_memory_of_their_events() -> Result<()> {
         stream.write_all(format!("GET {target} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes()).await?;
         let mut events = String::new();
         timeout(HANG_TIMEOUT, stream.read_to_string(&mut events)).await??;
-        let versions: Vec<_> = events.split("\"doc/").skip(1).filter_map(|rest| rest.get(..1)?.parse().ok()).collect();
+        let versions: Vec<u8> = events.split("\"doc/").skip(1).filter_map(|rest| rest.get(..1)?.parse().ok()).collect();
         let last_line = events.trim_end().lines().next_back().unwrap_or_default();
         ensure!(versions == Vec::from_iter(0..VERSIONS), "got {versions:?}, and last {last_line:.200}");
         anyhow::Ok(())
