@@ -334,8 +334,10 @@ impl Connection {
     /// Moves pushes to the output buffer. Disconnects a client that is too far behind.
     fn take_pushes(&mut self, precedes_reply: bool) {
         if let Some(pushes) = self.session.client.take_pushes().filter(|_| !self.is_dropping_replies) {
-            let unread_bytes_max = if self.wire.is_full() { UNREAD_BYTES_MIN } else { UNREAD_BYTES_MAX };
-            if self.wire.unwritten() + self.pushes.overdue_bytes() > unread_bytes_max {
+            let unwritten = self.wire.unwritten();
+            if unwritten + self.pushes.bytes() > UNREAD_BYTES_MAX
+                || (self.wire.is_full() && unwritten + self.pushes.overdue_bytes() > UNREAD_BYTES_MIN)
+            {
                 self.session.client.kill();
             } else {
                 self.pushes.append(pushes);

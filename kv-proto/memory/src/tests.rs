@@ -56,12 +56,12 @@ fn waiters_are_served_in_order_and_are_not_overtaken() {
     assert!(gets(&mut overdrawn, 500 * MIB) && overdrawn.is_overdrawn());
     assert!(!gets(&mut large, 4 * MIB));
     held.truncate(held.len() - 2);
-    assert!(!gets(&mut later, 5 * MIB / 2) && account.is_contended());
+    assert!(!gets(&mut later, 21 * MIB / 8) && account.is_contended());
     assert!(gets(&mut response(&account, 2, 4), MIB), "another tenant does not queue");
     held.truncate(held.len() - 2);
     assert_eq!([large.bytes(), later.bytes()], [4 * MIB, 0]);
     drop(overdrawn);
-    assert!(gets(&mut later, 5 * MIB / 2) && later.is_overdrawn());
+    assert!(gets(&mut later, 21 * MIB / 8) && later.is_overdrawn());
 }
 
 #[test]

@@ -56,7 +56,7 @@ struct Crowd {
     time: Duration,
 }
 
-/// The long tier asserts the goal of a quarter above the budget. All loads at once miss it by up to 30 MiB, so the gate
+/// The long tier asserts the goal of a quarter above the budget. All loads at once miss it by about 30 MiB, so the gate
 /// only guards against a regression.
 fn peak_bytes_max() -> u64 {
     BUDGET_BYTES + BUDGET_BYTES / choose(2, 4) + LARGEST_REQUEST_BYTES

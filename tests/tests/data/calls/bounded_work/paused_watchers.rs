@@ -2,6 +2,7 @@
 //! bounded by memory too.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::TryStreamExt as _;
@@ -16,9 +17,9 @@ use kv_tests::clients::raw;
 use kv_tests::servers::node::NodeProcess;
 use kv_tier::HANG_TIMEOUT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::TcpSocket;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
@@ -180,6 +181,8 @@ async fn watches_beyond_the_memory_of_a_client_are_refused_and_others_still_star
 #[tokio::test(flavor = "multi_thread")]
 async fn rest_watchers_wait_for_the_memory_of_their_events() -> Result<()> {
     const WATCHERS: usize = 24;
+    /// Long enough for the events to fill the account, and too short for the node to drop a watcher.
+    const PAUSE: Duration = Duration::from_secs(2);
     let site = Site::start(small_nodes(1)).await?;
     let docs = site.keyspace("docs", "--range --retention 1h").await?;
     let start = docs.put("start", "").await?.0;
@@ -187,10 +190,15 @@ async fn rest_watchers_wait_for_the_memory_of_their_events() -> Result<()> {
         docs.put(format!("doc/{version}"), vec![b'x'; 1 << 20]).await?;
     }
     let watch = async || {
-        let mut stream = TcpStream::connect(site.cluster.node(1).http_address()).await?;
+        let socket = TcpSocket::new_v4()?;
+        // With loopback's own segments of 64 KiB, the kernel would buffer most of the events.
+        socket2::SockRef::from(&socket).set_tcp_mss(1400)?;
+        socket.set_recv_buffer_size(64 << 10)?;
+        let mut stream = socket.connect(site.cluster.node(1).http_address().parse()?).await?;
         // HTTP/1.0 has no chunks that could divide a key.
         let target = format!("/v1/keyspaces/docs/watch?after_version={start}&limit={VERSIONS}");
         stream.write_all(format!("GET {target} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes()).await?;
+        sleep(PAUSE).await;
         let mut events = String::new();
         timeout(HANG_TIMEOUT, stream.read_to_string(&mut events)).await??;
         let versions: Vec<u8> = events.split("\"doc/").skip(1).filter_map(|rest| rest.get(..1)?.parse().ok()).collect();
