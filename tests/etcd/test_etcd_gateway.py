@@ -154,9 +154,9 @@ class Insecure(unittest.TestCase):
 
 
 class TwoStores(unittest.TestCase):
-    """One node with 64 MiB for responses, of which 8 MiB are reserved for stores that hold little."""
+    """One node whose memory account is smaller than a list of one store."""
 
-    def test_the_json_of_a_watch_is_charged_to_its_store(self) -> None:
+    def test_an_unread_list_ends_no_watch_of_either_store(self) -> None:
         ports = {"busy": spare_port(), "quiet": spare_port()}
         (node,) = self.enterContext(cluster("--memory-budget=128MiB", size=1, shards=1, etcd=ports))
         busy, quiet = (Gateway(f"{node.host}:{port}") for port in ports.values())
@@ -165,7 +165,7 @@ class TwoStores(unittest.TestCase):
             until(partial(busy.call, "Put", key=b"%d" % number, value=bytes(1 << 20)))
         unread = self.enterContext(closing(busy.request("/v3/kv/range", b'{"key":"AA==","range_end":"AA=="}')))
         self.assertEqual(self.enterContext(unread.getresponse()).status, 200)
-        # The event is small enough to be exempt from the limit, but its JSON is not.
+        # Large enough to be charged.
         value = bytes(55_000)
 
         def watch_put(store: Gateway) -> bytes:
@@ -175,7 +175,7 @@ class TwoStores(unittest.TestCase):
                 return bytes(watch.receive().events[0].kv.value)
 
         self.assertEqual(watch_put(quiet), value)
-        self.assertRaisesRegex(StatusError, "UNAVAILABLE.*too many requests", watch_put, busy)
+        self.assertEqual(watch_put(busy), value)
 
 
 class Secure(unittest.TestCase):
