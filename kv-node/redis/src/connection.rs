@@ -92,7 +92,6 @@ struct Connection {
     /// Collected pushes that wait for room in the output buffer.
     pushes: Pushes,
     excess: Option<Excess>,
-
     gate: Gate,
     pipeline: Pipeline,
     in_flight: VecDeque<InFlightRequest>,

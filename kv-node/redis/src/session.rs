@@ -60,7 +60,6 @@ pub(crate) struct FrontendState {
     pub(crate) stats: Statistics,
     /// The size of the replies that the memory account has no room for.
     pub(crate) excess_bytes: AtomicUsize,
-
     pub(crate) sizes: DatabaseSizes,
     /// The size of the part of database 0 that this node leads.
     pub(crate) local_sizes: DatabaseSizes,
@@ -110,7 +109,6 @@ impl FrontendState {
             monitors,
             stats,
             excess_bytes: AtomicUsize::new(0),
-
             sizes,
             local_sizes,
             run: rand::random(),

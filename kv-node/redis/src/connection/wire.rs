@@ -71,7 +71,6 @@ pub(super) struct Wire {
     expected_reply_bytes: usize,
     /// The size of the pushes that are not in `output` yet.
     queued_push_bytes: usize,
-
     /// The client had no valid credentials when `output` last grew beyond [`UNAUTHENTICATED_BYTES_MAX`].
     is_unauthenticated: bool,
     is_reading: bool,

@@ -115,8 +115,8 @@ impl Server {
             .is_some_and(|keys| self.shared.quotas.renewals.take(keys.client, &keys.leases, access, Instant::now()))
     }
 
-    /// Tells the renewal allowance whether the leases of a completed request exist. This is done without any rate limit
-    /// too, so that a new limit finds the leases known.
+    /// Records in the renewal allowance whether the leases of a completed request exist. Runs even if no rate limit is
+    /// set, so that existing leases are already recorded when an administrator adds one.
     pub(super) fn note_leases(&self, origin: &QueryOrigin, request: &Request, response: &Response) {
         let Some(used) = LeaseUse::of(request).filter(|_| !origin.is_node) else { return };
         let view = self.shared.view.load();

@@ -183,8 +183,8 @@ impl LocalPart<'_> {
         self.send(batch, turn).await
     }
 
-    /// Sends a batch, unless it tells the client nothing new. Returns false if previous values are needed and the
-    /// replica is gone, so that another node takes over.
+    /// Sends a batch if it contains changes or advances the reported position. Returns false if previous values are
+    /// needed and the replica is gone, so that another node takes over.
     async fn send(&mut self, batch: ChangeBatch, turn: Turn) -> Result<bool, ServiceError> {
         // Progress counts as new, so that the client can resume from here even if no change follows for long.
         if batch.changes.is_empty() && batch.reached <= self.reported {

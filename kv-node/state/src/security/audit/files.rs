@@ -34,7 +34,7 @@ pub(super) struct AuditFiles {
 #[derive(Clone, Debug)]
 pub struct Reader(pub(super) DataPath);
 
-/// The files of a log at one moment. The directory has files of every tenant, so a query lists it once for all trails.
+/// A snapshot of an audit log's file list. All tenants share the directory, so a query lists it once for all trails.
 #[derive(Debug)]
 pub struct Listing {
     directory: DataPath,
