@@ -5,7 +5,8 @@
 //! example `FAILPOINTS="log.write=panic;data.flush=sleep(50)"`. `kv-node` never enables them, so a local build can use the
 //! same libraries for both programs.
 //!
-//! If `FAILPOINTS_SEEN` names a file, each failpoint appends its name to that file the first time it is reached.
+//! If `FAILPOINTS_SEEN` names a file, each failpoint appends its name to that file the first time it is reached, and
+//! again after the file was emptied.
 //!
 //! Invariants: without the feature, a failpoint compiles to nothing; until `enable`, it only reads one flag; the name is
 //! recorded before the action runs.
@@ -53,17 +54,19 @@ macro_rules! panic_failpoint {
 #[cfg(feature = "failpoints")]
 mod actions {
     use std::collections::BTreeSet;
-    use std::ffi::OsString;
-    use std::fs::OpenOptions;
-    use std::io::Write as _;
+    use std::fs::{File, OpenOptions};
+    use std::io::{self, Write as _};
+    use std::path::Path;
     use std::sync::LazyLock;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use parking_lot::Mutex;
 
     static IS_ENABLED: AtomicBool = AtomicBool::new(false);
-    static PATH: LazyLock<Option<OsString>> = LazyLock::new(|| std::env::var_os("FAILPOINTS_SEEN"));
-    static NAMES: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+    static HITS: LazyLock<Option<Mutex<HitLog>>> = LazyLock::new(|| {
+        let log = HitLog::open(std::env::var_os("FAILPOINTS_SEEN")?.as_ref());
+        Some(Mutex::new(log.expect("the file named by FAILPOINTS_SEEN can be opened")))
+    });
 
     /// Activates the actions in `FAILPOINTS` until the result is dropped. Call it before any other thread starts.
     #[must_use]
@@ -93,17 +96,51 @@ mod actions {
     #[cold]
     #[must_use]
     pub fn returned_text(name: &'static str) -> Option<String> {
-        record_hit(name);
+        if let Some(hits) = &*HITS {
+            hits.lock().record(name).expect("the file named by FAILPOINTS_SEEN is writable");
+        }
         fail::eval(name, Option::unwrap_or_default)
     }
 
-    fn record_hit(name: &'static str) {
-        let Some(path) = &*PATH else { return };
-        let mut names = NAMES.lock();
-        if names.insert(name) {
-            let file = OpenOptions::new().create(true).append(true).open(path);
-            let written = file.and_then(|mut file| file.write_all(format!("{name}\n").as_bytes()));
-            written.expect("the file named by FAILPOINTS_SEEN is writable");
+    /// The file that names the reached failpoints.
+    struct HitLog {
+        file: File,
+        names: BTreeSet<&'static str>,
+        /// The size of the file after the last write.
+        bytes: u64,
+    }
+
+    impl HitLog {
+        fn open(path: &Path) -> io::Result<Self> {
+            Ok(Self {
+                file: OpenOptions::new().create(true).append(true).open(path)?,
+                names: BTreeSet::new(),
+                bytes: 0,
+            })
+        }
+
+        fn record(&mut self, name: &'static str) -> io::Result<()> {
+            let bytes = self.file.metadata()?.len();
+            if bytes < self.bytes {
+                self.names.clear();
+            }
+            if self.names.insert(name) {
+                let line = format!("{name}\n");
+                self.file.write_all(line.as_bytes())?;
+                self.bytes = bytes + line.len() as u64;
+            }
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_failpoint_is_recorded_once_and_again_after_the_file_was_emptied() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut log = HitLog::open(file.path()).unwrap();
+        for _ in 0..2 {
+            ["a", "b", "a"].into_iter().try_for_each(|name| log.record(name)).unwrap();
+            assert_eq!(std::fs::read_to_string(&file).unwrap(), "a\nb\n");
+            std::fs::write(&file, "").unwrap();
         }
     }
 }
