@@ -315,6 +315,14 @@ impl DataEngine {
         }
     }
 
+    /// Returns whether a replica must drain its write buffer before adding to it. A quiet replica need not, because
+    /// RocksDB would queue its few rows behind the batches of the replicas that have filled the buffers.
+    pub(crate) fn must_make_room(&self, replica: &LocalReplicaState) -> bool {
+        let budget = self.0.store.write_buffer();
+        let replicas = || self.0.replica_states.read().len();
+        budget.is_full() && !budget.is_negligible(&replica.write_buffer, replicas())
+    }
+
     /// Drains a replica's write buffer into RocksDB. Blocking.
     pub(crate) fn write_out(&self, shard: ShardId) -> Result<(), DataError> {
         self.replica_state(shard)?.write_out(&self.0.store)

@@ -9,7 +9,7 @@
 //!
 //! Invariants: a batch holds all buffered changes and their progress, so RocksDB always shows the state at some applied
 //! entry; a row leaves the buffer only after RocksDB has it and the row cache is updated; all buffers together
-//! exceed their budget by at most one chunk of entries per replica.
+//! exceed their budget by at most a twelfth, and one chunk of entries per replica.
 //!
 //! Not here: producing the rows (`state_machine::apply`); writing them (`write_batch`, `sorted_run`).
 
@@ -40,6 +40,9 @@ const ROW_OVERHEAD: usize = 144;
 
 /// The rows of this many drains count as recent. A memtable holds at least twice as many.
 const RECENT_DRAINS: usize = 2;
+
+/// A replica's buffer is negligible below 1/N of an equal share of one drain.
+const NEGLIGIBLE_DIVISOR: usize = 4;
 
 /// A pending change to the `latest` table. It is a single allocation, because one thread creates it and another frees
 /// it.
@@ -456,7 +459,14 @@ impl WriteBufferBudget {
         self.bytes() >= self.third
     }
 
-    /// Returns whether a replica must drain its buffer before adding to it.
+    /// Returns whether draining this one of so many buffers would free next to nothing.
+    pub(super) fn is_negligible(&self, buffer: &WriteBuffer, buffers: usize) -> bool {
+        let Rows { gathering, writing, .. } = &*buffer.rows.read();
+        let bytes = gathering.bytes + writing.as_ref().map_or(0, |writing| writing.bytes);
+        bytes < self.third / NEGLIGIBLE_DIVISOR / buffers.max(1)
+    }
+
+    /// Returns whether the buffers need backpressure.
     pub(crate) fn is_full(&self) -> bool {
         self.bytes() >= self.third * 2
     }

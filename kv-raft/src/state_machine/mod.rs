@@ -292,7 +292,7 @@ impl StateMachine {
         charge: &mut Option<Charge>,
     ) -> Result<Attempt, DataError> {
         let mut core = self.core.lock();
-        let is_full = core.engine().store().write_buffer().is_full();
+        let is_full = core.engine().must_make_room(core.replica_state());
         let blocks = bytes > INLINE_BYTES || core.may_be_slow(chunk, INLINE_BYTES) || is_full;
         let mut apply = || {
             let needed = core.measure(chunk, INLINE_BYTES)?;

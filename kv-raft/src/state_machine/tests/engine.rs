@@ -286,6 +286,25 @@ async fn the_write_buffer_stays_within_its_budget() {
     assert_eq!(open(dir.path()).checksum(SHARD).unwrap(), expected);
 }
 
+#[tokio::test]
+async fn a_quiet_replica_does_not_drain_when_another_has_filled_the_buffers() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, mut busy) = replica(dir.path(), Duration::ZERO);
+    engine.create(new_replica(ShardId(8), 1, Duration::ZERO)).unwrap();
+    let mut quiet = machine(&engine, ShardId(8));
+    let _no_background_drains = engine.hold_write_out().unwrap();
+    apply(&mut busy, &[batch(1, Timestamp(1), &[put(b"large", &vec![7; 1 << 20])])]).await;
+    let budget = engine.store().write_buffer();
+    assert!(budget.is_full());
+    let full = budget.bytes();
+    let mut most = 0;
+    for index in 1..=200_u64 {
+        apply(&mut quiet, &[batch(index, Timestamp(index), &[put(&index.to_be_bytes(), &[7; 1000])])]).await;
+        most = most.max(budget.bytes() - full);
+    }
+    assert!((40_000..50_000).contains(&most), "the quiet replica has buffered up to {most} bytes");
+}
+
 /// The process may end once the engine is closed: nothing may be on its way into RocksDB then.
 #[tokio::test]
 async fn closing_waits_for_the_write_out_in_progress() {
