@@ -9,6 +9,7 @@
 //! Not here: validation (`requests::validate`); routing decisions (`router`); execution on a replica
 //! (`requests::local`).
 
+mod admit;
 mod counters;
 mod delete_range;
 mod etcd;
@@ -41,13 +42,11 @@ use kv_node_state::errors;
 use kv_node_state::node::NodeShared;
 use kv_node_state::observe::metrics::EdgeMetrics;
 use kv_node_state::router::{RoutePlan, Space};
-use kv_node_state::security::access::caller::{Caller, CallerPermissions};
-use kv_node_state::security::access::denial::AccessError;
+use kv_node_state::security::access::caller::Caller;
 use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Explained, Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
-use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::RequestHeader;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
@@ -118,6 +117,8 @@ struct Admission {
     cipher: Option<Arc<TenantCipher>>,
     /// The authorization checks that still need stored leases.
     lease_check: Option<Box<LeaseCheck>>,
+    /// Whether the response shows that a client's leases exist.
+    uses_leases: bool,
     origin: QueryOrigin,
     deadline: Instant,
 }
@@ -284,7 +285,9 @@ impl Server {
         {
             self.redis_deadlines.add_published(batch, admission.cipher.as_deref(), written.commit_timestamp);
         }
-        self.note_leases(&admission.origin, &request, &response);
+        if admission.uses_leases {
+            self.note_leases(&admission.origin, &request, &response);
+        }
         if let Response::Etcd(etcd) = &response {
             self.audit_lease_denial(&admission.origin, &request, etcd);
         }
@@ -296,47 +299,6 @@ impl Server {
             self.metrics.named_locks.scanned(scan, page);
         }
         served
-    }
-
-    /// Validates and authorizes a request, and charges it to the admission budget.
-    fn admit(
-        &self,
-        caller: &Caller,
-        request: &mut Request,
-        grpc: GrpcTimeout,
-        arrived: Instant,
-    ) -> Result<Admission, AccessError> {
-        let timeout = self.validate(request, grpc)?;
-        let view = self.shared.view.load();
-        if *caller != Caller::Node && view.access().is_required() {
-            // Forwarded requests skip the keyspace policy, so only nodes may mark a request as forwarded.
-            requests::header_mut(request).hops = 0;
-        }
-        let (permissions, lease_check) = self.permit(caller, &view, request)?;
-        if let CallerPermissions::Bound(principal) = &permissions {
-            requests::mix_session(request, &principal.mask);
-        }
-        if *caller != Caller::Node && requests::header(request).hops == 0 {
-            requests::reserve::mark(request, || permissions.may(Verb::Manage, "").is_ok());
-        }
-        let cipher = self.apply_policy(caller, &view, request)?;
-        if cipher.is_some() {
-            // Encryption makes values longer, and other nodes validate the longer form.
-            requests::check(request, self.shared.cluster_id(), grpc)?;
-        }
-        let cost = requests::cost(request);
-        // Without authentication every client has all permissions, and none is known to be an administrator.
-        let is_administrator =
-            || matches!(caller, Caller::Operator | Caller::User(_)) && permissions.may(Verb::Operate, "").is_ok();
-        // The etcd frontend has already charged its requests.
-        let bytes = if matches!(request, Request::Etcd(_)) && self.reader.is_none() { 0 } else { cost as usize };
-        let permit = self.charge_request(request, bytes, is_administrator)?;
-        // The margin for sending the response may have used up the whole timeout.
-        if timeout.is_zero() {
-            return Err(errors::deadline("queue", Outcome::NotApplied).into());
-        }
-        let origin = QueryOrigin::new(caller, permissions, cost);
-        Ok(Admission { permit, cipher, lease_check, origin, deadline: arrived + timeout })
     }
 
     /// Returns a future that routes an admitted request and completes it.

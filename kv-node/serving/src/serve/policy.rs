@@ -62,6 +62,13 @@ struct AllowanceKeys {
     leases: Vec<u64>,
 }
 
+/// What a request counts toward.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RateCharge {
+    RateLimits,
+    RenewalAllowance,
+}
+
 impl Server {
     /// Validates a request by the limits of its keyspace, and returns its timeout. The keyspace is looked up only for a
     /// request that fails the usual limits.
@@ -80,8 +87,9 @@ impl Server {
         caller: &Caller,
         view: &CatalogView,
         request: &mut Request,
+        rate_charge: RateCharge,
     ) -> Result<Option<Arc<TenantCipher>>, ServiceError> {
-        let is_exempt = self.take_renewal_allowance(caller, view, request);
+        let is_exempt = rate_charge == RateCharge::RenewalAllowance;
         let Some((keyspace, policy)) = self.policy_of(view, request) else {
             return if is_exempt { Ok(None) } else { self.limit_caller(caller, view).map(|()| None) };
         };
@@ -105,20 +113,29 @@ impl Server {
         Ok(Some(cipher))
     }
 
-    /// Returns whether a request only keeps leases alive, and their allowance covers it.
-    fn take_renewal_allowance(&self, caller: &Caller, view: &CatalogView, request: &Request) -> bool {
-        let Some(used) = LeaseUse::of(request).filter(|_| *caller != Caller::Node) else { return false };
-        let Some(access) = used.access else { return false };
-        let Ok(permissions) = caller.permissions(view.access(), now_ms) else { return false };
-        let user = if let CallerPermissions::Bound(principal) = &permissions { Some(&**principal) } else { None };
-        self.allowance_keys(user, view, request, &used)
-            .is_some_and(|keys| self.shared.quotas.renewals.take(keys.client, &keys.leases, access, Instant::now()))
+    /// Takes a request that only keeps leases alive from their allowance, if that covers it.
+    pub(super) fn take_renewal_allowance(
+        &self,
+        permissions: &CallerPermissions,
+        view: &CatalogView,
+        request: &Request,
+        used: &LeaseUse<'_>,
+    ) -> RateCharge {
+        let Some(access) = used.access else { return RateCharge::RateLimits };
+        let user = if let CallerPermissions::Bound(principal) = permissions { Some(&**principal) } else { None };
+        let allowance = &self.shared.quotas.renewals;
+        match self.allowance_keys(user, view, request, used) {
+            Some(keys) if allowance.take(keys.client, &keys.leases, access, Instant::now()) => {
+                RateCharge::RenewalAllowance
+            }
+            Some(_) | None => RateCharge::RateLimits,
+        }
     }
 
     /// Records in the renewal allowance whether the leases of a completed request exist. Runs even if no rate limit is
     /// set, so that existing leases are already recorded when an administrator adds one.
     pub(super) fn note_leases(&self, origin: &QueryOrigin, request: &Request, response: &Response) {
-        let Some(used) = LeaseUse::of(request).filter(|_| !origin.is_node) else { return };
+        let Some(used) = LeaseUse::of(request) else { return };
         let view = self.shared.view.load();
         let Some(keys) = self.allowance_keys(origin.user.as_deref(), &view, request, &used) else { return };
         let allowance = &self.shared.quotas.renewals;

@@ -23,7 +23,7 @@ use crate::requests::{self, observations};
 /// The facts from a request's admission that the statistics need when it completes.
 pub(super) struct QueryOrigin {
     pub(super) user: Option<Arc<Principal>>,
-    pub(super) is_node: bool,
+    is_node: bool,
     is_large: bool,
 }
 

@@ -176,9 +176,7 @@ pub async fn run<S: Serve>(
     loop {
         // Batch all completed calls into one message. Running calls always advance, because they hold turns
         // and memory that other clients need.
-        if answers.is_empty() {
-            answers.extend(poll_fn(|context| serve.poll_answers(context)).now_or_never().into_iter().flatten());
-        }
+        answers.extend(poll_fn(|context| serve.poll_answers(context)).now_or_never().into_iter().flatten());
         while let Some((number, answer)) = answers.pop_front() {
             if !matches!(proposed.get(number % SLOTS), Some((expected, _, _, _)) if *expected == number) {
                 continue;

@@ -31,6 +31,7 @@ use super::reference::{TransactionRef, shard_of};
 use super::resolve::Resolution;
 use crate::requests::{self, validate};
 use crate::serve::Server;
+use crate::serve::policy::RateCharge;
 
 /// How often a transaction starts if it is aborted by an older transaction, a split or a merge.
 const ATTEMPTS_MAX: u32 = 6;
@@ -108,7 +109,7 @@ impl Server {
         let mut prepares = Vec::with_capacity(parts.len());
         for (mut step, (_, part)) in transaction.steps(TransactionStep::Prepare).zip(parts) {
             let mut part = Request::BatchWrite(part);
-            self.apply_policy(&Caller::Node, &view, &mut part)?;
+            self.apply_policy(&Caller::Node, &view, &mut part, RateCharge::RateLimits)?;
             requests::check(&part, self.shared.cluster_id(), validate::grpc_timeout(None))?;
             let Request::BatchWrite(BatchWriteRequest { conditions, operations, .. }) = part else {
                 return Err(internal("a policy changed the kind of a request", Outcome::NotApplied));
