@@ -165,11 +165,7 @@ impl Context {
             let mut verdict = verdict(healthy, count, &unavailable, unknown.as_deref(), style);
             // The exit code stays 0, because scripts wait for it before they add a node or change a setting.
             if !read_only.is_empty() {
-                let text = format!(
-                    "read-only: {} of {count} shards lack the disk space for writes: run kvctl doctor",
-                    read_only.len()
-                );
-                verdict = style.paint(&text, Tone::Bad);
+                verdict = read_only_verdict(read_only.len(), count, style);
             } else if healthy && degraded > 0 {
                 verdict +=
                     &style.paint(&format!(", but a replica is down in {degraded}: run kvctl doctor"), Tone::Warn);
@@ -222,6 +218,12 @@ fn verdict(
     format!("{}\nrun kvctl doctor for a diagnosis", style.paint(&format!("not healthy: {why}"), Tone::Bad))
 }
 
+fn read_only_verdict(read_only: usize, shards: usize, style: Style) -> String {
+    let text = format!("read-only: {read_only} of {shards} shards lack the disk space for writes");
+    let advice = "health exits with 0 while reads are served: run kvctl doctor, which exits with 5 for a full disk";
+    format!("{}\n{advice}", style.paint(&text, Tone::Bad))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -236,6 +238,13 @@ mod tests {
         assert!(text.starts_with("not healthy: shards 4 and 6 have no leader, shard 5 has no quorum\n"), "{text}");
         let text = verdict(true, 7, &UnavailableShards::default(), None, Style::default());
         assert_eq!(text, "healthy: all 7 shards have a leader");
+    }
+
+    #[test]
+    fn a_read_only_verdict_explains_its_exit_code_and_names_the_strict_check() {
+        let text = read_only_verdict(2, 7, Style::default());
+        assert!(text.starts_with("read-only: 2 of 7 shards"), "{text}");
+        assert!(text.contains("health exits with 0") && text.contains("doctor, which exits with 5"), "{text}");
     }
 
     #[test]
