@@ -84,7 +84,8 @@ async fn deleting_a_tenant_keeps_its_keys_and_a_restore_uses_them() -> Result<()
     let mut shop = Shop::start(Settings::default().nodes(1)).await?;
     shop.run("backup create DIR/backups --only orders", 0).await?;
     shop.delete_keyspace().await?;
-    ensure!(shop.run("tenant delete acme", 0).await?.contains("keeps its encryption keys"));
+    let deleted = shop.run("tenant delete acme", 0).await?;
+    ensure!(deleted.contains("keeps its encryption keys") && deleted.contains("audit events"), "{deleted}");
     ensure!(shop.doctor_warns().await?, "the backup is now the only copy, and its key was never exported");
     shop.run("tenant delete acme", 1).await?;
     shop.run("keyspace create other --tenant acme", 1).await?;

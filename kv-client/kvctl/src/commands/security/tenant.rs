@@ -167,6 +167,7 @@ impl Context {
                  `kvctl tenant erase {name} --confirm {name}` destroys them"
             )
         })?;
+        self.output.note("the nodes keep the tenant's audit events as evidence: see docs/reference/audit-log.md");
         Ok(Exit::Ok)
     }
 
