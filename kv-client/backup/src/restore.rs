@@ -128,6 +128,13 @@ impl Source<'_> {
     fn holds_redis_rows(&self) -> bool {
         self.last.settings.holds_redis_rows(self.from)
     }
+
+    /// Warns if Redis values are restored outside the Redis databases, where no sweep frees their pages.
+    fn sweep_warning(&self) -> Option<String> {
+        let limit = "deleted and expired large values keep their space until you delete the keyspace";
+        (self.holds_redis_rows() && kv_proto::redis_rows::database(self.to).is_none())
+            .then(|| format!("keyspace {} is not a Redis database, so {limit}", self.to))
+    }
 }
 
 /// A keyspace to restore.
@@ -297,6 +304,7 @@ pub async fn restore_keyspaces<'c>(
     warnings.extend(omissions::warnings(target, &request, &selected, archive).await);
     let restored = write_all(client, &jobs, options.is_dry_run, &mut markers, progress).await?;
     warnings.extend(jobs.iter().filter_map(|job| mixture_warning(job, &existing)));
+    warnings.extend(jobs.iter().filter_map(|job| job.source.sweep_warning()));
     let resumed = jobs.iter().filter(|job| matches!(job.work, Work::Resume | Work::Skip));
     let resumed = resumed.map(|job| job.source.to.to_owned()).collect();
     let id = |manifest: &Manifest, name: &str| manifest.keyspaces.get(name).map(|keyspace| keyspace.keyspace_id);

@@ -61,6 +61,16 @@ async fn tools_count_list_and_delete_only_the_keys_of_a_renamed_database() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_warns_that_a_renamed_database_has_no_sweep() -> Result<()> {
+    let fixture = with_copy().await?;
+    for (name, warns) in [("other", true), ("redis1", false)] {
+        let ran = fixture.run(&format!("backup restore @/backups --rename redis0={name} --dry-run")).await?;
+        ensure!(ran.stderr.contains("keep their space") == warns, "{ran:?}");
+    }
+    fixture.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restore_into_an_empty_keyspace_sets_or_clears_the_mark_of_a_redis_copy() -> Result<()> {
     let fixture = with_copy().await?;
     fixture.run("--key-encoding hex put ff7300 binary").await?;
