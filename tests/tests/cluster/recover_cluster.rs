@@ -149,9 +149,10 @@ async fn two_encrypted_survivors_of_five_agree_on_the_newest_replica_of_each_sha
     ensure!(first.contains("unchanged: it has a quorum"), "{first}");
     ensure!(run(&cluster, 1, &command, 0, "Recovered").await? == first, "a repetition has another result");
 
-    for node in [2, 1] {
-        cluster.node_mut(node).start().await?;
-    }
+    cluster.node_mut(2).start().await?;
+    let refused = || run(&cluster, 1, &command, 1, "node 2 responded just now");
+    wait::until("the refusal of a running survivor's report", WAIT_TIMEOUT, refused).await?;
+    cluster.node_mut(1).start().await?;
     await_values(&cluster, "wide", "new").await?;
     let left = [cluster.node(1).address()];
     expect(&left, &["--timeout", "60s", "keyspace", "delete", "single", "--yes"], 0).await?;

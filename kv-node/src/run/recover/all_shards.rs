@@ -35,7 +35,7 @@ use super::plan::Plan;
 use super::report::Report;
 use super::{StoppedNode, text};
 
-/// How long a node that was declared lost gets to show that it runs.
+/// How long another node gets to show that it runs.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How far the command goes.
@@ -91,7 +91,7 @@ async fn run_on(node: &StoppedNode, arguments: &Arguments, mut reports: Vec<Repo
     }
     let own = take_own_report(&mut reports, current).map_err(refused)?;
     let plan = Plan::new(&own, &reports, &arguments.lost_nodes).map_err(refused)?;
-    ensure_lost(node, &view, &plan.lost_nodes).await.map_err(refused)?;
+    ensure_stopped(node, &view, &plan).await.map_err(refused)?;
     writeln!(io::stdout(), "{}\n", text::plan(&plan))?;
     if arguments.mode == Mode::DryRun {
         return Ok(writeln!(io::stdout(), "Dry run: no shard was changed.")?);
@@ -136,8 +136,9 @@ fn take_own_report(reports: &mut Vec<Report>, current: Report) -> Result<Report>
     Ok(own)
 }
 
-/// Fails if one of the nodes responds with its old data directory. A new node may have taken over its address.
-async fn ensure_lost(own: &StoppedNode, view: &CatalogView, lost: &[u64]) -> Result<()> {
+/// Fails if a lost node or another survivor responds with its old data directory. A new node may have taken over its
+/// address.
+async fn ensure_stopped(own: &StoppedNode, view: &CatalogView, plan: &Plan<'_>) -> Result<()> {
     own.keyring.follow_mode(view);
     let probe = |id: u64| async move {
         let node = view.node(NodeId(id))?;
@@ -158,11 +159,20 @@ async fn ensure_lost(own: &StoppedNode, view: &CatalogView, lost: &[u64]) -> Res
         }
         is_running?.then_some(id)
     };
-    let running: Vec<u64> = join_all(lost.iter().map(|id| probe(*id))).await.into_iter().flatten().collect();
+    let others = plan.lost_nodes.iter().chain(plan.survivors.keys()).filter(|id| **id != own.identity.node().0);
+    let running = join_all(others.map(|id| probe(*id))).await;
+    let (lost, survivors): (Vec<u64>, Vec<u64>) =
+        running.into_iter().flatten().partition(|id| plan.lost_nodes.contains(id));
     ensure!(
-        running.is_empty(),
+        lost.is_empty(),
         "--lost-nodes names {}, which responded just now: start this node, and run `kvctl doctor`",
-        nodes(&running)
+        nodes(&lost)
+    );
+    ensure!(
+        survivors.is_empty(),
+        "{} responded just now, so the reports may be stale: stop all survivors, and check the reports with \
+         --dry-run on each",
+        nodes(&survivors)
     );
     Ok(())
 }

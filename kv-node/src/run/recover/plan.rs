@@ -258,6 +258,15 @@ mod tests {
     }
 
     #[test]
+    fn only_a_plan_of_several_survivors_warns_of_stale_reports() {
+        let own = survivor(5, 2, 9, &[ALL]);
+        for (others, lost) in [(vec![], 1..=4), (vec![survivor(4, 2, 8, &[ALL])], 1..=3)] {
+            let text = super::super::text::plan(&Plan::new(&own, &others, &lost.collect()).unwrap());
+            assert_eq!(text.contains("only its own report"), !others.is_empty(), "{text}");
+        }
+    }
+
+    #[test]
     fn a_report_outlasts_a_recovery_but_not_new_entries() {
         let report = survivor(4, 2, 9, &[ALL]);
         assert!(report.still_describes(&survivor(4, 3, 10, &[&[4]])));

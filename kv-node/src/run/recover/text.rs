@@ -46,6 +46,11 @@ fn recovery_risks(plan: &Plan<'_>) -> Vec<String> {
         format!("The data of {}: a lost node can rejoin only with an empty data directory.", nodes(&plan.lost_nodes)),
         "The positions of watches and consumers in the recovered keyspaces.".to_owned(),
     ];
+    if plan.survivors.len() > 1 {
+        let stale = "The newer writes of a survivor that has run since its report. Each survivor can check only its \
+                     own report, so use --dry-run on all of them first.";
+        risks.push(stale.to_owned());
+    }
     let mut transactions = BTreeMap::<String, Vec<u64>>::new();
     for (shard, _, replica) in plan.recoveries() {
         transactions.extend(replica.transactions.clone());
