@@ -33,6 +33,14 @@ const REFUND_UNITS: u32 = 2;
 /// The node remembers between one and two times this many leases, and as many clients.
 const GENERATION_ENTRIES_MAX: usize = 32_768;
 
+/// The most memory that a node's tables take. No load changes this bound, so the memory account is not charged.
+const TABLE_BYTES_MAX: usize = 12 << 20;
+const _: () = {
+    let entry_bytes = size_of::<(u64, Lease)>() + size_of::<(u64, Instant)>();
+    // A B-tree node uses at least 5 of its 11 slots. With its links, that is less than 5/2 of the entries' size.
+    assert!(2 * GENERATION_ENTRIES_MAX * entry_bytes * 5 / 2 <= TABLE_BYTES_MAX);
+};
+
 /// What a request does with its leases. Reads are counted apart, so that they cannot use up the holder's renewals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseAccess {
@@ -185,6 +193,18 @@ mod tests {
         }
         let ledger = allowance.0.lock();
         assert!(ledger.leases.current.len() + ledger.leases.previous.len() <= 2 * GENERATION_ENTRIES_MAX);
+    }
+
+    #[test]
+    fn a_flood_of_clients_and_unknown_leases_keeps_both_tables_bounded() {
+        let allowance = RenewalAllowance::default();
+        let now = Instant::now();
+        for id in 0..3 * GENERATION_ENTRIES_MAX as u64 {
+            assert!(allowance.take(id, &[id], LeaseAccess::Renew, now));
+        }
+        let Ledger { leases, repaid_at } = allowance.0.into_inner();
+        let sizes = [leases.current.len(), leases.previous.len(), repaid_at.current.len(), repaid_at.previous.len()];
+        assert_eq!(sizes, [GENERATION_ENTRIES_MAX; 4]);
     }
 
     #[test]
