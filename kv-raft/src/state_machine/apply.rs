@@ -14,7 +14,7 @@ use openraft::EntryPayload;
 use typed_arena::Arena;
 
 use super::commands::{Applier, Effects, EntryCommands, EntryPlace};
-use super::etcd::EtcdWriter;
+use super::etcd::{DecodedCall, EtcdWriter};
 use super::footprint::Footprint;
 use super::history::HistoryWriter;
 use super::overlay::Overlay;
@@ -64,6 +64,8 @@ pub(crate) struct Chunk<'a> {
     pub(crate) is_charged: bool,
     /// How many operations its commands hold.
     operations: usize,
+    /// The etcd calls that [`Core::measure`] has decoded.
+    pub(super) decoded_calls: Vec<DecodedCall<'a>>,
 }
 
 enum Content<'a> {
@@ -244,17 +246,23 @@ impl Core {
         let mut footprint = Footprint::new(state, EtcdShard::of(&progress), keeps_history);
         let mut bytes = 0;
         let mut entries = 0;
+        let mut decoded_calls = Vec::new();
         while let Some((_, content)) = chunk.entries.get(entries).filter(|_| bytes < WRITTEN_BYTES_MAX) {
             if let Content::Commands(entry) = content {
                 // A command for keys that have moved is refused, and their extents are unknown here.
                 for command in entry.commands.iter().filter(|command| command.is_within(&progress.range)) {
-                    bytes += footprint.add(command)?;
+                    bytes += footprint.add(command, &mut decoded_calls)?;
                 }
             }
             entries += 1;
         }
         chunk.entries.truncate(entries);
-        Ok(if bytes > free_bytes { ChunkValues::new(store, &self.replica_state).memory_bytes(bytes) } else { 0 })
+        if bytes > free_bytes {
+            // A chunk that may wait for memory keeps no decoded calls.
+            return Ok(ChunkValues::new(store, &self.replica_state).memory_bytes(bytes));
+        }
+        chunk.decoded_calls = decoded_calls;
+        Ok(0)
     }
 
     pub(crate) fn engine(&self) -> &DataEngine {
@@ -327,7 +335,7 @@ impl Core {
             overlay,
             values: ChunkValues::new(&store, &replica_state),
             history: HistoryWriter::new(&store, &replica_state, &areas),
-            etcd: EtcdWriter::new(&progress, &arena, followed.is_some()),
+            etcd: EtcdWriter::new(&progress, &arena, &chunk.decoded_calls, followed.is_some()),
             progress,
             effects: Effects { followed, ..Effects::default() },
         };

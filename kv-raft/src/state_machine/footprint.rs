@@ -18,6 +18,7 @@ use kv_proto::pb::etcd::shard::Call;
 use kv_proto::pb::etcd::shard::call::Kind;
 use prost::Message as _;
 
+use super::etcd::DecodedCall;
 use super::history::COLLECTED_BYTES_MAX;
 use super::overlay::Overlay;
 use crate::command::{Command, EtcdOperation, Expected, LEASED, Operation};
@@ -27,6 +28,9 @@ use crate::transaction::{Step, TransactionId};
 
 /// Stands for the values of a range or of a lease: the most old versions that a chunk holds at once.
 const UNKNOWN_KEYS_BYTES: usize = COLLECTED_BYTES_MAX + VALUE_BYTES_MAX;
+
+/// The most etcd calls that a chunk keeps decoded. A decoded call can be many times as large as its encoding.
+pub(super) const DECODED_CALLS_MAX: usize = 512;
 
 /// The estimate for the entries of one chunk so far.
 pub(super) struct Footprint<'c, 's> {
@@ -48,8 +52,25 @@ impl<'c, 's> Footprint<'c, 's> {
         Self { state, etcd, copies_old_values, written: BTreeMap::new(), prepared: BTreeMap::new() }
     }
 
-    /// Returns the size of the values that the chunk's next command copies.
-    pub(super) fn add(&mut self, command: &'c Command<'c>) -> Result<usize, DataError> {
+    /// Returns the size of the values that the chunk's next command copies. Adds a small etcd call to `decoded`, so
+    /// that it is not decoded again when it is applied.
+    pub(super) fn add<'a>(
+        &mut self,
+        command: &'c Command<'a>,
+        decoded: &mut Vec<DecodedCall<'a>>,
+    ) -> Result<usize, DataError> {
+        if let [Operation::Etcd(EtcdOperation::Call { encoded, is_small, .. })] = command.operations[..] {
+            let call = Call::decode(encoded).map_err(|_| damaged("etcd call"))?;
+            let bytes = match &call.kind {
+                Some(Kind::Txn(txn)) => self.etcd_txn(txn)?,
+                Some(Kind::Revoke(_)) => self.replaced_unknown(),
+                _ => 0,
+            };
+            if is_small && decoded.len() < DECODED_CALLS_MAX {
+                decoded.push(DecodedCall { encoded, call });
+            }
+            return Ok(bytes);
+        }
         let mut bytes = 0;
         for condition in &command.conditions {
             if matches!(condition.expected, Expected::Value(_) | Expected::EncryptedAs(_)) {
@@ -97,14 +118,8 @@ impl<'c, 's> Footprint<'c, 's> {
                 | Operation::Release { key, .. }
                 | Operation::SetCounter { key, .. } => self.replaced(key)?,
                 Operation::DeleteRange { .. } => self.replaced_unknown(),
-                Operation::Etcd(EtcdOperation::Call { encoded, .. }) => {
-                    match Call::decode(encoded).map_err(|_| damaged("etcd call"))?.kind {
-                        Some(Kind::Txn(txn)) => self.etcd_txn(&txn)?,
-                        Some(Kind::Revoke(_)) => self.replaced_unknown(),
-                        _ => 0,
-                    }
-                }
-                Operation::Etcd(EtcdOperation::Release { .. } | EtcdOperation::Recovered)
+                // An etcd call takes effect only as the sole operation of its command.
+                Operation::Etcd(_)
                 | Operation::Step(_)
                 | Operation::Otherwise
                 | Operation::PinSnapshot { .. }

@@ -18,4 +18,4 @@ mod numbering;
 mod lease_end;
 mod txn;
 
-pub(super) use self::writer::EtcdWriter;
+pub(super) use self::writer::{DecodedCall, EtcdWriter};

@@ -1,6 +1,7 @@
 //! Accompanies the commands of one chunk through `apply`: translates etcd operations, numbers the edits, and collects
 //! the events for the change buffer.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -31,10 +32,19 @@ const BUFFERED_BYTES_MAX: usize = 4 << 20;
 /// The largest put whose old version is read before its conditions are evaluated.
 const PREFETCHED_BYTES_MAX: usize = 16 << 10;
 
+/// A call that was decoded before its chunk is applied.
+pub(crate) struct DecodedCall<'a> {
+    /// The call's bytes in its log entry. Their address identifies the command.
+    pub(crate) encoded: &'a [u8],
+    pub(crate) call: Call,
+}
+
 /// The etcd state of one chunk. For each command, call `translate`, `number` and `finish`, in this order.
 pub(crate) struct EtcdWriter<'a> {
     shard: EtcdShard,
     arena: &'a Arena<Bytes>,
+    /// Some of the remaining calls of the chunk, in log order.
+    decoded: &'a [DecodedCall<'a>],
     /// The term of the current entry.
     term: u64,
     returnable_bytes: usize,
@@ -51,10 +61,16 @@ pub(crate) struct EtcdWriter<'a> {
 
 impl<'a> EtcdWriter<'a> {
     /// Returns `None` for the shard of any other keyspace. `arena` stores the keys and values of translated commands.
-    pub(crate) fn new(progress: &Progress, arena: &'a Arena<Bytes>, is_watched: bool) -> Option<Self> {
+    pub(crate) fn new(
+        progress: &Progress,
+        arena: &'a Arena<Bytes>,
+        decoded: &'a [DecodedCall<'a>],
+        is_watched: bool,
+    ) -> Option<Self> {
         Some(Self {
             shard: EtcdShard::of(progress)?,
             arena,
+            decoded,
             term: 0,
             returnable_bytes: 0,
             reply: None,
@@ -91,7 +107,7 @@ impl<'a> EtcdWriter<'a> {
                 if revisions.must_raise(generation) {
                     revisions.raise(generation, commit);
                 }
-                let call = Call::decode(encoded).map_err(|_| damaged("etcd call"))?;
+                let call = self.decode(encoded)?;
                 self.reply = Some(match self.call(&call, overlay, &mut operations) {
                     Ok(reply) => reply,
                     Err(CallError::Refused(refusal)) => CallReply { refusal: refusal.into(), ..CallReply::default() },
@@ -113,6 +129,16 @@ impl<'a> EtcdWriter<'a> {
             _ => return Ok(None),
         }
         Ok(Some(Command { session: None, conditions: Vec::new(), operations }))
+    }
+
+    /// Decodes a call, unless the chunk has it already. Passes over the calls of skipped commands.
+    fn decode(&mut self, encoded: &[u8]) -> Result<Cow<'a, Call>, DataError> {
+        let mut remaining = self.decoded.iter();
+        let Some(found) = remaining.find(|decoded| std::ptr::eq(decoded.encoded, encoded)) else {
+            return Call::decode(encoded).map(Cow::Owned).map_err(|_| damaged("etcd call"));
+        };
+        self.decoded = remaining.as_slice();
+        Ok(Cow::Borrowed(&found.call))
     }
 
     /// Evaluates a call, and adds its operations unless it fails.

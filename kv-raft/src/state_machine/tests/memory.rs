@@ -12,6 +12,8 @@ use kv_proto::pb::etcd::shard::call::Kind;
 use super::crash::copy_data_directory;
 use super::*;
 use crate::data_engine::{DataError, Gap};
+use crate::state_machine::apply::Chunk;
+use crate::state_machine::footprint::DECODED_CALLS_MAX;
 use crate::transaction::{Commit, Step, encode_participants};
 
 const MIB: usize = 1 << 20;
@@ -211,6 +213,33 @@ fn etcd_puts_that_keep_large_values_wait_and_have_the_same_result_as_in_memory()
         fixture.engine.checksum(SHARD).unwrap()
     });
     assert_eq!(checksums[0], checksums[1]);
+}
+
+#[test]
+fn a_chunk_reuses_the_etcd_calls_that_its_footprint_decoded() {
+    let mut fixture = Fixture::new(&options(), NewReplica { counts_revisions: true, ..new_replica(SHARD, 1, HOUR) }, 1);
+    let txn = |number: usize, value: &'static str| {
+        let put = PutRequest { key: format!("key{number}").into(), value: value.into(), ..PutRequest::default() };
+        let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
+        Kind::Txn(TxnRequest { success, ..TxnRequest::default() })
+    };
+    let calls: Vec<_> =
+        (0..=DECODED_CALLS_MAX).map(|number| EncodedCommand::etcd(&txn(number, "logged").into(), 0)).collect();
+    let commands: Vec<_> = calls.iter().map(|call| Command::decode(call.as_bytes()).unwrap()).collect();
+    let entry = fixture.entry(&commands);
+    let mut chunk = Chunk::decode(SHARD, std::iter::once(&entry)).unwrap();
+    let mut core = fixture.machine.core.lock();
+    assert_eq!(core.measure(&mut chunk, 0), Ok(0));
+    assert_eq!(chunk.decoded_calls.len(), DECODED_CALLS_MAX);
+    // The first call now stands for that of a skipped command. The value of the second shows which copy is applied.
+    chunk.decoded_calls[0].encoded = b"skipped";
+    chunk.decoded_calls[1].call = txn(1, "reused").into();
+    core.apply(&chunk).unwrap();
+    let view = fixture.engine.view(SHARD).unwrap();
+    for number in 0..=DECODED_CALLS_MAX {
+        let found = view.get(format!("key{number}").as_bytes()).unwrap().unwrap();
+        assert_eq!(&found.value[..], if number == 1 { b"reused" } else { b"logged" }, "key {number}");
+    }
 }
 
 #[test]
