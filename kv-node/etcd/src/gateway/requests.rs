@@ -2,8 +2,6 @@
 //!
 //! Invariants: nothing is read until the frontend asks for a message, so the body of a refused call is not parsed.
 
-use std::future::poll_fn;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -114,17 +112,6 @@ impl ObjectReader {
         }
     }
 
-    /// Waits for more of an object, unless the client has stalled while others need its memory.
-    async fn next_piece(&mut self, stall: &mut StallTimer) -> Result<Option<Bytes>, Error> {
-        poll_fn(|context| match self.body.poll_next_unpin(context) {
-            Poll::Pending if stall.poll_stalled(self.charge.account(), context) => {
-                Poll::Ready(Err(Error::TooManyRequests))
-            }
-            polled @ (Poll::Ready(_) | Poll::Pending) => polled.map(Option::transpose),
-        })
-        .await
-    }
-
     async fn read_object(&mut self) -> Result<Bytes, Error> {
         if !self.unread.starts_with(b"{") {
             return Err(invalid_json("expected an object"));
@@ -144,8 +131,8 @@ impl ObjectReader {
                 return Err(Error::TooManyRequests);
             }
             stall.moved(length, text.len());
-            self.unread =
-                self.next_piece(&mut stall).await?.ok_or_else(|| invalid_json("the body ends inside an object"))?;
+            let piece = stall.unless_stalled(&self.charge, self.body.try_next()).await.ok_or(Error::TooManyRequests)?;
+            self.unread = piece?.ok_or_else(|| invalid_json("the body ends inside an object"))?;
         }
         let message = parse(self.fields, &text)?;
         let mut framed = prefix(message.len(), message.len());

@@ -2,8 +2,6 @@
 //!
 //! Invariants: no field is silently ignored. For example, a misspelt `dry_run` must fail rather than apply the change.
 
-use std::future::poll_fn;
-use std::task::Poll;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
@@ -89,14 +87,13 @@ async fn read(call: &mut Call, body: Body) -> RestResult<(Vec<u8>, Option<Charge
     let mut bytes = Vec::new();
     let mut held = None::<Charge>;
     let mut stall = StallTimer::default();
+    let stalled = || Reason::BodyLate.with("the request body stalled, and the node needed its memory");
     loop {
-        let next = poll_fn(|context| match chunks.poll_next_unpin(context) {
-            Poll::Pending if held.as_ref().is_some_and(|held| stall.poll_stalled(held.account(), context)) => {
-                Poll::Ready(Err(Reason::BodyLate.with("the request body stalled, and the node needed its memory")))
-            }
-            next @ (Poll::Pending | Poll::Ready(_)) => next.map(Ok),
-        });
-        let Some(chunk) = next.await? else { return Ok((bytes, held)) };
+        let next = match &held {
+            Some(held) => stall.unless_stalled(held, chunks.next()).await.ok_or_else(stalled)?,
+            None => chunks.next().await,
+        };
+        let Some(chunk) = next else { return Ok((bytes, held)) };
         let chunk = chunk.map_err(|error| invalid("body", format!("could not be read completely: {error}")))?;
         stall.moved(chunk.len(), bytes.len());
         let length = bytes.len() + chunk.len();
