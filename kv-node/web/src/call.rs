@@ -61,6 +61,12 @@ pub trait Node: Send + Sync {
         Err("the node exports no metrics".to_owned())
     }
 
+    /// Encodes a large body off the async threads, in its tenant's turn. Returns `None` if the encoder panicked or the
+    /// node is stopping.
+    async fn encode(&self, _tenant: u32, body: DeferredBody) -> Option<Bytes> {
+        Some((body.encode)())
+    }
+
     /// Compresses a response body, or returns `None` if it is to be sent as it is.
     async fn gzip(&self, _body: &[u8]) -> Option<Vec<u8>> {
         None
@@ -78,6 +84,17 @@ pub trait Node: Send + Sync {
 
     /// Returns whether the node accepts requests with this `Host` name.
     fn answers_to(&self, host: &str) -> bool;
+}
+
+/// The large body of a read, which is not encoded yet. As an extension of a response, it replaces the empty body.
+#[derive(Clone)]
+pub struct DeferredBody {
+    /// The expected size. Only text with many escapes is larger.
+    pub bytes: usize,
+    /// Whether the body is a page of a scan.
+    pub is_scan: bool,
+    /// Returns the body.
+    pub encode: Arc<dyn Fn() -> Bytes + Send + Sync>,
 }
 
 /// An extension of a `GetCaller` request that authenticates the caller of an action. The node audits its refusal even
@@ -143,9 +160,14 @@ impl Call {
 
     /// Returns an empty charge for memory of this request.
     pub(crate) fn charge(&self, class: Class) -> Charge {
+        self.shared.memory.charge(class, self.owner())
+    }
+
+    /// Returns the tenant and the connection that this request serves.
+    pub(crate) fn owner(&self) -> Owner {
         let keyspace = self.head.uri.path().strip_prefix("/v1/keyspaces/").and_then(|rest| rest.split('/').next());
         let keyspace = keyspace.and_then(|name| String::from_utf8(url::decode(name)).ok());
-        self.shared.memory.charge(class, self.shared.node.owner(&self.head.extensions, keyspace.as_deref()))
+        self.shared.node.owner(&self.head.extensions, keyspace.as_deref())
     }
 
     /// Ends a request of many steps at its deadline. Each step would otherwise still get a minimal timeout.

@@ -18,7 +18,7 @@ mod barrier;
 mod problem;
 mod url;
 
-pub use call::{ActionAttempt, Node};
+pub use call::{ActionAttempt, DeferredBody, Node};
 pub use guard::check_origin;
 pub use observer::Observer;
 pub use problem::Problem;

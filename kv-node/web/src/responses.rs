@@ -3,7 +3,8 @@
 //! The size of a response is known only once it exists. If the response to a read does not fit, it is dropped, and the
 //! read is repeated once the memory is reserved.
 //!
-//! Invariants: the response to a write is always sent.
+//! Invariants: the response to a write is always sent; a [`DeferredBody`] is encoded only once its expected size is
+//! reserved.
 //!
 //! Not here: request bodies (`rest::input`); disconnecting clients that do not read (kv-node-listeners, `http`).
 
@@ -16,10 +17,10 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kv_memory::{Charge, Class};
-use kv_proto::errors::ServiceError;
+use kv_proto::errors::{Outcome, ServiceError};
 use tokio::time::timeout_at;
 
-use crate::call::Call;
+use crate::call::{Call, DeferredBody};
 use crate::problem::Problem;
 
 /// Bodies up to this size are not charged and count as connection overhead, so large bodies cannot starve them.
@@ -61,6 +62,11 @@ pub(crate) fn overloaded() -> Problem {
     ServiceError::Overloaded { queue, retry_after: Duration::from_secs(1) }.into()
 }
 
+fn not_encoded() -> ServiceError {
+    let why = "encoding the response panicked, or the node is stopping".to_owned();
+    ServiceError::Internal { why, outcome: Outcome::NotApplied }
+}
+
 /// Runs a read, and repeats it until its response fits or the request's deadline has passed.
 pub(crate) async fn read<'a>(
     call: &Call,
@@ -68,10 +74,25 @@ pub(crate) async fn read<'a>(
 ) -> Result<Response, Problem> {
     let mut reserved = None;
     loop {
-        let response = run().await.into_response();
-        let Some(bytes) = large_size(&response) else { return Ok(response) };
+        let mut response = run().await.into_response();
+        let deferred = response.extensions_mut().remove::<DeferredBody>();
+        let size = deferred.as_ref().map(|body| body.bytes).or_else(|| large_size(&response));
+        let Some(mut bytes) = size else { return Ok(response) };
         let mut charge = reserved.unwrap_or_else(|| call.charge(Class::HttpResponses));
-        if charge.try_overdraw(bytes) {
+        // An earlier attempt may have found that the body is larger than expected.
+        let mut fits = charge.try_overdraw(bytes.max(charge.bytes()));
+        if let Some(body) = deferred.filter(|_| fits) {
+            let encoded = call.shared.node.encode(call.owner().tenant, body).await.ok_or_else(not_encoded)?;
+            bytes = encoded.len();
+            *response.body_mut() = encoded.into();
+            fits = charge.try_overdraw(bytes);
+            if !fits {
+                // Waiters that kept their expected sizes could fill the account and block each other.
+                charge.set(0);
+            }
+        }
+        if fits {
+            charge.set(bytes);
             return Ok(attach_to_response(call, response, charge).await);
         }
         drop(response);
@@ -118,7 +139,7 @@ pub(crate) fn attach(call: &Call, bytes: Bytes, charge: impl Send + 'static) -> 
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::pin::pin;
 
     use axum::http::StatusCode;
@@ -155,7 +176,7 @@ mod tests {
         }
     }
 
-    fn call() -> Call {
+    pub(crate) fn call() -> Call {
         let shared = Shared::new(Arc::new(NoServices), Account::new(1 << 20));
         Call::new(Arc::new(shared), axum::http::Request::new(()).into_parts().0)
     }
@@ -190,6 +211,38 @@ mod tests {
         assert_eq!((runs.load(Ordering::Relaxed), call.shared.memory.used(Class::HttpResponses)), (2, LARGE_BYTES));
         drop(response);
         assert_eq!(call.shared.memory.used(Class::HttpResponses), 0);
+    }
+
+    /// Reads a deferred body of [`LARGE_BYTES`] behind an unread response. Returns how often the body was encoded.
+    async fn count_encodings(expected_bytes: usize) -> usize {
+        let call = call();
+        let encodings = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&encodings);
+        let encode = Arc::new(move || {
+            counter.fetch_add(1, Ordering::Relaxed);
+            Bytes::from(vec![0; LARGE_BYTES])
+        });
+        let body = DeferredBody { bytes: expected_bytes, is_scan: true, encode };
+        let unread = written(&call, large()).await;
+        let mut waiting = pin!(read(&call, || future::ok(axum::Extension(body.clone()).into_response()).boxed()));
+        assert!(poll!(&mut waiting).is_pending());
+        assert_eq!(Arc::strong_count(&body.encode), 1, "a waiting read holds no entries");
+        assert_eq!(call.shared.memory.used(Class::HttpResponses), LARGE_BYTES);
+        drop(unread);
+        let response = waiting.await.unwrap();
+        assert_eq!(large_size(&response), Some(LARGE_BYTES));
+        assert_eq!(call.shared.memory.used(Class::HttpResponses), LARGE_BYTES);
+        encodings.load(Ordering::Relaxed)
+    }
+
+    #[tokio::test]
+    async fn a_deferred_body_is_not_encoded_until_it_has_memory() {
+        assert_eq!(count_encodings(2 * LARGE_BYTES).await, 1);
+    }
+
+    #[tokio::test]
+    async fn a_deferred_body_that_is_larger_than_expected_waits_for_its_real_size() {
+        assert_eq!(count_encodings(2 * SMALL_BYTES).await, 2);
     }
 
     #[tokio::test]

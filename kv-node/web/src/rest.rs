@@ -16,6 +16,7 @@ mod activity;
 mod users;
 mod tenants;
 mod redis;
+mod entries;
 mod compression;
 mod input;
 mod route;

@@ -11,10 +11,13 @@ use futures::stream::{self, BoxStream, StreamExt as _};
 use kv_memory::Owner;
 use kv_net::compression::{Compression, Compressor, Encoding};
 use kv_node_state::connections::limits::Peer;
+use kv_node_state::disk_reads::ReadPlan;
 use kv_node_state::node::NodeShared;
 use kv_node_state::observe::metrics::Telemetry;
+use kv_node_state::work::ReadKind;
 use kv_proto::codec::BytesCodec;
 use kv_proto::pb::v1::RequestHeader;
+use kv_web::DeferredBody;
 use tonic::client::Grpc;
 use tonic::{Request, Status};
 
@@ -54,6 +57,13 @@ impl kv_web::Node for Bridge {
         let shared = Arc::clone(&self.shared);
         let text = kv_raft::blocking::spawn_blocking(move || scrape::text(&telemetry.registry, Some(&*shared)));
         text.await.map_err(|error| error.to_string())
+    }
+
+    async fn encode(&self, tenant: u32, body: DeferredBody) -> Option<Bytes> {
+        let kind = if body.is_scan { ReadKind::Scan } else { ReadKind::Point };
+        // The caller's charge covers the entries. The encoder adds a copy of them, and the JSON.
+        let plan = ReadPlan { tenant, kind, bytes_max: 2 * body.bytes };
+        self.shared.disk_reads.alone(plan, move || (body.encode)()).await
     }
 
     async fn gzip(&self, body: &[u8]) -> Option<Vec<u8>> {

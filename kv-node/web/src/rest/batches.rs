@@ -14,6 +14,7 @@ use kv_proto::pb::v1::write_operation::Operation as Does;
 use kv_proto::pin_id;
 use kv_view::entries::EntryView;
 
+use super::entries::{LazyDocument, json_bytes_min};
 use super::keys::refused;
 use super::route::{Kind, RestResult, Route, inputs, outputs, route};
 use super::{fields, redis};
@@ -221,7 +222,7 @@ async fn transact(call: Arc<Call>, input: Transaction) -> RestResult<Decided> {
     })
 }
 
-async fn batch_get(call: Arc<Call>, input: Keys) -> RestResult<Entries> {
+async fn batch_get(call: Arc<Call>, input: Keys) -> RestResult<LazyDocument<Entries>> {
     let encoded = input.keys_base64.into_iter().map(|key| fields::base64("keys_base64", key));
     let keys = input.keys.into_iter().map(|key| Ok(key.into())).chain(encoded).collect::<RestResult<Vec<Bytes>>>()?;
     let read = fields::consistency(input.consistency)?;
@@ -232,7 +233,10 @@ async fn batch_get(call: Arc<Call>, input: Keys) -> RestResult<Entries> {
             }
             found => found?.entries,
         };
-    Ok(Entries { entries: redis::views(&call, &input.keyspace, &entries, true) })
+    let is_redis = call.holds_redis_rows(&input.keyspace);
+    let bytes_min = entries.iter().map(json_bytes_min).sum();
+    let build = move || Entries { entries: redis::views(is_redis, &entries, true) };
+    Ok(LazyDocument { bytes_min, is_scan: false, build: Box::new(build) })
 }
 
 async fn one_by_one(

@@ -18,6 +18,7 @@ use kv_view::text::show;
 use schemars::SchemaGenerator;
 use serde_json::{Value, json};
 
+use super::entries::{LazyDocument, json_bytes_min};
 use super::route::{Kind, RestResponse, RestResult, Route, inputs, outputs, route};
 use super::{fields, redis};
 use crate::call::Call;
@@ -156,7 +157,11 @@ impl RestResponse for GetResult {
 
     fn respond(self, call: &Call) -> RestResult<Response> {
         match self {
-            Self::Entry(entry) => EntryView::of(&entry, true).respond(call),
+            Self::Entry(entry) => {
+                let bytes_min = json_bytes_min(&entry);
+                let build = Box::new(move || EntryView::of(&entry, true));
+                LazyDocument { bytes_min, is_scan: false, build }.respond(call)
+            }
             Self::Bare(value) => Ok(([(CONTENT_TYPE, OCTET_STREAM)], value).into_response()),
             Self::Unchanged => Ok(StatusCode::NOT_MODIFIED.into_response()),
         }
@@ -303,7 +308,7 @@ pub(crate) async fn page(
     Ok((entries, (!scan.cursor.is_empty()).then(|| URL_SAFE_NO_PAD.encode(scan.cursor))))
 }
 
-async fn scan_keys(call: Arc<Call>, input: Scan) -> RestResult<Page> {
+async fn scan_keys(call: Arc<Call>, input: Scan) -> RestResult<LazyDocument<Page>> {
     let scan = pb::ScanRequest {
         prefix: fields::bytes("prefix", input.prefix, input.prefix_base64)?.unwrap_or_default(),
         start: fields::bytes("start", input.start, input.start_base64)?.unwrap_or_default(),
@@ -316,5 +321,8 @@ async fn scan_keys(call: Arc<Call>, input: Scan) -> RestResult<Page> {
         ..Default::default()
     };
     let (entries, cursor) = page(&call, &input.keyspace, scan, &input.cursor).await?;
-    Ok(Page { entries: redis::views(&call, &input.keyspace, &entries, !input.keys_only), cursor })
+    let is_redis = call.holds_redis_rows(&input.keyspace);
+    let bytes_min = entries.iter().map(json_bytes_min).sum();
+    let build = move || Page { entries: redis::views(is_redis, &entries, !input.keys_only), cursor: cursor.clone() };
+    Ok(LazyDocument { bytes_min, is_scan: true, build: Box::new(build) })
 }

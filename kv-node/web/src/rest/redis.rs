@@ -36,8 +36,7 @@ pub(super) fn check_read(call: &Call, keyspace: &str, entry: &KeyValue) -> RestR
 }
 
 /// The entries of a list. In a Redis database, collections have no value and internal rows are left out.
-pub(super) fn views(call: &Call, keyspace: &str, entries: &[KeyValue], with_values: bool) -> Vec<EntryView> {
-    let is_redis = call.holds_redis_rows(keyspace);
+pub(super) fn views(is_redis: bool, entries: &[KeyValue], with_values: bool) -> Vec<EntryView> {
     let has_value = |entry: &KeyValue| with_values && !(is_redis && collection_type(&entry.value).is_some());
     let shown = entries.iter().filter(|entry| !is_redis || is_listed(&entry.key, true));
     shown.map(|entry| EntryView::of(entry, has_value(entry))).collect()
