@@ -49,7 +49,9 @@ impl MessageReader {
     /// Consumes unread bytes, and returns the next message if they complete it.
     fn take_message(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            let length = self.message.get(1..PREFIX_BYTES).map_or(0, |mut field| field.get_u32() as usize);
+            // Reading the length before the prefix is copied saves each message a reallocation.
+            let start: &[u8] = if self.message.is_empty() { &self.unread } else { &self.message };
+            let length = start.get(1..PREFIX_BYTES).map_or(0, |mut field| field.get_u32() as usize);
             if length > MESSAGE_BYTES_MAX {
                 let why = format!("has a message that is too large: {length} bytes; at most {MESSAGE_BYTES_MAX}");
                 return Err(invalid(&why));
