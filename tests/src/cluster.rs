@@ -32,6 +32,7 @@ use crate::faults::image::ImageDisk;
 use crate::faults::network::Network;
 use crate::faults::network::traffic::Traffic;
 use crate::http;
+use crate::open_metrics::Exposition;
 use crate::servers::node::NodeProcess;
 use crate::wait;
 
@@ -349,8 +350,10 @@ impl Cluster {
     /// Returns how many requests the rate limits have rejected on node `number`.
     pub async fn rate_limited_requests(&self, number: usize) -> Result<u64> {
         let (_, metrics) = http::get(&self.node(number).http_address(), "/metrics").await?;
-        let series = metrics.lines().filter(|line| line.starts_with("kv_requests_rate_limited_total{"));
-        Ok(series.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum())
+        Ok(Exposition::parse(&metrics)?
+            .samples("kv_requests_rate_limited_total")
+            .map(|sample| sample.value as u64)
+            .sum())
     }
 
     /// Returns a counter without labels of node `number`. Counters restart at 0 with each start of the node.

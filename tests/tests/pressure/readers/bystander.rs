@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use kv_proto::ids::LeaseId;
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use kv_proto::pb::v1::{
     BatchWriteRequest, Condition, ExpireOperation, Expiry, GetRequest, PutRequest, RequestHeader, WriteOperation,
@@ -21,6 +22,7 @@ use tonic::transport::Channel;
 pub(super) const KEYSPACE: &str = "quiet";
 pub(super) const STORE: &str = "quiet-store";
 
+const LEASE: LeaseId = LeaseId(1);
 /// Also the timeout of each request.
 const LEASE_TTL: Duration = Duration::from_secs(10);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
@@ -55,7 +57,8 @@ impl Bystander {
         let etcd = cluster.etcd_client(node, STORE).await?;
         kv.put(put("large", large_value.clone())).await?;
         etcd.put("large", large_value.clone()).await?;
-        kv.put(PutRequest { expiry: lease_expiry(), ..put("lease", Bytes::new()) }).await?;
+        let value = format!("{} bystander", limit(LEASE_TTL).as_millis()).into();
+        kv.put(PutRequest { header: header(), key: LEASE.key(), value, expiry: lease_expiry() }).await?;
         let grant = pb::LeaseGrantRequest { id: 0, ttl: limit(LEASE_TTL).as_secs().try_into()? };
         let etcd_lease = etcd.call(grant).await?.id;
         Ok(Self { kv, etcd, etcd_lease, large_value, requests: Cell::default(), slowest: Cell::default() })
@@ -111,9 +114,8 @@ impl Bystander {
     }
 
     async fn renew(&self) -> Result<()> {
-        let exists = Condition { key: "lease".into(), expected: Some(condition::Expected::Exists(true)) };
-        let renewal =
-            write_operation::Operation::Expire(ExpireOperation { key: "lease".into(), expiry: lease_expiry() });
+        let exists = Condition { key: LEASE.key(), expected: Some(condition::Expected::Exists(true)) };
+        let renewal = write_operation::Operation::Expire(ExpireOperation { key: LEASE.key(), expiry: lease_expiry() });
         let operations = vec![WriteOperation { operation: Some(renewal) }];
         let batch = BatchWriteRequest { header: header(), conditions: vec![exists], operations };
         ensure!(self.kv.clone().batch_write(batch).await?.into_inner().succeeded, "the lease has ended");
