@@ -36,6 +36,8 @@ struct Shared {
     small: [SmallCharges; Class::ALL.len()],
     ledger: Mutex<Ledger>,
     last_refusal: Mutex<Option<Instant>>,
+    /// The total size of all [`crate::Excess`] responses.
+    excess_bytes: Arc<AtomicUsize>,
 }
 
 /// The charges of a class that are not in the ledger.
@@ -51,14 +53,22 @@ pub struct Charge {
     account: Account,
     class: Class,
     owner: Owner,
-    place: Place,
+    state: State,
+    /// The size after the latest resize.
+    bytes: usize,
+    /// Unused while the charge is small.
+    id: EntryId,
 }
 
-#[derive(Clone, Copy, Debug)]
-enum Place {
-    /// Among the [`SmallCharges`], with this size.
-    Small(usize),
-    Ledger(EntryId),
+/// The state of a charge after its latest resize.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// Among the [`SmallCharges`]. In all other states, the charge is in the ledger.
+    Small,
+    Covered,
+    Overdrawn,
+    /// The ledger may grant the memory at any time, so only the ledger knows the size.
+    Queued,
 }
 
 impl Account {
@@ -74,6 +84,7 @@ impl Account {
             small: Class::ALL.map(|class| SmallCharges { bytes: AtomicUsize::new(0), bytes_max: small_bytes(class) }),
             ledger: Mutex::new(Ledger::new(shared, |class| guaranteed(class) - small_bytes(class))),
             last_refusal: Mutex::default(),
+            excess_bytes: Arc::default(),
         }))
     }
 
@@ -87,7 +98,7 @@ impl Account {
     #[must_use]
     #[inline]
     pub fn charge(&self, class: Class, owner: Owner) -> Charge {
-        Charge { account: self.clone(), class, owner, place: Place::Small(0) }
+        Charge { account: self.clone(), class, owner, state: State::Small, bytes: 0, id: 0 }
     }
 
     /// Returns the total of a class's charges, including its overdraft.
@@ -116,6 +127,10 @@ impl Account {
         self.0.ledger.lock().overdrawn_by(class, client)
     }
 
+    pub(crate) fn excess_bytes(&self) -> &Arc<AtomicUsize> {
+        &self.0.excess_bytes
+    }
+
     #[inline]
     #[expect(clippy::indexing_slicing, reason = "each class has an element")]
     fn small(&self, class: Class) -> &SmallCharges {
@@ -128,10 +143,7 @@ impl Charge {
     #[must_use]
     #[inline]
     pub fn bytes(&self) -> usize {
-        match self.place {
-            Place::Small(bytes) => bytes,
-            Place::Ledger(id) => self.account.0.ledger.lock().bytes(id),
-        }
+        if self.state == State::Queued { self.account.0.ledger.lock().bytes(self.id) } else { self.bytes }
     }
 
     /// Returns the account of this charge.
@@ -143,7 +155,8 @@ impl Charge {
     /// Returns whether this charge has the overdraft of its class.
     #[must_use]
     pub fn is_overdrawn(&self) -> bool {
-        matches!(self.place, Place::Ledger(id) if self.account.0.ledger.lock().is_overdrawn(id))
+        self.state == State::Overdrawn
+            || (self.state == State::Queued && self.account.0.ledger.lock().is_overdrawn(self.id))
     }
 
     /// Resizes a small charge if that needs no owner. Otherwise the caller can look the owner up, and
@@ -151,7 +164,7 @@ impl Charge {
     #[must_use]
     #[inline]
     pub fn try_small(&mut self, bytes: usize) -> bool {
-        let Place::Small(before) = self.place else { return false };
+        let Self { state: State::Small, bytes: before, .. } = *self else { return false };
         let small = self.account.small(self.class);
         if bytes < before {
             small.bytes.fetch_sub(before - bytes, Ordering::Relaxed);
@@ -164,7 +177,7 @@ impl Charge {
                 return false;
             }
         }
-        self.place = Place::Small(bytes);
+        self.bytes = bytes;
         true
     }
 
@@ -192,6 +205,14 @@ impl Charge {
     pub fn set(&mut self, bytes: usize) {
         if !self.try_small(bytes) {
             self.in_ledger(bytes, |ledger, id, bytes| ledger.force(id, bytes));
+        }
+    }
+
+    /// Lets an empty charge get the overdraft, by reserving one byte. It would otherwise wait for the other charges of
+    /// its client, which deadlocks if those are released only after this one.
+    pub fn allow_overdraft(&mut self) {
+        if self.bytes() == 0 {
+            self.set(1);
         }
     }
 
@@ -231,24 +252,25 @@ impl Charge {
     /// Moves a small charge to the ledger, and then changes it there.
     fn in_ledger<T>(&mut self, bytes: usize, change: impl FnOnce(&mut Ledger, EntryId, usize) -> T) -> T {
         let mut ledger = self.account.0.ledger.lock();
-        let id = match self.place {
-            Place::Ledger(id) => id,
-            Place::Small(small) => {
-                let id = ledger.open(self.class, self.owner);
-                if small > 0 {
-                    self.account.small(self.class).bytes.fetch_sub(small, Ordering::Relaxed);
-                    ledger.force(id, small);
-                }
-                id
+        if self.state == State::Small {
+            self.id = ledger.open(self.class, self.owner);
+            if self.bytes > 0 {
+                self.account.small(self.class).bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+                ledger.force(self.id, self.bytes);
             }
-        };
-        let result = change(&mut ledger, id, bytes.min(CHARGE_BYTES_MAX));
+        }
+        let result = change(&mut ledger, self.id, bytes.min(CHARGE_BYTES_MAX));
+        self.bytes = ledger.bytes(self.id);
         // A charge that has become empty, such as that of an idle connection, needs no lock for its next small size.
-        self.place = if bytes == 0 {
-            ledger.close(id);
-            Place::Small(0)
+        self.state = if bytes == 0 {
+            ledger.close(self.id);
+            State::Small
+        } else if ledger.is_waiting(self.id) {
+            State::Queued
+        } else if ledger.is_overdrawn(self.id) {
+            State::Overdrawn
         } else {
-            Place::Ledger(id)
+            State::Covered
         };
         result
     }
@@ -257,10 +279,10 @@ impl Charge {
 impl Drop for Charge {
     #[inline]
     fn drop(&mut self) {
-        match self.place {
-            Place::Small(0) => {}
-            Place::Small(bytes) => _ = self.account.small(self.class).bytes.fetch_sub(bytes, Ordering::Relaxed),
-            Place::Ledger(id) => self.account.0.ledger.lock().close(id),
+        if self.state != State::Small {
+            self.account.0.ledger.lock().close(self.id);
+        } else if self.bytes > 0 {
+            self.account.small(self.class).bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         }
     }
 }

@@ -14,7 +14,7 @@ use slab::Slab;
 
 use crate::class::{Class, Owner};
 
-/// A tenant may hold this multiple of the free memory. A client may hold as much as is free.
+/// A tenant may hold this multiple of the free memory. A client may hold as much as is free, except for watches.
 const TENANT_FACTOR: usize = 3;
 
 /// A client is modest if it holds at most 1/N of the free memory.
@@ -109,6 +109,10 @@ impl Ledger {
 
     pub(crate) fn bytes(&self, id: EntryId) -> usize {
         self.entries[id].bytes
+    }
+
+    pub(crate) fn is_waiting(&self, id: EntryId) -> bool {
+        self.entries[id].wait.is_some()
     }
 
     pub(crate) fn is_overdrawn(&self, id: EntryId) -> bool {
@@ -206,9 +210,11 @@ impl Ledger {
             return Some(Limit::Tenant);
         };
         let (tenant, client) = self.held_beside(id);
+        // A program opens all its watches on one connection, and a watch that does not fit cannot wait.
+        let client_factor = if entry.class == Class::Watches { TENANT_FACTOR } else { 1 };
         if self.is_small(id, bytes) {
             None
-        } else if client.is_some_and(|held| held > 0 && held + bytes > left) {
+        } else if client.is_some_and(|held| held > 0 && held + bytes > left * client_factor) {
             Some(Limit::Client)
         } else {
             let exceeds = |factor| tenant.is_some_and(|held| held + bytes > left.saturating_mul(factor));

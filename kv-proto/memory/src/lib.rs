@@ -14,7 +14,13 @@
 //! Not here: the caches and write buffers of the storage engines, which have fixed shares of the memory budget
 //! (kv-node-base, `config::memory`).
 
+mod upload;
+
 mod stall;
+
+mod excess;
+
+mod counted;
 
 mod account;
 
@@ -27,4 +33,6 @@ mod tests;
 
 pub use account::{Account, Charge};
 pub use class::{Class, Owner};
+pub use counted::CountedBytes;
+pub use excess::Excess;
 pub use stall::{Stall, StallTimer};

@@ -90,6 +90,28 @@ fn a_client_at_its_limit_takes_no_overdraft_and_delays_no_other() {
     assert!(gets(&mut next, MIB) && !next.is_overdrawn());
 }
 
+#[test]
+fn a_charge_that_allows_the_overdraft_does_not_wait_for_its_client() {
+    let account = Account::new(96 * MIB);
+    let _queued = fill(|| response(&account, 1, 1));
+    let [mut first, mut second] = [(); 2].map(|()| response(&account, 1, 1));
+    first.allow_overdraft();
+    second.allow_overdraft();
+    assert!(gets(&mut first, MIB) && !gets(&mut second, MIB));
+    first.set(0);
+    assert_eq!([first, second].each_ref().map(|one| (one.bytes(), one.is_overdrawn())), [(0, false), (MIB, true)]);
+}
+
+#[test]
+fn a_full_stream_of_watches_fits_a_budget_of_512_mib_and_leaves_room_for_others() {
+    let account = Account::new(192 * MIB);
+    let watch = |tenant, client| account.charge(Class::Watches, Owner { tenant, client });
+    let mut watches: Vec<_> = (0..20_000).map(|_| watch(1, 1)).collect();
+    watches.retain_mut(|charge| charge.try_resize(3 << 10));
+    assert!((16_384..20_000).contains(&watches.len()), "{}", watches.len());
+    assert!(watch(1, 2).try_resize(3 * MIB) && watch(2, 3).try_resize(12 * MIB));
+}
+
 proptest! {
     /// Each job grows to its size in steps, and ends once it has it.
     #[test]
