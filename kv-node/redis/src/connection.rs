@@ -12,7 +12,6 @@
 mod begin;
 mod caching;
 mod count;
-mod excess;
 mod ordering;
 mod repeat;
 mod wire;
@@ -28,24 +27,23 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use kv_memory::Excess;
 use kv_resp::Reply;
 use kv_values::limits::LARGE_REQUEST_BYTES;
 use kv_values::round::{JobResponse, Lookups};
 use tokio::time::{interval, sleep};
 
 use self::caching::CachedKeys;
-use self::excess::Excess;
 use self::ordering::Gate;
 use self::repeat::LARGE_REPLY_BYTES;
 pub use self::wire::Stream;
 use self::wire::{Backlog, Wire};
 use crate::awaited::Push;
-use crate::client::{Port, Settings, UNREAD_BYTES_MAX};
+use crate::client::{Port, Settings};
 use crate::commands::Command;
 use crate::failure::{Failure, Result};
 use crate::node::PendingJob;
 use crate::pipeline::{Dependency, Pipeline};
-use crate::pushes::Pushes;
 use crate::request::Decoded;
 use crate::session::Session;
 use crate::transaction::Transaction;
@@ -56,9 +54,6 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client is disconnected if its output buffer is full and more than this many reply bytes wait behind it.
 const UNSENT_BYTES_MAX: usize = 64 << 20;
-
-/// A subscriber may have this much unread output even while the node has no memory for replies.
-const UNREAD_BYTES_MIN: usize = 256 << 10;
 
 /// A connection that was parked for less than this is busy, and then keeps its buffers for this long. Any other
 /// connection is parked right after its reply, and needs no timer.
@@ -89,8 +84,6 @@ struct Connection {
     node: Option<u64>,
     /// A parsed request that must wait for earlier ones.
     next: Option<Decoded>,
-    /// Collected pushes that wait for room in the output buffer.
-    pushes: Pushes,
     excess: Option<Excess>,
     gate: Gate,
     pipeline: Pipeline,
@@ -215,7 +208,6 @@ impl Connection {
             session,
             settings,
             next: None,
-            pushes: Pushes::default(),
             excess: None,
             gate: Gate::default(),
             pipeline: Pipeline::default(),
@@ -230,11 +222,7 @@ impl Connection {
 
     /// Returns whether parking would lose nothing.
     fn is_idle(&self) -> bool {
-        self.in_flight.is_empty()
-            && self.pushes.bytes() == 0
-            && self.next.is_none()
-            && self.transaction.is_empty()
-            && self.wire.is_idle()
+        self.in_flight.is_empty() && self.next.is_none() && self.transaction.is_empty() && self.wire.is_idle()
     }
 
     async fn close(&mut self) {
@@ -278,8 +266,7 @@ impl Connection {
             let has_written = self.copying(self.wire.unwritten(), |this| this.wire.write(context));
             has_moved |= has_written;
             self.limit_excess(unsent_bytes + self.wire.uncharged_bytes(), has_written, context);
-            let is_done =
-                self.is_dropping_replies || (self.is_closing && self.in_flight.is_empty() && self.pushes.bytes() == 0);
+            let is_done = self.is_dropping_replies || (self.is_closing && self.in_flight.is_empty());
             if self.wire.is_broken() || self.session.client.is_killed() || (is_done && self.wire.is_written()) {
                 return Poll::Ready(());
             }
@@ -294,8 +281,9 @@ impl Connection {
             self.excess = None;
             return;
         }
-        let excess = self.excess.get_or_insert_with(|| Excess::new(&self.session.shared));
+        let excess = self.excess.get_or_insert_with(|| Excess::new(self.session.shared.node.memory()));
         if excess.poll_evicted(bytes, has_written, context) {
+            tracing::warn!(bytes, "disconnected a Redis client with unread replies to free memory");
             self.session.client.kill();
         }
     }
@@ -333,18 +321,9 @@ impl Connection {
     /// Moves pushes to the output buffer. Disconnects a client that is too far behind.
     fn take_pushes(&mut self, precedes_reply: bool) {
         if let Some(pushes) = self.session.client.take_pushes().filter(|_| !self.is_dropping_replies) {
-            let unwritten = self.wire.unwritten();
-            if unwritten + self.pushes.bytes() > UNREAD_BYTES_MAX
-                || (self.wire.is_full() && unwritten + self.pushes.overdue_bytes() > UNREAD_BYTES_MIN)
-            {
-                self.session.client.kill();
-            } else {
-                self.pushes.append(pushes);
-            }
+            self.wire.queue_pushes(pushes);
         }
-        if self.pushes.bytes() > 0 {
-            self.wire.push(&mut self.pushes, precedes_reply);
-        }
+        self.wire.buffer_pushes(precedes_reply);
     }
 
     /// Buffers the replies of completed requests, in order. Returns whether there were any.

@@ -1,7 +1,7 @@
 //! The state shared by all Redis connections of a node, and the per-connection handle that admits and submits jobs.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -58,8 +58,6 @@ pub(crate) struct FrontendState {
     pub(crate) tracking: Arc<Tracking>,
     pub(crate) monitors: Monitors,
     pub(crate) stats: Statistics,
-    /// The size of the replies that the memory account has no room for.
-    pub(crate) excess_bytes: AtomicUsize,
     pub(crate) sizes: DatabaseSizes,
     /// The size of the part of database 0 that this node leads.
     pub(crate) local_sizes: DatabaseSizes,
@@ -108,7 +106,6 @@ impl FrontendState {
             tracking,
             monitors,
             stats,
-            excess_bytes: AtomicUsize::new(0),
             sizes,
             local_sizes,
             run: rand::random(),

@@ -28,7 +28,7 @@ pub(super) struct Reservation {
 
 struct ChargedBuffer {
     charge: Charge,
-    /// The size of the charge, which is known here without a lock.
+    /// The size of the charge after the latest successful resize.
     bytes: usize,
     /// The part of `bytes` that is not overdrawn.
     covered_bytes: usize,

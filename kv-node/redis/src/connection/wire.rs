@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::reservation::{Reservation, STEP_BYTES};
+use crate::client::UNREAD_BYTES_MAX;
 use crate::pushes::Pushes;
 use crate::request::{Decoded, Decoder};
 use crate::session::Session;
@@ -26,6 +27,8 @@ const AHEAD_BYTES_MAX: usize = 64 << 10;
 const UNWRITTEN_BYTES_MAX: usize = 256 << 20;
 /// The output buffer limit of a client without valid credentials, which must take nothing from the node's account.
 const UNAUTHENTICATED_BYTES_MAX: usize = STEP_BYTES;
+/// A subscriber may have this much unread output even while the node has no memory for replies.
+const UNREAD_BYTES_MIN: usize = 256 << 10;
 /// An output buffer that has grown beyond this size is freed once it is empty.
 const KEPT_BYTES_MAX: usize = 64 << 10;
 /// Reserved beyond a reply's estimated size, so that its last bytes do not double a large buffer.
@@ -69,8 +72,8 @@ pub(super) struct Wire {
     output_bytes_peak: usize,
     /// The size of a reply that is not in `output` yet, but needs memory.
     expected_reply_bytes: usize,
-    /// The size of the pushes that are not in `output` yet.
-    queued_push_bytes: usize,
+    /// The pushes that are not in `output` yet.
+    pushes: Pushes,
     /// The client had no valid credentials when `output` last grew beyond [`UNAUTHENTICATED_BYTES_MAX`].
     is_unauthenticated: bool,
     is_reading: bool,
@@ -95,7 +98,7 @@ impl Wire {
             output_memory: Reservation::new(Class::Responses),
             output_bytes_peak: 0,
             expected_reply_bytes: 0,
-            queued_push_bytes: 0,
+            pushes: Pushes::default(),
             is_unauthenticated: false,
             is_reading: true,
             awaits_input: false,
@@ -188,7 +191,7 @@ impl Wire {
 
     /// Returns whether the expected reply, if any, has its memory.
     pub(super) fn poll_reply_memory(&mut self, context: &mut Context<'_>) -> bool {
-        let bytes = self.output_bytes_peak + self.queued_push_bytes + self.expected_reply_bytes;
+        let bytes = self.output_bytes_peak + self.pushes.bytes() + self.expected_reply_bytes;
         self.expected_reply_bytes == 0 || self.output_memory.poll_fit(&self.session, bytes, context)
     }
 
@@ -202,11 +205,23 @@ impl Wire {
         self.expect_reply(0);
     }
 
-    /// Buffers `pushes`: all if a reply follows, and otherwise only the next piece of a large one.
-    pub(super) fn push(&mut self, pushes: &mut Pushes, precedes_reply: bool) {
-        pushes.move_to(&mut self.output, if precedes_reply { usize::MAX } else { KEPT_BYTES_MAX });
-        self.queued_push_bytes = pushes.bytes();
-        self.count_output();
+    /// Queues pushes for the output buffer, or disconnects a client that is too far behind.
+    pub(super) fn queue_pushes(&mut self, pushes: Pushes) {
+        if self.output.len() + self.pushes.bytes() > UNREAD_BYTES_MAX
+            || (self.is_full() && self.output.len() + self.pushes.overdue_bytes() > UNREAD_BYTES_MIN)
+        {
+            return self.session.client.kill();
+        }
+        self.pushes.append(pushes);
+    }
+
+    /// Buffers the queued pushes: all if a reply follows, and otherwise only the next piece of a large one.
+    #[inline]
+    pub(super) fn buffer_pushes(&mut self, precedes_reply: bool) {
+        if self.pushes.bytes() > 0 {
+            self.pushes.move_to(&mut self.output, if precedes_reply { usize::MAX } else { KEPT_BYTES_MAX });
+            self.count_output();
+        }
     }
 
     pub(super) fn expects_reply(&self) -> bool {
@@ -216,7 +231,7 @@ impl Wire {
     /// Updates the output's reservation, and returns whether the account allowed that.
     fn count_output(&mut self) -> bool {
         self.output_bytes_peak = self.output_bytes_peak.max(self.output.len());
-        let held_bytes = self.output_bytes_peak + self.queued_push_bytes;
+        let held_bytes = self.output_bytes_peak + self.pushes.bytes();
         let fits = self.output_memory.try_fit(&self.session, held_bytes + self.expected_reply_bytes);
         if !fits {
             self.output_memory.note_excess(held_bytes);
@@ -240,13 +255,13 @@ impl Wire {
 
     /// Returns whether the client must read before more replies can be buffered.
     pub(super) fn is_full(&self) -> bool {
-        !self.output_memory.may_grow(self.output_bytes_peak + self.queued_push_bytes)
+        !self.output_memory.may_grow(self.output_bytes_peak + self.pushes.bytes())
             || self.output.len() >= UNWRITTEN_BYTES_MAX
             || (self.is_unauthenticated && self.output.len() > UNAUTHENTICATED_BYTES_MAX)
     }
 
     pub(super) fn is_written(&self) -> bool {
-        self.output.is_empty() && self.is_flushed
+        self.output.is_empty() && self.is_flushed && self.pushes.bytes() == 0
     }
 
     /// Returns whether the connection only waits for the first byte of a request.
@@ -272,7 +287,7 @@ impl Wire {
     }
 
     fn write_or_flush(&mut self, context: &mut Context<'_>) -> bool {
-        if self.is_written() {
+        if self.output.is_empty() && self.is_flushed {
             return false;
         }
         let stream = Pin::new(&mut self.stream);
@@ -282,15 +297,25 @@ impl Wire {
             stream.poll_write(context, &self.output).map_ok(|bytes| self.wrote(bytes))
         };
         let has_moved = done.is_ready();
-        self.is_broken |= !has_moved && self.output_memory.poll_stalled(context);
+        let mut is_stalled = !has_moved && self.output_memory.poll_stalled(context);
         match done {
             Poll::Ready(result) => self.is_broken |= result.is_err(),
             Poll::Pending if self.is_reading && !self.is_full() => {}
             Poll::Pending => {
                 let stall_timeout = if self.is_reading { STALL_TIMEOUT } else { LINGER_TIMEOUT };
                 let linger = self.linger.get_or_insert_with(|| Box::pin(sleep(stall_timeout)));
-                self.is_broken |= linger.as_mut().poll(context).is_ready();
+                is_stalled |= linger.as_mut().poll(context).is_ready();
             }
+        }
+        self.is_broken |= is_stalled;
+        // An error reply would wait behind the unread ones, so only the log can name the cause.
+        if is_stalled && self.is_reading && !self.is_unauthenticated {
+            tracing::warn!(
+                client = %self.session.client.address,
+                bytes = self.output.len(),
+                "disconnected a Redis client whose unread replies do not fit in memory: read replies sooner, send \
+                 shorter pipelines, or raise memory_budget or request_bytes_max"
+            );
         }
         has_moved
     }
@@ -311,7 +336,7 @@ impl Wire {
         if !self.is_broken && self.is_written() {
             let _ = timeout(LINGER_TIMEOUT, self.stream.shutdown()).await;
         }
-        (self.input, self.output, self.large_input_memory) = Default::default();
+        (self.input, self.output, self.pushes, self.large_input_memory) = Default::default();
         self.input_memory.release();
         self.output_memory.release();
         self.stream = Box::new(tokio::io::empty());

@@ -171,3 +171,20 @@ async fn the_unread_replies_of_an_unauthenticated_client_take_nothing_from_the_b
         assert!(client.next().await.starts_with("NOAUTH"));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_unread_pipeline_is_disconnected_only_if_its_replies_do_not_fit() {
+    let cluster = small_cluster();
+    let mut client = cluster.client(1);
+    let value = "x".repeat(1000);
+    client.check(&format!("SET b {value}"), "OK").await;
+    client.send(&["GET b"; 500].join("; ")).await;
+    sleep(DEADLINE).await;
+    for _ in 0..500 {
+        assert_eq!(client.next().await, value);
+    }
+    let pipeline = "*2\r\n$3\r\nGET\r\n$1\r\nb\r\n".repeat(100_000);
+    let sent = timeout(DEADLINE, client.stream.write_all(pipeline.as_bytes())).await;
+    assert!(sent.expect("the node closes the connection").is_err());
+    until(async || cluster.holds_no_memory()).await;
+}

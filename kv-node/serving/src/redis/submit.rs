@@ -11,6 +11,7 @@ mod deliver;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use kv_memory::CountedBytes;
 use kv_node_base::refusals::not_ready;
 use kv_node_state::node::NodeShared;
 use kv_node_state::router::NO_LEADER_RETRY;
@@ -45,18 +46,6 @@ pub(super) struct Submitter {
     tasks: Tasks,
 }
 
-/// Counts a job in [`Submitter::queued_bytes`] until it is dropped.
-struct QueuedBytes {
-    total: Arc<AtomicUsize>,
-    bytes: usize,
-}
-
-impl Drop for QueuedBytes {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
 impl Submitter {
     pub(super) fn new(server: Server, executor: Arc<Executor>, tasks: Tasks, request_bytes: u64) -> Self {
         Self { server, executor, jobs: Queues::default(), queued_bytes: Arc::default(), request_bytes, tasks }
@@ -84,12 +73,10 @@ impl Submitter {
     }
 
     /// Counts a job of a Redis connection, unless it is too large for this node.
-    fn count_queued(&self, bytes: usize) -> Result<QueuedBytes, ServiceError> {
+    fn count_queued(&self, bytes: usize) -> Result<CountedBytes, ServiceError> {
         check_size(bytes, self.request_bytes.saturating_mul(LARGE_REQUESTS_FACTOR) / 2 + LARGE_REQUEST_BYTES as u64)?;
         // One large job must not throttle all pipelines.
-        let bytes = bytes.min(LARGE_REQUEST_BYTES) + JOB_STATE_BYTES;
-        self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        Ok(QueuedBytes { total: Arc::clone(&self.queued_bytes), bytes })
+        Ok(CountedBytes::new(&self.queued_bytes, bytes.min(LARGE_REQUEST_BYTES) + JOB_STATE_BYTES))
     }
 
     fn shared(&self) -> &Arc<NodeShared> {

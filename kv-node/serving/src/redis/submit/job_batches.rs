@@ -7,6 +7,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use kv_memory::CountedBytes;
 use kv_node_base::panics;
 use kv_node_state::errors::deadline;
 use kv_proto::errors::{Outcome, ServiceError};
@@ -17,8 +18,8 @@ use kv_values::round::{JobBatch, JobResponse, may_write};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use super::Submitter;
 use super::progress::Progress;
-use super::{QueuedBytes, Submitter};
 use crate::redis::ROUND_TIMEOUT_MIN;
 
 /// The limits of one job batch, which roughly match the capacity of an execution round.
@@ -38,7 +39,7 @@ pub(super) struct QueuedJob {
 struct Requester {
     answer: oneshot::Sender<Result<JobResponse, ServiceError>>,
     submitted: Instant,
-    _queued: QueuedBytes,
+    _queued: CountedBytes,
 }
 
 /// Returns the memory that a job is charged for.
