@@ -113,9 +113,12 @@ impl Frontend {
         let response = match method {
             Method::Range => return range::unary(&shard, caller, decode(message)?, charge).await,
             Method::RangeStream => return range::streamed(shard, caller, decode(message)?, charge).await,
-            Method::Put => txn::single(&shard, caller, RequestPut(decode(message)?), &mut charge).await?,
+            Method::Put => {
+                txn::single(&shard, caller, RequestPut(decode(message)?), &mut request_charge, &mut charge).await?
+            }
             Method::DeleteRange => {
-                txn::single(&shard, caller, RequestDeleteRange(decode(message)?), &mut charge).await?
+                txn::single(&shard, caller, RequestDeleteRange(decode(message)?), &mut request_charge, &mut charge)
+                    .await?
             }
             Method::Txn => {
                 let bytes = message.len();
@@ -123,7 +126,7 @@ impl Frontend {
                 if !txn.is_write() {
                     request_charge = charge_request(&shard, Class::Queries, bytes)?;
                 }
-                frame(&txn::run(&shard, caller, txn, &mut charge).await?)
+                frame(&txn::run(&shard, caller, txn, Some(&mut request_charge), &mut charge).await?)
             }
             Method::Compact => frame(&maintenance::compact(&shard, caller, decode(message)?).await?),
             Method::LeaseGrant => frame(&lease::grant(&shard, caller, decode(message)?).await?),

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kv_memory::Charge;
+use kv_memory::{Charge, Class};
 use kv_proto::etcd::Selection;
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request;
 use kv_proto::pb::etcd::etcdserverpb::response_op::Response;
@@ -32,10 +32,11 @@ pub(crate) async fn single(
     shard: &Shard,
     caller: &dyn Caller,
     request: Request,
+    request_charge: &mut Charge,
     charge: &mut Charge,
 ) -> Result<Bytes, Error> {
     let txn = TxnRequest { success: vec![RequestOp { request: Some(request) }], ..TxnRequest::default() };
-    let TxnResponse { header, mut responses, .. } = run(shard, caller, txn, charge).await?;
+    let TxnResponse { header, mut responses, .. } = run(shard, caller, txn, Some(request_charge), charge).await?;
     match responses.pop().and_then(|operation| operation.response) {
         Some(Response::ResponsePut(put)) => Ok(frame(&PutResponse { header, ..put })),
         Some(Response::ResponseDeleteRange(delete)) => Ok(frame(&DeleteRangeResponse { header, ..delete })),
@@ -43,11 +44,12 @@ pub(crate) async fn single(
     }
 }
 
-/// Serves Txn.
+/// Serves Txn. `request_charge` covers `txn`, and `charge` grows to cover the response.
 pub(crate) async fn run(
     shard: &Shard,
     caller: &dyn Caller,
     txn: TxnRequest,
+    request_charge: Option<&mut Charge>,
     charge: &mut Charge,
 ) -> Result<TxnResponse, Error> {
     validate::txn(&txn)?;
@@ -63,6 +65,14 @@ pub(crate) async fn run(
         if !charge.try_overdraw(reply_bytes(&reply)) {
             // A write cannot be repeated, but its results can be read again once there is memory for them.
             reply.results.iter_mut().for_each(|result| result.is_deferred |= result.found.take().is_some());
+        }
+        if let Some(request_charge) = request_charge.filter(|_| reply.results.iter().any(|result| result.is_deferred)) {
+            // The rest is a read, which may wait for slow clients and should not hold up other writes. If reads have no
+            // room, the charge stays, because an applied write cannot be refused.
+            let mut query = shard.charge(Class::Queries);
+            if query.try_resize(request_charge.bytes()) {
+                *request_charge = query;
+            }
         }
     } else {
         reply = accepted(Box::pin(shard.read(Some(caller), &call, charge)).await?)?;

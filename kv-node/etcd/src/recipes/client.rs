@@ -72,7 +72,7 @@ impl RecipeClient {
         let branch = |all: Vec<Request>| all.into_iter().map(|one| RequestOp { request: Some(one) }).collect();
         let request = TxnRequest { compare, success: branch(success), failure: branch(failure) };
         // The box keeps an idle waiter small.
-        let response = Box::pin(txn::run(&self.shard, &*self.caller, request, charge)).await?;
+        let response = Box::pin(txn::run(&self.shard, &*self.caller, request, None, charge)).await?;
         let mut ranges = response.responses.into_iter().filter_map(|operation| {
             let Some(Response::ResponseRange(range)) = operation.response else { return None };
             Some(range.kvs.into_iter().next())

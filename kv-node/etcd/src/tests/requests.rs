@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kv_memory::{Class, Owner};
 use kv_proto::errors::ServiceError;
 use kv_proto::etcd::VALUE_BYTES_MAX;
 use kv_proto::ids::ShardId;
@@ -193,6 +194,24 @@ async fn a_range_in_key_order_may_exceed_the_memory_and_holds_one_page() {
     let streamed = fixture.open(Method::RangeStream, body(frame(&all_keys()))).await.unwrap();
     assert_eq!(responses::<RangeStreamResponse>(streamed).await.unwrap().len(), 7);
     assert_eq!(fixture.unread_bytes(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_waits_for_the_memory_of_its_results_counts_as_a_read() {
+    let fixture = larger_than_memory();
+    let account = &fixture.settings.memory.account;
+    let mut unread = account.charge(Class::Responses, Owner::default());
+    assert!(unread.try_resize(300 << 10) && unread.try_overdraw(1 << 20));
+    fixture.state().write(&[("a", "new")]);
+    let results = vec![OperationResult { changed: 1, is_deferred: true, ..OperationResult::default() }];
+    let reply = Reply { revision: fixture.state().revision, branches: vec![true], results, ..Reply::default() };
+    fixture.state().script.push_back(Ok(reply));
+    let request = PutRequest { key: "a".into(), value: "new".into(), prev_kv: true, ..PutRequest::default() };
+    let mut waiting = Box::pin(call::<PutResponse>(&fixture, Method::Put, &request));
+    assert!(tokio::time::timeout(Duration::from_secs(60), &mut waiting).await.is_err());
+    assert_eq!([account.used(Class::Requests), account.used(Class::Queries)], [0, request.encoded_len()]);
+    drop(unread);
+    assert_eq!(waiting.await.unwrap().prev_kv.unwrap().value.len(), 100 << 10);
 }
 
 #[tokio::test(start_paused = true)]
