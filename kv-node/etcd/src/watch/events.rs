@@ -78,12 +78,6 @@ pub(super) enum Read {
     },
 }
 
-/// Releases all but one byte of a charge, which can then get the overdraft. A stream needs that to wait for memory,
-/// because its queue also holds some, and is not sent meanwhile.
-pub(super) fn keep_place(charge: &mut Charge) {
-    charge.set(1);
-}
-
 /// Reads the next revisions from `start` on. The batch covers none if the shard stays idle. Never waits for
 /// memory: `charge` covers all pages but the last.
 pub(super) async fn read(

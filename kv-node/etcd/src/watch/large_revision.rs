@@ -10,7 +10,7 @@ use kv_proto::pb::etcd::etcdserverpb::{ResponseHeader, WatchResponse};
 use kv_proto::pb::etcd::shard::call::Kind;
 use kv_proto::pb::etcd::shard::{Call, EventPosition, EventsRequest, Reply};
 
-use super::events::{EncodedEvent, Response, WatchSpec, field_length, keep_place};
+use super::events::{EncodedEvent, Response, WatchSpec, field_length};
 use crate::error::Error;
 use crate::framing::RESPONSE_BYTES_MAX;
 use crate::shard::{Shard, accepted};
@@ -54,7 +54,9 @@ impl LargeRevision {
 
     /// Reads the next page. Call it once the previous one is sent.
     pub(super) async fn next_page(&mut self, shard: &Shard) -> Result<Vec<Response>, Error> {
-        keep_place(&mut self.charge);
+        self.charge.set(0);
+        // The stream's queue holds memory too, and is not sent meanwhile.
+        self.charge.allow_overdraft();
         let reply = shard.read(None, &self.next_call(), &mut self.charge).await?;
         let fields = self.advance(reply)?;
         let length = self.unsent_bytes;

@@ -20,7 +20,7 @@ use kv_proto::pb::etcd::shard::{EventPosition, EventsRequest, Reply};
 use tokio::sync::Notify;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 
-use super::events::{EncodedEvent, Read, Response, WatchSpec, keep_place, memory, read};
+use super::events::{EncodedEvent, Read, Response, WatchSpec, memory, read};
 use super::feed::{AttachmentId, Content, Subscription};
 use super::large_revision::LargeRevision;
 use super::{REFUSAL_DELAY, WatchService, pause_if_closed};
@@ -302,7 +302,8 @@ impl WatchStream {
         }
         let Some(spec) = self.watches.get(&id).map(|watch| Arc::clone(&watch.spec)) else { return Ok(()) };
         let mut charge = self.shard.charge(Class::Responses);
-        keep_place(&mut charge);
+        // The stream's queue holds memory too, and is not sent meanwhile.
+        charge.allow_overdraft();
         loop {
             let bytes = match read(&self.shard, spec.events_request(), start, &mut charge).await? {
                 Read::Events(batch) if charge.try_overdraw(memory(&batch.events)) => {

@@ -50,8 +50,8 @@ impl Turn {
 
     /// Waits for memory. The caller first drops what it has read and could not charge, and reads it again afterwards.
     pub(super) async fn reserve(&mut self, bytes: usize) {
-        // An empty charge would wait for the client's other charges, but queued changes wait for this turn.
-        self.charge.set(self.charge.bytes().max(1));
+        // The client's queued changes wait for this turn.
+        self.charge.allow_overdraft();
         self.charge.resize(bytes).await;
     }
 }
