@@ -16,6 +16,7 @@ pub mod stream;
 mod delivery;
 mod watcher;
 mod part;
+mod relay_memory;
 mod feed;
 mod outbox;
 mod marker;

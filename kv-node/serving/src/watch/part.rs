@@ -8,8 +8,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use futures::{FutureExt as _, TryFutureExt as _};
+use kv_memory::Charge;
 use kv_node_base::refusals::not_ready;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
@@ -26,6 +27,7 @@ use tonic::Streaming;
 
 use super::feed::{ChangeBatch, Feed, Subscription};
 use super::outbox::{Lane, Turn};
+use super::relay_memory::RelayMemory;
 use super::watcher::Watcher;
 
 /// Backoff before a part is reopened, so that the catalog and the local replica can agree on the range.
@@ -61,6 +63,7 @@ pub(super) enum Source {
 /// A watch that this node has opened at another node.
 pub(super) struct Remote {
     pub(super) answers: Streaming<WatchResponse>,
+    pub(super) memory: RelayMemory,
     /// Keeps the remote watch alive, which ends when this sender is dropped.
     pub(super) _requests: mpsc::Sender<WatchRequest>,
 }
@@ -83,14 +86,17 @@ impl WatchPart {
         PART_BYTES + remote_bytes + self.range.start().len() + self.range.end().len()
     }
 
-    /// Delivers changes until the source no longer serves the keys, and returns where to resume. Fails if the watch
-    /// cannot continue.
-    pub(super) fn follow(self, watcher: &Watcher) -> BoxFuture<'_, Result<ResumePoints, ServiceError>> {
+    /// Delivers changes until the source no longer serves the keys, and returns the parts that replace this one. Fails
+    /// if the watch cannot continue.
+    pub(super) fn follow(self, watcher: &Watcher) -> BoxFuture<'_, Result<Vec<WatchPart>, ServiceError>> {
         let Self { range, position, source } = self;
         match source {
-            Source::Local(feed) => LocalPart { watcher, feed, range, position, reported: position }.follow().boxed(),
-            Source::Remote(other) => follow_remote(*other, range, position, watcher).boxed(),
-            Source::Pending => std::future::ready(Ok(vec![(range, position)])).boxed(),
+            Source::Local(feed) => {
+                let part = LocalPart { watcher, feed, range, position, reported: position };
+                part.follow().and_then(move |left| watcher.open(left).boxed()).boxed()
+            }
+            Source::Remote(other) => follow_remote(other, range, position, watcher).boxed(),
+            Source::Pending => watcher.open(vec![(range, position)]).boxed(),
         }
     }
 }
@@ -202,19 +208,37 @@ impl LocalPart<'_> {
     }
 }
 
+/// Relays the changes of another node, and then reopens the part with the memory that it has waited for, if any.
 async fn follow_remote(
-    mut remote: Remote,
+    remote: Box<Remote>,
     range: KeyRange,
     position: Timestamp,
     watcher: &Watcher,
-) -> Result<ResumePoints, ServiceError> {
+) -> Result<Vec<WatchPart>, ServiceError> {
     let mut positions = Positions::default();
+    positions.reach(&range, position);
+    let mut memory = RelayMemory::new(relay_changes(remote, &mut positions, watcher).await?);
+    let left: ResumePoints = positions.iter().map(|(range, position)| (range.clone(), position)).collect();
+    let mut parts = memory.hold_during(watcher.open(left).boxed()).await?;
+    if let Some(WatchPart { source: Source::Remote(remote), .. }) = parts.first_mut() {
+        remote.memory = memory;
+    }
+    Ok(parts)
+}
+
+/// Relays changes until the part must be reopened. Returns the reservation for changes that did not fit, or else an
+/// empty charge.
+async fn relay_changes(
+    mut remote: Box<Remote>,
+    positions: &mut Positions,
+    watcher: &Watcher,
+) -> Result<Charge, ServiceError> {
     let mut begun = Vec::new();
     let mut begun_bytes = 0;
-    let mut charge = watcher.response_charge();
-    positions.reach(&range, position);
     // If the connection breaks for any reason, the part resumes at another node.
-    while let Ok(Some(WatchResponse { response: Some(response), .. })) = remote.answers.message().await {
+    while let Ok(Some(WatchResponse { response: Some(response), .. })) =
+        remote.memory.hold_during(remote.answers.message()).await
+    {
         let changes = match response {
             Response::Started(_) => continue,
             Response::Changes(changes) => changes,
@@ -227,16 +251,18 @@ async fn follow_remote(
             }
         };
         let encoded_bytes = changes.encoded_len();
-        let bytes = charge.bytes() + encoded_bytes + changes.changes.len() * size_of::<KeyChange>();
-        if !charge.try_overdraw(bytes) {
+        // The state of the part covers a progress notification, which must not use up a reservation.
+        if !changes.changes.is_empty()
+            && let Err(bytes) = remote.memory.try_add(encoded_bytes + changes.changes.len() * size_of::<KeyChange>())
+        {
             // Wait without holding anything, and then fetch these changes again.
-            drop((remote, changes, begun, charge));
+            drop((remote, changes, begun));
             let mut turn = watcher.turn(Lane::Replay).await;
             watcher.out.room().await;
             turn.reserve(bytes).await;
-            break;
+            return Ok(turn.charge);
         }
-        note_position(&mut positions, &changes);
+        note_position(positions, &changes);
         // Relay only complete commands if possible. After a failover, the next node repeats a partial one.
         let goes_on = changes.goes_on;
         begun_bytes += encoded_bytes;
@@ -246,16 +272,16 @@ async fn follow_remote(
         }
         begun_bytes = 0;
         let messages = std::mem::take(&mut begun);
-        let turn = Turn::relayed(charge.take());
+        let turn = remote.memory.take();
         if goes_on {
             let _alone = watcher.begin_sending().await;
             watcher.relay(messages, None).await?;
-            relay_rest(&mut remote.answers, &mut positions, watcher, turn).await?;
+            relay_rest(&mut remote.answers, positions, watcher, turn).await?;
             continue;
         }
         let mut relay = pin!(async {
             let _alone = watcher.begin_sending().await;
-            watcher.relay(messages, Some(turn)).await
+            watcher.relay(messages, turn).await
         });
         let Ok(relayed) = timeout(RELAY_TIMEOUT, &mut relay).await else {
             drop(remote);
@@ -264,7 +290,7 @@ async fn follow_remote(
         };
         relayed?;
     }
-    Ok(positions.iter().map(|(range, position)| (range.clone(), position)).collect())
+    Ok(watcher.response_charge())
 }
 
 /// Relays the remaining messages of a command as they arrive. If they do not, the watch fails with a retryable error,
@@ -274,14 +300,14 @@ async fn relay_rest(
     answers: &mut Streaming<WatchResponse>,
     positions: &mut Positions,
     watcher: &Watcher,
-    turn: Turn,
+    turn: Option<Turn>,
 ) -> Result<(), ServiceError> {
     while let Ok(Ok(Some(WatchResponse { response: Some(Response::Changes(changes)), .. }))) =
         timeout(NEXT_MESSAGE_TIMEOUT, answers.message()).await
     {
         note_position(positions, &changes);
         if !changes.goes_on {
-            return watcher.relay(vec![changes], Some(turn)).await;
+            return watcher.relay(vec![changes], turn).await;
         }
         watcher.relay(vec![changes], None).await?;
     }

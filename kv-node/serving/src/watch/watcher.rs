@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, FuturesUnordered};
-use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use kv_memory::{Charge, Class, Owner};
 use kv_node_base::refusals::not_ready;
 use kv_node_catalog::ShardInfo;
@@ -51,6 +51,7 @@ use super::Feeds;
 use super::marker::{self, FIRST_POSITION};
 use super::outbox::{Lane, Outbox, Turn};
 use super::part::{PART_BYTES, Remote, ResumePoints, Source, WatchPart};
+use super::relay_memory::RelayMemory;
 use crate::requests::scan::ranges::below;
 
 /// Timeout for opening a part, long enough for a shard to replace a lost leader.
@@ -267,11 +268,11 @@ impl Watcher {
     /// Follows a part until it ends. Returns the memory that it took, and the parts that replace it.
     fn follow_part(&self, part: WatchPart) -> impl Future<Output = (usize, Result<Vec<WatchPart>, ServiceError>)> {
         let bytes = part.state_bytes();
-        part.follow(self).and_then(|left| self.open(left).boxed()).map(move |opened| (bytes, opened))
+        part.follow(self).map(move |opened| (bytes, opened))
     }
 
     /// Opens one part per shard of each range, after the range's position. Position 0 starts a new watch.
-    async fn open(&self, from: ResumePoints) -> Result<Vec<WatchPart>, ServiceError> {
+    pub(super) async fn open(&self, from: ResumePoints) -> Result<Vec<WatchPart>, ServiceError> {
         let view = self.feeds.shared.view.load_full();
         let pieces = from.into_iter().flat_map(|(range, position)| {
             let held: Vec<KeyRange> =
@@ -449,7 +450,8 @@ impl Watcher {
         let source = if is_barrier {
             Source::Pending
         } else {
-            Source::Remote(Box::new(Remote { answers, _requests: requests }))
+            let memory = RelayMemory::new(self.response_charge());
+            Source::Remote(Box::new(Remote { answers, memory, _requests: requests }))
         };
         let position = started.positions.iter().map(|position| Timestamp(position.place)).min().unwrap_or(position);
         Ok(WatchPart { range, position, source })
