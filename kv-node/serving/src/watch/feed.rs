@@ -35,6 +35,10 @@ const PAGE_BYTES: usize = 256 << 10;
 /// A page from disk ends with a whole commit. Only rewritten values, as of new expiry times, can make it larger.
 pub(super) const REPLAY_BYTES_MAX: usize = PAGE_BYTES + BATCH_BYTES_MAX;
 
+/// After this many copies of a page's changes, the feed reserves memory before it makes more, which takes a second search
+/// of the index. Otherwise it would copy the page for each of thousands of watches that have no room for it.
+const UNRESERVED_COPIES_MAX: usize = 4096;
+
 /// Minimum interval between progress notifications while the position advances. They go out in small steps, so that
 /// they do not delay changes.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_secs(2);
@@ -163,7 +167,7 @@ struct Subscriber {
     joined_at: Timestamp,
     /// The memory for the matching changes of the page that the feed is distributing.
     matched_bytes: usize,
-    /// Those changes, if they fit in the queue.
+    /// The copies of those changes.
     matched: Vec<Change>,
     queue: Arc<Mutex<Queue>>,
 }
@@ -194,6 +198,53 @@ struct State {
 }
 
 impl State {
+    fn new(position: Timestamp) -> Self {
+        Self {
+            position,
+            range: KeyRange::all(),
+            index: Index::default(),
+            subscribers: BTreeMap::new(),
+            next: 0,
+            empty: Some(Instant::now()),
+            ended: false,
+        }
+    }
+
+    /// Adds a subscriber, and returns its id and its queue.
+    fn join(
+        &mut self,
+        selector: &KeySelector,
+        slots: Option<Slots>,
+        range: &KeyRange,
+        position: Timestamp,
+        outbox: &Arc<Outbox>,
+        charge: Charge,
+    ) -> (u64, Arc<Mutex<Queue>>) {
+        let id = self.next;
+        self.next += 1;
+        let queue = Arc::new(Mutex::new(Queue {
+            batch: ChangeBatch { changes: Vec::new(), reached: position },
+            has_news: false,
+            left_at: None,
+            charge,
+            outbox: Arc::clone(outbox),
+            waker: None,
+        }));
+        let subscriber = Subscriber {
+            selector: selector.clone(),
+            slots,
+            range: range.clone(),
+            joined_at: position,
+            matched_bytes: 0,
+            matched: Vec::new(),
+            queue: Arc::clone(&queue),
+        };
+        self.index.add(id, selector);
+        self.subscribers.insert(id, Box::new(subscriber));
+        self.empty = None;
+        (id, queue)
+    }
+
     fn leave(&mut self, id: u64) {
         let Some(subscriber) = self.subscribers.remove(&id) else { return };
         self.index.remove(id, &subscriber.selector);
@@ -218,18 +269,20 @@ impl State {
             gone.into_iter().for_each(|id| self.leave(id));
             self.range = found.range;
         }
-        // Reserve first, or a page would be copied for each of thousands of watches that have no room for it.
+        let mut matches = 0;
         let mut concerned = Vec::new();
-        let mut wanted = Vec::new();
+        let mut deferred = Vec::new();
         for change in &found.changes {
             let Some(key) = keys::decode(layout, &change.key) else { continue };
-            let mut is_wanted = false;
+            let copies_now = matches < UNRESERVED_COPIES_MAX;
+            let matches_before = matches;
             self.for_each_match(change, &key, |id, subscriber| {
                 concerned.extend((subscriber.matched_bytes == 0).then_some(id));
                 subscriber.matched_bytes += memory_bytes(change);
-                is_wanted = true;
+                subscriber.matched.extend(copies_now.then(|| change.clone()));
+                matches += 1;
             });
-            wanted.extend(is_wanted.then_some((change, key)));
+            deferred.extend((!copies_now && matches > matches_before).then_some((change, key)));
         }
         for id in &concerned {
             let Some(subscriber) = self.subscribers.get_mut(id) else { continue };
@@ -237,7 +290,7 @@ impl State {
                 self.leave(*id);
             }
         }
-        for (change, key) in wanted {
+        for (change, key) in deferred {
             self.for_each_match(change, &key, |_, subscriber| subscriber.matched.push(change.clone()));
         }
         for id in &concerned {
@@ -282,15 +335,7 @@ pub(super) struct Feed {
 
 impl Feed {
     pub(super) fn new(data: DataEngine, follower: ChangeSubscription, layout: Layout) -> Self {
-        let state = State {
-            position: follower.reached(),
-            range: KeyRange::all(),
-            index: Index::default(),
-            subscribers: BTreeMap::new(),
-            next: 0,
-            empty: Some(Instant::now()),
-            ended: false,
-        };
+        let state = State::new(follower.reached());
         Self { follower, data, layout, state: Mutex::new(state) }
     }
 
@@ -356,28 +401,7 @@ impl Feed {
         if state.ended || position < state.position || !state.range.covers(range) {
             return None;
         }
-        let id = state.next;
-        state.next += 1;
-        let queue = Arc::new(Mutex::new(Queue {
-            batch: ChangeBatch { changes: Vec::new(), reached: position },
-            has_news: false,
-            left_at: None,
-            charge,
-            outbox: Arc::clone(outbox),
-            waker: None,
-        }));
-        let subscriber = Subscriber {
-            selector: selector.clone(),
-            slots,
-            range: range.clone(),
-            joined_at: position,
-            matched_bytes: 0,
-            matched: Vec::new(),
-            queue: Arc::clone(&queue),
-        };
-        state.index.add(id, selector);
-        state.subscribers.insert(id, Box::new(subscriber));
-        state.empty = None;
+        let (id, queue) = state.join(selector, slots, range, position, outbox, charge);
         Some(Subscription { queue, id, feed: Arc::clone(self) })
     }
 
@@ -448,5 +472,32 @@ impl Feed {
         let mut state = self.state.lock();
         state.ended = true;
         state.all_leave();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use kv_memory::{Account, Class, Owner};
+    use kv_proto::ids::KeyspaceId;
+
+    use super::*;
+
+    #[test]
+    fn a_page_with_many_matches_is_queued_whole_and_in_order_or_not_at_all() {
+        let mut state = State::new(Timestamp(0));
+        let [roomy, full] = [64 << 20, 0].map(|capacity| {
+            let charge = Account::new(capacity).charge(Class::Responses, Owner::default());
+            let (outbox, _) = Outbox::new(0, 1);
+            state.join(&KeySelector::Prefix(Bytes::new()), None, &KeyRange::all(), Timestamp(0), &outbox, charge).1
+        });
+        let last = UNRESERVED_COPIES_MAX as u64;
+        let key = keys::encode(KeyspaceId(2), Layout::Range, b"key");
+        let change = |position| Change { position, key: key.clone(), version: None, commit: position };
+        let changes = (1..=last).map(Timestamp).map(change).collect();
+        state.give(Layout::Range, Changes { changes, reached: Timestamp(last), range: KeyRange::all() });
+        assert!(roomy.lock().batch.changes.iter().map(|change| change.position.0).eq(1..=last));
+        assert!(full.lock().batch.changes.is_empty());
+        assert_eq!(full.lock().left_at, Some(Timestamp(0)));
     }
 }
