@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use kv_tier::limit;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 /// An HTTP response.
@@ -27,6 +27,16 @@ impl HttpResponse {
         let mut named = headers.filter(|(header, _)| header.eq_ignore_ascii_case(name));
         named.next().map_or("", |(_, value)| value.trim())
     }
+}
+
+/// Returns a socket for a client that stops reading.
+pub fn paused_socket(buffer_bytes: u32) -> Result<TcpSocket> {
+    /// With loopback's own segments of 64 KiB, the kernel would buffer megabytes for each paused reader.
+    const SEGMENT_BYTES: u32 = 1400;
+    let socket = TcpSocket::new_v4()?;
+    socket.set_recv_buffer_size(buffer_bytes)?;
+    socket2::SockRef::from(&socket).set_tcp_mss(SEGMENT_BYTES)?;
+    Ok(socket)
 }
 
 /// Returns the status and body of `GET path`.

@@ -12,7 +12,7 @@ use h2::SendStream;
 use h2::client::ResponseFuture;
 use kv_tests::clients::bare::{self, Http2Connection};
 use kv_tests::clients::schema::{Method, Schema};
-use socket2::SockRef;
+use kv_tests::http::paused_socket;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -20,8 +20,6 @@ use super::loads::{Load, Protocol, Returns, gateway_path};
 
 /// The flow-control window of a gRPC caller that reads.
 const WINDOW_BYTES: u32 = 1 << 20;
-/// With loopback's own segments of 64 KiB, the kernel would buffer megabytes for each paused reader.
-const PAUSED_SEGMENT_BYTES: u32 = 1400;
 const PAUSED_BUFFER_BYTES: u32 = 4096;
 
 /// The ports of the node under load, and the values of the placeholders in requests.
@@ -107,11 +105,7 @@ impl Target {
                 (&self.redis, bytes.freeze())
             }
         };
-        let socket = TcpSocket::new_v4()?;
-        if is_paused {
-            socket.set_recv_buffer_size(PAUSED_BUFFER_BYTES)?;
-            SockRef::from(&socket).set_tcp_mss(PAUSED_SEGMENT_BYTES)?;
-        }
+        let socket = if is_paused { paused_socket(PAUSED_BUFFER_BYTES)? } else { TcpSocket::new_v4()? };
         let mut stream = socket.connect(address.parse::<SocketAddr>()?).await?;
         stream.write_all(&bytes).await?;
         Ok(Call::Tcp(stream))

@@ -14,10 +14,10 @@ use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::{KeyValue, RequestHeader, StartWatch, StopWatch, WatchPosition, WatchRequest, WatchResponse};
 use kv_proto::positions::Positions;
 use kv_tests::clients::raw;
+use kv_tests::http::paused_socket;
 use kv_tests::servers::node::NodeProcess;
 use kv_tier::HANG_TIMEOUT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpSocket;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -190,10 +190,7 @@ async fn rest_watchers_wait_for_the_memory_of_their_events() -> Result<()> {
         docs.put(format!("doc/{version}"), vec![b'x'; 1 << 20]).await?;
     }
     let watch = async || {
-        let socket = TcpSocket::new_v4()?;
-        // With loopback's own segments of 64 KiB, the kernel would buffer most of the events.
-        socket2::SockRef::from(&socket).set_tcp_mss(1400)?;
-        socket.set_recv_buffer_size(64 << 10)?;
+        let socket = paused_socket(64 << 10)?;
         let mut stream = socket.connect(site.cluster.node(1).http_address().parse()?).await?;
         // HTTP/1.0 has no chunks that could divide a key.
         let target = format!("/v1/keyspaces/docs/watch?after_version={start}&limit={VERSIONS}");
