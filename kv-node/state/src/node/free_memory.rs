@@ -6,19 +6,19 @@
 //! Not here: dividing the budget (`config::memory`).
 
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use kv_raft::blocking::spawn_blocking;
-use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
 use super::shared::NodeShared;
 use super::status::resident_bytes;
 
 /// An upper bound on how fast the resident memory grows, in bytes per second.
-const GROWTH_PER_SECOND: f64 = 256e6;
+const GROWTH_PER_SECOND: f64 = 1e9;
 
-const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the resident size above which memory is released. A node that really uses more than three quarters of its
@@ -28,20 +28,40 @@ fn threshold(budget: u64, after_last_release: u64) -> u64 {
     (budget / 4 * 3).max(after_last_release + growth)
 }
 
-/// Returns the time in which the node cannot outgrow its budget.
+/// Returns the time in which the node cannot outgrow its budget by more than an eighth.
 fn poll_interval(budget: u64, resident: u64) -> Duration {
-    let seconds = budget.saturating_sub(resident) as f64 / GROWTH_PER_SECOND;
+    let seconds = budget.saturating_add(budget / 8).saturating_sub(resident) as f64 / GROWTH_PER_SECOND;
     Duration::from_secs_f64(seconds).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
 }
 
-/// Watches the resident memory until cancelled.
+/// Watches the resident memory until cancelled. It uses a thread of its own, because memory grows fastest while the
+/// async threads are busy.
 pub(super) async fn run(shared: Arc<NodeShared>, stop: CancellationToken) {
+    // The size is unknown in the simulation, and on other systems than Linux.
+    if resident_bytes() == 0 {
+        return;
+    }
     let budget = shared.config.memory_budget();
+    let (running, stopped) = sync_channel(0);
+    let mut thread = spawn_blocking(move || watch(budget, &stopped));
+    match stop.run_until_cancelled(&mut thread).await {
+        // Lets the supervisor restart the job.
+        Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        Some(_) => {}
+        None => {
+            drop(running);
+            drop(thread.await);
+        }
+    }
+}
+
+fn watch(budget: u64, stopped: &Receiver<()>) {
     let mut resident = resident_bytes();
     let mut lowest = resident;
-    while stop.run_until_cancelled(ticks::sleep(poll_interval(budget, resident))).await.is_some() {
+    while stopped.recv_timeout(poll_interval(budget, resident)) == Err(RecvTimeoutError::Timeout) {
         resident = resident_bytes();
-        if resident > threshold(budget, lowest) && spawn_blocking(kv_raft::release_free_memory).await.is_ok() {
+        if resident > threshold(budget, lowest) {
+            kv_raft::release_free_memory();
             resident = resident_bytes();
             lowest = resident;
         }
