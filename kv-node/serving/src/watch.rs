@@ -20,7 +20,6 @@ mod relay_memory;
 mod feed;
 mod outbox;
 mod marker;
-mod read_limit;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,17 +39,12 @@ use tokio_util::task::TaskTracker;
 
 use self::feed::Feed;
 use self::outbox::{Messages, Outbox};
-use self::read_limit::ReadLimit;
 
 /// The change feeds of a node, one per watched shard.
 pub struct Feeds {
     shared: Arc<NodeShared>,
     metrics: Arc<EdgeMetrics>,
     feeds: Mutex<BTreeMap<ShardId, Arc<Feed>>>,
-    /// Limits the reads of watches that catch up from disk.
-    replays: ReadLimit,
-    /// Limits the lookups of single values. Live watches need them, so they do not queue behind replays.
-    lookups: ReadLimit,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -64,14 +58,12 @@ impl Feeds {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        let replays = ReadLimit::half_of_cpus(shared.admission.memory(), feed::REPLAY_BYTES_MAX);
-        let lookups = ReadLimit::half_of_cpus(shared.admission.memory(), delivery::LOOKUP_BYTES_MAX);
-        Arc::new(Self { shared, metrics, feeds: Mutex::default(), replays, lookups, tasks, stop })
+        Arc::new(Self { shared, metrics, feeds: Mutex::default(), tasks, stop })
     }
 
     /// Creates both ends of a watch stream for a connection, or for the node itself if `client` is 0.
     pub(crate) fn outbox(&self, client: u32) -> (Arc<Outbox>, Messages) {
-        Outbox::new(client, self.replays.reads_max)
+        Outbox::new(client, self.shared.disk_reads.work().threads())
     }
 
     /// Returns the feed of a local replica, starting it if necessary.

@@ -87,14 +87,20 @@ impl<Get: Send + 'static, Found: Send + 'static> DiskReads<Get, Found> {
     /// The turn comes first, so that only reads that are about to start reserve memory.
     async fn admit(&self, ReadPlan { tenant, kind, bytes_max }: ReadPlan) -> Option<(Turn, Charge)> {
         let turn = self.work.turn(tenant, kind).await?;
-        // A tenant's scans have an owner of their own, so that its point reads do not queue behind them.
-        let tenant = if kind == ReadKind::Scan { !tenant } else { tenant };
+        let tenant = match kind {
+            ReadKind::Point => tenant,
+            // A tenant's scans have an owner of their own, so that its point reads do not queue behind them.
+            ReadKind::Scan => !tenant,
+            // A read that waited for its tenant's memory would keep one of few threads from the other tenants.
+            ReadKind::Replay | ReadKind::Lookup | ReadKind::Encoding => 0,
+        };
         let mut memory = self.memory.charge(Class::Reads, Owner { tenant, client: 0 });
         memory.resize(bytes_max).await;
         Some((turn, memory))
     }
 
     /// Runs a read on a blocking thread of its own. Returns `None` if the read panicked or the runtime is stopping.
+    /// The caller must charge or drop the result before it waits again.
     pub async fn alone<T: Send + 'static>(
         &self,
         plan: ReadPlan,
@@ -256,6 +262,21 @@ mod tests {
             // Two fit the tenant's limit, and one has the overdraft.
             assert_eq!(found.iter().map(|found| found.unwrap().1).max(), Some(3));
             assert_eq!(reads.memory.used(Class::Reads), 0);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_read_keeps_its_turn_and_its_memory_until_its_thread_finishes() {
+        with_limit(1, async |reads| {
+            let plan = ReadPlan { kind: ReadKind::Replay, ..GET };
+            let (finish, finished) = oneshot::channel::<()>();
+            assert!(poll!(Box::pin(reads.alone(plan, move || finished.blocking_recv()))).is_pending());
+            let mut next = Box::pin(reads.alone(plan, || 7));
+            assert!(poll!(&mut next).is_pending());
+            assert_eq!(reads.memory.used(Class::Reads), plan.bytes_max);
+            finish.send(()).unwrap();
+            assert_eq!(next.await, Some(7));
         })
         .await;
     }

@@ -4,8 +4,8 @@
 //! [`WINDOW_COST`]. A tenant is *quiet* while it has a small part of the busiest tenant's cost. Its shards then do not
 //! wait for group commit, and the scans of the other tenants get few threads.
 //!
-//! Invariants: the next disk read belongs to the waiting tenant with the lowest cost; a tenant's reads of one kind
-//! start in order; scans never make its point reads wait for a turn; a tenant that works alone is not slowed.
+//! Invariants: the next point read or scan belongs to the waiting tenant with the lowest cost; a tenant's reads of one
+//! kind start in order; scans never make its point reads wait for a turn; a tenant that works alone is not slowed.
 //!
 //! Not here: memory (kv-memory); running the reads (`disk_reads`); rate limits (`security::tenants`).
 
@@ -39,13 +39,33 @@ const ACTIVE_PERIOD: Duration = Duration::from_secs(1);
 /// Tenants whose ids are equal modulo this number share a counter, which saves every request a lookup.
 const COUNTERS: usize = 1024;
 
-/// A kind of disk read.
+/// A kind of blocking work for a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReadKind {
     /// Reads the keys that the request names.
     Point,
     /// Reads a range, which can take a CPU for a second.
     Scan,
+    /// Reads a page of history for a watch that is behind.
+    Replay,
+    /// Reads single values for a watch. Live watches need them, so they do not queue behind replays.
+    Lookup,
+    /// Encodes a large response.
+    Encoding,
+}
+
+impl ReadKind {
+    /// Returns whether all tenants share a few threads for this kind. With a thread for each shard, one watch would take
+    /// the CPUs from Raft's heartbeats. Tenants get these threads in rotation, because a busy tenant might never have
+    /// the lowest cost.
+    fn is_cpu_bound(self) -> bool {
+        !matches!(self, Self::Point | Self::Scan)
+    }
+
+    /// Returns the group whose running reads are limited together.
+    fn group(self, tenant: u32) -> Option<(u32, Self)> {
+        (self != Self::Point).then_some((if self.is_cpu_bound() { 0 } else { tenant }, self))
+    }
 }
 
 /// The recent cost of each tenant, and the queue for disk reads.
@@ -53,16 +73,19 @@ pub struct WorkQueue {
     costs: [AtomicU32; COUNTERS],
     highest_cost: AtomicU32,
     last_quiet_request: Mutex<Option<Instant>>,
-    /// A tenant's concurrent scans while a quiet tenant is active.
-    contended_scans_max: usize,
+    /// The threads for each CPU-bound kind, and for a tenant's scans while a quiet tenant is active.
+    threads: usize,
     reads: Mutex<Reads>,
 }
 
 #[derive(Default)]
 struct Reads {
     running: usize,
-    scans: BTreeMap<u32, usize>,
-    /// Bounded by the memory for admitted requests.
+    /// The running reads of each [group](ReadKind::group).
+    groups: BTreeMap<(u32, ReadKind), usize>,
+    /// The tenant at which the rotation of each CPU-bound kind continues.
+    rotations: BTreeMap<ReadKind, u32>,
+    /// Bounded by the memory for admitted requests and for watches.
     waiting: BTreeMap<(u32, ReadKind), VecDeque<oneshot::Sender<Turn>>>,
 }
 
@@ -74,14 +97,19 @@ pub(crate) struct Turn {
 }
 
 impl WorkQueue {
-    pub(crate) fn new(contended_scans_max: usize) -> Arc<Self> {
+    pub(crate) fn new(threads: usize) -> Arc<Self> {
         Arc::new(Self {
             costs: [const { AtomicU32::new(0) }; COUNTERS],
             highest_cost: AtomicU32::new(0),
             last_quiet_request: Mutex::default(),
-            contended_scans_max: contended_scans_max.clamp(1, SCANS_MAX),
+            threads: threads.clamp(1, SCANS_MAX),
             reads: Mutex::default(),
         })
+    }
+
+    /// Returns how many reads of one CPU-bound kind run at once.
+    pub fn threads(&self) -> usize {
+        self.threads
     }
 
     /// Records a request with this many keys. Returns whether its tenant is quiet.
@@ -99,6 +127,11 @@ impl WorkQueue {
     #[inline]
     pub fn is_quiet(&self, tenant: u32) -> bool {
         self.cost(tenant).load(Ordering::Relaxed) < self.highest_cost.load(Ordering::Relaxed) / QUIET_DIVISOR
+    }
+
+    /// Returns whether a quiet tenant has recently made a request.
+    fn has_quiet_tenant(&self) -> bool {
+        self.last_quiet_request.lock().is_some_and(|at| at.elapsed() < ACTIVE_PERIOD)
     }
 
     #[inline]
@@ -123,8 +156,16 @@ impl WorkQueue {
 
     /// Waits for a turn to read from disk. Returns `None` only if the queue was dropped.
     pub(crate) async fn turn(self: &Arc<Self>, tenant: u32, kind: ReadKind) -> Option<Turn> {
-        let (sender, turn) = oneshot::channel();
-        self.reads.lock().waiting.entry((tenant, kind)).or_default().push_back(sender);
+        let turn = {
+            let mut reads = self.reads.lock();
+            if kind == ReadKind::Point && reads.running < READS_MAX && reads.waiting.is_empty() {
+                reads.running += 1;
+                return Some(Turn { queue: Arc::clone(self), tenant, kind });
+            }
+            let (sender, turn) = oneshot::channel();
+            reads.waiting.entry((tenant, kind)).or_default().push_back(sender);
+            turn
+        };
         self.start_reads();
         turn.await.ok()
     }
@@ -138,13 +179,20 @@ impl WorkQueue {
 
     /// Removes the waiter that may start now, and counts its read as running.
     fn next_read(&self) -> Option<(u32, ReadKind, oneshot::Sender<Turn>)> {
-        let Reads { running, scans, waiting } = &mut *self.reads.lock();
+        let Reads { running, groups, rotations, waiting } = &mut *self.reads.lock();
         while *running < READS_MAX {
             let may_start = |(tenant, kind): &&(u32, ReadKind)| {
-                *kind == ReadKind::Point || scans.get(tenant).is_none_or(|scans| *scans < self.scans_max(*tenant))
+                let in_group = kind.group(*tenant).and_then(|group| groups.get(&group));
+                in_group.is_none_or(|reads| *reads < self.reads_max(*tenant, *kind))
             };
-            let cost = |(tenant, _): &&(u32, ReadKind)| self.cost(*tenant).load(Ordering::Relaxed);
-            let (tenant, kind) = *waiting.keys().filter(may_start).min_by_key(cost)?;
+            let rank = |(tenant, kind): &&(u32, ReadKind)| {
+                if kind.is_cpu_bound() {
+                    (0, tenant.wrapping_sub(rotations.get(kind).copied().unwrap_or(0)))
+                } else {
+                    (1, self.cost(*tenant).load(Ordering::Relaxed))
+                }
+            };
+            let (tenant, kind) = *waiting.keys().filter(may_start).min_by_key(rank)?;
             let queue = waiting.get_mut(&(tenant, kind))?;
             let waiter = queue.pop_front()?;
             if queue.is_empty() {
@@ -152,8 +200,9 @@ impl WorkQueue {
             }
             if !waiter.is_closed() {
                 *running += 1;
-                if kind == ReadKind::Scan {
-                    *scans.entry(tenant).or_default() += 1;
+                if let Some(group) = kind.group(tenant) {
+                    *groups.entry(group).or_default() += 1;
+                    rotations.insert(kind, tenant.wrapping_add(1));
                 }
                 return Some((tenant, kind, waiter));
             }
@@ -161,9 +210,12 @@ impl WorkQueue {
         None
     }
 
-    fn scans_max(&self, tenant: u32) -> usize {
-        let is_contended = self.last_quiet_request.lock().is_some_and(|at| at.elapsed() < ACTIVE_PERIOD);
-        if is_contended && !self.is_quiet(tenant) { self.contended_scans_max } else { SCANS_MAX }
+    fn reads_max(&self, tenant: u32, kind: ReadKind) -> usize {
+        if kind.is_cpu_bound() || (self.has_quiet_tenant() && !self.is_quiet(tenant)) {
+            self.threads
+        } else {
+            SCANS_MAX
+        }
     }
 }
 
@@ -178,10 +230,10 @@ impl Drop for Turn {
     fn drop(&mut self) {
         let mut reads = self.queue.reads.lock();
         reads.running -= 1;
-        if self.kind == ReadKind::Scan
-            && let Some(scans @ 2..) = reads.scans.remove(&self.tenant)
+        if let Some(group) = self.kind.group(self.tenant)
+            && let Some(running @ 2..) = reads.groups.remove(&group)
         {
-            reads.scans.insert(self.tenant, scans - 1);
+            reads.groups.insert(group, running - 1);
         }
         drop(reads);
         self.queue.start_reads();
@@ -222,6 +274,24 @@ mod tests {
         assert_eq!([BUSY, QUIET].map(|tenant| all_turns(&queue, tenant, ReadKind::Scan).len()), [2, SCANS_MAX]);
         tokio::time::sleep(ACTIVE_PERIOD).await;
         assert_eq!(all_turns(&queue, BUSY, ReadKind::Scan).len(), SCANS_MAX);
+    }
+
+    #[tokio::test]
+    async fn tenants_get_the_threads_for_replays_in_rotation_whatever_their_cost() {
+        let queue = WorkQueue::new(1);
+        queue.record_request(BUSY, 1000);
+        let running = all_turns(&queue, QUIET, ReadKind::Replay);
+        assert_eq!([running.len(), all_turns(&queue, QUIET, ReadKind::Lookup).len()], [1, 1]);
+        let order = Mutex::new(Vec::new());
+        let replay = async |tenant| {
+            let _turn = queue.turn(tenant, ReadKind::Replay).await;
+            order.lock().push(tenant);
+        };
+        let mut replays = futures::future::join_all([QUIET, QUIET, QUIET, BUSY, BUSY].map(replay));
+        assert!((&mut replays).now_or_never().is_none() && order.lock().is_empty());
+        drop(running);
+        replays.await;
+        assert_eq!(*order.lock(), [BUSY, QUIET, BUSY, QUIET, QUIET]);
     }
 
     #[tokio::test]

@@ -7,8 +7,8 @@
 
 mod idempotency;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::http::header::AUTHORIZATION;
@@ -91,8 +91,6 @@ pub trait Node: Send + Sync {
 pub struct DeferredBody {
     /// The expected size. Only text with many escapes is larger.
     pub bytes: usize,
-    /// Whether the body is a page of a scan.
-    pub is_scan: bool,
     /// Returns the body.
     pub encode: Arc<dyn Fn() -> Bytes + Send + Sync>,
 }
@@ -135,6 +133,15 @@ pub(crate) struct Call {
     pub(crate) is_dry: bool,
     /// The raw body, if it is not JSON.
     pub(crate) bare: Option<Bytes>,
+    pub(crate) reservation: Arc<Mutex<Reservation>>,
+}
+
+/// The memory that a running read has for its response.
+#[derive(Default)]
+pub(crate) struct Reservation {
+    pub(crate) charge: Option<Charge>,
+    /// Set if the read has given up. It runs again with this much memory.
+    pub(crate) needed_bytes: Option<usize>,
 }
 
 /// Encodes a request about keys, given its header.
@@ -150,6 +157,7 @@ impl Call {
             trace: parent.unwrap_or_default(),
             is_dry: false,
             bare: None,
+            reservation: Arc::default(),
         }
     }
 

@@ -8,8 +8,8 @@
 //!
 //! Not here: request bodies (`rest::input`); disconnecting clients that do not read (kv-node-listeners, `http`).
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::body::{HttpBody as _, to_bytes};
@@ -20,7 +20,7 @@ use kv_memory::{Charge, Class};
 use kv_proto::errors::{Outcome, ServiceError};
 use tokio::time::timeout_at;
 
-use crate::call::{Call, DeferredBody};
+use crate::call::{Call, DeferredBody, Reservation};
 use crate::problem::Problem;
 
 /// Bodies up to this size are not charged and count as connection overhead, so large bodies cannot starve them.
@@ -58,8 +58,11 @@ impl<C> Drop for ChargedBytes<C> {
 
 /// Returns the error for a response that finds no memory.
 pub(crate) fn overloaded() -> Problem {
-    let queue = "the node's memory for unread HTTP responses".to_owned();
-    ServiceError::Overloaded { queue, retry_after: Duration::from_secs(1) }.into()
+    full("the node's memory for unread HTTP responses")
+}
+
+fn full(queue: &str) -> Problem {
+    ServiceError::Overloaded { queue: queue.to_owned(), retry_after: Duration::from_secs(1) }.into()
 }
 
 fn not_encoded() -> ServiceError {
@@ -67,22 +70,45 @@ fn not_encoded() -> ServiceError {
     ServiceError::Internal { why, outcome: Outcome::NotApplied }
 }
 
+fn reservation(call: &Call) -> MutexGuard<'_, Reservation> {
+    call.reservation.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Charges the `bytes` that a read has collected so far from several calls. If they do not fit, the read must return
+/// the error, and [`read`] repeats it with `bytes_max`.
+pub(crate) fn collect(call: &Call, bytes: usize, bytes_max: usize) -> Result<(), Problem> {
+    if bytes <= SMALL_BYTES {
+        return Ok(());
+    }
+    let mut reservation = reservation(call);
+    let charge = reservation.charge.get_or_insert_with(|| call.charge(Class::HttpResponses));
+    if bytes <= charge.bytes() || charge.try_overdraw(bytes) {
+        return Ok(());
+    }
+    *reservation = Reservation { charge: None, needed_bytes: Some(bytes_max.max(bytes)) };
+    Err(overloaded())
+}
+
 /// Runs a read, and repeats it until its response fits or the request's deadline has passed.
 pub(crate) async fn read<'a>(
     call: &Call,
     run: impl Fn() -> BoxFuture<'a, Result<Response, Problem>>,
 ) -> Result<Response, Problem> {
-    let mut reserved = None;
     loop {
         let mut response = run().await.into_response();
         let deferred = response.extensions_mut().remove::<DeferredBody>();
         let size = deferred.as_ref().map(|body| body.bytes).or_else(|| large_size(&response));
-        let Some(mut bytes) = size else { return Ok(response) };
+        let Reservation { charge: reserved, needed_bytes } = std::mem::take(&mut *reservation(call));
+        let Some(mut bytes) = needed_bytes.or(size) else { return Ok(response) };
         let mut charge = reserved.unwrap_or_else(|| call.charge(Class::HttpResponses));
         // An earlier attempt may have found that the body is larger than expected.
-        let mut fits = charge.try_overdraw(bytes.max(charge.bytes()));
+        let mut fits = needed_bytes.is_none() && charge.try_overdraw(bytes.max(charge.bytes()));
         if let Some(body) = deferred.filter(|_| fits) {
-            let encoded = call.shared.node.encode(call.owner().tenant, body).await.ok_or_else(not_encoded)?;
+            let encoding = timeout_at(call.deadline, call.shared.node.encode(call.owner().tenant, body));
+            let encoded = encoding
+                .await
+                .map_err(|_| full("the node's queue of large responses to encode"))?
+                .ok_or_else(not_encoded)?;
             bytes = encoded.len();
             *response.body_mut() = encoded.into();
             fits = charge.try_overdraw(bytes);
@@ -97,7 +123,7 @@ pub(crate) async fn read<'a>(
         }
         drop(response);
         timeout_at(call.deadline, charge.resize(bytes)).await.map_err(|_| overloaded())?;
-        reserved = Some(charge);
+        reservation(call).charge = Some(charge);
     }
 }
 
@@ -213,6 +239,23 @@ pub(crate) mod tests {
         assert_eq!(call.shared.memory.used(Class::HttpResponses), 0);
     }
 
+    #[tokio::test]
+    async fn a_read_that_cannot_charge_what_it_collects_runs_again_with_its_largest_size() {
+        let call = call();
+        let used = || call.shared.memory.used(Class::HttpResponses);
+        let unread = written(&call, large()).await;
+        let run = || {
+            let collected = collect(&call, LARGE_BYTES, 2 * LARGE_BYTES);
+            assert_eq!(used(), if collected.is_ok() { 2 * LARGE_BYTES } else { LARGE_BYTES });
+            future::ready(collected.map(|()| large())).boxed()
+        };
+        let mut waiting = pin!(read(&call, run));
+        assert!(poll!(&mut waiting).is_pending());
+        drop(unread);
+        let response = waiting.await.unwrap();
+        assert_eq!((large_size(&response), used()), (Some(LARGE_BYTES), LARGE_BYTES));
+    }
+
     /// Reads a deferred body of [`LARGE_BYTES`] behind an unread response. Returns how often the body was encoded.
     async fn count_encodings(expected_bytes: usize) -> usize {
         let call = call();
@@ -222,7 +265,7 @@ pub(crate) mod tests {
             counter.fetch_add(1, Ordering::Relaxed);
             Bytes::from(vec![0; LARGE_BYTES])
         });
-        let body = DeferredBody { bytes: expected_bytes, is_scan: true, encode };
+        let body = DeferredBody { bytes: expected_bytes, encode };
         let unread = written(&call, large()).await;
         let mut waiting = pin!(read(&call, || future::ok(axum::Extension(body.clone()).into_response()).boxed()));
         assert!(poll!(&mut waiting).is_pending());

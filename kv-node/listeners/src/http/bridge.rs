@@ -60,9 +60,9 @@ impl kv_web::Node for Bridge {
     }
 
     async fn encode(&self, tenant: u32, body: DeferredBody) -> Option<Bytes> {
-        let kind = if body.is_scan { ReadKind::Scan } else { ReadKind::Point };
-        // The caller's charge covers the entries. The encoder adds a copy of them, and the JSON.
-        let plan = ReadPlan { tenant, kind, bytes_max: 2 * body.bytes };
+        // The caller's charge covers the entries. The encoder adds a copy of them, and JSON of up to six times their
+        // size. The expected size is already more than theirs.
+        let plan = ReadPlan { tenant, kind: ReadKind::Encoding, bytes_max: 5 * body.bytes };
         self.shared.disk_reads.alone(plan, move || (body.encode)()).await
     }
 

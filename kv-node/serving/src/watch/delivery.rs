@@ -11,8 +11,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_node_base::refusals::refused;
+use kv_node_state::disk_reads::ReadPlan;
 use kv_node_state::errors::internal;
 use kv_node_state::security::tenants::cipher::TenantCipher;
+use kv_node_state::work::ReadKind;
 use kv_proto::bookmark::RESTORE_MARKER_KEY;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::key_range::KeyRange;
@@ -27,7 +29,6 @@ use tokio::sync::MutexGuard;
 
 use super::feed::ChangeBatch;
 use super::outbox::{Turn, UNSENT};
-use super::read_limit::ReadLimit;
 use super::watcher::Watcher;
 
 /// Maximum size of a message, unless a single change is larger.
@@ -37,12 +38,18 @@ const MESSAGE_BYTES: usize = 1 << 20;
 const LOOKUP_BATCH_MAX: usize = 256;
 
 /// A lookup ends with the value that fills a message.
-pub(super) const LOOKUP_BYTES_MAX: usize = MESSAGE_BYTES + VALUE_BYTES_MAX;
+const LOOKUP_BYTES_MAX: usize = MESSAGE_BYTES + VALUE_BYTES_MAX;
 
 /// The previous values that a batch holds at once: a lookup, and the messages that are built, queued and being sent.
 const PREVIOUS_BYTES_MAX: usize = LOOKUP_BYTES_MAX + (UNSENT + 2) * MESSAGE_BYTES;
 
 impl Watcher {
+    /// Reads single values from disk. Returns `None` if the read panicked or the node is stopping.
+    pub(super) async fn look_up<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let plan = ReadPlan { tenant: self.space.tenant, kind: ReadKind::Lookup, bytes_max: LOOKUP_BYTES_MAX };
+        self.feeds.shared.disk_reads.alone(plan, read).await
+    }
+
     /// Returns whether a change of a part's range concerns this watch.
     pub(super) fn takes(&self, change: &Change) -> bool {
         let takes = |key: Bytes| self.selector.takes(&key) && self.slots.is_none_or(|slots| slots.hold(&key));
@@ -70,7 +77,7 @@ impl Watcher {
         while !left.is_empty() {
             let before = match (first.take(), &history) {
                 (Some(first), _) => first,
-                (None, Some(history)) => replaced(history, &left, &self.feeds.lookups).await?,
+                (None, Some(history)) => replaced(history, &left, self).await?,
                 (None, None) => vec![None; left.len()],
             };
             for (change, before) in left.drain(..before.len()).zip(before) {
@@ -101,7 +108,7 @@ impl Watcher {
     ) -> Result<Vec<Option<Versioned>>, ServiceError> {
         let changes_bytes = turn.charge.bytes();
         loop {
-            let first = replaced(history, changes, &self.feeds.lookups).await?;
+            let first = replaced(history, changes, self).await?;
             let first_bytes: usize = first.iter().flatten().map(|before| before.value.len()).sum();
             let later_bytes = (changes.len() - first.len()).saturating_mul(VALUE_BYTES_MAX);
             let bytes = changes_bytes + first_bytes.saturating_add(later_bytes).min(PREVIOUS_BYTES_MAX);
@@ -194,15 +201,15 @@ impl Watcher {
 async fn replaced(
     history: &ReadView,
     changes: &VecDeque<Change>,
-    limit: &ReadLimit,
+    watcher: &Watcher,
 ) -> Result<Vec<Option<Versioned>>, ServiceError> {
     let (history, _cancel_on_drop) = history.clone().cancellable();
     let changes = changes.iter().take(LOOKUP_BATCH_MAX).cloned().collect::<Vec<_>>();
-    match limit.run(move || history.replaced(&changes, MESSAGE_BYTES)).await {
-        Ok(Ok(before)) => Ok(before),
-        Ok(Err(DataError::TooOld { oldest, .. })) => Err(ServiceError::PositionCollected { since: oldest.0 }),
-        Ok(Err(error)) => Err(internal(&error.to_string(), Outcome::NotApplied)),
-        Err(stopped) => Err(internal(&stopped.to_string(), Outcome::NotApplied)),
+    match watcher.look_up(move || history.replaced(&changes, MESSAGE_BYTES)).await {
+        Some(Ok(before)) => Ok(before),
+        Some(Err(DataError::TooOld { oldest, .. })) => Err(ServiceError::PositionCollected { since: oldest.0 }),
+        Some(Err(error)) => Err(internal(&error.to_string(), Outcome::NotApplied)),
+        None => Err(internal("reading previous values panicked, or the node is stopping", Outcome::NotApplied)),
     }
 }
 

@@ -14,7 +14,6 @@ use std::time::Duration;
 use kv_memory::Charge;
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
-use kv_proto::limits::BATCH_BYTES_MAX;
 use kv_proto::pb::v1::KeyChange;
 use kv_proto::slot::Slots;
 use kv_proto::timestamp::Timestamp;
@@ -27,13 +26,9 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::outbox::{Outbox, Turn};
-use super::read_limit::ReadLimit;
 
 /// Bytes of changes per read.
-const PAGE_BYTES: usize = 256 << 10;
-
-/// A page from disk ends with a whole commit. Only rewritten values, as of new expiry times, can make it larger.
-pub(super) const REPLAY_BYTES_MAX: usize = PAGE_BYTES + BATCH_BYTES_MAX;
+pub(super) const PAGE_BYTES: usize = 256 << 10;
 
 /// After this many copies of a page's changes, the feed reserves memory before it makes more, which takes a second search
 /// of the index. Otherwise it would copy the page for each of thousands of watches that have no room for it.
@@ -357,23 +352,6 @@ impl Feed {
     /// the view lives.
     pub(super) fn view(&self) -> Option<ReadView> {
         self.data.view(self.follower.shard()).ok()
-    }
-
-    /// Reads changes that are older than the change buffer from disk. Needs retention or a pinned snapshot.
-    pub(super) async fn history_after(
-        &self,
-        position: Timestamp,
-        range: &KeyRange,
-        limit: &ReadLimit,
-    ) -> Result<Changes, Gap> {
-        let (view, _cancel_on_drop) = self.view().ok_or(Gap::Ended)?.cancellable();
-        let range = range.clone();
-        let read = limit.run(move || view.changes_after(position, &range, PAGE_BYTES)).await;
-        match read {
-            Ok(Ok(changes)) => Ok(changes),
-            Ok(Err(DataError::TooOld { oldest, .. })) => Err(Gap::Since(oldest)),
-            Ok(Err(_)) | Err(_) => Err(Gap::Ended),
-        }
     }
 
     /// Checks that the changes after a position are still available, and otherwise returns the oldest usable position.

@@ -12,6 +12,8 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
 use kv_memory::Charge;
 use kv_node_base::refusals::not_ready;
+use kv_node_state::disk_reads::ReadPlan;
+use kv_node_state::work::ReadKind;
 use kv_proto::errors::ServiceError;
 use kv_proto::key_range::KeyRange;
 use kv_proto::limits::BATCH_BYTES_MAX;
@@ -19,19 +21,22 @@ use kv_proto::pb::v1::watch_response::Response;
 use kv_proto::pb::v1::{KeyChange, WatchChanges, WatchRequest, WatchResponse};
 use kv_proto::positions::Positions;
 use kv_proto::timestamp::Timestamp;
-use kv_raft::data_engine::Gap;
+use kv_raft::data_engine::{Changes, Gap};
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Streaming;
 
-use super::feed::{ChangeBatch, Feed, Subscription};
+use super::feed::{ChangeBatch, Feed, PAGE_BYTES, Subscription};
 use super::outbox::{Lane, Turn};
 use super::relay_memory::RelayMemory;
 use super::watcher::Watcher;
 
 /// Backoff before a part is reopened, so that the catalog and the local replica can agree on the range.
 const REOPEN_BACKOFF: Duration = Duration::from_millis(20);
+
+/// A page from disk ends with a whole commit. Only rewritten values, as of new expiry times, can make it larger.
+const REPLAY_BYTES_MAX: usize = PAGE_BYTES + BATCH_BYTES_MAX;
 
 /// A command from another node is collected up to this size before it is relayed. Only its previous values or rewritten
 /// values can make it larger.
@@ -170,15 +175,22 @@ impl LocalPart<'_> {
         Ok(false)
     }
 
+    /// Reads changes that are older than the change buffer from disk. Needs retention or a pinned snapshot.
+    async fn replay_page(&self) -> Option<Changes> {
+        let (view, _cancel_on_drop) = self.feed.view()?.cancellable();
+        let (position, range) = (self.position, self.range.clone());
+        let plan = ReadPlan { tenant: self.watcher.space.tenant, kind: ReadKind::Replay, bytes_max: REPLAY_BYTES_MAX };
+        let read = move || view.changes_after(position, &range, PAGE_BYTES);
+        self.watcher.feeds.shared.disk_reads.alone(plan, read).await?.ok()
+    }
+
     /// Returns `None` if the keys have moved, or if another node may still have the changes that this one lacks.
     async fn read_page(&self) -> Option<ChangeBatch> {
         let found = match self.feed.after(self.position, &self.range) {
-            Err(Gap::Since(_)) => {
-                self.feed.history_after(self.position, &self.range, &self.watcher.feeds.replays).await
-            }
-            found => found,
+            Err(Gap::Since(_)) => self.replay_page().await,
+            found => found.ok(),
         };
-        let mut found = found.ok().filter(|found| found.range.covers(&self.range))?;
+        let mut found = found.filter(|found| found.range.covers(&self.range))?;
         found.changes.retain(|change| self.range.contains(&change.key) && self.watcher.takes(change));
         found.changes.shrink_to_fit();
         Some(ChangeBatch { changes: found.changes, reached: found.reached })

@@ -3,7 +3,7 @@
 //! If changes do not fit, the part closes its watch at that node, waits for their memory, and fetches them again.
 //!
 //! Invariants: the part keeps that reservation until the changes are back, or else it could starve, but for at most
-//! [`RESERVATION_TIMEOUT`].
+//! [`RESERVATION_TIMEOUT`] and the time that they need on a slow link.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -16,6 +16,9 @@ use super::outbox::Turn;
 /// The changes may never come back, as after a split, and two nodes may each hold the overdraft that the other needs.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// 4 Mbit/s.
+const SLOW_LINK_BYTES_PER_MS: usize = 500;
+
 /// The charge of a relayed part.
 pub(super) struct RelayMemory {
     charge: Charge,
@@ -27,7 +30,8 @@ pub(super) struct RelayMemory {
 impl RelayMemory {
     /// `charge` is empty, or reserved for changes that are fetched again.
     pub(super) fn new(charge: Charge) -> Self {
-        let reserved_until = (charge.bytes() > 0).then(|| Instant::now() + RESERVATION_TIMEOUT);
+        let transfer = Duration::from_millis((charge.bytes() / SLOW_LINK_BYTES_PER_MS) as u64);
+        let reserved_until = (charge.bytes() > 0).then(|| Instant::now() + RESERVATION_TIMEOUT + transfer);
         Self { charge, collected_bytes: 0, reserved_until }
     }
 

@@ -210,7 +210,7 @@ fn begin(
         slots,
         options,
         send_lock: Default::default(),
-        replays: Semaphore::new(feeds.replays.reads_max),
+        replays: Semaphore::new(feeds.shared.disk_reads.work().threads()),
         out: Arc::clone(out),
     };
     watcher.check()?;

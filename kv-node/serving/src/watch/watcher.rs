@@ -387,8 +387,8 @@ impl Watcher {
         let KeySelector::Key(key) = &self.selector else { return false };
         let key = self.space.encode(key);
         let view = view.clone();
-        let found = self.feeds.lookups.run(move || view.get(&key)).await;
-        matches!(found, Ok(Ok(Some(version))) if version.commit <= self.options.committed_after)
+        let found = self.look_up(move || view.get(&key)).await;
+        matches!(found, Some(Ok(Some(version))) if version.commit <= self.options.committed_after)
     }
 
     /// How a watch without a position finds its start position in a shard.

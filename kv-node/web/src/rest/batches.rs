@@ -5,21 +5,23 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use futures::stream::{self, StreamExt as _};
 use kv_proto::errors::ServiceError;
-use kv_proto::limits::BATCH_GET_BYTES_MAX;
+use kv_proto::limits::{ANSWER_BYTES_MAX, BATCH_GET_BYTES_MAX};
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::write_operation::Operation as Does;
 use kv_proto::pin_id;
 use kv_view::entries::EntryView;
 
-use super::entries::{LazyDocument, json_bytes_min};
+use super::entries::{LazyDocument, expected_bytes, json_bytes_min};
 use super::keys::refused;
 use super::route::{Kind, RestResult, Route, inputs, outputs, route};
 use super::{fields, redis};
 use crate::call::Call;
 use crate::problem::invalid;
+use crate::responses;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -236,7 +238,7 @@ async fn batch_get(call: Arc<Call>, input: Keys) -> RestResult<LazyDocument<Entr
     let is_redis = call.holds_redis_rows(&input.keyspace);
     let bytes_min = entries.iter().map(json_bytes_min).sum();
     let build = move || Entries { entries: redis::views(is_redis, &entries, true) };
-    Ok(LazyDocument { bytes_min, is_scan: false, build: Box::new(build) })
+    Ok(LazyDocument { bytes_min, build: Box::new(build) })
 }
 
 async fn one_by_one(
@@ -246,19 +248,28 @@ async fn one_by_one(
     read: Option<pb::ReadOptions>,
 ) -> RestResult<Vec<pb::KeyValue>> {
     let get = |key: Bytes| call.read(keyspace, move |header| pb::GetRequest { header, key: key.clone(), read });
-    let mut answers = stream::iter(keys).map(get).buffered(READS_AT_ONCE);
-    let mut entries = Vec::new();
+    let mut entries = vec![None; keys.len()];
+    let gets = stream::iter(keys).enumerate().map(|(index, key)| get(key).map_ok(move |got| (index, got.entry)));
+    // In order, values would wait behind a slow shard without a charge.
+    let mut answers = gets.buffer_unordered(READS_AT_ONCE);
     let mut bytes = 0;
+    let mut json_bytes = 0;
     while let Some(answer) = answers.next().await {
-        entries.extend(answer?.entry.inspect(|entry| bytes += entry.key.len() + entry.value.len()));
+        let (index, Some(entry)) = answer? else { continue };
+        bytes += entry.key.len() + entry.value.len();
         if bytes > BATCH_GET_BYTES_MAX {
             return Err(invalid(
                 "keys",
                 format!("exceed the response limit of {BATCH_GET_BYTES_MAX} bytes: request fewer keys"),
             ));
         }
+        json_bytes += json_bytes_min(&entry);
+        responses::collect(call, expected_bytes(json_bytes), expected_bytes(ANSWER_BYTES_MAX))?;
+        if let Some(slot) = entries.get_mut(index) {
+            *slot = Some(entry);
+        }
     }
-    Ok(entries)
+    Ok(entries.into_iter().flatten().collect())
 }
 
 async fn take_snapshot(call: Arc<Call>, input: SnapshotOptions) -> RestResult<Snapshot> {

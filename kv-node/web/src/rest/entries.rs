@@ -26,11 +26,15 @@ pub(super) fn json_bytes_min(entry: &KeyValue) -> usize {
     entry.key.len() + entry.value.len() + ENTRY_OVERHEAD_BYTES
 }
 
+/// Returns the size to reserve for a document. Base64 adds a third, and the rest is a margin for the other fields.
+pub(super) fn expected_bytes(bytes_min: usize) -> usize {
+    bytes_min + bytes_min * 3 / 8
+}
+
 /// A document that is built only when it is encoded. Only the handler of a read may return it.
 pub(super) struct LazyDocument<T> {
     /// The sum of [`json_bytes_min`] over its entries.
     pub(super) bytes_min: usize,
-    pub(super) is_scan: bool,
     pub(super) build: Box<dyn Fn() -> T + Send + Sync>,
 }
 
@@ -40,14 +44,13 @@ impl<T: Serialize + JsonSchema + 'static> RestResponse for LazyDocument<T> {
     }
 
     fn respond(self, call: &Call) -> RestResult<Response> {
-        let Self { bytes_min, is_scan, build } = self;
+        let Self { bytes_min, build } = self;
         if bytes_min <= SMALL_BYTES {
             return build().respond(call);
         }
         // A boxed slice has no spare capacity, which the account would overlook.
         let encode = Arc::new(move || Bytes::from(document(&build(), false).into_bytes().into_boxed_slice()));
-        // Base64 adds a third, and the rest is a margin for the other fields.
-        let body = DeferredBody { bytes: bytes_min + bytes_min * 3 / 8, is_scan, encode };
+        let body = DeferredBody { bytes: expected_bytes(bytes_min), encode };
         Ok(([(CONTENT_TYPE, "application/json")], Extension(body), ()).into_response())
     }
 }
@@ -65,7 +68,7 @@ mod tests {
             let entry = KeyValue { value: vec![0xff; length].into(), ..KeyValue::default() };
             let json = document(&EntryView::of(&entry, true), false);
             let bytes_min = json_bytes_min(&entry);
-            let lazy = LazyDocument { bytes_min, is_scan: false, build: Box::new(move || EntryView::of(&entry, true)) };
+            let lazy = LazyDocument { bytes_min, build: Box::new(move || EntryView::of(&entry, true)) };
             let response = lazy.respond(&call()).unwrap();
             assert_eq!(response.headers()[CONTENT_TYPE], "application/json");
             let deferred = response.extensions().get::<DeferredBody>();

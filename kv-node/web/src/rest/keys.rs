@@ -160,7 +160,7 @@ impl RestResponse for GetResult {
             Self::Entry(entry) => {
                 let bytes_min = json_bytes_min(&entry);
                 let build = Box::new(move || EntryView::of(&entry, true));
-                LazyDocument { bytes_min, is_scan: false, build }.respond(call)
+                LazyDocument { bytes_min, build }.respond(call)
             }
             Self::Bare(value) => Ok(([(CONTENT_TYPE, OCTET_STREAM)], value).into_response()),
             Self::Unchanged => Ok(StatusCode::NOT_MODIFIED.into_response()),
@@ -324,5 +324,5 @@ async fn scan_keys(call: Arc<Call>, input: Scan) -> RestResult<LazyDocument<Page
     let is_redis = call.holds_redis_rows(&input.keyspace);
     let bytes_min = entries.iter().map(json_bytes_min).sum();
     let build = move || Page { entries: redis::views(is_redis, &entries, !input.keys_only), cursor: cursor.clone() };
-    Ok(LazyDocument { bytes_min, is_scan: true, build: Box::new(build) })
+    Ok(LazyDocument { bytes_min, build: Box::new(build) })
 }
