@@ -170,8 +170,7 @@ async fn ensure_stopped(own: &StoppedNode, view: &CatalogView, plan: &Plan<'_>) 
     );
     ensure!(
         survivors.is_empty(),
-        "{} responded just now, so the reports may be stale: stop all survivors, and check the reports with \
-         --dry-run on each",
+        "{} responded just now, so the reports may be stale: stop all survivors, and print their reports again",
         nodes(&survivors)
     );
     Ok(())
