@@ -36,7 +36,7 @@ struct Shared {
     small: [SmallCharges; Class::ALL.len()],
     ledger: Mutex<Ledger>,
     last_refusal: Mutex<Option<Instant>>,
-    /// The total size of all [`crate::Excess`] responses.
+    /// The total size of all [`crate::Excess`] responses, up to a limit for each connection.
     excess_bytes: Arc<AtomicUsize>,
 }
 

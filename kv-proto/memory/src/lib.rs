@@ -14,8 +14,6 @@
 //! Not here: the caches and write buffers of the storage engines, which have fixed shares of the memory budget
 //! (kv-node-base, `config::memory`).
 
-mod upload;
-
 mod stall;
 
 mod excess;

@@ -1,13 +1,14 @@
 //! The one rule for slow clients: while the account is contended, a client that holds memory must keep sending or
 //! reading, at a rate in proportion to that memory. Otherwise its request, response or connection is dropped.
 
-use std::pin::Pin;
-use std::task::Context;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::account::Account;
+use crate::account::{Account, Charge};
 
 /// How long a client may take to move its [`required_bytes`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -67,6 +68,16 @@ impl StallTimer {
     pub fn moved(&mut self, bytes: usize, held_bytes: usize) {
         self.stall.moved(bytes, held_bytes);
         self.timer = None;
+    }
+
+    /// Waits for the `next` piece from the client that holds `charge`. Returns `None` if the client must be dropped.
+    pub async fn unless_stalled<T>(&mut self, charge: &Charge, next: impl Future<Output = T>) -> Option<T> {
+        let mut next = pin!(next);
+        poll_fn(|context| match next.as_mut().poll(context) {
+            Poll::Pending if self.poll_stalled(charge.account(), context) => Poll::Ready(None),
+            polled @ (Poll::Pending | Poll::Ready(_)) => polled.map(Some),
+        })
+        .await
     }
 
     /// Returns whether the client must be dropped. Call it while waiting for a client that holds memory.

@@ -7,7 +7,7 @@ use futures::FutureExt as _;
 use proptest::prelude::*;
 use tokio::time::sleep;
 
-use crate::{Account, Charge, Class, Owner, StallTimer};
+use crate::{Account, Charge, Class, Excess, Owner, StallTimer};
 
 const MIB: usize = 1 << 20;
 const SECOND: Duration = Duration::from_secs(1);
@@ -195,4 +195,18 @@ async fn a_pause_of_the_node_does_not_count_against_the_client() {
     assert!(!is_stalled(&mut timer, &account));
     sleep(11 * SECOND).await;
     assert!(is_stalled(&mut timer, &account));
+}
+
+#[tokio::test(start_paused = true)]
+async fn producers_pause_for_uncharged_responses_only_if_their_clients_can_be_disconnected() {
+    let account = Account::new(8 * MIB);
+    let is_evicted =
+        |excess: &mut Excess| excess.poll_evicted(100 * MIB, false, &mut Context::from_waker(Waker::noop()));
+    let [mut first, mut second] = [(); 2].map(|()| Excess::new(&account));
+    assert!(!is_evicted(&mut first) && account.pause_while_flooded().now_or_never().is_some());
+    assert!(!is_evicted(&mut second) && account.is_flooded());
+    account.pause_while_flooded().await;
+    assert!(is_evicted(&mut first));
+    drop(first);
+    assert!(!is_evicted(&mut second) && !account.is_flooded());
 }

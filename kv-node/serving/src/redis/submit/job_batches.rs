@@ -29,6 +29,9 @@ const JOB_BATCH_BYTES_MAX: usize = 1 << 20;
 /// The memory overhead per job, in addition to its arguments.
 const JOB_BYTES: usize = 256;
 
+/// A smaller reply needs no charge, because each connection may buffer that much.
+const CHARGED_REPLY_BYTES_MIN: usize = 128 << 10;
+
 pub(super) struct QueuedJob {
     job: Job,
     bytes: usize,
@@ -136,6 +139,9 @@ impl Submitter {
                 return Vec::new();
             }
         };
+        let memory = self.shared().admission.memory();
+        let is_large = |answer: &JobResponse| answer.reply.bytes() > CHARGED_REPLY_BYTES_MIN;
+        let adds_to_flood = memory.is_flooded() && answers.as_slice().iter().flatten().any(is_large);
         let answer = |(caller, job): (Requester, &Job)| match answers.next().flatten() {
             Some(answer) => {
                 let connection = || Some(format!("Redis client {} of node {}", job.connection, self.shared().node()));
@@ -145,6 +151,11 @@ impl Submitter {
             }
             None => Some(QueuedJob { job: job.clone(), bytes: job_bytes(job), caller }),
         };
-        callers.into_iter().zip(&job_batch.jobs).filter_map(answer).collect()
+        let left = callers.into_iter().zip(&job_batch.jobs).filter_map(answer).collect();
+        if adds_to_flood {
+            memory.pause_while_flooded().await;
+            progress.note_advanced(Instant::now());
+        }
+        left
     }
 }
