@@ -38,6 +38,7 @@ use super::site;
 const BUDGET_BYTES: u64 = 256 << 20;
 /// The largest request is a sorted etcd range of all large values.
 const LARGEST_REQUEST_BYTES: u64 = (data::LARGE_VALUES * VALUE_BYTES_MAX) as u64;
+const CONNECTION_BYTES: u64 = 48 << 10;
 /// Less than one large value: the connections between nodes keep small buffers.
 const IDLE_ACCOUNT_BYTES_MAX: u64 = 512 << 10;
 
@@ -56,10 +57,10 @@ struct Crowd {
     time: Duration,
 }
 
-/// The long tier asserts the goal of a quarter above the budget. All loads at once miss it by about 30 MiB, so the gate
-/// only guards against a regression.
-fn peak_bytes_max() -> u64 {
-    BUDGET_BYTES + BUDGET_BYTES / choose(2, 4) + LARGEST_REQUEST_BYTES
+/// The size of a container according to docs/sizing.md. An eighth of the budget is for connections.
+fn peak_bytes_max(callers: usize) -> u64 {
+    let further_connections = (callers as u64 * CONNECTION_BYTES).saturating_sub(BUDGET_BYTES / 8);
+    BUDGET_BYTES + BUDGET_BYTES / 4 + LARGEST_REQUEST_BYTES + further_connections
 }
 
 fn crowd_of_all_loads() -> Crowd {
@@ -183,12 +184,13 @@ impl Fixture {
             classes.take(),
             bystander.requests.get(),
         );
+        let callers = loads.len() * (crowd.paused + crowd.reading);
         let run = json!({
-            "name": name, "loads": loads.len(), "callers": loads.len() * (crowd.paused + crowd.reading),
+            "name": name, "loads": loads.len(), "callers": callers,
             "peak_bytes": peak_bytes, "budget_bytes": BUDGET_BYTES, "slowest_ms": slowest.as_millis() as u64,
         });
         runs::record("readers", run)?;
-        let limit = peak_bytes_max();
+        let limit = peak_bytes_max(callers);
         ensure!(peak_bytes <= limit, "{} MiB resident, above {} MiB", peak_bytes >> 20, limit >> 20);
         outcome.and(released)
     }
