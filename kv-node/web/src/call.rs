@@ -89,7 +89,7 @@ pub trait Node: Send + Sync {
 /// The large body of a read, which is not encoded yet. As an extension of a response, it replaces the empty body.
 #[derive(Clone)]
 pub struct DeferredBody {
-    /// The expected size. Only text with many escapes is larger.
+    /// The estimated size.
     pub bytes: usize,
     /// Returns the body.
     pub encode: Arc<dyn Fn() -> Bytes + Send + Sync>,
@@ -277,10 +277,17 @@ impl Call {
                 began: retry.began(),
                 ..RequestHeader::default()
             };
+            let began = Instant::now();
             let failure = match self.shared.node.call(path, self.request(encode(Some(header)), false)).await {
                 Ok(answer) => return Ok(answer),
                 Err(status) => Explained::from_status(&status),
             };
+            // A read that has spent its attempt waiting for memory may wait for the rest of its timeout too.
+            let has_waited = matches!(failure.error, ServiceError::Overloaded { .. }) && began.elapsed() > within / 2;
+            if has_waited && !is_write && self.left() > FIRST_ATTEMPT_TIMEOUT / 2 {
+                within = self.left();
+                continue;
+            }
             let renew_sequence =
                 || session.as_mut().is_some_and(|session| session.renew_sequence(&self.shared.sequencer));
             let Some(pause) = retry.after_failure(&failure.error, self.left(), renew_sequence) else {

@@ -65,7 +65,7 @@ fn full(queue: &str) -> Problem {
     ServiceError::Overloaded { queue: queue.to_owned(), retry_after: Duration::from_secs(1) }.into()
 }
 
-fn not_encoded() -> ServiceError {
+pub(crate) fn not_encoded() -> ServiceError {
     let why = "encoding the response panicked, or the node is stopping".to_owned();
     ServiceError::Internal { why, outcome: Outcome::NotApplied }
 }
@@ -75,8 +75,8 @@ fn reservation(call: &Call) -> MutexGuard<'_, Reservation> {
 }
 
 /// Charges the `bytes` that a read has collected so far from several calls. If they do not fit, the read must return
-/// the error, and [`read`] repeats it with `bytes_max`.
-pub(crate) fn collect(call: &Call, bytes: usize, bytes_max: usize) -> Result<(), Problem> {
+/// the error, and [`read`] repeats it with `retry_bytes`.
+pub(crate) fn collect(call: &Call, bytes: usize, retry_bytes: usize) -> Result<(), Problem> {
     if bytes <= SMALL_BYTES {
         return Ok(());
     }
@@ -85,7 +85,7 @@ pub(crate) fn collect(call: &Call, bytes: usize, bytes_max: usize) -> Result<(),
     if bytes <= charge.bytes() || charge.try_overdraw(bytes) {
         return Ok(());
     }
-    *reservation = Reservation { charge: None, needed_bytes: Some(bytes_max.max(bytes)) };
+    *reservation = Reservation { charge: None, needed_bytes: Some(retry_bytes) };
     Err(overloaded())
 }
 
@@ -111,7 +111,8 @@ pub(crate) async fn read<'a>(
                 .ok_or_else(not_encoded)?;
             bytes = encoded.len();
             *response.body_mut() = encoded.into();
-            fits = charge.try_overdraw(bytes);
+            // The error of an estimate is not worth a second encoding.
+            fits = bytes - bytes / 4 <= charge.bytes() || charge.try_overdraw(bytes);
             if !fits {
                 // Waiters that kept their expected sizes could fill the account and block each other.
                 charge.set(0);
@@ -172,21 +173,25 @@ pub(crate) mod tests {
     use futures::stream::BoxStream;
     use futures::{FutureExt as _, future, poll};
     use kv_memory::Account;
+    use kv_proto::pb::v1::GetRequest;
     use tokio::time::Instant;
     use tonic::{Request, Status};
 
     use super::*;
-    use crate::call::{Node, Shared};
+    use crate::call::{Node, Shared, decode};
 
     /// Larger than the account, so that it needs the overdraft.
     const LARGE_BYTES: usize = 2 << 20;
 
-    struct NoServices;
+    /// Every get waits for memory in vain.
+    struct FullNode;
 
     #[tonic::async_trait]
-    impl Node for NoServices {
-        async fn call(&self, path: &'static str, _: Request<Bytes>) -> Result<Bytes, Status> {
-            Err(Status::unimplemented(path))
+    impl Node for FullNode {
+        async fn call(&self, _: &'static str, request: Request<Bytes>) -> Result<Bytes, Status> {
+            let header = decode::<GetRequest>(request.into_inner()).unwrap().header.unwrap();
+            tokio::time::sleep(Duration::from_millis(header.timeout_ms.into())).await;
+            Err(ServiceError::Overloaded { queue: "memory".to_owned(), retry_after: Duration::ZERO }.into())
         }
 
         async fn stream(
@@ -203,7 +208,7 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn call() -> Call {
-        let shared = Shared::new(Arc::new(NoServices), Account::new(1 << 20));
+        let shared = Shared::new(Arc::new(FullNode), Account::new(1 << 20));
         Call::new(Arc::new(shared), axum::http::Request::new(()).into_parts().0)
     }
 
@@ -240,7 +245,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_read_that_cannot_charge_what_it_collects_runs_again_with_its_largest_size() {
+    async fn a_read_that_cannot_charge_what_it_collects_runs_again_with_more_memory() {
         let call = call();
         let used = || call.shared.memory.used(Class::HttpResponses);
         let unread = written(&call, large()).await;
@@ -254,6 +259,14 @@ pub(crate) mod tests {
         drop(unread);
         let response = waiting.await.unwrap();
         assert_eq!((large_size(&response), used()), (Some(LARGE_BYTES), LARGE_BYTES));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_waits_for_the_nodes_memory_beyond_its_first_attempt() {
+        let call = call();
+        let refused = call.read("default", |header| GetRequest { header, ..GetRequest::default() }).await;
+        assert_eq!(refused.unwrap_err().into_response().status(), StatusCode::TOO_MANY_REQUESTS);
+        assert_eq!(Instant::now(), call.deadline);
     }
 
     /// Reads a deferred body of [`LARGE_BYTES`] behind an unread response. Returns how often the body was encoded.

@@ -17,7 +17,9 @@ use kv_node_state::observe::metrics::Telemetry;
 use kv_node_state::work::ReadKind;
 use kv_proto::codec::BytesCodec;
 use kv_proto::pb::v1::RequestHeader;
+use kv_raft::panics::{Scope, contain_future};
 use kv_web::DeferredBody;
+use tokio::task::JoinSet;
 use tonic::client::Grpc;
 use tonic::{Request, Status};
 
@@ -60,10 +62,14 @@ impl kv_web::Node for Bridge {
     }
 
     async fn encode(&self, tenant: u32, body: DeferredBody) -> Option<Bytes> {
-        // The caller's charge covers the entries. The encoder adds a copy of them, and JSON of up to six times their
-        // size. The expected size is already more than theirs.
-        let plan = ReadPlan { tenant, kind: ReadKind::Encoding, bytes_max: 5 * body.bytes };
-        self.shared.disk_reads.alone(plan, move || (body.encode)()).await
+        // The caller's charge covers the entries. The encoder adds a copy of them, and the JSON.
+        let plan = ReadPlan { tenant, kind: ReadKind::Encoding, bytes_max: 2 * body.bytes };
+        let shared = Arc::clone(&self.shared);
+        let encode = async move { shared.disk_reads.alone(plan, move || (body.encode)()).await };
+        // The stream of a paused client may not be polled, and would then keep its turn from all others.
+        let mut task = JoinSet::new();
+        task.spawn(contain_future(Scope::Request, encode));
+        task.join_next().await?.ok()?.ok()?
     }
 
     async fn gzip(&self, body: &[u8]) -> Option<Vec<u8>> {

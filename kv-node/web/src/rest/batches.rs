@@ -15,7 +15,7 @@ use kv_proto::pb::v1::write_operation::Operation as Does;
 use kv_proto::pin_id;
 use kv_view::entries::EntryView;
 
-use super::entries::{LazyDocument, expected_bytes, json_bytes_min};
+use super::entries::{LazyDocument, json_bytes};
 use super::keys::refused;
 use super::route::{Kind, RestResult, Route, inputs, outputs, route};
 use super::{fields, redis};
@@ -236,9 +236,9 @@ async fn batch_get(call: Arc<Call>, input: Keys) -> RestResult<LazyDocument<Entr
             found => found?.entries,
         };
     let is_redis = call.holds_redis_rows(&input.keyspace);
-    let bytes_min = entries.iter().map(json_bytes_min).sum();
+    let bytes = entries.iter().map(json_bytes).sum();
     let build = move || Entries { entries: redis::views(is_redis, &entries, true) };
-    Ok(LazyDocument { bytes_min, build: Box::new(build) })
+    Ok(LazyDocument { bytes, build: Box::new(build) })
 }
 
 async fn one_by_one(
@@ -253,7 +253,7 @@ async fn one_by_one(
     // In order, values would wait behind a slow shard without a charge.
     let mut answers = gets.buffer_unordered(READS_AT_ONCE);
     let mut bytes = 0;
-    let mut json_bytes = 0;
+    let mut collected = 0;
     while let Some(answer) = answers.next().await {
         let (index, Some(entry)) = answer? else { continue };
         bytes += entry.key.len() + entry.value.len();
@@ -263,8 +263,8 @@ async fn one_by_one(
                 format!("exceed the response limit of {BATCH_GET_BYTES_MAX} bytes: request fewer keys"),
             ));
         }
-        json_bytes += json_bytes_min(&entry);
-        responses::collect(call, expected_bytes(json_bytes), expected_bytes(ANSWER_BYTES_MAX))?;
+        collected += json_bytes(&entry);
+        responses::collect(call, collected, ANSWER_BYTES_MAX.max(2 * collected))?;
         if let Some(slot) = entries.get_mut(index) {
             *slot = Some(entry);
         }

@@ -18,7 +18,7 @@ use kv_view::text::show;
 use schemars::SchemaGenerator;
 use serde_json::{Value, json};
 
-use super::entries::{LazyDocument, json_bytes_min};
+use super::entries::{LazyDocument, json_bytes};
 use super::route::{Kind, RestResponse, RestResult, Route, inputs, outputs, route};
 use super::{fields, redis};
 use crate::call::Call;
@@ -158,9 +158,9 @@ impl RestResponse for GetResult {
     fn respond(self, call: &Call) -> RestResult<Response> {
         match self {
             Self::Entry(entry) => {
-                let bytes_min = json_bytes_min(&entry);
+                let bytes = json_bytes(&entry);
                 let build = Box::new(move || EntryView::of(&entry, true));
-                LazyDocument { bytes_min, build }.respond(call)
+                LazyDocument { bytes, build }.respond(call)
             }
             Self::Bare(value) => Ok(([(CONTENT_TYPE, OCTET_STREAM)], value).into_response()),
             Self::Unchanged => Ok(StatusCode::NOT_MODIFIED.into_response()),
@@ -322,7 +322,7 @@ async fn scan_keys(call: Arc<Call>, input: Scan) -> RestResult<LazyDocument<Page
     };
     let (entries, cursor) = page(&call, &input.keyspace, scan, &input.cursor).await?;
     let is_redis = call.holds_redis_rows(&input.keyspace);
-    let bytes_min = entries.iter().map(json_bytes_min).sum();
+    let bytes = entries.iter().map(json_bytes).sum();
     let build = move || Page { entries: redis::views(is_redis, &entries, !input.keys_only), cursor: cursor.clone() };
-    Ok(LazyDocument { bytes_min, build: Box::new(build) })
+    Ok(LazyDocument { bytes, build: Box::new(build) })
 }

@@ -30,10 +30,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 
 use self::event_id::EventIds;
+use super::entries::json_bytes;
 use super::fields;
 use super::route::{RestResponse, RestResult, Route, document, inputs, outputs, route};
 use crate::barrier::{self, Scope};
-use crate::call::{Call, decode};
+use crate::call::{Call, DeferredBody, decode};
 use crate::problem::{Problem, invalid};
 use crate::responses::{self, SMALL_BYTES};
 
@@ -202,6 +203,10 @@ async fn next(messages: &mut Messages) -> RestResult<Option<WatchMessage>> {
     }
 }
 
+fn change_bytes(change: &pb::KeyChange) -> usize {
+    change.entry.iter().chain(&change.previous).map(json_bytes).sum()
+}
+
 impl Events {
     fn id(&mut self) -> String {
         let id = self.ids.next(&self.positions);
@@ -215,13 +220,22 @@ impl Events {
         id.text
     }
 
-    fn event(&mut self, changes: Vec<ChangeView>) -> String {
-        let commit = Commit { changes, position: event_id::full(&self.positions) };
-        format!("id: {}\ndata: {}\n", self.id(), document(&commit, false))
+    /// Returns the event for these changes at the current position.
+    fn event(&mut self, changes: Vec<pb::KeyChange>) -> DeferredBody {
+        let Self { keys_only, previous, .. } = *self;
+        let position = event_id::full(&self.positions);
+        let id = self.id();
+        let bytes = changes.iter().map(change_bytes).sum();
+        let encode = move || {
+            let changes = changes.iter().map(|change| ChangeView::of(change, !keys_only, previous)).collect();
+            let data = document(&Commit { changes, position: position.clone() }, false);
+            Bytes::from(["id: ", &id, "\ndata: ", &data, "\n"].concat())
+        };
+        DeferredBody { bytes, encode: Arc::new(encode) }
     }
 
     /// Returns the event for the next commit that has been received completely.
-    fn commit(&mut self) -> Option<String> {
+    fn commit(&mut self) -> Option<DeferredBody> {
         let (range, end) = self.reached.take()?;
         let first = self.changes.front().map(|change| change.place);
         self.positions.reach(&range, first.map_or(end, Timestamp));
@@ -230,8 +244,7 @@ impl Events {
         self.reached = Some((range, end));
         let count = self.changes.iter().take_while(|change| change.place == place).count();
         self.left = self.left.saturating_sub(count as u64);
-        let changes =
-            self.changes.drain(..count).map(|change| ChangeView::of(&change, !self.keys_only, self.previous)).collect();
+        let changes = self.changes.drain(..count).collect();
         Some(self.event(changes))
     }
 
@@ -248,9 +261,16 @@ impl Events {
     async fn await_event(&mut self) -> RestResult<Option<Bytes>> {
         let until = Instant::now() + KEEPALIVE_INTERVAL;
         while self.left > 0 {
-            let event = self.commit().map(|event| match &self.held {
-                Some(held) => responses::attach(&self.call, event.into(), Arc::clone(held)),
-                None => event.into(),
+            let event = match self.commit() {
+                Some(large) if large.bytes > SMALL_BYTES => {
+                    let encoded = self.call.shared.node.encode(self.call.owner().tenant, large).await;
+                    Some(encoded.ok_or_else(responses::not_encoded)?)
+                }
+                small => small.map(|small| (small.encode)()),
+            };
+            let event = event.map(|event| match &self.held {
+                Some(held) => responses::attach(&self.call, event, Arc::clone(held)),
+                None => event,
             });
             if self.changes.is_empty() {
                 self.held = None;
@@ -279,7 +299,7 @@ impl Events {
     fn gather(&mut self, message: pb::WatchChanges) -> bool {
         let bytes = message.encoded_len();
         if bytes > SMALL_BYTES {
-            self.needed_bytes += 2 * bytes;
+            self.needed_bytes += (2 * bytes).max(message.changes.iter().map(change_bytes).sum());
             if !self.reserved.try_overdraw(self.needed_bytes.max(self.reserved.bytes())) {
                 return false;
             }
@@ -316,7 +336,7 @@ impl RestResponse for Events {
     }
 
     fn respond(mut self, _: &Call) -> RestResult<Response> {
-        let first = stream::iter([Bytes::from(self.event(Vec::new()))]);
+        let first = stream::iter([(self.event(Vec::new()).encode)()]);
         let events = first.chain(stream::unfold(self, async |mut events| Some((events.next().await?, events))));
         let headers = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
         Ok((headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response())
