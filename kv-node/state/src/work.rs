@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tenants_get_the_threads_for_replays_in_rotation_whatever_their_cost() {
+    async fn tenants_get_the_threads_for_replays_in_rotation_regardless_of_their_cost() {
         let queue = WorkQueue::new(1);
         queue.record_request(BUSY, 1000);
         let running = all_turns(&queue, QUIET, ReadKind::Replay);

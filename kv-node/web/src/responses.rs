@@ -245,7 +245,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_read_that_cannot_charge_what_it_collects_runs_again_with_more_memory() {
+    async fn a_read_that_cannot_charge_its_values_runs_again_with_more_memory() {
         let call = call();
         let used = || call.shared.memory.used(Class::HttpResponses);
         let unread = written(&call, large()).await;
