@@ -29,6 +29,9 @@ const INSTRUCTIONS: u32 = 100;
 /// A state that uses more memory after a script is garbage-collected. Unless it then uses less than half of this, it is
 /// dropped with its compiled scripts.
 const KEPT_BYTES_MAX: usize = 8 << 20;
+/// A state is also collected if it uses this much more than twice its live memory. Lua collects only while it runs, and
+/// scripts run on any thread of the blocking pool, so every idle thread would keep the garbage of its last script.
+const KEPT_GARBAGE_BYTES: usize = 256 << 10;
 /// The name of `sandbox.lua` in Lua's errors.
 const OWN_SOURCE: &str = "sandbox";
 
@@ -65,6 +68,8 @@ pub(super) struct Sandbox {
     run: Rc<ScriptRun>,
     /// The version in the constants of the `redis` library.
     version: RedisVersion,
+    /// The memory of the state after [`Self::trim`] last collected it.
+    live_bytes: Cell<usize>,
     lua: Lua,
 }
 
@@ -87,10 +92,7 @@ pub(super) fn with<T>(
     if !sandbox.run.memory.end(sandbox.run.hit_memory_limit.get()) {
         return Err(CommandError::Abort(NOT_ADMITTED.to_owned()));
     }
-    let is_aborted = sandbox.run.is_aborted.get();
-    if !is_aborted
-        && (lua.used_memory() < KEPT_BYTES_MAX || (lua.gc_collect().is_ok() && lua.used_memory() < KEPT_BYTES_MAX / 2))
-    {
+    if !sandbox.run.is_aborted.get() && sandbox.trim() {
         SANDBOX.set(Some(sandbox));
     }
     result
@@ -121,7 +123,28 @@ impl Sandbox {
         let hook = move |_: &Lua, _: &mlua::debug::Debug| watched.check().map(|()| VmState::Continue);
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS), hook)?;
         lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-        Ok(Self { compiled: lua.create_table()?, compiler, runner, lister, json_settings, run, version, lua })
+        let live_bytes = Cell::new(lua.used_memory());
+        Ok(Self {
+            compiled: lua.create_table()?,
+            compiler,
+            runner,
+            lister,
+            json_settings,
+            run,
+            version,
+            live_bytes,
+            lua,
+        })
+    }
+
+    /// Collects garbage if there may be much. Returns whether the state is small enough to keep.
+    fn trim(&self) -> bool {
+        if self.lua.used_memory() < KEPT_BYTES_MAX.min(2 * self.live_bytes.get() + KEPT_GARBAGE_BYTES) {
+            return true;
+        }
+        let is_collected = self.lua.gc_collect().is_ok();
+        self.live_bytes.set(self.lua.used_memory());
+        is_collected && self.live_bytes.get() < KEPT_BYTES_MAX / 2
     }
 
     pub(super) fn compiled(&self, script: &Script<'_>) -> Result<Function> {
