@@ -64,6 +64,7 @@ class Run:
     failures: Sequence[str] = ()
     baseline_failures: Sequence[str] = ()
     remark: str = ""
+    options: str = ""
 
     def row(self, load: str, measure: str, system: str | None = KV) -> Row | None:
         """Finds a row. Without a system, it finds the last row of this load and measure."""

@@ -1,13 +1,14 @@
 """The renderer of benchmark results (scripts/results/bench.py), and the committed pages that it writes."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
 import unittest
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "scripts/results"))
@@ -37,6 +38,24 @@ def row(system: str, *rounds: float, load: str = "put", measure: str = "keys", u
 
 def without(run: Run, load: str) -> Run:
     return replace(run, rows=[one for one in run.rows if one.load != load])
+
+
+class FormatTest(unittest.TestCase):
+    """The format that kv-bench and the renderer share."""
+
+    def test_the_renderer_knows_every_field_that_the_benchmark_writes(self) -> None:
+        source = "".join(path.read_text() for path in (ROOT / "tests/bench/src").glob("*.rs"))
+        for name, kind in {
+            "Run": Run,
+            "Results": Run,
+            "Row": Row,
+            "Conditions": Conditions,
+            "Machine": Machine,
+        }.items():
+            (body,) = re.findall(rf"struct {name} \{{(.*?)\n\}}", source, re.DOTALL)
+            written = set(re.findall(r"^    (?:pub\S* )?(\w+):", body, re.MULTILINE)) - {"results"}
+            self.assertTrue(written, name)
+            self.assertEqual(written - {field.name for field in fields(kind)}, set(), name)
 
 
 class Pages(unittest.TestCase):
