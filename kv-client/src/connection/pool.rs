@@ -5,6 +5,7 @@
 //! Not here: the stream itself (pipeline).
 
 mod fresh;
+mod tenant_streams;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -26,6 +27,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use self::tenant_streams::TenantStreams;
 use super::authorizer::Authorizer;
 use super::calls::{pipeline_call, pipeline_reply};
 use super::circuit::{Admission, Circuit, WAIT_MIN};
@@ -193,6 +195,7 @@ struct Node {
     state: Mutex<NodeState>,
     /// Grows while bulk data moves to or from the node.
     progress: Arc<AtomicU64>,
+    tenant_streams: Mutex<TenantStreams>,
 }
 
 struct NodeState {
@@ -254,8 +257,8 @@ impl NodeConnection {
             renewals: options.tls.renewals(),
             mismatch: None,
         };
-        let state = Mutex::new(state);
-        Self(Arc::new(Node { address, options, owner, state, progress: Arc::default() }))
+        let (state, tenant_streams) = (Mutex::new(state), Mutex::default());
+        Self(Arc::new(Node { address, options, owner, state, progress: Arc::default(), tenant_streams }))
     }
 
     /// Returns the address that was passed to [`NodePool::get`].

@@ -95,7 +95,7 @@ enum RouteStep {
     /// To this node's own replica.
     Local(LocalTarget, Keys),
     /// To another node.
-    Forward { shard: Arc<ShardInfo>, node: NodeId, address: String },
+    Forward { shard: Arc<ShardInfo>, node: NodeId, address: String, tenant: u32 },
     /// To the leaders of several shards.
     MultiShard,
     /// Wait for a catalog newer than version `known`, then route again.
@@ -341,10 +341,11 @@ impl Server {
         let shard = Arc::clone(shard);
         let replica = self.shared.host.replica(shard.id());
         let hosted = replica.as_deref().map(forward::hosted);
-        let is_quiet = self.shared.disk_reads.work().record_request(space.tenant, keys.as_slice().len());
+        let tenant = space.tenant;
+        let is_quiet = self.shared.disk_reads.work().record_request(tenant, keys.as_slice().len());
         match (routing.plan(header, &shard, requests::need(request), hosted, tried), replica) {
             (RoutePlan::Refuse(error), _) => Err(error),
-            (RoutePlan::Forward { node, address }, _) => Ok(RouteStep::Forward { shard, node, address }),
+            (RoutePlan::Forward { node, address }, _) => Ok(RouteStep::Forward { shard, node, address, tenant }),
             (RoutePlan::Serve, Some(replica)) => {
                 replica.set_quiet(is_quiet);
                 Ok(RouteStep::Local(LocalTarget { view, space, shard, replica }, keys))
@@ -398,12 +399,12 @@ impl Server {
                     }
                     answer => return answer,
                 },
-                RouteStep::Forward { shard, node, address } => {
+                RouteStep::Forward { shard, node, address, tenant } => {
                     let began = Instant::now();
                     let connection = self.shared.pool.get(&address);
                     // The call is boxed to keep the future small, since forwarding is rare.
                     let onward = |cluster| forward::onward(request.clone(), cluster, deadline);
-                    let forwarded = connection.call_latest(self.shared.cluster_id(), onward, deadline);
+                    let forwarded = connection.call_for_tenant(tenant, self.shared.cluster_id(), onward, deadline);
                     let answer = Box::pin(forwarded).await;
                     self.metrics.forward.observe(began.elapsed().as_secs_f64());
                     let error = match answer {

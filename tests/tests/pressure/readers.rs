@@ -27,6 +27,7 @@ use kv_tests::servers::node::NodeProcess;
 use kv_tests::{http, runs, wait};
 use kv_tier::{HANG_TIMEOUT, choose};
 use serde_json::json;
+use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -155,12 +156,15 @@ impl Fixture {
         self.take_peaks()?;
         let served = Arc::new(AtomicU64::new(0));
         let mut callers = self.feed();
+        // On the test's runtime, the other tenant's requests would wait behind thousands of tasks before they are sent.
+        let runtime = Runtime::new()?;
         // The loads take turns, so that each has callers among the first.
         for position in 0..crowd.paused {
             for &load in loads {
-                callers.spawn(keep_pausing(Arc::clone(&self.target), load));
+                callers.spawn_on(keep_pausing(Arc::clone(&self.target), load), runtime.handle());
                 if position < crowd.reading {
-                    callers.spawn(keep_reading(Arc::clone(&self.target), load, READ_INTERVAL, Arc::clone(&served)));
+                    let reader = keep_reading(Arc::clone(&self.target), load, READ_INTERVAL, Arc::clone(&served));
+                    callers.spawn_on(reader, runtime.handle());
                 }
             }
         }
@@ -170,6 +174,7 @@ impl Fixture {
             never = keep_sampling(self.cluster.node(self.node), &classes) => match never {},
         };
         callers.shutdown().await;
+        runtime.shutdown_background();
         let released = self.wait_for_empty_accounts().await;
 
         let peaks = self.take_peaks()?;

@@ -84,8 +84,8 @@ impl Bystander {
             count += 1;
             let started = Instant::now();
             let outcome = timeout(limit(LEASE_TTL), request()).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-            outcome.with_context(|| format!("another tenant's {name} failed after {:.1?}", started.elapsed()))?;
             self.slowest.set(self.slowest.get().max(started.elapsed()));
+            outcome.with_context(|| format!("another tenant's {name} failed after {:.1?}", started.elapsed()))?;
             self.requests.set(self.requests.get() + 1);
             sleep(REQUEST_INTERVAL).await;
         }
