@@ -23,6 +23,10 @@ const MODEST_DIVISOR: usize = 4;
 /// Replaces [`TENANT_FACTOR`] for a modest client, so that the large responses of its tenant leave room for it.
 const MODEST_TENANT_FACTOR: usize = 7;
 
+/// A tenant's first read or response may borrow 1/N more than the shared memory. The limits apply to each class, so
+/// one tenant that is busy in many classes leaves almost nothing.
+const NEWCOMER_DIVISOR: usize = 5;
+
 /// A client that holds no more than this neither queues nor counts against the limit of its tenant.
 pub(crate) const SMALL_BYTES: usize = 16 << 10;
 
@@ -42,7 +46,6 @@ struct Entry {
 #[derive(Debug)]
 struct Wait {
     bytes: usize,
-    ticket: u64,
     waker: Waker,
 }
 
@@ -68,6 +71,8 @@ struct ClassState {
     bytes: usize,
     covered: usize,
     overdraft: Option<EntryId>,
+    /// The tenant at which the rotation of the overdraft continues.
+    next_tenant: u32,
     tenants: BTreeMap<u32, usize>,
     clients: BTreeMap<u32, usize>,
     waiters: BTreeMap<u32, Waiters>,
@@ -80,14 +85,13 @@ pub(crate) struct Ledger {
     classes: [ClassState; Class::ALL.len()],
     entries: Slab<Entry>,
     waiting: usize,
-    tickets: u64,
 }
 
 #[expect(clippy::indexing_slicing, reason = "each class has a state, and each id an entry until it is closed")]
 impl Ledger {
     pub(crate) fn new(shared: usize, guaranteed: impl Fn(Class) -> usize) -> Self {
         let classes = Class::ALL.map(|class| ClassState { guaranteed: guaranteed(class), ..ClassState::default() });
-        Self { shared, classes, entries: Slab::new(), waiting: 0, tickets: 0 }
+        Self { shared, classes, entries: Slab::new(), waiting: 0 }
     }
 
     pub(crate) fn used(&self, class: Class) -> usize {
@@ -166,8 +170,7 @@ impl Ledger {
             return;
         }
         self.waiting += 1;
-        self.tickets += 1;
-        entry.wait = Some(Wait { bytes, ticket: self.tickets, waker: waker.clone() });
+        entry.wait = Some(Wait { bytes, waker: waker.clone() });
         let clients = &mut self.classes[entry.class as usize].waiters.entry(entry.owner.tenant).or_default().clients;
         match clients.iter_mut().find(|(client, _)| *client == entry.owner.client) {
             // The client's other waiters may need the memory that this charge holds.
@@ -178,11 +181,25 @@ impl Ledger {
         self.serve_waiters();
     }
 
+    fn borrowed(&self) -> usize {
+        self.classes.iter().map(|state| state.covered.saturating_sub(state.guaranteed)).sum()
+    }
+
+    /// Returns whether this is the only charge of its tenant beside those of others, and fits the margin for newcomers.
+    fn fits_as_newcomer(&self, id: EntryId, bytes: usize) -> bool {
+        let Entry { class, owner, covered, .. } = self.entries[id];
+        let margin = self.shared / NEWCOMER_DIVISOR;
+        matches!(class, Class::Reads | Class::Responses | Class::HttpResponses)
+            && bytes <= margin
+            && self.held_beside(id).0 == Some(0)
+            && self.classes[class as usize].tenants.keys().any(|tenant| *tenant != owner.tenant)
+            && self.borrowed() + bytes <= self.shared + margin + covered
+    }
+
     /// Returns the memory that a class can still get.
     fn free(&self, class: Class) -> usize {
         let state = &self.classes[class as usize];
-        let borrowed: usize = self.classes.iter().map(|state| state.covered.saturating_sub(state.guaranteed)).sum();
-        let shared = if class == Class::Anonymous { 0 } else { self.shared.saturating_sub(borrowed) };
+        let shared = if class == Class::Anonymous { 0 } else { self.shared.saturating_sub(self.borrowed()) };
         state.guaranteed.saturating_sub(state.covered) + shared
     }
 
@@ -205,6 +222,10 @@ impl Ledger {
     }
 
     fn exceeded_limit(&self, id: EntryId, bytes: usize) -> Option<Limit> {
+        self.exceeded_share(id, bytes).filter(|_| !self.fits_as_newcomer(id, bytes))
+    }
+
+    fn exceeded_share(&self, id: EntryId, bytes: usize) -> Option<Limit> {
         let entry = &self.entries[id];
         let Some(left) = (self.free(entry.class) + entry.covered).checked_sub(bytes) else {
             return Some(Limit::Tenant);
@@ -250,6 +271,9 @@ impl Ledger {
             }
         }
         state.overdraft = if bytes > covered { Some(id) } else { state.overdraft.filter(|holder| *holder != id) };
+        if bytes > covered {
+            state.next_tenant = entry.owner.tenant.wrapping_add(1);
+        }
         entry.bytes = bytes;
         entry.covered = covered;
     }
@@ -307,8 +331,8 @@ impl Ledger {
 
     fn next_for_overdraft(&self, class: Class) -> Option<EntryId> {
         let state = Some(&self.classes[class as usize]).filter(|state| state.overdraft.is_none())?;
-        let first_of = |waiters| self.heads(waiters).find(|(id, _)| self.needs_overdraft(*id));
-        state.waiters.values().filter_map(first_of).min_by_key(|(_, wait)| wait.ticket).map(|(id, _)| id)
+        let tenants = state.waiters.range(state.next_tenant..).chain(state.waiters.range(..state.next_tenant));
+        tenants.flat_map(|(_, waiters)| self.heads(waiters)).map(|(id, _)| id).find(|id| self.needs_overdraft(*id))
     }
 
     /// Iterates over the first waiter of each client.
@@ -318,7 +342,7 @@ impl Ledger {
     }
 
     fn grant(&mut self, id: EntryId, overdraws: bool) {
-        if let Some(Wait { bytes, waker, .. }) = self.stop_waiting(id) {
+        if let Some(Wait { bytes, waker }) = self.stop_waiting(id) {
             self.set(id, bytes, if overdraws { self.entries[id].covered } else { bytes });
             waker.wake();
         }

@@ -80,6 +80,26 @@ fn modest_clients_pass_the_large_responses_of_their_tenant_but_leave_an_eighth()
 }
 
 #[test]
+fn a_tenant_that_fills_all_classes_leaves_each_newcomer_one_response() {
+    let account = Account::new(96 * MIB);
+    let _unread = fill(|| response(&account, 1, 0));
+    let _rest = Class::ALL.map(|class| fill(|| account.charge(class, Owner { tenant: 1, client: 0 })));
+    let first = fill(|| response(&account, 2, 0));
+    let mut tenants = 3..;
+    let others = fill(|| response(&account, tenants.next().unwrap(), 0));
+    assert_eq!([first.len(), others.len()], [1, 5]);
+}
+
+#[test]
+fn tenants_get_the_overdraft_in_rotation() {
+    let account = Account::new(0);
+    let mut charges = Vec::from([1, 1, 1, 1, 2, 2].map(|tenant| (tenant, response(&account, tenant, 0))));
+    charges.iter_mut().for_each(|(_, charge)| _ = gets(charge, MIB));
+    let next = || charges.iter().position(|(_, charge)| charge.is_overdrawn()).map(|holder| charges.remove(holder).0);
+    assert_eq!(Vec::from_iter(std::iter::from_fn(next)), [1, 2, 1, 2, 1, 1]);
+}
+
+#[test]
 fn a_client_at_its_limit_takes_no_overdraft_and_delays_no_other() {
     let account = Account::new(96 * MIB);
     let mut unread = fill(|| response(&account, 1, 1));
