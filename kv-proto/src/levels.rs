@@ -14,7 +14,7 @@
 pub const FIRST: u32 = 1;
 
 /// The highest level that this build supports.
-pub const NEWEST: u32 = 22;
+pub const NEWEST: u32 = 23;
 
 /// A cluster upgrades to this level automatically. Builds that predate levels cannot open a data directory that this
 /// build has used, so no downgrade is lost.
@@ -129,6 +129,18 @@ pub const SNAPSHOT_RELEASE: u32 = 22;
 
 /// The state of a backup schedule lists the restorable time range of each keyspace.
 pub const RESTORABLE_RANGES: u32 = 22;
+
+/// The copy of an etcd keyspace keeps lease ids, versions and the order of creation.
+pub const ETCD_COPIES: u32 = 23;
+
+/// A restored keyspace may replace another one in one catalog edit.
+pub const KEYSPACE_SWAP: u32 = 23;
+
+/// The quota of an etcd keyspace counts its live keys and its uncompacted history.
+pub const ETCD_QUOTA: u32 = 23;
+
+/// A call for an etcd lease needs permission for all keys of the lease.
+pub const ETCD_LEASE_PERMISSIONS: u32 = 23;
 
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in
 /// progress.
