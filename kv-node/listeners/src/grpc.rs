@@ -6,6 +6,7 @@
 //! Not here: request handlers (`services`); node-wide request budgets (`admission`).
 
 pub mod http2;
+mod authority;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -34,6 +34,7 @@ use tonic::codegen::Service as _;
 use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 
+use super::authority::AuthorityRepair;
 use crate::partial_messages;
 use crate::receipts::{self, Receipts};
 
@@ -181,7 +182,8 @@ impl Http2Server {
             if is_paced {
                 pacer.wait().await;
             }
-            let mut served = Box::pin(builder.serve_connection(TokioIo::new(connection), service));
+            let mut served =
+                Box::pin(builder.serve_connection(TokioIo::new(AuthorityRepair::new(connection)), service));
             let running = async {
                 // The steps up to the first request allocate the connection's memory, which is slow.
                 let mut start = poll_fn(|context| match served.as_mut().poll(context) {
