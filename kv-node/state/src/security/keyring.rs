@@ -10,6 +10,7 @@
 //! Not here: authorization (`access`); TLS itself (kv-net).
 
 use std::fs;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -324,9 +325,13 @@ fn read(setting: &'static str, path: &Path) -> Result<Option<Vec<u8>>, KeyringEr
 /// Returns the subject alternative names for the node's certificate.
 fn names(config: &Config) -> Vec<String> {
     let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']).to_owned());
-    let ip = config.listen.ip();
-    let listen = (!ip.is_unspecified()).then(|| ip.to_string());
-    let mut names: Vec<String> = host(&config.advertise).into_iter().chain(listen).collect();
+    let listen = [Some(config.listen), Some(config.http_listen), config.redis_listen, config.redis_cluster_listen];
+    let listen = listen.into_iter().flatten().chain(config.etcd_listen.iter().map(|etcd| etcd.address));
+    let mut names: Vec<String> = listen.map(|address| address.ip().to_string()).collect();
+    // A certificate holds only ASCII names.
+    names.extend(host(&config.http_advertise).filter(|name| name.is_ascii()));
+    names.retain(|name| !name.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()));
+    names.extend(host(&config.advertise));
     names.extend(LOCAL.map(str::to_owned));
     names.extend_from_slice(&config.tls_names);
     names.sort();
@@ -401,5 +406,17 @@ mod tests {
         );
         let behind_service = Config { tls_names: vec!["kv.svc".into()], ..config("pod:7001", "0.0.0.0:7001") };
         assert_eq!(names(&behind_service), ["127.0.0.1", "::1", "kv.svc", "localhost", "pod"]);
+        let on_client_networks = Config {
+            http_listen: "10.1.0.1:7101".parse().unwrap(),
+            http_advertise: "console:443".into(),
+            redis_listen: "10.2.0.1:6379".parse().ok(),
+            redis_cluster_listen: "10.3.0.1:6380".parse().ok(),
+            etcd_listen: kv_node_base::config::etcd_address::parse("10.4.0.1:2379,[::]:2381=events").unwrap(),
+            ..config("pod:7001", "0.0.0.0:7001")
+        };
+        assert_eq!(
+            names(&on_client_networks),
+            ["10.1.0.1", "10.2.0.1", "10.3.0.1", "10.4.0.1", "127.0.0.1", "::1", "console", "localhost", "pod"]
+        );
     }
 }

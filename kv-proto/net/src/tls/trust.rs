@@ -57,7 +57,8 @@ impl ClusterTrust {
         let (first, others) = chain.split_first()?;
         let Some(authority) = self.authority_in(others) else {
             let (_, certificate) = x509_parser::parse_x509_certificate(first).ok()?;
-            let name = certificate.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
+            // The last common name is the most specific, and the one that etcd uses.
+            let name = certificate.subject().iter_common_name().last()?.as_str().ok()?.to_owned();
             return Some(PeerIdentity { holder: Holder::Named(name), authority: None });
         };
         let certificate = EndEntityCert::try_from(first).ok()?;
