@@ -84,7 +84,7 @@ class Insecure(unittest.TestCase):
             ("watch", b"x", 400, "invalid JSON"),
             ("kv/put", b'{"key":"?"}', 400, "expected a base64 string in `key`"),
             ("auth/authenticate", b"{" + b" " * 100_000, 400, "request is too large"),
-            ("maintenance/snapshot", b" " * 100_000, 501, "kvctl backup create"),
+            ("maintenance/hash", b" " * 100_000, 501, "kvctl shard check"),
             ("kv/put", KEY, 200, "revision"),
         ]:
             connection.request("POST", f"/v3/{route}", body)

@@ -1,5 +1,7 @@
-"""The etcd port itself: which keyspaces it creates, its HTTP endpoints, and a list beyond the request budget."""
+"""The etcd port itself: which keyspaces it creates, its HTTP endpoints, its connections, and very large responses."""
 
+import base64
+import hashlib
 import http.client
 import json
 import tempfile
@@ -9,10 +11,11 @@ from pathlib import Path
 
 import grpc
 
-from etcd_api import ALL_KEYS, Client, StatusError, Stream
+from etcd_api import ALL_KEYS, CHANNEL_OPTIONS, Client, StatusError, Stream
 from kubernetes_store import USER, issue_client_certificate
 from nodes import BINARIES, await_catalog, cluster, kvctl, run
 from ports import spare_port
+from stores import write_ca
 from tiers import HANG_SECONDS
 
 
@@ -64,6 +67,52 @@ class Listener(unittest.TestCase):
         ]:
             client = self.connect(f"{nodes[0].host}:{port}", credentials)
             self.assertRaisesRegex(StatusError, error, client.call, "Put", key=b"a")
+
+    def test_the_last_common_name_of_a_certificate_is_its_user(self) -> None:
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        issue_client_certificate(directory)
+        port = spare_port()
+        client_ca = directory / "client-ca.crt"
+        flag = f"--tls-client-ca={client_ca}"
+        nodes = self.enterContext(cluster(flag, size=1, shards=1, secure=True, etcd={"etcd": port}))
+        kvctl(nodes, "keyspace", "create", "etcd", "--etcd")
+        for user in ("bank", "shop"):
+            kvctl(nodes, "role", "create", user, f"--grant=read:etcd:{user}")
+            kvctl(nodes, "user", "create", user, "--no-password", f"--role={user}")
+        await_catalog(nodes)
+        key = directory / "client.key"
+        issuer = ("-CA", client_ca, "-CAkey", directory / "client-ca.key", "-addext", "basicConstraints=CA:FALSE")
+        certificate = run("openssl", "req", "-x509", "-key", key, "-subj", "/DC=example/CN=bank/CN=shop", *issuer)
+        tls = grpc.ssl_channel_credentials(write_ca(nodes[0]).read_bytes(), key.read_bytes(), certificate.encode())
+        client = self.connect(f"{nodes[0].host}:{port}", tls)
+        self.assertEqual(client.call("Range", key=b"shop").count, 0)
+        self.assertRaisesRegex(StatusError, "permission denied", client.call, "Range", key=b"bank")
+
+    def test_the_authority_of_go_client_3_5_0_is_served(self) -> None:
+        port = spare_port()
+        (node,) = self.enterContext(cluster(size=1, shards=1, etcd={"etcd": port}))
+        client = self.connect(f"{node.host}:{port}")
+        client.await_ready()
+        client.close()
+        authority = ("grpc.default_authority", f"#initially=[{client.address};{client.address}]")
+        client.channel = grpc.insecure_channel(client.address, [*CHANNEL_OPTIONS, authority])
+        for value in (b"a", b"\x41\x01#" * 100_000, b"b"):
+            client.call("Put", key=b"key", value=value)
+            self.assertEqual(client.call("Range", key=b"key").kvs[0].value, value)
+
+    def test_the_gateway_streams_a_snapshot(self) -> None:
+        port = spare_port()
+        (node,) = self.enterContext(cluster(size=1, shards=1, etcd={"etcd": port}))
+        client = self.connect(f"{node.host}:{port}")
+        client.await_ready()
+        value = b"value" * 200_000
+        client.call("Put", key=b"key", value=value)
+        with closing(http.client.HTTPConnection(client.address, timeout=HANG_SECONDS)) as connection:
+            connection.request("POST", "/v3/maintenance/snapshot", "{}")
+            results = [json.loads(line)["result"] for line in connection.getresponse()]
+        *parts, checksum = (base64.b64decode(result["blob"]) for result in results)
+        self.assertEqual(b"".join(parts).count(value), 1)
+        self.assertEqual(hashlib.sha256(b"".join(parts)).digest(), checksum)
 
     def test_an_unpaged_list_may_have_100_mebibytes(self) -> None:
         port = spare_port()

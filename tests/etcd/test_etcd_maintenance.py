@@ -11,10 +11,11 @@ from etcd_api import Client, StatusError, path_of, pb
 from etcd_scenarios import HOUR, read
 from nodes import BINARIES, Node, await_catalog, cluster, kvctl, run, until
 from ports import spare_port
+from quorum_scenario import probe
 
 UNSERVED = {
     "etcdserverpb.Cluster": "MemberAdd MemberRemove MemberUpdate MemberPromote",
-    "etcdserverpb.Maintenance": "Hash HashKV Snapshot MoveLeader Downgrade",
+    "etcdserverpb.Maintenance": "Hash HashKV MoveLeader Downgrade",
     "etcdserverpb.Auth": """AuthEnable AuthDisable
         UserAdd UserGet UserList UserDelete UserChangePassword UserGrantRole UserRevokeRole
         RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission RoleRevokePermission""",
@@ -32,8 +33,7 @@ class Maintenance(unittest.TestCase):
     @classmethod
     def setUpClass(cls) -> None:
         ports = {"etcd": spare_port(), "limited": spare_port()}
-        # A quota counts only flushed data.
-        cls.nodes = cls.enterClassContext(cluster("--flush-interval=500ms", shards=1, etcd=ports, balancing=False))
+        cls.nodes = cls.enterClassContext(cluster(shards=1, etcd=ports, balancing=False))
         kvctl(cls.nodes, "tenant", "create", "small")
         kvctl(cls.nodes, "keyspace", "create", "limited", "--etcd", "--tenant=small")
         await_catalog(cls.nodes)
@@ -121,6 +121,10 @@ class Maintenance(unittest.TestCase):
                     client.call("Put", key=b"more")
 
         until(check_full)
+        for path in ("/health", "/health?serializable=true"):
+            self.assertRegex(probe(clients[0], path), "^503 .*ALARM NOSPACE")
+        for path in ("/health?exclude=NOSPACE", "/readyz", "/livez"):
+            self.assertRegex(probe(clients[0], path), "^200 ")
         self.assertFalse(clients[0].call("Alarm", alarm="CORRUPT").alarms)
         self.assertFalse(self.clients["etcd"][0].call("Alarm").alarms)
         deletion = clients[0].call("DeleteRange", key=b"small")

@@ -15,7 +15,6 @@ from tiers import HANG_SECONDS, long_tier
 
 # Each refused command, with the kvctl command that its error names.
 REFUSED = {
-    "snapshot save saved.db": "backup create",
     "endpoint hashkv": "shard check",
     "member add fourth --peer-urls=https://127.0.0.1:1": "node",
     "member remove 1": "node remove",
@@ -67,8 +66,6 @@ class Etcdctl(unittest.TestCase):
     def command(self, line: str, user: str = f"root:{PASSWORD}") -> list[str]:
         flags = [f"--endpoints={','.join(self.store.urls())}", f"--cacert={self.store.ca_file}", f"--user={user}"]
         flags += [f"--{kind}-timeout={HANG_SECONDS}s" for kind in ("dial", "command", "keepalive")]
-        if line.startswith("snapshot"):
-            flags[0] = f"--endpoints={self.store.urls()[0]}"
         return [self.program, *flags, *line.split()]
 
     def words(self, line: str, stdin: str = "") -> list[str]:

@@ -22,7 +22,7 @@ from etcd_api import ALL_KEYS, Client, StatusError, Stream
 from etcd_tools import etcd_member, restore_etcd, save_etcd, save_keyspace, tools_environment
 from kubernetes_client import CONFIG_MAPS, RETRY_BACKOFF_SECONDS, Api, Informer, Writer, config_maps
 from kubernetes_store import KEYSPACE, kubernetes_store
-from nodes import BINARIES, kvctl, until
+from nodes import BINARIES, kvctl, run, until
 from ports import grpc_port
 from stores import NEEDS_ETCD, kv_stores
 from tiers import HANG_SECONDS, long_tier
@@ -249,16 +249,25 @@ class RunningControlPlane(unittest.TestCase):
         printed = self.store.control("-o", "json", "-k", KEYSPACE, "import", self.directory / "etcd.db")
         self.assertGreater(json.loads(printed)["revision"], seen)
         self.kv.await_ready()
-        self.check_copy(self.kv, expected, seen)
+        self.check_copy(self.kv, expected)
+        assert_raised(self.kv, seen)
         self.continue_on(self.store.urls, *self.store.tls_flags("etcd-cafile", "etcd-certfile", "etcd-keyfile"))
 
         expected = self.stop_api_server(self.kv)
+        tls = self.store.tls_flags("cacert", "cert", "key")
+        file = self.directory / "mirrored.db"
+        save_keyspace(file, f"--endpoints={self.store.urls}", *tls)
+        with etcd_member(restore_etcd(file, self.directory / "mirrored")) as mirrored:
+            self.check_copy(mirrored, expected)
+            assert_raised(mirrored, revision(self.kv))
+
         file = self.directory / "kv.db"
-        save_keyspace(file, f"--endpoints={self.store.urls}", *self.store.tls_flags("cacert", "cert", "key"))
-        destination = self.enterContext(etcd_member(restore_etcd(file, self.directory / "destination")))
-        self.check_copy(destination, expected, revision(self.kv))
+        run("etcdctl", "snapshot", "save", file, f"--endpoints={self.kv.address}", *tls, env=tools_environment())
+        data = restore_etcd(file, self.directory / "destination", "--bump-revision=1000000000", "--mark-compacted")
+        destination = self.enterContext(etcd_member(data))
+        self.check_copy(destination, expected)
         self.store.control("keyspace", "delete", KEYSPACE, "--yes")
-        self.continue_on(f"http://{destination.address}")
+        self.continue_on(f"http://{destination.address}", keeps_versions=True)
 
     def stop_api_server(self, store: Client) -> Contents:
         """Creates an event first, and returns the final contents of the store."""
@@ -268,7 +277,7 @@ class RunningControlPlane(unittest.TestCase):
         self.api.close()
         return contents(store)
 
-    def check_copy(self, store: Client, expected: Contents, seen: int) -> None:
+    def check_copy(self, store: Client, expected: Contents) -> None:
         def lasting(stored: Contents) -> Contents:
             """Leaves out the older events, which may expire during the move."""
             return {key: (value, ttl) for key, (value, ttl) in stored.items() if ttl is None or key == event}
@@ -276,17 +285,17 @@ class RunningControlPlane(unittest.TestCase):
         event = b"/registry/events/kube-public/moved"
         self.assertTrue(expected[event][1])
         assert_same(lasting(contents(store)), lasting(expected))
-        assert_raised(store, seen)
 
-    def continue_on(self, urls: str, *flags: str) -> None:
+    def continue_on(self, urls: str, *flags: str, keeps_versions: bool = False) -> None:
         lists = len(self.informer.skipped)
         self.start_api_server(urls, *flags, port=self.plane.port)
         listed = config_maps(self.api.list_in_pages(CONFIG_MAPS, 100))
         self.assertEqual(set(listed), set(self.writer.state))
         self.assertFalse([name for name, one in listed.items() if one.payload != self.writer.state[name].payload])
         # The writer still has the versions of the previous store.
-        self.assertRaisesRegex(AssertionError, "the object has been modified", self.writer.put, NAMES[-1])
-        self.writer.state = listed
+        if not keeps_versions:
+            self.assertRaisesRegex(AssertionError, "the object has been modified", self.writer.put, NAMES[-1])
+            self.writer.state = listed
         self.use_control_plane()
         self.assertGreater(len(self.informer.skipped), lists)
         until(lambda: self.assertEqual(self.api.get(EVENTS)["items"], []))

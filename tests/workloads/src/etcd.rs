@@ -57,6 +57,7 @@ unary_requests! {
     "Lease/LeaseLeases" LeaseLeasesRequest LeaseLeasesResponse;
     "Cluster/MemberList" MemberListRequest MemberListResponse;
     "Maintenance/Alarm" AlarmRequest AlarmResponse;
+    "Maintenance/Defragment" DefragmentRequest DefragmentResponse;
     "Maintenance/Status" StatusRequest StatusResponse;
     "Auth/Authenticate" AuthenticateRequest AuthenticateResponse;
     "Auth/AuthStatus" AuthStatusRequest AuthStatusResponse;
@@ -80,6 +81,8 @@ unary_requests! {
 pub type WatchStream = EtcdStream<pb::WatchRequest, pb::WatchResponse>;
 /// A stream of an election's leaders.
 pub type ObserveStream = EtcdStream<(), election::LeaderResponse>;
+/// A stream of the parts of a snapshot file.
+pub type SnapshotStream = EtcdStream<(), pb::SnapshotResponse>;
 /// A stream that renews leases.
 pub type KeepAliveStream = EtcdStream<pb::LeaseKeepAliveRequest, pb::LeaseKeepAliveResponse>;
 
@@ -141,6 +144,13 @@ impl EtcdClient {
     pub async fn observe(&self, name: &str) -> Result<ObserveStream, Status> {
         let request = election::LeaderRequest { name: name.to_owned().into() };
         let (mut requests, responses) = self.open("/v3electionpb.Election/Observe", encode(&request)).await?;
+        requests.close_channel();
+        Ok(EtcdStream::new((requests, responses)))
+    }
+
+    /// Starts the transfer of a snapshot file.
+    pub async fn snapshot(&self) -> Result<SnapshotStream, Status> {
+        let (mut requests, responses) = self.open("/etcdserverpb.Maintenance/Snapshot", Bytes::new()).await?;
         requests.close_channel();
         Ok(EtcdStream::new((requests, responses)))
     }

@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::method::Method;
 
 /// The routes of served methods, without the version.
-pub(super) const SERVED: [(&str, Method); 27] = [
+pub(super) const SERVED: [(&str, Method); 28] = [
     ("kv/range", Method::Range),
     ("kv/put", Method::Put),
     ("kv/deleterange", Method::DeleteRange),
@@ -25,6 +25,7 @@ pub(super) const SERVED: [(&str, Method); 27] = [
     ("maintenance/alarm", Method::Alarm),
     ("maintenance/status", Method::Status),
     ("maintenance/defragment", Method::Defragment),
+    ("maintenance/snapshot", Method::Snapshot),
     ("auth/authenticate", Method::Authenticate),
     ("auth/status", Method::AuthStatus),
     ("lock/lock", Method::Lock),
@@ -37,14 +38,13 @@ pub(super) const SERVED: [(&str, Method); 27] = [
 ];
 
 /// etcd's other routes, each with its method in the package `etcdserverpb`.
-pub(super) const NOT_SERVED: [(&str, &str); 24] = [
+pub(super) const NOT_SERVED: [(&str, &str); 23] = [
     ("cluster/member/add", "Cluster/MemberAdd"),
     ("cluster/member/remove", "Cluster/MemberRemove"),
     ("cluster/member/update", "Cluster/MemberUpdate"),
     ("cluster/member/promote", "Cluster/MemberPromote"),
     ("maintenance/hash", "Maintenance/Hash"),
     ("maintenance/hashkv", "Maintenance/HashKV"),
-    ("maintenance/snapshot", "Maintenance/Snapshot"),
     ("maintenance/transfer-leadership", "Maintenance/MoveLeader"),
     ("maintenance/downgrade", "Maintenance/Downgrade"),
     ("auth/enable", "Auth/AuthEnable"),

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use kv_etcd::node::PinChange;
 use kv_node_state::errors::internal;
 use kv_node_state::security::access::caller::Caller;
 use kv_node_state::timeouts::GrpcTimeout;
@@ -12,7 +13,9 @@ use kv_proto::limits::TIMEOUT_MS_MAX;
 use kv_proto::pb::etcd::shard::{Call, Refusal, Reply};
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::pb::v1::{EtcdRequest, EtcdResponse, RequestHeader};
+use kv_proto::pb::v1::{
+    EtcdRequest, EtcdResponse, ReleaseSnapshotRequest, RequestHeader, SnapshotPin, TakeSnapshotRequest,
+};
 use tokio::time::Instant;
 
 use super::Server;
@@ -46,6 +49,31 @@ impl Server {
         let deadline = Instant::now() + Duration::from_millis(timeout_ms(timeout).into());
         reply(self.execute(&request(keyspace, call, timeout), deadline, Vec::new()).await?)
     }
+
+    /// Changes the pin of a snapshot that [`Server::etcd_call`] has authorized.
+    pub(crate) async fn etcd_pin(
+        &self,
+        keyspace: &str,
+        id: u64,
+        change: PinChange,
+        timeout: Duration,
+    ) -> Result<(), ServiceError> {
+        let header = Some(header(keyspace, timeout));
+        let request = match change {
+            PinChange::Keep { since, ttl_ms } => {
+                let pin = SnapshotPin { id, purpose: "etcd snapshot".to_owned(), ..Default::default() };
+                Request::TakeSnapshot(TakeSnapshotRequest { header, keep_ms: ttl_ms, since, pin: Some(Box::new(pin)) })
+            }
+            PinChange::Release => {
+                Request::ReleaseSnapshot(ReleaseSnapshotRequest { header, pin_id: id, ..Default::default() })
+            }
+        };
+        self.execute(&request, Instant::now() + timeout, Vec::new()).await.map(drop)
+    }
+}
+
+fn header(keyspace: &str, timeout: Duration) -> RequestHeader {
+    RequestHeader { keyspace: keyspace.to_owned(), timeout_ms: timeout_ms(timeout), ..Default::default() }
 }
 
 fn timeout_ms(timeout: Duration) -> u32 {
@@ -53,8 +81,7 @@ fn timeout_ms(timeout: Duration) -> u32 {
 }
 
 fn request(keyspace: &str, call: Call, timeout: Duration) -> Request {
-    let header = RequestHeader { keyspace: keyspace.to_owned(), timeout_ms: timeout_ms(timeout), ..Default::default() };
-    Request::Etcd(EtcdRequest { header: Some(header), call: Some(Box::new(call)) })
+    Request::Etcd(EtcdRequest { header: Some(header(keyspace, timeout)), call: Some(Box::new(call)) })
 }
 
 fn reply(response: Response) -> Result<Reply, ServiceError> {

@@ -93,7 +93,8 @@ impl Server {
         let Some((keyspace, policy)) = self.policy_of(view, request) else {
             return if is_exempt { Ok(None) } else { self.limit_caller(caller, view).map(|()| None) };
         };
-        let is_write = requests::is_write(request);
+        // An etcd snapshot is audited like a native one, which is a write because of its pin.
+        let is_write = requests::is_write(request) || requests::etcd::is_snapshot(request);
         let adds = requests::adds_data(request, &policy.keyspace);
         let does = requests::audit_name(request);
         let keys = || requests::audit_keys(request);

@@ -19,7 +19,7 @@ use crate::data_engine::read::ReadView;
 use crate::data_engine::scan::{ScanAction, ScanEntry, ScanPage, ScanSpec, ScanWork};
 
 /// A page ends once its keys and values reach this size.
-const PAGE_BYTES: usize = 1 << 20;
+pub(super) const PAGE_BYTES: usize = 1 << 20;
 
 /// A scan ends after this many stored or deleted keys, or after rows of this size.
 const SCANNED_KEYS_MAX: usize = 16_384;
@@ -132,9 +132,13 @@ impl ReadView {
     }
 }
 
+/// Returns whether a scan has done the work of one page.
+pub(super) fn is_spent(work: ScanWork) -> bool {
+    work.keys + work.skipped > SCANNED_KEYS_MAX || work.bytes > SCANNED_BYTES_MAX
+}
+
 fn scan_action(shard: &EtcdShard, range: &KeyRange, key: &Bytes, work: ScanWork) -> ScanAction {
-    let is_spent = work.keys + work.skipped > SCANNED_KEYS_MAX || work.bytes > SCANNED_BYTES_MAX;
-    if is_spent && key > range.start() {
+    if is_spent(work) && key > range.start() {
         ScanAction::Pause(key.clone())
     } else if shard.is_visible(key) {
         ScanAction::Take

@@ -62,6 +62,7 @@ impl ReadView {
             Some(Kind::Events(request)) => reply.events = Some(self.stored_events(shard, request)?),
             Some(Kind::Lease(request)) => reply.lease = Some(self.lease(shard, call, request, now)?),
             Some(Kind::Leases(first)) => reply.leases = Some(self.leases(shard, call, LeaseId(*first))?),
+            Some(Kind::Snapshot(request)) => reply = self.snapshot_part(shard, request)?,
             Some(Kind::Txn(txn)) => {
                 let work = &mut Work::default();
                 let returnable_bytes = &mut { RETURNED_BYTES };
