@@ -42,8 +42,8 @@ func lastExpiry(expiries []Expiry) Expiry {
 	return expiries[len(expiries)-1]
 }
 
-// Put writes a key and returns its new version. Keys are limited to 4 KiB and values to 1 MiB. A nil value is stored as
-// empty.
+// Put writes a key and returns its new version. Keys are limited to 4 KiB and values to 1 MiB, or 1.5 MiB in an etcd
+// keyspace. A nil value is stored as empty.
 func (c *Client) Put(ctx context.Context, key string, value []byte, expiry ...Expiry) (Version, error) {
 	until := lastExpiry(expiry)
 	if until.err != nil {

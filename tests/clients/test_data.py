@@ -7,7 +7,7 @@ import unittest
 from pathlib import Path
 
 from drivers import LONG_TIMEOUTS, ORDERED, Handle, clients, connect, endpoints, for_each_client, fresh, nodes, puts
-from nodes import WAIT_SECONDS, kvctl, until
+from nodes import WAIT_SECONDS, await_catalog, kvctl, until
 
 ALL_BYTES = "".join(map(chr, range(256)))
 MIB = 1 << 20
@@ -148,6 +148,43 @@ class Versions(unittest.TestCase):
     def test_the_version_constant_is_that_of_the_workspace(self, kv: Handle) -> None:
         manifest = tomllib.loads((Path(__file__).parents[2] / "Cargo.toml").read_text())
         self.assertEqual(Handle(kv.language).call("version")["version"], manifest["workspace"]["package"]["version"])
+
+
+class EtcdValues(unittest.TestCase):
+    """Only an etcd keyspace holds values of up to 1.5 MiB."""
+
+    largest = "v" * (3 * MIB // 2)
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        kvctl(nodes(), "keyspace", "create", "store", "--etcd")
+        await_catalog(nodes())
+
+    @for_each_client
+    def test_every_kind_of_request_carries_the_largest_value(self, kv: Handle) -> None:
+        kv, prefix, value = kv.within("store"), fresh(), self.largest
+        a, b, c = keys = [prefix + end for end in "abc"]
+        kv.put(a, value)
+        watch = kv.make("watch", key=a, previous=True)
+        self.assertTrue(kv.call("compare_and_set", condition={"key": a, "value": value}, value=value)["applied"])
+        (event,) = watch.call("next")["events"]
+        watch.call("stop")
+        kv.put_all({b: value})
+        txn = kv.make("begin")
+        txn.call("put", key=c, value=txn.value(b))
+        self.assertEqual(txn.call("end")["state"], "committed")
+        entries = [event, event["previous"], kv.call("get", key=c)["entry"]]
+        entries += kv.call("get_many", keys=keys)["entries"] + kv.call("scan", prefix=prefix)["entries"]
+        self.assertEqual([entry["value"] == value for entry in entries], [True] * 9)
+
+    @for_each_client
+    def test_a_longer_value_is_refused_with_the_limit_of_its_keyspace(self, kv: Handle) -> None:
+        key, most = fresh(), len(self.largest)
+        for keyspace, size, limit in [("default", MIB + 1, MIB), ("default", most + 1, MIB), ("store", most + 1, most)]:
+            error = kv.within(keyspace).refusal("put", key=key, value="v" * size)
+            self.assertEqual((error.reason, error.outcome), ("INVALID_REQUEST", "NOT_APPLIED"))
+            self.assertRegex(error.message, f"value.* {size} bytes.* {limit}")
+            self.assertIsNone(kv.within(keyspace).value(key))
 
 
 class BadInput(unittest.TestCase):

@@ -83,7 +83,7 @@ def test_bad_calls_name_their_fault_and_disturb_no_others(fake: Fake, client: kv
         "key: is empty": lambda: client.delete(""),
         "key: has 4097 bytes, at most 4096": lambda: client.get("k" * 4097),
         "key: cannot be encoded as UTF-8": lambda: client.get("\ud800"),
-        "value: has 1048577 bytes, at most 1048576": lambda: client.put("a", bytes(2**20 + 1)),
+        "value: has 1572865 bytes, at most 1048576 .* 1572864 in": lambda: client.put("a", bytes(3 * 2**19 + 1)),
         "at most 8388608": lambda: client.batch(kv.Put(str(key), bytes(2**20)) for key in range(9)),
         "timeout: must be above 0": lambda: client.get("a", timeout=timedelta(0)),
         "timeout: .* is nan": lambda: client.get("a", timeout=math.nan),

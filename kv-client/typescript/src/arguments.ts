@@ -10,7 +10,7 @@ import { FIELDS } from "./fields.js";
 import * as pb from "./generated/kv/v1/kv.js";
 import { withJson } from "./json.js";
 import { type KeyRange, prefixEnd, toBinary } from "./keys.js";
-import { KEY_BYTES_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX } from "./limits.js";
+import { ETCD_VALUE_BYTES_MAX, KEY_BYTES_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX } from "./limits.js";
 
 export const NO_BYTES: Buffer = Buffer.alloc(0);
 
@@ -44,8 +44,14 @@ export function toKey(key: Data, field = "key"): Buffer {
     return bytes;
 }
 
+/** Checks the limit of an etcd keyspace. The node checks the lower limit of other keyspaces. */
 export function toValue(value: Data, field = "value"): Buffer {
-    return toBytes(field, value, VALUE_BYTES_MAX);
+    const bytes = toBytes(field, value, Number.POSITIVE_INFINITY);
+    if (bytes.length > ETCD_VALUE_BYTES_MAX) {
+        const limits = `at most ${VALUE_BYTES_MAX} are allowed, or ${ETCD_VALUE_BYTES_MAX} in an etcd keyspace`;
+        throw invalid(field, `holds ${bytes.length} bytes, ${limits}`);
+    }
+    return bytes;
 }
 
 export function checkText(field: string, text: string): string {
@@ -226,7 +232,7 @@ function toOperation(operation: Operation, field: string): pb.WriteOperation {
 }
 
 export function putting(key: Buffer, value: Buffer, expiry: pb.Expiry | undefined): pb.WriteOperation {
-    return { operation: { $case: "put", value: { key, value, expiry } } };
+    return { operation: { $case: "put", value: { key, value, expiry, etcd: undefined } } };
 }
 
 export function deleting(key: Buffer): pb.WriteOperation {

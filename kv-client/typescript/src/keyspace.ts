@@ -129,7 +129,8 @@ export class Keyspace {
     async put(key: Data, value: Data, options?: PutOptions): Promise<bigint> {
         checkOptions(options, FIELDS.put);
         const deadline = this.#scope.deadline(options);
-        return await put(this.#scope, { key: toKey(key), value: toValue(value), expiry: toExpiry(options) }, deadline);
+        const operation = { key: toKey(key), value: toValue(value), expiry: toExpiry(options), etcd: undefined };
+        return await put(this.#scope, operation, deadline);
     }
 
     /** Deletes a key, which need not exist. */

@@ -2,6 +2,7 @@
 
 export const KEY_BYTES_MAX = 4 << 10;
 export const VALUE_BYTES_MAX = 1 << 20;
+export const ETCD_VALUE_BYTES_MAX = 3 << 19;
 export const BATCH_OPERATIONS_MAX = 4096;
 export const BATCH_BYTES_MAX = 4 << 20;
 export const PAGE_ENTRIES_MAX = 10_000;

@@ -33,7 +33,14 @@ export function refusal(reason: string): Response {
 }
 
 export function stored(key: string, commitTimestamp: bigint): pb.KeyValue {
-    return { key: Buffer.from(key), value: Buffer.from("v"), commitTimestamp, leaseId: 0n, expiresMs: 0n };
+    return {
+        key: Buffer.from(key),
+        value: Buffer.from("v"),
+        commitTimestamp,
+        leaseId: 0n,
+        expiresMs: 0n,
+        etcd: undefined,
+    };
 }
 
 /** It leads the one shard of a range keyspace. */
@@ -102,6 +109,7 @@ export class Mock {
                 keyspaceId: 1,
                 hashed: false,
                 isRedisCopy: false,
+                isEtcd: false,
                 shards: [shard],
             });
         };

@@ -108,7 +108,7 @@ func (l *Link) Call(ctx context.Context, request *pb.PipelineCall, header *pb.Re
 	}
 	if len(encoded) > messageBytesMax {
 		// The transport would end the stream, and with it everyone's calls.
-		return nil, fault.Invalid("request", "has %d bytes, but the limit is %d; a value is limited to 1 MiB", len(encoded), messageBytesMax)
+		return nil, fault.Invalid("request", "has %d bytes, but the limit is %d; a value is limited to 1 MiB, or 1.5 MiB in an etcd keyspace", len(encoded), messageBytesMax)
 	}
 	isLimited := header.GetSession() != nil && !renewsOrReleases(request)
 	reply, f := l.await(ctx, request.GetId(), encoded, isLimited, deadline)

@@ -648,6 +648,7 @@ type ListRoutesResponse struct {
 	Hashed         bool                   `protobuf:"varint,5,opt,name=hashed,proto3" json:"hashed,omitempty"`
 	Shards         []*ShardRoute          `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty"`
 	IsRedisCopy    bool                   `protobuf:"varint,7,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
+	IsEtcd         bool                   `protobuf:"varint,8,opt,name=is_etcd,json=isEtcd,proto3" json:"is_etcd,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -727,6 +728,13 @@ func (x *ListRoutesResponse) GetShards() []*ShardRoute {
 func (x *ListRoutesResponse) GetIsRedisCopy() bool {
 	if x != nil {
 		return x.IsRedisCopy
+	}
+	return false
+}
+
+func (x *ListRoutesResponse) GetIsEtcd() bool {
+	if x != nil {
+		return x.IsEtcd
 	}
 	return false
 }
@@ -1084,21 +1092,23 @@ func (x *LoginResponse) GetExpiresMs() uint64 {
 }
 
 type CreateKeyspaceRequest struct {
-	state            protoimpl.MessageState `protogen:"open.v1"`
-	Name             string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Kind             KeyspaceKind           `protobuf:"varint,2,opt,name=kind,proto3,enum=example.kv.internal.KeyspaceKind" json:"kind,omitempty"`
-	Replicas         uint32                 `protobuf:"varint,3,opt,name=replicas,proto3" json:"replicas,omitempty"`
-	RetentionSeconds uint64                 `protobuf:"varint,4,opt,name=retention_seconds,json=retentionSeconds,proto3" json:"retention_seconds,omitempty"`
-	Shards           uint32                 `protobuf:"varint,5,opt,name=shards,proto3" json:"shards,omitempty"`
-	SplitKeys        [][]byte               `protobuf:"bytes,6,rep,name=split_keys,json=splitKeys,proto3" json:"split_keys,omitempty"`
-	Tenant           string                 `protobuf:"bytes,7,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	Audit            AuditLevel             `protobuf:"varint,8,opt,name=audit,proto3,enum=example.kv.internal.AuditLevel" json:"audit,omitempty"`
-	MaxAgeSeconds    uint64                 `protobuf:"varint,9,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
-	Etcd             bool                   `protobuf:"varint,10,opt,name=etcd,proto3" json:"etcd,omitempty"`
-	IsRestoring      bool                   `protobuf:"varint,11,opt,name=is_restoring,json=isRestoring,proto3" json:"is_restoring,omitempty"`
-	IsRedisCopy      bool                   `protobuf:"varint,12,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Name               string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Kind               KeyspaceKind           `protobuf:"varint,2,opt,name=kind,proto3,enum=example.kv.internal.KeyspaceKind" json:"kind,omitempty"`
+	Replicas           uint32                 `protobuf:"varint,3,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	RetentionSeconds   uint64                 `protobuf:"varint,4,opt,name=retention_seconds,json=retentionSeconds,proto3" json:"retention_seconds,omitempty"`
+	Shards             uint32                 `protobuf:"varint,5,opt,name=shards,proto3" json:"shards,omitempty"`
+	SplitKeys          [][]byte               `protobuf:"bytes,6,rep,name=split_keys,json=splitKeys,proto3" json:"split_keys,omitempty"`
+	Tenant             string                 `protobuf:"bytes,7,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	Audit              AuditLevel             `protobuf:"varint,8,opt,name=audit,proto3,enum=example.kv.internal.AuditLevel" json:"audit,omitempty"`
+	MaxAgeSeconds      uint64                 `protobuf:"varint,9,opt,name=max_age_seconds,json=maxAgeSeconds,proto3" json:"max_age_seconds,omitempty"`
+	Etcd               bool                   `protobuf:"varint,10,opt,name=etcd,proto3" json:"etcd,omitempty"`
+	IsRestoring        bool                   `protobuf:"varint,11,opt,name=is_restoring,json=isRestoring,proto3" json:"is_restoring,omitempty"`
+	IsRedisCopy        bool                   `protobuf:"varint,12,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
+	ReplacesKeyspaceId uint32                 `protobuf:"varint,13,opt,name=replaces_keyspace_id,json=replacesKeyspaceId,proto3" json:"replaces_keyspace_id,omitempty"`
+	IsFirstUse         bool                   `protobuf:"varint,14,opt,name=is_first_use,json=isFirstUse,proto3" json:"is_first_use,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *CreateKeyspaceRequest) Reset() {
@@ -1211,6 +1221,20 @@ func (x *CreateKeyspaceRequest) GetIsRestoring() bool {
 func (x *CreateKeyspaceRequest) GetIsRedisCopy() bool {
 	if x != nil {
 		return x.IsRedisCopy
+	}
+	return false
+}
+
+func (x *CreateKeyspaceRequest) GetReplacesKeyspaceId() uint32 {
+	if x != nil {
+		return x.ReplacesKeyspaceId
+	}
+	return 0
+}
+
+func (x *CreateKeyspaceRequest) GetIsFirstUse() bool {
+	if x != nil {
+		return x.IsFirstUse
 	}
 	return false
 }
@@ -5610,11 +5634,14 @@ func (x *KeyspaceLineage) GetPredecessorClusterId() string {
 }
 
 type EtcdKeyspace struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Generation    uint64                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
-	IsRestoring   bool                   `protobuf:"varint,2,opt,name=is_restoring,json=isRestoring,proto3" json:"is_restoring,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Generation         uint64                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
+	IsRestoring        bool                   `protobuf:"varint,2,opt,name=is_restoring,json=isRestoring,proto3" json:"is_restoring,omitempty"`
+	ReplacesKeyspaceId uint32                 `protobuf:"varint,3,opt,name=replaces_keyspace_id,json=replacesKeyspaceId,proto3" json:"replaces_keyspace_id,omitempty"`
+	OriginalKeyspaceId uint32                 `protobuf:"varint,4,opt,name=original_keyspace_id,json=originalKeyspaceId,proto3" json:"original_keyspace_id,omitempty"`
+	PausedUntilMs      uint64                 `protobuf:"varint,5,opt,name=paused_until_ms,json=pausedUntilMs,proto3" json:"paused_until_ms,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *EtcdKeyspace) Reset() {
@@ -5659,6 +5686,27 @@ func (x *EtcdKeyspace) GetIsRestoring() bool {
 		return x.IsRestoring
 	}
 	return false
+}
+
+func (x *EtcdKeyspace) GetReplacesKeyspaceId() uint32 {
+	if x != nil {
+		return x.ReplacesKeyspaceId
+	}
+	return 0
+}
+
+func (x *EtcdKeyspace) GetOriginalKeyspaceId() uint32 {
+	if x != nil {
+		return x.OriginalKeyspaceId
+	}
+	return 0
+}
+
+func (x *EtcdKeyspace) GetPausedUntilMs() uint64 {
+	if x != nil {
+		return x.PausedUntilMs
+	}
+	return 0
 }
 
 type ReadOptions struct {
@@ -6312,6 +6360,7 @@ type KeyValue struct {
 	LeaseId         uint64                 `protobuf:"varint,5,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
 	ExpiresMs       uint64                 `protobuf:"varint,6,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
 	LeaseOwner      *uint64                `protobuf:"varint,7,opt,name=lease_owner,json=leaseOwner,proto3,oneof" json:"lease_owner,omitempty"`
+	Etcd            *EtcdVersion           `protobuf:"bytes,8,opt,name=etcd,proto3" json:"etcd,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -6395,6 +6444,13 @@ func (x *KeyValue) GetLeaseOwner() uint64 {
 	return 0
 }
 
+func (x *KeyValue) GetEtcd() *EtcdVersion {
+	if x != nil {
+		return x.Etcd
+	}
+	return nil
+}
+
 type EtcdReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Unused        []*EtcdReply           `protobuf:"bytes,2047,rep,name=unused,proto3" json:"unused,omitempty"`
@@ -6444,6 +6500,7 @@ type PutOperation struct {
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	Expiry        *Expiry                `protobuf:"bytes,3,opt,name=expiry,proto3" json:"expiry,omitempty"`
+	Etcd          *EtcdVersion           `protobuf:"bytes,4,opt,name=etcd,proto3" json:"etcd,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6495,6 +6552,13 @@ func (x *PutOperation) GetValue() []byte {
 func (x *PutOperation) GetExpiry() *Expiry {
 	if x != nil {
 		return x.Expiry
+	}
+	return nil
+}
+
+func (x *PutOperation) GetEtcd() *EtcdVersion {
+	if x != nil {
+		return x.Etcd
 	}
 	return nil
 }
@@ -6595,6 +6659,58 @@ func (x *ExpireOperation) GetExpiry() *Expiry {
 	return nil
 }
 
+type EtcdVersion struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	CreateRevision int64                  `protobuf:"varint,1,opt,name=create_revision,json=createRevision,proto3" json:"create_revision,omitempty"`
+	Version        int64                  `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *EtcdVersion) Reset() {
+	*x = EtcdVersion{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdVersion) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdVersion) ProtoMessage() {}
+
+func (x *EtcdVersion) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdVersion.ProtoReflect.Descriptor instead.
+func (*EtcdVersion) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{80}
+}
+
+func (x *EtcdVersion) GetCreateRevision() int64 {
+	if x != nil {
+		return x.CreateRevision
+	}
+	return 0
+}
+
+func (x *EtcdVersion) GetVersion() int64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
 var File_example_com_kv_internal_pb_messages_proto protoreflect.FileDescriptor
 
 const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
@@ -6606,7 +6722,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\areplies\x18\x01 \x03(\v2\".example.kv.internal.PipelineReplyR\areplies\x12\x1b\n" +
 	"\tcalls_max\x18\x02 \x01(\rR\bcallsMax\"O\n" +
 	"\x11ListRoutesRequest\x12:\n" +
-	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\"\x8e\x02\n" +
+	"\x06header\x18\x01 \x01(\v2\".example.kv.internal.RequestHeaderR\x06header\"\xa7\x02\n" +
 	"\x12ListRoutesResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12'\n" +
@@ -6616,7 +6732,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"keyspaceId\x12\x16\n" +
 	"\x06hashed\x18\x05 \x01(\bR\x06hashed\x127\n" +
 	"\x06shards\x18\x06 \x03(\v2\x1f.example.kv.internal.ShardRouteR\x06shards\x12\"\n" +
-	"\ris_redis_copy\x18\a \x01(\bR\visRedisCopy\"\xa3\x01\n" +
+	"\ris_redis_copy\x18\a \x01(\bR\visRedisCopy\x12\x17\n" +
+	"\ais_etcd\x18\b \x01(\bR\x06isEtcd\"\xa3\x01\n" +
 	"\fWatchRequest\x12\x19\n" +
 	"\bwatch_id\x18\x01 \x01(\x04R\awatchId\x127\n" +
 	"\x05start\x18\x02 \x01(\v2\x1f.example.kv.internal.StartWatchH\x00R\x05start\x124\n" +
@@ -6638,7 +6755,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\rLoginResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x1d\n" +
 	"\n" +
-	"expires_ms\x18\x02 \x01(\x04R\texpiresMs\"\xb4\x03\n" +
+	"expires_ms\x18\x02 \x01(\x04R\texpiresMs\"\x88\x04\n" +
 	"\x15CreateKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\x04kind\x18\x02 \x01(\x0e2!.example.kv.internal.KeyspaceKindR\x04kind\x12\x1a\n" +
@@ -6653,7 +6770,10 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x04etcd\x18\n" +
 	" \x01(\bR\x04etcd\x12!\n" +
 	"\fis_restoring\x18\v \x01(\bR\visRestoring\x12\"\n" +
-	"\ris_redis_copy\x18\f \x01(\bR\visRedisCopy\"S\n" +
+	"\ris_redis_copy\x18\f \x01(\bR\visRedisCopy\x120\n" +
+	"\x14replaces_keyspace_id\x18\r \x01(\rR\x12replacesKeyspaceId\x12 \n" +
+	"\fis_first_use\x18\x0e \x01(\bR\n" +
+	"isFirstUse\"S\n" +
 	"\x16CreateKeyspaceResponse\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\"\x16\n" +
 	"\x14ListKeyspacesRequest\"[\n" +
@@ -7013,12 +7133,15 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"generation\x18\x01 \x01(\x04R\n" +
 	"generation\x12*\n" +
 	"\x11unmarked_since_ms\x18\x02 \x01(\x04R\x0funmarkedSinceMs\x124\n" +
-	"\x16predecessor_cluster_id\x18\x03 \x01(\tR\x14predecessorClusterId\"Q\n" +
+	"\x16predecessor_cluster_id\x18\x03 \x01(\tR\x14predecessorClusterId\"\xdd\x01\n" +
 	"\fEtcdKeyspace\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
 	"generation\x12!\n" +
-	"\fis_restoring\x18\x02 \x01(\bR\visRestoring\"\xaa\x01\n" +
+	"\fis_restoring\x18\x02 \x01(\bR\visRestoring\x120\n" +
+	"\x14replaces_keyspace_id\x18\x03 \x01(\rR\x12replacesKeyspaceId\x120\n" +
+	"\x14original_keyspace_id\x18\x04 \x01(\rR\x12originalKeyspaceId\x12&\n" +
+	"\x0fpaused_until_ms\x18\x05 \x01(\x04R\rpausedUntilMs\"\xaa\x01\n" +
 	"\vReadOptions\x12B\n" +
 	"\vconsistency\x18\x01 \x01(\x0e2 .example.kv.internal.ConsistencyR\vconsistency\x12(\n" +
 	"\x10max_staleness_ms\x18\x02 \x01(\x04R\x0emaxStalenessMs\x12-\n" +
@@ -7057,7 +7180,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x17\n" +
 	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12\x1c\n" +
-	"\ttimestamp\x18\x04 \x01(\x04R\ttimestamp\"\xf4\x01\n" +
+	"\ttimestamp\x18\x04 \x01(\x04R\ttimestamp\"\xaa\x02\n" +
 	"\bKeyValue\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12)\n" +
@@ -7067,20 +7190,25 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\n" +
 	"expires_ms\x18\x06 \x01(\x04R\texpiresMs\x12$\n" +
 	"\vlease_owner\x18\a \x01(\x04H\x01R\n" +
-	"leaseOwner\x88\x01\x01B\t\n" +
+	"leaseOwner\x88\x01\x01\x124\n" +
+	"\x04etcd\x18\b \x01(\v2 .example.kv.internal.EtcdVersionR\x04etcdB\t\n" +
 	"\a_ttl_msB\x0e\n" +
 	"\f_lease_owner\"D\n" +
 	"\tEtcdReply\x127\n" +
-	"\x06unused\x18\xff\x0f \x03(\v2\x1e.example.kv.internal.EtcdReplyR\x06unused\"k\n" +
+	"\x06unused\x18\xff\x0f \x03(\v2\x1e.example.kv.internal.EtcdReplyR\x06unused\"\xa1\x01\n" +
 	"\fPutOperation\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x123\n" +
-	"\x06expiry\x18\x03 \x01(\v2\x1b.example.kv.internal.ExpiryR\x06expiry\"#\n" +
+	"\x06expiry\x18\x03 \x01(\v2\x1b.example.kv.internal.ExpiryR\x06expiry\x124\n" +
+	"\x04etcd\x18\x04 \x01(\v2 .example.kv.internal.EtcdVersionR\x04etcd\"#\n" +
 	"\x0fDeleteOperation\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\"X\n" +
 	"\x0fExpireOperation\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x123\n" +
-	"\x06expiry\x18\x02 \x01(\v2\x1b.example.kv.internal.ExpiryR\x06expiry*^\n" +
+	"\x06expiry\x18\x02 \x01(\v2\x1b.example.kv.internal.ExpiryR\x06expiry\"P\n" +
+	"\vEtcdVersion\x12'\n" +
+	"\x0fcreate_revision\x18\x01 \x01(\x03R\x0ecreateRevision\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x03R\aversion*^\n" +
 	"\fKeyspaceKind\x12\x1d\n" +
 	"\x19KEYSPACE_KIND_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12KEYSPACE_KIND_HASH\x10\x01\x12\x17\n" +
@@ -7144,7 +7272,7 @@ func file_example_com_kv_internal_pb_messages_proto_rawDescGZIP() []byte {
 }
 
 var file_example_com_kv_internal_pb_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 80)
+var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 81)
 var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(KeyspaceKind)(0),               // 0: example.kv.internal.KeyspaceKind
 	(AuditLevel)(0),                 // 1: example.kv.internal.AuditLevel
@@ -7235,7 +7363,8 @@ var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(*PutOperation)(nil),            // 86: example.kv.internal.PutOperation
 	(*DeleteOperation)(nil),         // 87: example.kv.internal.DeleteOperation
 	(*ExpireOperation)(nil),         // 88: example.kv.internal.ExpireOperation
-	(*anypb.Any)(nil),               // 89: google.protobuf.Any
+	(*EtcdVersion)(nil),             // 89: example.kv.internal.EtcdVersion
+	(*anypb.Any)(nil),               // 90: google.protobuf.Any
 }
 var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	24,  // 0: example.kv.internal.PipelineRequest.calls:type_name -> example.kv.internal.PipelineCall
@@ -7297,7 +7426,7 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	70,  // 56: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
 	72,  // 57: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
 	70,  // 58: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
-	89,  // 59: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
+	90,  // 59: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
 	0,   // 60: example.kv.internal.Keyspace.kind:type_name -> example.kv.internal.KeyspaceKind
 	3,   // 61: example.kv.internal.Keyspace.state:type_name -> example.kv.internal.KeyspaceState
 	1,   // 62: example.kv.internal.Keyspace.audit:type_name -> example.kv.internal.AuditLevel
@@ -7373,14 +7502,16 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	87,  // 132: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
 	88,  // 133: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
 	82,  // 134: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
-	85,  // 135: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
-	77,  // 136: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
-	77,  // 137: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
-	138, // [138:138] is the sub-list for method output_type
-	138, // [138:138] is the sub-list for method input_type
-	138, // [138:138] is the sub-list for extension type_name
-	138, // [138:138] is the sub-list for extension extendee
-	0,   // [0:138] is the sub-list for field type_name
+	89,  // 135: example.kv.internal.KeyValue.etcd:type_name -> example.kv.internal.EtcdVersion
+	85,  // 136: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
+	77,  // 137: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
+	89,  // 138: example.kv.internal.PutOperation.etcd:type_name -> example.kv.internal.EtcdVersion
+	77,  // 139: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
+	140, // [140:140] is the sub-list for method output_type
+	140, // [140:140] is the sub-list for method input_type
+	140, // [140:140] is the sub-list for extension type_name
+	140, // [140:140] is the sub-list for extension extendee
+	0,   // [0:140] is the sub-list for field type_name
 }
 
 func init() { file_example_com_kv_internal_pb_messages_proto_init() }
@@ -7466,7 +7597,7 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_example_com_kv_internal_pb_messages_proto_rawDesc), len(file_example_com_kv_internal_pb_messages_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   80,
+			NumMessages:   81,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

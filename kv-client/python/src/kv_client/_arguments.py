@@ -14,6 +14,7 @@ T = TypeVar("T")
 
 KEY_BYTES_MAX = 4 << 10
 VALUE_BYTES_MAX = 1 << 20
+ETCD_VALUE_BYTES_MAX = 3 << 19
 UINT64_MAX = (1 << 64) - 1
 INT64_MAX = (1 << 63) - 1
 TTL_MAX = 100 * 366 * 24 * 3600
@@ -39,7 +40,7 @@ def several(given: Iterable[T], field: str) -> list[T]:
     return list(given)
 
 
-def data(given: object, field: str, most: int) -> bytes:
+def encoded(given: object, field: str) -> bytes:
     if isinstance(given, str):
         try:
             found = given.encode()
@@ -49,6 +50,11 @@ def data(given: object, field: str, most: int) -> bytes:
         found = bytes(given)
     else:
         raise invalid(field, f"must be str or bytes, not {type(given).__name__}")
+    return found
+
+
+def data(given: object, field: str, most: int) -> bytes:
+    found = encoded(given, field)
     if len(found) > most:
         raise invalid(field, f"has {len(found)} bytes, at most {most} are allowed")
     return found
@@ -62,7 +68,12 @@ def key(given: Data) -> bytes:
 
 
 def value(given: Data) -> bytes:
-    return data(given, "value", VALUE_BYTES_MAX)
+    """Checks the limit of an etcd keyspace. The node checks the lower limit of other keyspaces."""
+    found = encoded(given, "value")
+    if len(found) > ETCD_VALUE_BYTES_MAX:
+        limits = f"at most {VALUE_BYTES_MAX} are allowed, or {ETCD_VALUE_BYTES_MAX} in an etcd keyspace"
+        raise invalid("value", f"has {len(found)} bytes, {limits}")
+    return found
 
 
 def text(given: str, field: str) -> str:

@@ -115,6 +115,8 @@ function toRequest(name: string, options: CreateKeyspaceOptions): pb.CreateKeysp
         etcd: false,
         isRestoring: false,
         isRedisCopy: false,
+        replacesKeyspaceId: 0,
+        isFirstUse: false,
     };
 }
 

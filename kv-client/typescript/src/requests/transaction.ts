@@ -166,7 +166,11 @@ class Run {
             scan: (options = {}) => this.#follow(this.#scan(options)),
             put: (key, value, lifetime) => {
                 checkOptions(lifetime, FIELDS.transactionPut);
-                this.#open().writes.set(toBinary(toKey(key)), { value: toValue(value), expiry: toExpiry(lifetime) });
+                this.#open().writes.set(toBinary(toKey(key)), {
+                    value: toValue(value),
+                    expiry: toExpiry(lifetime),
+                    etcd: undefined,
+                });
             },
             delete: (key) => {
                 this.#open().writes.set(toBinary(toKey(key)), null);

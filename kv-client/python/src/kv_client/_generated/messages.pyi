@@ -208,7 +208,7 @@ class ReadOptions(_message.Message):
     def __init__(self, consistency: _Optional[_Union[Consistency, str]] = ..., max_staleness_ms: _Optional[int] = ..., snapshot_timestamp: _Optional[int] = ...) -> None: ...
 
 class KeyValue(_message.Message):
-    __slots__ = ("key", "value", "commit_timestamp", "ttl_ms", "lease_id", "expires_ms", "lease_owner")
+    __slots__ = ("key", "value", "commit_timestamp", "ttl_ms", "lease_id", "expires_ms", "lease_owner", "etcd")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     COMMIT_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
@@ -216,6 +216,7 @@ class KeyValue(_message.Message):
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
     LEASE_OWNER_FIELD_NUMBER: _ClassVar[int]
+    ETCD_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     commit_timestamp: int
@@ -223,7 +224,16 @@ class KeyValue(_message.Message):
     lease_id: int
     expires_ms: int
     lease_owner: int
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., commit_timestamp: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., lease_id: _Optional[int] = ..., expires_ms: _Optional[int] = ..., lease_owner: _Optional[int] = ...) -> None: ...
+    etcd: EtcdVersion
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., commit_timestamp: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., lease_id: _Optional[int] = ..., expires_ms: _Optional[int] = ..., lease_owner: _Optional[int] = ..., etcd: _Optional[_Union[EtcdVersion, _Mapping]] = ...) -> None: ...
+
+class EtcdVersion(_message.Message):
+    __slots__ = ("create_revision", "version")
+    CREATE_REVISION_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    create_revision: int
+    version: int
+    def __init__(self, create_revision: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
 
 class Expiry(_message.Message):
     __slots__ = ("after_ms", "at_ms", "lease_ms", "lease_id")
@@ -416,14 +426,16 @@ class WriteOperation(_message.Message):
     def __init__(self, put: _Optional[_Union[PutOperation, _Mapping]] = ..., delete: _Optional[_Union[DeleteOperation, _Mapping]] = ..., expire: _Optional[_Union[ExpireOperation, _Mapping]] = ...) -> None: ...
 
 class PutOperation(_message.Message):
-    __slots__ = ("key", "value", "expiry")
+    __slots__ = ("key", "value", "expiry", "etcd")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     EXPIRY_FIELD_NUMBER: _ClassVar[int]
+    ETCD_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     expiry: Expiry
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., expiry: _Optional[_Union[Expiry, _Mapping]] = ...) -> None: ...
+    etcd: EtcdVersion
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., expiry: _Optional[_Union[Expiry, _Mapping]] = ..., etcd: _Optional[_Union[EtcdVersion, _Mapping]] = ...) -> None: ...
 
 class ExpireOperation(_message.Message):
     __slots__ = ("key", "expiry")
@@ -890,7 +902,7 @@ class ListRoutesRequest(_message.Message):
     def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ...) -> None: ...
 
 class ListRoutesResponse(_message.Message):
-    __slots__ = ("cluster_id", "catalog_version", "keyspace", "keyspace_id", "hashed", "shards", "is_redis_copy")
+    __slots__ = ("cluster_id", "catalog_version", "keyspace", "keyspace_id", "hashed", "shards", "is_redis_copy", "is_etcd")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     CATALOG_VERSION_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
@@ -898,6 +910,7 @@ class ListRoutesResponse(_message.Message):
     HASHED_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     IS_REDIS_COPY_FIELD_NUMBER: _ClassVar[int]
+    IS_ETCD_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     catalog_version: int
     keyspace: str
@@ -905,7 +918,8 @@ class ListRoutesResponse(_message.Message):
     hashed: bool
     shards: _containers.RepeatedCompositeFieldContainer[ShardRoute]
     is_redis_copy: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., catalog_version: _Optional[int] = ..., keyspace: _Optional[str] = ..., keyspace_id: _Optional[int] = ..., hashed: _Optional[bool] = ..., shards: _Optional[_Iterable[_Union[ShardRoute, _Mapping]]] = ..., is_redis_copy: _Optional[bool] = ...) -> None: ...
+    is_etcd: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., catalog_version: _Optional[int] = ..., keyspace: _Optional[str] = ..., keyspace_id: _Optional[int] = ..., hashed: _Optional[bool] = ..., shards: _Optional[_Iterable[_Union[ShardRoute, _Mapping]]] = ..., is_redis_copy: _Optional[bool] = ..., is_etcd: _Optional[bool] = ...) -> None: ...
 
 class ShardRoute(_message.Message):
     __slots__ = ("shard_id", "epoch", "start", "end", "leader_node_id", "replicas", "keyspace_id")
@@ -1039,7 +1053,7 @@ class LoginResponse(_message.Message):
     def __init__(self, token: _Optional[str] = ..., expires_ms: _Optional[int] = ...) -> None: ...
 
 class CreateKeyspaceRequest(_message.Message):
-    __slots__ = ("name", "kind", "replicas", "retention_seconds", "shards", "split_keys", "tenant", "audit", "max_age_seconds", "etcd", "is_restoring", "is_redis_copy")
+    __slots__ = ("name", "kind", "replicas", "retention_seconds", "shards", "split_keys", "tenant", "audit", "max_age_seconds", "etcd", "is_restoring", "is_redis_copy", "replaces_keyspace_id", "is_first_use")
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
@@ -1052,6 +1066,8 @@ class CreateKeyspaceRequest(_message.Message):
     ETCD_FIELD_NUMBER: _ClassVar[int]
     IS_RESTORING_FIELD_NUMBER: _ClassVar[int]
     IS_REDIS_COPY_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
+    IS_FIRST_USE_FIELD_NUMBER: _ClassVar[int]
     name: str
     kind: KeyspaceKind
     replicas: int
@@ -1064,7 +1080,9 @@ class CreateKeyspaceRequest(_message.Message):
     etcd: bool
     is_restoring: bool
     is_redis_copy: bool
-    def __init__(self, name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., shards: _Optional[int] = ..., split_keys: _Optional[_Iterable[bytes]] = ..., tenant: _Optional[str] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., etcd: _Optional[bool] = ..., is_restoring: _Optional[bool] = ..., is_redis_copy: _Optional[bool] = ...) -> None: ...
+    replaces_keyspace_id: int
+    is_first_use: bool
+    def __init__(self, name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., shards: _Optional[int] = ..., split_keys: _Optional[_Iterable[bytes]] = ..., tenant: _Optional[str] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., etcd: _Optional[bool] = ..., is_restoring: _Optional[bool] = ..., is_redis_copy: _Optional[bool] = ..., replaces_keyspace_id: _Optional[int] = ..., is_first_use: _Optional[bool] = ...) -> None: ...
 
 class CreateKeyspaceResponse(_message.Message):
     __slots__ = ("keyspace",)
@@ -1165,9 +1183,15 @@ class KeyspaceLineage(_message.Message):
     def __init__(self, generation: _Optional[int] = ..., unmarked_since_ms: _Optional[int] = ..., predecessor_cluster_id: _Optional[str] = ...) -> None: ...
 
 class EtcdKeyspace(_message.Message):
-    __slots__ = ("generation", "is_restoring")
+    __slots__ = ("generation", "is_restoring", "replaces_keyspace_id", "original_keyspace_id", "paused_until_ms")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     IS_RESTORING_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
+    ORIGINAL_KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
     generation: int
     is_restoring: bool
-    def __init__(self, generation: _Optional[int] = ..., is_restoring: _Optional[bool] = ...) -> None: ...
+    replaces_keyspace_id: int
+    original_keyspace_id: int
+    paused_until_ms: int
+    def __init__(self, generation: _Optional[int] = ..., is_restoring: _Optional[bool] = ..., replaces_keyspace_id: _Optional[int] = ..., original_keyspace_id: _Optional[int] = ..., paused_until_ms: _Optional[int] = ...) -> None: ...

@@ -86,6 +86,12 @@ export interface KeyValue {
   leaseId: bigint;
   expiresMs: bigint;
   leaseOwner?: bigint | undefined;
+  etcd: EtcdVersion | undefined;
+}
+
+export interface EtcdVersion {
+  createRevision: bigint;
+  version: bigint;
 }
 
 export interface Expiry {
@@ -207,6 +213,7 @@ export interface PutOperation {
   key: Buffer;
   value: Buffer;
   expiry: Expiry | undefined;
+  etcd: EtcdVersion | undefined;
 }
 
 export interface ExpireOperation {
@@ -435,6 +442,7 @@ export interface ListRoutesResponse {
   hashed: boolean;
   shards: ShardRoute[];
   isRedisCopy: boolean;
+  isEtcd: boolean;
 }
 
 export interface ShardRoute {
@@ -1058,6 +1066,7 @@ function createBaseKeyValue(): KeyValue {
     leaseId: 0n,
     expiresMs: 0n,
     leaseOwner: undefined,
+    etcd: undefined,
   };
 }
 
@@ -1098,6 +1107,9 @@ export const KeyValue: MessageFns<KeyValue> = {
         throw new globalThis.Error("value provided for field message.leaseOwner of type uint64 too large");
       }
       writer.uint32(56).uint64(message.leaseOwner);
+    }
+    if (message.etcd !== undefined) {
+      EtcdVersion.encode(message.etcd, writer.uint32(66).fork()).join();
     }
     return writer;
   },
@@ -1169,6 +1181,77 @@ export const KeyValue: MessageFns<KeyValue> = {
             }
 
             message.leaseOwner = reader.uint64() as bigint;
+            continue;
+          }
+          case 8: {
+            if (tag !== 66) {
+              break;
+            }
+
+            message.etcd = EtcdVersion.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseEtcdVersion(): EtcdVersion {
+  return { createRevision: 0n, version: 0n };
+}
+
+export const EtcdVersion: MessageFns<EtcdVersion> = {
+  encode(message: EtcdVersion, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.createRevision !== 0n) {
+      if (BigInt.asIntN(64, message.createRevision) !== message.createRevision) {
+        throw new globalThis.Error("value provided for field message.createRevision of type int64 too large");
+      }
+      writer.uint32(8).int64(message.createRevision);
+    }
+    if (message.version !== 0n) {
+      if (BigInt.asIntN(64, message.version) !== message.version) {
+        throw new globalThis.Error("value provided for field message.version of type int64 too large");
+      }
+      writer.uint32(16).int64(message.version);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): EtcdVersion {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseEtcdVersion();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.createRevision = reader.int64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.version = reader.int64() as bigint;
             continue;
           }
         }
@@ -2504,7 +2587,7 @@ export const WriteOperation: MessageFns<WriteOperation> = {
 };
 
 function createBasePutOperation(): PutOperation {
-  return { key: Buffer.alloc(0), value: Buffer.alloc(0), expiry: undefined };
+  return { key: Buffer.alloc(0), value: Buffer.alloc(0), expiry: undefined, etcd: undefined };
 }
 
 export const PutOperation: MessageFns<PutOperation> = {
@@ -2517,6 +2600,9 @@ export const PutOperation: MessageFns<PutOperation> = {
     }
     if (message.expiry !== undefined) {
       Expiry.encode(message.expiry, writer.uint32(26).fork()).join();
+    }
+    if (message.etcd !== undefined) {
+      EtcdVersion.encode(message.etcd, writer.uint32(34).fork()).join();
     }
     return writer;
   },
@@ -2556,6 +2642,14 @@ export const PutOperation: MessageFns<PutOperation> = {
             }
 
             message.expiry = Expiry.decode(reader, reader.uint32());
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.etcd = EtcdVersion.decode(reader, reader.uint32());
             continue;
           }
         }
@@ -5072,6 +5166,7 @@ function createBaseListRoutesResponse(): ListRoutesResponse {
     hashed: false,
     shards: [],
     isRedisCopy: false,
+    isEtcd: false,
   };
 }
 
@@ -5100,6 +5195,9 @@ export const ListRoutesResponse: MessageFns<ListRoutesResponse> = {
     }
     if (message.isRedisCopy !== false) {
       writer.uint32(56).bool(message.isRedisCopy);
+    }
+    if (message.isEtcd !== false) {
+      writer.uint32(64).bool(message.isEtcd);
     }
     return writer;
   },
@@ -5171,6 +5269,14 @@ export const ListRoutesResponse: MessageFns<ListRoutesResponse> = {
             }
 
             message.isRedisCopy = reader.bool();
+            continue;
+          }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.isEtcd = reader.bool();
             continue;
           }
         }

@@ -83,6 +83,9 @@ export interface Keyspace {
 export interface EtcdKeyspace {
   generation: bigint;
   isRestoring: boolean;
+  replacesKeyspaceId: number;
+  originalKeyspaceId: number;
+  pausedUntilMs: bigint;
 }
 
 export interface KeyspaceLineage {
@@ -111,6 +114,8 @@ export interface CreateKeyspaceRequest {
   etcd: boolean;
   isRestoring: boolean;
   isRedisCopy: boolean;
+  replacesKeyspaceId: number;
+  isFirstUse: boolean;
 }
 
 export interface CreateKeyspaceResponse {
@@ -408,7 +413,7 @@ export const Keyspace: MessageFns<Keyspace> = {
 };
 
 function createBaseEtcdKeyspace(): EtcdKeyspace {
-  return { generation: 0n, isRestoring: false };
+  return { generation: 0n, isRestoring: false, replacesKeyspaceId: 0, originalKeyspaceId: 0, pausedUntilMs: 0n };
 }
 
 export const EtcdKeyspace: MessageFns<EtcdKeyspace> = {
@@ -421,6 +426,18 @@ export const EtcdKeyspace: MessageFns<EtcdKeyspace> = {
     }
     if (message.isRestoring !== false) {
       writer.uint32(16).bool(message.isRestoring);
+    }
+    if (message.replacesKeyspaceId !== 0) {
+      writer.uint32(24).uint32(message.replacesKeyspaceId);
+    }
+    if (message.originalKeyspaceId !== 0) {
+      writer.uint32(32).uint32(message.originalKeyspaceId);
+    }
+    if (message.pausedUntilMs !== 0n) {
+      if (BigInt.asUintN(64, message.pausedUntilMs) !== message.pausedUntilMs) {
+        throw new globalThis.Error("value provided for field message.pausedUntilMs of type uint64 too large");
+      }
+      writer.uint32(40).uint64(message.pausedUntilMs);
     }
     return writer;
   },
@@ -452,6 +469,30 @@ export const EtcdKeyspace: MessageFns<EtcdKeyspace> = {
             }
 
             message.isRestoring = reader.bool();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.replacesKeyspaceId = reader.uint32();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.originalKeyspaceId = reader.uint32();
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.pausedUntilMs = reader.uint64() as bigint;
             continue;
           }
         }
@@ -637,6 +678,8 @@ function createBaseCreateKeyspaceRequest(): CreateKeyspaceRequest {
     etcd: false,
     isRestoring: false,
     isRedisCopy: false,
+    replacesKeyspaceId: 0,
+    isFirstUse: false,
   };
 }
 
@@ -683,6 +726,12 @@ export const CreateKeyspaceRequest: MessageFns<CreateKeyspaceRequest> = {
     }
     if (message.isRedisCopy !== false) {
       writer.uint32(96).bool(message.isRedisCopy);
+    }
+    if (message.replacesKeyspaceId !== 0) {
+      writer.uint32(104).uint32(message.replacesKeyspaceId);
+    }
+    if (message.isFirstUse !== false) {
+      writer.uint32(112).bool(message.isFirstUse);
     }
     return writer;
   },
@@ -794,6 +843,22 @@ export const CreateKeyspaceRequest: MessageFns<CreateKeyspaceRequest> = {
             }
 
             message.isRedisCopy = reader.bool();
+            continue;
+          }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.replacesKeyspaceId = reader.uint32();
+            continue;
+          }
+          case 14: {
+            if (tag !== 112) {
+              break;
+            }
+
+            message.isFirstUse = reader.bool();
             continue;
           }
         }
