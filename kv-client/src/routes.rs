@@ -126,6 +126,7 @@ pub struct Routes {
     is_whole: bool,
     /// Whether the keyspace holds the rows of a Redis database under another name.
     pub(crate) is_redis_copy: bool,
+    pub(crate) is_etcd: bool,
 }
 
 /// The effect of a hint on the routes.
@@ -140,7 +141,7 @@ pub(crate) enum Merged {
 impl Routes {
     fn new(cluster_id: Arc<str>, keyspace: KeyspaceId, layout: Layout, shards: Vec<Arc<ShardRoute>>) -> Self {
         let is_whole = matches!(shards.as_slice(), [only] if only.range.covers(&keys::keyspace_range(keyspace)));
-        Self { cluster_id, keyspace, layout, shards, is_whole, is_redis_copy: false }
+        Self { cluster_id, keyspace, layout, shards, is_whole, is_redis_copy: false, is_etcd: false }
     }
 
     /// Returns the cluster's id.
@@ -206,6 +207,7 @@ impl Routes {
         let cluster_id = Arc::from(answer.cluster_id.as_str());
         Ok(Self {
             is_redis_copy: answer.is_redis_copy,
+            is_etcd: answer.is_etcd,
             ..Self::new(cluster_id, KeyspaceId(answer.keyspace_id), layout, shards)
         })
     }
@@ -266,6 +268,7 @@ impl Routes {
         shards.insert(position, received);
         Some(Self {
             is_redis_copy: self.is_redis_copy,
+            is_etcd: self.is_etcd,
             ..Self::new(self.cluster_id.clone(), self.keyspace, self.layout, shards)
         })
     }

@@ -89,6 +89,8 @@ document! {
         compaction_debt_bytes: u64 = point.compaction_debt_bytes,
         /// The use of the memory account. Classes that held less than 64 KiB are omitted.
         memory_classes: Vec<ClassMemoryView> = point.memory_classes.iter().map(ClassMemoryView::of).collect(),
+        /// The size of the memory account, which all classes share.
+        memory_account_limit_bytes: u64 = point.memory_account_limit_bytes,
     }
 
     /// The memory that one class of work holds in a node's memory account.

@@ -9,6 +9,7 @@ use kv_proto::reserved_keys::Row;
 use kv_proto::timestamp::Timestamp;
 
 use crate::document::document;
+use crate::kubernetes;
 use crate::text::{binary, utf8};
 
 document! {
@@ -35,7 +36,7 @@ document! {
     }
 
     /// A change of one key.
-    ChangeView(change: &KeyChange, with_value: bool, with_previous: bool) {
+    ChangeView(change: &KeyChange, with_value: bool, with_previous: bool, with_summary: bool) {
         /// put or delete.
         change: &'static str = if change.deleted { "delete" } else { "put" },
         #[serde(flatten)]
@@ -44,6 +45,9 @@ document! {
         /// The entry before the change; null if the key did not exist.
         previous: Option<EntryView> =
             with_previous.then(|| change.previous.as_ref().map(|before| EntryView::of(before, with_value))),
+        /// The kind, name and size of a Kubernetes object, for display.
+        summary: String =
+            change.entry.as_ref().filter(|_| with_summary).and_then(|entry| kubernetes::summary(&entry.value)),
     }
 }
 

@@ -22,7 +22,7 @@ const CLOCKS = {
 /** @typedef {HTMLInputElement | HTMLSelectElement | HTMLTextAreaElement} Field */
 /** @typedef {{name: string, before: string, after: string}} Difference */
 /** @typedef {{reason: string, fields?: string[]}} Problem */
-/** @typedef {{change: string, written_ms: number, key?: string, key_base64?: string, value?: string, value_base64?: string}} Change */
+/** @typedef {{change: string, written_ms: number, key?: string, key_base64?: string, value?: string, value_base64?: string, summary?: string}} Change */
 
 /** @type {(selector: string, within?: ParentNode) => HTMLElement} */
 const find = (selector, within = document) => /** @type {HTMLElement} */ (within.querySelector(selector));
@@ -349,12 +349,12 @@ async function countAll(button) {
 // Watches
 
 /** @param {Change} change */
-function showChange({ change, written_ms, key, key_base64, value, value_base64 }) {
+function showChange({ change, written_ms, key, key_base64, value, value_base64, summary }) {
   const list = find("#changes");
   const [isRedis, head] = ["redis" in list.dataset, atob(value_base64?.slice(0, 8) ?? "")];
   if (isRedis && atob(key_base64 ?? "").startsWith("\xff")) return;
   const type = isRedis && head.startsWith(REDIS_HEAD) && REDIS_TYPES[head.charCodeAt(REDIS_HEAD.length)];
-  const text = type ? `(${type})` : (value ?? (value_base64 ? `base64:${value_base64}` : ""));
+  const text = type ? `(${type})` : (summary ?? value ?? (value_base64 ? `base64:${value_base64}` : ""));
   const parts = [
     new Date(written_ms).toLocaleTimeString(),
     change.padEnd(6),

@@ -142,6 +142,7 @@ fn activity(nodes: u64) -> pb::GetActivityResponse {
         log_sync_us: wave(step * 2, 900),
         level0_files: step % 5,
         compaction_debt_bytes: (step % 5) << 27,
+        memory_account_limit_bytes: 768 << 20,
         memory_classes: [("requests", wave(step, 90 << 20)), ("responses", wave(step * 2, 240 << 20))]
             .map(|(name, used_bytes)| pb::ClassMemory { name: name.to_owned(), used_bytes })
             .into(),

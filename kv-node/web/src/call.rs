@@ -15,12 +15,16 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap, HeaderValue};
 use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use kv_client::Trace;
 use kv_client::latest::{LocalRetry, RetryPolicy, WriteSequencer};
 use kv_memory::{Account, Charge, Class, Owner};
 use kv_proto::errors::{Explained, Outcome, ServiceError};
-use kv_proto::pb::v1::RequestHeader;
+use kv_proto::pb::etcd::shard;
+use kv_proto::pb::v1::{
+    EtcdRequest, PipelineCall, PipelineRequest, PipelineResponse, RequestHeader, pipeline_call, pipeline_reply,
+};
 use kv_proto::rpc::Rpc;
 use prost::Message;
 use tokio::time::{Instant, sleep};
@@ -240,6 +244,37 @@ impl Call {
         decode(self.attempts(M::PATH, keyspace, &|header| message(header).encode_to_vec(), false).await?)
     }
 
+    /// Makes a call that only reads to the shard of an etcd keyspace. Only a pipeline carries such calls.
+    pub(crate) async fn read_etcd(&self, keyspace: &str, call: shard::Call) -> Result<shard::Reply, Problem> {
+        let encode = |header| {
+            let request = pipeline_call::Request::Etcd(EtcdRequest { header, call: Some(Box::new(call.clone())) });
+            PipelineRequest { calls: vec![PipelineCall { id: 1, request: Some(request) }] }.encode_to_vec()
+        };
+        decode(self.attempts(PipelineRequest::PATH, keyspace, &encode, false).await?)
+    }
+
+    /// Makes one attempt. The result of a pipeline is the reply to its etcd call.
+    async fn attempt(&self, path: &'static str, request: Request<Bytes>) -> Result<Bytes, Explained> {
+        let explain = |status| Explained::from_status(&status);
+        if path != PipelineRequest::PATH {
+            return self.shared.node.call(path, request).await.map_err(explain);
+        }
+        let mut responses = self.shared.node.stream(path, request).await.map_err(explain)?;
+        while let Some(Ok(mut message)) =
+            responses.next().await.transpose().map_err(explain)?.map(PipelineResponse::decode)
+        {
+            match message.replies.pop().and_then(|reply| reply.response) {
+                Some(pipeline_reply::Response::Etcd(found)) => {
+                    return Ok(found.reply.unwrap_or_default().encode_to_vec().into());
+                }
+                Some(pipeline_reply::Response::Failure(failure)) => return Err(Explained::from_failure(failure)),
+                Some(_) => break,
+                None => {}
+            }
+        }
+        Err(explain(Status::unavailable("the node did not reply to the etcd call")))
+    }
+
     /// Returns whether a keyspace is a Redis database or a copy of one.
     pub(crate) fn holds_redis_rows(&self, keyspace: &str) -> bool {
         kv_proto::redis_rows::database(keyspace).is_some() || self.shared.node.is_redis_copy(keyspace)
@@ -278,9 +313,9 @@ impl Call {
                 ..RequestHeader::default()
             };
             let began = Instant::now();
-            let failure = match self.shared.node.call(path, self.request(encode(Some(header)), false)).await {
+            let failure = match self.attempt(path, self.request(encode(Some(header)), false)).await {
                 Ok(answer) => return Ok(answer),
-                Err(status) => Explained::from_status(&status),
+                Err(failure) => failure,
             };
             // A read that has spent its attempt waiting for memory may wait for the rest of its timeout too.
             let has_waited = matches!(failure.error, ServiceError::Overloaded { .. }) && began.elapsed() > within / 2;

@@ -15,6 +15,7 @@ mod capacity;
 mod disk;
 mod events;
 mod coordination;
+mod etcd_locks;
 mod keys;
 mod keyspaces;
 mod slow;
@@ -98,8 +99,8 @@ async fn page(name: &str, context: &PageContext) -> PageResult {
     context.caller()?;
     match name {
         "overview" => overview::page(context).await,
-        "map" => map::page(context),
-        "shards" => shards::page(context),
+        "map" => context.render_cluster(map::page).await,
+        "shards" => context.render_cluster(shards::page).await,
         "nodes" => nodes::page(context).await,
         "capacity" => capacity::page(context).await,
         "disk" => disk::page(context).await,
@@ -109,7 +110,7 @@ async fn page(name: &str, context: &PageContext) -> PageResult {
         "consumers" => Ok(coordination::consumers(context).await),
         "audit" => audit::page(context).await,
         "keys" => keys::page(context).await,
-        "keyspaces" => keyspaces::page(context),
+        "keyspaces" => context.render_cluster(keyspaces::page).await,
         "slow" => slow::page(context).await,
         "alerts" => alerts::page(context).await,
         "settings" => settings::page(context).await,

@@ -104,11 +104,7 @@ pub(crate) async fn read<'a>(
         // An earlier attempt may have found that the body is larger than expected.
         let mut fits = needed_bytes.is_none() && charge.try_overdraw(bytes.max(charge.bytes()));
         if let Some(body) = deferred.filter(|_| fits) {
-            let encoding = timeout_at(call.deadline, call.shared.node.encode(call.owner().tenant, body));
-            let encoded = encoding
-                .await
-                .map_err(|_| full("the node's queue of large responses to encode"))?
-                .ok_or_else(not_encoded)?;
+            let encoded = encode(call, call.owner().tenant, body).await?;
             bytes = encoded.len();
             *response.body_mut() = encoded.into();
             // The error of an estimate is not worth a second encoding.
@@ -126,6 +122,12 @@ pub(crate) async fn read<'a>(
         timeout_at(call.deadline, charge.resize(bytes)).await.map_err(|_| overloaded())?;
         reservation(call).charge = Some(charge);
     }
+}
+
+/// Encodes a body in the node's work queue, before the request's deadline.
+pub(crate) async fn encode(call: &Call, tenant: u32, body: DeferredBody) -> Result<Bytes, Problem> {
+    let encoded = timeout_at(call.deadline, call.shared.node.encode(tenant, body)).await;
+    Ok(encoded.map_err(|_| full("the node's queue of large responses to encode"))?.ok_or_else(not_encoded)?)
 }
 
 /// Charges the response to a write, even if it does not fit.

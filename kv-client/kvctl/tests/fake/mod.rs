@@ -374,6 +374,7 @@ impl KvService for Fake {
             keyspace_id: KEYSPACE.0,
             hashed: false,
             is_redis_copy: false,
+            is_etcd: false,
             shards: vec![route],
         }))
     }

@@ -233,6 +233,7 @@ impl KvService for Node {
                 keyspace_id: KEYSPACE.0,
                 hashed: inner.hashed,
                 is_redis_copy: false,
+                is_etcd: false,
                 shards: inner.shards.iter().map(|shard| inner.route(shard, shard.told)).collect(),
             }
         });

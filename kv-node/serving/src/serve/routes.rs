@@ -36,6 +36,7 @@ impl Server {
             keyspace_id: space.id.0,
             hashed: space.layout == kv_proto::keys::Layout::Hash,
             is_redis_copy: space.is_redis_copy,
+            is_etcd: space.is_etcd,
             shards: shards.iter().map(|shard| view.route(shard, &self.shared.leaders)).collect(),
         })
     }

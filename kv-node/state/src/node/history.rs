@@ -84,6 +84,7 @@ fn resources(shared: &NodeShared) -> ActivityPoint {
         level0_files: storage.level0_files,
         compaction_debt_bytes: storage.compaction_debt_bytes,
         memory_classes: classes.collect(),
+        memory_account_limit_bytes: shared.admission.memory().capacity() as u64,
         ..ActivityPoint::default()
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Not here: creating and stopping these parts (`start`, `node`).
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -130,6 +131,8 @@ pub struct NodeShared {
     pub observation: SharedObservation,
     /// Shards that this node's watchers follow.
     pub followed: Mutex<Vec<u64>>,
+    /// The open watches of etcd clients, by the keyspace's name. No count is 0.
+    pub etcd_watches: Mutex<BTreeMap<String, u64>>,
     /// The backups that users requested while this node led the catalog shard.
     pub backup_runs: BackupRuns,
     /// The administrative calls of the Redis and etcd frontends.

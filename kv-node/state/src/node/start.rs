@@ -250,6 +250,7 @@ impl Node {
             anonymous_clients: AnonymousClients::default(),
             readiness: Arc::clone(&readiness),
             observation: SharedObservation::default(),
+            etcd_watches: parking_lot::Mutex::default(),
             followed: parking_lot::Mutex::default(),
             backup_runs: super::backup_runs::BackupRuns::default(),
         });

@@ -12,7 +12,7 @@ use kv_node_base::time::now_ms;
 use kv_node_base::version;
 use kv_proto::ids::Epoch;
 use kv_proto::pb::admin::v1::{
-    GetNodeStatusRequest, NodeStatus, PeerStatus, RefusedProcess, ReplicaStatus, StalledJob, StorageStatus,
+    EtcdWatches, GetNodeStatusRequest, NodeStatus, PeerStatus, RefusedProcess, ReplicaStatus, StalledJob, StorageStatus,
 };
 use kv_proto::pb::raft::v1::{FetchStatusRequest, FetchStatusResponse};
 use kv_proto::phrases::REWRITE_JOB;
@@ -85,6 +85,8 @@ pub fn node_status(shared: &Arc<NodeShared>, asked: GetNodeStatusRequest) -> Nod
         } else {
             shared.unmonitored_consumer_keyspaces.lock().clone()
         },
+        etcd_watches: (!asked.brief)
+            .then(|| EtcdWatches { counts: shared.etcd_watches.lock().clone().into_iter().collect() }),
         cores_used: shared.host.context().cores_used(),
         // The controller's frequent polls do not need the limits, and the simulation must not depend on its host.
         resources: (!asked.brief && !asked.without_sizes && !cfg!(feature = "sim")).then(|| node_resources(shared)),

@@ -1,16 +1,23 @@
 //! The context for rendering one console page: the user, the URL's query parameters and the cluster summary.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
+use bytes::Bytes;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::{GetCallerRequest, GetCallerResponse, Grant, Verb};
+use tokio::sync::oneshot;
 
-use crate::call::Call;
+use crate::call::{Call, DeferredBody};
 use crate::problem::Problem;
+use crate::responses::{self, SMALL_BYTES, not_encoded};
 use crate::summary::{Cache, Summary};
 use crate::url;
 
+/// The size of a row of a table, for estimating the work of rendering it.
+pub(super) const ROW_BYTES: usize = 128;
+
+#[derive(Clone)]
 pub(super) struct PageContext {
     pub(super) call: Call,
     query: BTreeMap<String, Vec<u8>>,
@@ -36,6 +43,48 @@ impl PageContext {
             context.call.deadline += began.elapsed();
         }
         context
+    }
+
+    /// Renders `bytes` of data. Much data is rendered in the node's work queue, where it delays no other request.
+    pub(super) async fn render<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        render: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        if bytes <= SMALL_BYTES {
+            return Ok(render(self));
+        }
+        let (sender, rendered) = oneshot::channel();
+        let job = Mutex::new(Some((render, self.clone(), sender)));
+        let encode = Arc::new(move || {
+            if let Some((render, context, sender)) = job.lock().ok().and_then(|mut job| job.take()) {
+                // The request may have timed out.
+                let _ = sender.send(render(&context));
+            }
+            Bytes::new()
+        });
+        let owner = self.call.shared.node.owner(&self.call.head.extensions, Some(self.keyspace()));
+        responses::encode(&self.call, owner.tenant, DeferredBody { bytes, encode }).await?;
+        Ok(rendered.await.map_err(|_| not_encoded())?)
+    }
+
+    /// Like [`Self::render`], for keys and values. They are charged to the memory account while they wait.
+    pub(super) async fn render_entries<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        render: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        responses::collect(&self.call, bytes, bytes)?;
+        self.render(bytes, render).await
+    }
+
+    /// Like [`Self::render`], for a page that goes through all nodes and shards of the summary.
+    pub(super) async fn render_cluster<T: Send + 'static>(
+        &self,
+        render: impl FnOnce(&Self) -> Result<T, Problem> + Send + 'static,
+    ) -> Result<T, Problem> {
+        let facts = &self.summary()?.facts;
+        self.render((facts.nodes.len() + facts.shards.len()) * ROW_BYTES, render).await?
     }
 
     pub(super) fn caller(&self) -> Result<&GetCallerResponse, Problem> {
@@ -122,5 +171,56 @@ impl PageContext {
         let pairs: Vec<_> =
             query.iter().map(|(name, value)| format!("{}={}", url::encode(name), url::encode(value))).collect();
         format!("?{}", pairs.join("&"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use futures::stream::BoxStream;
+    use kv_memory::{Account, Class};
+    use tonic::{Request, Status};
+
+    use super::*;
+    use crate::call::{Node, Shared};
+
+    /// Encodes on another thread, and serves no call.
+    struct EncodingNode;
+
+    #[tonic::async_trait]
+    impl Node for EncodingNode {
+        async fn call(&self, path: &'static str, _: Request<Bytes>) -> Result<Bytes, Status> {
+            Err(Status::unimplemented(path))
+        }
+
+        async fn stream(
+            &self,
+            path: &'static str,
+            _: Request<Bytes>,
+        ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+            Err(Status::unimplemented(path))
+        }
+
+        async fn encode(&self, _: u32, body: DeferredBody) -> Option<Bytes> {
+            thread::scope(|scope| scope.spawn(|| (body.encode)()).join().ok())
+        }
+
+        fn answers_to(&self, _: &str) -> bool {
+            true
+        }
+    }
+
+    #[tokio::test]
+    async fn only_large_entries_are_charged_and_rendered_in_the_work_queue() {
+        let shared = Arc::new(Shared::new(Arc::new(EncodingNode), Account::new(1 << 20)));
+        let context =
+            PageContext::without_summary(Call::new(shared, axum::http::Request::new(()).into_parts().0)).await;
+        let async_thread = thread::current().id();
+        let render = move |context: &PageContext| {
+            (thread::current().id() == async_thread, context.call.shared.memory.used(Class::HttpResponses))
+        };
+        assert_eq!(context.render_entries(SMALL_BYTES, render).await.unwrap(), (true, 0));
+        assert_eq!(context.render_entries(2 * SMALL_BYTES, render).await.unwrap(), (false, 2 * SMALL_BYTES));
     }
 }

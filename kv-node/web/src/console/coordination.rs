@@ -1,21 +1,22 @@
 //! The console's Locks, Leases and Consumers pages. All three are stored as keys, which the node filters by the user's
 //! permissions.
 //!
-//! Not here: the formats of these keys (kv-client, `latest::stored`).
+//! Not here: the formats of these keys (kv-client, `latest::stored`); the locks of etcd clients (`etcd_locks`).
 
 use kv_client::latest::stored::{self, StoredConsumer};
 use kv_client::{LockClaim, LockMode, Timestamp};
 use kv_proto::ids::{CONSUMER_PREFIX, LEASE_PREFIX, LOCK_PREFIX};
 use kv_proto::pb::access::v1::Verb;
-use kv_proto::pb::v1::{KeyValue, ScanRequest};
+use kv_proto::pb::v1::{KeyValue, ListRoutesRequest, ScanRequest};
 use kv_view::human;
 use maud::{Markup, html};
 
 use super::PageResult;
 use super::context::PageContext;
+use super::etcd_locks;
 use super::keys::brief;
-use super::parts::{Tone, card, clock, facts, incomplete, keyspace_choice, known, refusal, state};
-use super::scan::BoundedScan;
+use super::parts::{Tone, card, clock, facts, incomplete, keyspace_choice, known, refresh, refusal, state};
+use super::scan::{BoundedScan, LIMIT_REACHED, size_of_entries};
 use super::table::Table;
 use crate::url;
 
@@ -52,6 +53,11 @@ async fn content(context: &PageContext, prefix: &'static str, render: RenderEntr
     if !reads_prefix && context.grants_here(verb).next().is_none() {
         return Err(context.denial(verb));
     }
+    if prefix == LOCK_PREFIX
+        && context.call.read(context.keyspace(), |header| ListRoutesRequest { header }).await?.is_etcd
+    {
+        return etcd_locks::list(context).await;
+    }
     // A limited role may list only the whole prefix, so the search is a pattern and not a longer prefix.
     let mut pattern = Vec::from(prefix);
     pattern.extend(context.text("q").bytes().flat_map(|byte| [b'\\', byte]).chain([b'*']));
@@ -64,9 +70,10 @@ async fn content(context: &PageContext, prefix: &'static str, render: RenderEntr
     if scan.next.is_some() {
         drop_last_group(&mut entries);
     }
+    let list = context.render_entries(size_of_entries(&entries), move |context| render(context, &entries)).await?;
     Ok(html! {
-        @if scan.next.is_some() { (incomplete("The scan reached its limit. Narrow the search to see the rest.")) }
-        (render(context, &entries))
+        @if scan.next.is_some() { (incomplete(LIMIT_REACHED)) }
+        (list)
     })
 }
 
@@ -77,10 +84,6 @@ fn drop_last_group(entries: &mut Vec<KeyValue>) {
     if let Some(base) = base {
         entries.retain(|entry| !entry.key.starts_with(&base));
     }
-}
-
-fn refresh() -> Markup {
-    html! { button data-refresh { "Refresh" } }
 }
 
 /// Renders the time of a write. An age would go stale, because these pages do not refresh.

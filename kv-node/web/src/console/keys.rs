@@ -19,18 +19,21 @@ use futures::future::join_all;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::LeaseId;
 use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::etcd::shard::call::Kind as CallKind;
 use kv_proto::pb::v1::{KeyValue, ListRoutesRequest, ScanRequest};
 use kv_proto::redis_rows::{HEADS_END, collection_type, user_key};
 use kv_proto::timestamp::Timestamp;
-use kv_view::human;
+use kv_view::etcd_store::StoreView;
 use kv_view::text::{shorten, show, utf8};
+use kv_view::{human, kubernetes};
 use maud::{Markup, html};
 
 use self::redis_values::RedisValue;
 use super::PageResult;
 use super::context::PageContext;
 use super::form::{Form, chosen};
-use super::parts::{card, clock, empty, facts, keyspace_choice, known, refusal, tabs};
+use super::parts::{card, clock, empty, facts, keyspace_choice, known, refresh, refusal, tabs};
+use super::scan::size_of_entries;
 use super::table::Table;
 use crate::problem::{Problem, invalid};
 use crate::rest::keys;
@@ -59,6 +62,7 @@ fn collection(context: &PageContext, entry: &KeyValue) -> Option<&'static str> {
 fn kind(value: &[u8]) -> &'static str {
     let is_json = || serde_json::from_slice::<serde::de::IgnoredAny>(value).is_ok();
     match value.trim_ascii().first() {
+        _ if kubernetes::summary(value).is_some() => "Kubernetes",
         _ if value.contains(&0) || std::str::from_utf8(value).is_err() => "binary",
         Some(b'{' | b'[') if is_json() => "JSON",
         Some(b'-' | b'0'..=b'9') if is_json() => "number",
@@ -138,6 +142,17 @@ fn starting_points(context: &PageContext, keyspace: u32) -> Markup {
     })
 }
 
+/// Renders the figures of an etcd keyspace. Its watchers need the observe permission.
+async fn etcd_store(context: &PageContext) -> Markup {
+    let reply = context.call.read_etcd(context.keyspace(), CallKind::Status(true).into()).await;
+    let nodes = context.summary().map(|summary| summary.facts.nodes.as_slice()).unwrap_or_default();
+    let store = StoreView::of(context.keyspace(), reply.as_ref().ok(), nodes);
+    let figures: Vec<_> = store.facts().into_iter().map(|(label, text)| (label, html! { (text) })).collect();
+    let links =
+        html! { a href={ "locks?keyspace=" (url::encode(context.keyspace())) } { "Locks and elections" } (refresh()) };
+    html! { @if let Err(problem) = &reply { (refusal(problem)) } (card("etcd store", links, facts(&figures))) }
+}
+
 async fn content(context: &PageContext) -> PageResult {
     let call = &context.call;
     let keyspace = context.keyspace();
@@ -161,14 +176,19 @@ async fn content(context: &PageContext) -> PageResult {
     };
     if let Some(key) = context.bytes("key") {
         let entry = keys::entry(call, keyspace, &Bytes::copy_from_slice(key), None).await?;
-        let details = one(context, &entry).await;
+        let details = one(context, &entry).await?;
         let title = html! { code { (show(&name(context, &entry))) } };
         return Ok(html! { (card(title, buttons(&entry), details)) (watch(context, "key", key)) });
     }
     let new = html! { @if may_write { button data-form={ "key/new" (here) } { "New key" } } };
     let Some(prefix) = context.bytes("prefix").filter(|prefix| !prefix.is_empty() || may_read(context, id, prefix))
     else {
-        return Ok(card(keyspace, new, starting_points(context, id)));
+        let store = if routes.is_etcd {
+            etcd_store(context).await
+        } else {
+            html! {}
+        };
+        return Ok(html! { (store) (card(keyspace, new, starting_points(context, id))) });
     };
     let ((mut entries, cursor), tree) = tokio::try_join!(
         keys::page(call, keyspace, search(context), context.text("cursor")),
@@ -183,10 +203,11 @@ async fn content(context: &PageContext) -> PageResult {
         let reads: Vec<_> = entries.iter().map(|entry| summary(context, entry)).collect();
         summaries.extend(join_all(reads).await);
     }
+    let types = types(context, &entries).await?;
     let table = Table::new("keys", entries)
         .rows_max(PAGE_KEYS.into())
         .text("Key", |entry| html! { a href=(of(entry)) { code { (brief(&name(context, entry))) } } })
-        .text("Type", |entry| collection(context, entry).unwrap_or_else(|| kind(&entry.value)))
+        .text("Type", |entry| known(types.get(&entry.key)))
         .prose("Value", |entry| match summaries.get(&entry.key).and_then(|summary| summary.preview.as_ref()) {
             Some(preview) => html! { code { (preview) } },
             None => html! { a href=(of(entry)) { "Show" } },
@@ -209,6 +230,16 @@ async fn content(context: &PageContext) -> PageResult {
     Ok(html! { (watch(context, "prefix", prefix)) div.browser { (tree) (card(title, more, table)) } })
 }
 
+/// Returns the type of each key. Recognising JSON parses the whole value.
+async fn types(context: &PageContext, entries: &[KeyValue]) -> Result<HashMap<Bytes, &'static str>, Problem> {
+    let owned = entries.to_vec();
+    let classify = move |context: &PageContext| {
+        let type_of = |entry: &KeyValue| collection(context, entry).unwrap_or_else(|| kind(&entry.value));
+        owned.iter().map(|entry| (entry.key.clone(), type_of(entry))).collect()
+    };
+    context.render_entries(size_of_entries(entries), classify).await
+}
+
 /// Returns a key as its client wrote it. A Redis database escapes the empty key and keys that begin with the byte 255.
 fn name(context: &PageContext, entry: &KeyValue) -> Bytes {
     user_key(&entry.key).filter(|_| is_redis(context)).unwrap_or_else(|| entry.key.clone())
@@ -227,31 +258,43 @@ async fn summary(context: &PageContext, entry: &KeyValue) -> (Bytes, ValueSummar
             preview: value.preview().await.map(|line| shorten(&line, CHARS_SHOWN)),
         },
         None if collection(context, entry).is_some() => ValueSummary { preview: None, size: None },
-        None => ValueSummary { preview: Some(brief(&entry.value)), size: Some(human::size(entry.value.len() as u64)) },
+        None => ValueSummary {
+            preview: Some(kubernetes::summary(&entry.value).unwrap_or_else(|| brief(&entry.value))),
+            size: Some(human::size(entry.value.len() as u64)),
+        },
     };
     (entry.key.clone(), summary)
 }
 
-async fn one(context: &PageContext, entry: &KeyValue) -> Markup {
+async fn one(context: &PageContext, entry: &KeyValue) -> PageResult {
+    let types = types(context, std::slice::from_ref(entry)).await?;
     let (size, content) = match RedisValue::of(context, entry) {
         Some(value) => (value.size().await.ok(), value.content().await.unwrap_or_else(|problem| refusal(&problem))),
         None if collection(context, entry).is_some() => (None, empty(html! { (COPIED_COLLECTION) })),
-        None => (Some(human::size(entry.value.len() as u64)), whole_value(context, &entry.value)),
+        None => {
+            let value = entry.value.clone();
+            let content = context.render_entries(value.len(), move |context| whole_value(context, &value)).await?;
+            (Some(human::size(entry.value.len() as u64)), content)
+        }
     };
-    html! {
+    Ok(html! {
         (facts(&[
-            ("Type", html! { (collection(context, entry).unwrap_or_else(|| kind(&entry.value))) }),
+            ("Type", known(types.get(&entry.key))),
             ("Size", known(size)),
             ("Expires", expiry(entry)),
             ("Written", clock(Timestamp(entry.commit_timestamp).millis(), "full")),
             ("Version", html! { (entry.commit_timestamp) }),
         ]))
         (content)
-    }
+    })
 }
 
-/// Renders a value, indented if it is JSON and the user has not asked for the stored text.
+/// Renders a value, with JSON indented and a Kubernetes object summarised unless the user has asked for the stored bytes.
 fn whole_value(context: &PageContext, value: &[u8]) -> Markup {
+    if let Some(summary) = kubernetes::summary(value) {
+        let text = if context.text("view") == "raw" { show(value) } else { summary };
+        return html! { (tabs(context, "view", &[("summary", "Summary"), ("raw", "Raw")])) pre.value { (text) } };
+    }
     let indented = utf8(value).filter(|_| kind(value) == "JSON").and_then(|text| json::indent(&text));
     let views =
         html! { @if indented.is_some() { (tabs(context, "view", &[("indented", "Indented"), ("raw", "Raw")])) } };
@@ -266,7 +309,8 @@ fn plain(value: &[u8]) -> Option<String> {
 }
 
 fn watch(context: &PageContext, by: &str, bytes: &[u8]) -> Markup {
-    let path = format!("/v1/keyspaces/{}/watch?{by}={}", url::encode(context.keyspace()), url::encode(bytes));
+    let path =
+        format!("/v1/keyspaces/{}/watch?{by}={}&summaries=true", url::encode(context.keyspace()), url::encode(bytes));
     html! { section.card data-keep=(path) {
         header { h2 { "Changes" } span.dim #watching {} div.beside { button data-watch=(path) { "Watch" } } }
         ol #changes role="log" data-redis[is_redis(context)] {}
@@ -286,9 +330,15 @@ pub(super) async fn form(verb: &str, context: &PageContext) -> Result<Option<For
         return Ok(Some(value(form, b"").optional("Expires in", "operations.0.ttl", "never, or a TTL such as 30m")));
     };
     let entry = keys::entry(&context.call, context.keyspace(), &Bytes::copy_from_slice(key), None).await?;
+    let verb = verb.to_owned();
+    context.render_entries(entry.value.len(), move |context| change_form(&verb, context, &request, &entry)).await?
+}
+
+fn change_form(verb: &str, context: &PageContext, request: &str, entry: &KeyValue) -> Result<Option<Form>, Problem> {
+    let key = &*entry.key;
     let form = |title, done| {
         let description = html! { b { (brief(key)) } " will be " (done) ", unless another client changes it first." };
-        Form::new(format!("{title} {}", brief(key)), &request, description)
+        Form::new(format!("{title} {}", brief(key)), request, description)
             .on_conflict("Another client has changed or deleted this key. Close this dialog and reload the key.")
             .fixed("operations.0.key_base64 conditions.0.key_base64", STANDARD.encode(key))
             .fixed("conditions.0.version", entry.commit_timestamp.to_string())
@@ -301,7 +351,7 @@ pub(super) async fn form(verb: &str, context: &PageContext) -> Result<Option<For
                 "is a lease, which only its holder can write: delete the key to revoke the lease",
             ));
         }
-        "edit" if collection(context, &entry).is_some() => {
+        "edit" if collection(context, entry).is_some() => {
             return Err(invalid("key", "is a Redis collection or long string: change it with a Redis client"));
         }
         "edit" if entry.lease_id != 0 => Some(

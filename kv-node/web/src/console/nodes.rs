@@ -76,14 +76,19 @@ fn buttons(Row { node, status, .. }: &Row<'_>) -> Markup {
 }
 
 pub(super) async fn page(context: &PageContext) -> PageResult {
+    let members = context.summary()?.members().filter_map(|listing| listing.node.as_ref());
+    let chosen = members.map(|node| node.node_id).find(|id| Some(*id) == context.number("node"));
+    let charts = traffic::node_charts(context, chosen).await?;
+    context.render_cluster(|context| render(context, charts)).await
+}
+
+fn render(context: &PageContext, charts: Markup) -> PageResult {
     let summary = context.summary()?;
     let word = context.text("q").trim();
     let rows = rows(summary);
     if let Some(row) = rows.iter().find(|row| Some(row.node.node_id) == context.number("node")) {
-        let charts = traffic::node_charts(context, Some(row.node.node_id)).await?;
         return Ok(one(row, charts, summary, context));
     }
-    let charts = traffic::node_charts(context, None).await?;
     let join = node_commands::add_node(&summary.facts);
     let join =
         html! { div.padded { p.dim { "Replicas are rebalanced onto the new node automatically." } (command(&join)) } };

@@ -16,11 +16,16 @@ use crate::summary::Summary;
 const EVENTS_SHOWN: u32 = 6;
 
 pub(super) async fn page(context: &PageContext) -> PageResult {
-    let summary = context.summary()?;
+    context.summary()?;
     let scope = if context.text("by") == "node" { ChartScope::EachNode } else { ChartScope::Cluster };
     let scopes = tabs(context, "by", &[("cluster", "Cluster"), ("node", "By node")]);
     let (charts, events) =
         tokio::try_join!(traffic::charts(context, scope, scopes), events::table(context, EVENTS_SHOWN))?;
+    context.render_cluster(move |context| render(context, &charts, events)).await
+}
+
+fn render(context: &PageContext, charts: &Markup, events: Markup) -> PageResult {
+    let summary = context.summary()?;
     let worst = nodes::table(nodes::rows(summary).into_iter().take(5)).render(context, "");
     Ok(html! {
         div { @if let Some(worst) = summary.findings.first().filter(|worst| worst.severity < Severity::Note) {

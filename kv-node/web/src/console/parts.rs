@@ -79,6 +79,10 @@ pub(super) fn share(part: f64) -> Markup {
     html! { span.share { progress value=(format!("{part:.2}")) aria-hidden="true" {} (human::percent(part)) } }
 }
 
+pub(super) fn refresh() -> Markup {
+    html! { button data-refresh { "Refresh" } }
+}
+
 pub(super) fn command(line: &str) -> Markup {
     html! { div.command { code { (line) } button.quiet type="button" data-copy { "Copy" } } }
 }

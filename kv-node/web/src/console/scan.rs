@@ -12,9 +12,15 @@ use crate::problem::Problem;
 
 pub(super) const PAGE_KEYS: u16 = 1000;
 const KEYS_MAX: usize = 20_000;
-const BYTES_MAX: usize = 4 << 20;
+pub(super) const BYTES_MAX: usize = 4 << 20;
 /// No further page is requested after this time, which is well below the timeout of the HTTP request.
-const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const LIMIT_REACHED: &str = "The scan reached its limit. Narrow the search to see the rest.";
+
+/// Returns the size of the keys and values.
+pub(super) fn size_of_entries(entries: &[KeyValue]) -> usize {
+    entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum()
+}
 
 pub(super) struct BoundedScan {
     /// The request for the next page, or `None` once the scan is complete.
@@ -36,7 +42,7 @@ impl BoundedScan {
         let Some(request) = self.next.take_if(|_| has_budget) else { return Ok(None) };
         let page = context.call.read(context.keyspace(), |header| ScanRequest { header, ..request.clone() }).await?;
         self.keys += page.entries.len();
-        self.bytes += page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum::<usize>();
+        self.bytes += size_of_entries(&page.entries);
         if !page.cursor.is_empty() {
             self.next = Some(ScanRequest { cursor: page.cursor, ..request });
         }

@@ -12,12 +12,12 @@ use maud::{Markup, html};
 
 use super::PageResult;
 use super::chart::{self, Line};
-use super::context::PageContext;
+use super::context::{PageContext, ROW_BYTES};
 use super::parts::{card, tabs};
 use crate::problem::Problem;
 
 const WINDOWS: [(&str, &str); 3] = [("600", "10 min"), ("3600", "1 hour"), ("86400", "1 day")];
-/// The style sheet has a colour and a dash pattern for this many lines.
+/// The style sheet has a colour and a dash pattern for this many lines, and for a limit.
 const LINES_MAX: usize = 5;
 /// Two minutes at the finest resolution, so that the three labels of the time axis differ.
 const POINTS_MIN: usize = 13;
@@ -41,9 +41,11 @@ pub(super) async fn charts(context: &PageContext, scope: ChartScope, controls: M
 pub(super) async fn node_charts(context: &PageContext, node: Option<u64>) -> PageResult {
     let activity = activity(context).await?;
     let scope = node.map_or(ChartScope::EachNode, ChartScope::Node);
-    Ok(
-        html! { (requests(context, &activity, scope, html! {})) (card("Resources", html! {}, resources(&activity, node))) },
-    )
+    let bytes = activity.nodes.len() * activity.points.len() * ROW_BYTES;
+    let render = move |context: &PageContext| {
+        html! { (requests(context, &activity, scope, html! {})) (card("Resources", html! {}, resources(&activity, node))) }
+    };
+    context.render(bytes, render).await
 }
 
 async fn activity(context: &PageContext) -> Result<ActivityView, Problem> {
@@ -135,7 +137,7 @@ fn size_unit(highest_bytes: u64) -> (u32, fn(f64) -> String) {
     }
 }
 
-/// Charts the classes of the memory account with the highest peaks, for one node or for the highest of any node.
+/// Charts the memory account's limit and its classes with the highest peaks, for one node or for the highest of any node.
 fn memory_by_class(activity: &ActivityView, only: Option<u64>) -> Markup {
     let (title, points) = match only {
         None => ("Memory by class, highest node", activity.points.as_slice()),
@@ -155,12 +157,15 @@ fn memory_by_class(activity: &ActivityView, only: Option<u64>) -> Markup {
     if names.is_empty() {
         names.push("all classes");
     }
-    let (unit, show) = size_unit(samples().map(|class| class.used_bytes).max().unwrap_or(0));
+    let limits = || points.iter().map(|point| point.memory_account_limit_bytes);
+    let (unit, show) = size_unit(samples().map(|class| class.used_bytes).chain(limits()).max().unwrap_or(0));
     let line = |name: &str| {
         let value = |point: &PointView| (point.resident_bytes > 0).then(|| used(point, name) as f64 / f64::from(unit));
         Line { name: name.replace('_', " "), values: points.iter().map(value).collect() }
     };
-    chart::lines(title, activity, &names.into_iter().map(line).collect::<Vec<_>>(), show)
+    let values = limits().map(|bytes| (bytes > 0).then(|| bytes as f64 / f64::from(unit))).collect();
+    let limit = Line { name: "limit".to_owned(), values };
+    chart::lines(title, activity, &names.into_iter().map(line).chain([limit]).collect::<Vec<_>>(), show)
 }
 
 fn by_node(activity: &ActivityView) -> Markup {

@@ -177,7 +177,7 @@ fn operations(call: &Call, keyspace: &str, list: &str, given: Vec<Operation>) ->
         let value = fields::bytes(&name("value"), given.value, given.value_base64)?;
         redis::check_write(call, &name("key"), keyspace, &key, value.as_deref())?;
         let does = match (given.op.unwrap_or(Op::Put), value) {
-            (Op::Put, Some(value)) => Does::Put(pb::PutOperation { key, value, expiry }),
+            (Op::Put, Some(value)) => Does::Put(pb::PutOperation { key, value, expiry, etcd: None }),
             (Op::Expire, None) => Does::Expire(pb::ExpireOperation { key, expiry }),
             (Op::Del, None) if expiry.is_none() => Does::Delete(pb::DeleteOperation { key }),
             (Op::Put, None) => return Err(invalid(name("value"), "is required")),

@@ -77,7 +77,8 @@ fn check_safeguards(call: &Call, route: &Route) -> RestResult<()> {
 async fn read(call: &mut Call, body: Body) -> RestResult<(Vec<u8>, Option<Charge>)> {
     let too_large = || {
         Reason::TooLarge.with(format!(
-            "the body exceeds {MESSAGE_BYTES_MAX} bytes; the limit is 1 MiB per value and 4 MiB per batch"
+            "the body exceeds {MESSAGE_BYTES_MAX} bytes; the limit is 1 MiB per value and 4 MiB per batch; a value \
+             in an etcd keyspace may have 1.5 MiB"
         ))
     };
     if body.size_hint().lower() > MESSAGE_BYTES_MAX as u64 {

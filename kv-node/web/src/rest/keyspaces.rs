@@ -136,6 +136,8 @@ async fn create_keyspace(call: Arc<Call>, input: Create) -> RestResult<OneKeyspa
         tenant,
         etcd,
         is_restoring: false,
+        replaces_keyspace_id: 0,
+        is_first_use: false,
         is_redis_copy: false,
     };
     one(&call, call.change(request).await?.keyspace).await
@@ -163,6 +165,8 @@ async fn update_keyspace(call: Arc<Call>, input: Update) -> RestResult<OneKeyspa
         restored_from_cluster_id: String::new(),
         is_redis_copy: None,
         is_restoring: None,
+        pause_for_keyspace_id: None,
+        replace_with_keyspace_id: None,
     };
     one(&call, call.change(request).await?.keyspace).await
 }

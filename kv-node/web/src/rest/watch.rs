@@ -67,6 +67,9 @@ inputs! {
         /// Include each key's previous value. Requires a keyspace with retention.
         #[serde(default)]
         previous: bool,
+        /// Add a `summary` with the kind and name to each put of a Kubernetes object.
+        #[serde(default)]
+        summaries: bool,
         only: Option<Only>,
     }
     enum Only { Put, Delete }
@@ -111,6 +114,7 @@ struct Events {
     left: u64,
     keys_only: bool,
     previous: bool,
+    summaries: bool,
 }
 
 async fn watch_keys(call: Arc<Call>, input: Watch) -> RestResult<Events> {
@@ -121,7 +125,7 @@ async fn watch_keys(call: Arc<Call>, input: Watch) -> RestResult<Events> {
         (Some(_), Some(_)) => return Err(invalid("prefix", "cannot be combined with key")),
         (key, prefix) => key.map(Keys::Key).or(prefix.map(Keys::Prefix)),
     };
-    let Watch { keys_only, previous, .. } = input;
+    let Watch { keys_only, previous, summaries, .. } = input;
     let after = call.header("last-event-id").or(input.from.as_deref()).map(position).transpose()?;
     let after_version = input.after_version.map(|text| fields::version("after_version", &text)).transpose()?;
     if after_version.is_some_and(|version| version == 0 || input.from.is_some()) {
@@ -164,6 +168,7 @@ async fn watch_keys(call: Arc<Call>, input: Watch) -> RestResult<Events> {
         left: input.limit.unwrap_or(u64::MAX),
         keys_only,
         previous,
+        summaries,
     })
 }
 
@@ -222,12 +227,13 @@ impl Events {
 
     /// Returns the event for these changes at the current position.
     fn event(&mut self, changes: Vec<pb::KeyChange>) -> DeferredBody {
-        let Self { keys_only, previous, .. } = *self;
+        let Self { keys_only, previous, summaries, .. } = *self;
         let position = event_id::full(&self.positions);
         let id = self.id();
         let bytes = changes.iter().map(change_bytes).sum();
         let encode = move || {
-            let changes = changes.iter().map(|change| ChangeView::of(change, !keys_only, previous)).collect();
+            let changes =
+                changes.iter().map(|change| ChangeView::of(change, !keys_only, previous, summaries)).collect();
             let data = document(&Commit { changes, position: position.clone() }, false);
             Bytes::from(["id: ", &id, "\ndata: ", &data, "\n"].concat())
         };

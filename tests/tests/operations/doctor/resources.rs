@@ -50,6 +50,7 @@ async fn an_unread_response_appears_in_the_metric_and_the_chart_of_memory_by_cla
         let (_, page) = http::get(&node.http_address(), "/console/nodes").await?;
         let chart = page.split("<figure").find(|chart| chart.contains("Memory by class")).context("no chart")?;
         ensure!(chart.contains("MiB</b> <i>responses</i>"), "{chart}");
+        ensure!(chart.contains("iB</b> <i>limit</i>"), "{chart}");
         Ok(())
     })
     .await?;

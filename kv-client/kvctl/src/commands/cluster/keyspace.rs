@@ -4,6 +4,7 @@
 //! Not here: the shards of a keyspace (`shard`).
 
 pub(crate) mod effects;
+mod etcd_store;
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -11,7 +12,6 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::Subcommand;
 use kv_client::latest::access::AuditLevel;
-use kv_client::latest::etcd_revisions;
 use kv_proto::errors::ServiceError;
 use kv_proto::levels::ETCD;
 use kv_proto::pb::admin::v1::{
@@ -19,13 +19,14 @@ use kv_proto::pb::admin::v1::{
     KeyspaceState, LeaderZones, ListSettingsRequest, SplitMode, UpdateKeyspaceRequest,
 };
 use kv_view::doctor::redis_keyspaces::{blocks_redis, has_redis_port};
+use kv_view::etcd_store::StoreView;
 use kv_view::human;
 use kv_view::keyspaces::{KeyspaceView, shown_kind, shown_state};
-use serde_json::json;
+use serde_json::{Map, json};
 
 use crate::context::Context;
 use crate::io::duration;
-use crate::io::exit::{Exit, Explain as _, Failure, upgrade_needed};
+use crate::io::exit::{Exit, Failure, upgrade_needed};
 use crate::io::output::{Grid, Text, toned};
 use crate::io::style::Tone;
 use crate::io::values;
@@ -36,7 +37,7 @@ pub(crate) enum KeyspaceCommand {
     /// List keyspaces
     #[command(visible_alias = "ls")]
     List,
-    /// Show one keyspace, and the revisions of an etcd keyspace
+    /// Show one keyspace, and the revisions, quota and watchers of an etcd keyspace
     Describe {
         /// Keyspace name
         name: String,
@@ -215,23 +216,15 @@ impl Context {
         let is_named = |listing: &KeyspaceListing| listing.keyspace.as_ref().is_some_and(|found| found.name == name);
         let listing = self.keyspaces().await?.into_iter().find(is_named);
         let listing = listing.ok_or_else(|| Failure::service(&ServiceError::KeyspaceNotFound { name: name.into() }))?;
-        let mut revisions = None;
-        if listing.keyspace.as_ref().is_some_and(|keyspace| keyspace.etcd.is_some()) {
-            match etcd_revisions(&self.client.keyspace(name)).await.map_err(|error| error.read("read the revisions")) {
-                Ok(found) => revisions = found,
-                Err(failure) if failure.is_access_denied() => self.output.note(&failure.to_string()),
-                Err(failure) => return Err(failure),
-            }
-        }
-        let current = revisions.map(|revisions| revisions.current);
-        let compacted = revisions.and_then(|revisions| revisions.compacted);
-        let json =
-            json!({ "keyspace": KeyspaceView::of(&listing), "revision": current, "compacted_revision": compacted });
-        self.output.show(json, |style| {
-            let mut lines = vec![table(std::slice::from_ref(&listing)).render(style)];
-            lines.extend(current.map(|revision| format!("\nrevision: {revision}")));
-            lines.extend(compacted.map(|revision| format!("compacted revision: {revision}")));
-            lines.join("\n")
+        let is_etcd = listing.keyspace.as_ref().is_some_and(|keyspace| keyspace.etcd.is_some());
+        let store = if is_etcd { self.etcd_store(name).await? } else { StoreView::of(name, None, &[]) };
+        let mut json = Map::from_iter([("keyspace".to_owned(), json!(KeyspaceView::of(&listing)))]);
+        json.extend(json!(store).as_object().cloned().unwrap_or_default());
+        self.output.show(json.into(), |style| {
+            let table = table(std::slice::from_ref(&listing)).render(style);
+            let line = |(label, text): (&str, String)| format!("{}: {text}", label.to_lowercase());
+            let lines: Vec<_> = store.facts().into_iter().map(line).collect();
+            if lines.is_empty() { table } else { format!("{table}\n\n{}", lines.join("\n")) }
         })?;
         Ok(Exit::Ok)
     }
@@ -328,6 +321,8 @@ impl Context {
             max_age_seconds: args.max_age.as_secs(),
             etcd: args.etcd,
             is_restoring: false,
+            replaces_keyspace_id: 0,
+            is_first_use: false,
             is_redis_copy: false,
         };
         let name = values::show(args.name.as_bytes());

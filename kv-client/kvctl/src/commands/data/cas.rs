@@ -120,7 +120,7 @@ impl Context {
                 json.insert("current".into(), current_json.unwrap_or(Value::Null));
                 let now = match &current {
                     None => "it does not exist".to_owned(),
-                    Some(entry) => format!("version {} holds: {}", entry.version.0, encoding.show(&entry.value)),
+                    Some(entry) => format!("version {} holds: {}", entry.version.0, self.display_value(&entry.value)),
                 };
                 self.output.show(json.into(), |_| format!("refused: {shown} is not as expected: {now}"))?;
                 Ok(Exit::No)

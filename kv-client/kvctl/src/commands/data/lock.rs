@@ -9,6 +9,8 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use kv_client::{Lock, LockClaim, LockMode, LockRequest};
+use kv_view::etcd_locks::{ClaimView, LockSearch, Locks};
+use kv_view::human::NOTHING;
 use serde_json::{Value, json};
 
 use crate::commands::data::job::{self, Job, Outcome};
@@ -19,6 +21,11 @@ use crate::io::duration;
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::lifetime::parse_lease;
 use crate::io::output::Grid;
+use crate::io::values;
+
+const NOT_HELD: &str = "the lock is not held";
+/// The memory for the keys under the name of an etcd lock: enough for several hundred thousand waiters.
+const ETCD_QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// Arguments of `lock`.
 #[derive(Clone, Debug, clap::Args)]
@@ -72,16 +79,25 @@ impl Context {
             None if args.shared => lock.shared(),
             None => lock,
         };
-        self.hold(lock, &args.holder, args.wait).await
+        self.hold(&args.name, lock, &args.holder, args.wait).await
     }
 
     /// Runs `elect`.
     pub(crate) async fn elect(&self, args: &ElectArgs) -> Result<Exit, Failure> {
-        self.hold(self.here().lock(&args.name), &args.holder, None).await
+        self.hold(&args.name, self.here().lock(&args.name), &args.holder, None).await
     }
 
-    async fn hold(&self, lock: LockRequest, args: &HolderArgs, wait: Option<Duration>) -> Result<Exit, Failure> {
+    async fn hold(
+        &self,
+        name: &str,
+        lock: LockRequest,
+        args: &HolderArgs,
+        wait: Option<Duration>,
+    ) -> Result<Exit, Failure> {
         if args.command.is_empty() {
+            if self.here().is_etcd().await.map_err(|error| error.read("read the lock"))? {
+                return self.show_etcd_claims(name.as_bytes()).await;
+            }
             let claims = lock.claims().await.map_err(|error| error.read("read the lock"))?;
             return self.show_claims(&claims);
         }
@@ -141,6 +157,48 @@ impl Context {
         }
     }
 
+    async fn find_etcd_locks(&self, mut search: LockSearch) -> Result<Locks, Failure> {
+        while let Some(call) = search.next_call() {
+            let reply = self.here().etcd_read(call).await.map_err(|error| error.read("read the lock"))?;
+            search.accept(reply).map_err(|error| Failure::service(&error))?;
+        }
+        Ok(search.finish())
+    }
+
+    async fn show_etcd_claims(&self, name: &[u8]) -> Result<Exit, Failure> {
+        let mut locks = self.find_etcd_locks(LockSearch::queue(name, ETCD_QUEUE_BYTES_MAX)).await?;
+        if locks.is_partial {
+            let why = format!("{} has too many keys under it to be a lock", values::show(name));
+            return Err(Failure::usage(why).advise("give the lock's whole name"));
+        }
+        if locks.queues.is_empty() {
+            match self.find_etcd_locks(LockSearch::key(name)).await {
+                // A contender needs a grant only on `NAME/`.
+                Err(failure) if failure.is_access_denied() => {}
+                found => locks = found?,
+            }
+        }
+        let queue = locks.queues.remove(name).unwrap_or_default();
+        let claims: Vec<_> = queue.iter().enumerate().map(|(place, entry)| ClaimView::of(entry, place == 0)).collect();
+        self.output.show(json!({ "claims": claims }), |style| {
+            if claims.is_empty() {
+                return NOT_HELD.to_owned();
+            }
+            let mut grid = Grid::new(&["STATE", "OWNER", "KEY", "LEASE", ">TOKEN?"]);
+            for (claim, entry) in claims.iter().zip(&queue) {
+                grid.row(vec![
+                    if claim.holds { "holds" } else { "waits" }.into(),
+                    if entry.value.is_empty() { NOTHING.to_owned() } else { self.display_value(&entry.value) }.into(),
+                    self.show_key(&entry.key).into(),
+                    claim.lease.as_deref().unwrap_or(NOTHING).into(),
+                    claim.token.as_str().into(),
+                ]);
+            }
+            grid.render(style)
+        })?;
+        Ok(Exit::Ok)
+    }
+
     fn show_claims(&self, claims: &[LockClaim]) -> Result<Exit, Failure> {
         let mode = |claim: &LockClaim| match claim.mode {
             LockMode::Exclusive => "exclusive".to_owned(),
@@ -159,7 +217,7 @@ impl Context {
         let json = json!({ "claims": claims.iter().map(document).collect::<Vec<Value>>() });
         self.output.show(json, |style| {
             if claims.is_empty() {
-                return "the lock is not held".to_owned();
+                return NOT_HELD.to_owned();
             }
             let mut grid = Grid::new(&["STATE", "OWNER", "MODE", "SINCE", ">TOKEN?"]);
             for claim in claims {

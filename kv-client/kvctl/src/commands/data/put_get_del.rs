@@ -13,7 +13,7 @@ use kv_backup::verify_keys::KeyFiles;
 use kv_client::tls::secret;
 use kv_client::{Entry, TimeToLive};
 use kv_proto::redis_rows::database;
-use kv_view::human;
+use kv_view::{human, kubernetes};
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -182,6 +182,11 @@ impl Context {
         if let Some(instead) = self.redis_placeholder(&entry.value) {
             return self.output.raw(format!("{instead}\n").as_bytes());
         }
+        if let Some(summary) = kubernetes::summary(&entry.value) {
+            self.output.raw(format!("{summary}\n").as_bytes())?;
+            self.output.note("a Kubernetes object: --value-encoding hex shows its bytes, and --out FILE saves them");
+            return Ok(());
+        }
         match std::str::from_utf8(&entry.value) {
             Ok(text) if values::is_harmless_text(text) => {
                 self.output.raw(format!("{}\n", text.strip_suffix('\n').unwrap_or(text)).as_bytes())
@@ -194,13 +199,19 @@ impl Context {
         }
     }
 
+    /// Formats a value for a table or a line of text. Only a terminal gets the summary of a Kubernetes object.
+    pub(crate) fn display_value(&self, value: &[u8]) -> String {
+        let encoding = self.global.value_encoding;
+        let summary =
+            kubernetes::summary(value).filter(|_| encoding == Encoding::Utf8 && std::io::stdout().is_terminal());
+        summary.unwrap_or_else(|| encoding.show(value))
+    }
+
     /// Returns the table cells of an entry: key, value, version and write time.
     fn entry_row(&self, entry: &Entry) -> Vec<Text> {
         vec![
             self.show_key(&entry.key).into(),
-            self.redis_placeholder(&entry.value)
-                .unwrap_or_else(|| self.global.value_encoding.show(&entry.value))
-                .into(),
+            self.redis_placeholder(&entry.value).unwrap_or_else(|| self.display_value(&entry.value)).into(),
             entry.version.0.into(),
             written(entry.version.0).into(),
         ]

@@ -248,9 +248,7 @@ impl Context {
         for (entry, ttl) in &entries {
             let mut row: Vec<Text> = vec![self.show_key(&entry.key).into()];
             if !args.keys_only {
-                let value = self
-                    .redis_placeholder(&entry.value)
-                    .unwrap_or_else(|| self.global.value_encoding.show(&entry.value));
+                let value = self.redis_placeholder(&entry.value).unwrap_or_else(|| self.display_value(&entry.value));
                 row.push(if on_terminal { values::shorten(&value, VALUE_CHARS_MAX) } else { value }.into());
             }
             row.extend([entry.version.0.into(), written(entry.version.0).into()]);

@@ -181,7 +181,7 @@ impl Context {
     }
 
     fn brief(&self, value: &[u8]) -> String {
-        brief(self.global.value_encoding, value)
+        values::shorten(&self.display_value(value), VALUE_CHARS_MAX)
     }
 
     fn describe_step(&self, StepResult { step, found, .. }: &StepResult) -> (String, String) {

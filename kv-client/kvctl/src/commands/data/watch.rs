@@ -266,15 +266,14 @@ impl Context {
                     format!("{}  {}", style.paint("put", Tone::Good), self.show_key(&entry.key))
                 }
                 Event::Put(entry) => {
-                    let value = self
-                        .redis_placeholder(&entry.value)
-                        .unwrap_or_else(|| self.global.value_encoding.show(&entry.value));
+                    let value =
+                        self.redis_placeholder(&entry.value).unwrap_or_else(|| self.display_value(&entry.value));
                     format!("{}  {}  {value}", style.paint("put", Tone::Good), self.show_key(&entry.key))
                 }
                 Event::Deleted { key, .. } => format!("{}  {}", style.paint("del", Tone::Warn), self.show_key(key)),
             };
             if let Some(Some(before)) = previous.get(at).filter(|_| !keys_only) {
-                let was = format!("  (was {})", self.global.value_encoding.show(&before.value));
+                let was = format!("  (was {})", self.display_value(&before.value));
                 line.push_str(&style.paint(&was, Tone::Dim));
             }
             text.push_str(&line);

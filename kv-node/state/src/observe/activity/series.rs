@@ -229,6 +229,7 @@ fn combine_point(into: &mut ActivityPoint, point: &ActivityPoint, counts: Combin
     into.log_sync_us = into.log_sync_us.max(point.log_sync_us);
     into.level0_files = into.level0_files.max(point.level0_files);
     into.compaction_debt_bytes = into.compaction_debt_bytes.max(point.compaction_debt_bytes);
+    into.memory_account_limit_bytes = into.memory_account_limit_bytes.max(point.memory_account_limit_bytes);
     for class in &point.memory_classes {
         match into.memory_classes.iter_mut().find(|known| known.name == class.name) {
             Some(known) => known.used_bytes = known.used_bytes.max(class.used_bytes),

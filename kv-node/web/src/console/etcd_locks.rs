@@ -1,0 +1,73 @@
+//! The Locks page of an etcd keyspace.
+//!
+//! Invariants: only the prefixes that the user may read are searched, so the page adds no denial to the audit log.
+//!
+//! Not here: recognising locks (kv-view, `etcd_locks`).
+
+use kv_proto::pb::access::v1::Verb;
+use kv_view::etcd_locks::{ClaimView, LockSearch, Locks};
+use kv_view::human;
+use maud::{Markup, html};
+use tokio::time::Instant;
+
+use super::PageResult;
+use super::context::{PageContext, ROW_BYTES};
+use super::keys::brief;
+use super::parts::{Tone, card, incomplete, known, refresh, state};
+use super::scan::{BYTES_MAX, LIMIT_REACHED, SCAN_TIMEOUT};
+use super::table::Table;
+use crate::url;
+
+pub(super) async fn list(context: &PageContext) -> PageResult {
+    let began = Instant::now();
+    let prefixes = readable_prefixes(context);
+    let mut locks = Locks::default();
+    for prefix in &prefixes {
+        let mut search = LockSearch::prefix(prefix, BYTES_MAX / prefixes.len());
+        while let Some(call) = search.next_call() {
+            context.call.check_deadline()?;
+            let reply = context.call.read_etcd(context.keyspace(), call).await?;
+            if began.elapsed() >= SCAN_TIMEOUT {
+                search.stop_listing();
+            }
+            search.accept(reply)?;
+        }
+        let found = search.finish();
+        locks.queues.extend(found.queues);
+        locks.is_partial |= found.is_partial;
+    }
+    let bytes = locks.queues.values().flatten().map(|entry| ROW_BYTES + entry.key.len() + entry.value.len()).sum();
+    context.render_entries(bytes, move |context| render(context, &locks)).await
+}
+
+/// Returns the disjoint parts of the searched prefix that the user may read.
+fn readable_prefixes(context: &PageContext) -> Vec<&[u8]> {
+    let wanted = context.text("q").as_bytes();
+    let granted = context.grants_here(Verb::Read).map(|grant| &*grant.prefix);
+    let overlapping = granted.filter(|prefix| prefix.starts_with(wanted) || wanted.starts_with(prefix));
+    let mut prefixes: Vec<_> = overlapping.map(|prefix| prefix.max(wanted)).collect();
+    prefixes.sort_unstable();
+    prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
+    prefixes
+}
+
+fn render(context: &PageContext, locks: &Locks) -> Markup {
+    let keyspace = url::encode(context.keyspace());
+    let claims = locks.queues.iter().flat_map(|(name, queue)| {
+        queue.iter().enumerate().map(move |(place, entry)| (name, entry, ClaimView::of(entry, place == 0)))
+    });
+    let table = Table::new("locks", claims)
+        .text("Lock", |(name, _, claim)| html! { code.dim[!claim.holds] { (brief(name)) } })
+        .text("State", |(.., claim)| if claim.holds { state(Tone::Good, "holds") } else { state(Tone::Calm, "waits") })
+        .prose("Owner", |(_, entry, _)| known((!entry.value.is_empty()).then(|| brief(&entry.value))))
+        .text("Key", |(_, entry, _)| html! {
+            a href={ "keys?keyspace=" (keyspace) "&key=" (url::encode(&entry.key)) } { code { (brief(&entry.key)) } }
+        })
+        .text("Lease", |(.., claim)| html! { code { (known(claim.lease.as_ref())) } })
+        .right("Fencing token", |(.., claim)| html! { code { (claim.token) } })
+        .render(context, "No locks or elections found.");
+    html! {
+        @if locks.is_partial { (incomplete(LIMIT_REACHED)) }
+        (card(human::count(locks.queues.len(), "lock"), refresh(), table))
+    }
+}
