@@ -36,6 +36,7 @@ pub mod program_version;
 pub mod words;
 pub mod levels;
 pub mod schedules;
+mod staging;
 mod expiry;
 mod operation;
 mod reply;

@@ -14,6 +14,7 @@ impl BackupSchedule {
     pub fn selects<'t>(&self, keyspace: &Keyspace, tenants: impl IntoIterator<Item = &'t Tenant>) -> bool {
         keyspace.keyspace_id != SYSTEM_KEYSPACE.0
             && keyspace.state() != KeyspaceState::Deleting
+            && !keyspace.is_staging()
             && (self.keyspaces.is_empty() || self.keyspaces.contains(&keyspace.name))
             && !tenants.into_iter().any(|tenant| tenant.tenant_id == keyspace.tenant_id && tenant.is_erased)
     }

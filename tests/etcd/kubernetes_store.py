@@ -74,9 +74,7 @@ class Store:
         self.control("backup", "create", self.directory / "backup", f"--only={KEYSPACE}")
 
     def restore(self) -> None:
-        self.control("keyspace", "delete", KEYSPACE, "--yes")
-        self.control("backup", "restore", self.directory / "backup")
-        self.control("role", "grant", USER, GRANT)
+        self.control("backup", "restore", self.directory / "backup", "--replace", "--yes")
 
 
 def issue_client_certificate(directory: Path) -> None:

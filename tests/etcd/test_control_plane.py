@@ -33,8 +33,10 @@ EVENTS = "/api/v1/namespaces/kube-public/events"
 EVENT_KEYS = "/registry/events/kube-public/"
 EVENT_COUNT = 25
 API_SERVER_FLAGS = ("--etcd-compaction-interval=20s", "--event-ttl=60s")
-# Both programs renew a Lease object all the time. They exit if they lose it, so it has to outlast the restore.
+# Both programs renew a Lease object all the time. They exit if they lose it, so it has to outlast every fault.
 ELECTION_FLAGS = ("--leader-elect-lease-duration=10m", "--leader-elect-renew-deadline=9m")
+# A restore must not stop even programs without those flags.
+DEFAULT_RENEW_DEADLINE_SECONDS = 10
 # No kubelet reports the machine's health, and the test accounts for every ConfigMap in its namespace.
 CONTROLLERS = "--controllers=*,-node-lifecycle-controller,-root-ca-certificate-publisher-controller"
 # The resources whose watch caches are compared with the store, by their directories under /registry.
@@ -122,11 +124,12 @@ class ControlPlaneOnKv(unittest.TestCase):
         with self.phase("backup and later changes"):
             self.create_events("second")
             self.store.back_up()
+            leases = self.event_leases()
             backed_up = dict(self.writer.state)
             in_parallel(self.writer.put, [*NAMES[::20], *(f"later-{name}" for name in NAMES[::20])])
             in_parallel(self.writer.delete, NAMES[1::20])
         with self.phase("restore", has_fault=True):
-            self.restore({name: one.payload for name, one in backed_up.items()})
+            self.restore({name: one.payload for name, one in backed_up.items()}, leases)
         with self.phase("update, compaction and expiry after the restore"):
             in_parallel(self.writer.put, NAMES[::10])
             self.await_compaction_and_expiry()
@@ -187,16 +190,27 @@ class ControlPlaneOnKv(unittest.TestCase):
             for thread in threads:
                 thread.result()
 
-    def restore(self, payloads: dict[str, str]) -> None:
+    def restore(self, payloads: dict[str, str], leases: dict[str, int]) -> None:
         """Restores the backup, which has these ConfigMaps. Each must get a version that no client has seen."""
         revision_before = self.store.revision()
-        self.store.restore()
-        self.assertEqual([bool(one.lease) for one in self.store.read(EVENT_KEYS).values()], [True] * EVENT_COUNT)
+        with ThreadPoolExecutor(1) as pool:
+            restoring = pool.submit(self.store.restore)
+            # Events have no watch cache, so each of these requests reaches the store. None may fail.
+            while not wait([restoring], timeout=0.05).done:
+                started_at = time.monotonic()
+                self.assertEqual(self.api.attempt("GET", EVENTS, None)[0], 200)
+                self.assertLess(time.monotonic() - started_at, DEFAULT_RENEW_DEADLINE_SECONDS)
+            restoring.result()
+        self.assertEqual([bool(lease) for lease in leases.values()], [True] * EVENT_COUNT)
+        self.assertEqual(self.event_leases(), leases)
         stored = self.store.read("/registry/configmaps/test/")
         self.assertEqual(set(stored), set(payloads))
         self.assertGreater(min(one.mod_revision for one in stored.values()), revision_before)
         self.writer.state = {name: ConfigMap(stored[name].mod_revision, payloads[name]) for name in payloads}
         self.writer.newest = self.store.revision()
+
+    def event_leases(self) -> dict[str, int]:
+        return {name: one.lease for name, one in self.store.read(EVENT_KEYS).items()}
 
     def create_events(self, prefix: str) -> None:
         """Events have leases. They have no watch cache, so the store itself serves the pages of their list."""

@@ -144,6 +144,8 @@ pub(crate) fn stored_entry(entry: KeyValue, now_ms: u64) -> Entry {
         expires_ms: entry.expiry_time_ms(now_ms).unwrap_or(0),
         lease_id: if entry.lease_owner.is_some() { IS_LEASE } else { entry.lease_id },
         deleted: false,
+        create_revision: entry.etcd.map_or(0, |etcd| etcd.create_revision),
+        etcd_version: entry.etcd.map_or(0, |etcd| etcd.version),
         key: entry.key,
         value: entry.value,
     }

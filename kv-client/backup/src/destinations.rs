@@ -159,11 +159,18 @@ impl Destinations {
             Some(Interrupted { origin, is_complete: false, .. }) if !overwrite => Err(unfinished(to, origin)),
             Some(Interrupted { state, .. }) if state == wanted && !overwrite => Ok(Work::Skip),
             Some(_) | None if overwrite => Ok(Work::Overwrite),
-            Some(_) | None => {
-                let advice = format!("{}, --overwrite replaces existing keys", elsewhere(from));
-                Err(BackupError::refused(format!("keyspace {to} is not empty"), advice))
-            }
+            Some(_) | None => Err(self.not_empty(from, to)),
         }
+    }
+
+    fn not_empty(&self, from: &str, to: &str) -> BackupError {
+        let advice = format!("{}, --overwrite replaces existing keys", elsewhere(from));
+        let advice = match self.listed.iter().find(|keyspace| keyspace.name == to) {
+            Some(found) if found.is_staging() => format!("run `kvctl keyspace delete {to}`, and repeat the restore"),
+            Some(found) if found.etcd.is_some() => format!("--replace replaces the whole store, {advice}"),
+            Some(_) | None => advice,
+        };
+        BackupError::refused(format!("keyspace {to} is not empty"), advice)
     }
 
     /// Checks that the existing keyspaces have the tenant and the kind that the backup needs. Returns the tenants.

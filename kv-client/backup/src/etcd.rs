@@ -7,18 +7,27 @@
 
 use kv_client::Client;
 use kv_client::latest::admin::UpdateKeyspaceRequest;
-use kv_proto::levels::ETCD;
+use kv_proto::levels::{ETCD, ETCD_COPIES};
 
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::keyspaces::catalog;
 
 /// Refuses a cluster that cannot have etcd keyspaces. A node of an earlier release would create an ordinary one.
 pub(crate) async fn check_level(client: &Client, name: &str) -> Result<()> {
+    require_level(client, ETCD, &format!("the etcd keyspace {name}")).await
+}
+
+/// Returns whether a closed etcd keyspace accepts lease ids, versions and creation revisions.
+pub(crate) async fn accepts_copies(client: &Client) -> Result<bool> {
+    Ok(catalog(&client.admin().latest()).await?.feature_level >= ETCD_COPIES)
+}
+
+pub(crate) async fn require_level(client: &Client, required: u32, feature: &str) -> Result<()> {
     let level = catalog(&client.admin().latest()).await?.feature_level;
-    if level >= ETCD {
+    if level >= required {
         return Ok(());
     }
-    let why = format!("the etcd keyspace {name} requires feature level {ETCD}, but the cluster is at {level}");
+    let why = format!("{feature} requires feature level {required}, but the cluster is at {level}");
     Err(BackupError::refused(why, "upgrade every node, and run `kvctl upgrade finish`"))
 }
 

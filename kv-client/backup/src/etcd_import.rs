@@ -13,13 +13,16 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use kv_client::latest::bulk::Limiter;
 use kv_client::latest::changefeed::barrier_timestamp;
-use kv_client::latest::etcd_revisions;
+use kv_client::latest::data::KeyValue;
+use kv_client::latest::{EtcdRevisions, etcd_revisions};
 use kv_client::{Client, Keyspace};
-use kv_proto::etcd::{RAISE_PER_MS, raised_revision};
+use kv_proto::etcd::{LEASE_SECONDS_MAX, RAISE_PER_MS, raised_revision};
+use kv_proto::ids::LeaseId;
 use tokio::time::{Instant, sleep};
 
+use crate::copy::stored_entry;
 use crate::error::{BackupError, ErrorContext as _, Result, keyspace_not_found};
-use crate::etcd::{begin_restore, end_restore};
+use crate::etcd::{accepts_copies, begin_restore, end_restore};
 use crate::keyspaces::{is_recreated, serving};
 pub use crate::leases::LeaseTtls;
 use crate::leases::NewLeases;
@@ -61,7 +64,7 @@ pub struct Source {
     pub revision: i64,
     /// Covers all entries, as they will be written.
     pub fingerprint: Fingerprint,
-    /// The leases that have keys.
+    /// All leases, with their granted TTLs.
     pub leases: LeaseTtls,
 }
 
@@ -126,7 +129,10 @@ pub struct Import<'a> {
     markers: Markers<'a>,
     marker: Marker,
     stage: Stage,
-    leases: NewLeases,
+    /// The rows of the leases that keep their ids, until they are written.
+    lease_rows: Vec<Entry>,
+    /// Set if the cluster is too old to keep lease ids.
+    new_leases: Option<NewLeases>,
     limiter: Limiter,
 }
 
@@ -145,13 +151,33 @@ impl<'a> Import<'a> {
         let state = SourceState { cluster_id: id.clone(), keyspace_id: listed.keyspace_id, at };
         let keyspace = client.keyspace(name);
         let mut markers = Markers::new(client);
-        let stage = Found::read(&keyspace, &mut markers).await?.stage(name, &state)?;
+        let mut found = Found::read(&keyspace, &mut markers).await?;
+        // A keyspace with the name of a deleted one starts at a raised revision.
+        if listed.etcd.is_some_and(|etcd| etcd.generation != 0)
+            && revisions(&keyspace).await?.is_some_and(|revisions| revisions.compacted == Some(revisions.current))
+        {
+            found.revision = found.revision.and(Some(FIRST_REVISION));
+        }
+        let stage = found.stage(name, &state)?;
         let now = barrier_timestamp(&keyspace).await.doing(|| format!("read the time of keyspace {name}"))?;
         check_revision(source.revision, raised_revision(now))?;
         let origin = Origin { command: source.command, backup_id: id, timestamp: None };
         let marker = Marker { origin, state, ..Marker::default() };
-        let leases = NewLeases::new(source.leases);
-        Ok(Self { client, keyspace, markers, marker, stage, leases, limiter: Limiter::new(WRITE_TIMEOUT) })
+        let (lease_rows, new_leases) = if accepts_copies(client).await? {
+            (source.leases.into_iter().map(|(id, ttl)| lease_row(LeaseId(id), ttl)).collect(), None)
+        } else {
+            (Vec::new(), Some(NewLeases::new(source.leases)))
+        };
+        Ok(Self {
+            client,
+            keyspace,
+            markers,
+            marker,
+            stage,
+            lease_rows,
+            new_leases,
+            limiter: Limiter::new(WRITE_TIMEOUT),
+        })
     }
 
     /// Returns whether an interrupted attempt has written all keys and opened the keyspace. The caller must then skip
@@ -161,7 +187,7 @@ impl<'a> Import<'a> {
         self.stage == Stage::Opened
     }
 
-    /// Closes the keyspace to etcd clients, unless it is loaded.
+    /// Closes the keyspace to etcd clients and writes the leases, unless it is loaded.
     ///
     /// # Errors
     /// If a client has written to the keyspace since the check, or the cluster fails.
@@ -177,7 +203,9 @@ impl<'a> Import<'a> {
             }
             self.stage = found.stage(name, &self.marker.state)?;
         }
-        self.markers.mark(vec![(name.to_owned(), self.marker.clone())], [].into()).await
+        self.markers.mark(vec![(name.to_owned(), self.marker.clone())], [].into()).await?;
+        let lease_rows = std::mem::take(&mut self.lease_rows);
+        if self.is_loaded() { Ok(()) } else { self.write(lease_rows).await }
     }
 
     /// Writes entries, whose lease ids are those of the source.
@@ -186,9 +214,12 @@ impl<'a> Import<'a> {
     /// If another import has taken the keyspace over, or the cluster fails.
     pub async fn write(&mut self, mut entries: Vec<Entry>) -> Result<()> {
         self.confirm().await?;
-        self.leases.attach(&self.keyspace, &self.limiter, &mut entries).await?;
+        if let Some(leases) = &self.new_leases {
+            leases.attach(&self.keyspace, &self.limiter, &mut entries).await?;
+        }
         let progress = Progress::new(None);
-        Writer::new(&self.keyspace, &progress).limited_by(self.limiter.clone()).put_all(entries).await
+        let writer = Writer::new(&self.keyspace, &progress).copying_etcd(self.new_leases.is_none());
+        writer.limited_by(self.limiter.clone()).put_all(entries).await
     }
 
     /// Opens the keyspace, and returns its revision.
@@ -218,9 +249,17 @@ impl<'a> Import<'a> {
     }
 }
 
+fn lease_row(id: LeaseId, ttl: Duration) -> Entry {
+    let seconds = ttl.as_secs().clamp(1, LEASE_SECONDS_MAX.cast_unsigned());
+    stored_entry(KeyValue::etcd_lease(id, seconds * 1000), 0)
+}
+
+async fn revisions(keyspace: &Keyspace) -> Result<Option<EtcdRevisions>> {
+    etcd_revisions(keyspace).await.doing(|| format!("read the revision of keyspace {}", keyspace.name()))
+}
+
 async fn revision(keyspace: &Keyspace) -> Result<Option<i64>> {
-    let read = etcd_revisions(keyspace).await.doing(|| format!("read the revision of keyspace {}", keyspace.name()))?;
-    Ok(read.map(|revisions| revisions.current))
+    Ok(revisions(keyspace).await?.map(|revisions| revisions.current))
 }
 
 /// Waits until the leader serves etcd clients, or refuses them. Returns the revision that it serves.

@@ -48,9 +48,9 @@ pub(crate) async fn check_restored(client: &Client, name: &str, first_id: Option
 }
 
 /// Returns whether a keyspace serves requests. A new one accepts writes before the catalog marks it ready, and a node
-/// may learn of that later still.
+/// may learn of that later still. A staging keyspace serves only its restore.
 pub(crate) fn serves(keyspace: &Keyspace) -> bool {
-    matches!(keyspace.state(), KeyspaceState::Creating | KeyspaceState::Ready)
+    matches!(keyspace.state(), KeyspaceState::Creating | KeyspaceState::Ready) && !keyspace.is_staging()
 }
 
 /// Returns the catalog, whose tenants lack their encryption keys.

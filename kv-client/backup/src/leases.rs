@@ -1,9 +1,10 @@
-//! Replaces the leases of a backup or of an etcd snapshot with new leases of the same TTL.
+//! The leases of a backup or of an etcd snapshot in their copy.
 //!
-//! Invariants: a new lease has a new id, so no client renews it. Lock holders compare `create_revision`, which a copy
-//! does not keep, so their sessions must end.
+//! Invariants: leases keep their ids only if their keys keep their creation revisions, by which lock holders are
+//! ordered. Otherwise the keys get new leases of the same TTL, which no client renews, so that all sessions end.
 //!
-//! Not here: writing the attached keys (`write`, `etcd_import`). They come last, because a TTL runs from its grant.
+//! Not here: writing the attached keys (`write`, `etcd_import`). They come last, because the TTL of a new lease runs
+//! from its grant.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::Keyspace;
 use kv_client::latest::bulk::{ENTRY_COST_BYTES, Limiter};
-use kv_client::latest::data::KeyValue;
+use kv_client::latest::data::{EtcdVersion, KeyValue};
 use kv_client::latest::stored;
 use kv_proto::ids::LeaseId;
 use kv_proto::limits::TTL_MS_MAX;
@@ -32,6 +33,33 @@ pub(crate) fn backed_up_lease(entry: &Entry) -> Option<(u64, Duration)> {
     }
     let row = KeyValue { key: entry.key.clone(), value: entry.value.clone(), ttl_ms: Some(0), ..KeyValue::default() };
     stored::lease(&row).map(|lease| (lease.id.0, lease.ttl))
+}
+
+/// Returns an entry as a closed etcd keyspace accepts it, if it is a lease or has a creation revision.
+pub(crate) fn etcd_copy(entry: &Entry) -> Option<KeyValue> {
+    let row = KeyValue { key: entry.key.clone(), value: entry.value.clone(), ..KeyValue::default() };
+    if backed_up_lease(entry).is_some() {
+        return Some(KeyValue { lease_owner: Some(0), ..row });
+    }
+    let etcd = Some(EtcdVersion { create_revision: entry.create_revision, version: entry.etcd_version });
+    (entry.create_revision != 0).then_some(KeyValue { lease_id: entry.lease_id, etcd, ..row })
+}
+
+/// The leases that the first pass over a backup has skipped.
+#[derive(Debug, Default)]
+pub(crate) struct SkippedLeases {
+    pub(crate) ttls: LeaseTtls,
+    /// Whether an earlier release has backed up an attached key, without its creation revision.
+    pub(crate) lacks_order: bool,
+}
+
+impl SkippedLeases {
+    /// Notes a lease or an attached key.
+    pub(crate) fn add(&mut self, entry: &Entry) {
+        let lease = backed_up_lease(entry);
+        self.lacks_order |= lease.is_none() && entry.create_revision == 0;
+        self.ttls.extend(lease);
+    }
 }
 
 /// Grants each new lease when its first key is written.

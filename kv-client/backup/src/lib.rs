@@ -21,6 +21,8 @@ pub mod fuzzing;
 pub mod restore;
 pub mod etcd_import;
 mod missing_keys;
+mod source;
+mod replacement;
 mod destinations;
 mod etcd_tenants;
 mod new_keyspace;

@@ -26,7 +26,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(600);
 /// # Errors
 /// If the cluster refuses the keyspace, or its shards are not ready in time.
 pub async fn create(client: &Client, (name, tenant): (&str, &str), settings: &Settings) -> Result<()> {
-    create_and_wait(client, &CreateKeyspaceRequest { tenant: tenant.to_owned(), ..settings.create(name) }).await
+    create_and_wait(client, &CreateKeyspaceRequest { tenant: tenant.to_owned(), ..settings.create(name) }).await?;
+    Ok(())
 }
 
 /// Like [`create`], for the copy of a range keyspace. The copy has no tenant, and gets the split keys of `original`,
@@ -42,7 +43,7 @@ pub async fn create_copy(
     shards_max: usize,
 ) -> Result<()> {
     let starts: Vec<_> = original.shards().iter().map(|shard| shard.range().start().clone()).collect();
-    create_and_wait(client, &with_shards_at(settings.create(name), &starts, shards_max)).await
+    create_and_wait(client, &with_shards_at(settings.create(name), &starts, shards_max)).await.map(drop)
 }
 
 /// Records whether an existing keyspace is filled with the rows of a Redis database.
@@ -62,7 +63,8 @@ pub(crate) async fn mark_redis_copy(client: &Client, keyspace: &Keyspace, is_cop
     }
 }
 
-pub(crate) async fn create_and_wait(client: &Client, request: &CreateKeyspaceRequest) -> Result<()> {
+/// Returns the id of the new keyspace.
+pub(crate) async fn create_and_wait(client: &Client, request: &CreateKeyspaceRequest) -> Result<u32> {
     let admin = client.admin().latest().copying();
     let name = request.name.as_str();
     if request.etcd {
@@ -85,8 +87,10 @@ pub(crate) async fn create_and_wait(client: &Client, request: &CreateKeyspaceReq
     loop {
         let listed = admin.list_keyspaces(ListKeyspacesRequest {}).await.doing(|| "list keyspaces".to_owned())?;
         let mut keyspaces = listed.keyspaces.into_iter().filter_map(|listing| listing.keyspace);
-        if keyspaces.any(|keyspace| keyspace.name == name && keyspace.state() == KeyspaceState::Ready) {
-            return Ok(());
+        if let Some(ready) =
+            keyspaces.find(|keyspace| keyspace.name == name && keyspace.state() == KeyspaceState::Ready)
+        {
+            return Ok(ready.keyspace_id);
         }
         if Instant::now() > until {
             let why = format!("the shards of keyspace {name} are not ready after {READY_TIMEOUT:?}");

@@ -65,10 +65,16 @@ pub struct Entry {
     /// Whether this is a tombstone for a key that was deleted since the previous backup.
     #[prost(bool, tag = "6")]
     pub deleted: bool,
+    /// etcd's `create_revision`; 0 outside etcd keyspaces, and in the files of earlier releases.
+    #[prost(int64, tag = "7")]
+    pub create_revision: i64,
+    /// etcd's `version`, which counts the key's writes. Set together with `create_revision`.
+    #[prost(int64, tag = "8")]
+    pub etcd_version: i64,
 }
 
-/// The [`Entry::lease_id`] of a key that its client renews. A restore leaves it out, because no client would renew the
-/// copy.
+/// The [`Entry::lease_id`] of a key that its client renews. A restore keeps only the leases of an etcd keyspace,
+/// because no client would renew the other copies.
 pub(crate) const IS_LEASE: u64 = u64::MAX;
 
 impl Entry {

@@ -6,22 +6,20 @@
 //!
 //! Not here: choosing keyspaces and backups (`selection`), checking the cluster's keyspaces (`destinations`), continuing
 //! after an interruption (`resume`), verifying files (`verify`), filling an empty keyspace (`fill`), archived changes
-//! (`forward`), the shards of a new keyspace (`shards`).
+//! (`forward`), the shards of a new keyspace (`shards`), staging keyspaces (`replacement`).
 
 use std::collections::btree_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::admin::{CreateKeyspaceRequest, UpdateKeyspaceRequest};
-use kv_client::latest::bulk::is_worth_sorting;
-use kv_client::{Client, Keyspace, Timestamp};
+use kv_client::{Client, Timestamp};
 
 use crate::destinations::{Destination, Destinations, Work, check_clock};
 use crate::encryption::{Decryptor, KeyspaceFiles};
 use crate::error::{BackupError, ErrorContext as _, Result};
 use crate::etcd;
 use crate::etcd_tenants;
-use crate::fill::{Fill, may_ingest};
+use crate::fill::may_ingest;
 use crate::forward::ArchivedChanges;
 use crate::inventory;
 use crate::keyspaces::{check_restored, current_id};
@@ -32,16 +30,15 @@ pub use crate::new_keyspace::{create, create_copy};
 use crate::new_keyspace::{create_and_wait, mark_redis_copy};
 use crate::omissions;
 use crate::progress::Progress;
+use crate::replacement::{Replacements, Swap};
 use crate::resume::{Marker, Markers, Origin, SourceState};
 use crate::selection::{Inventory, Request, Selected, Selection};
 use crate::shards::with_shards;
+use crate::source::{Source, copy, source};
 use crate::target::Target;
 use crate::users::Users;
-use crate::verify::{KeySpans, read_listed, verify_decrypting};
+use crate::verify::{KeySpans, verify_decrypting};
 use crate::write::{Writer, Written};
-
-/// The number of files that are restored concurrently.
-const CONCURRENT_PARTS: usize = 2;
 
 /// The options of [`restore`].
 #[derive(Clone, Debug, Default)]
@@ -54,6 +51,8 @@ pub struct Options {
     pub at: At,
     /// Overwrites existing keys that the backup also has. Other keys are kept.
     pub overwrite: bool,
+    /// Replaces existing etcd keyspaces atomically. They serve their clients until the restore is complete.
+    pub replace: bool,
     /// Checks everything and writes nothing.
     pub is_dry_run: bool,
     /// Restores these users' tenants and assigns the keyspaces to them. Call [`Users::restore`] afterwards for the
@@ -110,39 +109,37 @@ pub struct Report {
     pub resumed: Vec<String>,
 }
 
-/// The data from which a keyspace is restored: its last full backup, later incremental backups, and archived changes.
-struct Source<'a> {
-    from: &'a str,
-    to: &'a str,
-    levels: Vec<(&'a Manifest, &'a KeyspaceBackup)>,
-    last: &'a KeyspaceBackup,
-    at: Timestamp,
-    /// The changes after the backup, and the files that hold them.
-    archived: Option<(ArchivedChanges, KeyspaceFiles<'a>)>,
-    /// The files of the backup.
-    files: KeyspaceFiles<'a>,
-    spans: &'a KeySpans,
-}
-
-impl Source<'_> {
-    fn holds_redis_rows(&self) -> bool {
-        self.last.settings.holds_redis_rows(self.from)
-    }
-
-    /// Warns if Redis values are restored outside the Redis databases, where no sweep frees their pages.
-    fn sweep_warning(&self) -> Option<String> {
-        let limit = "deleted and expired large values keep their space until you delete the keyspace";
-        (self.holds_redis_rows() && kv_proto::redis_rows::database(self.to).is_none())
-            .then(|| format!("keyspace {} is not a Redis database, so {limit}", self.to))
-    }
-}
-
 /// A keyspace to restore.
 struct Job<'a> {
     source: Source<'a>,
     state: SourceState,
     destination: Destination,
     work: Work,
+    /// Whether the destination is a staging keyspace.
+    is_staged: bool,
+}
+
+/// A restore that has written all keys.
+#[derive(Debug)]
+#[must_use = "the restore counts as unfinished until `finish` is called"]
+pub struct PendingRestore<'c> {
+    markers: Markers<'c>,
+    swaps: Vec<Swap<'c>>,
+}
+
+impl PendingRestore<'_> {
+    /// Ends the restore, and puts each staging keyspace in place.
+    ///
+    /// # Errors
+    /// If the cluster fails, or another restore has taken a keyspace over.
+    pub async fn finish(self) -> Result<()> {
+        // A marker must not reach a keyspace with clients, where a resumed restore would bring deleted keys back.
+        self.markers.finish().await?;
+        for swap in self.swaps {
+            swap.run().await?;
+        }
+        Ok(())
+    }
 }
 
 /// Restores a backup.
@@ -171,8 +168,8 @@ pub async fn restore_with_report(
     options: &Options,
     progress: &Progress,
 ) -> Result<Report> {
-    let (report, markers) = restore_keyspaces(client, target, start, options, "", progress).await?;
-    markers.finish().await?;
+    let (report, pending) = restore_keyspaces(client, target, start, options, "", progress).await?;
+    pending.finish().await?;
     Ok(report)
 }
 
@@ -195,7 +192,8 @@ pub async fn starting_point(
         return Ok((found, options.at));
     }
     let all = found.keyspaces.keys().filter(|_| options.keyspaces.is_empty());
-    let names = all.chain(&options.keyspaces).map(|from| options.destination(from)).collect();
+    let replacements = Replacements::read(client, options.replace).await?;
+    let names = all.chain(&options.keyspaces).map(|from| replacements.written(options.destination(from))).collect();
     let destinations = Destinations::read(client, &names, &mut Markers::new(client)).await?;
     let Some(origin) = destinations.repeated(command) else { return Ok((found, options.at)) };
     let at = origin.timestamp.map_or(options.at, |timestamp| At::Timestamp(Timestamp(timestamp)));
@@ -208,7 +206,7 @@ pub async fn starting_point(
 }
 
 /// Like [`restore_with_report`], but the restore can be resumed until the caller has done its own remaining steps and
-/// calls [`Markers::finish`]. `command` is the user's command, by which a later attempt recognises this one.
+/// calls [`PendingRestore::finish`]. `command` is the user's command, by which a later attempt recognises this one.
 ///
 /// # Errors
 /// As [`restore`].
@@ -219,7 +217,7 @@ pub async fn restore_keyspaces<'c>(
     options: &Options,
     command: &str,
     progress: &Progress,
-) -> Result<(Report, Markers<'c>)> {
+) -> Result<(Report, PendingRestore<'c>)> {
     let until = match options.at {
         At::Backup => Some(start.timestamp()),
         At::Timestamp(until) => Some(until),
@@ -233,13 +231,14 @@ pub async fn restore_keyspaces<'c>(
     };
     let Selection { keyspaces: mut selected, mut warnings } = inventory.select(&request)?;
     let mut markers = Markers::new(client);
-    let names = selected.keys().map(|from| options.destination(from)).collect();
+    let replacements = Replacements::read(client, options.replace).await?;
+    let names = selected.keys().map(|from| replacements.written(options.destination(from))).collect();
     let existing = Destinations::read(client, &names, &mut markers).await?;
     let all: Vec<String> = selected.keys().cloned().collect();
     if options.at == At::Latest && !options.overwrite && existing.repeated(command).is_some() {
         // The archive has grown since the interruption, so each keyspace returns to the timestamp that it had then.
         for from in &all {
-            let interrupted = existing.interrupted(options.destination(from));
+            let interrupted = existing.interrupted(replacements.written(options.destination(from)));
             let Some(interrupted) = interrupted.filter(|found| found.origin.is_repeated_by(command)) else { continue };
             let until = Some(Timestamp(interrupted.state.at));
             if let Ok(earlier) = inventory.select(&Request { only: std::slice::from_ref(from), until, ..request }) {
@@ -249,10 +248,12 @@ pub async fn restore_keyspaces<'c>(
     }
     let manifest = with_selected(&start, &selected, options);
     let chosen = choose(&manifest, options)?;
+    replacements.check(&manifest, &chosen)?;
     let keys = KeyCheck { client, target, selected: &selected };
     let tenants = keys.explain(existing.check(client, &manifest, &chosen)).await?;
     let work = |from: &str, one: &Selected<'_>| {
-        existing.work(from, options.destination(from), &source_state(from, one), options.overwrite)
+        let to = replacements.written(options.destination(from));
+        existing.work(from, to, &source_state(from, one), options.overwrite)
     };
     // Refuse before the files are verified, which may take long.
     selected.iter().try_for_each(|(from, one)| work(from, one).map(drop))?;
@@ -279,20 +280,24 @@ pub async fn restore_keyspaces<'c>(
         let Selected { backup, at, segments, .. } = one;
         let files = |target| KeyspaceFiles { target, decryptor: decryptors.get(from) };
         let chain = chains.get(&backup.key()).map(Vec::as_slice).unwrap_or_default();
-        let to = options.destination(from);
+        let to = replacements.written(options.destination(from));
+        let is_staged = to != options.destination(from);
         let source = source(chain, from, to, files(location(backup.is_baseline)), &spans)?;
         let archived = keys.explain(ArchivedChanges::check(files(target), segments.clone(), source.at, *at)).await?;
         let source = Source { at: *at, archived: Some((archived, files(target))), ..source };
         let destination = existing.destination(to, &source.last.settings);
-        jobs.push(Job { source, state: source_state(from, one), destination, work: work(from, one)? });
+        jobs.push(Job { source, state: source_state(from, one), destination, work: work(from, one)?, is_staged });
     }
-    if let Some(any) = existing.any() {
+    // A staging keyspace checks the clock once it exists. Any other keyspace may have lost its quorum.
+    if let Some(any) = existing.any().filter(|_| jobs.iter().any(|job| !job.is_staged)) {
         check_clock(&client.keyspace(any), jobs.iter().map(|job| job.source.at).max().unwrap_or_default()).await?;
     }
     let former = etcd_tenants::choose(client, target, &start, lacking_tenant(&jobs, options), &mut warnings).await?;
+    let mut swaps = Vec::new();
     if !options.is_dry_run {
         tenants.recreate_deleted(client).await?;
         create_missing(client, &jobs, options, &former).await?;
+        swaps = replacements.stage(client, &chosen).await?;
         let timestamp = if let At::Timestamp(at) = options.at { Some(at.0) } else { None };
         let origin = Origin { command: command.to_owned(), backup_id: start.id.clone(), timestamp };
         mark(&mut markers, &jobs, &origin, &existing).await?;
@@ -302,16 +307,16 @@ pub async fn restore_keyspaces<'c>(
     }
     let archive = (options.at != At::Backup).then_some(&inventory);
     warnings.extend(omissions::warnings(target, &request, &selected, archive).await);
-    let restored = write_all(client, &jobs, options.is_dry_run, &mut markers, progress).await?;
+    let restored = write_all(client, &jobs, options, &mut markers, progress).await?;
     warnings.extend(jobs.iter().filter_map(|job| mixture_warning(job, &existing)));
     warnings.extend(jobs.iter().filter_map(|job| job.source.sweep_warning()));
     let resumed = jobs.iter().filter(|job| matches!(job.work, Work::Resume | Work::Skip));
-    let resumed = resumed.map(|job| job.source.to.to_owned()).collect();
+    let resumed = resumed.map(|job| options.destination(job.source.from).to_owned()).collect();
     let id = |manifest: &Manifest, name: &str| manifest.keyspaces.get(name).map(|keyspace| keyspace.keyspace_id);
     let is_recreated = |name: &&String| id(&start, name).is_some_and(|old| Some(old) != id(&manifest, name));
     let recreated = chosen.keys().filter(is_recreated).cloned().collect();
     let restorable = selected.iter().map(|(name, one)| (name.clone(), one.restorable)).collect();
-    Ok((Report { keyspaces: restored, warnings, recreated, restorable, resumed }, markers))
+    Ok((Report { keyspaces: restored, warnings, recreated, restorable, resumed }, PendingRestore { markers, swaps }))
 }
 
 /// Warns if a restore overwrites the unfinished work of another one, whose other keys then remain.
@@ -329,7 +334,8 @@ fn source_state(from: &str, Selected { backup, at, .. }: &Selected<'_>) -> Sourc
 
 /// Returns the new etcd keyspaces that get a tenant neither from encryption nor from restored users, by backed-up ID.
 fn lacking_tenant<'a>(jobs: &[Job<'a>], options: &Options) -> BTreeMap<u32, &'a str> {
-    let new = jobs.iter().filter(|job| job.destination == Destination::Absent && options.users.is_none());
+    let new =
+        jobs.iter().filter(|job| job.destination == Destination::Absent && !job.is_staged && options.users.is_none());
     let lacking = new.filter(|job| job.source.last.settings.is_etcd && job.source.last.sealed_for.is_none());
     lacking.map(|job| (job.source.last.keyspace_id, job.source.to)).collect()
 }
@@ -344,7 +350,7 @@ async fn create_missing(
     if let Some(users) = &options.users {
         users.restore_tenants(client, options.overwrite).await?;
     }
-    for Job { source, .. } in jobs.iter().filter(|job| job.destination == Destination::Absent) {
+    for Job { source, .. } in jobs.iter().filter(|job| job.destination == Destination::Absent && !job.is_staged) {
         let tenant = options.users.as_ref().and_then(|users| users.tenant_of(source.last.keyspace_id));
         let tenant = tenant.or_else(|| former_tenants.get(&source.last.keyspace_id).map(String::as_str));
         let tenant = source.last.sealed_for.as_deref().or(tenant).unwrap_or_default();
@@ -372,7 +378,7 @@ async fn mark(markers: &mut Markers<'_>, jobs: &[Job<'_>], origin: &Origin, exis
 async fn write_all(
     client: &Client,
     jobs: &[Job<'_>],
-    is_dry_run: bool,
+    options: &Options,
     markers: &mut Markers<'_>,
     progress: &Progress,
 ) -> Result<Vec<Restored>> {
@@ -381,7 +387,7 @@ async fn write_all(
     let mut restored = Vec::new();
     for job in jobs {
         let source = &job.source;
-        let written = if is_dry_run || job.work == Work::Skip {
+        let written = if options.is_dry_run || job.work == Work::Skip {
             let keyspace = client.keyspace(source.to);
             let writer = Writer::counting(&keyspace, progress).of_backed_up(source.holds_redis_rows());
             copy(source, &writer, None).await?
@@ -391,7 +397,7 @@ async fn write_all(
             let keyspace_id = current_id(client, source.to).await?;
             let written = write(client, job, progress).await?;
             check_restored(client, source.to, keyspace_id).await?;
-            if source.last.settings.is_etcd {
+            if source.last.settings.is_etcd && !job.is_staged {
                 // If another restore has taken the keyspace over, it must stay closed.
                 markers.enter(source.to).await?;
                 etcd::end_restore(client, source.to).await?;
@@ -399,7 +405,8 @@ async fn write_all(
             markers.leave(source.to).await?;
             written
         };
-        restored.push(Restored { from: source.from.to_owned(), to: source.to.to_owned(), at: source.at, written });
+        let to = options.destination(source.from).to_owned();
+        restored.push(Restored { from: source.from.to_owned(), to, at: source.at, written });
     }
     Ok(restored)
 }
@@ -416,21 +423,6 @@ fn with_selected(start: &Manifest, selected: &BTreeMap<String, Selected<'_>>, op
     manifest
 }
 
-fn source<'a>(
-    chain: &'a [Manifest],
-    from: &'a str,
-    to: &'a str,
-    files: KeyspaceFiles<'a>,
-    spans: &'a KeySpans,
-) -> Result<Source<'a>> {
-    let levels: Vec<_> = chain.iter().filter_map(|manifest| Some((manifest, manifest.keyspaces.get(from)?))).collect();
-    let missing = || BackupError::damaged(format!("there is no full backup of keyspace {from}"));
-    let whole = levels.iter().rposition(|(_, keyspace)| !keyspace.is_incremental).ok_or_else(missing)?;
-    let levels = levels.get(whole..).unwrap_or_default().to_vec();
-    let (manifest, last) = *levels.last().ok_or_else(missing)?;
-    Ok(Source { from, to, levels, last, at: manifest.timestamp(), archived: None, files, spans })
-}
-
 async fn write(client: &Client, job: &Job<'_>, progress: &Progress) -> Result<Written> {
     let Job { ref source, destination, work, .. } = *job;
     let keyspace = client.keyspace(source.to);
@@ -441,14 +433,18 @@ async fn write(client: &Client, job: &Job<'_>, progress: &Progress) -> Result<Wr
     if destination != Destination::Absent && work != Work::Overwrite {
         mark_redis_copy(client, &keyspace, source.holds_redis_rows()).await?;
     }
-    let writer =
-        Writer::new(&keyspace, progress).of_backed_up(source.holds_redis_rows()).keeping_existing(work == Work::Resume);
+    // Among existing keys, an old creation revision would put a lock's former holder ahead of its current one.
+    let is_whole = source.last.settings.is_etcd && work != Work::Overwrite && etcd::accepts_copies(client).await?;
+    let writer = Writer::new(&keyspace, progress)
+        .of_backed_up(source.holds_redis_rows())
+        .keeping_existing(work == Work::Resume)
+        .copying_etcd(is_whole);
     if destination != Destination::Absent {
         writer.keep_consumers().await?;
     }
     let is_sorted = work != Work::Overwrite && may_ingest(client).await;
     let written = copy(source, &writer, is_sorted.then_some(&keyspace)).await?;
-    if destination != Destination::Configured {
+    if destination != Destination::Configured && !job.is_staged {
         let mut request = source.last.settings.complete(source.to);
         // A backup without retention must not take the keyspace out of this cluster's archive.
         request.retention_seconds.take_if(|seconds| *seconds == 0);
@@ -470,46 +466,6 @@ async fn note_origin(client: &Client, source: &Source<'_>) {
     // A failure is ignored: restoring into an existing keyspace needs no permission to manage it, and positions that
     // name their cluster are refused in any case.
     let _ = client.admin().latest().update_keyspace(request).await;
-}
-
-/// Writes all keys of a source. The leased keys of an etcd keyspace follow once all its leases are known.
-async fn copy(source: &Source<'_>, writer: &Writer<'_>, sorted: Option<&Keyspace>) -> Result<Written> {
-    let mut written = copy_files(source, writer, sorted).await?;
-    if source.last.settings.is_etcd && written.leased > 0 {
-        let attached = copy_files(source, &writer.for_leased_keys(), None).await?.entries;
-        written.entries += attached;
-        written.leased = written.leased.saturating_sub(attached);
-    }
-    Ok(written)
-}
-
-/// Passes all files of a source to the writer. With `sorted`, the full backup comes first and in key order, while the
-/// keyspace is still empty.
-async fn copy_files(source: &Source<'_>, writer: &Writer<'_>, sorted: Option<&Keyspace>) -> Result<Written> {
-    let Source { files, spans, .. } = *source;
-    let mut written = Written::default();
-    let mut levels = source.levels.as_slice();
-    if let Some(keyspace) = sorted
-        && let Some((&full, increments)) = levels.split_first()
-        && is_worth_sorting(full.1.entries, full.1.bytes)
-    {
-        let archived = source.archived.as_ref().map(|(archived, _)| archived);
-        written.add(Fill { full, increments, archived, files, spans }.write(keyspace, writer).await?);
-        levels = increments;
-    }
-    if let Some((archived, files)) = &source.archived {
-        written.add(archived.write(*files, writer).await?);
-    }
-    for (number, (manifest, backup)) in levels.iter().enumerate().rev() {
-        let write =
-            |part| async move { writer.write(read_listed(files, manifest, part).await?.entries(), number == 0).await };
-        let mut parts = stream::iter(&backup.parts).map(write).buffer_unordered(CONCURRENT_PARTS);
-        while let Some(part) = parts.try_next().await? {
-            written.add(part);
-        }
-    }
-    writer.finish().await?;
-    Ok(written)
 }
 
 /// Returns the destination name of each keyspace to restore, by its name in the backup.

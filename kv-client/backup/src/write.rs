@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 
 use crate::error::{ErrorContext as _, Result};
 use crate::key_counts::is_user_key;
-use crate::leases::{LeaseTtls, NewLeases, backed_up_lease};
+use crate::leases::{NewLeases, SkippedLeases, backed_up_lease, etcd_copy};
 use crate::part::Entry;
 use crate::progress::Progress;
 use crate::redis_values::{Mode, ValueWriter};
@@ -84,8 +84,9 @@ pub(crate) struct Writer<'a> {
     /// Set for a Redis database. The lock is held while rows are written, so that no value is published before all its
     /// pages are.
     values: Option<tokio::sync::Mutex<ValueWriter>>,
-    /// The leases that were skipped.
-    lease_ttls: Mutex<LeaseTtls>,
+    /// Whether entries keep their lease ids, etcd versions and creation revisions.
+    copies_etcd: bool,
+    skipped_leases: Mutex<SkippedLeases>,
     /// If set, only the keys of these leases are written.
     new_leases: Option<NewLeases>,
 }
@@ -102,7 +103,8 @@ impl<'a> Writer<'a> {
             keeps_existing: false,
             existing_values: Mutex::default(),
             values: None,
-            lease_ttls: Mutex::default(),
+            copies_etcd: false,
+            skipped_leases: Mutex::default(),
             new_leases: None,
         }
     }
@@ -125,21 +127,29 @@ impl<'a> Writer<'a> {
         Self { keeps_existing, ..self }
     }
 
+    /// Chooses whether entries keep their lease ids, etcd versions and creation revisions. The keyspace must be closed.
+    pub(crate) fn copying_etcd(self, copies_etcd: bool) -> Self {
+        Self { copies_etcd, ..self }
+    }
+
     /// Continues with a limiter that has already adapted to the cluster.
     pub(crate) fn limited_by(self, writes: Limiter) -> Self {
         Self { writes, ..self }
     }
 
-    /// Returns a writer for a second pass over the same files, which writes the leased keys that this one skipped.
+    /// Returns a writer for a second pass over the same files, if this one has skipped leases and their keys.
     ///
-    /// Existing keys stay: under a new lease, a key would expire although its client still renews the old one.
-    pub(crate) fn for_leased_keys(&self) -> Self {
-        Self {
+    /// With new leases, existing keys stay: a key would expire although its client still renews the old one.
+    pub(crate) fn for_leases(&self) -> Option<Self> {
+        let SkippedLeases { ttls, lacks_order } = std::mem::take(&mut *self.skipped_leases.lock());
+        let copies_etcd = self.copies_etcd && !lacks_order;
+        (!ttls.is_empty()).then(|| Self {
             only_counts: self.only_counts,
-            keeps_existing: true,
-            new_leases: Some(NewLeases::new(std::mem::take(&mut *self.lease_ttls.lock()))),
+            keeps_existing: !copies_etcd,
+            copies_etcd,
+            new_leases: Some(NewLeases::new(ttls)),
             ..Self::new(self.keyspace, self.progress)
-        }
+        })
     }
 
     /// Leaves the existing keys of consumers as they are. An older position would deliver acknowledged changes again,
@@ -200,7 +210,7 @@ impl<'a> Writer<'a> {
             Ok(group)
         });
         let put = |group: WriteGroup<Entry>| async move {
-            self.record(&group, sorted.write(group.writes(), Entry::bytes, put).await)
+            self.record(&group, sorted.write(group.writes(), Entry::bytes, self.put_operation()).await)
         };
         groups.try_for_each_concurrent(queued_groups, put).await?;
         Ok(*written.lock())
@@ -218,7 +228,7 @@ impl<'a> Writer<'a> {
             }
             let keys = u64::from(is_user_key(&entry, self.values.is_some()));
             if let Some(leases) = &self.new_leases {
-                if leases.has(&entry) {
+                if leases.has(&entry) || (self.copies_etcd && backed_up_lease(&entry).is_some()) {
                     result.entries += keys;
                     puts.extend((!self.only_counts).then_some(entry));
                 }
@@ -239,7 +249,7 @@ impl<'a> Writer<'a> {
                 Lifetime::Expired => result.expired += keys,
                 Lifetime::Leased => {
                     result.leased += keys;
-                    self.lease_ttls.lock().extend(backed_up_lease(&entry));
+                    self.skipped_leases.lock().add(&entry);
                 }
                 Lifetime::Deleted => {}
             }
@@ -248,7 +258,7 @@ impl<'a> Writer<'a> {
             puts = self.missing(puts).await?;
             result.entries += self.drop_existing_values(&mut parts).await?;
         }
-        if let Some(leases) = &self.new_leases {
+        if let Some(leases) = self.new_leases.as_ref().filter(|_| !self.copies_etcd) {
             leases.attach(self.keyspace, &self.writes, &mut puts).await?;
         }
         Ok(Selected { counts: result, puts, parts })
@@ -356,7 +366,14 @@ impl<'a> Writer<'a> {
 
     async fn put(&self, group: WriteGroup<Entry>) -> Result<()> {
         self.begin(&group).await;
-        self.record(&group, self.writes.write_all(self.keyspace, group.writes(), Entry::bytes, put).await)
+        self.record(
+            &group,
+            self.writes.write_all(self.keyspace, group.writes(), Entry::bytes, self.put_operation()).await,
+        )
+    }
+
+    fn put_operation(&self) -> fn(Batch, &Entry) -> Batch {
+        if self.copies_etcd { put_etcd_copy } else { put }
     }
 
     /// Waits until the rate limit allows writing a group.
@@ -371,6 +388,13 @@ impl<'a> Writer<'a> {
         }
         self.progress.add(report.applied, group.bytes() as u64);
         Ok(())
+    }
+}
+
+fn put_etcd_copy(batch: Batch, entry: &Entry) -> Batch {
+    match etcd_copy(entry) {
+        Some(copy) => batch.put_etcd_copy(copy),
+        None => put(batch, entry),
     }
 }
 
@@ -400,7 +424,9 @@ impl Lifetime {
             Entry { deleted: true, .. } => Self::Deleted,
             Entry { lease_id: 1.., .. } => Self::Leased,
             // Older builds backed up claims without an expiry. Restored like that, they would hold their locks for ever.
-            Entry { expires_ms: 0, .. } if matches!(class(entry), RowClass::Claim | RowClass::GroupClaim) => {
+            Entry { expires_ms: 0, create_revision: 0, .. }
+                if matches!(class(entry), RowClass::Claim | RowClass::GroupClaim) =>
+            {
                 Self::Leased
             }
             Entry { expires_ms: 0, .. } => Self::Permanent,

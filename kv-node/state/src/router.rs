@@ -148,6 +148,10 @@ impl RoutingState<'_> {
         if let Some(shard) = shard
             && shard.keyspace() != id
         {
+            // The sender and this node are on different sides of a keyspace's replacement.
+            if self.view.keyspace_by_id(shard.keyspace()).is_some_and(|other| other.store_id() == keyspace.store_id()) {
+                return Err(ServiceError::ShardNotFound { shard: shard.id() });
+            }
             let why = format!("{} is not a shard of keyspace {:?}", shard.id(), keyspace.name);
             return Err(ServiceError::invalid("header.shard_id", why));
         }

@@ -34,6 +34,7 @@ def check(version: Version) -> Iterator[Finding]:
     for release, file in records(EXPECTED):
         with running(version, file.with_name(ARCHIVE)) as cluster:
             found = answers(cluster)
+            yield f"{release}: the backup replaces the upgraded store", replacement_problems(cluster)
         for name, expected in json.loads(file.read_text()).items():
             yield f"{release}: {name}", [] if found[name] == expected else [f"is {found[name]}, not {expected}"]
 
@@ -85,6 +86,22 @@ def answers(cluster: Cluster) -> dict[str, Any]:
             if not one.lease
         ]
     return found
+
+
+def replacement_problems(cluster: Cluster) -> list[str]:
+    """The backup has no creation revisions, so its leased key must get a new lease."""
+    cluster.json("upgrade finish")
+    with connect(cluster) as etcd:
+        expected = [(one.key, one.value) for one in etcd.call("Range", **ALL_KEYS).kvs]
+        seen = etcd.call("Put", key=b"/lost").header.revision
+        cluster.json('backup restore "$KV_HOME/backups" --replace --yes')
+        found = etcd.call("Range", **ALL_KEYS).kvs
+    checks = {
+        "the keys or values differ": [(one.key, one.value) for one in found] == expected,
+        "a revision is not raised": all(one.mod_revision > seen for one in found),
+        "no key has a new lease": any(one.lease not in (0, LEASE) for one in found),
+    }
+    return [problem for problem, holds in checks.items() if not holds]
 
 
 def write(etcd: Client, phase: bytes) -> None:

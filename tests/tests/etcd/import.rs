@@ -25,7 +25,7 @@ fn recorded(name: &str) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_imported_etcd_snapshot_has_its_keys_new_leases_and_higher_revisions() -> Result<()> {
+async fn an_imported_etcd_snapshot_has_its_keys_leases_and_higher_revisions() -> Result<()> {
     let cluster = Cluster::start(one_node()).await?;
     let etcd = create(&cluster, "").await?;
     let file = tempfile::NamedTempFile::new()?;
@@ -43,7 +43,8 @@ async fn an_imported_etcd_snapshot_has_its_keys_new_leases_and_higher_revisions(
     for kv in original["kvs"].as_array().context("no keys")? {
         let bytes = |name: &str| STANDARD.decode(kv[name].as_str().unwrap_or_default());
         // The id of each lease is its TTL.
-        expected.insert(bytes("key")?, (bytes("value")?, kv["lease"].as_i64()));
+        let numbers = ["lease", "create_revision", "version"].map(|name| kv[name].as_i64());
+        expected.insert(bytes("key")?, (bytes("value")?, numbers));
     }
     let etcd = connect(&cluster, 1).await?;
     let all = etcd.call(pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }).await?;
@@ -54,8 +55,8 @@ async fn an_imported_etcd_snapshot_has_its_keys_new_leases_and_higher_revisions(
             0 => None,
             id => Some(etcd.call(pb::LeaseTimeToLiveRequest { id, keys: false }).await?.granted_ttl),
         };
-        ensure!(kv.mod_revision > seen && kv.lease >= 0 && ttl != Some(kv.lease), "{kv:?}");
-        found.insert(kv.key.to_vec(), (kv.value.to_vec(), ttl));
+        ensure!(kv.mod_revision > seen && ttl.unwrap_or(0) == kv.lease, "{kv:?}");
+        found.insert(kv.key.to_vec(), (kv.value.to_vec(), [ttl, Some(kv.create_revision), Some(kv.version)]));
     }
     ensure!(found == expected);
     ensure!(compacted_for(&etcd, seen + 1).await? == revision);
@@ -68,12 +69,14 @@ async fn an_imported_etcd_snapshot_has_its_keys_new_leases_and_higher_revisions(
     prints(&cluster, "keyspace describe store", 0, &revisions).await?;
     prints(&cluster, &format!("-k store import {path}"), 1, "is not empty").await?;
 
+    // The second keyspace has the name of a deleted one, so it starts at a raised revision.
+    let name = "other";
     for version in ["3.4", "3.6-member"] {
-        let name = version.replace("3.", "v");
         fs::copy(recorded(&format!("etcd-{version}.db")), file.path())?;
         run(&cluster, &format!("keyspace create {name} --etcd"), 0).await?;
         prints(&cluster, &format!("-k {name} import {path} --prefix old/"), 0, "serves etcd clients").await?;
         run(&cluster, &format!("-k {name} get old/empty"), 0).await?;
+        run(&cluster, &format!("keyspace delete {name} --yes"), 0).await?;
     }
     cluster.finish().await
 }

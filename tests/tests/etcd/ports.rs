@@ -42,14 +42,15 @@ async fn an_etcd_address_without_a_keyspace_serves_the_store_of_each_user() -> R
     operator.put("/default", "later").await?;
     let ended = timeout(HANG_TIMEOUT, former.receive()).await??;
     ensure!(ended.canceled && ended.events.is_empty(), "{ended:?}");
-    for _ in 0..2 {
+    for is_reused in [false, true] {
         await_closed(&by_user, "keyspace \"own\" does not exist").await?;
         wait::until("the name to be free", HANG_TIMEOUT, || run(&cluster, "keyspace create own --etcd", 0)).await?;
         await_closed(&by_user, "permission denied").await?;
         run(&cluster, "role grant ann read,write:own", 0).await?;
         let mut stream = watch(&by_user, "/", 0).await?;
-        by_user.put("/own", "v").await?;
-        expect_events(&mut stream, &["PUT /own 2"]).await?;
+        let revision = by_user.put("/own", "v").await?;
+        ensure!(if is_reused { revision > 3 } else { revision == 2 }, "the first write has revision {revision}");
+        expect_events(&mut stream, &[&format!("PUT /own {revision}")]).await?;
         ensure!(operator.get("/own").await?.is_none() && by_address.get("/own").await?.is_none());
         for (etcd, port) in [(&by_user, DEFAULT_KEYSPACE), (&by_address, STORE)] {
             ensure!(client_urls(etcd).await? == [format!("https://{}", cluster.etcd_address(1, port))]);

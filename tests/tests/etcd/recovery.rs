@@ -18,7 +18,7 @@ use super::support::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_etcd_keyspace_has_higher_revisions_and_new_leases() -> Result<()> {
+async fn a_restored_etcd_keyspace_has_higher_revisions_and_its_leases() -> Result<()> {
     let cluster = Cluster::start(one_node()).await?;
     let etcd = create(&cluster, "--retention 2h").await?;
     let directory = tempfile::tempdir()?;
@@ -37,7 +37,7 @@ async fn a_restored_etcd_keyspace_has_higher_revisions_and_new_leases() -> Resul
     let etcd = connect(&cluster, 1).await?;
     check_raised(&etcd, seen, &["/increment", "/large", "/leased", "/small"]).await?;
     let lease = etcd.get("/leased").await?.map_or(0, |kv| kv.lease);
-    ensure!(lease > 0 && lease != LEASE, "the key has the lease {lease}");
+    ensure!(lease == LEASE, "the key has the lease {lease}");
     ensure!(etcd.get("/increment").await?.is_some_and(|kv| kv.value == largest_value(1)));
     prints(&cluster, "-o json keyspace list", 0, "7200").await?;
 
@@ -118,7 +118,11 @@ async fn a_point_in_time_restore_undoes_a_deletion_despite_a_compaction() -> Res
     run(&cluster, "keyspace delete store --yes", 0).await?;
     run(&cluster, &restore, 0).await?;
     check_raised(&connect(&cluster, 1).await?, seen, &["/large", "/leased", "/small"]).await?;
-    ensure!(etcd.get("/leased").await?.is_some_and(|kv| kv.value == "v" && kv.lease != 0));
+    let leased = etcd.get("/leased").await?.unwrap_or_default();
+    ensure!(
+        leased.value == "v" && (leased.lease, leased.create_revision, leased.version) == (LEASE, 2, 2),
+        "{leased:?}"
+    );
     cluster.finish().await
 }
 

@@ -129,7 +129,7 @@ async fn a_quota_and_a_rate_limit_stop_only_their_own_store() -> Result<()> {
     let mut stores = Stores::start().await?;
     let (ann, bob) = stores.ann_and_bob().await?;
     tokio::try_join!(ann.put("/large", largest_value(0)), bob.put("/large", largest_value(1)))?;
-    // Stopping flushes, and only flushed data counts.
+    // The size survives a restart.
     stores.cluster.node_mut(1).stop().await?;
     stores.cluster.restart(1).await?;
     let (ann, bob) = stores.ann_and_bob().await?;
@@ -152,6 +152,23 @@ async fn a_quota_and_a_rate_limit_stop_only_their_own_store() -> Result<()> {
         }
         stores.run(&format!("tenant update {tenant} --ops 0")).await?;
     }
+    stores.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replaced_stores_keep_their_tenants_grants_and_users() -> Result<()> {
+    let stores = Stores::start().await?;
+    let (ann, bob) = stores.ann_and_bob().await?;
+    tokio::try_join!(fill(&ann), fill(&bob))?;
+    stores.run("backup create DIR/backup").await?;
+    let seen = tokio::try_join!(ann.put("/lost", "v"), bob.put("/lost", "v"))?;
+    stores.run("backup restore DIR/backup --replace --yes").await?;
+    check_raised(&ann, seen.0, &["/large", "/leased", "/small"]).await?;
+    check_raised(&bob, seen.1, &["/large", "/leased", "/small"]).await?;
+    denied("another user's store", stores.client("bob", STORE).await?.get("/small").await)?;
+    ensure!(stores.run("apply DIR/stores.yaml").await?.contains("the cluster matches the file"));
+    stores.run("tenant update bob --bytes 1KiB").await?;
+    await_alarm(&bob, true).await?;
     stores.cluster.finish().await
 }
 

@@ -24,8 +24,7 @@ pub struct Reader<R = File> {
     pages: Pages<R>,
     live: LiveKeys,
     revision: i64,
-    /// TTL in seconds, by lease id.
-    leases: HashMap<i64, u64>,
+    leases: HashMap<i64, Lease>,
     users: u64,
     now_ms: u64,
     summary: Summary,
@@ -39,6 +38,10 @@ pub struct LiveKey {
     pub key: Bytes,
     /// Its value.
     pub value: Bytes,
+    /// The revision that created it.
+    pub create_revision: i64,
+    /// The number of its writes since then.
+    pub version: i64,
     /// Its lease, unless that is missing from the snapshot.
     pub lease: Option<KeyLease>,
 }
@@ -113,9 +116,9 @@ impl<R: Read + Seek> Reader<R> {
         }
         let next = self.live.next(&mut self.pages);
         self.has_ended = !matches!(next, Ok(Some(_)));
-        let Some(KeyValue { key, value, lease }) = next? else { return Ok(None) };
+        let Some(KeyValue { key, value, create_revision, version, lease }) = next? else { return Ok(None) };
         self.summary.entries += 1;
-        Ok(Some(LiveKey { key, value, lease: self.lease(lease) }))
+        Ok(Some(LiveKey { key, value, create_revision, version, lease: self.lease(lease) }))
     }
 }
 
@@ -159,14 +162,24 @@ impl<R> Reader<R> {
         self.users
     }
 
+    /// Returns the id and the granted TTL of every lease, also of those without keys.
+    pub fn leases(&self) -> impl Iterator<Item = (i64, Duration)> {
+        self.leases.values().filter(|lease| lease.number != 0).map(|lease| (lease.number, duration(lease.granted)))
+    }
+
     fn lease(&mut self, id: i64) -> Option<KeyLease> {
         if id == 0 {
             return None;
         }
-        let seconds = self.leases.get(&id);
+        let seconds =
+            self.leases.get(&id).map(|lease| if lease.remaining > 0 { lease.remaining } else { lease.granted });
         self.summary.lost_leases += u64::from(seconds.is_none());
-        seconds.map(|seconds| KeyLease { id, ttl: Duration::from_secs(*seconds) })
+        seconds.map(|seconds| KeyLease { id, ttl: duration(seconds) })
     }
+}
+
+fn duration(seconds: i64) -> Duration {
+    Duration::from_secs(seconds.try_into().unwrap_or(0))
 }
 
 /// Returns the revision of the last compaction, which exceeds those of all keys if it removed the last deletion.
@@ -191,13 +204,12 @@ fn count_items<R: Read + Seek>(pages: &mut Pages<R>, bucket: Bytes) -> Result<u6
     Ok(count)
 }
 
-fn read_leases<R: Read + Seek>(pages: &mut Pages<R>, bucket: Bytes) -> Result<HashMap<i64, u64>, DumpError> {
+fn read_leases<R: Read + Seek>(pages: &mut Pages<R>, bucket: Bytes) -> Result<HashMap<i64, Lease>, DumpError> {
     let mut tree = Tree::of_bucket(pages, bucket)?;
     let mut leases = HashMap::new();
     while let Some(item) = tree.next(pages)? {
         let lease = Lease::decode(item.value).map_err(|_| pages.damaged("invalid lease record"))?;
-        let seconds = if lease.remaining > 0 { lease.remaining } else { lease.granted };
-        leases.insert(lease.number, seconds.try_into().unwrap_or(0));
+        leases.insert(lease.number, lease);
     }
     Ok(leases)
 }
@@ -208,6 +220,6 @@ impl<R: Read + Seek> Iterator for Reader<R> {
     fn next(&mut self) -> Option<Self::Item> {
         let next = self.next_key().transpose()?;
         let expires_ms = |lease: KeyLease| self.now_ms.saturating_add(lease.ttl.as_secs().saturating_mul(1000));
-        Some(next.map(|LiveKey { key, value, lease }| Entry { key, value, expires_ms: lease.map(expires_ms) }))
+        Some(next.map(|LiveKey { key, value, lease, .. }| Entry { key, value, expires_ms: lease.map(expires_ms) }))
     }
 }

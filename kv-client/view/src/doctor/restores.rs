@@ -20,7 +20,8 @@ pub fn unfinished(command: &str, keyspaces: &[String]) -> Finding {
         ("a restore", "if it was interrupted, repeat it, with --users if it had that option")
     };
     let deletions = keyspaces.iter().map(|name| help("or give it up", format!("kvctl keyspace delete {name}")));
-    let what = format!("{operation} into {subject} is running or was interrupted, so the cluster lacks keys");
+    let effect = if words.last() == Some(&"--replace") { "no store is replaced yet" } else { "the cluster lacks keys" };
+    let what = format!("{operation} into {subject} is running or was interrupted, so {effect}");
     let command = if command.is_empty() { "kvctl backup restore TARGET" } else { command };
     finding(Severity::Warning, "restore-unfinished", subject, what).help(repeat, command).help_all(deletions.collect())
 }

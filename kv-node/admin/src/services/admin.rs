@@ -333,6 +333,9 @@ impl AdminService for AdminApi {
             let (change, keyspace) = keyspaces::update(records, message, now_ms())?;
             Ok((change, UpdateKeyspaceResponse { keyspace: Some(keyspace) }))
         };
+        if request.get_ref().pause_for_keyspace_id.is_some() {
+            return self.commit_fence(request, decide).await;
+        }
         self.commit_or_dry_run(request, decide).await
     }
 

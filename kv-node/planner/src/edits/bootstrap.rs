@@ -60,6 +60,7 @@ pub fn first_records(
         settings,
         storage_key_generation: 0,
         alert_webhook: None,
+        deleted_etcd_keyspaces: Vec::new(),
         next_backup_schedule_id: 1,
     }));
     change.put(Record::Keyspace(Keyspace {

@@ -1,6 +1,7 @@
 //! Catalog edits that create, update and delete keyspaces (named sets of keys, each with its own shards and policy).
 
 mod settings_check;
+mod replacement;
 mod etcd;
 
 use bytes::Bytes;
@@ -16,8 +17,8 @@ use kv_proto::keys;
 use kv_proto::levels::{LEASES, REDIS_KEYSPACES, SCHEDULES, SPLITS, of_catalog};
 use kv_proto::limits::{KEY_BYTES_MAX, KEYSPACE_SHARDS_MAX, NAME_BYTES_MAX};
 use kv_proto::pb::admin::v1::{
-    Cluster, CreateKeyspaceRequest, EtcdKeyspace, Keyspace, KeyspaceKind, KeyspaceState, Replica, ReplicaRole, Shard,
-    SplitMode, UpdateKeyspaceRequest,
+    Cluster, CreateKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceState, Replica, ReplicaRole, Shard, SplitMode,
+    UpdateKeyspaceRequest,
 };
 use kv_proto::{placement, redis_rows};
 
@@ -73,6 +74,10 @@ pub fn create(
     let is_few_by_choice = replicas < default_replicas(member_count(records));
     let plan = Plan { request, id, replicas, is_few_by_choice };
     let (mut change, mut keyspace) = plan.change(cluster.clone(), loads)?;
+    keyspace.etcd = etcd::initial_state(&cluster, request, now_ms)?;
+    if request.replaces_keyspace_id != 0 {
+        replacement::stage(records, request.replaces_keyspace_id, &mut keyspace, &mut change)?;
+    }
     keyspace.is_redis_copy = request.is_redis_copy && may_be_redis_copy(&cluster, &keyspace);
     keyspace.retention_seconds = initial_retention_seconds(records, &keyspace);
     let asks = !request.tenant.is_empty() || request.audit != 0 || request.max_age_seconds != 0;
@@ -105,6 +110,9 @@ pub fn update(
     let found =
         records.keyspaces.values().find(|keyspace| keyspace.name == request.name && keyspace.name != SYSTEM_NAME);
     let known = found.ok_or_else(|| ServiceError::KeyspaceNotFound { name: request.name.clone() })?;
+    if let Some(staging_id) = request.pause_for_keyspace_id.or(request.replace_with_keyspace_id) {
+        return replacement::advance(records, known, staging_id, request, now_ms);
+    }
     let mut keyspace = known.clone();
     if request.audit != 0 {
         keyspace.audit = request.audit;
@@ -255,7 +263,6 @@ impl Plan<'_> {
             state: KeyspaceState::Creating.into(),
             epoch: 1,
             split: if self.request.etcd { SplitMode::Off } else { SplitMode::Unspecified }.into(),
-            etcd: self.request.etcd.then_some(EtcdKeyspace { generation: 0, is_restoring: self.request.is_restoring }),
             ..Keyspace::default()
         };
         change.put(Record::Cluster(cluster));
@@ -367,7 +374,7 @@ fn split_violations(request: &CreateKeyspaceRequest, add_violation: &mut impl Fn
     }
 }
 
-/// Marks a keyspace as being deleted. Requests for it are refused from then on.
+/// Marks a keyspace and its staging keyspace as being deleted. Requests for it are refused from then on.
 pub fn delete(records: &Records, name: &str) -> Result<(Change, Keyspace), ServiceError> {
     if name == SYSTEM_NAME {
         return Err(refused("the system keyspace holds the catalog"));
@@ -376,9 +383,12 @@ pub fn delete(records: &Records, name: &str) -> Result<(Change, Keyspace), Servi
     let mut keyspace = found.ok_or_else(|| ServiceError::KeyspaceNotFound { name: name.to_owned() })?.clone();
     let mut change = Change::default();
     if keyspace.state() != KeyspaceState::Deleting {
-        keyspace.set_state(KeyspaceState::Deleting);
-        keyspace.epoch += 1;
+        keyspace = replacement::deleting(&keyspace);
         change.put(Record::Keyspace(keyspace.clone()));
+        for staging in replacement::staging_keyspaces(records, keyspace.keyspace_id) {
+            change.put(Record::Keyspace(replacement::deleting(staging)));
+        }
+        etcd::remember_deletion(cluster(records)?, &keyspace, &mut change);
     }
     Ok((change, keyspace))
 }

@@ -45,6 +45,8 @@ pub(super) fn create_keyspace(change: &Change) -> CreateKeyspaceRequest {
         max_age_seconds: fields.number("max_age").unwrap_or(0),
         etcd: fields.flag("etcd"),
         is_restoring: false,
+        replaces_keyspace_id: 0,
+        is_first_use: false,
         is_redis_copy: false,
     }
 }

@@ -78,7 +78,10 @@ impl ClusterState {
             objects.insert((Kind::Tenant, tenant.name.clone()), tenant_fields(tenant));
         }
         for keyspace in &catalog.keyspaces {
-            if keyspace.keyspace_id == SYSTEM_KEYSPACE.0 || keyspace.state() == KeyspaceState::Deleting {
+            if keyspace.keyspace_id == SYSTEM_KEYSPACE.0
+                || keyspace.state() == KeyspaceState::Deleting
+                || keyspace.is_staging()
+            {
                 continue;
             }
             let id = (Kind::Keyspace, keyspace.name.clone());

@@ -22,6 +22,8 @@ use crate::io::duration;
 use crate::io::exit::{Exit, Failure};
 
 const RESUME_HINT: &str = "the restore is unfinished: run the same command again to continue it";
+const SWAP_HINT: &str = "a store is not replaced if `kvctl keyspace list` still shows its staging keyspace: delete that \
+    keyspace, and repeat the command with --only STORE";
 
 /// Arguments of `backup restore`.
 #[derive(Clone, Debug, clap::Args)]
@@ -46,6 +48,12 @@ pub(crate) struct RestoreArgs {
     /// Overwrite existing keys; keys that are not in the backup are kept
     #[arg(long)]
     overwrite: bool,
+    /// Replace existing etcd keyspaces atomically; they keep their tenant, settings and grants
+    #[arg(long, conflicts_with = "overwrite")]
+    replace: bool,
+    /// Do not prompt for confirmation of --replace
+    #[arg(long, short)]
+    yes: bool,
     /// Check all files and names, and write nothing
     #[arg(long)]
     dry_run: bool,
@@ -66,6 +74,7 @@ impl RestoreArgs {
             words.push(format!("--only {}", keyspaces.join(",")));
         }
         words.extend(self.rename.iter().map(|(old, new)| format!("--rename {old}={new}")));
+        words.extend(self.replace.then(|| "--replace".to_owned()));
         words.join(" ")
     }
 }
@@ -136,6 +145,15 @@ fn renaming(text: &str) -> Result<(String, String), String> {
 }
 
 impl Context {
+    async fn confirm_replacement(&self, options: &restore::Options, backup_id: &str) -> Result<(), Failure> {
+        let names = options.keyspaces.iter().map(|from| options.renamed.get(from).unwrap_or(from).as_str());
+        let names = names.collect::<Vec<_>>().join(", ");
+        let stores = if names.is_empty() { "every restored etcd keyspace" } else { &names };
+        let danger = format!("--replace discards the current data of {stores}");
+        let question = format!("{danger}. Restore backup {backup_id}? Type yes:");
+        self.confirm_that(&question, &danger, "nothing was changed").await
+    }
+
     /// Runs `backup restore`.
     pub(super) async fn restore_backup(&self, args: &RestoreArgs) -> Result<Exit, Failure> {
         let target = self.open_target(&args.target, false)?;
@@ -151,6 +169,7 @@ impl Context {
             renamed: args.rename.iter().cloned().collect::<BTreeMap<_, _>>(),
             at: args.at.point,
             overwrite: args.overwrite,
+            replace: args.replace,
             is_dry_run: args.dry_run,
             users: None,
         };
@@ -164,11 +183,14 @@ impl Context {
         if args.users {
             options.users = Some(Users::read(&target, &manifest).await.map_err(failed)?);
         }
+        if args.replace && !args.dry_run && !args.yes {
+            self.confirm_replacement(&options, &id).await?;
+        }
         if !args.dry_run {
             self.if_stopped(Failure::interrupted("interrupted").advise(RESUME_HINT));
         }
         let done = restore_keyspaces(&self.client, &target, manifest, &options, &command, &progress);
-        let (mut report, markers) = self.with_progress(&progress, "restored", done).await.map_err(|error| {
+        let (mut report, pending) = self.with_progress(&progress, "restored", done).await.map_err(|error| {
             let is_refusal = matches!(error, BackupError::Refused { .. });
             let failure = failed(error);
             if progress.has_written() && !is_refusal && !failure.is_access_denied() {
@@ -193,7 +215,11 @@ impl Context {
             }
             None => RestoredUsers::default(),
         };
-        markers.finish().await.map_err(|error| failed(error).or_advise(RESUME_HINT))?;
+        let hint = if args.replace { SWAP_HINT } else { RESUME_HINT };
+        if !args.dry_run {
+            self.if_stopped(Failure::interrupted("interrupted").advise(hint));
+        }
+        pending.finish().await.map_err(|error| failed(error).or_advise(hint))?;
         let json = json!({
             "backup": id,
             "dry_run": args.dry_run,

@@ -48,6 +48,9 @@ const LOCAL_VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest wait for the other nodes to see a change. Some may be unreachable.
 const PEER_VIEW_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// The same for a change that makes nodes hold requests back. It is less than etcd clients wait for a leader.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Response header: the first catalog version that includes the change.
 const VERSION: &str = "kv-catalog-version";
 
@@ -149,6 +152,21 @@ impl AdminApi {
             return self.dry_run(request, decide).await;
         }
         self.commit_change(request, decide).await
+    }
+
+    /// Like [`Self::commit_or_dry_run`], for a change that slow nodes must also know before the caller continues.
+    pub(super) async fn commit_fence<M: Rpc + AuditSubject>(
+        &self,
+        request: Request<M>,
+        decide: impl Decide<M>,
+    ) -> Result<Response<M::Response>, Status> {
+        let context = ForwardContext::of(&request)?;
+        let response = self.commit_or_dry_run(request, decide).await?;
+        if context.hops == 0 {
+            let version = version_of(&response);
+            self.behind(version, context.until.min(Instant::now() + FENCE_TIMEOUT), false).await;
+        }
+        Ok(response)
     }
 
     /// Returns whether the request is a dry run. Fails if the cluster's feature level does not support that.

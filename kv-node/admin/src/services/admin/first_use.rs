@@ -15,8 +15,13 @@ impl AdminApi {
     pub(crate) async fn create_on_first_use(&self, name: &str, etcd: bool) -> Result<Option<Status>, ServiceError> {
         let waiting = || creating("the cluster is waiting for its initial nodes");
         let replicas = self.shared().first_use_replicas().ok_or_else(waiting)?;
-        let mut request =
-            Request::new(CreateKeyspaceRequest { name: name.to_owned(), replicas, etcd, ..Default::default() });
+        let mut request = Request::new(CreateKeyspaceRequest {
+            name: name.to_owned(),
+            replicas,
+            etcd,
+            is_first_use: true,
+            ..Default::default()
+        });
         request.extensions_mut().insert(Caller::Node);
         Ok(self.create_keyspace(request).await.err())
     }

@@ -71,7 +71,7 @@ subjects! {
     RemoveNodeRequest "RemoveNode": node_id force;
     CreateKeyspaceRequest "CreateKeyspace": name replicas retention_seconds shards tenant audit() max_age_seconds etcd;
     UpdateKeyspaceRequest "UpdateKeyspace": name audit() max_age_seconds split() split_bytes leader_zones
-        retention_seconds is_restoring;
+        retention_seconds is_restoring pause_for_keyspace_id replace_with_keyspace_id;
     DeleteKeyspaceRequest "DeleteKeyspace": name;
     AddLearnerRequest "AddLearner": shard_id node_id;
     PromoteLearnerRequest "PromoteLearner": shard_id node_id;

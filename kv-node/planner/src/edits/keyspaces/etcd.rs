@@ -6,16 +6,21 @@
 //! Not here: raising the revisions for a new generation (kv-raft); refusing a split (`edits::splits`).
 
 use kv_node_base::refusals::refused;
-use kv_node_catalog::records::Records;
+use kv_node_catalog::change::Change;
+use kv_node_catalog::records::{Record, Records};
 use kv_proto::errors::{ServiceError, Violation};
 use kv_proto::etcd::DEFAULT_RETENTION_SECONDS;
-use kv_proto::levels::ETCD;
+use kv_proto::levels::{ETCD, KEYSPACE_SWAP};
 use kv_proto::pb::admin::v1::{
-    CreateKeyspaceRequest, Keyspace, KeyspaceKind, KeyspaceLink, LinkRole, SplitMode, UpdateKeyspaceRequest,
+    Cluster, CreateKeyspaceRequest, EtcdKeyspace, Keyspace, KeyspaceKind, KeyspaceLink, LinkRole, SplitMode,
+    UpdateKeyspaceRequest,
 };
 use kv_proto::redis_rows;
 
 use crate::edits::{check_level, cluster, levels, tenants};
+
+/// The number of deleted names that the catalog remembers. They take at most 17 KiB of the cluster's record.
+const DELETED_NAMES_MAX: usize = 256;
 
 const ONE_SHARD: &str = "must not be set for an etcd keyspace, which has one shard: create further etcd keyspaces to \
     spread the load";
@@ -27,11 +32,16 @@ const NO_REDIS: &str = "belongs to a Redis database, which cannot be an etcd key
 const NO_TENANT_KEYS: &str = "has its own encryption keys, so an etcd keyspace could not compare its values: use a \
     tenant without them, and encryption at rest";
 const NEEDS_RETENTION: &str = "must not be 0 for an etcd keyspace, whose watches need history: set at least 1 second";
+const STAYS_CLOSED: &str = "must stay set in a staging keyspace: repeat `kvctl backup restore --replace`, or delete \
+    the keyspace";
 const NO_MERGES: &str = "must not be a standby that accepts writes, because two etcd keyspaces cannot share their \
     revisions: use a read-only standby";
 
 /// Refuses an etcd keyspace below its feature level.
 pub(super) fn check_etcd_level(level: u32, request: &CreateKeyspaceRequest) -> Result<(), ServiceError> {
+    if request.replaces_keyspace_id != 0 {
+        check_level(level, KEYSPACE_SWAP, "staging keyspaces")?;
+    }
     if request.etcd { check_level(level, ETCD, "etcd keyspaces") } else { Ok(()) }
 }
 
@@ -63,6 +73,36 @@ pub(super) fn resolve(
     Ok(resolved)
 }
 
+/// Returns the etcd state of a new keyspace. Under a name that may have been used before, revisions start raised.
+pub(super) fn initial_state(
+    cluster: &Cluster,
+    request: &CreateKeyspaceRequest,
+    now_ms: u64,
+) -> Result<Option<EtcdKeyspace>, ServiceError> {
+    if !request.etcd {
+        return Ok(None);
+    }
+    let was_deleted = cluster.deleted_etcd_keyspaces.contains(&request.name);
+    if was_deleted && request.is_first_use {
+        return Err(ServiceError::KeyspaceNotFound { name: request.name.clone() });
+    }
+    let may_be_forgotten = cluster.deleted_etcd_keyspaces.len() >= DELETED_NAMES_MAX;
+    let generation = if was_deleted || may_be_forgotten { now_ms } else { 0 };
+    Ok(Some(EtcdKeyspace { generation, is_restoring: request.is_restoring, ..EtcdKeyspace::default() }))
+}
+
+/// Records the name of a deleted keyspace if etcd clients may remember its revisions.
+pub(super) fn remember_deletion(mut cluster: Cluster, keyspace: &Keyspace, change: &mut Change) {
+    if keyspace.etcd.is_none() || keyspace.is_staging() || levels::of_cluster(&cluster).0 < KEYSPACE_SWAP {
+        return;
+    }
+    let names = &mut cluster.deleted_etcd_keyspaces;
+    names.retain(|name| *name != keyspace.name);
+    names.push(keyspace.name.clone());
+    names.drain(..names.len().saturating_sub(DELETED_NAMES_MAX));
+    change.put(Record::Cluster(cluster));
+}
+
 /// Refuses an ordinary keyspace under a name at which a user expects an etcd keyspace.
 fn check_no_etcd_user(records: &Records, name: &str) -> Result<(), ServiceError> {
     let Some(user) = records.users.values().find(|user| !name.is_empty() && user.etcd_keyspace == name) else {
@@ -88,6 +128,7 @@ pub(super) fn update(
         (keyspace.split() != SplitMode::Off, "split", NO_SPLITS),
         (keyspace.split_bytes != 0, "split_bytes", ONE_SHARD),
         (role(keyspace) == LinkRole::Merges, "link.role", NO_MERGES),
+        (keyspace.is_staging() && request.is_restoring == Some(false), "is_restoring", STAYS_CLOSED),
     ])?;
     etcd.is_restoring = request.is_restoring.unwrap_or(etcd.is_restoring);
     // The restore could not write, so the keyspace would stay closed after a takeover.
@@ -111,7 +152,7 @@ fn role(keyspace: &Keyspace) -> LinkRole {
     keyspace.link.as_ref().map_or(LinkRole::Unspecified, KeyspaceLink::role)
 }
 
-fn is_closed_by_link(keyspace: &Keyspace) -> bool {
+pub(super) fn is_closed_by_link(keyspace: &Keyspace) -> bool {
     matches!(role(keyspace), LinkRole::Follows | LinkRole::HandedOver)
 }
 
@@ -125,8 +166,6 @@ fn check(rules: &[(bool, &str, &str)]) -> Result<(), ServiceError> {
 
 #[cfg(test)]
 mod tests {
-    use kv_proto::pb::admin::v1::EtcdKeyspace;
-
     use super::*;
 
     fn keyspace(role: LinkRole) -> Keyspace {
@@ -134,7 +173,7 @@ mod tests {
             retention_seconds: 60,
             split: SplitMode::Off.into(),
             link: (role != LinkRole::Unspecified).then(|| KeyspaceLink { role: role.into(), ..Default::default() }),
-            etcd: Some(EtcdKeyspace { generation: 50, is_restoring: false }),
+            etcd: Some(EtcdKeyspace { generation: 50, is_restoring: false, ..Default::default() }),
             ..Keyspace::default()
         }
     }
@@ -144,6 +183,31 @@ mod tests {
         let request = UpdateKeyspaceRequest { is_restoring, ..Default::default() };
         update(&mut after, &keyspace(from), &request, now_ms).unwrap();
         after.etcd.unwrap()
+    }
+
+    #[test]
+    fn a_deleted_name_starts_raised_even_after_the_catalog_has_forgotten_it() {
+        let cluster = Cluster { feature_level: KEYSPACE_SWAP, ..Cluster::default() };
+        let mut records = Records { cluster: Some(cluster), ..Records::default() };
+        let mut delete = |name: &str| {
+            let mut change = Change::default();
+            let deleted = Keyspace { name: name.to_owned(), ..keyspace(LinkRole::Unspecified) };
+            remember_deletion(records.cluster.clone().unwrap(), &deleted, &mut change);
+            records = change.applied_to(&records, Default::default());
+            records.cluster.clone().unwrap()
+        };
+        let generation = |cluster: &Cluster, name: &str, is_first_use| {
+            let request = CreateKeyspaceRequest { name: name.into(), etcd: true, is_first_use, ..Default::default() };
+            initial_state(cluster, &request, 90).ok().map(|state| state.unwrap().generation)
+        };
+        let mut cluster = delete("old");
+        assert_eq!(generation(&cluster, "new", true), Some(0));
+        assert_eq!([true, false].map(|is_first_use| generation(&cluster, "old", is_first_use)), [None, Some(90)]);
+        for number in 0..DELETED_NAMES_MAX {
+            cluster = delete(&number.to_string());
+        }
+        assert_eq!(cluster.deleted_etcd_keyspaces.len(), DELETED_NAMES_MAX);
+        assert_eq!(generation(&cluster, "old", true), Some(90));
     }
 
     #[test]
@@ -164,7 +228,7 @@ mod tests {
         let request = UpdateKeyspaceRequest { is_restoring: Some(true), ..Default::default() };
         let error = update(&mut standby.clone(), &standby, &request, 7).unwrap_err();
         assert!(error.to_string().contains("is a standby"), "{error}");
-        let etcd = Some(EtcdKeyspace { generation: 0, is_restoring: true });
+        let etcd = Some(EtcdKeyspace { generation: 0, is_restoring: true, ..Default::default() });
         let restoring = Keyspace { etcd, ..keyspace(LinkRole::Unspecified) };
         let error = update(&mut Keyspace { etcd, ..standby }, &restoring, &Default::default(), 7).unwrap_err();
         assert!(error.to_string().contains("unfinished restore"), "{error}");
@@ -173,7 +237,7 @@ mod tests {
     #[test]
     fn the_end_of_a_restore_starts_a_generation_even_if_the_clock_went_back() {
         let set = |is_restoring| updated(LinkRole::Unspecified, LinkRole::Unspecified, Some(is_restoring), 7);
-        assert_eq!(set(true), EtcdKeyspace { generation: 50, is_restoring: true });
-        assert_eq!(set(false), EtcdKeyspace { generation: 51, is_restoring: false });
+        assert_eq!(set(true), EtcdKeyspace { generation: 50, is_restoring: true, ..Default::default() });
+        assert_eq!(set(false), EtcdKeyspace { generation: 51, is_restoring: false, ..Default::default() });
     }
 }

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kv_backup::error::BackupError;
-use kv_backup::etcd_import::{Fingerprint, Import, LeaseTtls, Source};
+use kv_backup::etcd_import::{Fingerprint, Import, Source};
 use kv_backup::part::Entry;
 use kv_client::latest::admin::GetCatalogRequest;
 use kv_client::latest::etcd_revisions;
@@ -67,8 +67,6 @@ impl Migration<'_> {
 struct Snapshot {
     reader: etcd::Reader,
     prefix: Bytes,
-    /// The leases of the entries so far.
-    leases: LeaseTtls,
     /// Covers the entries since the start of the file.
     fingerprint: Fingerprint,
     /// The entries that were read last. Empty at the end of the file.
@@ -80,15 +78,15 @@ impl Snapshot {
         self.chunk.clear();
         let mut bytes = 0;
         while bytes < CHUNK_BYTES
-            && let Some(etcd::LiveKey { key, value, lease }) = self.reader.next_key()?
+            && let Some(etcd::LiveKey { key, value, create_revision, version, lease }) = self.reader.next_key()?
         {
-            let lease = lease.map(|lease| (lease.id.cast_unsigned(), lease.ttl));
-            self.leases.extend(lease);
             let entry = Entry {
                 key: [&self.prefix[..], &key[..]].concat().into(),
                 // The reader's value would keep its whole page in memory.
                 value: Bytes::copy_from_slice(&value),
-                lease_id: lease.map_or(0, |(id, _)| id),
+                lease_id: lease.map_or(0, |lease| lease.id.cast_unsigned()),
+                create_revision,
+                etcd_version: version,
                 ..Entry::default()
             };
             bytes += entry.bytes() + size_of::<Entry>();
@@ -133,7 +131,7 @@ impl Context {
             return Err(failure.advise("save it to a file, and import that"));
         }
         let name = &self.global.keyspace;
-        let (mut snapshot, mut stats) = self.validate_snapshot(migration).await?;
+        let (snapshot, mut stats) = self.validate_snapshot(migration).await?;
         if stats.faults > 0 {
             self.output.note("delete these keys in etcd or change them, and save another snapshot");
             return self.show_validation(&stats, migration.is_dry_run);
@@ -142,7 +140,7 @@ impl Context {
             command: migration.command(name),
             revision: snapshot.reader.revision(),
             fingerprint: snapshot.fingerprint,
-            leases: std::mem::take(&mut snapshot.leases),
+            leases: snapshot.reader.leases().map(|(id, ttl)| (id.cast_unsigned(), ttl)).collect(),
         };
         let mut import = Import::check(&self.client, name, source).await.map_err(failed)?;
         if let Some(warning) = self.quota_warning(stats.bytes).await {
@@ -165,15 +163,15 @@ impl Context {
         self.show_import_result(&stats, done)
     }
 
-    /// Returns a warning if the entries exceed the space quota of the keyspace's tenant. They may fit once compressed.
+    /// Returns a warning if the entries exceed the space quota of the keyspace's tenant.
     async fn quota_warning(&self, bytes: u64) -> Option<String> {
         let catalog = self.admin().get_catalog(GetCatalogRequest {}).await.ok()?.catalog?;
         let keyspace = catalog.keyspaces.iter().find(|keyspace| keyspace.name == self.global.keyspace)?;
         let tenant = catalog.tenants.iter().find(|tenant| tenant.tenant_id == keyspace.tenant_id)?;
         (tenant.bytes != 0 && bytes > tenant.bytes).then(|| {
             format!(
-                "the entries have {}, but the space quota of tenant {name} is {}. Unless they fit when compressed, the \
-                 keyspace will refuse writes with NOSPACE: raise the quota with `kvctl tenant update {name} --bytes SIZE`",
+                "the entries have {}, but the space quota of tenant {name} is {}. The keyspace will refuse \
+                 writes with NOSPACE: raise the quota with `kvctl tenant update {name} --bytes SIZE`",
                 human::size(bytes),
                 human::size(tenant.bytes),
                 name = tenant.name
@@ -187,7 +185,6 @@ impl Context {
         let mut snapshot = Snapshot {
             reader: migration.read(move || etcd::open(&file)).await?,
             prefix: migration.prefix.clone(),
-            leases: LeaseTtls::new(),
             fingerprint: Fingerprint::default(),
             chunk: Vec::new(),
         };
@@ -195,7 +192,7 @@ impl Context {
         snapshot = migration.read(move || snapshot.read_first_chunk()).await?;
         while !snapshot.chunk.is_empty() {
             for entry in &snapshot.chunk {
-                if let Err(why) = check(entry) {
+                if let Err(why) = check(entry, snapshot.reader.revision()) {
                     stats.note(&Failure::usage(with_key(&entry.key, &why)));
                     continue;
                 }
@@ -214,7 +211,7 @@ impl Context {
         self.output.note(&format!(
             "the snapshot is at revision {}, and has {} with {}",
             snapshot.reader.revision(),
-            human::count(snapshot.leases.len(), "lease"),
+            human::count(snapshot.reader.leases().count(), "lease"),
             human::entries(stats.expiring)
         ));
         Ok((snapshot, stats))
@@ -255,11 +252,15 @@ impl Context {
     }
 }
 
-/// Returns why an etcd keyspace cannot hold an entry.
-fn check(entry: &Entry) -> Result<(), String> {
+/// Returns why an etcd keyspace cannot hold an entry of a snapshot at this revision.
+fn check(entry: &Entry, revision: i64) -> Result<(), String> {
     usable_key(entry.key.clone())?;
     if is_hidden(&entry.key) {
         return Err("the name is reserved for kv's leases and replication".to_owned());
+    }
+    let Entry { create_revision, etcd_version, .. } = *entry;
+    if !(1..=revision).contains(&create_revision) || etcd_version < 1 {
+        return Err(format!("its create_revision {create_revision} or its version {etcd_version} is impossible"));
     }
     within(VALUE_BYTES_MAX, "value", &entry.value)
 }

@@ -1,0 +1,156 @@
+//! Replaces etcd keyspaces: a restore writes to a staging keyspace, which the cluster then swaps in (ADR 0103).
+//!
+//! Invariants: the replaced keyspace is neither read nor written, so it may have lost its quorum; a swap names the
+//! staging keyspace by id, so it never publishes one that another restore has created since.
+//!
+//! Not here: filling and resuming, which are the same as for any keyspace (`restore`, `resume`).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kv_client::latest::admin::{CreateKeyspaceRequest, Keyspace, LinkRole, UpdateKeyspaceRequest};
+use kv_client::{Client, Error, ServiceError};
+use kv_proto::levels::KEYSPACE_SWAP;
+use kv_proto::limits::NAME_BYTES_MAX;
+use tokio::time::{Instant, sleep};
+
+use crate::error::{BackupError, ErrorContext as _, Result};
+use crate::etcd::require_level;
+use crate::keyspaces::{catalog, serves};
+use crate::manifest::Manifest;
+use crate::new_keyspace::create_and_wait;
+
+/// How long a swap is repeated while the catalog fails.
+const SWAP_TIMEOUT: Duration = Duration::from_secs(60);
+const SWAP_BACKOFF: Duration = Duration::from_millis(200);
+
+#[derive(Debug)]
+struct Replaceable {
+    keyspace: Keyspace,
+    staging_name: String,
+    /// The keyspace that already has the staging name.
+    staging: Option<Keyspace>,
+}
+
+/// The keyspaces that a restore replaces if they are among its destinations.
+#[derive(Debug, Default)]
+pub(crate) struct Replacements {
+    by_name: BTreeMap<String, Replaceable>,
+}
+
+impl Replacements {
+    /// Finds the cluster's etcd keyspaces, or none unless the restore `replaces`.
+    pub(crate) async fn read(client: &Client, replaces: bool) -> Result<Self> {
+        if !replaces {
+            return Ok(Self::default());
+        }
+        require_level(client, KEYSPACE_SWAP, "--replace").await?;
+        let all = catalog(&client.admin().latest()).await?.keyspaces;
+        let stores = all.iter().filter(|keyspace| keyspace.etcd.is_some() && serves(keyspace)).map(|keyspace| {
+            let staging_name = staging_name(keyspace);
+            let staging = all.iter().find(|other| other.name == staging_name).cloned();
+            (keyspace.name.clone(), Replaceable { keyspace: keyspace.clone(), staging_name, staging })
+        });
+        Ok(Self { by_name: stores.collect() })
+    }
+
+    /// Returns the name of the keyspace that receives the keys for a destination.
+    pub(crate) fn written<'a>(&'a self, destination: &'a str) -> &'a str {
+        self.by_name.get(destination).map_or(destination, |replaced| &replaced.staging_name)
+    }
+
+    /// Refuses keyspaces that cannot be replaced. `chosen` has the destinations by their names in the backup.
+    pub(crate) fn check(&self, manifest: &Manifest, chosen: &BTreeMap<String, String>) -> Result<()> {
+        for (from, to) in chosen {
+            let Some(Replaceable { keyspace, staging_name, staging }) = self.by_name.get(to) else { continue };
+            let role = keyspace.link.as_ref().map(|link| link.role());
+            let why = if manifest.keyspaces.get(from).is_some_and(|backup| !backup.settings.is_etcd) {
+                format!("keyspace {to} is an etcd keyspace only in the cluster")
+            } else if matches!(role, Some(LinkRole::Follows | LinkRole::HandedOver)) {
+                format!("keyspace {to} is a standby or was handed over")
+            } else if staging.as_ref().is_some_and(|staging| !staging.is_staging()) {
+                format!("replacing keyspace {to} needs the name {staging_name}, which another keyspace has")
+            } else {
+                continue;
+            };
+            return Err(BackupError::refused(why, format!("--rename {from}=NEW restores it under another name")));
+        }
+        Ok(())
+    }
+
+    /// Creates the missing staging keyspaces of the destinations, and returns the swaps that end the restore.
+    pub(crate) async fn stage<'c>(
+        &self,
+        client: &'c Client,
+        chosen: &BTreeMap<String, String>,
+    ) -> Result<Vec<Swap<'c>>> {
+        let mut swaps = Vec::new();
+        for name in chosen.values() {
+            let Some(Replaceable { keyspace, staging_name, staging }) = self.by_name.get(name) else { continue };
+            // Without a tenant, the restore takes neither space nor requests from the store's quotas.
+            let request = CreateKeyspaceRequest {
+                name: staging_name.clone(),
+                etcd: true,
+                replaces_keyspace_id: keyspace.keyspace_id,
+                replicas: keyspace.replicas,
+                retention_seconds: keyspace.retention_seconds,
+                audit: keyspace.audit,
+                ..CreateKeyspaceRequest::default()
+            };
+            let staging_id = match staging {
+                Some(staging) => staging.keyspace_id,
+                None => create_and_wait(client, &request).await?,
+            };
+            swaps.push(Swap { client, name: name.clone(), staging_id });
+        }
+        Ok(swaps)
+    }
+}
+
+/// The id keeps long names distinct when they are shortened.
+fn staging_name(replaced: &Keyspace) -> String {
+    let suffix = format!("-staging-{}", replaced.keyspace_id);
+    replaced.name.chars().take(NAME_BYTES_MAX - suffix.len()).chain(suffix.chars()).collect()
+}
+
+/// The last step of a replacement.
+#[derive(Debug)]
+pub(crate) struct Swap<'c> {
+    client: &'c Client,
+    name: String,
+    staging_id: u32,
+}
+
+impl Swap<'_> {
+    /// Pauses the keyspace, and replaces it with its staging keyspace.
+    pub(crate) async fn run(self) -> Result<()> {
+        let admin = self.client.admin().latest();
+        let unchanged = UpdateKeyspaceRequest { name: self.name.clone(), ..Default::default() };
+        let pause = UpdateKeyspaceRequest { pause_for_keyspace_id: Some(self.staging_id), ..unchanged.clone() };
+        let replace = UpdateKeyspaceRequest { replace_with_keyspace_id: Some(self.staging_id), ..unchanged };
+        let deadline = Instant::now() + SWAP_TIMEOUT;
+        loop {
+            let paused = admin.update_keyspace(pause.clone()).await;
+            // The pause makes the checks of the swap, which may only have come too late.
+            let refusal = paused.as_ref().err().and_then(Error::service);
+            let is_refused =
+                matches!(refusal, Some(ServiceError::Refused { .. } | ServiceError::KeyspaceNotFound { .. }));
+            let swapped = if paused.is_ok() { admin.update_keyspace(replace.clone()).await } else { paused };
+            if swapped.is_ok() || is_refused || Instant::now() > deadline {
+                return swapped.map(drop).doing(|| format!("replace keyspace {}", self.name));
+            }
+            sleep(SWAP_BACKOFF).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_name_has_a_valid_staging_name() {
+        let name = staging_name(&Keyspace { name: "n".repeat(NAME_BYTES_MAX), keyspace_id: 17, ..Keyspace::default() });
+        assert!(name.len() == NAME_BYTES_MAX && name.ends_with("n-staging-17"), "{name}");
+    }
+}

@@ -1,0 +1,208 @@
+//! `backup restore --replace` swaps a whole store in while its clients keep running.
+//!
+//! Not here: a restore after a deletion (`recovery`); tenants and grants (`stores`).
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::SystemTime;
+
+use anyhow::{Context as _, Result, ensure};
+use kv_client::latest::admin::{ListKeyspacesRequest, UpdateKeyspaceRequest};
+use kv_proto::datetime;
+use kv_tests::clients::kvctl;
+use kv_tests::cluster::Cluster;
+use kv_tests::wait;
+use kv_tier::HANG_TIMEOUT;
+use kv_workloads::etcd::{EtcdClient, KeyValue, pb, revision_of};
+use tokio::time::timeout;
+
+use super::support::{
+    LEASE, STORE, await_closed, check_raised, compacted_for, connect, create, fill, one_node, prints, put, range, run,
+    watch,
+};
+
+/// Returns all keys without their `mod_revision`, which a restore raises.
+async fn contents(etcd: &EtcdClient) -> Result<Vec<KeyValue>> {
+    Ok(etcd.call(range("/")).await?.kvs.into_iter().map(|kv| KeyValue { mod_revision: 0, ..kv }).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_of_all_nodes_see_a_replacement_as_one_compaction() -> Result<()> {
+    let cluster = Cluster::start(one_node().nodes(3)).await?;
+    cluster.voters(3).await?;
+    let etcd = create(&cluster, "").await?;
+    let clients = [connect(&cluster, 1).await?, connect(&cluster, 2).await?, connect(&cluster, 3).await?];
+    let native = cluster.client().await?.keyspace(STORE);
+    let directory = tempfile::tempdir()?;
+    let target = directory.path().display();
+    etcd.put("/small", "the oldest key").await?;
+    fill(&etcd).await?;
+    run(&cluster, &format!("backup create {target} --only store"), 0).await?;
+    etcd.call(put("/leased", LEASE)).await?;
+    run(&cluster, &format!("backup create {target} --only store --incremental"), 0).await?;
+    let expected = contents(&etcd).await?;
+    let mut renewals = etcd.keep_alive(LEASE).await?;
+    ensure!(renewals.receive().await?.ttl > 0);
+    let restore = format!("backup restore {target} --replace --yes");
+
+    for watcher in &clients[1..] {
+        let seen = etcd.put("/lost", "v").await?;
+        ensure!(native.get("/lost").await?.is_some());
+        let mut running = watch(watcher, "/", 0).await?;
+        let is_done = AtomicBool::new(false);
+        let replace = async {
+            run(&cluster, &restore, 0).await?;
+            is_done.store(true, Ordering::Relaxed);
+            anyhow::Ok(())
+        };
+        let read = async {
+            let mut newest = seen;
+            for client in clients.iter().cycle().take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                let listed = client.call(pb::RangeRequest { count_only: true, ..range("/") }).await?;
+                let revision = revision_of(listed.header);
+                ensure!(revision >= newest, "revision {revision} follows {newest}");
+                ensure!(listed.count == if revision == seen { 4 } else { 3 }, "{listed:?}");
+                newest = revision;
+            }
+            anyhow::Ok(())
+        };
+        tokio::try_join!(replace, read)?;
+        let ended = timeout(HANG_TIMEOUT, running.receive()).await??;
+        ensure!(ended.canceled && ended.events.is_empty() && ended.compact_revision > seen, "{ended:?}");
+        ensure!(contents(&etcd).await? == expected, "a key has lost its value, lease, version or creation revision");
+        ensure!(native.get("/lost").await?.is_none());
+        renewals.send(pb::LeaseKeepAliveRequest { id: LEASE }).await?;
+        ensure!(renewals.receive().await?.ttl > 0);
+        check_raised(watcher, seen, &["/large", "/leased", "/small"]).await?;
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_has_lost_its_quorum_is_replaced() -> Result<()> {
+    let mut cluster = Cluster::start(one_node().nodes(3)).await?;
+    cluster.voters(3).await?;
+    let seen = fill(&create(&cluster, "--replicas 1").await?).await?;
+    let directory = tempfile::tempdir()?;
+    let target = directory.path().display();
+    run(&cluster, "keyspace delete default --yes", 0).await?;
+    run(&cluster, &format!("backup create {target}"), 0).await?;
+    let mut admin = cluster.admin().await?;
+    let shard = admin.first_shard(STORE).await?;
+    let lost = usize::try_from(admin.leader(shard).await?)?;
+    cluster.node_mut(lost).stop().await?;
+    let is_down = || prints(&cluster, "keyspace create wide --replicas 7", 2, "only 2 active nodes");
+    wait::until("the node to get no new replicas", HANG_TIMEOUT, is_down).await?;
+
+    run(&cluster, &format!("backup restore {target} --replace --yes"), 0).await?;
+    check_raised(&connect(&cluster, lost % 3 + 1).await?, seen, &["/large", "/leased", "/small"]).await?;
+    cluster.finish_storm().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_archiver_follows_a_store_through_its_replacement() -> Result<()> {
+    let cluster = Cluster::start(one_node()).await?;
+    let etcd = create(&cluster, "").await?;
+    let directory = tempfile::tempdir()?;
+    let target = directory.path().display().to_string();
+    run(&cluster, &format!("backup create {target} --only store"), 0).await?;
+    let archive = ["backup", "archive", &target, "--only", STORE, "--interval", "200ms"];
+    let archiver = kvctl::start(&cluster.endpoints(), &archive)?;
+    for key in ["/before", "/after"] {
+        etcd.put(key, "v").await?;
+        let expected = contents(&etcd).await?;
+        let time = datetime::format_millis(SystemTime::now());
+        let restore = format!("backup restore {target} --only store --at {time} --replace --yes");
+        wait::until("the archive to reach that time", HANG_TIMEOUT, || async {
+            ensure!(datetime::format_millis(SystemTime::now()) > time);
+            etcd.put("/lost", "v").await?;
+            run(&cluster, &restore, 0).await
+        })
+        .await?;
+        ensure!(contents(&etcd).await? == expected);
+        run(&cluster, &format!("backup create {target} --only store --incremental"), 0).await?;
+    }
+    kvctl::stop(archiver).await?;
+    cluster.finish().await
+}
+
+/// Kills a replacement after its first keys. Returns the name and the id of its staging keyspace.
+async fn interrupt_replacement(cluster: &Cluster, target: &str) -> Result<(String, u32)> {
+    // The rate lets the first batch through, and delays the last for over a minute.
+    let command = ["backup", "restore", target, "--replace", "--yes", "--rate", "30KiB"];
+    let mut slow = kvctl::start(&cluster.endpoints(), &command)?;
+    let client = cluster.client().await?;
+    let staging = wait::until("the first keys", HANG_TIMEOUT, || async {
+        let listed = client.admin().latest().list_keyspaces(ListKeyspacesRequest {}).await?.keyspaces;
+        let staging = listed.into_iter().find_map(|listing| listing.keyspace.filter(|found| found.is_staging()));
+        let staging = staging.context("there is no staging keyspace")?;
+        ensure!(client.keyspace(&staging.name).get("/key/0000").await?.is_some());
+        Ok((staging.name, staging.keyspace_id))
+    })
+    .await?;
+    slow.kill().await?;
+    Ok(staging)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_replacement_leaves_the_store_serving_and_is_abandoned_or_resumed() -> Result<()> {
+    let cluster = Cluster::start(one_node()).await?;
+    let etcd = create(&cluster, "").await?;
+    let directory = tempfile::tempdir()?;
+    let target = directory.path().display().to_string();
+    let client = cluster.client().await?;
+    let keys = (0..3000).map(|number| format!("/key/{number:04}"));
+    keys.rev().fold(client.keyspace(STORE).batch(), |batch, key| batch.put(key, vec![7; 1000])).await?;
+    etcd.call(pb::LeaseGrantRequest { id: LEASE, ttl: 600 }).await?;
+    let expected = contents(&etcd).await?;
+    run(&cluster, &format!("backup create {target}"), 0).await?;
+    let restore = format!("backup restore {target} --replace");
+    prints(&cluster, &format!("backup restore {target}"), 1, "--replace").await?;
+    prints(&cluster, &restore, 2, "add --yes").await?;
+    run(&cluster, &format!("{restore} --dry-run"), 0).await?;
+    prints(&cluster, &format!("{restore} --yes --only default --rename default=store"), 1, "only in the cluster")
+        .await?;
+    ensure!(!run(&cluster, "keyspace list", 0).await?.contains("staging"));
+
+    let (staging, abandoned_id) = interrupt_replacement(&cluster, &target).await?;
+    prints(&cluster, "keyspace list", 0, "restoring").await?;
+    let report = kvctl::kvctl(&cluster.endpoints(), &["-o", "json", "doctor"]).await?.stdout;
+    ensure!(report.contains(&restore) && report.contains(&format!("keyspace delete {staging}")), "{report}");
+    run(&cluster, &format!("keyspace delete {staging} --yes"), 0).await?;
+
+    let (_, staging_id) = interrupt_replacement(&cluster, &target).await?;
+    let unchanged = UpdateKeyspaceRequest { name: STORE.to_owned(), ..Default::default() };
+    for refused in [
+        UpdateKeyspaceRequest { pause_for_keyspace_id: Some(abandoned_id), ..unchanged.clone() },
+        UpdateKeyspaceRequest { replace_with_keyspace_id: Some(staging_id), ..unchanged.clone() },
+        UpdateKeyspaceRequest { name: staging.clone(), is_restoring: Some(false), ..unchanged },
+    ] {
+        ensure!(client.admin().latest().update_keyspace(refused.clone()).await.is_err(), "{refused:?}");
+    }
+    ensure!(etcd.put("/lost", "v").await? == 3);
+    run(&cluster, "keyspace update store --retention 2h", 0).await?;
+    let later_backup = run(&cluster, &format!("-o json backup create {target}"), 0).await?;
+    ensure!(later_backup.contains(STORE) && !later_backup.contains(&staging), "{later_backup}");
+
+    prints(&cluster, &format!("{restore} --yes"), 0, "continued an interrupted restore").await?;
+    ensure!(contents(&etcd).await? == expected);
+    ensure!(etcd.call(pb::LeaseTimeToLiveRequest { id: LEASE, keys: false }).await?.granted_ttl == 600);
+    wait::until("the old keyspace to be erased", HANG_TIMEOUT, || async {
+        let listed = run(&cluster, "-o json keyspace list", 0).await?;
+        ensure!(!listed.contains(&staging) && listed.contains("7200"), "{listed}");
+        Ok(())
+    })
+    .await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_name_of_a_deleted_store_never_serves_a_lower_revision() -> Result<()> {
+    let mut cluster = Cluster::start(one_node()).await?;
+    let seen = create(&cluster, "").await?.put("/lost", "v").await?;
+    run(&cluster, "keyspace delete store --yes", 0).await?;
+    cluster.node_mut(1).stop().await?;
+    cluster.node_mut(1).start().await?;
+    await_closed(&cluster.etcd_client(1, STORE).await?, "does not exist").await?;
+    ensure!(compacted_for(&create(&cluster, "").await?, seen + 1).await? > seen + 1);
+    cluster.finish().await
+}
