@@ -5,11 +5,13 @@
 
 use bytes::Bytes;
 
+use crate::ids::LeaseId;
 use crate::key_range::KeyRange;
 use crate::pb::etcd::etcdserverpb::TxnRequest;
 use crate::pb::etcd::etcdserverpb::request_op::Request;
 use crate::pb::etcd::shard::Call;
 use crate::pb::etcd::shard::call::Kind;
+use crate::pb::v1::KeyValue;
 use crate::reserved_keys::ReservedKey;
 use crate::timestamp::Timestamp;
 
@@ -36,6 +38,9 @@ pub const TXN_DEPTH_MAX: usize = 32;
 /// The longest TTL that etcd grants.
 pub const LEASE_SECONDS_MAX: i64 = 9_000_000_000;
 
+/// The largest `create_revision` or `version` of a copied key. Counting on from it cannot overflow.
+pub const COPIED_REVISION_MAX: i64 = 1 << 62;
+
 /// A raise assumes that no keyspace has had more revisions than this per millisecond since the start of 2026. Revisions
 /// then stay below 10^14 for 30 years, so clients can keep them in doubles.
 pub const RAISE_PER_MS: i64 = 100;
@@ -52,6 +57,33 @@ pub fn raised_revision(at: Timestamp) -> i64 {
 #[must_use]
 pub fn is_hidden(key: &[u8]) -> bool {
     matches!(ReservedKey::of(key), Some(ReservedKey::Lease | ReservedKey::Replication))
+}
+
+/// Returns the value of a lease's key, in the form that native clients use: the TTL in milliseconds, and a label.
+#[must_use]
+pub fn lease_value(ttl_ms: u64) -> Bytes {
+    format!("{ttl_ms} etcd").into()
+}
+
+/// Returns the TTL in the value of a lease's key. As for native clients, a malformed one counts as a second.
+#[must_use]
+pub fn lease_ttl_ms(value: &[u8]) -> u64 {
+    let digits = value.split(|byte| *byte == b' ').next().unwrap_or_default();
+    std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).unwrap_or(1000)
+}
+
+impl KeyValue {
+    /// Returns the entry that stores an etcd lease without an owner.
+    #[must_use]
+    pub fn etcd_lease(id: LeaseId, ttl_ms: u64) -> Self {
+        Self { key: id.key(), value: lease_value(ttl_ms), lease_owner: Some(0), ..Self::default() }
+    }
+
+    /// Returns whether the entry stores a lease.
+    #[must_use]
+    pub fn is_lease(&self) -> bool {
+        self.lease_owner.is_some() && LeaseId::of_key(&self.key).is_some()
+    }
 }
 
 /// The user keys that the fields `key` and `range_end` of a request select.
@@ -156,7 +188,15 @@ impl Call {
         match &self.kind {
             Some(Kind::Txn(txn)) => txn.is_write(),
             Some(Kind::Compact(_) | Kind::Grant(_) | Kind::Revoke(_) | Kind::Renew(_)) => true,
-            Some(Kind::Page(_) | Kind::Events(_) | Kind::Lease(_) | Kind::Leases(_) | Kind::Status(_)) | None => false,
+            Some(
+                Kind::Page(_)
+                | Kind::Events(_)
+                | Kind::Lease(_)
+                | Kind::Leases(_)
+                | Kind::Snapshot(_)
+                | Kind::Status(_),
+            )
+            | None => false,
         }
     }
 }

@@ -139,7 +139,7 @@ pub const KEYSPACE_SWAP: u32 = 23;
 /// The quota of an etcd keyspace counts its live keys and its uncompacted history.
 pub const ETCD_QUOTA: u32 = 23;
 
-/// A call for an etcd lease needs permission for all keys of the lease.
+/// A user with permission for all keys of an etcd lease may use it if it has no owner.
 pub const ETCD_LEASE_PERMISSIONS: u32 = 23;
 
 /// Returns the active and the pending level from a catalog's raw fields. They are equal unless an upgrade is in

@@ -19,7 +19,7 @@ use kv_proto::ids::{ClientId, LeaseId, Sequence};
 use kv_proto::key_range::KeyRange;
 use kv_proto::timestamp::Timestamp;
 
-pub use self::etcd::{EtcdOperation, KeyRevisions};
+pub use self::etcd::{EarlierSizes, EtcdOperation, KeyRevisions};
 pub use self::reply::{Replies, Reply, Versioned};
 use crate::admin_command::{AdminCommand, PinId, bincode_config};
 use crate::transaction::{Step, TransactionId};
@@ -286,7 +286,7 @@ pub enum Operation<'a> {
         /// The output of [`crate::delta::encode`].
         delta: &'a [u8],
     },
-    /// An operation on an etcd keyspace. Must be the only operation.
+    /// An operation on an etcd keyspace. Must be the only operation, except in the batch of a copy.
     Etcd(EtcdOperation<'a>),
     /// Names the holder of an [`Operation::PinSnapshot`]. This variant and the next require feature level
     /// [`kv_proto::levels::SNAPSHOT_RELEASE`].

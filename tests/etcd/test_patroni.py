@@ -7,11 +7,11 @@ import subprocess
 import tempfile
 import time
 import unittest
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from nodes import NET, Json, Node, await_catalog, cluster, get, kvctl, run, until
+from nodes import BINARIES, NET, Json, Node, await_catalog, cluster, cluster_of, get, kvctl, plain_node, run, until
 from ports import grpc_port, spare_port
 from stores import PASSWORD, kvctl_with_password, write_ca
 from tiers import HANG_SECONDS, long_tier
@@ -20,6 +20,7 @@ from tiers import HANG_SECONDS, long_tier
 NAME = "patroni"
 SCOPE = "orders"
 HOST = f"{NET}.70"
+STANDBY_HOST = f"{NET}.71"
 # Patroni's default.
 TTL_SECONDS = 30
 # PostgreSQL refuses to run as root. Unlike another user, a user namespace can read the programs in root's home.
@@ -31,6 +32,22 @@ def program(variable: str) -> Path:
     if not path.is_file():
         raise unittest.SkipTest(f"{variable} does not name a program")
     return path
+
+
+def create_store(nodes: list[Node]) -> None:
+    kvctl(nodes, f"--timeout={HANG_SECONDS}s", "keyspace", "create", NAME, "--etcd")
+    kvctl(nodes, "role", "create", NAME, f"--grant=read,write:{NAME}:/service/{SCOPE}/")
+    kvctl_with_password(nodes, PASSWORD, "user", "create", NAME, f"--role={NAME}")
+    await_catalog(nodes)
+
+
+def switch_over(primary: list[Node], standby: list[Node]) -> None:
+    kvctl(standby, f"--timeout={HANG_SECONDS}s", "replicate", "switchover", *source_flags(primary))
+
+
+def source_flags(primary: list[Node]) -> list[str]:
+    secret = primary[0].env["KV_CLUSTER_SECRET_FILE"]
+    return [f"--from={primary[0].host}:{grpc_port()}", f"--from-cluster-secret={secret}", f"--only={NAME}"]
 
 
 class Member:
@@ -107,10 +124,7 @@ class Patroni(unittest.TestCase):
         """Returns the section `etcd3` of Patroni's configuration."""
         port = spare_port()
         self.nodes = self.enterContext(cluster(shards=1, secure=True, etcd={NAME: port}, balancing=False))
-        kvctl(self.nodes, f"--timeout={HANG_SECONDS}s", "keyspace", "create", NAME, "--etcd")
-        kvctl(self.nodes, "role", "create", NAME, f"--grant=read,write:{NAME}:/service/{SCOPE}/")
-        kvctl_with_password(self.nodes, PASSWORD, "user", "create", NAME, f"--role={NAME}")
-        await_catalog(self.nodes)
+        create_store(self.nodes)
         return {
             "hosts": [f"{node.host}:{port}" for node in self.nodes],
             "protocol": "https",
@@ -118,6 +132,34 @@ class Patroni(unittest.TestCase):
             "username": NAME,
             "password": PASSWORD,
         }
+
+    def start_standby(self, etcd3: Json) -> list[Node]:
+        """Starts a cluster with its own CA and users, and adds it to Patroni's configuration."""
+        address = f"{STANDBY_HOST}:{spare_port()}"
+
+        def make(directory: Path) -> list[Node]:
+            secret = directory / "secret"
+            run(BINARIES / "kvctl", "cluster-secret", "--out", secret)
+            flags = ["--bootstrap", f"--join={STANDBY_HOST}:{grpc_port()}", f"--etcd-listen={address}={NAME}"]
+            return [plain_node(STANDBY_HOST, directory, flags, {"KV_CLUSTER_SECRET_FILE": str(secret)})]
+
+        nodes = self.enterContext(cluster_of(make, "health"))
+        # Patroni's user gets another id than in the primary cluster.
+        kvctl(nodes, "user", "create", "other", "--no-password")
+        create_store(nodes)
+        etcd3["hosts"].append(address)
+        # With discovery, a request may keep retrying the old cluster's members after another thread has found the new.
+        etcd3["use_proxies"] = True
+        with Path(etcd3["cacert"]).open("a") as bundle:
+            bundle.write(write_ca(nodes[0]).read_text())
+        return nodes
+
+    def replicate(self, primary: list[Node], standby: list[Node]) -> None:
+        command = [str(BINARIES / "kvctl"), f"--endpoints={standby[0].host}:{grpc_port()}", "replicate", "run"]
+        process = subprocess.Popen([*command, *source_flags(primary)], env=standby[0].env, stderr=subprocess.DEVNULL)
+        self.addCleanup(process.wait)
+        self.addCleanup(process.kill)
+        until(lambda: self.assertIn("following", kvctl(standby, "replicate", "status")))
 
     def leader(self) -> Node:
         (shard,) = json.loads(kvctl(self.nodes, "-o", "json", "shard", "list", NAME))["shards"]
@@ -171,13 +213,14 @@ class Patroni(unittest.TestCase):
         self.await_roles(replica, primary, timeline)
         until(lambda: self.assert_all_rows(primary))
 
-    def run_scenario(self, first: Member, second: Member) -> None:
+    def start_members(self, first: Member, second: Member) -> None:
         first.start()
         until(lambda: get(f"http://{first.api}/primary"))
         second.start()
         self.await_roles(first, second, timeline=1)
         first.sql("CREATE TABLE orders (id integer PRIMARY KEY)")
 
+    def kill_nodes_and_members(self, first: Member, second: Member) -> None:
         # Patroni chooses its node at random, so only killing each of them makes it move to another.
         leader = self.leader()
         for node in [leader, *(node for node in self.nodes if node is not leader)]:
@@ -194,16 +237,45 @@ class Patroni(unittest.TestCase):
         self.commit_row(second)
         until(lambda: self.assert_all_rows(first))
 
-    def test_only_the_loss_of_the_primary_causes_a_failover_and_no_row_is_lost(self) -> None:
+    def run_scenario(self, etcd3: Json, scenario: Callable[[Member, Member], None]) -> None:
         directory = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="kv-test-")))
-        etcd3 = self.start_store()
         members = [Member(name, directory, etcd3) for name in ("first", "second")]
         for member in members:
             self.addCleanup(member.kill)
 
         try:
-            self.run_scenario(*members)
+            self.start_members(*members)
+            scenario(*members)
         except (AssertionError, OSError) as error:
             for log in directory.glob("*.log"):
                 error.add_note(f"{log.name}:\n{log.read_text()[-6000:]}")
             raise
+
+    def test_only_the_loss_of_the_primary_causes_a_failover_and_no_row_is_lost(self) -> None:
+        self.run_scenario(self.start_store(), self.kill_nodes_and_members)
+
+    def test_exactly_one_primary_remains_through_a_switchover_to_a_standby_cluster_and_back(self) -> None:
+        etcd3 = self.start_store()
+        standby = self.start_standby(etcd3)
+        self.replicate(self.nodes, standby)
+
+        def scenario(first: Member, second: Member) -> None:
+            # The replica reaches the standby first, and would promote itself if the leader key were free.
+            assert first.process
+            first.process.send_signal(signal.SIGSTOP)
+            switch_over(self.nodes, standby)
+            later = time.time() + 3
+            until(lambda: self.assertGreater(json.loads(get(f"http://{second.api}/patroni"))["dcs_last_seen"], later))
+            first.process.send_signal(signal.SIGCONT)
+            self.assertEqual(second.sql("SELECT pg_is_in_recovery()"), "t")
+            self.assert_stays_primary(first)
+            self.await_roles(first, second, timeline=1)
+
+            self.replicate(standby, self.nodes)
+            switch_over(standby, self.nodes)
+            self.assert_stays_primary(first)
+            self.await_roles(first, second, timeline=1)
+            # The copied lease still ends when its holder dies.
+            self.fail_over(first, second, timeline=2)
+
+        self.run_scenario(etcd3, scenario)

@@ -20,7 +20,7 @@ use kv_proto::keys::{self, Layout};
 use tokio::time::Instant;
 
 use crate::error::{ErrorContext as _, Result};
-use crate::pieces::{Put, Write, is_leased};
+use crate::pieces::{EtcdRow, Put, Write};
 use crate::state;
 
 /// About as many entries as usually fit into one batch.
@@ -123,29 +123,39 @@ impl<'a> Reader<'a> {
 pub(crate) struct Comparison<'a> {
     source: Reader<'a>,
     target: Reader<'a>,
-    keeps_others: bool,
+    rules: ComparisonRules,
+}
+
+/// Decides which differences a comparison removes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ComparisonRules {
+    /// Keys that only the standby has are not deleted.
+    pub(crate) keeps_others: bool,
+    /// The leases and versions of an etcd keyspace are compared too.
+    pub(crate) copies_leases: bool,
 }
 
 impl<'a> Comparison<'a> {
-    /// Starts after the key `after`. With `keeps_others`, keys that only the standby has are not deleted.
+    /// Starts after the key `after`.
     pub(crate) fn new(
         source: &'a RoutedKeyspace,
         at: Timestamp,
         target: &'a RoutedKeyspace,
         after: &Bytes,
-        keeps_others: bool,
+        rules: ComparisonRules,
     ) -> Self {
         let source = Reader::new(source, Some(at), after);
         let target = Reader::new(target, None, after);
-        Self { source, target, keeps_others }
+        Self { source, target, rules }
     }
 
     /// Compares the next range.
     pub(crate) async fn next(&mut self) -> Result<RangeDiff> {
         try_join(self.source.fill(), self.target.fill()).await?;
         let layout = self.target.side.routes.layout();
-        let mut compared = difference(layout, self.source.page(), self.target.page(), Instant::now());
-        if self.keeps_others {
+        let mut compared =
+            difference(layout, self.source.page(), self.target.page(), Instant::now(), self.rules.copies_leases);
+        if self.rules.keeps_others {
             compared.writes.retain(|write| write.put.is_some());
         }
         Ok(compared)
@@ -154,7 +164,7 @@ impl<'a> Comparison<'a> {
 
 /// Returns the writes that turn `actual` into `wanted` over the range that both pages cover. Later entries stay in the
 /// pages.
-fn difference(layout: Layout, wanted: Page<'_>, actual: Page<'_>, now: Instant) -> RangeDiff {
+fn difference(layout: Layout, wanted: Page<'_>, actual: Page<'_>, now: Instant, copies_leases: bool) -> RangeDiff {
     let end = |(entries, has_more): &Page<'_>| entries.last().filter(|_| *has_more).map(|last| last.key.clone());
     let up_to = [end(&wanted), end(&actual)].into_iter().flatten().min_by_key(|key| sort_key(layout, key));
     let last = up_to.as_ref().map(|key| sort_key(layout, key));
@@ -168,11 +178,18 @@ fn difference(layout: Layout, wanted: Page<'_>, actual: Page<'_>, now: Instant) 
     let mut writes = Vec::new();
     for (key, entry) in wanted {
         let before = actual.remove(&key);
-        if is_leased(&entry) {
-            // A leased key is not replicated, but it has replaced the value that the standby holds.
-            writes.extend(before.map(|_| Write { key, put: None }));
-        } else if !before.is_some_and(|before| is_same(&before, &entry)) {
-            writes.push(Write { key, put: Some(Put::of(entry, now)) });
+        let put = Put::of(&entry, now, copies_leases);
+        let is_current = match (&put, before) {
+            (Some(put), Some(before)) if put.etcd.is_some() => {
+                put.etcd == EtcdRow::of(&before) && put.value == before.value
+            }
+            (Some(_), Some(before)) => is_same(&before, &entry),
+            // A key that is not replicated has still replaced the value that the standby holds.
+            (None, Some(_)) | (Some(_), None) => false,
+            (None, None) => true,
+        };
+        if !is_current {
+            writes.push(Write { key, put });
         }
     }
     writes.extend(actual.into_keys().map(|key| Write { key, put: None }));
@@ -207,7 +224,7 @@ mod tests {
         let mut other = entries(actual.0);
         let wanted = (&mut one, wanted.1);
         let actual = (&mut other, actual.1);
-        let RangeDiff { writes, up_to } = difference(Layout::Range, wanted, actual, Instant::now());
+        let RangeDiff { writes, up_to } = difference(Layout::Range, wanted, actual, Instant::now(), false);
         let sign = |write: &Write| if write.put.is_some() { "+" } else { "-" };
         let mut told: Vec<_> =
             writes.iter().map(|write| format!("{}{}", sign(write), String::from_utf8_lossy(&write.key))).collect();

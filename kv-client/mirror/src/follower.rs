@@ -14,10 +14,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::try_join;
-use kv_client::{Keyspace, SnapshotGuard, Timestamp};
+use kv_backup::keyspaces::is_recreated;
+use kv_client::latest::admin::GetCatalogRequest;
+use kv_client::{Client, Keyspace, SnapshotGuard, Timestamp};
+use kv_proto::levels::ETCD_COPIES;
 use tokio::time::Instant;
 
-use crate::compare::{Comparison, RangeDiff, RoutedKeyspace};
+use crate::compare::{Comparison, ComparisonRules, RangeDiff, RoutedKeyspace};
 use crate::error::{ErrorContext as _, MirrorError, Result};
 use crate::feed::{Checkpoint, Feed, Window};
 use crate::pieces::{Write, pieces, take_leading, unaligned_pieces};
@@ -33,6 +36,24 @@ const SNAPSHOT_LIFETIME: Duration = Duration::from_secs(60);
 /// The buffer is large, because an inconsistent standby is of little use in a failover.
 const BUFFER_BYTES_MAX: usize = 256 << 20;
 
+/// How often the standby of an etcd keyspace that lacks its leases checks whether both clusters have been upgraded.
+const LEVEL_POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Returns whether two clusters can replicate the leases and versions of etcd keyspaces. A lease without the order of
+/// its keys could give a lock two holders, so it is both or neither.
+///
+/// # Errors
+/// If a cluster does not respond.
+pub async fn can_copy_leases(clusters: [&Client; 2]) -> Result<bool> {
+    for client in clusters {
+        let response = client.admin().latest().get_catalog(GetCatalogRequest {}).await;
+        if response.doing(|| "read the catalog".to_owned())?.catalog.unwrap_or_default().feature_level < ETCD_COPIES {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// Replicates one keyspace to a standby cluster.
 #[derive(Clone, Debug)]
 pub struct Follower {
@@ -44,6 +65,8 @@ pub struct Follower {
     /// Whether the standby also accepts local writes.
     merges: bool,
     owner: u64,
+    /// The clients of both clusters, if the keyspace is an etcd keyspace.
+    pub(crate) etcd_clusters: Option<[Client; 2]>,
 }
 
 /// A progress report from [`Follower::follow`].
@@ -73,7 +96,15 @@ impl Follower {
     /// Creates a follower from the primary's keyspace with its ID, and the standby's keyspace with its link number.
     #[must_use]
     pub fn new((source, source_id): (Keyspace, u32), (target, link): (&Keyspace, u64), merges: bool) -> Self {
-        Self { source, source_id, target: target.following(link), link, merges, owner: rand::random() }
+        Self {
+            source,
+            source_id,
+            target: target.following(link),
+            link,
+            merges,
+            owner: rand::random(),
+            etcd_clusters: None,
+        }
     }
 
     /// The keyspace's name, in both clusters.
@@ -122,7 +153,12 @@ impl Follower {
         report: &impl Fn(FollowerEvent),
     ) -> Result<()> {
         let mut replication = self.begin(writer, interval).await?;
+        let mut next_level_poll = Instant::now();
         loop {
+            if Instant::now() >= next_level_poll {
+                replication.include_leases().await?;
+                next_level_poll = Instant::now() + LEVEL_POLL_INTERVAL;
+            }
             let result = if replication.writer.state.compared.is_some() {
                 replication.compare_some().await
             } else {
@@ -163,6 +199,7 @@ impl Follower {
         // A rollback would also revert local writes.
         writer.keeps_undo_log = !self.merges;
         if !self.is_of(&writer.state) {
+            writer.copies_leases = false;
             let state = self.resync_state(&writer.state).await?;
             writer.write(Vec::new(), state).await?;
         }
@@ -203,6 +240,16 @@ impl Follower {
         Ok(State { source, link, owner, place, compared: Some(Bytes::new()), is_torn: false, whole })
     }
 
+    /// Fails if a restore has given the name of the primary's etcd keyspace to another one, because reads go by name.
+    async fn check_not_replaced(&self) -> Result<()> {
+        if let Some([primary, _]) = &self.etcd_clusters
+            && is_recreated(primary, self.name(), self.source_id).await?
+        {
+            return Err(MirrorError::NotYet(format!("keyspace {} of the primary was replaced", self.name())));
+        }
+        Ok(())
+    }
+
     fn reading(&self) -> String {
         format!("read the changes of keyspace {} from the primary", self.source.name())
     }
@@ -212,6 +259,19 @@ impl Replication<'_> {
     /// The keyspace's name.
     pub(crate) fn name(&self) -> &str {
         self.follower.name()
+    }
+
+    /// Starts to copy the leases and versions of an etcd keyspace once that is possible, with a comparison of all keys.
+    pub(crate) async fn include_leases(&mut self) -> Result<()> {
+        if let Some(clusters) = &self.follower.etcd_clusters
+            && !self.writer.copies_leases
+            && self.writer.with_heartbeats(can_copy_leases(clusters.each_ref())).await??
+        {
+            let state = State { compared: Some(Bytes::new()), ..self.writer.state.clone() };
+            self.writer.write(Vec::new(), state).await?;
+            self.writer.copies_leases = true;
+        }
+        Ok(())
     }
 
     /// Applies the next window, which may be empty.
@@ -227,7 +287,7 @@ impl Replication<'_> {
     }
 
     /// Compares the next ranges, after advancing the earlier ones to the same timestamp.
-    async fn compare_some(&mut self) -> Result<()> {
+    pub(crate) async fn compare_some(&mut self) -> Result<()> {
         let guard = self.follower.source.snapshot_guard("replication");
         let snapshot = guard.snapshot().keep(SNAPSHOT_LIFETIME);
         let window =
@@ -240,10 +300,12 @@ impl Replication<'_> {
         let source = &self.source;
         let target = &self.target;
         let writer = &mut self.writer;
-        let mut comparison = Comparison::new(source, at, target, &after, self.follower.merges);
+        let rules = ComparisonRules { keeps_others: self.follower.merges, copies_leases: writer.copies_leases };
+        let mut comparison = Comparison::new(source, at, target, &after, rules);
         let mut compared = Some(comparison.next().await?);
         let until = Instant::now() + COMPARISON_ROUND;
         while let Some(diff) = compared.take() {
+            self.follower.check_not_replaced().await?;
             // The next range is read while this one is written.
             let has_more = diff.up_to.is_some() && Instant::now() < until;
             let next = async { if has_more { comparison.next().await.map(Some) } else { Ok(None) } };
@@ -259,7 +321,7 @@ impl Replication<'_> {
         let end = compared.map(|last| if last.is_empty() { Bytes::new() } else { self.target.sort_key(&last) });
         let is_here = |write: &Write| end.as_ref().is_none_or(|end| self.target.sort_key(&write.key) <= *end);
         let now = Instant::now();
-        let written = changes.into_iter().filter_map(|change| Write::of(change, now));
+        let written = changes.into_iter().filter_map(|change| Write::of(change, now, self.writer.copies_leases));
         let mut written: VecDeque<_> = written.filter(|(_, write)| is_here(write)).collect();
         let shard_of = |key: &[u8]| self.target.shard_of(key);
         let state = &self.writer.state;

@@ -7,7 +7,7 @@ use crate::undo;
 
 /// Decodes a stored state with the length of its undo log, and encodes both again.
 pub fn reencode_state(stored: &[u8]) -> Option<Vec<u8>> {
-    State::decode(stored).map(|(state, undo)| state.to_bytes(undo))
+    State::decode(stored).map(|decoded| decoded.state.to_bytes(decoded.undo, decoded.copies_leases))
 }
 
 /// Returns the keys that the rows of an undo segment restore, each with its value unless it is deleted.

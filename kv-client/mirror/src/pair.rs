@@ -225,7 +225,10 @@ impl Pair {
         let link = linked.link.clone().unwrap_or_default();
         let from = (self.source.client.keyspace(&source.name), source.keyspace_id);
         let to = self.target.client.keyspace(&source.name);
-        Follower::new(from, (&to, link.number), link.role() == LinkRole::Merges)
+        let mut follower = Follower::new(from, (&to, link.number), link.role() == LinkRole::Merges);
+        follower.etcd_clusters =
+            source.etcd.is_some().then(|| [self.source.client.clone(), self.target.client.clone()]);
+        follower
     }
 
     /// Checks that linking an existing keyspace does not delete its keys by mistake.

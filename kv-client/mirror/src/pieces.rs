@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use kv_client::latest::bulk::ENTRY_COST_BYTES;
-use kv_client::latest::data::{KeyChange, KeyValue};
+use kv_client::latest::data::{EtcdVersion, KeyChange, KeyValue};
 use kv_client::{ShardId, Timestamp};
 use kv_proto::limits::{BATCH_OPERATIONS_MAX, ENTRY_OVERHEAD_BYTES, TRANSACTION_SHARDS_MAX};
 use kv_proto::reserved_keys::{Copied, Row};
@@ -34,6 +34,32 @@ pub(crate) struct Write {
 pub(crate) struct Put {
     pub(crate) value: Bytes,
     pub(crate) expiry: Option<Expiry>,
+    /// Present if an etcd keyspace is copied with its leases.
+    pub(crate) etcd: Option<EtcdRow>,
+}
+
+/// A row of an etcd keyspace, apart from its key and value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EtcdRow {
+    Lease,
+    Key { lease_id: u64, version: EtcdVersion },
+}
+
+impl EtcdRow {
+    pub(crate) fn of(entry: &KeyValue) -> Option<Self> {
+        if entry.lease_owner.is_some() {
+            return entry.is_lease().then_some(Self::Lease);
+        }
+        entry.etcd.map(|version| Self::Key { lease_id: entry.lease_id, version })
+    }
+
+    pub(crate) fn entry(self, key: Bytes, value: Bytes) -> KeyValue {
+        let entry = KeyValue { key, value, ..KeyValue::default() };
+        match self {
+            Self::Lease => KeyValue { lease_owner: Some(0), ..entry },
+            Self::Key { lease_id, version } => KeyValue { lease_id, etcd: Some(version), ..entry },
+        }
+    }
 }
 
 /// When a replicated key expires.
@@ -46,32 +72,33 @@ pub(crate) enum Expiry {
 }
 
 impl Put {
-    /// Converts an entry whose TTL was current at `now`.
-    pub(crate) fn of(entry: KeyValue, now: Instant) -> Self {
+    /// Converts an entry whose TTL was current at `now`. Returns `None` for an entry that is not replicated.
+    pub(crate) fn of(entry: &KeyValue, now: Instant, copies_leases: bool) -> Option<Self> {
+        if copies_leases && let Some(row) = EtcdRow::of(entry) {
+            return Some(Self { value: entry.value.clone(), expiry: None, etcd: Some(row) });
+        }
         // An expiry that overflows is treated as none.
         let expiry = match entry.expires_ms {
             0 => entry.ttl_ms.and_then(|ttl| now.checked_add(Duration::from_millis(ttl))).map(Expiry::After),
             at => UNIX_EPOCH.checked_add(Duration::from_millis(at)).map(Expiry::At),
         };
-        Self { value: entry.value, expiry }
+        (!is_leased(entry)).then(|| Self { value: entry.value.clone(), expiry, etcd: None })
     }
 }
 
-/// Whether a key is a lease, the claim of a lock, or attached to a lease. Such keys are not replicated, because
-/// renewals are not.
-pub(crate) fn is_leased(entry: &KeyValue) -> bool {
+/// Whether a key is a lease, the claim of a lock, or attached to a lease. Renewals are not replicated, so such keys
+/// are copied only to an etcd keyspace, which pauses its leases.
+fn is_leased(entry: &KeyValue) -> bool {
     matches!(Row::of(entry).class(false).handling().copied, Copied::ByExport | Copied::Never)
 }
 
 impl Write {
-    /// Converts a change. A leased key becomes a delete, since no client renews it on the standby. Returns `None` for
-    /// the keys of the replication state, which the primary must not overwrite.
-    pub(crate) fn of(change: KeyChange, now: Instant) -> Option<(Timestamp, Self)> {
+    /// Converts a change. A key that is not replicated becomes a delete. Returns `None` for the keys of the
+    /// replication state, which the primary must not overwrite.
+    pub(crate) fn of(change: KeyChange, now: Instant, copies_leases: bool) -> Option<(Timestamp, Self)> {
         let entry = change.entry.filter(|entry| !state::is_reserved(&entry.key))?;
-        let is_there = !change.deleted && !is_leased(&entry);
-        let at = Timestamp(entry.commit_timestamp);
-        let key = entry.key.clone();
-        Some((at, Self { key, put: is_there.then(|| Put::of(entry, now)) }))
+        let put = Put::of(&entry, now, copies_leases).filter(|_| !change.deleted);
+        Some((Timestamp(entry.commit_timestamp), Self { key: entry.key, put }))
     }
 
     /// Returns the write's size for a limiter.
@@ -203,7 +230,10 @@ mod tests {
     use super::*;
 
     fn write(at: u64, key: impl Into<Bytes>, bytes: usize) -> (Timestamp, Write) {
-        (Timestamp(at), Write { key: key.into(), put: Some(Put { value: vec![0; bytes].into(), expiry: None }) })
+        (
+            Timestamp(at),
+            Write { key: key.into(), put: Some(Put { value: vec![0; bytes].into(), expiry: None, etcd: None }) },
+        )
     }
 
     fn cut(writes: Vec<(Timestamp, Write)>) -> Vec<(usize, Option<u64>)> {
@@ -249,7 +279,8 @@ mod tests {
     #[test]
     fn a_key_keeps_its_expiry_and_a_leased_key_is_not_replicated() {
         let now = Instant::now();
-        let of = |entry, deleted| Write::of(KeyChange { entry: Some(entry), deleted, ..KeyChange::default() }, now);
+        let of =
+            |entry, deleted| Write::of(KeyChange { entry: Some(entry), deleted, ..KeyChange::default() }, now, false);
         let entry = |key: &'static [u8]| KeyValue { key: key.into(), commit_timestamp: 3, ..KeyValue::default() };
         let put = |entry| of(entry, false).unwrap().1.put;
         assert_eq!(

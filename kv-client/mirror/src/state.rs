@@ -57,6 +57,14 @@ impl UndoLog {
     const LARGEST: Self = Self { segments: u32::MAX, bytes: u64::MAX, is_complete: true };
 }
 
+/// The content of the state's key.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct DecodedState {
+    pub(crate) state: State,
+    pub(crate) undo: UndoLog,
+    pub(crate) copies_leases: bool,
+}
+
 /// The consistency of a standby keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
@@ -89,6 +97,9 @@ struct StoredState {
     /// An older build drops this field with its first write, so it cannot leave an outdated log valid.
     #[prost(message, optional, tag = "8")]
     undo: Option<UndoLog>,
+    /// Whether the compared keys of an etcd keyspace have their leases and versions. An older build drops this too.
+    #[prost(bool, tag = "9")]
+    copies_leases: bool,
     // Tag 15 is taken by `kv_proto::bookmark::ROLLBACK_SUFFIX`.
 }
 
@@ -120,29 +131,34 @@ impl State {
 
     /// Returns how many bytes of changes fit into a batch with this state, whichever key `compared` holds by then.
     pub(crate) fn batch_capacity(&self) -> usize {
-        BATCH_BYTES_MAX.saturating_sub(self.to_bytes(UndoLog::LARGEST).len() + KEY.len() + 2 * KEY_BYTES_MAX)
+        BATCH_BYTES_MAX.saturating_sub(self.to_bytes(UndoLog::LARGEST, true).len() + KEY.len() + 2 * KEY_BYTES_MAX)
     }
 
-    pub(crate) fn to_bytes(&self, undo: UndoLog) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self, undo: UndoLog, copies_leases: bool) -> Vec<u8> {
         let Self { source, link, owner, compared, is_torn, .. } = self.clone();
         let place = self.place.to_bytes();
         let whole = self.whole.0;
         let undo = Some(undo);
-        [MAGIC, &StoredState { source, owner, place, compared, is_torn, whole, link, undo }.encode_to_vec()].concat()
+        [
+            MAGIC,
+            &StoredState { source, owner, place, compared, is_torn, whole, link, undo, copies_leases }.encode_to_vec(),
+        ]
+        .concat()
     }
 
     /// Decodes a stored state. Returns `None` for other bytes.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        Self::decode(bytes).map(|(state, _)| state)
+        Self::decode(bytes).map(|decoded| decoded.state)
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, UndoLog)> {
-        let StoredState { source, owner, place, compared, is_torn, whole, link, undo } =
+    pub(crate) fn decode(bytes: &[u8]) -> Option<DecodedState> {
+        let StoredState { source, owner, place, compared, is_torn, whole, link, undo, copies_leases } =
             StoredState::decode(bytes.strip_prefix(MAGIC)?).ok()?;
         let place = Checkpoint::from_bytes(&place)?;
         let whole = Timestamp(whole);
-        Some((Self { source, link, owner, place, compared, is_torn, whole }, undo.unwrap_or_default()))
+        let state = Self { source, link, owner, place, compared, is_torn, whole };
+        Some(DecodedState { state, undo: undo.unwrap_or_default(), copies_leases })
     }
 }
 
@@ -207,11 +223,14 @@ mod tests {
             whole: Timestamp(4),
         };
         let undo = UndoLog { segments: 5, bytes: 6, is_complete: true };
-        assert_eq!(State::decode(&state.to_bytes(undo)), Some((state.clone(), undo)));
+        assert_eq!(
+            State::decode(&state.to_bytes(undo, true)),
+            Some(DecodedState { state: state.clone(), undo, copies_leases: true })
+        );
         let first = State { compared: Some(Bytes::new()), ..state.clone() };
-        assert_eq!(State::from_bytes(&first.to_bytes(undo)), Some(first), "nothing was compared yet");
+        assert_eq!(State::from_bytes(&first.to_bytes(undo, false)), Some(first), "nothing was compared yet");
         let all = State { compared: None, ..state };
-        assert_eq!(State::from_bytes(&all.to_bytes(undo)), Some(all), "all was");
+        assert_eq!(State::from_bytes(&all.to_bytes(undo, false)), Some(all), "all was");
     }
 
     #[test]

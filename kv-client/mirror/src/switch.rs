@@ -165,6 +165,11 @@ async fn take_over<'a>(successor: &'a Successor, all: &Barrier) -> Result<Replic
     // The standby's nodes may not have learned of the new link yet.
     let mut copy = with_retries(|| successor.follower.take_over(successor.replaced)).await?;
     refuse_partial(successor.follower.name(), Some(&copy.writer.state))?;
+    // The replicating process may be of an earlier release, or have stopped before the clusters were upgraded.
+    copy.include_leases().await?;
+    while copy.writer.state.compared.is_some() {
+        copy.compare_some().await?;
+    }
     copy.catch_up().await?;
     copy.writer.with_heartbeats(all.wait()).await?;
     Ok(copy)

@@ -22,7 +22,7 @@ use crate::attempts::{Attempt, send_with_heartbeats};
 use crate::compare::RoutedKeyspace;
 use crate::error::{ErrorContext as _, MirrorError, Result};
 use crate::pieces::{Expiry, Piece, Put, Write, unaligned_pieces};
-use crate::state::{KEY, NO_OWNER, Phase, State, UndoLog};
+use crate::state::{DecodedState, KEY, NO_OWNER, Phase, State, UndoLog};
 use crate::undo::{LOG_BYTES_MAX, Segment, decode_segment, segment_keys};
 
 /// The timeout of one batch, including any leader elections.
@@ -52,6 +52,8 @@ pub(crate) struct FencedWriter {
     pub(crate) state: State,
     pub(crate) undo: UndoLog,
     version: Timestamp,
+    /// Whether the keyspace is an etcd keyspace that gets leases and versions. Stored with the state.
+    pub(crate) copies_leases: bool,
     /// Whether writes that leave the keyspace inconsistent are logged for a rollback.
     pub(crate) keeps_undo_log: bool,
     /// Whether the batches restore previous values, which a full quota or disk must not prevent.
@@ -63,6 +65,7 @@ pub(crate) struct FencedWriter {
 pub(crate) struct StateEntry {
     pub(crate) state: State,
     pub(crate) undo: UndoLog,
+    copies_leases: bool,
     version: Timestamp,
 }
 
@@ -71,11 +74,11 @@ pub(crate) async fn read(keyspace: &Keyspace) -> Result<Option<StateEntry>> {
     let entry =
         keyspace.get(KEY).await.doing(|| format!("read the replication state of keyspace {}", keyspace.name()))?;
     let Some(entry) = entry else { return Ok(None) };
-    let (state, undo) = State::decode(&entry.value).ok_or_else(|| {
+    let DecodedState { state, undo, copies_leases } = State::decode(&entry.value).ok_or_else(|| {
         let why = format!("the replication state of keyspace {} has an unknown format", keyspace.name());
         MirrorError::refused(why, "try a newer kvctl")
     })?;
-    Ok(Some(StateEntry { state, undo, version: entry.version }))
+    Ok(Some(StateEntry { state, undo, copies_leases, version: entry.version }))
 }
 
 impl FencedWriter {
@@ -123,7 +126,11 @@ impl FencedWriter {
         Ok(())
     }
 
-    async fn claim(keyspace: &Keyspace, StateEntry { state, undo, version }: StateEntry, owner: u64) -> Result<Self> {
+    async fn claim(
+        keyspace: &Keyspace,
+        StateEntry { state, undo, copies_leases, version }: StateEntry,
+        owner: u64,
+    ) -> Result<Self> {
         let mut writer = Self {
             keyspace: keyspace.clone(),
             limiter: Limiter::new(WRITE_TIMEOUT),
@@ -131,6 +138,7 @@ impl FencedWriter {
             state: State { owner, ..state },
             undo,
             version,
+            copies_leases,
             keeps_undo_log: false,
             is_rolling_back: false,
         };
@@ -147,6 +155,7 @@ impl FencedWriter {
             state,
             undo: UndoLog::default(),
             version: Timestamp(0),
+            copies_leases: false,
             keeps_undo_log: false,
             is_rolling_back: false,
         };
@@ -216,7 +225,7 @@ impl FencedWriter {
             let (keys, rest) = unread.split_at(entries.len());
             unread = rest;
             for (key, previous) in keys.iter().zip(entries) {
-                segment.push(key, previous, now_ms());
+                segment.push(key, previous, now_ms(), self.copies_leases);
                 remaining -= 1;
                 if segment.is_full() || remaining == 0 {
                     let mut undo = self.undo;
@@ -309,7 +318,7 @@ impl FencedWriter {
     }
 
     fn encode(&self, state: &State, undo: UndoLog) -> Vec<u8> {
-        let mut stored = state.to_bytes(undo);
+        let mut stored = state.to_bytes(undo, self.copies_leases);
         if self.is_rolling_back {
             stored.extend_from_slice(ROLLBACK_SUFFIX);
         }
@@ -323,7 +332,10 @@ fn fenced(batch: Batch, version: Timestamp) -> Batch {
 }
 
 fn add(batch: Batch, Write { key, put }: Write) -> Batch {
-    let Some(Put { value, expiry }) = put else { return batch.delete(key) };
+    let Some(Put { value, expiry, etcd }) = put else { return batch.delete(key) };
+    if let Some(row) = etcd {
+        return batch.put_etcd_copy(row.entry(key, value));
+    }
     match expiry {
         None => batch.put(key, value),
         Some(Expiry::At(time)) => batch.put_expiring(key, value, time),

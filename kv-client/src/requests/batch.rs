@@ -6,10 +6,12 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kv_proto::errors::Outcome;
+use kv_proto::etcd::lease_ttl_ms;
 use kv_proto::ids::LeaseId;
-use kv_proto::limits::ENTRY_OVERHEAD_BYTES;
+use kv_proto::limits::{ENTRY_OVERHEAD_BYTES, TTL_MS_MAX};
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::condition::Expected;
+use kv_proto::pb::v1::expiry::When;
 use kv_proto::pb::v1::write_operation::Operation as Write;
 use kv_proto::timestamp::Timestamp;
 
@@ -134,6 +136,23 @@ impl Batch {
         self.put_until(key, value, with(lease.into()))
     }
 
+    /// Copies an entry of one etcd keyspace into another, which should be a standby or be restoring. A key keeps its
+    /// lease, `create_revision` and `version`. A lease keeps its id, and its TTL starts when the keyspace opens.
+    ///
+    /// Needs permission to write the whole keyspace. Check first that the cluster has feature level 23, because nodes
+    /// of earlier releases make an ordinary put of it.
+    pub fn put_etcd_copy(mut self, entry: pb::KeyValue) -> Self {
+        let expiry = if entry.is_lease() {
+            Some(pb::Expiry { when: Some(When::LeaseMs(lease_ttl_ms(&entry.value).clamp(1, TTL_MS_MAX))) })
+        } else {
+            (entry.lease_id != 0).then(|| with(LeaseId(entry.lease_id)))
+        };
+        let etcd = Some(entry.etcd.unwrap_or_default());
+        let put = pb::PutOperation { key: entry.key, value: entry.value, expiry, etcd };
+        self.operations.push(pb::WriteOperation { operation: Some(Write::Put(put)) });
+        self
+    }
+
     pub(crate) fn put_until(mut self, key: impl Into<Data>, value: impl Into<Data>, expiry: pb::Expiry) -> Self {
         self.operations.push(put(key.into().0, value.into().0, Some(expiry)));
         self
@@ -200,7 +219,7 @@ impl Batch {
 super::request!(Batch -> BatchResult);
 
 fn put(key: Bytes, value: Bytes, expiry: Option<pb::Expiry>) -> pb::WriteOperation {
-    pb::WriteOperation { operation: Some(Write::Put(pb::PutOperation { key, value, expiry })) }
+    pb::WriteOperation { operation: Some(Write::Put(pb::PutOperation { key, value, expiry, etcd: None })) }
 }
 
 /// Whether a batch may span shards.

@@ -180,7 +180,7 @@ impl Transaction {
             let operation = |(key, written): (&Bytes, &Option<BufferedValue>)| {
                 let key = key.clone();
                 let operation = Some(match written.clone() {
-                    Some((value, expiry)) => Write::Put(pb::PutOperation { key, value, expiry }),
+                    Some((value, expiry)) => Write::Put(pb::PutOperation { key, value, expiry, etcd: None }),
                     None => Write::Delete(pb::DeleteOperation { key }),
                 });
                 pb::WriteOperation { operation }

@@ -471,6 +471,11 @@ pub fn command(
     if header(request).ingest && is_batch && context.level() >= INGESTION {
         batch_write::mark_for_ingestion(&mut changes);
     }
+    if call.space.is_etcd
+        && let Request::BatchWrite(batch) = request
+    {
+        batch_write::mark_etcd_copy(batch, call, &mut changes.1)?;
+    }
     if is_batch
         && pages == PageEncoding::Patches
         && layout == Layout::Hash

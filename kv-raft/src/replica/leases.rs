@@ -4,6 +4,8 @@
 //! does not expire the lease of an owner that returns, and a new leader adds only enough time for a renewal. While
 //! leases exist, the leader proposes no-ops to keep that clock running.
 //!
+//! The leases of an etcd keyspace are paused while it is closed to its clients, who cannot renew them.
+//!
 //! Invariants: a lease ends only through a log entry that follows all accepted renewals.
 //!
 //! Not here: the index of attached keys (`data_engine::leased`); checking leases of other shards (kv-node, `serve`).
@@ -16,12 +18,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use kv_proto::ids::LeaseId;
-use kv_proto::levels::LEASES;
+use kv_proto::levels::{ETCD_COPIES, LEASES};
+use kv_proto::pb::etcd::shard::Call;
 use kv_proto::timestamp::Timestamp;
 
 use super::{ProposeError, Replica};
 use crate::blocking::spawn_blocking;
-use crate::command::{LEASED, Operation};
+use crate::command::{EncodedCommand, EtcdOperation, LEASED, Operation};
+use crate::data_engine::Revisions;
 use crate::tasks::SpawnBoxed as _;
 
 /// The maximum interval between entries while leases exist. The session clock counts at most ten seconds per entry.
@@ -49,6 +53,13 @@ pub(super) struct ReleaseQueue {
     ended: BTreeSet<LeaseId>,
     /// Whether a task is emptying the queue.
     has_task: bool,
+}
+
+/// The state of an etcd keyspace in this node's catalog.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct EtcdState {
+    generation: u64,
+    is_closed: bool,
 }
 
 /// Tracks the [`RENEWAL_GRACE_PERIOD`] of a leader.
@@ -84,6 +95,33 @@ fn keys_per_command<'k>(keys: impl Iterator<Item = &'k Bytes>) -> usize {
 }
 
 impl Replica {
+    /// Sets the generation of the shard's etcd keyspace, and whether the keyspace refuses etcd clients.
+    pub fn set_etcd_state(&self, generation: u64, is_closed: bool) {
+        *self.etcd_state.lock() = Some(EtcdState { generation, is_closed });
+    }
+
+    /// Returns the state of an etcd keyspace in the catalog and in the shard.
+    fn etcd_states(&self) -> Option<(EtcdState, Revisions)> {
+        let catalog = (*self.etcd_state.lock())?;
+        Some((catalog, self.view().ok()?.progress().revisions?))
+    }
+
+    fn has_paused_leases(&self) -> bool {
+        self.etcd_states().is_some_and(|(_, shard)| shard.is_paused)
+    }
+
+    /// Returns the command that pauses or resumes the leases, if one is due. A catalog that lags resumes nothing,
+    /// because only the opening of a keyspace increases its generation.
+    fn pause_or_resume(&self) -> Option<EncodedCommand> {
+        let (catalog, shard) = self.etcd_states().filter(|_| self.context.data.level() >= ETCD_COPIES)?;
+        if catalog.is_closed {
+            let is_due = !shard.is_paused && catalog.generation >= shard.generation;
+            return is_due.then(|| EtcdOperation::Pause { generation: catalog.generation }.command());
+        }
+        let has_opened = shard.is_paused && catalog.generation > shard.generation;
+        has_opened.then(|| EncodedCommand::etcd(&Call::default(), catalog.generation))
+    }
+
     /// Starts expiring leases if this replica leads and any are due.
     pub(super) fn consider_leases(&self, now: Timestamp) {
         if !self.is_leader() || self.context.data.level() < LEASES {
@@ -106,10 +144,14 @@ impl Replica {
         self.ends_leases.load(Ordering::Acquire) || !self.leased.is_known_to_be_empty()
     }
 
-    /// Returns whether a lease has expired, or the session clock needs an entry to keep running.
+    /// Returns whether a lease has expired, a pause must begin or end, or the session clock needs an entry.
     fn is_due(&self, now: Timestamp) -> bool {
         let clock = || self.view().map(|view| view.session_clock());
+        if self.pause_or_resume().is_some() {
+            return true;
+        }
         self.leased.has_leases()
+            && !self.has_paused_leases()
             && clock().is_ok_and(|clock| {
                 let is_over = || self.may_expire() && !self.leased.ended(clock.at(now).0).is_empty();
                 // The absolute difference also covers a last entry from a leader whose clock was ahead.
@@ -149,6 +191,9 @@ impl Replica {
             self.leased.found(found);
             return Ok(());
         }
+        if let Some(command) = self.pause_or_resume() {
+            return self.propose(command).await.map(drop);
+        }
         self.propose_nothing().await?;
         let ended = self.leased.ended(view()?.session_clock().now().0);
         // Checked second, so that it sees every step that has reached the session clock.
@@ -168,10 +213,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the leases that have keys in this shard, if this replica leads it.
+    /// Returns the leases that have keys in this shard, if this replica leads it and they are not paused.
     #[must_use]
     pub fn keeping_leases(&self) -> Vec<LeaseId> {
-        if self.is_leader() { self.leased.keeping() } else { Vec::new() }
+        if self.is_leader() && !self.has_paused_leases() { self.leased.keeping() } else { Vec::new() }
     }
 
     /// Returns those of `leases` that have keys in this shard, if this replica leads it.

@@ -160,6 +160,8 @@ pub struct Replica {
     releases: parking_lot::Mutex<leases::ReleaseQueue>,
     /// None until this replica first tracks leases as the leader.
     renewal_grace: parking_lot::Mutex<Option<leases::RenewalGrace>>,
+    /// None outside etcd keyspaces.
+    etcd_state: parking_lot::Mutex<Option<leases::EtcdState>>,
     retention: DesiredRetention,
     /// Last index known to be applied durably.
     durable: AtomicU64,
@@ -241,6 +243,7 @@ impl Replica {
             ends_leases: AtomicBool::new(false),
             releases: parking_lot::Mutex::default(),
             renewal_grace: parking_lot::Mutex::default(),
+            etcd_state: parking_lot::Mutex::default(),
             retention: DesiredRetention::default(),
             durable: AtomicU64::new(record.applied.map_or(0, |applied| applied.index)),
             checks: Checks::new(),

@@ -32,7 +32,7 @@ fn groups(ids: RangeInclusive<u64>) -> Vec<Vec<LeaseId>> {
 async fn grant(cluster: &Cluster, leases: &[LeaseId]) -> Result<()> {
     let put = |lease: &LeaseId| {
         let expiry = Some(Expiry { when: Some(When::LeaseMs(HOUR_MS)) });
-        let put = PutOperation { key: lease.key(), value: "gateway".into(), expiry };
+        let put = PutOperation { key: lease.key(), value: "gateway".into(), expiry, etcd: None };
         WriteOperation { operation: Some(Operation::Put(put)) }
     };
     let request =

@@ -19,7 +19,7 @@ use kv_tests::cluster::settings::Settings;
 const MAX_AGE: Duration = Duration::from_secs(3600);
 
 fn put(key: &'static str) -> WriteOperation {
-    let put = PutOperation { key: key.into(), value: "value".into(), expiry: None };
+    let put = PutOperation { key: key.into(), value: "value".into(), expiry: None, etcd: None };
     WriteOperation { operation: Some(Operation::Put(put)) }
 }
 

@@ -1,23 +1,31 @@
-//! The standby of an etcd keyspace is closed to etcd clients, and every takeover raises its revisions.
+//! The standby of an etcd keyspace is closed to etcd clients. Every takeover raises its revisions, and keeps its leases
+//! and locks.
+
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use kv_proto::bookmark::{KEY, MAGIC, UNDO_PREFIX};
+use kv_proto::ids::LeaseId;
+use kv_proto::levels::ETCD_COPIES;
 use kv_proto::pb::admin::v1::{KeyspaceLink, UpdateKeyspaceRequest};
-use kv_proto::pb::v1::{KeyChange, KeyValue};
+use kv_proto::pb::v1::{EtcdVersion, KeyChange, KeyValue};
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
-use kv_workloads::etcd::pb;
+use kv_workloads::etcd::lock::{LockRequest, UnlockRequest};
+use kv_workloads::etcd::{EtcdClient, pb};
 use prost::Message as _;
 use tokio::process::Child;
+use tokio::time::timeout;
 
 use super::support::{
-    LEASE, STORE, await_closed, check_raised, connect, create, deletion, fill, largest_value, one_node, prints, run,
+    LEASE, STORE, await_closed, check_raised, connect, create, deletion, fill, largest_value, one_node, prints, put,
+    range, run,
 };
 
-const COPIED: [&str; 2] = ["/large", "/small"];
+const COPIED: [&str; 3] = ["/large", "/leased", "/small"];
 
 fn replicate(primary: &Cluster, standby: &Cluster, options: &[&str]) -> Result<Child> {
     let from = primary.endpoints().join(",");
@@ -55,13 +63,14 @@ async fn a_switchover_and_a_failback_raise_the_revisions_of_an_etcd_keyspace() -
     let successor = connect(&second, 1).await?;
     check_raised(&successor, seen, &COPIED).await?;
 
-    // The first cluster still has its lease, which the failback must remove.
+    // The first cluster still has the lease, which the failback must remove.
+    successor.call(pb::LeaseRevokeRequest { id: LEASE }).await?;
     let replicator = replicate(&second, &first, &[])?;
     catch_up(&second, &first).await?;
     kvctl::stop(replicator).await?;
     let seen = successor.put("/lost", "v").await?;
     run(&first, "replicate promote --yes", 0).await?;
-    check_raised(&connect(&first, 1).await?, seen, &COPIED).await?;
+    check_raised(&connect(&first, 1).await?, seen, &["/large", "/small"]).await?;
     first.finish().await?;
     second.finish().await
 }
@@ -114,6 +123,9 @@ async fn a_rollback_undoes_a_partial_transaction_and_raises_the_revisions() -> R
     let segment =
         [previous("/added", None), previous("/large", Some(largest_value(0))), previous("/small", Some("v".into()))]
             .concat();
+    let lease = KeyValue::etcd_lease(LeaseId(LEASE.cast_unsigned()), 600_000);
+    let change = KeyChange { entry: Some(lease.clone()), ..KeyChange::default() };
+    let segment = [segment, change.encode_length_delimited_to_vec()].concat();
     let client = standby.client().await?;
     let link = kv_mirror::standby::standbys(&client, &[]).await?.pop().context("there is no standby")?.link.number;
     let store = client.keyspace(STORE).following(link);
@@ -122,7 +134,7 @@ async fn a_rollback_undoes_a_partial_transaction_and_raises_the_revisions() -> R
     for (row, chunk) in segment.chunks(segment.len() / 3 + 1).enumerate() {
         batch = batch.put([UNDO_PREFIX, format!("0000000000.{row}").as_bytes()].concat(), [MAGIC, chunk].concat());
     }
-    batch.put("/added", "partial").put("/large", "partial").delete("/small").await?;
+    batch.put("/added", "partial").put("/large", "partial").delete("/small").delete(lease.key).await?;
 
     prints(&standby, "replicate promote --yes", 1, "--rollback").await?;
     await_closed(&standby.etcd_client(1, STORE).await?, "standby").await?;
@@ -130,4 +142,163 @@ async fn a_rollback_undoes_a_partial_transaction_and_raises_the_revisions() -> R
     check_raised(&connect(&standby, 1).await?, seen, &COPIED).await?;
     primary.finish().await?;
     standby.finish().await
+}
+
+async fn switch_over(primary: &Cluster, standby: &Cluster) -> Result<EtcdClient> {
+    run(standby, &format!("replicate switchover --from {} --only store", primary.endpoints().join(",")), 0).await?;
+    connect(standby, 1).await
+}
+
+/// Adds a new lease to the queue of the lock `job`, as Go's `concurrency` package does.
+async fn enqueue(etcd: &EtcdClient, lease: i64, ttl: i64) -> Result<()> {
+    etcd.call(pb::LeaseGrantRequest { id: lease, ttl }).await?;
+    etcd.call(pb::PutRequest { key: format!("job/{lease:x}").into(), lease, ..Default::default() }).await?;
+    Ok(())
+}
+
+/// Returns the `create_revision`, lease and `version` of the holder and of each waiter, in order.
+async fn queue(etcd: &EtcdClient) -> Result<Vec<(i64, i64, i64)>> {
+    let keys = etcd.call(range("job/")).await?.kvs;
+    let mut queue: Vec<_> = keys.iter().map(|kv| (kv.create_revision, kv.lease, kv.version)).collect();
+    queue.sort_unstable();
+    Ok(queue)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_held_lock_keeps_its_holder_and_its_waiters_through_a_switchover_and_back() -> Result<()> {
+    let (first, second) = tokio::try_join!(Cluster::start(one_node()), Cluster::start(one_node()))?;
+    let etcd = create(&first, "").await?;
+    // The order of creation is the reverse of the key order, both in the initial copy and in the later changes.
+    enqueue(&etcd, 9, 600).await?;
+    enqueue(&etcd, 8, 600).await?;
+    let replicator = replicate(&first, &second, &[])?;
+    catch_up(&first, &second).await?;
+    kvctl::stop(replicator).await?;
+    enqueue(&etcd, 7, 600).await?;
+    enqueue(&etcd, 6, 600).await?;
+    etcd.call(put("job/9", 9)).await?;
+    etcd.call(pb::LeaseGrantRequest { id: 1, ttl: 700 }).await?;
+    let before = queue(&etcd).await?;
+
+    let etcd = switch_over(&first, &second).await?;
+    assert_eq!(queue(&etcd).await?, before);
+    ensure!(etcd.call(pb::LeaseTimeToLiveRequest { id: 1, keys: false }).await?.granted_ttl == 700);
+    // This waiter moves to the end with the same key, value and lease.
+    etcd.call(pb::LeaseRevokeRequest { id: 8 }).await?;
+    enqueue(&etcd, 8, 600).await?;
+    let before = queue(&etcd).await?;
+
+    let replicator = replicate(&second, &first, &[])?;
+    catch_up(&second, &first).await?;
+    kvctl::stop(replicator).await?;
+    let etcd = switch_over(&second, &first).await?;
+    assert_eq!(queue(&etcd).await?, before);
+    for lease in [9, 7, 6, 8] {
+        let held = timeout(HANG_TIMEOUT, etcd.call(LockRequest { name: "job".into(), lease })).await??;
+        etcd.call(UnlockRequest { key: held.key }).await?;
+    }
+    first.finish().await?;
+    second.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_began_before_the_upgrade_gets_its_leases_afterwards() -> Result<()> {
+    let start = || Cluster::start(one_node());
+    let (mut primary, following, stopped) = tokio::try_join!(start(), start(), start())?;
+    primary.node_mut(1).kill().await?;
+    primary.node(1).wipe()?;
+    primary.node_mut(1).set_known_level(Some(ETCD_COPIES - 1));
+    primary.restart(1).await?;
+    let etcd = create(&primary, "").await?;
+    enqueue(&etcd, 9, 600).await?;
+    enqueue(&etcd, 8, 600).await?;
+    etcd.put("job/0", "without a lease").await?;
+    let before = queue(&etcd).await?;
+    for standby in [&following, &stopped] {
+        let replicator = replicate(&primary, standby, &[])?;
+        catch_up(&primary, standby).await?;
+        kvctl::stop(replicator).await?;
+        ensure!(standby.client().await?.keyspace(STORE).get("job/9").await?.is_none());
+    }
+
+    primary.node_mut(1).stop().await?;
+    primary.node_mut(1).set_known_level(None);
+    primary.restart(1).await?;
+    wait::until("the upgrade to finish", HANG_TIMEOUT, || run(&primary, "upgrade finish", 0)).await?;
+    let replicator = replicate(&primary, &following, &[])?;
+    catch_up(&primary, &following).await?;
+    kvctl::stop(replicator).await?;
+    run(&following, "replicate promote --yes", 0).await?;
+    assert_eq!(queue(&connect(&following, 1).await?).await?, before);
+    assert_eq!(queue(&switch_over(&primary, &stopped).await?).await?, before);
+    tokio::try_join!(primary.finish(), following.finish(), stopped.finish()).map(drop)
+}
+
+async fn set_restoring(cluster: &Cluster, is_restoring: bool) -> Result<()> {
+    let request = UpdateKeyspaceRequest { name: STORE.into(), is_restoring: Some(is_restoring), ..Default::default() };
+    cluster.client().await?.admin().latest().update_keyspace(request).await?;
+    Ok(())
+}
+
+async fn await_deletion(keyspace: &kv_client::Keyspace, key: Bytes) -> Result<()> {
+    wait::until("a lease to end", HANG_TIMEOUT, || async {
+        ensure!(keyspace.get(key.clone()).await?.is_none(), "{key:?} exists");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leases_of_a_closed_keyspace_end_only_a_whole_ttl_after_it_opens() -> Result<()> {
+    let cluster = Cluster::start(one_node()).await?;
+    enqueue(&create(&cluster, "").await?, 9, 4).await?;
+    set_restoring(&cluster, true).await?;
+    let client = cluster.client().await?;
+    let store = client.keyspace(STORE);
+    // This lease outlasts the paused one, and the leader's grace period.
+    let other = client.keyspace("default");
+    await_deletion(&other, other.lease(Duration::from_secs(7)).grant().await?.key()).await?;
+    ensure!(store.get("job/9").await?.is_some(), "a lease has ended in a closed keyspace");
+
+    let opened = Instant::now();
+    set_restoring(&cluster, false).await?;
+    await_deletion(&store, "job/9".into()).await?;
+    ensure!(opened.elapsed() >= Duration::from_millis(3900), "the lease ended after {:?}", opened.elapsed());
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_waiter_follows_a_holder_that_was_copied_from_a_cluster_whose_clock_is_ahead() -> Result<()> {
+    const CREATED: i64 = 1 << 50;
+    let cluster = Cluster::start(one_node()).await?;
+    create(&cluster, "").await?;
+    set_restoring(&cluster, true).await?;
+    let store = cluster.client().await?.keyspace(STORE);
+    let copy = |lease_id: u64, create_revision| {
+        let etcd = Some(EtcdVersion { create_revision, version: 3 });
+        store.batch().put_etcd_copy(KeyValue {
+            key: format!("job/{lease_id}").into(),
+            lease_id,
+            etcd,
+            ..KeyValue::default()
+        })
+    };
+    for invalid in [-1, 0, i64::MAX] {
+        let error = copy(9, invalid).await.err().context("an invalid revision was accepted")?;
+        ensure!(error.to_string().contains("operations[0].put.etcd"), "{error}");
+    }
+    copy(9, CREATED).await?;
+    copy(7, 5).await?;
+    store.batch().put_etcd_copy(KeyValue::etcd_lease(LeaseId(9), 600_000)).await?;
+    set_restoring(&cluster, false).await?;
+
+    // The copy has no lease 7.
+    await_deletion(&store, "job/7".into()).await?;
+    let late = copy(9, 2 * CREATED).timeout(Duration::from_secs(1)).await;
+    ensure!(late.is_err(), "an open keyspace accepted a copied key");
+    let etcd = connect(&cluster, 1).await?;
+    enqueue(&etcd, 8, 600).await?;
+    let queue = queue(&etcd).await?;
+    ensure!(matches!(queue[..], [(CREATED, 9, 3), (_, 8, 1)]), "{queue:?}");
+    cluster.finish().await
 }

@@ -45,7 +45,12 @@ fn step(from: u64, sequence: u64) -> BatchWriteRequest {
     let session = Some(Session { client_id: vec![7; 16].into(), sequence, lowest_unfinished: sequence });
     let is =
         |number| Condition { key: counter(number).into(), expected: Some(Expected::Value(from.to_string().into())) };
-    let put = |number| PutOperation { key: counter(number).into(), value: (from + 1).to_string().into(), expiry: None };
+    let put = |number| PutOperation {
+        key: counter(number).into(),
+        value: (from + 1).to_string().into(),
+        expiry: None,
+        etcd: None,
+    };
     let operation = |number| WriteOperation { operation: Some(Operation::Put(put(number))) };
     BatchWriteRequest {
         header: Some(RequestHeader { timeout_ms: 10_000, session, ..RequestHeader::default() }),

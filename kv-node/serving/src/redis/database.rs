@@ -284,7 +284,7 @@ fn operation(Edit { key, value, expires }: Edit) -> pb::WriteOperation {
     let expiry = expires.map(|at| pb::Expiry { when: Some(When::AtMs(at)) });
     pb::WriteOperation {
         operation: Some(match value {
-            Some(value) => Operation::Put(pb::PutOperation { key, value, expiry }),
+            Some(value) => Operation::Put(pb::PutOperation { key, value, expiry, etcd: None }),
             None => Operation::Delete(pb::DeleteOperation { key }),
         }),
     }

@@ -1,18 +1,28 @@
 //! The `BatchWrite` request: atomically writes and deletes several keys if all its conditions hold.
 
+use std::time::Duration;
+
 use kv_proto::errors::ServiceError;
+use kv_proto::etcd::COPIED_REVISION_MAX;
+use kv_proto::key_range::KeyRange;
+use kv_proto::levels::ETCD_COPIES;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::pb::v1::{BatchWriteRequest, BatchWriteResponse, ResponseHeader};
+use kv_proto::pb::v1::write_operation::Operation as WireOperation;
+use kv_proto::pb::v1::{BatchWriteRequest, BatchWriteResponse, EtcdVersion, ResponseHeader, WriteOperation};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
-use kv_raft::command::{Expiry, Operation, Versioned};
+use kv_raft::command::{EtcdOperation, Expiry, Operation, Versioned};
 
 use super::writes::{Writes, for_each_expiry};
 use super::{
-    AccessCheck, AccessError, Changes, ExpiryVisitor, KeyWrites, Keys, Kind, KindResponse, RouteInput, Routed, Write,
-    entry_bytes, key_value,
+    AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, KeyWrites, Keys, Kind, KindResponse, RouteInput,
+    Routed, Verb, Write, entry_bytes, key_value,
 };
-use crate::requests::validate::Violations;
+use crate::requests::local::Call;
+use crate::requests::validate::{Violations, header_of};
+
+/// The delay before a copy repeats a batch that reached the leader before the closing of its keyspace did.
+const CATALOG_BACKOFF: Duration = Duration::from_millis(100);
 
 fn writes(request: &BatchWriteRequest) -> Writes<'_> {
     Writes { conditions: &request.conditions, operations: &request.operations, otherwise: &[] }
@@ -29,6 +39,64 @@ pub(super) fn mark_for_ingestion((conditions, operations): &mut Changes<'_>) {
     if conditions.is_empty() && operations.iter().all(is_plain_put) {
         operations.insert(0, Operation::Ingest);
     }
+}
+
+fn copied_version(operation: &WriteOperation) -> Option<EtcdVersion> {
+    if let Some(WireOperation::Put(put)) = &operation.operation { put.etcd } else { None }
+}
+
+fn has_copied_entries(request: &BatchWriteRequest) -> bool {
+    request.operations.iter().any(|operation| copied_version(operation).is_some())
+}
+
+/// Makes a batch that copies into an etcd keyspace keep the source's attributes, and pause the keyspace's leases.
+/// `operations` ends with one element for each operation of the request.
+pub(super) fn mark_etcd_copy(
+    request: &BatchWriteRequest,
+    call: &Call<'_>,
+    operations: &mut Vec<Operation<'_>>,
+) -> Result<(), ServiceError> {
+    if has_copied_entries(request) {
+        call.check_level(ETCD_COPIES)?;
+    } else if header_of(&request.header).link == 0
+        || request.operations.is_empty()
+        || call.check_level(ETCD_COPIES).is_err()
+    {
+        return Ok(());
+    }
+    let state = call.shared.view.load().keyspace_by_id(call.space.id).and_then(|keyspace| keyspace.etcd);
+    let state = state.unwrap_or_default();
+    if !state.is_restoring && header_of(&request.header).link == 0 {
+        let why = "the keyspace is open to etcd clients, and accepts copied entries only while it is restoring";
+        return Err(ServiceError::NotReady { why: why.to_owned(), retry_after: CATALOG_BACKOFF });
+    }
+    let requested = operations.split_off(operations.len().saturating_sub(request.operations.len()));
+    for (position, (mut operation, wire)) in requested.into_iter().zip(&request.operations).enumerate() {
+        let copied = copied_version(wire);
+        // The lease's holder is not the user that copies it, and has another user id in another cluster.
+        if copied.is_some()
+            && let Operation::PutUntil { expiry, .. } = &mut operation
+            && let Expiry::OwnedLease { ms, .. } = *expiry
+        {
+            *expiry = Expiry::Lease(ms);
+        }
+        operations.push(operation);
+        match copied.unwrap_or_default() {
+            EtcdVersion { create_revision: 0, version: 0 } => {}
+            EtcdVersion {
+                create_revision: created @ 1..=COPIED_REVISION_MAX,
+                version: version @ 1..=COPIED_REVISION_MAX,
+            } => {
+                operations.push(Operation::Etcd(EtcdOperation::Copied { created, version }));
+            }
+            EtcdVersion { .. } => {
+                let why = format!("needs a create_revision and a version from 1 to {COPIED_REVISION_MAX}, or neither");
+                return Err(ServiceError::invalid(format!("operations[{position}].put.etcd"), why));
+            }
+        }
+    }
+    operations.push(Operation::Etcd(EtcdOperation::Pause { generation: state.generation }));
+    Ok(())
 }
 
 impl Kind for BatchWriteRequest {
@@ -50,6 +118,9 @@ impl Kind for BatchWriteRequest {
     }
 
     fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
+        if has_copied_entries(self) {
+            touch(Verb::Write, KeyScope::Range(KeyRange::all()))?;
+        }
         writes(self).check_access(touch)
     }
 

@@ -36,7 +36,11 @@ pub(super) fn condition_bytes(condition: &WireCondition) -> usize {
     condition.key.len() + value
 }
 
-pub(super) fn key_value(key: Bytes, Versioned { commit, value, ends, .. }: Versioned, clock: &Clock) -> KeyValue {
+pub(super) fn key_value(
+    key: Bytes,
+    Versioned { commit, value, ends, revisions }: Versioned,
+    clock: &Clock,
+) -> KeyValue {
     let lease_id = if let Lifetime::With(lease) = ends { lease.0 } else { 0 };
     let expires_ms = ends.at().map_or(0, Timestamp::millis);
     let lease_owner = ends.lease_owner();
@@ -48,6 +52,7 @@ pub(super) fn key_value(key: Bytes, Versioned { commit, value, ends, .. }: Versi
         ttl_ms: ends.at().map(|expires| ttl_ms(expires, clock)),
         lease_id,
         expires_ms,
+        etcd: revisions.to_pb(),
     }
 }
 

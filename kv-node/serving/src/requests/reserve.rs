@@ -69,7 +69,12 @@ mod tests {
     /// Marks a batch of puts in which the client has claimed the reserve.
     fn is_marked(link: u64, puts: &[(&'static [u8], &'static [u8])], may_manage: bool) -> bool {
         let put = |&(key, value): &(&'static [u8], &'static [u8])| {
-            let put = PutOperation { key: Bytes::from_static(key), value: Bytes::from_static(value), expiry: None };
+            let put = PutOperation {
+                key: Bytes::from_static(key),
+                value: Bytes::from_static(value),
+                expiry: None,
+                etcd: None,
+            };
             WriteOperation { operation: Some(Operation::Put(put)) }
         };
         let mut request = Request::BatchWrite(BatchWriteRequest {

@@ -246,7 +246,7 @@ mod tests {
     #[test]
     fn only_an_exact_garbage_row_of_a_redis_database_passes_a_space_quota() {
         let put_adds = |key: &Bytes, value: &str, keyspace| {
-            let put = PutOperation { key: key.clone(), value: value.to_owned().into(), expiry: None };
+            let put = PutOperation { key: key.clone(), value: value.to_owned().into(), expiry: None, etcd: None };
             let operations = vec![WriteOperation { operation: Some(WireOperation::Put(put)) }];
             adds_data(&Request::BatchWrite(BatchWriteRequest { operations, ..Default::default() }), keyspace)
         };

@@ -193,7 +193,8 @@ impl Watcher {
         let lease_id = if let Lifetime::With(lease) = version.ends { lease.0 } else { 0 };
         let expires_ms = version.ends.at().map_or(0, |at| at.millis());
         let lease_owner = version.ends.lease_owner();
-        Ok(KeyValue { key, value, commit_timestamp: version.commit.0, ttl_ms, lease_id, expires_ms, lease_owner })
+        let etcd = version.revisions.to_pb();
+        Ok(KeyValue { key, value, commit_timestamp: version.commit.0, ttl_ms, lease_id, expires_ms, lease_owner, etcd })
     }
 }
 

@@ -256,8 +256,10 @@ impl Host {
                 let keyspace = view.shard(replica.shard()).and_then(|shard| view.keyspace_by_id(shard.keyspace()));
                 if let Some(keyspace) = keyspace {
                     replica.set_retention(Duration::from_secs(keyspace.retention_seconds), keyspace.epoch);
-                    // etcd clients watch at any node, and hand their locks over through watches.
-                    if keyspace.etcd.is_some() {
+                    if let Some(etcd) = &keyspace.etcd {
+                        let is_closed = etcd.is_restoring || view.links().refusal(keyspace.keyspace_id, 0).is_some();
+                        replica.set_etcd_state(etcd.generation, is_closed);
+                        // etcd clients watch at any node, and hand their locks over through watches.
                         replica.favour_latency();
                     }
                 }

@@ -18,7 +18,7 @@ use futures::future::{TryFutureExt as _, join_all};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use kv_client::latest::admin::LinkRole;
 use kv_mirror::error::MirrorError;
-use kv_mirror::follower::{Follower, FollowerEvent};
+use kv_mirror::follower::{Follower, FollowerEvent, can_copy_leases};
 use kv_mirror::pair::{LinkOptions, Pair, PrimaryKeyspaces, Site, merge_obstacle};
 use kv_mirror::standby::{PromoteOptions, Standby, check_recreated, promote_with, standbys, tidy_up};
 use kv_mirror::state::{Phase, State};
@@ -377,6 +377,10 @@ impl Context {
         let PrimaryKeyspaces { keyspaces: sources, sealed } = pair.followed(&only).await.map_err(failed)?;
         for name in sealed {
             self.output.note(&format!("keyspace {name} is encrypted and stays on the old primary"));
+        }
+        let has_store = sources.iter().any(|keyspace| keyspace.etcd.is_some());
+        if has_store && !can_copy_leases([&pair.source.client, &self.client]).await.map_err(failed)? {
+            self.output.note("etcd keyspaces lose their leases and locks: a cluster is below feature level 23");
         }
         let frozen = || {
             let why = "interrupted: the primary may be refusing writes now";

@@ -80,7 +80,7 @@ mod tests {
     fn batch(keys: u16, value_bytes: usize) -> BatchWriteRequest {
         let keys = (0..keys).map(|key| Bytes::from(key.to_le_bytes().to_vec()));
         let value = Bytes::from(vec![0; value_bytes]);
-        let put = |key| Operation::Put(PutOperation { key, value: value.clone(), expiry: None });
+        let put = |key| Operation::Put(PutOperation { key, value: value.clone(), expiry: None, etcd: None });
         BatchWriteRequest {
             header: None,
             conditions: keys.clone().rev().map(|key| Condition { key, expected: None }).collect(),
