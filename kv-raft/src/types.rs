@@ -190,6 +190,8 @@ pub struct ReplicaState {
     /// How far its last commit is ahead of the node's confirmed time; None if permitted clock offsets explain the
     /// difference.
     pub timestamps_ahead: Option<Duration>,
+    /// How far back an etcd keyspace's history reaches, if its size limit has made that less than the retention.
+    pub shortened_retention: Option<Duration>,
     /// Bytes of data, estimated.
     pub data_bytes: u64,
     /// The recent load, or `None` if the replica is idle.

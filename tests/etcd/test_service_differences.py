@@ -171,12 +171,18 @@ class Differences(unittest.TestCase):
         for method in ("LeaseKeepAlive", "LeaseTimeToLive", "LeaseRevoke"):
             self.expect(outcome(writer.call, method, ID=1), kv=DENIED)
 
-    def test_the_owner_of_a_lease_keeps_it_when_another_user_attaches_a_key(self) -> None:
+    def test_the_owner_of_a_lease_with_a_forbidden_key_can_still_list_its_other_leases(self) -> None:
         writer = self.user("writer")
         writer.call("LeaseGrant", ID=3, TTL=HOUR)
         self.root.call("Put", key=b"c", lease=3)
-        self.expect(outcome(writer.call, "LeaseTimeToLive", ID=3, keys=True), kv=ACCEPTED, etcd=DENIED)
-        self.expect(outcome(writer.call, "LeaseRevoke", ID=3), kv=ACCEPTED, etcd=DENIED)
+        for call in (writer.call, Gateway(writer.address, self.store.tls, writer.token).call):
+            self.assertEqual(outcome(call, "LeaseTimeToLive", ID=3), ACCEPTED)
+            self.assertEqual(outcome(call, "LeaseTimeToLive", ID=3, keys=True), DENIED)
+            self.assertEqual(outcome(call, "LeaseKeepAlive", ID=3), DENIED)
+            self.assertEqual(outcome(call, "LeaseRevoke", ID=3), DENIED)
+            self.assertEqual(outcome(call, "Put", key=b"a", lease=3), DENIED)
+            self.assertEqual(outcome(call, "Txn", failure=[{"request_put": {"key": b"a", "lease": 3}}]), DENIED)
+            self.expect(outcome(call, "LeaseLeases"), kv=ACCEPTED, etcd=DENIED)
 
     def test_a_lease_needs_a_permission_to_write(self) -> None:
         self.expect(outcome(self.user("reader").call, "LeaseGrant", TTL=HOUR), kv=DENIED)

@@ -4,14 +4,18 @@
 
 mod audit;
 mod history;
+mod leases;
 mod locks;
 mod login;
 mod ports;
+mod quota;
 mod import;
 mod recovery;
 mod renewals;
+mod replacement;
 mod security;
 mod settings;
+mod snapshot;
 mod standby;
 mod stores;
 mod tools;

@@ -276,6 +276,7 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         findings.extend(leaders::finding_of(&cluster));
         findings.extend(actions::findings(&cluster));
         findings.extend(facts.full_tenants.iter().map(tenants::finding_of));
+        findings.extend(facts.shards.iter().filter_map(|shard| tenants::shortened_retention(facts, shard)));
         findings.extend(tenants::unexported_keys(&facts.tenants));
         findings.extend(redis_keyspaces::findings(facts));
         findings.extend(backups::findings(&cluster));

@@ -82,7 +82,7 @@ pub(crate) async fn time_to_live(
     let mut keys_from = request.keys.then(Bytes::new);
     let mut keys = Vec::new();
     loop {
-        // Every page is the caller's own call, because the shard checks who owns the lease.
+        // Every page is the caller's own call, because the shard checks the lease's owner and keys.
         let reply = shard.read(Some(caller), &Kind::Lease(LeaseRequest { id, keys_from }).into(), charge).await?;
         let header = Some(shard.header(&reply));
         let Some(lease) = lease_of(reply)? else {
@@ -97,6 +97,7 @@ pub(crate) async fn time_to_live(
     }
 }
 
+/// As in etcd, the lease that ends first comes first.
 pub(crate) async fn list(
     shard: &Shard,
     caller: &dyn Caller,
@@ -108,8 +109,11 @@ pub(crate) async fn list(
         let reply = accepted(shard.read(Some(caller), &Kind::Leases(from).into(), charge).await?)?;
         let header = Some(shard.header(&reply));
         let page = reply.leases.ok_or(Error::IncompleteReply)?;
-        leases.extend(page.ids.into_iter().map(|id| LeaseStatus { id }));
+        // A leader of an earlier release sends no deadlines.
+        leases.extend(page.deadlines.into_iter().chain(std::iter::repeat(0)).zip(page.ids));
         if page.next == 0 {
+            leases.sort_unstable();
+            let leases = leases.into_iter().map(|(_, id)| LeaseStatus { id }).collect();
             return Ok(LeaseLeasesResponse { header, leases });
         }
         from = page.next;

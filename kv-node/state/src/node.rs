@@ -31,6 +31,7 @@ mod settings;
 pub mod status;
 mod resources;
 pub mod tenants;
+mod etcd_quotas;
 pub mod shared;
 pub mod administration;
 pub mod backup_runs;

@@ -6,6 +6,7 @@ use bincode::{BorrowDecode, Encode};
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request;
 use kv_proto::pb::etcd::shard::Call;
 use kv_proto::pb::etcd::shard::call::Kind;
+use kv_proto::pb::v1::EtcdVersion;
 use kv_proto::timestamp::Timestamp;
 use prost::Message as _;
 
@@ -35,6 +36,44 @@ pub enum EtcdOperation<'a> {
     },
     /// Records that a forced recovery may have lost revisions, so that a raise is due.
     Recovered,
+    /// Pauses all leases until the next raise, which becomes due. It may also be the last operation of a native batch.
+    /// This variant and the next require feature level [`kv_proto::levels::ETCD_COPIES`].
+    Pause {
+        /// The keyspace's generation in the leader's catalog. A later one shows that the keyspace has opened since.
+        generation: u64,
+    },
+    /// Gives the preceding put the attributes that its key has in another keyspace. Only in a batch that pauses.
+    Copied {
+        /// As in [`KeyRevisions`].
+        created: i64,
+        /// As in [`KeyRevisions`], and positive.
+        version: i64,
+    },
+    /// Starts the size counters, unless they exist. Requires [`kv_proto::levels::ETCD_QUOTA`], as do the next two.
+    BeginCounting,
+    /// Adds the data that is older than the size counters, unless that is done.
+    CompleteCounters(EarlierSizes),
+    /// Like `Release`, for a revision within the retention, because the history is too large.
+    Trim {
+        /// The revision.
+        revision: i64,
+        /// Its commit timestamp.
+        commit: Timestamp,
+    },
+}
+
+/// The data that an etcd keyspace had when its size counters began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
+pub struct EarlierSizes {
+    pub(crate) live_bytes: i64,
+    /// The part of `live_bytes` that is a standby's undo log.
+    pub(crate) undo_bytes: i64,
+    /// The size of the uncompacted history.
+    pub(crate) history_bytes: i64,
+    /// The number of revisions in that history.
+    pub(crate) revisions: i64,
+    /// Whether the keyspace had flushed data, which an earlier feature level charged by its compressed size.
+    pub(crate) had_files: bool,
 }
 
 impl EtcdOperation<'_> {
@@ -83,6 +122,13 @@ impl KeyRevisions {
     /// Returns whether the version has the attributes.
     pub(crate) fn is_some(self) -> bool {
         self.version != 0
+    }
+
+    /// Returns the attributes that native reads report.
+    #[must_use]
+    #[inline]
+    pub fn to_pb(self) -> Option<EtcdVersion> {
+        self.is_some().then_some(EtcdVersion { create_revision: self.created, version: self.version })
     }
 
     /// Returns the attributes after a put at `revision`. An absent key has [`KeyRevisions::NONE`].

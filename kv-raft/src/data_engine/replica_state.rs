@@ -24,6 +24,7 @@ use super::changes::inherited::InheritedChanges;
 use super::error::DataError;
 use super::etcd::counts::CountCache;
 use super::etcd::revisions::Revisions;
+use super::etcd::sizes::TotalsCache;
 use super::expired::NextExpiry;
 use super::keys;
 use super::layout::areas::Areas;
@@ -173,6 +174,7 @@ pub(crate) struct LocalReplicaState {
     pub(crate) change_buffer: Arc<ChangeBuffer>,
     /// The key counts of recent etcd lists.
     pub(super) counts: CountCache,
+    pub(super) totals: TotalsCache,
     writer: Mutex<Writer>,
 }
 
@@ -204,6 +206,7 @@ impl LocalReplicaState {
             bytes_per_copy: AtomicU64::new(0),
             change_buffer: Arc::default(),
             counts: CountCache::default(),
+            totals: TotalsCache::default(),
             writer: Mutex::new(Writer { destroyed: false }),
         }
     }

@@ -28,7 +28,7 @@ impl Replica {
     pub fn status(&self) -> ReplicaState {
         // Raft cannot publish its metrics while they are borrowed, so the estimate must not wait under that borrow.
         let data_bytes = self.context.data.estimated_bytes(self.shard);
-        ReplicaState { data_bytes, ..self.standing() }
+        ReplicaState { data_bytes, shortened_retention: self.shortened_retention(), ..self.standing() }
     }
 
     /// Like [`Replica::status`], but omits the data size, which needs a RocksDB lookup.
@@ -77,6 +77,7 @@ impl Replica {
             quarantined: self.is_quarantined(),
             timestamps_ahead: self.context.clock.excess(self.last_commit()),
             data_bytes: 0,
+            shortened_retention: None,
             load: self.load(),
             oldest_lock: self.locks.oldest().map(|transaction| {
                 let age = self.context.clock.millis().unwrap_or(0).saturating_sub(transaction.began.millis());

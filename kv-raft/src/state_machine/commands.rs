@@ -122,10 +122,16 @@ impl<'a> Applier<'a, '_> {
         let Self { overlay, progress, effects: Effects { changed, copies, followed, .. }, .. } = self;
         if let Some(etcd) = &mut self.etcd {
             edits = etcd.number(overlay, edits, written)?;
-            progress.revisions = Some(etcd.revisions());
         }
         if overlay.keeps_history() {
-            self.history.keep(overlay, &edits, written, changed, copies)?;
+            self.history.keep(overlay, &edits, written, changed, copies, |key, value_bytes| {
+                if let Some(etcd) = &mut self.etcd {
+                    etcd.count_replaced(key, value_bytes);
+                }
+            })?;
+        }
+        if let Some(etcd) = &self.etcd {
+            progress.revisions = Some(etcd.revisions());
         }
         if is_last {
             overlay.end_reads();
@@ -137,7 +143,7 @@ impl<'a> Applier<'a, '_> {
             commit,
             index: log_id.index,
             command_index,
-            revision: progress.revisions.as_ref().map(|revisions| revisions.current),
+            revisions: progress.revisions.as_ref(),
         };
         let before = changed.latest.len();
         let put_bytes = put(changed, &mut self.values, &location, written, edits, overlay)?;

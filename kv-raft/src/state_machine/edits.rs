@@ -11,7 +11,8 @@ use super::overlay::Overlay;
 use crate::command::{LEASED, Lifetime};
 use crate::data_engine::rows::VersionHeader;
 use crate::data_engine::{
-    Areas, ChunkValues, ChunkWrites, DataError, LatestRow, RowHeader, RowValue, Table, TransactionRecord, keys, rows,
+    Areas, ChunkValues, ChunkWrites, DataError, LatestRow, Revisions, RowHeader, RowValue, Table, TransactionRecord,
+    keys, rows,
 };
 
 /// A command's storage prefixes and its position in the log.
@@ -21,8 +22,8 @@ pub(super) struct CommandLocation<'p> {
     pub(super) commit: Timestamp,
     pub(super) index: u64,
     pub(super) command_index: u32,
-    /// In an etcd keyspace: the revision after the command.
-    pub(super) revision: Option<i64>,
+    /// In an etcd keyspace: the counters after the command.
+    pub(super) revisions: Option<&'p Revisions>,
 }
 
 /// Converts the edits of one command to rows, and adds them to `changed`. Returns the size of the written values.
@@ -94,8 +95,8 @@ pub(super) fn put<'a>(
         }
     }
     if !keys_changed.is_empty() {
-        if let Some(revision) = at.revision {
-            keys_changed = rows::with_journal_revision(revision, &keys_changed);
+        if let Some(revisions) = at.revisions {
+            keys_changed = rows::with_journal_revision(revisions, &keys_changed);
         }
         let change = keys::change(at.journal, at.commit, at.index, at.command_index);
         changed.once.push((Table::Changes, change, Some(keys_changed)));

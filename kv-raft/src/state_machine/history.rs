@@ -37,6 +37,7 @@ impl<'s> HistoryWriter<'s> {
 
     /// Carries out the [`Edit::Keep`] edits of a command that writes at `commit`. Call it before `overlay` records the
     /// command's other edits. An async thread may call it: its tasks move away for disk reads and for large copies.
+    /// `on_kept` receives each key and the size of its old value.
     pub(super) fn keep(
         &mut self,
         overlay: &Overlay<'_, '_>,
@@ -44,14 +45,17 @@ impl<'s> HistoryWriter<'s> {
         commit: Timestamp,
         changed: &mut ChunkWrites,
         copies: &mut Copies,
+        mut on_kept: impl FnMut(&[u8], usize),
     ) -> Result<(), DataError> {
         for edit in edits {
             let Edit::Keep { key } = edit else { continue };
-            let Some(row) = overlay.read_value(key, rows::version)? else {
+            let found = overlay.read_value(key, |stamp, value| (rows::version(stamp, value), value.len()))?;
+            let Some((row, value_bytes)) = found else {
                 // Flow control charges a new key like any other, so it must lower the estimate.
                 copies.add(1, 0);
                 continue;
             };
+            on_kept(key, value_bytes);
             let key = keys::history(self.areas.of(key), key, commit);
             copies.add(1, row.len());
             self.collected_bytes += key.len() + row.len();

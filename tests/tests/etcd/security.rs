@@ -131,7 +131,7 @@ async fn a_full_tenant_raises_nospace_until_its_deletions_have_passed_the_retent
         etcd.put(&format!("/large/{number}"), largest_value(number).slice(..300_000)).await?;
     }
     run(&cluster, "tenant update acme --bytes 600000", 0).await?;
-    // Stopping flushes, and only flushed data counts.
+    // The size survives a restart.
     cluster.node_mut(1).stop().await?;
     cluster.restart(1).await?;
     let etcd = connect(&cluster, 1).await?;

@@ -1,10 +1,13 @@
-//! Doctor rules for tenants: a space quota that is used up, and backups whose keys exist only in the cluster.
+//! Doctor rules for tenants: a space quota that is used up or shortens a retention, and backups whose keys exist only in
+//! the cluster.
+
+use std::time::Duration;
 
 use kv_proto::pb::access::v1::Tenant;
-use kv_proto::pb::admin::v1::FullTenant;
+use kv_proto::pb::admin::v1::{FullTenant, ShardListing};
 use kv_proto::words::short_list;
 
-use super::{Finding, Severity, finding};
+use super::{Facts, Finding, Severity, finding};
 use crate::human;
 
 /// The problem of the one finding for all tenants whose keys were never exported.
@@ -20,11 +23,33 @@ pub(super) fn finding_of(tenant: &FullTenant) -> Finding {
     let quota = human::size(tenant.quota_bytes);
     let what = format!(
         "tenant {name} uses {used} of its space quota of {quota}, so its writes are refused; reads and deletes still work. \
-         Deleted keys count until their keyspace's retention and its snapshots have ended; `kvctl disk` shows both"
+         Deleted keys count until their keyspace's retention and its snapshots have ended; `kvctl disk` shows both. \
+         In an etcd store they count until it is compacted"
     );
     finding(Severity::Warning, "tenant-full", format!("tenant {name}"), what)
         .help("raise the quota, which takes effect at once", format!("kvctl tenant update {name} --bytes SIZE"))
         .help("or delete keys in its keyspaces, and watch the usage fall", "kvctl tenant list")
+}
+
+/// Warns about an etcd store whose history has outgrown the limit that its tenant's quota sets.
+pub(super) fn shortened_retention(facts: &Facts, listing: &ShardListing) -> Option<Finding> {
+    let kept_ms = listing.replicas.iter().map(|replica| replica.shortened_retention_ms).filter(|ms| *ms > 0).min()?;
+    let keyspace_id = listing.shard.as_ref()?.keyspace_id;
+    let keyspace = facts.keyspaces.iter().find(|keyspace| keyspace.keyspace_id == keyspace_id)?;
+    let tenant = facts.tenants.iter().find(|tenant| tenant.tenant_id == keyspace.tenant_id);
+    let tenant = tenant.map_or("TENANT", |tenant| &tenant.name);
+    let name = &keyspace.name;
+    let kept = human::left(Duration::from_millis(kept_ms));
+    let retention = human::duration(Duration::from_secs(keyspace.retention_seconds));
+    let what = format!(
+        "etcd store {name} keeps {kept} of history instead of {retention}, because its compacted history has outgrown \
+         the limit that its tenant's quota sets. An archiver, standby or native watch that is further behind must \
+         start again"
+    );
+    let found = finding(Severity::Warning, "retention-shortened", format!("keyspace {name}"), what)
+        .help("raise the quota, and the history grows back", format!("kvctl tenant update {tenant} --bytes SIZE"))
+        .help("or accept a shorter retention", format!("kvctl keyspace update {name} --retention DURATION"));
+    Some(found)
 }
 
 /// Warns about the tenants whose backups would be lost with the cluster.

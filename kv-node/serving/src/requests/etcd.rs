@@ -12,7 +12,7 @@ use kv_proto::etcd::{
     LEASE_SECONDS_MAX, Selection, TXN_DEPTH_MAX, TXN_ELEMENTS_MAX, VALUE_BYTES_MAX, WRITE_BYTES_MAX, is_hidden,
 };
 use kv_proto::key_range::KeyRange;
-use kv_proto::levels::ETCD;
+use kv_proto::levels::{ETCD, ETCD_COPIES, ETCD_LEASE_PERMISSIONS};
 use kv_proto::pb::etcd::etcdserverpb::TxnRequest;
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request as TxnOperation;
 use kv_proto::pb::etcd::shard;
@@ -36,7 +36,14 @@ use crate::requests::validate::{Violations, header_of};
 /// The most ranges of a transaction, each of which may be a long scan. It is what etcd allows without nesting.
 const TXN_RANGES_MAX: usize = 3 * 128;
 
-static NO_CALL: shard::Call = shard::Call { kind: None, serializable: false, user: 0, own_leases_only: false };
+static NO_CALL: shard::Call = shard::Call {
+    kind: None,
+    serializable: false,
+    user: 0,
+    own_leases_only: false,
+    allows_unowned_leases: false,
+    permitted_keys: None,
+};
 
 static ANY_REPLICA: ReadOptions =
     ReadOptions { consistency: Consistency::Stale as i32, max_staleness_ms: 0, snapshot_timestamp: 0 };
@@ -53,6 +60,9 @@ impl Kind for EtcdRequest {
             violations.add("header", "has a session or a link, which etcd calls do not support");
         }
         if call.is_write() {
+            if call.permitted_keys.is_some() {
+                violations.add("permitted_keys", "is only for reads");
+            }
             // Without the call's user, which is added later.
             violations.at_most("call", call.kind.as_ref().map_or(0, CallKind::encoded_len), WRITE_BYTES_MAX);
         }
@@ -85,6 +95,8 @@ impl Kind for EtcdRequest {
         let accesses = key_accesses(call);
         if matches!(call.kind, Some(CallKind::Compact(_))) {
             touch(Verb::Write, KeyScope::Range(KeyRange::all()))
+        } else if matches!(call.kind, Some(CallKind::Snapshot(_))) {
+            touch(Verb::Read, KeyScope::Range(KeyRange::all()))
         } else if !accesses.is_empty() {
             accesses.into_iter().try_for_each(|(verb, selection)| touch(verb, scope(selection)))
         } else if call.is_write() {
@@ -114,7 +126,11 @@ impl Kind for EtcdRequest {
     }
 
     fn level(&self) -> u32 {
-        ETCD
+        match call_of(self) {
+            shard::Call { kind: Some(CallKind::Snapshot(_)), .. } => ETCD_COPIES,
+            shard::Call { allows_unowned_leases: true, .. } => ETCD_LEASE_PERMISSIONS,
+            _ => ETCD,
+        }
     }
 }
 
@@ -222,6 +238,8 @@ pub fn scope(selection: Selection<'_>) -> KeyScope<'_> {
 pub(super) fn set_user(request: &mut Request, user: u64, is_limited: impl FnOnce(Verb) -> bool) {
     if let Request::Etcd(EtcdRequest { call: Some(call), .. }) = request {
         call.user = user;
+        call.allows_unowned_leases = false;
+        call.permitted_keys = None;
         call.own_leases_only = is_limited(if call.is_write() { Verb::Write } else { Verb::Read });
     }
 }
@@ -232,6 +250,7 @@ pub(super) fn audit_name(request: &EtcdRequest) -> &'static str {
         Some(CallKind::Txn(txn)) if txn.is_write() => "etcd_write",
         Some(CallKind::Txn(_) | CallKind::Page(_)) => "etcd_read",
         Some(CallKind::Events(_)) => "etcd_watch",
+        Some(CallKind::Snapshot(_)) => "etcd_snapshot",
         Some(CallKind::Compact(_)) => "etcd_compact",
         Some(CallKind::Grant(_)) => "etcd_lease_grant",
         Some(CallKind::Revoke(_)) => "etcd_lease_revoke",
@@ -239,6 +258,11 @@ pub(super) fn audit_name(request: &EtcdRequest) -> &'static str {
         Some(CallKind::Lease(_) | CallKind::Leases(_)) => "etcd_lease_read",
         Some(CallKind::Status(_)) | None => "etcd_status",
     }
+}
+
+/// Returns whether a request reads a snapshot of a whole store.
+pub(crate) fn is_snapshot(request: &Request) -> bool {
+    matches!(request, Request::Etcd(request) if matches!(call_of(request).kind, Some(CallKind::Snapshot(_))))
 }
 
 /// Returns whether a request waits for events, so that its duration is no latency.
@@ -270,6 +294,9 @@ fn serving_generation(call: &Call<'_>) -> Result<u64, ServiceError> {
     let view = call.shared.view.load();
     let Some(keyspace) = view.keyspace_by_id(call.space.id) else { return Err(kv_node_state::errors::range_changed()) };
     let state = keyspace.etcd.unwrap_or_default();
+    if state.paused_until_ms != 0 && kv_node_base::time::now_ms() < state.paused_until_ms {
+        return Err(kv_node_state::router::creating("a restore is replacing the keyspace"));
+    }
     let restoring = "a restore or import into it is unfinished: repeat `kvctl backup restore` or `kvctl import` to \
                      finish it, or delete the keyspace";
     match state.is_restoring.then(|| restoring.to_owned()).or_else(|| view.links().refusal(call.space.id.0, 0)) {

@@ -14,6 +14,8 @@
 //!
 //! Not here: the reads that a [`LeaseCheck`] needs (serve, lease_access); locks and consumer groups (access, caller).
 
+pub mod attached_keys;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,13 +60,15 @@ pub struct LeaseCheck {
     pub attachments: BTreeMap<LeaseId, Vec<Bytes>>,
     /// The leases that the request may end by a grant, which depends on their owners.
     revocations: BTreeSet<LeaseId>,
+    /// In an etcd keyspace: the leases whose keys must all be writable for the caller.
+    pub written_leases: BTreeSet<LeaseId>,
 }
 
 impl LeaseCheck {
-    /// Whether owners have to be read before the request is served.
+    /// Whether leases have to be read before the request is served.
     #[must_use]
     pub fn needs_owners(&self) -> bool {
-        !self.attachments.is_empty() || !self.revocations.is_empty()
+        !self.attachments.is_empty() || !self.revocations.is_empty() || !self.written_leases.is_empty()
     }
 
     /// The leases whose owners [`LeaseCheck::check_owners`] needs.
@@ -198,6 +202,7 @@ pub fn permit_user(
             is_listing,
             attachments,
             revocations,
+            written_leases: BTreeSet::new(),
         })
     }))
 }

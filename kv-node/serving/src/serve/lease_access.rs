@@ -17,20 +17,21 @@ use kv_node_state::security::access::denial::AccessError;
 use kv_node_state::security::audit::actor::Actor;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{LeaseId, NodeId};
-use kv_proto::levels::LEASE_OWNERS;
+use kv_proto::levels::{ETCD_LEASE_PERMISSIONS, LEASE_OWNERS};
+use kv_proto::pb::etcd::shard::Refusal;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{GetRequest, RequestHeader, ScanRequest, ScanResponse};
 use tokio::time::Instant;
 
 use super::Server;
-use crate::requests::lease_access::{LeaseCheck, permit_operator, permit_user};
+use crate::requests::lease_access::{LeaseCheck, attached_keys, permit_operator, permit_user};
 use crate::requests::scan::page::counted;
 use crate::requests::scan::ranges::Bounds;
 use crate::requests::scan::{cursor, entries_max, needed_level};
 use crate::requests::{self, local, validate};
 
-/// Leases whose owners are read concurrently for one write.
+/// Leases that are read concurrently for one write.
 const CONCURRENT_READS: usize = 64;
 
 /// A listing reads at least this many entries at a time, because most may belong to other users.
@@ -55,7 +56,14 @@ impl Server {
             }
             let space = self.shared.routing(view).space(requests::header(request))?;
             let name = view.keyspace_by_id(space.id).map_or("", |keyspace| keyspace.name.as_str());
-            let check = permit_user(request, &permissions, NamedKeyspace { id: space.id.0, name }, &check_level)?;
+            let keyspace = NamedKeyspace { id: space.id.0, name };
+            let mut check = permit_user(request, &permissions, keyspace, &check_level)?;
+            if space.is_etcd
+                && let CallerPermissions::Bound(principal) = &permissions
+            {
+                let allows_unowned = self.shared.host.context().level() >= ETCD_LEASE_PERMISSIONS;
+                attached_keys::restrict(request, &mut check, principal, keyspace, allows_unowned);
+            }
             Ok((permissions, check))
         });
         if let Err(error) = &permitted {
@@ -91,6 +99,7 @@ impl Server {
             let page = self.list(check, scan, deadline).await?;
             return Ok(Response::Scan(if scan.count_only { counted(page) } else { page }));
         }
+        self.check_attached_keys(check, deadline).await?;
         let mut request = Cow::Borrowed(request);
         if check.needs_owners() {
             let owners = self.owners(check, deadline).await?;
@@ -103,6 +112,22 @@ impl Server {
             check.check_entries(&batch.entries)?;
         }
         Ok(response)
+    }
+
+    /// Refuses a write to an etcd keyspace if one of its leases has a key that the caller may not write.
+    async fn check_attached_keys(&self, check: &LeaseCheck, deadline: Instant) -> Result<(), ServiceError> {
+        let leases: Vec<LeaseId> = check.written_leases.iter().copied().collect();
+        for leases in leases.chunks(CONCURRENT_READS) {
+            let reads: Vec<_> = leases.iter().map(|lease| self.probe_lease(check, *lease, deadline)).collect();
+            try_join_all(reads).await?;
+        }
+        Ok(())
+    }
+
+    async fn probe_lease(&self, check: &LeaseCheck, lease: LeaseId, deadline: Instant) -> Result<(), ServiceError> {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let reply = self.etcd_follow_up(&check.keyspace, check.probe(lease), timeout).await?;
+        if reply.refusal() == Refusal::LeaseDenied { Err(check.probe_denial(lease)) } else { Ok(()) }
     }
 
     /// Reads the owners of the leases that a check depends on.

@@ -18,6 +18,7 @@ use kv_raft::replica::Replica;
 use kv_raft::ticks;
 use tokio_util::sync::CancellationToken;
 
+use super::etcd_quotas;
 use super::shared::NodeShared;
 
 /// Interval between passes. A new catalog version triggers one sooner.
@@ -58,9 +59,12 @@ pub async fn follow(shared: Arc<NodeShared>, cancel: CancellationToken) {
         }
         stalls::record("tenant keys", (!is_done).then_some("it cannot fetch, store or destroy the keys of a tenant"));
         if view.policies().tenants().next().is_some() {
-            let led_shards = leaders(&shared).map(|replica| replica.shard()).collect();
-            if measured_shards.take_due(round, led_shards) {
+            let (stores, others): (Vec<_>, Vec<_>) = leaders(&shared).partition(|replica| replica.has_store_size());
+            if measured_shards.take_due(round, others.iter().map(|replica| replica.shard()).collect()) {
                 measure(&shared).await;
+            }
+            if let Some(bytes) = etcd_quotas::measure(&shared, stores).await {
+                shared.quotas.note_store_bytes(&bytes);
             }
         }
         let next = async { drop(tokio::time::timeout_at(ticks::deadline(POLL_INTERVAL), version.changed()).await) };
@@ -128,13 +132,13 @@ async fn follow_keys(shared: &NodeShared, tenant: &Tenant) -> bool {
     false
 }
 
-/// Measures each tenant's bytes in the shards that this node leads.
+/// Measures each tenant's bytes in the files of the shards that this node leads. etcd stores have counters instead.
 pub(super) async fn measure(shared: &Arc<NodeShared>) {
     let node = Arc::clone(shared);
     let view = shared.view.load_full();
     let sizes = move || {
         let mut bytes = BTreeMap::new();
-        for replica in leaders(&node) {
+        for replica in leaders(&node).filter(|replica| !replica.has_store_size()) {
             let Some(shard) = view.shard(replica.shard()) else { continue };
             let Some(policy) = view.policies().of(shard.keyspace().0) else { continue };
             if let Some(tenant) = &policy.tenant {

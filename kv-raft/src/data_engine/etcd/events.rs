@@ -154,7 +154,7 @@ impl ReadView {
         if journal.row()?.is_none_or(|row| row.revision != page.next.revision) {
             journal.seek_revision(page.next.revision)?;
         }
-        while let Some(JournalRow { commit, revision, keys }) = journal.row()? {
+        while let Some(JournalRow { commit, revision, keys, .. }) = journal.row()? {
             self.check_cancelled()?;
             page.advance_to(revision);
             page.next.commit = commit.0;

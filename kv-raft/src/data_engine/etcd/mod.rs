@@ -7,8 +7,11 @@
 
 pub(super) mod events;
 mod leases;
+mod snapshot;
 mod pages;
 pub(super) mod counts;
+pub(super) mod sizes;
 mod timestamps;
 pub(super) mod shard;
 pub(super) mod revisions;
+pub(super) mod usage;

@@ -10,7 +10,7 @@ use kv_proto::pb::etcd::mvccpb::KeyValue;
 use kv_proto::pb::etcd::shard::{Call, Refusal, Reply};
 
 use super::revisions::Revisions;
-use crate::command::{Lifetime, Versioned};
+use crate::command::{Lifetime, NO_OWNER, Versioned};
 use crate::data_engine::error::DataError;
 use crate::data_engine::replica_state::Progress;
 
@@ -95,17 +95,7 @@ impl EtcdShard {
 /// Returns a stored lease if it exists and the call's user may use it.
 pub(crate) fn usable_lease(call: &Call, stored: Option<Versioned>) -> Result<Versioned, Refusal> {
     let lease = stored.ok_or(Refusal::LeaseNotFound)?;
-    let is_denied = call.own_leases_only && lease.ends.lease_owner() != Some(call.user);
+    let is_allowed = |owner| owner == call.user || owner == NO_OWNER && call.allows_unowned_leases;
+    let is_denied = call.own_leases_only && !lease.ends.lease_owner().is_some_and(is_allowed);
     if is_denied { Err(Refusal::LeaseDenied) } else { Ok(lease) }
-}
-
-/// Returns the value of a lease's key, in the form that native clients use: the TTL in milliseconds, and a label.
-pub(crate) fn lease_value(ttl_ms: u64) -> Bytes {
-    format!("{ttl_ms} etcd").into()
-}
-
-/// Returns the TTL in the value of a lease's key. As for native clients, a malformed one counts as a second.
-pub(crate) fn lease_ttl_ms(value: &[u8]) -> u64 {
-    let digits = value.split(|byte| *byte == b' ').next().unwrap_or_default();
-    std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).unwrap_or(1000)
 }

@@ -16,6 +16,8 @@ use crate::data_engine::{keys, rows};
 pub(super) struct JournalRow<'r> {
     pub(super) commit: Timestamp,
     pub(super) revision: i64,
+    /// The total of replaced bytes after the command, if counting had begun.
+    pub(super) replaced_bytes: Option<i64>,
     /// The input for [`rows::read_changed_keys`].
     pub(super) keys: &'r [u8],
 }
@@ -41,8 +43,9 @@ impl<'s> JournalCursor<'s> {
             return self.view.store().checked(self.rows.status()).map(|()| None);
         };
         let found = keys::change_commit(key).zip(rows::read_journal_revision(row));
-        let (commit, (revision, keys)) = found.ok_or_else(|| rows::damaged("revision in the journal"))?;
-        Ok(Some(JournalRow { commit, revision, keys }))
+        let (commit, (revision, replaced_bytes, keys)) =
+            found.ok_or_else(|| rows::damaged("revision in the journal"))?;
+        Ok(Some(JournalRow { commit, revision, replaced_bytes, keys }))
     }
 
     pub(super) fn advance(&mut self) {
@@ -60,24 +63,32 @@ impl<'s> JournalCursor<'s> {
 
     /// Moves to the first row of this or a later revision, and returns its commit timestamp.
     pub(super) fn seek_revision(&mut self, revision: i64) -> Result<Option<Timestamp>, DataError> {
-        // Rows before `low` have earlier revisions, and rows from `high` on do not.
+        self.seek_first(|row| row.revision >= revision)
+    }
+
+    /// Moves to the first row that is reached, and returns its commit timestamp. All later rows must be reached too.
+    pub(super) fn seek_first(
+        &mut self,
+        is_reached: impl Fn(&JournalRow<'_>) -> bool,
+    ) -> Result<Option<Timestamp>, DataError> {
+        // Rows before `low` are not reached, and rows from `high` on are.
         let mut low = self.view.safepoint();
         let mut high = self.view.last_commit().next();
         loop {
             self.seek(low);
             match self.row()? {
-                Some(row) if row.revision < revision => low = row.commit.next(),
+                Some(row) if !is_reached(&row) => low = row.commit.next(),
                 row => return Ok(row.map(|row| row.commit)),
             }
             let middle = Timestamp(low.0.midpoint(high.0));
             self.seek(middle);
             match self.row()? {
-                Some(row) if row.revision < revision => low = row.commit.next(),
+                Some(row) if !is_reached(&row) => low = row.commit.next(),
                 Some(_) | None => {
                     // Skip the time without commits, or each further step could read the same large row.
                     self.rows.seek_for_prev(self.bound(middle));
                     match self.row()? {
-                        Some(row) if row.revision >= revision => high = row.commit,
+                        Some(row) if is_reached(&row) => high = row.commit,
                         Some(_) | None => low = middle,
                     }
                 }

@@ -51,6 +51,8 @@ const REVISIONS: u8 = 16;
 const VERSION_BYTES: usize = 9;
 /// Begins a journal row that has a revision. No key has this length.
 const REVISION_MARKER: [u8; 4] = [0xff; 4];
+/// Begins a journal row that also has a total of replaced bytes. From feature level 23 on.
+const TOTAL_MARKER: [u8; 4] = [0xff, 0xff, 0xff, 0xfe];
 
 /// A version's commit timestamp and attributes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,15 +174,23 @@ pub(crate) fn to_shared(mut row: Bytes) -> Result<Versioned, DataError> {
     Ok(stamp.with_value(row))
 }
 
-/// Returns the journal row of an etcd keyspace, given the revision after its command and the changed keys.
-pub(crate) fn with_journal_revision(revision: i64, keys: &[u8]) -> Vec<u8> {
-    [&REVISION_MARKER[..], &revision.to_be_bytes(), keys].concat()
+/// Returns the journal row of an etcd keyspace, given the counters after its command and the changed keys.
+pub(crate) fn with_journal_revision(revisions: &Revisions, keys: &[u8]) -> Vec<u8> {
+    let revision = revisions.current.to_be_bytes();
+    match &revisions.sizes {
+        Some(sizes) => [&TOTAL_MARKER[..], &revision, &sizes.replaced_bytes.to_be_bytes(), keys].concat(),
+        None => [&REVISION_MARKER[..], &revision, keys].concat(),
+    }
 }
 
-/// The inverse of [`with_journal_revision`]. Returns `None` for the row of any other keyspace.
-pub(crate) fn read_journal_revision(row: &[u8]) -> Option<(i64, &[u8])> {
-    let (revision, keys) = row.strip_prefix(&REVISION_MARKER)?.split_first_chunk()?;
-    Some((i64::from_be_bytes(*revision), keys))
+/// Returns a journal row's revision, its total of replaced bytes and its keys, or `None` outside etcd keyspaces.
+pub(crate) fn read_journal_revision(row: &[u8]) -> Option<(i64, Option<i64>, &[u8])> {
+    let (marker, mut rest) = row.split_first_chunk()?;
+    match *marker {
+        REVISION_MARKER => Some((rest.try_get_i64().ok()?, None, rest)),
+        TOTAL_MARKER => Some((rest.try_get_i64().ok()?, Some(rest.try_get_i64().ok()?), rest)),
+        _ => None,
+    }
 }
 
 /// Appends a key to the keys of one commit.
@@ -193,7 +203,7 @@ pub(crate) fn write_changed_key(out: &mut Vec<u8>, key: &[u8]) {
 
 /// Decodes the keys that one commit changed.
 pub(crate) fn read_changed_keys(row: &[u8]) -> Result<Vec<&[u8]>, DataError> {
-    let mut row = read_journal_revision(row).map_or(row, |(_, keys)| keys);
+    let mut row = read_journal_revision(row).map_or(row, |(_, _, keys)| keys);
     let mut keys = Vec::new();
     while let Some((length, rest)) = row.split_first_chunk() {
         let key = rest.split_at_checked(u32::from_be_bytes(*length) as usize);

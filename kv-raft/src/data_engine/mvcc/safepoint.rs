@@ -28,8 +28,18 @@ impl Progress {
     /// Returns the safepoint after the last commit: the start of the retention, the oldest pinned snapshot, or the
     /// released revision, whichever is first. It never decreases.
     pub(crate) fn next_safepoint(&self, retention: Duration, pins: &PinnedSnapshots) -> Timestamp {
-        let retained = retention_start(self.last_commit, retention);
+        let retained = self.retention_start(self.last_commit, retention);
         self.safepoint.max(retained.min(self.oldest_held(pins, self.last_commit)))
+    }
+
+    /// Returns the oldest timestamp that the retention holds at `now`.
+    fn retention_start(&self, now: Timestamp, retention: Duration) -> Timestamp {
+        if retention.is_zero() {
+            return now;
+        }
+        let sizes = self.revisions.as_ref().and_then(|revisions| revisions.sizes.as_ref());
+        let trimmed_at = Timestamp(sizes.map_or(0, |sizes| sizes.trimmed_at));
+        trimmed_at.max(Timestamp::from_millis(now.millis().saturating_sub(millis(retention))))
     }
 
     /// Returns the oldest timestamp that a pin or an etcd revision holds at `now`.
@@ -42,7 +52,7 @@ impl Progress {
     /// Returns whether the leader should commit a no-op at `now` to release old versions.
     pub(crate) fn is_release_due(&self, now: Timestamp, retention: Duration, is_disk_low: bool) -> bool {
         let goal = self.last_change.min(self.oldest_held(&self.pins, now));
-        let reachable = goal.min(retention_start(now, retention));
+        let reachable = goal.min(self.retention_start(now, retention));
         let released = self.idle_periods.advance(self.safepoint);
         if reachable <= released || self.frozen {
             return false;
@@ -63,8 +73,4 @@ impl Progress {
         let obsolete_until = if self.last_change <= self.safepoint { Timestamp::MAX } else { self.safepoint };
         self.inherited.drop_until(obsolete_until);
     }
-}
-
-fn retention_start(now: Timestamp, retention: Duration) -> Timestamp {
-    if retention.is_zero() { now } else { Timestamp::from_millis(now.millis().saturating_sub(millis(retention))) }
 }

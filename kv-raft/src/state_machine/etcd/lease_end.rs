@@ -34,7 +34,8 @@ pub(super) fn delete_attached<'a>(
         }
     }
     is_ended.retain(|_, is_ended| *is_ended);
-    if is_ended.is_empty() {
+    // A copy gets the deletions of the keys from its source, and a standby must be able to undo them.
+    if is_ended.is_empty() || shard.revisions.is_paused {
         return Ok(Vec::new());
     }
     let changed: BTreeSet<&[u8]> = edits.iter().filter_map(Edit::changed_key).collect();

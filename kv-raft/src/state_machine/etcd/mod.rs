@@ -14,6 +14,7 @@
 
 mod reads;
 mod writer;
+mod copies;
 mod numbering;
 mod lease_end;
 mod txn;

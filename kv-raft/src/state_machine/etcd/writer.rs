@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use kv_proto::etcd::{lease_ttl_ms, lease_value};
 use kv_proto::ids::LeaseId;
 use kv_proto::key_range::KeyRange;
 use kv_proto::pb::etcd::etcdserverpb::RequestOp;
@@ -15,13 +16,13 @@ use kv_proto::timestamp::Timestamp;
 use prost::Message as _;
 use typed_arena::Arena;
 
+use super::copies::{self, CopiedKeys};
 use super::txn::{Evaluator, KeyChange, RETURNED_BYTES, State, Visitor, Work};
 use super::{lease_end, numbering};
-use crate::command::{Command, EtcdOperation, Expiry, Operation, Reply, Versioned};
+use crate::command::{Command, EtcdOperation, Expiry, LEASED, Operation, Reply, Versioned};
 use crate::data_engine::rows::{VersionHeader, damaged};
 use crate::data_engine::{
-    CallError, DataError, EtcdShard, LatestRow, Progress, RevisionChanges, Revisions, RowValue, lease_ttl_ms,
-    lease_value, usable_lease,
+    CallError, DataError, EtcdShard, LatestRow, Progress, RevisionChanges, Revisions, RowValue, usable_lease,
 };
 use crate::state_machine::decide::{Edit, View as _};
 use crate::state_machine::overlay::Overlay;
@@ -39,7 +40,8 @@ pub(crate) struct DecodedCall<'a> {
     pub(crate) call: Call,
 }
 
-/// The etcd state of one chunk. For each command, call `translate`, `number` and `finish`, in this order.
+/// The etcd state of one chunk. For each command, call `translate`, `number`, `count_replaced` and `finish`, in this
+/// order.
 pub(crate) struct EtcdWriter<'a> {
     shard: EtcdShard,
     arena: &'a Arena<Bytes>,
@@ -53,6 +55,7 @@ pub(crate) struct EtcdWriter<'a> {
     work: Work,
     /// The keys whose values the current command keeps. Its puts have empty values until they are numbered.
     unchanged_values: BTreeSet<Bytes>,
+    copied: CopiedKeys<'a>,
     /// The versions that the current command replaces, if its revision is buffered.
     replaced: Vec<Option<Versioned>>,
     bufferable_bytes: usize,
@@ -76,6 +79,7 @@ impl<'a> EtcdWriter<'a> {
             reply: None,
             work: Work::default(),
             unchanged_values: BTreeSet::new(),
+            copied: CopiedKeys::default(),
             replaced: Vec::new(),
             bufferable_bytes: if is_watched { BUFFERED_BYTES_MAX } else { 0 },
             buffered: Vec::new(),
@@ -105,6 +109,7 @@ impl<'a> EtcdWriter<'a> {
         match command.operations[..] {
             [Operation::Etcd(EtcdOperation::Call { encoded, generation, .. })] => {
                 if revisions.must_raise(generation) {
+                    revisions.resume(overlay.sessions().clock().now().0);
                     revisions.raise(generation, commit);
                 }
                 let call = self.decode(encoded)?;
@@ -116,6 +121,23 @@ impl<'a> EtcdWriter<'a> {
             }
             [Operation::Etcd(EtcdOperation::Release { revision, commit })] => revisions.release(revision, commit),
             [Operation::Etcd(EtcdOperation::Recovered)] => revisions.is_recovered = true,
+            [Operation::Etcd(EtcdOperation::BeginCounting)] => revisions.begin_counting(commit),
+            [Operation::Etcd(EtcdOperation::CompleteCounters(earlier))] => {
+                if let Some(sizes) = &mut revisions.sizes {
+                    sizes.complete(earlier);
+                }
+            }
+            [Operation::Etcd(EtcdOperation::Trim { revision, commit })] => revisions.trim(revision, commit),
+            [.., Operation::Etcd(EtcdOperation::Pause { generation })] => {
+                revisions.generation = revisions.generation.max(generation);
+                revisions.is_paused = true;
+                self.copied = CopiedKeys::of(&command.operations);
+                return Ok(None);
+            }
+            [Operation::Collect { expired: LEASED, .. } | Operation::Release { .. }, ..] if revisions.is_paused => {}
+            [end @ Operation::Collect { key, expired: LEASED }] => {
+                operations.push(copies::postponement(overlay, &self.shard, key)?.unwrap_or(end));
+            }
             // etcd clients choose lease ids, so a lease may exist again by the time that the leader cleans up after it.
             [Operation::Release { .. }, ..] => {
                 for operation in &command.operations {
@@ -205,9 +227,15 @@ impl<'a> EtcdWriter<'a> {
                 operations.push(Operation::Delete { key });
                 Ok(CallReply::default())
             }
-            Some(Kind::Page(_) | Kind::Events(_) | Kind::Lease(_) | Kind::Leases(_) | Kind::Status(_)) | None => {
-                Ok(CallReply::default())
-            }
+            Some(
+                Kind::Page(_)
+                | Kind::Events(_)
+                | Kind::Lease(_)
+                | Kind::Leases(_)
+                | Kind::Snapshot(_)
+                | Kind::Status(_),
+            )
+            | None => Ok(CallReply::default()),
         }
     }
 
@@ -227,7 +255,9 @@ impl<'a> EtcdWriter<'a> {
             }
         }
         edits.extend(lease_end::delete_attached(overlay, &self.shard, &edits, commit, &mut self.work, self.arena)?);
-        let edits = numbering::number(overlay, &mut self.shard, edits)?;
+        let mut edits = numbering::number(overlay, &mut self.shard, edits)?;
+        std::mem::take(&mut self.copied).apply(&mut edits, &mut self.shard.revisions);
+        self.count_written(overlay, &edits)?;
         for key in edits.iter().filter_map(Edit::changed_key).filter(|key| self.shard.is_visible(key)) {
             if self.bufferable_bytes == 0 {
                 self.replaced.clear();
@@ -239,6 +269,33 @@ impl<'a> EtcdWriter<'a> {
             self.replaced.push(previous);
         }
         Ok(edits)
+    }
+
+    /// Adds the versions that numbered edits leave to the size counters.
+    fn count_written(&mut self, overlay: &Overlay<'a, '_>, edits: &[Edit<'a>]) -> Result<(), DataError> {
+        let Some(mut sizes) = self.shard.revisions.sizes else { return Ok(()) };
+        // Only a hidden key can still have several changes, of which the last one counts.
+        let mut seen = BTreeSet::new();
+        for edit in edits.iter().rev() {
+            let is_last = edit.changed_key().is_some_and(|key| self.shard.is_visible(key) || seen.insert(key));
+            if is_last && let Edit::Put { key, value, .. } = edit {
+                let value_bytes = match value {
+                    RowValue::New(value) => value.len(),
+                    RowValue::Unchanged => overlay.header(key)?.map_or(0, |header| header.value_bytes),
+                };
+                sizes.add(self.shard.decode(key), value_bytes);
+            }
+        }
+        self.shard.revisions.sizes = Some(sizes);
+        Ok(())
+    }
+
+    /// Records in the size counters that the current command has moved a version to the history.
+    pub(crate) fn count_replaced(&mut self, key: &[u8], value_bytes: usize) {
+        let key = self.shard.decode(key);
+        if let Some(sizes) = &mut self.shard.revisions.sizes {
+            sizes.replace(key, value_bytes);
+        }
     }
 
     /// Returns the size of a write that costs about as much as the keys that the current command has visited.

@@ -15,7 +15,7 @@ use kv_proto::pb::etcd::shard::{self, Call, EventPosition, EventsRequest, LeaseR
 
 use super::*;
 use crate::command::{EtcdOperation, Reply};
-use crate::data_engine::Table;
+use crate::data_engine::{HistoryTrim, StoreSize, Table};
 use crate::state_machine::SnapshotData;
 
 /// 2027-01-01.
@@ -89,6 +89,19 @@ impl Shard {
         Ok(all)
     }
 
+    fn count_earlier(&self) -> EtcdOperation<'static> {
+        self.engine.view(SHARD).unwrap().count_earlier(&self.engine).unwrap().unwrap()
+    }
+
+    fn count(&mut self) {
+        self.apply(EtcdOperation::BeginCounting.command());
+        self.apply(self.count_earlier().command());
+    }
+
+    fn size(&self) -> StoreSize {
+        self.engine.store_size(SHARD).unwrap().unwrap()
+    }
+
     async fn copy_by_snapshot(&mut self) -> Self {
         let (meta, view) = snapshots::current(&mut self.machine).await;
         let mut copy = Self::new();
@@ -115,11 +128,23 @@ fn grant(id: i64) -> Kind {
     Kind::Grant(LeaseGrantRequest { id, ttl: 60 })
 }
 
-/// Mixes etcd calls with native batches that change a key several times.
+/// Counts the store amid its writes, and repeats each step as a new leader may.
 fn random_history(seed: u64) -> Shard {
+    let mut completion = None;
+    random_history_with(seed, |shard, step| match step {
+        50 | 70 => _ = shard.apply(EtcdOperation::BeginCounting.command()),
+        90 => completion = Some(shard.count_earlier()),
+        110 | 130 => _ = shard.apply(completion.unwrap().command()),
+        _ => {}
+    })
+}
+
+/// Mixes etcd calls with native batches that change a key several times.
+fn random_history_with(seed: u64, mut before_step: impl FnMut(&mut Shard, usize)) -> Shard {
     let dice = &mut Dice(seed);
     let mut shard = Shard::new();
-    for _ in 0..400 {
+    for step in 0..400 {
+        before_step(&mut shard, step);
         let lease = dice.roll(3) as i64 + 1;
         let keys = [random_key(dice), random_key(dice), LeaseId(lease as u64).key().to_vec()];
         let [one, other, _] = keys.clone();
@@ -324,5 +349,64 @@ async fn a_range_compare_sees_its_view_despite_later_writes_and_the_clock() {
         for (view, was_empty) in &views {
             assert_eq!(view.etcd_read(&call, Timestamp::MAX).unwrap().branches, [*was_empty], "{:?}", view.revision());
         }
+    }
+}
+
+#[tokio::test]
+async fn the_size_counters_equal_a_scan_after_any_writes() {
+    for seed in 0..4 {
+        let mut scanned = random_history_with(seed, |_, _| {});
+        assert_eq!(scanned.engine.store_size(SHARD).unwrap(), None);
+        scanned.count();
+        let mut counted = random_history(seed);
+        assert_eq!(counted.size(), scanned.size(), "seed {seed}");
+        assert_eq!(counted.copy_by_snapshot().await.size(), scanned.size(), "seed {seed}");
+        assert!(counted.size().live_bytes > 0 && counted.size().uncompacted_bytes > 10_000);
+    }
+}
+
+#[tokio::test]
+async fn a_trim_frees_only_compacted_history_and_a_raise_compacts_all() {
+    const VERSION_BYTES: u64 = 66;
+    let mut shard = Shard::new();
+    shard.count();
+    for _ in 0..11 {
+        shard.write(txn([put_key("a", 0)]));
+    }
+    let versions = |shard: &Shard| {
+        let size = shard.size();
+        [size.compacted_bytes, size.uncompacted_bytes, size.live_bytes].map(|bytes| bytes / VERSION_BYTES)
+    };
+    shard.write(Kind::Compact(8));
+    assert_eq!(versions(&shard), [6, 4, 1]);
+    for (kept, may_compact, expected) in [(2, false, [2, 4, 1]), (0, false, [0, 4, 1]), (3, true, [0, 3, 1])] {
+        let trim = HistoryTrim { kept_bytes: kept * VERSION_BYTES, may_compact };
+        let operation = shard.engine.view(SHARD).unwrap().revision_to_trim(trim).unwrap().unwrap();
+        shard.apply(operation.command());
+        shard.engine.flush().await.unwrap();
+        shard.engine.compact(SHARD).unwrap();
+        assert_eq!(versions(&shard), expected);
+        let mut stored = shard.engine.store().scan(Table::History, &[0], &[0xff]);
+        for _ in 0..expected[0] + expected[1] {
+            assert!(stored.row().unwrap().is_some());
+            stored.advance();
+        }
+        assert_eq!(stored.row().unwrap(), None);
+    }
+    shard.apply(EtcdOperation::Recovered.command());
+    shard.write(txn([put_key("a", 0)]));
+    assert_eq!(versions(&shard), [0, 1, 1]);
+}
+
+#[tokio::test]
+async fn a_limited_user_may_use_a_lease_without_an_owner_only_if_its_call_says_so() {
+    let mut shard = Shard::new();
+    shard.write(grant(1));
+    shard.apply(EncodedCommand::etcd(&Call { user: 8, ..grant(2).into() }, 0));
+    let cases = [(1, false, Refusal::LeaseDenied), (1, true, Refusal::None), (2, true, Refusal::LeaseDenied)];
+    for (id, allows_unowned_leases, expected) in cases {
+        let call = Call { user: 7, own_leases_only: true, allows_unowned_leases, ..Kind::Renew(id).into() };
+        let Reply::Etcd { reply, .. } = shard.apply(EncodedCommand::etcd(&call, 0)) else { panic!("no reply") };
+        assert_eq!(reply.refusal(), expected);
     }
 }

@@ -14,7 +14,7 @@ use kv_proto::pb::etcd::shard::{self, EventsRequest, Status};
 use kv_proto::pb::v1::{EtcdRequest, EtcdResponse, ReadOptions};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::command::EncodedCommand;
-use kv_raft::data_engine::{ReadKeys, ReadView};
+use kv_raft::data_engine::{ReadKeys, ReadView, StoreSize};
 use kv_raft::replica::{ProposeResults, ReadError};
 use tokio::time::{Instant, timeout_at};
 
@@ -40,14 +40,32 @@ pub(in crate::requests) async fn read(request: &EtcdRequest, call: &Call<'_>) ->
         None => read_from_disk(view, asked.clone(), call).await?,
     };
     if let Some(CallKind::Status(with_size)) = asked.kind {
+        let bytes = if with_size { store_bytes(call).await? } else { 0 };
+        let catalog = call.shared.view.load();
+        let keyspace = catalog.keyspace_by_id(call.space.id);
+        let tenant = keyspace.and_then(|keyspace| catalog.policies().tenant(keyspace.tenant_id));
+        let now = std::time::Instant::now();
         reply.status = Some(Status {
+            quota_bytes: Some(tenant.map_or(0, |tenant| tenant.bytes)),
+            quota_used_bytes: tenant.map_or(0, |tenant| call.shared.quotas.bytes(tenant.tenant_id, now)),
             leader: call.replica.leader().map_or(0, |leader| leader.node.0),
             applied_index,
-            bytes: if with_size { call.shared.host.context().data().estimated_bytes(call.shard.id()) } else { 0 },
+            bytes,
             is_disk_full: call.shared.admission.admit_write(|| DiskUse::Adds).is_err(),
         });
     }
     Ok(EtcdResponse { header: Some(call.header()), reply: Some(Box::new(reply)) })
+}
+
+/// Returns the size that counts toward the quota. Until the store is counted, that is the size of its files.
+async fn store_bytes(call: &Call<'_>) -> Result<u64, ServiceError> {
+    let data = call.shared.host.context().data().clone();
+    let shard = call.shard.id();
+    let measure = move || {
+        let size = data.store_size(shard)?;
+        Ok(size.map_or_else(|| data.estimated_bytes(shard), StoreSize::controlled_bytes))
+    };
+    call.blocking(ReadKind::Point, 0, measure).await?.map_err(|error| call.failed(error, None))
 }
 
 async fn read_from_disk(view: ReadView, asked: shard::Call, call: &Call<'_>) -> Result<shard::Reply, ServiceError> {
@@ -58,6 +76,8 @@ async fn read_from_disk(view: ReadView, asked: shard::Call, call: &Call<'_>) -> 
         Some(CallKind::Txn(txn)) if txn.all_compared().all(|keys| keys.is_single()) => {
             (ReadKind::Point, ANSWER_BYTES_MAX)
         }
+        // A renewal may wait for this read, so it must not queue behind scans.
+        Some(CallKind::Lease(lease)) if lease.keys_from.is_none() => (ReadKind::Point, 0),
         _ => (ReadKind::Scan, ANSWER_BYTES_MAX),
     };
     call.blocking(kind, bytes_max, move || view.etcd_read(&asked, now)).await?.map_err(|error| call.failed(error, None))

@@ -68,6 +68,9 @@ pub fn replica_status(state: &ReplicaState, node: u64, epoch: Epoch) -> ReplicaS
         timestamps_ahead_ms: state
             .timestamps_ahead
             .map_or(0, |ahead| u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX)),
+        shortened_retention_ms: state
+            .shortened_retention
+            .map_or(0, |kept| u64::try_from(kept.as_millis()).unwrap_or(u64::MAX)),
         load: state.load.map(replica_load),
         // The node's status adds this, from the data engine.
         keeps_history: false,

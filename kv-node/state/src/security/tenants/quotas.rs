@@ -19,7 +19,10 @@ use super::token_bucket::{REPORT_TTL, TokenBucket};
 #[derive(Debug)]
 struct Account {
     bucket: TokenBucket,
-    bytes: u64,
+    /// The size of the files of the shards that this node leads, except etcd stores.
+    file_bytes: u64,
+    /// The counted size of the etcd stores that this node leads.
+    store_bytes: u64,
     streams: u64,
     others: BTreeMap<u64, (Instant, TenantUse)>,
 }
@@ -37,7 +40,11 @@ pub struct Quotas {
 
 impl Account {
     fn new(now: Instant) -> Self {
-        Self { bucket: TokenBucket::new(now), bytes: 0, streams: 0, others: BTreeMap::new() }
+        Self { bucket: TokenBucket::new(now), file_bytes: 0, store_bytes: 0, streams: 0, others: BTreeMap::new() }
+    }
+
+    fn bytes(&self) -> u64 {
+        self.file_bytes + self.store_bytes
     }
 
     /// Iterates over the peers' usage reports that are still valid.
@@ -62,7 +69,7 @@ impl Quotas {
     /// Returns the tenant's stored bytes across the cluster, by the latest reports.
     #[must_use]
     pub fn bytes(&self, tenant: u64, now: Instant) -> u64 {
-        self.with(tenant, now, |account| account.bytes + account.others(now).map(|used| used.bytes).sum::<u64>())
+        self.with(tenant, now, |account| account.bytes() + account.others(now).map(|used| used.bytes).sum::<u64>())
     }
 
     /// Whether a tenant has a space quota and has used it up.
@@ -92,12 +99,21 @@ impl Quotas {
         });
     }
 
-    /// Sets each tenant's stored bytes in the shards that this node leads.
+    /// Sets each tenant's stored bytes in the shards that this node leads, except etcd stores.
     pub fn note_bytes(&self, bytes: &BTreeMap<u64, u64>) {
+        self.set_all(bytes, |account| &mut account.file_bytes);
+    }
+
+    /// Sets each tenant's bytes in the etcd stores that this node leads.
+    pub fn note_store_bytes(&self, bytes: &BTreeMap<u64, u64>) {
+        self.set_all(bytes, |account| &mut account.store_bytes);
+    }
+
+    fn set_all(&self, bytes: &BTreeMap<u64, u64>, field: fn(&mut Account) -> &mut u64) {
         for (tenant, account) in self.tenants.lock().iter_mut() {
-            account.bytes = bytes.get(tenant).copied().unwrap_or_default();
+            *field(account) = bytes.get(tenant).copied().unwrap_or_default();
         }
-        bytes.iter().for_each(|(tenant, bytes)| self.with(*tenant, Instant::now(), |account| account.bytes = *bytes));
+        bytes.iter().for_each(|(tenant, bytes)| self.with(*tenant, Instant::now(), |account| *field(account) = *bytes));
     }
 
     /// Starts the next one-second measurement window.
@@ -115,16 +131,20 @@ impl Quotas {
         let used = accounts.iter().map(|(tenant_id, account)| TenantUse {
             tenant_id: *tenant_id,
             operations: account.bucket.demand(),
-            bytes: account.bytes,
+            bytes: account.bytes(),
             streams: account.streams,
         });
         used.filter(|used| used.operations + used.bytes + used.streams > 0).collect()
     }
 
-    /// Stores a peer's usage report.
+    /// Replaces a peer's usage report, which omits the tenants that use nothing there.
     pub fn learn(&self, node: u64, used: Vec<TenantUse>, now: Instant) {
+        let mut accounts = self.tenants.lock();
+        for account in accounts.values_mut() {
+            account.others.remove(&node);
+        }
         for used in used {
-            self.with(used.tenant_id, now, |account| _ = account.others.insert(node, (now, used)));
+            accounts.entry(used.tenant_id).or_insert_with(|| Account::new(now)).others.insert(node, (now, used));
         }
     }
 }
@@ -174,5 +194,7 @@ mod tests {
         let later = begin + Duration::from_secs(3);
         assert_eq!((quotas.bytes(1, later), quotas.streams(1, later)), (7, 2));
         assert_eq!(quotas.bytes(1, begin + Duration::from_secs(60)), 0, "a node that is gone holds nothing back");
+        quotas.learn(2, Vec::new(), later);
+        assert_eq!(quotas.bytes(1, later), 0, "nor does one that has handed its shards over");
     }
 }
