@@ -13,6 +13,7 @@ import gateway_scenarios
 import lock_scenarios
 from etcd_session import Scenario, play
 from ports import spare_ports
+from quorum_scenario import WITHOUT_QUORUM, lose_quorum_on_etcd
 from stores import real_etcd
 from transcript import Recording, Transcript, save_recordings
 
@@ -37,4 +38,5 @@ def record(scenarios: Mapping[str, Scenario], secure: bool = False) -> dict[str,
 
 
 if __name__ == "__main__":
-    save_recordings(record(RECORDED) | record(RECORDED_SECURE, secure=True))
+    recordings = record(RECORDED) | record(RECORDED_SECURE, secure=True)
+    save_recordings(recordings | {WITHOUT_QUORUM: lose_quorum_on_etcd().recording()})

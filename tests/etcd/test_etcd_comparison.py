@@ -4,6 +4,7 @@ The gate compares with recordings. The long tier also runs ETCD_SEQUENCES fresh 
 """
 
 import itertools
+import json
 import os
 import unittest
 from collections.abc import Iterator, Mapping
@@ -16,6 +17,8 @@ from etcd_scenarios import RESTARTED, generated, many_keys, many_revisions, rest
 from etcd_session import Scenario, over_json, play
 from gateway_scenarios import generated_json
 from lock_scenarios import generated_locks
+from nodes import kvctl
+from quorum_scenario import WITHOUT_QUORUM, Server, leader_first, lose_quorum, lose_quorum_on_etcd
 from record_etcd import CONCURRENT_SCENARIOS, RECORDED, RECORDED_SECURE, play_on_etcd, record
 from stores import NEEDS_ETCD, kv_stores
 from tiers import long_tier, seed
@@ -134,6 +137,7 @@ class Comparison(unittest.TestCase):
 
     def assert_as_recorded(self, transcripts: Mapping[str, Transcript], secure: bool = False) -> None:
         recordings = {name: one for name, one in load_recordings().items() if (name in RECORDED_SECURE) == secure}
+        recordings.pop(WITHOUT_QUORUM, None)
         self.assert_same(transcripts, recordings)
         required = SECURE_COVERAGE if secure else set(required_coverage())
         missing = required.difference(*(one.covered for one in transcripts.values()))
@@ -152,6 +156,41 @@ class Comparison(unittest.TestCase):
         requests = sum(one.requests for one in transcripts.values())
         events = sum(one.events for one in transcripts.values())
         print(f"nodes: {size}, replicas: {replicas}; compared {requests} requests, {events} events", flush=True)
+
+    def assert_as_without_quorum(self, transcript: Transcript) -> None:
+        self.assert_same({WITHOUT_QUORUM: transcript}, {WITHOUT_QUORUM: load_recordings()[WITHOUT_QUORUM]})
+
+    def start_servers(self, size: int, replicas: int) -> list[Server]:
+        """Returns the leader, the followers, and then the nodes without a replica."""
+        store = self.enterContext(kv_stores(["store"], size, replicas))["store"]
+        (shard,) = json.loads(kvctl(store.nodes, "-o", "json", "shard", "list", "store"))["shards"]
+        holders = {replica["node"] for replica in shard["replicas"]}
+        pairs = zip(store.clients, store.nodes, strict=True)
+        servers = leader_first([Server(client, node.process) for client, node in pairs if node.process])
+        return sorted(servers, key=lambda server: server.client.call("Status").header.member_id not in holders)
+
+    def test_a_follower_without_a_quorum_responds_as_recorded(self) -> None:
+        servers = self.start_servers(size=3, replicas=3)
+        self.assert_as_without_quorum(lose_quorum(servers, survivor=servers[2], frozen=servers[:2]))
+
+    def test_a_leader_without_a_quorum_responds_as_recorded(self) -> None:
+        servers = self.start_servers(size=3, replicas=3)
+        self.assert_as_without_quorum(lose_quorum(servers, survivor=servers[0], frozen=servers[1:]))
+
+    @long_tier("it repeats the gate's scenario on four nodes")
+    def test_a_node_without_a_replica_or_a_quorum_responds_as_recorded(self) -> None:
+        servers = self.start_servers(size=4, replicas=3)
+        self.assert_as_without_quorum(lose_quorum(servers, survivor=servers[3], frozen=servers[:2]))
+
+    @long_tier("it repeats the gate's scenario on five nodes")
+    def test_the_follower_of_a_leader_without_a_quorum_responds_as_recorded(self) -> None:
+        servers = self.start_servers(size=5, replicas=5)
+        self.assert_as_without_quorum(lose_quorum(servers, survivor=servers[1], frozen=servers[2:]))
+
+    @long_tier(NEEDS_ETCD)
+    def test_real_etcd_without_a_quorum_responds_as_recorded(self) -> None:
+        for leader_survives in (False, True):
+            self.assert_as_without_quorum(lose_quorum_on_etcd(leader_survives))
 
     def test_one_node_responds_as_recorded(self) -> None:
         self.assert_as_recorded(play_on_kv(RECORDED, size=1, replicas=1))

@@ -15,6 +15,9 @@ macro_rules! errors {
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum Error {
             $(#[doc = $text] $name,)+
+            /// The keyspace is a standby, has handed over, or is being restored. Only `UNAVAILABLE` makes Patroni try its
+            /// other endpoints, among which may be the cluster that took over.
+            Closed(String),
             /// Another error, with its code and text.
             Other(Code, String),
         }
@@ -25,6 +28,7 @@ macro_rules! errors {
             pub fn code(&self) -> Code {
                 match self {
                     $(Self::$name => Code::$code,)+
+                    Self::Closed(_) => Code::Unavailable,
                     Self::Other(code, _) => *code,
                 }
             }
@@ -34,7 +38,7 @@ macro_rules! errors {
             pub fn text(&self) -> &str {
                 match self {
                     $(Self::$name => $text,)+
-                    Self::Other(_, text) => text,
+                    Self::Closed(text) | Self::Other(_, text) => text,
                 }
             }
         }
@@ -103,7 +107,7 @@ impl Error {
 
     /// Returns whether the same read may succeed a little later.
     pub(crate) fn is_transient(&self) -> bool {
-        self.code() == Code::Unavailable || *self == Self::TooManyRequests
+        (self.code() == Code::Unavailable && !matches!(self, Self::Closed(_))) || *self == Self::TooManyRequests
     }
 
     /// Returns the error with which a long-lived stream ends. Clients must resume it after an overload.
@@ -130,7 +134,7 @@ impl From<ServiceError> for Error {
             ServiceError::KeyspaceNotFound { .. } => Self::KeyspaceDeleted,
             ServiceError::Refused { why, .. } => Self::Other(Code::FailedPrecondition, why),
             ServiceError::KeyspaceClosed { name, why } => {
-                Self::Other(Code::FailedPrecondition, format!("keyspace {name:?} does not serve etcd clients: {why}"))
+                Self::Closed(format!("keyspace {name:?} does not serve etcd clients: {why}"))
             }
             ServiceError::NotReady { .. } | ServiceError::Internal { .. } => {
                 Self::Other(error.code(), error.to_string())

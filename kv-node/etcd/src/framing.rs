@@ -6,8 +6,9 @@
 use std::task::Poll;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use kv_memory::Charge;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
@@ -55,17 +56,28 @@ pub(crate) fn charged(pieces: impl Iterator<Item = Bytes> + Send + 'static, char
     stream::iter(pieces).boxed()
 }
 
-/// Ends a body with an error when the node stops, after its current message. Each message must start a new piece.
-pub(crate) fn until_stopped(mut body: Body, stop: &CancellationToken) -> Body {
+/// Ends a long-lived stream when the node stops, so that its client resumes it at another node.
+pub(crate) fn until_stopped(body: Body, stop: &CancellationToken) -> Body {
     // A token of its own, because every poll locks the token.
-    let mut stopped = Box::pin(stop.child_token().cancelled_owned());
+    let stopped = stop.child_token().cancelled_owned().map(|()| Error::Stopped);
+    until(body.map_err(Error::for_stream).boxed(), stopped.boxed())
+}
+
+/// Ends a body with the error of `end`, after its current message. Each message must start a new piece.
+pub(crate) fn until(mut body: Body, mut end: BoxFuture<'static, Error>) -> Body {
     let mut unsent_bytes = 0;
     let mut has_ended = false;
     let pieces = stream::poll_fn(move |context| {
-        if has_ended || unsent_bytes == 0 && stopped.as_mut().poll(context).is_ready() {
-            return Poll::Ready((!std::mem::replace(&mut has_ended, true)).then_some(Err(Error::Stopped)));
+        if has_ended {
+            return Poll::Ready(None);
         }
-        body.poll_next_unpin(context).map_err(Error::for_stream).map_ok(|piece| {
+        if unsent_bytes == 0
+            && let Poll::Ready(error) = end.poll_unpin(context)
+        {
+            has_ended = true;
+            return Poll::Ready(Some(Err(error)));
+        }
+        body.poll_next_unpin(context).map_ok(|piece| {
             if unsent_bytes == 0 {
                 unsent_bytes =
                     piece.get(1..PREFIX_BYTES).map_or(0, |mut length| PREFIX_BYTES + length.get_u32() as usize);

@@ -8,24 +8,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use kv_memory::{Charge, Class};
 use kv_proto::encoded::decode;
 use kv_proto::errors::ServiceError;
-use kv_proto::pb::etcd::etcdserverpb::TxnRequest;
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut};
-use kv_proto::pb::etcd::shard::call::Kind;
+use kv_proto::pb::etcd::etcdserverpb::{RangeRequest, TxnRequest};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::access::Permission;
 use crate::error::Error;
-use crate::framing::{Body, MessageReader, charged, frame, until_stopped};
+use crate::framing::{Body, MessageReader, charged, frame, until, until_stopped};
+use crate::health::{self, HealthCheck};
+use crate::leader::LeaderMonitor;
 use crate::method::Method;
-use crate::node::{Caller, Node};
+use crate::node::{Caller, Leadership, Node};
 use crate::recipes::{self, RecipeClient};
 use crate::shard::{Memory, RetryLimits, Shard};
 use crate::watch::{WatchService, pause_if_closed};
-use crate::{lease, maintenance, range, txn};
+use crate::{lease, maintenance, range, snapshot, txn};
 
 /// The most calls of Lock and Campaign that wait in one frontend.
 const WAITERS_MAX: usize = 16_384;
@@ -63,6 +66,7 @@ pub struct Request {
 pub struct Frontend {
     node: Arc<dyn Node>,
     settings: Settings,
+    leader: LeaderMonitor,
     watches: Arc<WatchService>,
     waiters: Arc<Semaphore>,
 }
@@ -71,8 +75,9 @@ impl Frontend {
     /// Creates a frontend. Its keyspace need not exist yet.
     #[must_use]
     pub fn new(node: Arc<dyn Node>, settings: Settings) -> Self {
-        let watches = WatchService::new(settings.progress_interval);
-        Self { node, settings, watches, waiters: Arc::new(Semaphore::new(WAITERS_MAX)) }
+        let leader = LeaderMonitor::default();
+        let watches = WatchService::new(settings.progress_interval, leader.clone());
+        Self { node, settings, leader, watches, waiters: Arc::new(Semaphore::new(WAITERS_MAX)) }
     }
 
     /// Serves a call of a method that is not public.
@@ -90,12 +95,21 @@ impl Frontend {
             Err(error) if method == Method::Watch => return Err(pause_if_closed(error).await),
             shard => shard?,
         };
+        if requires_leader
+            && self.node.leadership() != Leadership::Present
+            && !Box::pin(self.leader.has_leader_within(&shard, timeout.unwrap_or(Duration::MAX))).await
+        {
+            return Err(Error::NoLeader);
+        }
+        let stop = &self.settings.stop;
         let requests = MessageReader::new(body);
         if method == Method::Watch {
-            return Ok(until_stopped(self.watches.serve(shard, caller, requests), &self.settings.stop));
+            let body = self.watches.serve(shard.clone(), caller, requests);
+            return Ok(until_stopped(self.while_led(body, shard), stop));
         }
         if method == Method::LeaseKeepAlive {
-            return Ok(until_stopped(lease::keep_alive(shard, caller, requests), &self.settings.stop));
+            let body = lease::keep_alive(shard.clone(), Arc::clone(&caller), requests);
+            return Ok(until_stopped(self.while_permitted(body, shard, caller, Permission::renew()), stop));
         }
         let message = requests.single().await?;
         // Admission control does not see a request while it waits for its next attempt.
@@ -104,6 +118,17 @@ impl Frontend {
             return Box::pin(self.serve_recipe(shard, caller, method, message, timeout)).await;
         }
         let mut charge = shard.charge(Class::Responses);
+        if method == Method::RangeStream {
+            let request: RangeRequest = decode(message)?;
+            let permission = Permission::read(request.key.clone(), request.range_end.clone());
+            let body = range::streamed(shard.clone(), &*caller, request, charge).await?;
+            return Ok(self.while_permitted(body, shard, caller, permission));
+        }
+        if method == Method::Snapshot {
+            decode::<()>(message)?;
+            let body = Box::pin(snapshot::serve(shard.clone(), &*caller, charge)).await?;
+            return Ok(until_stopped(self.while_permitted(body, shard, caller, Permission::snapshot()), stop));
+        }
         let caller = &*caller;
         if matches!(method, Method::LeaseLeases | Method::Status | Method::Defragment) {
             // These requests have no fields, but must be well-formed.
@@ -112,7 +137,6 @@ impl Frontend {
         #[expect(clippy::wildcard_enum_match_arm, reason = "the other methods do not get here")]
         let response = match method {
             Method::Range => return range::unary(&shard, caller, decode(message)?, charge).await,
-            Method::RangeStream => return range::streamed(shard, caller, decode(message)?, charge).await,
             Method::Put => {
                 txn::single(&shard, caller, RequestPut(decode(message)?), &mut request_charge, &mut charge).await?
             }
@@ -137,7 +161,7 @@ impl Frontend {
             Method::LeaseLeases => frame(&lease::list(&shard, caller, &mut charge).await?),
             Method::MemberList => frame(&maintenance::member_list(&shard, caller, decode(message)?, uses_tls).await?),
             Method::Alarm => frame(&maintenance::alarm(&shard, caller, decode(message)?).await?),
-            Method::Status => frame(&maintenance::status(&shard, caller).await?),
+            Method::Status => frame(&maintenance::status(&shard, caller, &self.leader).await?),
             Method::Defragment => frame(&maintenance::defragment(&shard, caller).await?),
             _ => unreachable!("{method:?} is public, a stream or a recipe"),
         };
@@ -145,17 +169,26 @@ impl Frontend {
         Ok(charged(iter::once(response), charge))
     }
 
-    /// Returns whether the keyspace serves linearizable reads, or would be created by its first client.
-    pub async fn is_healthy(&self) -> bool {
+    /// Runs a health check. A keyspace that its first client would create passes.
+    pub async fn check(&self, check: HealthCheck) -> Result<(), Error> {
         let identity = match self.node.identity() {
-            Ok(identity) => identity,
-            Err(error) => return matches!(error, ServiceError::KeyspaceNotFound { .. }),
+            Err(ServiceError::KeyspaceNotFound { .. }) => return Ok(()),
+            identity => identity?,
         };
         let limits = RetryLimits { deadline: None, requires_leader: true };
-        Shard { node: Arc::clone(&self.node), memory: self.settings.memory.clone(), client: 0, identity, limits }
-            .follow_up(&Kind::Status(false).into())
-            .await
-            .is_ok()
+        let memory = self.settings.memory.clone();
+        let shard = Shard { node: Arc::clone(&self.node), memory, client: 0, identity, limits };
+        health::check(&shard, &self.leader, check).await
+    }
+
+    /// Ends a stream with the metadata `hasleader` when the store has lost its leader.
+    fn while_led(&self, body: Body, shard: Shard) -> Body {
+        if shard.limits.requires_leader { until(body, self.leader.clone().lost(shard).boxed()) } else { body }
+    }
+
+    /// Like [`Self::while_led`], and also ends the stream when its caller has lost a permission.
+    fn while_permitted(&self, body: Body, shard: Shard, caller: Arc<dyn Caller>, permission: Permission) -> Body {
+        until(self.while_led(body, shard), permission.lost(caller).boxed())
     }
 
     /// Serves a call of the Lock or Election service.
@@ -171,9 +204,9 @@ impl Frontend {
         let mut charge = shard.charge(Class::Responses);
         let watches = Arc::clone(&self.watches);
         let waiters = Arc::clone(&self.waiters);
-        let client = Arc::new(RecipeClient { shard, caller, watches, waiters });
+        let client = Arc::new(RecipeClient { shard: shard.clone(), caller, watches, waiters });
         if method == Method::Observe {
-            return Ok(until_stopped(recipes::observe(client, &decode(message)?)?, stop));
+            return Ok(until_stopped(self.while_led(recipes::observe(client, &decode(message)?)?, shard), stop));
         }
         let served = tokio::time::timeout(
             timeout.unwrap_or(Duration::MAX),
@@ -193,7 +226,7 @@ impl Frontend {
 fn request_class(method: Method) -> Class {
     if method.may_block() {
         Class::Watches
-    } else if matches!(method, Method::Range | Method::RangeStream | Method::Leader) {
+    } else if matches!(method, Method::Range | Method::RangeStream | Method::Snapshot | Method::Leader) {
         Class::Queries
     } else {
         Class::Requests

@@ -46,7 +46,7 @@ methods! {
     "etcdserverpb.Watch": Watch;
     "etcdserverpb.Lease": LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive, LeaseLeases;
     "etcdserverpb.Cluster": MemberList;
-    "etcdserverpb.Maintenance": Alarm, Status, Defragment;
+    "etcdserverpb.Maintenance": Alarm, Status, Defragment, Snapshot;
     "etcdserverpb.Auth": Authenticate, AuthStatus;
     "v3lockpb.Lock": Lock, Unlock;
     "v3electionpb.Election": Campaign, Proclaim, Leader, Observe, Resign;
@@ -91,14 +91,13 @@ impl Method {
 }
 
 /// Prefixes of paths, each with its replacement. The first match applies.
-const REPLACEMENTS: [(&str, &str); 10] = [
+const REPLACEMENTS: [(&str, &str); 9] = [
     ("/etcdserverpb.Auth/User", "`kvctl user`"),
     ("/etcdserverpb.Auth/Role", "`kvctl role`"),
     ("/etcdserverpb.Auth/", "`kvctl security`"),
     ("/etcdserverpb.Cluster/MemberAdd", "`kv-node --join`, and see the result with `kvctl node list`"),
     ("/etcdserverpb.Cluster/MemberRemove", "`kvctl node remove`"),
     ("/etcdserverpb.Cluster/", "`kvctl node`"),
-    ("/etcdserverpb.Maintenance/Snapshot", "`kvctl backup create`"),
     ("/etcdserverpb.Maintenance/Hash", "`kvctl shard check`"),
     ("/etcdserverpb.Maintenance/MoveLeader", "`kvctl shard transfer-leader`"),
     ("/etcdserverpb.Maintenance/Downgrade", "`kvctl upgrade`"),

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use kv_proto::errors::ServiceError;
 use kv_proto::etcd::Selection;
+use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::etcd::etcdserverpb::Member;
 use kv_proto::pb::etcd::shard::{Call, Reply};
 
@@ -30,6 +32,31 @@ pub struct Quota {
     pub is_exceeded: bool,
 }
 
+/// A node's knowledge of a store's leader, from the heartbeats between nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Leadership {
+    /// The leader and a quorum are reachable.
+    Present,
+    /// Only a read can tell, as during an election or a partial partition.
+    Doubtful,
+    /// Neither a quorum nor a leader on another node has been reachable for two election timeouts.
+    Absent,
+}
+
+/// A change of a pin, which keeps a keyspace's old versions beyond its retention.
+#[derive(Clone, Copy, Debug)]
+pub enum PinChange {
+    /// Creates or renews the pin.
+    Keep {
+        /// The commit timestamp to keep, which must be pinned already, or 0 for the present.
+        since: u64,
+        /// The time after which the pin expires.
+        ttl_ms: u64,
+    },
+    /// Ends the pin.
+    Release,
+}
+
 /// A node, as the frontend of one keyspace sees it.
 #[tonic::async_trait]
 pub trait Node: Send + Sync {
@@ -44,6 +71,15 @@ pub trait Node: Send + Sync {
 
     /// Returns the keyspace's storage quota.
     fn quota(&self) -> Quota;
+
+    /// Returns the state of the keyspace's leader, without any I/O.
+    fn leadership(&self) -> Leadership;
+
+    /// Returns the unit in which the time without a leader is counted.
+    fn election_timeout(&self) -> Duration;
+
+    /// Makes one attempt to change the pin with this id.
+    async fn pin(&self, id: u64, change: PinChange, timeout: Duration) -> Result<(), ServiceError>;
 
     /// Lists the nodes that serve the keyspace, with URLs for a client with or without TLS.
     async fn members(&self, uses_tls: bool) -> Vec<Member>;
@@ -64,6 +100,10 @@ pub trait Caller: Send + Sync {
     /// Makes one attempt at a call, under the caller's permissions and limits.
     async fn call(&self, call: Call, timeout: Duration) -> Result<Reply, ServiceError>;
 
-    /// Returns whether the caller has lost its permission to read these keys.
-    fn is_revoked(&self, keys: Selection<'_>) -> bool;
+    /// Checks the caller's credentials, and its permission on these keys or else on any key. Audits a denial as the
+    /// action `audit_as`.
+    fn check(&self, verb: Verb, keys: Option<Selection<'_>>, audit_as: Option<&str>) -> Result<(), ServiceError>;
+
+    /// Returns a stream that has an item whenever the result of [`Caller::check`] may have changed.
+    fn access_changes(&self) -> BoxStream<'static, ()>;
 }

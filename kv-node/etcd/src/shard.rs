@@ -21,10 +21,10 @@ use crate::error::Error;
 use crate::node::{Caller, Identity, Node};
 
 /// The limit of one attempt, and of all attempts at a call if the client sets no deadline. It is etcd's default.
-const CALL_TIMEOUT: Duration = Duration::from_secs(7);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// How long a client that requires a leader waits for one. etcd ends such streams after the same time.
-const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The election timeouts for which a client that requires a leader waits for one, as etcd's streams do.
+pub(crate) const LEADERLESS_ELECTIONS: u32 = 3;
 
 /// The pause between attempts doubles from the minimum to the maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
@@ -63,7 +63,7 @@ impl Attempts {
     }
 
     /// Returns the pause after an attempt that may be repeated safely, or the error that ends the call.
-    fn pause_after(&mut self, error: ServiceError) -> Result<Duration, Error> {
+    fn pause_after(&mut self, error: ServiceError, node: &dyn Node) -> Result<Duration, Error> {
         if !error.retry().helps() || matches!(error, ServiceError::ReadOnly { .. } | ServiceError::Internal { .. }) {
             return Err(error.into());
         }
@@ -71,7 +71,8 @@ impl Attempts {
         self.backoff = (pause * 2).min(BACKOFF_MAX);
         // The next attempt needs some time too.
         let needed = Instant::now() + pause + BACKOFF_MIN;
-        let leader_deadline = *self.first_failure.get_or_insert_with(Instant::now) + NO_LEADER_TIMEOUT;
+        let leader_deadline =
+            *self.first_failure.get_or_insert_with(Instant::now) + node.election_timeout() * LEADERLESS_ELECTIONS;
         let lacks_leader = self.requires_leader && !matches!(error, ServiceError::Overloaded { .. });
         if lacks_leader && needed >= leader_deadline.min(self.deadline) {
             return Err(Error::NoLeader);
@@ -100,7 +101,8 @@ pub(crate) fn reply_bytes(reply: &Reply) -> usize {
     let keys = reply.lease.iter().flat_map(|lease| &lease.keys);
     found.chain(reply.page.iter().flat_map(|page| &page.kvs)).map(key_value_bytes).sum::<usize>()
         + keys.map(|key| size_of_val(key) + key.len()).sum::<usize>()
-        + reply.leases.as_ref().map_or(0, |leases| size_of_val(&*leases.ids))
+        // A list sorts pairs of deadline and id, and then keeps the ids.
+        + reply.leases.as_ref().map_or(0, |leases| 3 * size_of_val(&*leases.ids))
         + reply.events.as_ref().map_or(0, |events| events.encoded_len())
 }
 
@@ -131,7 +133,7 @@ impl Shard {
             }
             match found {
                 Ok(identity) => return Ok(Self { node, memory, client, identity, limits }),
-                Err(error) => sleep(attempts.pause_after(error)?).await,
+                Err(error) => sleep(attempts.pause_after(error, &*node)?).await,
             }
         }
     }
@@ -183,7 +185,7 @@ impl Shard {
         self.call_as(Some(caller), call).await
     }
 
-    /// Makes a read that needs no authorization. The reply may be a refusal.
+    /// Makes a call that needs no authorization. The reply may be a refusal.
     pub(crate) async fn follow_up(&self, call: &Call) -> Result<Reply, Error> {
         self.call_as(None, call).await
     }
@@ -230,11 +232,12 @@ impl Shard {
                 let why = "its catalog and the leader's differ about the keyspace".to_owned();
                 error = ServiceError::NotReady { why, retry_after: BACKOFF_MAX };
             }
-            sleep(attempts.pause_after(error)?).await;
+            sleep(attempts.pause_after(error, &*self.node)?).await;
         }
     }
 
-    fn check_identity(&self) -> Result<(), Error> {
+    /// Fails if the keyspace has been deleted, even if it was created again.
+    pub(crate) fn check_identity(&self) -> Result<(), Error> {
         if self.node.identity()?.keyspace_id == self.identity.keyspace_id {
             Ok(())
         } else {

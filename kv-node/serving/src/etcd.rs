@@ -1,12 +1,14 @@
 //! Implements the traits through which the etcd frontend (kv-etcd) reaches this node.
 //!
-//! Invariants: a keyspace is created on first use only in an insecure cluster, and only if this process has never seen
-//! it. Running clients would otherwise find an empty store in place of a deleted one, and block its restore. A keyspace
-//! that only a user's record names is never created.
+//! Invariants: a keyspace is created on first use only in an insecure cluster, and only if neither this process nor the
+//! catalog remembers it. Running clients would otherwise find an empty store in place of a deleted one, and block its
+//! restore. A keyspace that only a user's record names is never created.
 //!
 //! Not here: the ports (`listen::etcd`); the calls to the shard (`requests::etcd`).
 
-use std::collections::BTreeMap;
+pub(crate) mod leadership;
+pub(crate) mod members;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,37 +16,42 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Buf as _;
-use futures::future::{BoxFuture, join_all};
-use kv_etcd::node::{Identity, Quota};
-use kv_node_base::config::etcd_address::{self, EtcdAddress};
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+use kv_etcd::node::{Identity, Leadership, PinChange, Quota};
 use kv_node_base::refusals::refused;
 use kv_node_base::time::now_ms;
+use kv_node_catalog::ShardInfo;
 use kv_node_catalog::access::Access;
 use kv_node_state::connections::port::Serving;
 use kv_node_state::node::shared::TenantConnection;
 use kv_node_state::router::{creating, tenant_of};
-use kv_node_state::security::access::caller::{Caller, CallerPermissions, NamedKeyspace};
+use kv_node_state::security::access::caller::{Caller, CallerPermissions, KeyScope, NamedKeyspace};
 use kv_node_state::security::access::denial::AccessError;
 use kv_proto::errors::ServiceError;
 use kv_proto::etcd::{DEFAULT_KEYSPACE, Selection};
-use kv_proto::ids::NodeId;
+use kv_proto::ids::KeyspaceId;
 use kv_proto::levels::ETCD;
 use kv_proto::pb::access::v1::Verb;
-use kv_proto::pb::admin::v1::{ListSettingsRequest, Node};
+use kv_proto::pb::admin::v1::ReplicaRole;
 use kv_proto::pb::etcd::etcdserverpb::Member;
 use kv_proto::pb::etcd::shard::{Call, Reply};
 use kv_raft::panics::{Scope, contain_future};
 use kv_raft::tasks::SpawnBoxed as _;
-use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::members::MemberDirectory;
 use crate::requests::etcd::scope;
 use crate::requests::local::check_level;
 use crate::serve::Server;
 
-/// How long MemberList waits for another node's addresses.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often an idle stream checks whether its API key or external token has expired.
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The least time between two checks of a stream's access, however often the catalog changes.
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the keyspace that serves a caller at an address that names none.
 pub(crate) fn keyspace_of<'a>(caller: &Caller, access: &'a Access) -> &'a str {
@@ -75,21 +82,26 @@ pub(crate) struct ServedKeyspace {
     may_create: AtomicBool,
     /// Lets one of the many first requests create the keyspace.
     creation: tokio::sync::Mutex<()>,
-    /// The last known addresses of each node that select the keyspace in the same way.
-    addresses: Mutex<BTreeMap<u64, Vec<EtcdAddress>>>,
+    members: Arc<MemberDirectory>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 impl ServedKeyspace {
-    pub(crate) fn new(server: Server, name: String, chosen_by: ChosenBy, serving: &Serving) -> Arc<Self> {
+    pub(crate) fn new(
+        server: Server,
+        name: String,
+        chosen_by: ChosenBy,
+        members: Arc<MemberDirectory>,
+        serving: &Serving,
+    ) -> Arc<Self> {
         Arc::new(Self {
             may_create: AtomicBool::new(chosen_by == ChosenBy::Address || name == DEFAULT_KEYSPACE),
             name,
             chosen_by,
             cluster_hash: digest(&SHA256, server.shared().cluster_id().as_bytes()).as_ref().get_u64(),
             creation: tokio::sync::Mutex::default(),
-            addresses: Mutex::default(),
+            members,
             tasks: serving.tasks().clone(),
             stop: serving.stop().clone(),
             server,
@@ -101,35 +113,18 @@ impl ServedKeyspace {
         kv_etcd::node::Node::identity(self).is_ok()
     }
 
-    /// Returns a node's `etcd_listen`, or `None` if the node does not answer.
-    async fn addresses_of(&self, id: NodeId) -> Option<Vec<EtcdAddress>> {
-        let shared = self.server.shared();
-        if id == shared.node() {
-            return Some(shared.config.etcd_listen.clone());
-        }
-        let listed = shared.peers.call(id, ListSettingsRequest {}, MEMBER_TIMEOUT).await?;
-        let setting = listed.settings.iter().find(|setting| setting.name == "etcd_listen");
-        Some(setting.and_then(|setting| etcd_address::parse(&setting.value).ok()).unwrap_or_default())
+    /// Returns whether this node has a voter of the keyspace, and so can read it without other nodes.
+    pub(crate) fn has_local_voter(&self) -> bool {
+        let Some(shard) = self.shard() else { return false };
+        let own = self.server.shared().node().0;
+        let is_usable = self.server.shared().host.replica(shard.id()).is_some_and(|replica| !replica.is_quarantined());
+        is_usable
+            && shard.descriptor.replicas.iter().any(|one| one.node_id == own && one.role() != ReplicaRole::Learner)
     }
 
-    /// Returns `None` for a node that does not serve the keyspace. A node that has never answered has no client URL.
-    async fn member(&self, node: &Node, scheme: &str) -> Option<Member> {
-        let id = NodeId(node.node_id);
-        if let Some(all) = self.addresses_of(id).await {
-            let named = (self.chosen_by == ChosenBy::Address).then_some(&self.name);
-            let served = all.iter().filter(|address| address.keyspace.as_ref() == named);
-            self.addresses.lock().insert(id.0, served.cloned().collect());
-        }
-        let known = self.addresses.lock().get(&id.0).cloned();
-        let served = known.iter().flatten();
-        let urls: Vec<_> = served.map(|address| format!("{scheme}://{}", address.advertised(&node.address))).collect();
-        (known.is_none() || !urls.is_empty()).then(|| Member {
-            id: id.0,
-            name: format!("node-{}", id.0),
-            peer_ur_ls: vec![format!("{scheme}://{}", node.address)],
-            client_ur_ls: urls,
-            is_learner: false,
-        })
+    fn shard(&self) -> Option<Arc<ShardInfo>> {
+        let view = self.server.shared().view.load();
+        view.shards_of(KeyspaceId(view.keyspace(&self.name)?.keyspace_id)).pop()
     }
 }
 
@@ -162,7 +157,8 @@ impl kv_etcd::node::Node for ServedKeyspace {
         let lineage = keyspace.lineage.as_ref().map_or(0, |lineage| lineage.generation);
         let cluster_id = self.cluster_hash ^ u64::from(keyspace.keyspace_id).reverse_bits() ^ lineage;
         Ok(Identity {
-            keyspace_id: keyspace.keyspace_id,
+            // Streams outlive a replacement, which they see as a compaction.
+            keyspace_id: keyspace.store_id(),
             cluster_id,
             member_id: shared.node().0,
             tenant: tenant_of(keyspace),
@@ -181,6 +177,10 @@ impl kv_etcd::node::Node for ServedKeyspace {
         let why = match shared.administration.create_on_first_use(Arc::clone(shared), &self.name, true).await? {
             Some(status) if is_permanent(&ServiceError::from_status(&status)) => {
                 return Err(refused(format!("keyspace {:?} cannot be created: {}", self.name, status.message())));
+            }
+            Some(status) if matches!(ServiceError::from_status(&status), ServiceError::KeyspaceNotFound { .. }) => {
+                self.may_create.store(false, Ordering::Relaxed);
+                return self.identity();
             }
             Some(status) => status.message().to_owned(),
             None => "its shard is electing a leader".to_owned(),
@@ -202,11 +202,21 @@ impl kv_etcd::node::Node for ServedKeyspace {
         })
     }
 
+    fn leadership(&self) -> Leadership {
+        self.shard().map_or(Leadership::Doubtful, |shard| leadership::leadership(self.server.shared(), &shard))
+    }
+
+    fn election_timeout(&self) -> Duration {
+        leadership::election_timeout(self.server.shared())
+    }
+
+    async fn pin(&self, id: u64, change: PinChange, timeout: Duration) -> Result<(), ServiceError> {
+        self.server.etcd_pin(&self.name, id, change, timeout).await
+    }
+
     async fn members(&self, uses_tls: bool) -> Vec<Member> {
-        let view = self.server.shared().view.load_full();
-        let scheme = if uses_tls { "https" } else { "http" };
-        let members: Vec<_> = view.members().map(|node| self.member(node, scheme)).collect();
-        join_all(members).await.into_iter().flatten().collect()
+        let named = (self.chosen_by == ChosenBy::Address).then_some(self.name.as_str());
+        self.members.members(named, if uses_tls { "https" } else { "http" }).await
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
@@ -216,6 +226,11 @@ impl kv_etcd::node::Node for ServedKeyspace {
 
     fn count_watches(&self, change: i64) {
         self.server.metrics().etcd.watches.inc_by(change);
+        let mut counts = self.server.shared().etcd_watches.lock();
+        let count = counts.remove(&self.name).unwrap_or(0).saturating_add_signed(change);
+        if count > 0 {
+            counts.insert(self.name.clone(), count);
+        }
     }
 
     fn count_slow_watch(&self) {
@@ -234,8 +249,7 @@ pub(crate) struct EtcdCaller {
 }
 
 impl EtcdCaller {
-    /// Checks that the caller may still read the keys of a watch.
-    fn check_watch(&self, keys: Selection<'_>) -> Result<(), AccessError> {
+    fn check_grants(&self, verb: Verb, keys: Option<Selection<'_>>) -> Result<(), AccessError> {
         let view = self.keyspace.server.shared().view.load();
         let permissions = self.caller.permissions(view.access(), now_ms)?;
         if matches!(permissions, CallerPermissions::Free) {
@@ -244,36 +258,49 @@ impl EtcdCaller {
         // The feed ends the watches of a deleted keyspace, with a better error.
         let Some(keyspace) = view.keyspace(&self.keyspace.name) else { return Ok(()) };
         let keyspace = NamedKeyspace { id: keyspace.keyspace_id, name: &keyspace.name };
-        permissions.may_touch(Verb::Read, keyspace, &scope(keys))
+        permissions.may_touch(verb, keyspace, &keys.map_or(KeyScope::Some, scope))
     }
 
-    /// Returns whether the user has been given another keyspace. Its streams must then end, or the client would combine
-    /// the revisions and leases of two stores.
-    fn has_moved(&self) -> bool {
+    /// Fails if the user has been given another keyspace. Its streams must then end, or the client would combine the
+    /// revisions and leases of two stores.
+    fn check_keyspace(&self) -> Result<(), ServiceError> {
         let ServedKeyspace { server, name, chosen_by, .. } = &*self.keyspace;
-        *chosen_by == ChosenBy::User && keyspace_of(&self.caller, server.shared().view.load().access()) != name
+        if *chosen_by == ChosenBy::User && keyspace_of(&self.caller, server.shared().view.load().access()) != name {
+            return Err(refused("the user no longer has this etcd keyspace: connect again, and read the keys again"));
+        }
+        Ok(())
     }
 }
 
 #[tonic::async_trait]
 impl kv_etcd::node::Caller for EtcdCaller {
     async fn call(&self, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
-        if self.has_moved() {
-            return Err(refused("the user no longer has this etcd keyspace: connect again, and read the keys again"));
-        }
+        self.check_keyspace()?;
         let server = self.keyspace.server.for_client(Some(self.address));
         server.etcd_call(&self.caller, &self.keyspace.name, call, timeout).await
     }
 
-    fn is_revoked(&self, keys: Selection<'_>) -> bool {
-        if self.has_moved() {
-            return true;
+    fn check(&self, verb: Verb, keys: Option<Selection<'_>>, audit_as: Option<&str>) -> Result<(), ServiceError> {
+        let Err(error) = self.check_grants(verb, keys) else { return self.check_keyspace() };
+        if let Some(action) = audit_as {
+            let shared = self.keyspace.server.shared();
+            let actor = shared.actor(&self.caller, Some(self.address));
+            shared.audit_keyspace_denial(&actor, action, &self.keyspace.name, error.clone());
         }
-        let Err(error) = self.check_watch(keys) else { return false };
-        let shared = self.keyspace.server.shared();
-        let actor = shared.actor(&self.caller, Some(self.address));
-        shared.audit_keyspace_denial(&actor, "etcd_watch", &self.keyspace.name, error);
-        true
+        Err(error.into())
+    }
+
+    fn access_changes(&self) -> BoxStream<'static, ()> {
+        let catalog = self.keyspace.server.shared().current.watch();
+        let expiry = if matches!(self.caller, Caller::User(_)) { EXPIRY_POLL_INTERVAL } else { Duration::MAX };
+        let changes = stream::unfold((catalog, false), move |(mut catalog, has_checked)| async move {
+            if has_checked {
+                tokio::time::sleep(ACCESS_CHECK_INTERVAL).await;
+            }
+            tokio::time::timeout(expiry, catalog.changed()).await.unwrap_or(Ok(())).ok()?;
+            Some(((), (catalog, true)))
+        });
+        changes.boxed()
     }
 }
 

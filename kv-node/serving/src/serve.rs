@@ -342,7 +342,7 @@ impl Server {
         let replica = self.shared.host.replica(shard.id());
         let hosted = replica.as_deref().map(forward::hosted);
         let is_quiet = self.shared.disk_reads.work().record_request(space.tenant, keys.as_slice().len());
-        match (routing.plan(header, &shard, requests::need(request), hosted, tried), replica) {
+        match (self.plan(&routing, request, &shard, hosted, tried), replica) {
             (RoutePlan::Refuse(error), _) => Err(error),
             (RoutePlan::Forward { node, address }, _) => Ok(RouteStep::Forward { shard, node, address }),
             (RoutePlan::Serve, Some(replica)) => {

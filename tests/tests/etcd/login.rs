@@ -110,8 +110,7 @@ async fn etcd_streams_outlast_their_token_but_not_its_password() -> Result<()> {
         .await?;
     fails(ann.get("/a").await, Code::Unauthenticated, INVALID_TOKEN)?;
     fails(token(&ann, "ann", PASSWORD).await, Code::InvalidArgument, WRONG_PASSWORD)?;
-    renewals.send(pb::LeaseKeepAliveRequest { id }).await?;
-    fails(renewals.receive().await, Code::Unauthenticated, INVALID_TOKEN)?;
+    fails(timeout(HANG_TIMEOUT, renewals.receive()).await?, Code::Unauthenticated, INVALID_TOKEN)?;
     operator.put("/a", "later").await?;
     let ended = timeout(HANG_TIMEOUT, watches.receive()).await??;
     ensure!(ended.canceled && ended.events.is_empty(), "{ended:?}");

@@ -13,13 +13,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
 use kv_proto::pb::etcd::etcdserverpb::request_op::Request::{self, RequestPut, RequestRange};
-use kv_proto::pb::etcd::etcdserverpb::{PutRequest, RangeRequest, ResponseHeader};
+use kv_proto::pb::etcd::etcdserverpb::{PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest};
 use kv_proto::pb::etcd::mvccpb::KeyValue;
 use kv_proto::pb::etcd::mvccpb::event::EventType;
+use kv_proto::pb::etcd::shard::call::Kind;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
 
 use super::client::{RecipeClient, created_at, delete, modified_at, oldest, predecessor, queue_key, single};
+use crate::access::Permission;
 use crate::error::Error;
 use crate::shard::BACKOFF_MAX;
 
@@ -93,7 +95,14 @@ impl Waiter {
             let Enqueued { header, create_revision, is_first } = self.enqueue_with_retries().await?;
             let mut acquired = header;
             if !is_first {
-                let Some((header, own)) = self.entry.wait(create_revision).await? else {
+                // The wait's own watches notice the loss of the permission to read.
+                let denied = Permission::write(self.entry.key.clone()).lost(Arc::clone(&self.entry.client.caller));
+                let waited = tokio::select! {
+                    biased;
+                    error = denied => return Err(error),
+                    waited = self.entry.wait(create_revision) => waited?,
+                };
+                let Some((header, own)) = waited else {
                     self.withdrawal = None;
                     return Ok(None);
                 };
@@ -199,13 +208,24 @@ impl QueueEntry {
         }
     }
 
+    /// Deletes the version of the key that this call has written. If the caller has lost its access since, the node
+    /// does so, or the key would block the queue until its lease ends.
+    async fn delete_own(&self, mod_revision: i64) -> Result<(), Error> {
+        let Self { client, key, .. } = self;
+        let compare = vec![modified_at(key, mod_revision)];
+        match client.txn(compare.clone(), vec![delete(key)], vec![]).await {
+            Err(error) if !error.is_transient() => client.shard.check_identity()?,
+            result => return result.map(drop),
+        }
+        let txn = TxnRequest { compare, success: vec![RequestOp { request: Some(delete(key)) }], failure: vec![] };
+        client.shard.follow_up(&Kind::Txn(txn).into()).await.map(drop)
+    }
+
     async fn withdraw(&self, withdrawal: Withdrawal) -> Result<(), Error> {
         let Self { client, name, key, .. } = self;
         let version = match withdrawal {
             Withdrawal::Unconfirmed { version } => version,
-            Withdrawal::Confirmed { mod_revision } => {
-                return client.txn(vec![modified_at(key, mod_revision)], vec![delete(key)], vec![]).await.map(drop);
-            }
+            Withdrawal::Confirmed { mod_revision } => return self.delete_own(mod_revision).await,
         };
         loop {
             // The deletion never runs. It sends this read through the log, behind the unconfirmed write.

@@ -6,11 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
 use kv_memory::{Account, Class};
 use kv_proto::errors::ServiceError;
 use kv_proto::etcd::Selection;
 use kv_proto::ids::ShardId;
+use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::etcd::etcdserverpb::Member;
 use kv_proto::pb::etcd::mvccpb::event::EventType;
 use kv_proto::pb::etcd::mvccpb::{Event, KeyValue};
@@ -20,7 +23,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::node::{Caller, Identity, Node, Quota};
+use crate::node::{Caller, Identity, Leadership, Node, Quota};
 use crate::{Body, Error, Frontend, Memory, Method, Request, Settings};
 
 const REPLY_ITEMS_MAX: usize = 3;
@@ -37,6 +40,8 @@ pub(super) struct State {
     pub(super) retained: i64,
     pub(super) keyspace_id: u32,
     pub(super) is_leaderless: bool,
+    /// The node's knowledge of the leader. By default, the leader seems present.
+    pub(super) leadership: Option<Leadership>,
     pub(super) is_revoked: bool,
     pub(super) quota: Quota,
     /// The results of the next calls.
@@ -148,6 +153,18 @@ impl Node for ScriptedNode {
         self.state.lock().quota
     }
 
+    fn leadership(&self) -> Leadership {
+        self.state.lock().leadership.unwrap_or(Leadership::Present)
+    }
+
+    fn election_timeout(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+
+    async fn pin(&self, _: u64, _: crate::node::PinChange, _: Duration) -> Result<(), ServiceError> {
+        Ok(())
+    }
+
     async fn members(&self, _: bool) -> Vec<Member> {
         Vec::new()
     }
@@ -168,14 +185,19 @@ impl Node for ScriptedNode {
 #[tonic::async_trait]
 impl Caller for ScriptedNode {
     async fn call(&self, call: Call, timeout: Duration) -> Result<Reply, ServiceError> {
-        if self.state.lock().is_revoked {
-            return Err(ServiceError::PermissionDenied { who: String::new(), what: String::new() });
-        }
+        self.check(Verb::Read, None, None)?;
         self.follow_up(call, timeout).await
     }
 
-    fn is_revoked(&self, _: Selection<'_>) -> bool {
-        self.state.lock().is_revoked
+    fn check(&self, _: Verb, _: Option<Selection<'_>>, _: Option<&str>) -> Result<(), ServiceError> {
+        if self.state.lock().is_revoked {
+            return Err(ServiceError::PermissionDenied { who: String::new(), what: String::new() });
+        }
+        Ok(())
+    }
+
+    fn access_changes(&self) -> BoxStream<'static, ()> {
+        stream::pending().boxed()
     }
 }
 

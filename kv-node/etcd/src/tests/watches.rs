@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::node::{CALL_LATENCY, Fixture, PROGRESS_INTERVAL};
 use crate::framing::frame;
+use crate::node::Leadership;
 use crate::{Body, Error, Method};
 
 /// A stream that is silent for this long has nothing more to send.
@@ -293,6 +294,50 @@ async fn only_a_long_loss_of_the_leader_ends_the_streams_that_require_one() {
     }
     fixture.state().write(&[("a", "1")]);
     assert_eq!(patient.read().await, "0: a2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_stream_outlasts_failovers_but_not_a_lost_quorum() {
+    for leadership in [Leadership::Doubtful, Leadership::Absent] {
+        let mut fixture = Fixture::new();
+        fixture.requires_leader = true;
+        let mut client = Client::open(&fixture).await;
+        for (millis, expected) in [(1900, None), (1900, None), (7000, Some(Err(Error::NoLeader)))] {
+            fixture.state().is_leaderless = false;
+            fixture.state().leadership = None;
+            assert!(timeout(Duration::from_secs(5), client.responses.next()).await.is_err());
+            assert!(fixture.node.tasks.is_empty());
+            fixture.state().is_leaderless = true;
+            fixture.state().leadership = Some(leadership);
+            assert_eq!(timeout(Duration::from_millis(millis), client.responses.next()).await.ok().flatten(), expected);
+        }
+        let refused = timeout(CALL_LATENCY, fixture.open(Method::Range, futures::stream::empty().boxed())).await;
+        assert_eq!(refused.unwrap().err(), Some(Error::NoLeader));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_share_the_reads_that_confirm_a_doubtful_leader() {
+    for (leadership, calls) in [(Leadership::Present, 0), (Leadership::Doubtful, 10)] {
+        let mut fixture = Fixture::new();
+        fixture.requires_leader = true;
+        fixture.state().leadership = Some(leadership);
+        let clients = futures::future::join_all((0..100).map(|_| Client::open(&fixture))).await;
+        let mut responses = futures::stream::select_all(clients.into_iter().map(|client| client.responses));
+        assert!(timeout(Duration::from_secs(10), responses.next()).await.is_err());
+        assert_eq!(fixture.state().calls, calls);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_streamed_range_ends_with_its_permission() {
+    let fixture = Fixture::new();
+    fixture.state().write(&["a", "b", "c", "d", "e", "f", "g"].map(|key| (key, "1")));
+    let request = frame(&RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() });
+    let mut chunks = fixture.open(Method::RangeStream, futures::stream::iter([Ok(request)]).boxed()).await.unwrap();
+    chunks.next().await.unwrap().unwrap();
+    fixture.state().is_revoked = true;
+    assert_eq!(chunks.next().await, Some(Err(Error::PermissionDenied)));
 }
 
 #[tokio::test(start_paused = true)]

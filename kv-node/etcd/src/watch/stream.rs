@@ -2,7 +2,6 @@
 //! notifications.
 //!
 //! The stream works in rounds, and begins a round only when the transport has taken all responses of the previous one.
-//! The local replica may lag behind an acknowledged write, so requests are answered at the leader's revision.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use kv_memory::{Charge, Class};
 use kv_proto::encoded::decode;
-use kv_proto::limits::KEY_BYTES_MAX;
+use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_proto::pb::etcd::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
 use kv_proto::pb::etcd::shard::call::Kind;
@@ -21,8 +20,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 
 use super::events::{EncodedEvent, Read, Response, WatchSpec, memory, read};
-use super::feed::{AttachmentId, Content, Subscription};
+use super::feed::{Content, Subscription};
 use super::large_revision::LargeRevision;
+use super::state::{Phase, Watch, refusal, watch_memory};
 use super::{REFUSAL_DELAY, WatchService, pause_if_closed};
 use crate::error::Error;
 use crate::framing::MessageReader;
@@ -38,42 +38,18 @@ const REQUEST_BATCH_MAX: usize = 64;
 /// The most watches of one stream, as for kv's own clients.
 const WATCHES_MAX: usize = 16_384;
 
-/// The memory that is charged for a watch beside its keys.
-const WATCH_BYTES: usize = 512;
+/// The name of a watch in the audit log.
+const AUDIT_ACTION: Option<&str> = Some("etcd_watch");
 
-const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    /// The watch is listed in [`WatchStream::behind`].
-    Behind,
-    Attached(AttachmentId),
-    /// The watch has ended. As in etcd, it keeps its id until the client cancels it.
-    Compacted,
-}
-
-struct Watch {
-    spec: Arc<WatchSpec>,
-    phase: Phase,
-    /// Whether the watch has had no event in this progress interval.
-    is_quiet: bool,
-}
-
-impl Watch {
-    fn may_report(&self, revision: i64) -> bool {
-        matches!(self.phase, Phase::Attached(_)) && self.spec.start_revision <= revision
-    }
-}
-
-fn watch_memory(spec: &WatchSpec) -> usize {
-    WATCH_BYTES + spec.keys().key.len() + spec.keys().range_end.len()
-}
 
 pub(super) struct WatchStream {
     service: Arc<WatchService>,
     shard: Shard,
     caller: Arc<dyn Caller>,
+    access_changes: BoxStream<'static, ()>,
+    /// Whether the caller could ever read a key. If not, its watches are refused and the stream stays open, as in etcd.
+    had_access: bool,
     requests: BoxStream<'static, Vec<Result<Bytes, Error>>>,
     /// Present while the stream has watches.
     subscription: Option<Subscription>,
@@ -109,6 +85,8 @@ impl WatchStream {
         let mut ticks = interval_at(Instant::now() + service.progress_interval, service.progress_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
+            access_changes: caller.access_changes().fuse().boxed(),
+            had_access: caller.check(Verb::Read, None, None).is_ok(),
             caller,
             requests: requests.batches(REQUEST_BATCH_MAX).chain(futures::stream::pending()).boxed(),
             subscription: None,
@@ -158,6 +136,7 @@ impl WatchStream {
         let mut is_tick = false;
         tokio::select! {
             biased;
+            Some(()) = self.access_changes.next() => self.check_access()?,
             _ = self.ticks.tick() => is_tick = true,
             Some(requests) = self.requests.next() => Box::pin(self.handle(requests)).await?,
             () = std::future::ready(()), if !self.behind.is_empty() => {}
@@ -179,7 +158,7 @@ impl WatchStream {
         if !charge.try_overdraw(messages.iter().flatten().map(Bytes::len).sum()) {
             return Err(Error::TooManyRequests);
         }
-        let status = accepted(self.shard.follow_up(&Kind::Status(false).into()).await?)?;
+        let status = accepted(self.service.read_revision(&self.shard).await?)?;
         self.header = self.shard.header(&status);
         for message in messages {
             match decode::<WatchRequest>(message?)?.request_union {
@@ -202,21 +181,14 @@ impl WatchStream {
 
     /// Creates a watch, or returns the reason to refuse it.
     async fn create(&mut self, mut spec: WatchSpec, status: &Reply) -> Result<Option<String>, Error> {
-        if spec.start_revision < 0 {
-            return Ok(Some(Error::Compacted.text().to_owned()));
-        }
-        if spec.keys().range().is_none() {
-            return Ok(Some(EMPTY_RANGE.to_owned()));
-        }
-        // A bound may be the successor of the longest key.
-        if spec.keys().key.len().max(spec.keys().range_end.len()) > KEY_BYTES_MAX + 1 {
-            return Ok(Some(Error::TooLarge.cancel_reason()));
+        if let Some(reason) = refusal(&spec) {
+            return Ok(Some(reason));
         }
         // A read that finds nothing authorizes, rate limits and audits the watch.
         let start = Some(EventPosition { revision: i64::MAX, offset: 0, commit: 0 });
         let probe = Kind::Events(EventsRequest { start, ..spec.events_request() }).into();
         match self.shard.call(&*self.caller, &probe).await {
-            Ok(_) => {}
+            Ok(_) => self.had_access = true,
             Err(error) if error.is_transient() => return Err(error),
             Err(error) => {
                 if self.watches.is_empty() {
@@ -372,10 +344,9 @@ impl WatchStream {
         taken.failure.map_or(Ok(Some(taken.revision)), Err)
     }
 
-    /// Sends the periodic progress notifications, and ends idle watches whose permission was revoked.
+    /// Sends the periodic progress notifications.
     fn tick(&mut self, revision: i64) {
         for id in self.watches.keys().copied().collect::<Vec<_>>() {
-            self.cancel_if_revoked(id);
             let Some(watch) = self.watches.get_mut(&id) else { continue };
             let was_quiet = std::mem::replace(&mut watch.is_quiet, true);
             if was_quiet && watch.spec.progress_notify && watch.may_report(revision) && revision >= self.reported {
@@ -398,8 +369,22 @@ impl WatchStream {
         }
     }
 
+    /// Cancels the watches that the caller may no longer read. Fails if it may no longer read any key.
+    fn check_access(&mut self) -> Result<(), Error> {
+        let audit_as = AUDIT_ACTION.filter(|_| self.had_access && self.watches.is_empty());
+        let access = self.caller.check(Verb::Read, None, audit_as).map_err(Error::from);
+        for id in self.watches.keys().copied().collect::<Vec<_>>() {
+            self.cancel_if_revoked(id);
+        }
+        if !self.had_access && access == Err(Error::PermissionDenied) { Ok(()) } else { access }
+    }
+
     fn cancel_if_revoked(&mut self, id: i64) {
-        if self.watches.get(&id).is_some_and(|watch| self.caller.is_revoked(watch.spec.keys())) {
+        if self
+            .watches
+            .get(&id)
+            .is_some_and(|watch| self.caller.check(Verb::Read, Some(watch.spec.keys()), AUDIT_ACTION).is_err())
+        {
             self.cancel(id, Error::PermissionDenied.cancel_reason());
         }
     }

@@ -4,6 +4,7 @@
 //! Not here: authenticating and answering a request (`service`); the etcd API itself (kv-etcd).
 
 mod service;
+mod probes;
 mod gateway;
 mod auth;
 mod stores;
@@ -25,6 +26,7 @@ use kv_raft::tasks::SpawnBoxed as _;
 use self::service::EtcdService;
 use self::stores::{Stores, follow_catalog};
 use super::grpc::Grpc;
+use crate::etcd::members::MemberDirectory;
 use crate::serve::Server;
 
 /// The running etcd ports, of which there may be none.
@@ -56,10 +58,11 @@ impl EtcdPorts {
         let memory = Memory { account, whole_bytes_max };
         let settings =
             Settings { memory, progress_interval: config.etcd_progress_interval, stop: serving.stop().clone() };
+        let members = MemberDirectory::new(server.clone());
         let mut keyspaces = BTreeMap::new();
         for (name, port) in ports {
             let stores = keyspaces.entry(name).or_insert_with_key(|name| {
-                Stores::new(server.clone(), name.as_deref(), settings.clone(), serving.clone())
+                Stores::new(server.clone(), name.as_deref(), settings.clone(), Arc::clone(&members), serving.clone())
             });
             let service = EtcdService {
                 server: server.clone(),
@@ -70,6 +73,7 @@ impl EtcdPorts {
             };
             serve_port(port, service.into_router(), server, grpc, &serving);
         }
+        serving.tasks().spawn_boxed(serving.stop().clone().run_until_cancelled_owned(members.follow()));
         let following = follow_catalog(server.clone(), keyspaces.into_values().collect());
         serving.tasks().spawn_boxed(serving.stop().clone().run_until_cancelled_owned(following));
         Self { serving }

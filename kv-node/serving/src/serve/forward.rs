@@ -6,7 +6,7 @@
 //! Not here: choosing the target (`router`); the connection (kv-client).
 
 use kv_node_catalog::{LeaderRecord, ShardInfo};
-use kv_node_state::router::{LocalLeadership, ReplicaRequirement, RoutePlan};
+use kv_node_state::router::{LocalLeadership, ReplicaRequirement, RoutePlan, RoutingState};
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::NodeId;
 use kv_proto::pb::v1::RequestHeader;
@@ -29,6 +29,28 @@ impl Server {
             own,
             tried,
         )
+    }
+
+    /// Routes a request, excluding the nodes in `tried`. An etcd call also avoids nodes that send no heartbeats: its
+    /// frontend retries a refusal, whereas a silent node would take all its time.
+    #[inline]
+    pub(super) fn plan(
+        &self,
+        routing: &RoutingState<'_>,
+        request: &Request,
+        shard: &ShardInfo,
+        hosted: Option<LocalLeadership>,
+        tried: &[NodeId],
+    ) -> RoutePlan {
+        let plan = routing.plan(requests::header(request), shard, requests::need(request), hosted, tried);
+        if let (Request::Etcd(_), RoutePlan::Forward { node, .. }) = (request, &plan)
+            && !self.shared.host.context().transport().alive(*node)
+            // A removed node gets no heartbeats at all.
+            && routing.view.members().any(|member| member.node_id == routing.node.0)
+        {
+            return self.plan(routing, request, shard, hosted, &[tried, &[*node]].concat());
+        }
+        plan
     }
 
     /// Returns whether to forward a request that the local replica rejected.

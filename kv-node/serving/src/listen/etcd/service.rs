@@ -1,18 +1,18 @@
-//! Answers the HTTP requests of an etcd port: authenticates gRPC calls for the frontend, and serves etcd's health
-//! endpoints.
+//! Answers the HTTP requests of an etcd port: authenticates gRPC calls for the frontend, and passes other requests
+//! to the JSON gateway and the probes.
 //!
 //! Invariants: an unauthenticated caller reaches no store; of kv's own services, only gRPC health is reachable.
 
 use std::sync::Arc;
 
 use axum::extract::Request;
+use axum::http::Version;
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{StatusCode, Version};
 use axum::response::{IntoResponse as _, Response};
 use futures::{StreamExt as _, TryStreamExt as _};
 use kv_etcd::gateway::is_gateway_path;
 use kv_etcd::unauthenticated::refuse_watches;
-use kv_etcd::{Error, Method, VERSION};
+use kv_etcd::{Error, HealthCheck, Method};
 use kv_memory::Account;
 use kv_node_base::panics;
 use kv_node_listeners::decompress;
@@ -25,18 +25,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service as _;
 use tonic::{Code, Status};
 
-use super::auth;
 use super::gateway::{CallResponse, Gateway};
 use super::stores::Stores;
+use super::{auth, probes};
 use crate::etcd::EtcdCaller;
 use crate::serve::Server;
 
 const GRPC: &str = "application/grpc";
 
 const HEALTH_METHODS: [&str; 2] = ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"];
-
-const NOT_FOUND: &str =
-    "this port serves the etcd v3 API over gRPC and as JSON under /v3/, and /health, /livez, /readyz and /version\n";
 
 /// The handler of one port.
 pub(super) struct EtcdService {
@@ -70,7 +67,7 @@ impl EtcdService {
             request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()));
         if !is_grpc || request.version() != Version::HTTP_2 {
             let uri = request.uri().clone();
-            return self.respond_to_probe(uri.path()).await;
+            return Box::pin(probes::respond(&self.stores, uri)).await;
         }
         if HEALTH_METHODS.contains(&request.uri().path()) {
             return self.grpc.clone().call(request).await.into_response();
@@ -97,6 +94,10 @@ impl EtcdService {
     async fn serve(&self, method: Method, request: Request) -> Result<CallResponse, Error> {
         let shared = self.server.shared();
         let peer = auth::admit_peer(shared, &request)?;
+        let requires_leader = request.headers().get("hasleader").is_some_and(|value| value == "true");
+        if requires_leader && method.is_public() {
+            self.require_leader().await?;
+        }
         if method == Method::AuthStatus && auth::token(request.headers()).is_some() {
             auth::identify(shared, peer, request.headers())?;
         }
@@ -104,7 +105,11 @@ impl EtcdService {
             let body = Box::pin(self.serve_public(method, peer.clone(), request)).await?;
             return Ok(CallResponse { body, store: None });
         }
-        let caller = match auth::identify(shared, peer, request.headers()) {
+        let caller = auth::identify(shared, peer, request.headers());
+        if requires_leader && caller.is_err() {
+            self.require_leader().await?;
+        }
+        let caller = match caller {
             Err(error @ (Error::InvalidToken | Error::NoUser)) if method == Method::Watch => {
                 let body = refuse_watches(messages(request, None)?, auth::header(shared), error, &self.stop);
                 return Ok(CallResponse { body, store: None });
@@ -121,7 +126,6 @@ impl EtcdService {
             GrpcTimeout::Given(given) => Some(due(given)),
             GrpcTimeout::Absent | GrpcTimeout::Malformed => None,
         };
-        let requires_leader = request.headers().get("hasleader").is_some_and(|value| value == "true");
         let uses_tls = peer.is_secured;
         let client = peer.client();
         let body = messages(request, Some(shared.admission.memory()))?;
@@ -140,24 +144,10 @@ impl EtcdService {
         }
     }
 
-    async fn respond_to_probe(&self, path: &str) -> Response {
-        let json = [(CONTENT_TYPE, "application/json")];
-        let is_healthy = matches!(path, "/health" | "/readyz") && self.stores.is_healthy().await;
-        let failed = StatusCode::SERVICE_UNAVAILABLE;
-        match (path, is_healthy) {
-            ("/livez", _) | ("/readyz", true) => "ok\n".into_response(),
-            ("/readyz", false) => (failed, "the keyspace is unavailable\n").into_response(),
-            ("/health", true) => (json, r#"{"health":"true","reason":""}"#).into_response(),
-            ("/health", false) => {
-                (failed, json, r#"{"health":"false","reason":"the keyspace is unavailable"}"#).into_response()
-            }
-            ("/version", _) => {
-                let versions =
-                    format!(r#"{{"etcdserver":"{VERSION}","etcdcluster":"{VERSION}","storage":"{VERSION}"}}"#);
-                (json, versions).into_response()
-            }
-            _ => (StatusCode::NOT_FOUND, NOT_FOUND).into_response(),
-        }
+    /// Applies the metadata `hasleader` to a call that reaches no frontend.
+    async fn require_leader(&self) -> Result<(), Error> {
+        let result = Box::pin(self.stores.check(HealthCheck::Leader)).await;
+        if result == Err(Error::NoLeader) { result } else { Ok(()) }
     }
 }
 

@@ -6,11 +6,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use kv_etcd::{Frontend, Settings};
+use kv_etcd::node::Leadership;
+use kv_etcd::{Error, Frontend, HealthCheck, Settings};
 use kv_node_state::connections::port::Serving;
 use kv_node_state::security::access::caller::Caller;
 use kv_proto::etcd::DEFAULT_KEYSPACE;
+use kv_proto::ids::SYSTEM_SHARD;
 
+use crate::etcd::leadership::leadership;
+use crate::etcd::members::MemberDirectory;
 use crate::etcd::{ChosenBy, ServedKeyspace, keyspace_of};
 use crate::serve::Server;
 
@@ -21,8 +25,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    fn open(server: &Server, name: &str, chosen_by: ChosenBy, settings: &Settings, serving: &Serving) -> Arc<Self> {
-        let keyspace = ServedKeyspace::new(server.clone(), name.to_owned(), chosen_by, serving);
+    fn open(keyspace: Arc<ServedKeyspace>, settings: &Settings) -> Arc<Self> {
         Arc::new(Self { frontend: Frontend::new(Arc::<ServedKeyspace>::clone(&keyspace), settings.clone()), keyspace })
     }
 }
@@ -31,6 +34,7 @@ impl Store {
 pub(super) struct Stores {
     server: Server,
     settings: Settings,
+    members: Arc<MemberDirectory>,
     serving: Serving,
     chosen_by: ChosenBy,
     /// The store that the address names, or else that of the users without their own.
@@ -41,10 +45,18 @@ pub(super) struct Stores {
 
 impl Stores {
     /// `keyspace` is the one that the address names.
-    pub(super) fn new(server: Server, keyspace: Option<&str>, settings: Settings, serving: Serving) -> Arc<Self> {
+    pub(super) fn new(
+        server: Server,
+        keyspace: Option<&str>,
+        settings: Settings,
+        members: Arc<MemberDirectory>,
+        serving: Serving,
+    ) -> Arc<Self> {
         let chosen_by = if keyspace.is_some() { ChosenBy::Address } else { ChosenBy::User };
-        let default = Store::open(&server, keyspace.unwrap_or(DEFAULT_KEYSPACE), chosen_by, &settings, &serving);
-        Arc::new(Self { server, settings, serving, chosen_by, default, of_users: ArcSwap::default() })
+        let name = keyspace.unwrap_or(DEFAULT_KEYSPACE).to_owned();
+        let keyspace = ServedKeyspace::new(server.clone(), name, chosen_by, Arc::clone(&members), &serving);
+        let default = Store::open(keyspace, &settings);
+        Arc::new(Self { server, settings, members, serving, chosen_by, default, of_users: ArcSwap::default() })
     }
 
     /// Returns the store of an authenticated caller.
@@ -60,7 +72,10 @@ impl Stores {
         if let Some(store) = self.of_users.load().get(name) {
             return Arc::clone(store);
         }
-        let opened = Store::open(&self.server, name, ChosenBy::User, &self.settings, &self.serving);
+        let members = Arc::clone(&self.members);
+        let keyspace =
+            ServedKeyspace::new(self.server.clone(), name.to_owned(), ChosenBy::User, members, &self.serving);
+        let opened = Store::open(keyspace, &self.settings);
         let before = self.of_users.rcu(|stores| {
             let mut stores = BTreeMap::clone(stores);
             stores.entry(name.to_owned()).or_insert_with(|| Arc::clone(&opened));
@@ -69,18 +84,37 @@ impl Stores {
         before.get(name).cloned().unwrap_or(opened)
     }
 
-    /// Returns whether a load balancer should use the address. A probe names no user, and one unavailable store must
-    /// not take the address from the others. So an address with several stores reports the health of its node.
-    pub(super) async fn is_healthy(&self) -> bool {
+    /// Runs a health check for a client that names no user. One unavailable store must not take the address from the
+    /// others, so an address with several stores checks only whether its node reaches the catalog's quorum.
+    pub(super) async fn check(&self, check: HealthCheck) -> Result<(), Error> {
         let shared = self.server.shared();
         let view = shared.view.load_full();
-        if !shared.readiness.is_ready() {
-            return false;
+        if self.chosen_by == ChosenBy::Address || view.catalog().users.iter().all(|user| user.etcd_keyspace.is_empty())
+        {
+            return self.default.frontend.check(check).await;
         }
-        if self.chosen_by == ChosenBy::User && view.catalog().users.iter().any(|user| !user.etcd_keyspace.is_empty()) {
-            return !shared.editor.lacks_quorum(&view);
+        let is_lost = match check {
+            HealthCheck::Responsive | HealthCheck::Space | HealthCheck::SerializableRead => false,
+            HealthCheck::Leader => {
+                view.shard(SYSTEM_SHARD).is_some_and(|shard| leadership(shared, shard) == Leadership::Absent)
+            }
+            HealthCheck::LinearizableRead => shared.editor.lacks_quorum(&view),
+        };
+        if is_lost { Err(Error::NoLeader) } else { Ok(()) }
+    }
+
+    /// Like [`Self::check`], but also fails while the node starts or stops.
+    pub(super) async fn check_ready(&self, check: HealthCheck) -> Result<(), Error> {
+        if self.server.shared().readiness.is_ready() { self.check(check).await } else { Err(Error::Stopped) }
+    }
+
+    /// Fails if the node's own replica does not respond. A restart would not help a missing, closed or remote store.
+    pub(super) async fn check_live(&self) -> Result<(), Error> {
+        if !self.default.keyspace.has_local_voter() {
+            return Ok(());
         }
-        self.default.frontend.is_healthy().await
+        let result = self.check(HealthCheck::Responsive).await;
+        if result == Err(Error::TimedOut) { result } else { Ok(()) }
     }
 
     fn apply_catalog(&self) {

@@ -1,0 +1,55 @@
+//! One watch of a stream: its validation, its state and its memory.
+
+use std::sync::Arc;
+
+use kv_proto::limits::KEY_BYTES_MAX;
+
+use super::events::WatchSpec;
+use super::feed::AttachmentId;
+use crate::error::Error;
+
+/// The memory that is charged for a watch beside its keys.
+const WATCH_BYTES: usize = 512;
+
+const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// The watch reads its own events from the shard.
+    Behind,
+    Attached(AttachmentId),
+    /// The watch has ended. As in etcd, it keeps its id until the client cancels it.
+    Compacted,
+}
+
+pub(super) struct Watch {
+    pub(super) spec: Arc<WatchSpec>,
+    pub(super) phase: Phase,
+    /// Whether the watch has had no event in this progress interval.
+    pub(super) is_quiet: bool,
+}
+
+impl Watch {
+    pub(super) fn may_report(&self, revision: i64) -> bool {
+        matches!(self.phase, Phase::Attached(_)) && self.spec.start_revision <= revision
+    }
+}
+
+pub(super) fn watch_memory(spec: &WatchSpec) -> usize {
+    WATCH_BYTES + spec.keys().key.len() + spec.keys().range_end.len()
+}
+
+/// Returns the `cancel_reason` of an invalid watch.
+pub(super) fn refusal(spec: &WatchSpec) -> Option<String> {
+    if spec.start_revision < 0 {
+        return Some(Error::Compacted.text().to_owned());
+    }
+    if spec.keys().range().is_none() {
+        return Some(EMPTY_RANGE.to_owned());
+    }
+    // A bound may be the successor of the longest key.
+    if spec.keys().key.len().max(spec.keys().range_end.len()) > KEY_BYTES_MAX + 1 {
+        return Some(Error::TooLarge.cancel_reason());
+    }
+    None
+}
