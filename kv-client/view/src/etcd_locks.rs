@@ -3,7 +3,7 @@
 //! Each contender for the lock `NAME` has the key `NAME/LEASE`. The oldest key under `NAME/` holds the lock, even if it
 //! belongs to a nested lock or is ordinary data. Other programs, such as Patroni, compete for a single leased key.
 //!
-//! Invariants: all calls read one revision; only the values of claims are read; a queue that was read in part is
+//! Invariants: all etcd calls read one revision; only the values of claims are read; a queue that was read in part is
 //! omitted, because a waiter could appear as its holder.
 //!
 //! Not here: kv's own locks (kv-client, `lock`); serving locks (kv-etcd, `recipes`).
@@ -12,11 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kv_proto::errors::ServiceError;
+use kv_proto::etcd::Selection;
 use kv_proto::ids::LeaseId;
 use kv_proto::keys::prefix_end;
 use kv_proto::pb::etcd::mvccpb::KeyValue;
 use kv_proto::pb::etcd::shard::call::Kind;
-use kv_proto::pb::etcd::shard::{Call, PageRequest, Refusal, Reply};
+use kv_proto::pb::etcd::shard::{Call, Page, PageRequest, Refusal, Reply};
+use kv_proto::pb::v1;
 
 use crate::document::document;
 use crate::entries::KeyView;
@@ -150,6 +152,36 @@ impl LockSearch {
         Ok(())
     }
 
+    /// Returns the next call as a native scan, for a standby, which refuses etcd calls.
+    #[must_use]
+    pub fn next_scan(&self) -> Option<v1::ScanRequest> {
+        let PageRequest { key, range_end, keys_only, .. } = self.pending.last()?;
+        let end = Selection::new(key, range_end).range()?.end().clone();
+        Some(v1::ScanRequest { start: key.clone(), end, keys_only: *keys_only, ..v1::ScanRequest::default() })
+    }
+
+    /// Takes the first entries of that scan, which may be none only if it has ended.
+    ///
+    /// # Errors
+    /// If the cluster does not report the order in which keys were created.
+    pub fn accept_scan(&mut self, entries: Vec<v1::KeyValue>, has_more: bool) -> Result<(), ServiceError> {
+        if entries.iter().any(|entry| entry.lease_id != 0 && entry.etcd.is_none()) {
+            let why = "the order of a standby's locks is unknown at this feature level: run `kvctl upgrade finish`";
+            return Err(ServiceError::Refused { why: why.to_owned(), force: String::new() });
+        }
+        let after = entries.last().filter(|_| has_more).map(|last| Bytes::from([last.key.as_ref(), &[0]].concat()));
+        let is_in_range = |key: &Bytes| {
+            self.pending.last().is_some_and(|request| Selection::new(&request.key, &request.range_end).contains(key))
+        };
+        let next_key = after.filter(is_in_range).unwrap_or_default();
+        let convert = |v1::KeyValue { key, value, lease_id, etcd, .. }| {
+            let create_revision = etcd?.create_revision;
+            Some(KeyValue { key, value, create_revision, lease: lease_id.cast_signed(), ..KeyValue::default() })
+        };
+        let page = Page { kvs: entries.into_iter().filter_map(convert).collect(), next_key, ..Page::default() };
+        self.accept(Reply { page: Some(page), ..Reply::default() })
+    }
+
     /// `unread` is the first key that was not listed, or empty.
     fn form_queues(&mut self, unread: &[u8]) {
         let mut queues = BTreeMap::<Bytes, Vec<&KeyValue>>::new();
@@ -233,9 +265,6 @@ fn lock_name(entry: &KeyValue) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use kv_proto::etcd::Selection;
-    use kv_proto::pb::etcd::shard::Page;
-
     use super::*;
 
     /// The key, lease, creating revision and value.

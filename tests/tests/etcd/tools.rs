@@ -5,9 +5,11 @@ use std::fs;
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use kv_proto::etcd::VALUE_BYTES_MAX;
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
-use kv_tests::http;
+use kv_tests::{http, wait};
 use kv_tier::HANG_TIMEOUT;
+use kv_workloads::etcd::pb;
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -81,6 +83,27 @@ async fn kvctl_rest_and_the_console_carry_the_largest_values_only_in_an_etcd_key
         ensure!(status == 200 && body.contains(part), "{path}: {status}");
     }
     cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_shows_the_same_lock_as_its_primary() -> Result<()> {
+    let (primary, standby) = tokio::try_join!(Cluster::start(one_node()), Cluster::start(one_node()))?;
+    let etcd = create(&primary, "").await?;
+    for (lease, key, value) in [(2, "job/2", "holder"), (1, "job/1", "waiter")] {
+        etcd.call(pb::LeaseGrantRequest { id: lease, ttl: 3600 }).await?;
+        etcd.call(pb::PutRequest { key: key.into(), value: value.into(), lease, ..Default::default() }).await?;
+    }
+    let queue = run(&primary, "-k store lock job", 0).await?;
+    ensure!(queue.contains("holds  holder") && queue.contains("waits  waiter"), "{queue}");
+    let from = primary.endpoints().join(",");
+    let replicator = kvctl::start(&standby.endpoints(), &["replicate", "run", "--from", &from, "--only", STORE])?;
+    wait::until("the standby to show the lock", HANG_TIMEOUT, || prints(&standby, "-k store lock job", 0, &queue))
+        .await?;
+    let (_, page) = http::get(&standby.node(1).http_address(), "/console/locks?keyspace=store").await?;
+    ensure!(page.split_once(">holder<").is_some_and(|(_, rest)| rest.contains(">waiter<")), "{page}");
+    kvctl::stop(replicator).await?;
+    primary.finish().await?;
+    standby.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

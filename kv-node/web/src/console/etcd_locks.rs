@@ -4,7 +4,10 @@
 //!
 //! Not here: recognising locks (kv-view, `etcd_locks`).
 
+use bytes::Bytes;
+use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::Verb;
+use kv_proto::pb::v1::ScanRequest;
 use kv_view::etcd_locks::{ClaimView, LockSearch, Locks};
 use kv_view::human;
 use maud::{Markup, html};
@@ -14,8 +17,9 @@ use super::PageResult;
 use super::context::{PageContext, ROW_BYTES};
 use super::keys::brief;
 use super::parts::{Tone, card, incomplete, known, refresh, state};
-use super::scan::{BYTES_MAX, LIMIT_REACHED, SCAN_TIMEOUT};
+use super::scan::{BYTES_MAX, LIMIT_REACHED, PAGE_KEYS, SCAN_TIMEOUT};
 use super::table::Table;
+use crate::problem::Problem;
 use crate::url;
 
 pub(super) async fn list(context: &PageContext) -> PageResult {
@@ -23,21 +27,41 @@ pub(super) async fn list(context: &PageContext) -> PageResult {
     let prefixes = readable_prefixes(context);
     let mut locks = Locks::default();
     for prefix in &prefixes {
-        let mut search = LockSearch::prefix(prefix, BYTES_MAX / prefixes.len());
-        while let Some(call) = search.next_call() {
-            context.call.check_deadline()?;
-            let reply = context.call.read_etcd(context.keyspace(), call).await?;
-            if began.elapsed() >= SCAN_TIMEOUT {
-                search.stop_listing();
-            }
-            search.accept(reply)?;
-        }
-        let found = search.finish();
+        let found = find(context, LockSearch::prefix(prefix, BYTES_MAX / prefixes.len()), began).await?;
         locks.queues.extend(found.queues);
         locks.is_partial |= found.is_partial;
     }
     let bytes = locks.queues.values().flatten().map(|entry| ROW_BYTES + entry.key.len() + entry.value.len()).sum();
     context.render_entries(bytes, move |context| render(context, &locks)).await
+}
+
+async fn find(context: &PageContext, mut search: LockSearch, began: Instant) -> Result<Locks, Problem> {
+    let check_time = |search: &mut LockSearch| {
+        if began.elapsed() >= SCAN_TIMEOUT {
+            search.stop_listing();
+        }
+        context.call.check_deadline()
+    };
+    while let Some(call) = search.next_call() {
+        let reply = match context.call.read_etcd(context.keyspace(), call).await {
+            Err(problem) if matches!(problem.0.cause, Some(ServiceError::KeyspaceClosed { .. })) => break,
+            reply => reply?,
+        };
+        check_time(&mut search)?;
+        search.accept(reply)?;
+    }
+    let mut cursor = Bytes::new();
+    while let Some(scan) = search.next_scan() {
+        let scan = ScanRequest { cursor: std::mem::take(&mut cursor), page_size: PAGE_KEYS.into(), ..scan };
+        let page = context.call.read(context.keyspace(), |header| ScanRequest { header, ..scan.clone() }).await?;
+        check_time(&mut search)?;
+        if page.entries.is_empty() && !page.cursor.is_empty() {
+            cursor = page.cursor;
+        } else {
+            search.accept_scan(page.entries, !page.cursor.is_empty())?;
+        }
+    }
+    Ok(search.finish())
 }
 
 /// Returns the disjoint parts of the searched prefix that the user may read.

@@ -8,7 +8,7 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use kv_client::{Lock, LockClaim, LockMode, LockRequest};
+use kv_client::{Lock, LockClaim, LockMode, LockRequest, ServiceError};
 use kv_view::etcd_locks::{ClaimView, LockSearch, Locks};
 use kv_view::human::NOTHING;
 use serde_json::{Value, json};
@@ -159,8 +159,22 @@ impl Context {
 
     async fn find_etcd_locks(&self, mut search: LockSearch) -> Result<Locks, Failure> {
         while let Some(call) = search.next_call() {
-            let reply = self.here().etcd_read(call).await.map_err(|error| error.read("read the lock"))?;
+            let reply = match self.here().etcd_read(call).await {
+                Err(error) if matches!(error.service(), Some(ServiceError::Refused { .. })) => break,
+                reply => reply.map_err(|error| error.read("read the lock"))?,
+            };
             search.accept(reply).map_err(|error| Failure::service(&error))?;
+        }
+        let mut cursor = None;
+        while let Some(request) = search.next_scan() {
+            let scan = self.here().scan().start(request.start).end(request.end);
+            let scan = if request.keys_only { scan.keys_only() } else { scan };
+            match scan.page(cursor.take()).in_full().await.map_err(|error| error.read("read the lock"))? {
+                (entries, Some(next)) if entries.is_empty() => cursor = Some(next),
+                (entries, next) => {
+                    search.accept_scan(entries, next.is_some()).map_err(|error| Failure::service(&error))?
+                }
+            }
         }
         Ok(search.finish())
     }
