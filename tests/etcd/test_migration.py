@@ -115,6 +115,7 @@ class Snapshots(unittest.TestCase):
         process.send_signal(signal.SIGCONT)
         self.assertIn("repeat the same command", process.communicate(timeout=HANG_SECONDS)[1])
         self.assertRaisesRegex(StatusError, "unfinished", revision, self.kv)
+        self.assertRaisesRegex(StatusError, "FAILED_PRECONDITION.*unfinished", self.kv.call, "Snapshot")
         with self.assertRaisesRegex(AssertionError, f"finish it with `kvctl -k store import {self.file}`"):
             self.control("import", self.directory / "other.db")
         in_hex = partial(self.control, "--key-encoding=hex", "--value-encoding=hex")

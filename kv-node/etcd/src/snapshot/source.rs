@@ -51,7 +51,11 @@ impl Source {
         charge: &mut Charge,
     ) -> Result<(Self, Vec<Box<[u8]>>), Error> {
         let call = Call { serializable: true, ..Kind::Snapshot(SnapshotRead::default()).into() };
-        let nearest = accepted(shard.call(caller, &call).await?)?;
+        let nearest = match shard.call(caller, &call).await {
+            // After UNAVAILABLE, etcdctl would repeat the call at its only endpoint forever.
+            Err(Error::Closed(why)) => return Err(Error::Other(Code::FailedPrecondition, why)),
+            reply => accepted(reply?)?,
+        };
         let pin_id = rand::random_range(1..u64::MAX);
         let mut source = Self { header: shard.header(&nearest), shard, commit: 0, pin_id, renewed: Instant::now() };
         loop {
