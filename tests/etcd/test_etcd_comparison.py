@@ -75,6 +75,8 @@ SECURE_COVERAGE = {
 NOT_COVERED = (
     # These describe the servers: test_etcd_maintenance.py.
     *("Member", "Alarm", "Status", "DowngradeInfo", "Defragment"),
+    # The files differ, so etcd's own tools check them.
+    "Snapshot",
     # Transcripts have only the contents of these.
     *("RangeStreamResponse", "WatchResponse.events", "WatchResponse.fragment"),
     # These need a secure store: SECURE_COVERAGE.
