@@ -1,6 +1,6 @@
 //! Maintenance.Snapshot streams one state of a store, in a file that kv's own import reads.
 //!
-//! Not here: etcd's tools, and a real etcd that starts from the file (`tests/etcd/test_snapshot.py`).
+//! Not here: etcd's tools, and a real etcd that starts from the file (`tests/etcd/test_migration.py`).
 
 use std::io::Cursor;
 
