@@ -343,7 +343,7 @@ impl Server {
         let hosted = replica.as_deref().map(forward::hosted);
         let tenant = space.tenant;
         let is_quiet = self.shared.disk_reads.work().record_request(tenant, keys.as_slice().len());
-        match (routing.plan(header, &shard, requests::need(request), hosted, tried), replica) {
+        match (self.plan(&routing, request, &shard, hosted, tried), replica) {
             (RoutePlan::Refuse(error), _) => Err(error),
             (RoutePlan::Forward { node, address }, _) => Ok(RouteStep::Forward { shard, node, address, tenant }),
             (RoutePlan::Serve, Some(replica)) => {
