@@ -20,6 +20,7 @@ use crate::copy::KeyspaceCopier;
 use crate::digest::Digest;
 use crate::encryption::{WriteKeys, encrypting_tenant};
 use crate::error::{BackupError, ErrorContext as _, Result};
+use crate::etcd;
 use crate::key_counts::KeyCounts;
 use crate::keyspaces;
 use crate::listing::{self, Listed, MANIFEST, PLAN, file};
@@ -214,6 +215,7 @@ fn listed(
         sealed_for: planned.sealed_for.clone(),
         backup_key_id: plan.backup_key_id,
         is_incremental,
+        has_etcd_versions: planned.has_etcd_versions,
         entries: copied.iter().map(|(_, end)| end.entries).fold(0, u64::saturating_add),
         bytes: copied.iter().map(|(_, end)| end.bytes).fold(0, u64::saturating_add),
         digest: if is_plaintext { digest.to_hex() } else { String::new() },
@@ -280,6 +282,8 @@ async fn begin(
         let known = known.filter(|known| known.keyspace_id == planned.keyspace_id);
         // A chain has one backup key, so that the latest backup depends neither on plaintext nor on a retired secret.
         let known = known.filter(|known| known.backup_key_id == keys.backup_key_id);
+        // On the base of an earlier release, an etcd keyspace would be restored without its lease ids.
+        let known = known.filter(|known| known.has_etcd_versions == planned.has_etcd_versions);
         planned.since = known.and_then(|known| known.position.clone());
         if planned.settings.retention_seconds > 0 {
             // The position is taken before the snapshot, so that the next backup finds every later change.
@@ -351,6 +355,7 @@ async fn choose(client: &Client, options: &Options, keys: &WriteKeys) -> Result<
             sealed_for: encrypting_tenant(&keyspace, &tenants)?,
             position: None,
             since: None,
+            has_etcd_versions: keyspace.etcd.is_some() && etcd::accepts_copies(client).await?,
             ranges: ranges(&keyspace_range(routes.keyspace()), starts)
                 .iter()
                 .map(|range| Range::new(range, &keys.key_names))

@@ -226,7 +226,8 @@ fn unfinished(name: &str, Origin { command, backup_id, .. }: &Origin) -> BackupE
     } else {
         format!("run `{command}`, with --users if it had that option,")
     };
-    let advice = format!("{finish} to finish it, or delete the keyspace; --overwrite keeps the keys of both restores");
+    let mix = if command.ends_with("--replace") { "" } else { "; --overwrite keeps the keys of both restores" };
+    let advice = format!("{finish} to finish it, or delete the keyspace{mix}");
     BackupError::refused(why, advice)
 }
 

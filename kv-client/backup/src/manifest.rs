@@ -62,6 +62,9 @@ pub struct KeyspaceBackup {
     /// Whether the files hold only the changes since the base backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_incremental: bool,
+    /// Whether all keys are known to have etcd's `version` and `create_revision`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_etcd_versions: bool,
     /// The number of entries in all files.
     pub entries: u64,
     /// The total size of their keys and values.

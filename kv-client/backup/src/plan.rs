@@ -51,6 +51,9 @@ pub(crate) struct PlannedKeyspace {
     /// For an incremental backup, the watch position after which changes are copied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) since: Option<String>,
+    /// See [`crate::manifest::KeyspaceBackup::has_etcd_versions`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_etcd_versions: bool,
     /// Ranges of encoded keys, which are copied independently.
     pub(crate) ranges: Vec<Range>,
     /// The estimated size, for progress reports.

@@ -8,7 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kv_client::latest::admin::{CreateKeyspaceRequest, Keyspace, LinkRole, UpdateKeyspaceRequest};
+use kv_client::latest::access::{GetCallerRequest, Tenant, Verb};
+use kv_client::latest::admin::{Catalog, CreateKeyspaceRequest, Keyspace, LinkRole, UpdateKeyspaceRequest};
 use kv_client::{Client, Error, ServiceError};
 use kv_proto::levels::KEYSPACE_SWAP;
 use kv_proto::limits::NAME_BYTES_MAX;
@@ -36,6 +37,7 @@ struct Replaceable {
 #[derive(Debug, Default)]
 pub(crate) struct Replacements {
     by_name: BTreeMap<String, Replaceable>,
+    tenants: Vec<Tenant>,
 }
 
 impl Replacements {
@@ -45,13 +47,14 @@ impl Replacements {
             return Ok(Self::default());
         }
         require_level(client, KEYSPACE_SWAP, "--replace").await?;
-        let all = catalog(&client.admin().latest()).await?.keyspaces;
+        check_permissions(client).await?;
+        let Catalog { keyspaces: all, tenants, .. } = catalog(&client.admin().latest()).await?;
         let stores = all.iter().filter(|keyspace| keyspace.etcd.is_some() && serves(keyspace)).map(|keyspace| {
             let staging_name = staging_name(keyspace);
             let staging = all.iter().find(|other| other.name == staging_name).cloned();
             (keyspace.name.clone(), Replaceable { keyspace: keyspace.clone(), staging_name, staging })
         });
-        Ok(Self { by_name: stores.collect() })
+        Ok(Self { by_name: stores.collect(), tenants })
     }
 
     /// Returns the name of the keyspace that receives the keys for a destination.
@@ -76,6 +79,18 @@ impl Replacements {
             return Err(BackupError::refused(why, format!("--rename {from}=NEW restores it under another name")));
         }
         Ok(())
+    }
+
+    /// Warns if a backup of this size may not fit the quota of the keyspace that it replaces.
+    pub(crate) fn quota_warning(&self, destination: &str, bytes: u64) -> Option<String> {
+        let tenant_id = self.by_name.get(destination)?.keyspace.tenant_id;
+        let Tenant { name, bytes: quota, .. } = self.tenants.iter().find(|tenant| tenant.tenant_id == tenant_id)?;
+        (1..bytes).contains(quota).then(|| {
+            format!(
+                "the backup has {bytes} bytes, but the space quota of tenant {name} is {quota}, so keyspace \
+                 {destination} may refuse writes with NOSPACE: run `kvctl tenant update {name} --bytes SIZE`"
+            )
+        })
     }
 
     /// Creates the missing staging keyspaces of the destinations, and returns the swaps that end the restore.
@@ -105,6 +120,19 @@ impl Replacements {
         }
         Ok(swaps)
     }
+}
+
+/// Refuses a user who could create a staging keyspace, but not fill it.
+async fn check_permissions(client: &Client) -> Result<()> {
+    let caller = client.admin().latest().get_caller(GetCallerRequest {}).await;
+    let mut grants = caller.doing(|| "read the user's permissions".to_owned())?.grants;
+    grants.retain(|grant| grant.keyspace_id == 0 && grant.prefix.is_empty());
+    let is_granted = |verb: Verb| grants.iter().any(|grant| grant.verbs.contains(&i32::from(verb)));
+    if is_granted(Verb::Read) && is_granted(Verb::Write) {
+        return Ok(());
+    }
+    let why = "--replace fills a new keyspace, so it needs read and write on all keyspaces";
+    Err(BackupError::refused(why, "run it as an administrator"))
 }
 
 /// The id keeps long names distinct when they are shortened.

@@ -309,7 +309,10 @@ pub async fn restore_keyspaces<'c>(
     warnings.extend(omissions::warnings(target, &request, &selected, archive).await);
     let restored = write_all(client, &jobs, options, &mut markers, progress).await?;
     warnings.extend(jobs.iter().filter_map(|job| mixture_warning(job, &existing)));
-    warnings.extend(jobs.iter().filter_map(|job| job.source.sweep_warning()));
+    for Job { source, .. } in &jobs {
+        warnings.extend(source.sweep_warning().or_else(|| source.renumbering_warning()));
+        warnings.extend(replacements.quota_warning(options.destination(source.from), source.bytes()));
+    }
     let resumed = jobs.iter().filter(|job| matches!(job.work, Work::Resume | Work::Skip));
     let resumed = resumed.map(|job| options.destination(job.source.from).to_owned()).collect();
     let id = |manifest: &Manifest, name: &str| manifest.keyspaces.get(name).map(|keyspace| keyspace.keyspace_id);
@@ -382,8 +385,7 @@ async fn write_all(
     markers: &mut Markers<'_>,
     progress: &Progress,
 ) -> Result<Vec<Restored>> {
-    let levels = jobs.iter().flat_map(|job| &job.source.levels);
-    progress.begin(levels.map(|(_, backup)| backup.bytes).fold(0, u64::saturating_add));
+    progress.begin(jobs.iter().map(|job| job.source.bytes()).fold(0, u64::saturating_add));
     let mut restored = Vec::new();
     for job in jobs {
         let source = &job.source;

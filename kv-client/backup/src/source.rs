@@ -5,6 +5,7 @@
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::bulk::is_worth_sorting;
 use kv_client::{Keyspace, Timestamp};
+use kv_proto::levels::ETCD_COPIES;
 
 use crate::encryption::KeyspaceFiles;
 use crate::error::{BackupError, Result};
@@ -34,6 +35,18 @@ pub(crate) struct Source<'a> {
 impl Source<'_> {
     pub(crate) fn holds_redis_rows(&self) -> bool {
         self.last.settings.holds_redis_rows(self.from)
+    }
+
+    /// Warns if an etcd keyspace may not be restored whole.
+    pub(crate) fn renumbering_warning(&self) -> Option<String> {
+        let effect = "so its leases may get new ids, and its keys new versions and another order of creation";
+        (self.last.settings.is_etcd && self.levels.iter().any(|(_, backup)| !backup.has_etcd_versions))
+            .then(|| format!("the backup of keyspace {} predates feature level {ETCD_COPIES}, {effect}", self.from))
+    }
+
+    /// Returns the size of the keys and values in all backups, where a key may occur several times.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.levels.iter().map(|(_, backup)| backup.bytes).fold(0, u64::saturating_add)
     }
 
     /// Warns if Redis values are restored outside the Redis databases, where no sweep frees their pages.

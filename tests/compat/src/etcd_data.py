@@ -94,9 +94,10 @@ def replacement_problems(cluster: Cluster) -> list[str]:
     with connect(cluster) as etcd:
         expected = [(one.key, one.value) for one in etcd.call("Range", **ALL_KEYS).kvs]
         seen = etcd.call("Put", key=b"/lost").header.revision
-        cluster.json('backup restore "$KV_HOME/backups" --replace --yes')
+        report = cluster.json('backup restore "$KV_HOME/backups" --replace --yes')
         found = etcd.call("Range", **ALL_KEYS).kvs
     checks = {
+        "the restore does not warn of new lease ids": "new ids" in str(report),
         "the keys or values differ": [(one.key, one.value) for one in found] == expected,
         "a revision is not raised": all(one.mod_revision > seen for one in found),
         "no key has a new lease": any(one.lease not in (0, LEASE) for one in found),

@@ -108,6 +108,17 @@ async fn an_archiver_follows_a_store_through_its_replacement() -> Result<()> {
     let archive = ["backup", "archive", &target, "--only", STORE, "--interval", "200ms"];
     let archiver = kvctl::start(&cluster.endpoints(), &archive)?;
     for key in ["/before", "/after"] {
+        let client = cluster.client().await?;
+        let id = client.keyspace(STORE).routes().await?.keyspace().0;
+        let segments = directory.path().join(format!("archive/{}/{id}", client.cluster_id().context("no cluster")?));
+        // A backup that begins before the archive does not connect to it.
+        wait::until("the archive to begin", HANG_TIMEOUT, || async {
+            etcd.put(key, "early").await?;
+            ensure!(segments.exists());
+            Ok(())
+        })
+        .await?;
+        run(&cluster, &format!("backup create {target} --only store --incremental"), 0).await?;
         etcd.put(key, "v").await?;
         let expected = contents(&etcd).await?;
         let time = datetime::format_millis(SystemTime::now());
@@ -119,7 +130,6 @@ async fn an_archiver_follows_a_store_through_its_replacement() -> Result<()> {
         })
         .await?;
         ensure!(contents(&etcd).await? == expected);
-        run(&cluster, &format!("backup create {target} --only store --incremental"), 0).await?;
     }
     kvctl::stop(archiver).await?;
     cluster.finish().await

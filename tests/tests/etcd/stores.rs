@@ -169,6 +169,8 @@ async fn replaced_stores_keep_their_tenants_grants_and_users() -> Result<()> {
     ensure!(stores.run("apply DIR/stores.yaml").await?.contains("the cluster matches the file"));
     stores.run("tenant update bob --bytes 1KiB").await?;
     await_alarm(&bob, true).await?;
+    let over_quota = stores.run("backup restore DIR/backup --only store-b --replace --yes").await?;
+    ensure!(over_quota.contains("tenant update bob") && !over_quota.contains("predates"), "{over_quota}");
     stores.cluster.finish().await
 }
 
