@@ -90,6 +90,24 @@ async fn too_much_compacted_history_shortens_the_retention_and_is_reported() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_pinned_snapshot_cannot_hold_unlimited_history() -> Result<()> {
+    let cluster = Cluster::start(one_node()).await?;
+    run(&cluster, "tenant create shop", 0).await?;
+    let etcd = create(&cluster, "--tenant shop").await?;
+    rewrite(&etcd, 1).await?;
+    await_versions(&etcd, 1).await?;
+    let snapshot = cluster.client().await?.keyspace("store").snapshot().keep(HANG_TIMEOUT * 4).await?;
+    compact(&etcd, rewrite(&etcd, 40).await?).await?;
+    await_versions(&etcd, 1).await?;
+    run(&cluster, "tenant update shop --bytes 200000", 0).await?;
+    wait::until("the trim", HANG_TIMEOUT, || prints(&cluster, "-o json doctor", 5, "retention-shortened")).await?;
+    await_alarm(&etcd, true).await?;
+    snapshot.release().await?;
+    await_alarm(&etcd, false).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_store_of_an_earlier_level_is_counted_after_the_upgrade_and_still_fits_its_quota() -> Result<()> {
     let mut cluster = Cluster::start(one_node()).await?;
     cluster.node_mut(1).kill().await?;

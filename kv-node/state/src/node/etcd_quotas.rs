@@ -35,8 +35,8 @@ fn assess(size: StoreSize, quota_bytes: u64, is_copy: bool) -> Assessment {
     let (counted_bytes, free_history_bytes) = if is_copy {
         (size.live_bytes.saturating_sub(size.undo_bytes), size.compacted_bytes + size.uncompacted_bytes)
     } else {
-        // No trim can free trailing history, so only the quota bounds it.
-        let excess_bytes = if limit > 0 { size.trailing_bytes.saturating_sub(limit) } else { 0 };
+        // No trim can free trailing or pinned history, so only the quota bounds it.
+        let excess_bytes = if limit > 0 { (size.trailing_bytes + size.pinned_bytes).saturating_sub(limit) } else { 0 };
         (size.controlled_bytes() + excess_bytes, size.compacted_bytes)
     };
     let trim = HistoryTrim { kept_bytes: limit - limit / TRIM_HEADROOM_PARTS, may_compact: is_copy };
@@ -92,6 +92,7 @@ mod tests {
         uncompacted_bytes: 50,
         compacted_bytes: 400,
         trailing_bytes: 0,
+        pinned_bytes: 0,
         file_bytes: None,
     };
 

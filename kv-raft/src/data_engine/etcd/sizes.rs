@@ -30,6 +30,8 @@ pub struct StoreSize {
     pub compacted_bytes: u64,
     /// The leases that have ended since the last revision, if that is compacted. Only a later revision can free them.
     pub trailing_bytes: u64,
+    /// The old versions that only pinned snapshots keep.
+    pub pinned_bytes: u64,
     /// The size on disk, if the keyspace had files before it was counted.
     pub file_bytes: Option<u64>,
 }
@@ -75,6 +77,7 @@ impl DataEngine {
             uncompacted_bytes: later_bytes - trailing_bytes,
             compacted_bytes: unsigned(compacted - released),
             trailing_bytes,
+            pinned_bytes: view.total_at_first_pin(&revisions)?.map_or(0, |pinned| unsigned(released - pinned)),
             file_bytes: counters.had_files.then(|| self.estimated_bytes(shard)),
         }))
     }
@@ -108,6 +111,16 @@ impl ReadView {
         let totals = [total_at(revisions.released)?, total_at(revisions.compacted)?];
         *cache.lock() = Some((wanted, totals));
         Ok(totals)
+    }
+
+    /// Returns the total of replaced bytes at the oldest pinned snapshot, if that precedes the released revision.
+    fn total_at_first_pin(&self, revisions: &Revisions) -> Result<Option<i64>, DataError> {
+        let first = self.progress().pins.first(self.last_commit());
+        let Some(pinned_at) = first.filter(|at| at.0 < revisions.released_at) else { return Ok(None) };
+        let snapshot = self.snapshot()?;
+        let mut journal = JournalCursor::new(self, &snapshot);
+        journal.seek(pinned_at);
+        Ok(journal.row()?.map(|row| row.replaced_bytes.unwrap_or(0)))
     }
 
     /// Returns the operation that carries out a trim, in whole revisions. Blocking.
