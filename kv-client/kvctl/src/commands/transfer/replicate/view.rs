@@ -50,7 +50,8 @@ pub(super) fn end_note(name: &str, cause: EndCause) -> String {
             .to_owned(),
         EndCause::DeletedOnPrimary => format!(
             "it was deleted on the primary. This cluster keeps its copy: `kvctl replicate promote --only {name}` \
-             makes it an ordinary keyspace, and `kvctl keyspace delete {name}` deletes it"
+             makes it an ordinary keyspace, and `kvctl keyspace delete {name}` deletes it. If a restore has replaced \
+             it, `kvctl replicate run --overwrite` copies the new keyspace"
         ),
         EndCause::DeletedOnStandby => {
             "it was deleted in this cluster. To copy it again, restart `kvctl replicate run`".to_owned()
