@@ -76,6 +76,29 @@ async fn a_switchover_and_a_failback_raise_the_revisions_of_an_etcd_keyspace() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_standby_follows_a_replaced_store_with_overwrite() -> Result<()> {
+    let (primary, standby) = tokio::try_join!(Cluster::start(one_node()), Cluster::start(one_node()))?;
+    let etcd = create(&primary, "").await?;
+    fill(&etcd).await?;
+    let directory = tempfile::tempdir()?;
+    let backup = directory.path().display();
+    run(&primary, &format!("backup create {backup} --only store"), 0).await?;
+    let seen = etcd.put("/discarded", "v").await?;
+    let replicator = replicate(&primary, &standby, &[])?;
+    catch_up(&primary, &standby).await?;
+    kvctl::stop(replicator).await?;
+
+    run(&primary, &format!("backup restore {backup} --replace --yes"), 0).await?;
+    let replicator = replicate(&primary, &standby, &["--overwrite"])?;
+    catch_up(&primary, &standby).await?;
+    kvctl::stop(replicator).await?;
+    run(&standby, "replicate promote --yes", 0).await?;
+    check_raised(&connect(&standby, 1).await?, seen, &COPIED).await?;
+    primary.finish().await?;
+    standby.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_standby_follows_large_values_and_a_deletion_that_needs_its_undo_log() -> Result<()> {
     let (primary, standby) = tokio::try_join!(Cluster::start(one_node()), Cluster::start(one_node()))?;
     let (etcd, _) = tokio::try_join!(create(&primary, ""), create(&standby, ""))?;
