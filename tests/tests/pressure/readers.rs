@@ -190,12 +190,20 @@ impl Fixture {
             bystander.requests.get(),
         );
         let callers = loads.len() * (crowd.paused + crowd.reading);
+        let limit = peak_bytes_max(callers);
+        let is_only_late =
+            peak_bytes <= limit && released.is_ok() && outcome.as_ref().is_err_and(bystander::is_timeout);
+        let missed_time = is_only_late.then(|| {
+            json!({
+                "event": "a request that timed out beside another tenant's flood of reads",
+                "took_ms": slowest.as_millis() as u64, "limit_ms": bystander::SHORTEST_TIMEOUT.as_millis() as u64,
+            })
+        });
         let run = json!({
-            "name": name, "loads": loads.len(), "callers": callers,
+            "name": name, "loads": loads.len(), "callers": callers, "missed_times": missed_time.as_slice(),
             "peak_bytes": peak_bytes, "budget_bytes": BUDGET_BYTES, "slowest_ms": slowest.as_millis() as u64,
         });
         runs::record("readers", run)?;
-        let limit = peak_bytes_max(callers);
         ensure!(peak_bytes <= limit, "{} MiB resident, above {} MiB", peak_bytes >> 20, limit >> 20);
         outcome.and(released)
     }

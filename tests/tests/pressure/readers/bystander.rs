@@ -16,8 +16,10 @@ use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
 use kv_tier::limit;
 use kv_workloads::etcd::{EtcdClient, pb};
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 pub(super) const KEYSPACE: &str = "quiet";
 pub(super) const STORE: &str = "quiet-store";
@@ -28,6 +30,17 @@ const LEASE_TTL: Duration = Duration::from_secs(10);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 /// Each kind of request must succeed this often, so that a node which answers nothing cannot pass.
 const REQUESTS_MIN: usize = 3;
+
+/// The node's own timeout for an etcd request, which is the shortest one that applies.
+pub(super) const SHORTEST_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Returns whether a request failed only because it took too long.
+pub(super) fn is_timeout(error: &anyhow::Error) -> bool {
+    let is_late = |status: &Status| {
+        status.code() == Code::DeadlineExceeded || status.message() == "etcdserver: request timed out"
+    };
+    error.is::<Elapsed>() || error.downcast_ref().is_some_and(is_late)
+}
 
 pub(super) struct Bystander {
     kv: KvServiceClient<Channel>,
