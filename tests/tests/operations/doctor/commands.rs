@@ -20,6 +20,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("DIR {}", "DIR"),
     ("HOST:PORT,...", "127.0.0.1:1"),
     ("SIZE", "1GiB"),
+    ("DURATION", "1h"),
     ("--ops N", "--ops 1"),
     ("{shortest}", "1h"),
     ("{kind}", "--hash"),

@@ -112,6 +112,7 @@ const ETCD: &[Row] = &[
         Stream,
         "create_request.key=big create_request.range_end=bih create_request.start_revision=1",
     ),
+    ("etcdserverpb.Maintenance/Snapshot", Stream, ""),
     ("v3electionpb.Election/Leader", Values, "name=election"),
     ("v3electionpb.Election/Observe", Stream, "name=election"),
 ];
