@@ -190,10 +190,9 @@ async fn content(context: &PageContext) -> PageResult {
         };
         return Ok(html! { (store) (card(keyspace, new, starting_points(context, id))) });
     };
-    let ((mut entries, cursor), tree) = tokio::try_join!(
-        keys::page(call, keyspace, search(context), context.text("cursor")),
-        tree::render(context, &routes, prefix)
-    )?;
+    // The tree comes first, so that no uncharged values wait for its scans.
+    let tree = tree::render(context, &routes, prefix).await?;
+    let (mut entries, cursor) = keys::page(call, keyspace, search(context), context.text("cursor")).await?;
     // These rows hold the elements of collections.
     entries.retain(|entry| !(is_redis(context) && user_key(&entry.key).is_none()));
     entries.sort_by(|one, other| one.key.cmp(&other.key));
