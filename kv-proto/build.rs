@@ -48,6 +48,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         .extern_path(".kv.v1.EtcdCall", "crate::pb::etcd::shard::Call")
         .extern_path(".kv.v1.EtcdReply", "crate::pb::etcd::shard::Reply")
+        .boxed(".kv.v1.BatchWriteResponse.bound_violation")
+        .boxed(".kv.v1.ParticipateResponse.refused_add")
         .boxed(".kv.v1.EtcdRequest.call")
         .boxed(".kv.v1.EtcdResponse.reply")
         .boxed(".kv.v1.ParticipateRequest.kept")

@@ -14,6 +14,9 @@ pub const VALUE_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of operations, keys or conditions in a batch. Bounds the time to apply it.
 pub const BATCH_OPERATIONS_MAX: usize = 4096;
 
+/// The maximum number of adds in a batch. The client's session stores every sum until the write is finished.
+pub const BATCH_ADDS_MAX: usize = 64;
+
 /// The maximum size of the keys and values in a batch. Leaves space for headers in a message.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 

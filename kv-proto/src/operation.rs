@@ -1,11 +1,11 @@
-//! Accessors shared by the put, delete and expire operations of a batch.
+//! Accessors shared by the put, delete, expire and add operations of a batch.
 //!
 //! Not here: validating operations (kv-node, validate); applying them (kv-raft, command).
 
 use bytes::Bytes;
 
-use crate::pb::v1::WriteOperation;
 use crate::pb::v1::write_operation::Operation;
+use crate::pb::v1::{AddOperation, WriteOperation};
 
 static NO_KEY: Bytes = Bytes::new();
 
@@ -17,6 +17,7 @@ impl WriteOperation {
             Some(Operation::Put(put)) => &put.key,
             Some(Operation::Delete(delete)) => &delete.key,
             Some(Operation::Expire(expire)) => &expire.key,
+            Some(Operation::Add(add)) => &add.key,
             None => &NO_KEY,
         }
     }
@@ -28,8 +29,15 @@ impl WriteOperation {
             Some(Operation::Put(put)) => put.key.len() + put.value.len(),
             Some(Operation::Delete(delete)) => delete.key.len(),
             Some(Operation::Expire(expire)) => expire.key.len(),
+            Some(Operation::Add(add)) => add.key.len(),
             None => 0,
         }
+    }
+
+    /// Returns the operation if it is an add.
+    #[must_use]
+    pub fn as_add(&self) -> Option<&AddOperation> {
+        if let Some(Operation::Add(add)) = &self.operation { Some(add) } else { None }
     }
 }
 

@@ -9,6 +9,7 @@
 //! Not here: the effect of a command (`state_machine::decide`); the encoding of the enclosing log entry (`codec`).
 
 mod reply;
+mod sums;
 mod etcd;
 
 use std::fmt;
@@ -21,6 +22,7 @@ use kv_proto::timestamp::Timestamp;
 
 pub use self::etcd::{EarlierSizes, EtcdOperation, KeyRevisions};
 pub use self::reply::{Replies, Reply, Versioned};
+pub use self::sums::Sums;
 use crate::admin_command::{AdminCommand, PinId, bincode_config};
 use crate::transaction::{Step, TransactionId};
 
@@ -301,6 +303,23 @@ pub enum Operation<'a> {
         /// `None` releases the pins of all holders.
         only: Option<PinId>,
     },
+    /// Names the state of a key from which the leader has computed an [`Operation::Add`]. If the command's conditions
+    /// hold but this one does not, the reply is [`Reply::Outdated`]. Must precede all operations but the step. This
+    /// variant and the next require feature level [`kv_proto::levels::BOUNDED_ADD`].
+    Assume(Condition<'a>),
+    /// Stores the result of an add. Not for commands with a failure branch.
+    Add {
+        /// Encoded key.
+        key: &'a [u8],
+        /// The new value as stored. `None` refuses the command for good, with [`Reply::AddRefused`].
+        sum: Option<&'a [u8]>,
+        /// The expiry of a new key. An existing key keeps its own.
+        expiry: Option<Expiry>,
+        /// Whether the add creates the key.
+        is_new: bool,
+        /// The operation's index in the client's batch, of which the command may be only a part.
+        position: u32,
+    },
 }
 
 impl<'a> Operation<'a> {
@@ -314,6 +333,8 @@ impl<'a> Operation<'a> {
             | Self::Expire { key, .. }
             | Self::Collect { key, .. }
             | Self::SetCounter { key, .. }
+            | Self::Assume(Condition { key, .. })
+            | Self::Add { key, .. }
             | Self::DeleteRange { start: key, .. }
             | Self::Release { key, .. } => Some(key),
             Self::Step(_)
@@ -360,6 +381,18 @@ impl<'a> Command<'a> {
     #[must_use]
     pub fn step(&self) -> Option<Step<'a>> {
         if let Some(Operation::Step(step)) = self.operations.first() { Some(*step) } else { None }
+    }
+
+    /// Returns the states from which the leader has computed the command's adds.
+    pub(crate) fn assumptions(&self) -> impl Iterator<Item = &Condition<'a>> {
+        let operations = self.operations.iter().skip(usize::from(self.step().is_some()));
+        operations.map_while(|operation| if let Operation::Assume(assumed) = operation { Some(assumed) } else { None })
+    }
+
+    /// Returns whether the command has adds, in constant time.
+    #[inline]
+    pub(crate) fn has_adds(&self) -> bool {
+        matches!(self.operations[..], [Operation::Assume(_), ..] | [Operation::Step(_), Operation::Assume(_), ..])
     }
 
     /// Returns whether the command only resolves, queries or forgets an existing cross-shard transaction.

@@ -112,6 +112,10 @@ async fn propose(replica: &Replica, base: &Records, change: &Change) -> Result<u
         | Reply::Counted { .. }
         | Reply::Locked
         | Reply::Prepared(_)
+        | Reply::PreparedAdds(..)
+        | Reply::AddRefused
+        | Reply::Outdated
+        | Reply::Added { .. }
         | Reply::Aborted
         | Reply::Moved
         | Reply::Etcd { .. }

@@ -11,6 +11,7 @@ mod batch_write;
 mod compare_and_set;
 mod delete;
 mod get;
+mod increment;
 mod key_writes;
 mod page_patches;
 mod participate;
@@ -20,11 +21,12 @@ mod take_snapshot;
 mod take_turn;
 mod transact;
 mod writes;
+pub mod counters;
 pub mod delete_range;
 pub mod etcd;
-pub mod increment;
 pub mod scan;
 
+mod commands;
 pub mod encryption;
 pub mod reserve;
 pub mod copies;
@@ -44,7 +46,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_node_base::refusals::refused;
-use kv_node_catalog::ShardInfo;
+use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_node_state::errors::{self, internal, overloaded};
 use kv_node_state::router::{ReplicaRequirement, RoutingState, Space};
 use kv_node_state::security::access::caller::KeyScope;
@@ -52,17 +54,17 @@ use kv_node_state::security::access::denial::AccessError;
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{LeaseId, ShardId};
-use kv_proto::keys::Layout;
-use kv_proto::levels::{FIRST, INGESTION, LEASE_OWNERS, PATCHES, SNAPSHOT_RELEASE};
+use kv_proto::levels::{FIRST, LEASE_OWNERS};
 use kv_proto::pb::access::v1::Verb;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{Consistency, EtcdResponse, Expiry as WireExpiry, ReadOptions, RequestHeader, ResponseHeader};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
-use kv_raft::command::{Command, Condition, EncodedCommand, Operation, Reply, Versioned};
+use kv_raft::command::{Condition, Operation, Reply, Versioned};
 use kv_raft::transaction::Prepared;
 
+pub use self::commands::command;
 pub use self::page_patches::PageEncoding;
 use crate::requests::convert::{
     condition, condition_bytes, entry_bytes, expiry, key_value, level_of, level_of_condition, put,
@@ -261,7 +263,7 @@ kinds! {
 }
 
 /// The encoded keys of a request.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Keys {
     /// The key of a single-key request.
     One(Bytes),
@@ -311,20 +313,23 @@ impl<'s> RouteInput<'s, '_> {
         Ok((self.routing.shard_of(self.header, &encoded)?, Keys::One(encoded)))
     }
 
-    /// Refuses a request that would treat the rows of Redis values as keys. `instead` names the Redis commands to use.
     fn refuse_redis(&self, instead: &str) -> Result<(), ServiceError> {
-        let name = self.routing.view.keyspace_by_id(self.space.id).map_or("", |keyspace| keyspace.name.as_str());
-        if kv_proto::redis_rows::database(name).is_none() {
-            return Ok(());
-        }
-        let why = format!("keyspace {name:?} is a Redis database: use {instead}");
-        Err(refused(why))
+        refuse_redis(self.routing.view, self.space, instead)
     }
 
     fn many<'k>(&self, keys: impl Iterator<Item = &'k Bytes> + Clone) -> Routed<'s> {
         let keys = self.space.encode_all(keys);
         Ok((self.routing.shard_of_all(self.header, &keys)?, Keys::Many(keys)))
     }
+}
+
+/// Refuses a request that would treat the rows of Redis values as keys. `instead` names the Redis commands to use.
+pub fn refuse_redis(view: &CatalogView, space: &Space, instead: &str) -> Result<(), ServiceError> {
+    let name = view.keyspace_by_id(space.id).map_or("", |keyspace| keyspace.name.as_str());
+    if kv_proto::redis_rows::database(name).is_none() {
+        return Ok(());
+    }
+    Err(refused(format!("keyspace {name:?} is a Redis database: use {instead}")))
 }
 
 /// Validates a request and returns its timeout.
@@ -445,52 +450,6 @@ pub fn changes<'k>(request: &'k Request, keys: &'k Keys) -> Result<Changes<'k>, 
     kind(request).write().ok_or_else(kind_mismatch)?.changes(keys)
 }
 
-/// Encodes a write as a Raft command that the cluster's feature level allows.
-pub fn command(
-    call: &Call<'_>,
-    request: &Request,
-    keys: &Keys,
-    pages: PageEncoding,
-) -> Result<EncodedCommand, ServiceError> {
-    if let Request::Etcd(etcd) = request {
-        return etcd::command(etcd, call);
-    }
-    let context = call.shared.host.context();
-    let layout = call.space.layout;
-    let is_batch = matches!(request, Request::BatchWrite(_));
-    let mut deltas = Vec::new();
-    let session = validate::session_tag(header(request));
-    let holder = pins::holder(request).filter(|_| context.level() >= SNAPSHOT_RELEASE);
-    let mut changes = changes(request, keys)?;
-    if let Some(holder) = &holder {
-        changes.1.push(Operation::HeldBy { id: holder.id, name: &holder.name });
-    }
-    if let Some(caller) = &header(request).lease_caller {
-        lease_access::enforce(caller, layout, keys.as_slice(), &mut changes);
-    }
-    if header(request).ingest && is_batch && context.level() >= INGESTION {
-        batch_write::mark_for_ingestion(&mut changes);
-    }
-    if call.space.is_etcd
-        && let Request::BatchWrite(batch) = request
-    {
-        batch_write::mark_etcd_copy(batch, call, &mut changes.1)?;
-    }
-    if is_batch
-        && pages == PageEncoding::Patches
-        && layout == Layout::Hash
-        && context.level() >= PATCHES
-        && page_patches::is_patchable(&changes)
-        // Two ciphertexts have nothing in common.
-        && matches!(call.shared.cipher(call.space.id.0), Ok(None))
-        && let Ok(view) = context.data().view(call.shard.id())
-    {
-        page_patches::replace_puts(&mut changes.1, |key| view.get_recent(key), &mut deltas);
-    }
-    let (conditions, operations) = changes;
-    Ok(EncodedCommand::new(&Command { session, conditions, operations }))
-}
-
 /// Converts the state machine's reply to a write into the client's response.
 pub fn response(
     request: &Request,
@@ -516,7 +475,14 @@ pub fn response(
             ServiceError::SessionStale { sequence: session.map_or(0, |session| session.sequence.0) }
         }),
         Reply::Etcd { reply, .. } => Ok(Response::Etcd(EtcdResponse { header: Some(header), reply: Some(reply) })),
-        Reply::Counted { .. } => Err(internal("a plain write received the reply to an increment", Outcome::Unknown)),
+        Reply::Added { commit, deleted, sums } => response(request, header, Reply::Written { commit, deleted }, clock)
+            .map(|plain| participate::with_sums(plain, sums)),
+        Reply::PreparedAdds(prepared, sums) => {
+            response(request, header, Reply::Prepared(prepared), clock).map(|plain| participate::with_sums(plain, sums))
+        }
+        Reply::Counted { .. } | Reply::AddRefused | Reply::Outdated => {
+            Err(internal("a plain write received the reply to an increment or an add", Outcome::Unknown))
+        }
         Reply::SessionsFull => Err(overloaded("the shard's table of sessions")),
         Reply::Locked => Err(errors::locked(shard)),
         Reply::Prepared(prepared) => {

@@ -6,7 +6,7 @@ use kv_proto::timestamp::Timestamp;
 
 #[cfg(doc)]
 use super::{Expected, Operation};
-use super::{KeyRevisions, Lifetime};
+use super::{KeyRevisions, Lifetime, Sums};
 use crate::transaction::Prepared;
 
 /// One version of a key.
@@ -46,6 +46,19 @@ pub enum Reply {
         /// The value that the first attempt stored.
         value: Bytes,
     },
+    /// A command with [`Operation::Add`] applied.
+    Added {
+        /// Its commit timestamp.
+        commit: Timestamp,
+        /// How many deletes found a key.
+        deleted: u32,
+        /// The values that the first attempt stored.
+        sums: Sums,
+    },
+    /// The conditions and the leader's assumptions hold, and the leader has found an add impossible. This is final.
+    AddRefused,
+    /// An [`Operation::Assume`] does not hold. Nothing was applied or recorded in the session.
+    Outdated,
     /// An etcd call was evaluated.
     Etcd {
         /// Its commit timestamp.
@@ -70,6 +83,8 @@ pub enum Reply {
     Locked,
     /// This shard has prepared its part of the transaction, which commits if all participants prepare.
     Prepared(Prepared),
+    /// Like [`Reply::Prepared`], with the values that the part's adds will store.
+    PreparedAdds(Prepared, Sums),
     /// The transaction was aborted, or the increment was refused. This is final.
     Aborted,
     /// The shard's timestamps are past the transaction's latest permitted commit. Nothing was applied or recorded in
@@ -95,12 +110,16 @@ impl Reply {
             Self::Written { commit, .. }
             | Self::Otherwise { commit, .. }
             | Self::Counted { commit, .. }
+            | Self::Added { commit, .. }
             | Self::Etcd { commit, .. } => Some(*commit),
             Self::Refused { .. }
             | Self::SessionStale
             | Self::SessionsFull
             | Self::Locked
             | Self::Prepared(_)
+            | Self::PreparedAdds(..)
+            | Self::AddRefused
+            | Self::Outdated
             | Self::Aborted
             | Self::ClockAhead { .. }
             | Self::NotOwner { .. }

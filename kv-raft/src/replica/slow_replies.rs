@@ -169,12 +169,14 @@ impl KeptReply {
     fn of(encoded: &EncodedCommand, reply: &Reply, is_slow: bool) -> Option<Self> {
         let command = Command::decode(encoded.as_bytes()).ok()?;
         if command.step().is_some() {
-            let is_kept = matches!(reply, Reply::Prepared(_)) && is_slow && encoded.bytes() >= LARGE_COMMAND_BYTES;
+            let is_kept = matches!(reply, Reply::Prepared(_) | Reply::PreparedAdds(..))
+                && is_slow
+                && encoded.bytes() >= LARGE_COMMAND_BYTES;
             return Some(command).filter(|_| is_kept).and_then(prepare_digest).map(|digest| Self::Prepared { digest });
         }
         let is_increment = matches!(command.operations.first(), Some(Operation::SetCounter { .. }));
         match reply {
-            Reply::Written { .. } | Reply::Otherwise { .. } | Reply::Counted { .. } => {
+            Reply::Written { .. } | Reply::Otherwise { .. } | Reply::Counted { .. } | Reply::Added { .. } => {
                 Some(Self::Applied(reply.clone()))
             }
             Reply::Refused { .. } if !is_increment => {
@@ -186,6 +188,9 @@ impl KeptReply {
             | Reply::SessionsFull
             | Reply::Locked
             | Reply::Prepared(_)
+            | Reply::PreparedAdds(..)
+            | Reply::AddRefused
+            | Reply::Outdated
             | Reply::Aborted
             | Reply::ClockAhead { .. }
             | Reply::Moved
@@ -198,6 +203,7 @@ impl KeptReply {
         REPLY_OVERHEAD_BYTES
             + match self {
                 Self::Applied(Reply::Counted { value, .. }) => value.len(),
+                Self::Applied(Reply::Added { sums, .. }) => sums.0.len(),
                 Self::Refused { reply: Reply::Refused { current, .. }, command } => {
                     command.len() + current.as_ref().map_or(0, |current| current.value.len())
                 }

@@ -9,7 +9,7 @@
 //! - keys that a prepared transaction has locked are not changed.
 //!
 //! Not here: reading the state (`overlay`); writing the edits (`apply`); two-phase commit (`steps`); increments
-//! (`counter`).
+//! and adds (`counter`).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,6 +122,9 @@ pub(crate) fn decide<'a, V: View>(
         }
         Some(Admission::Full) => return Ok(Decision { reply: Reply::SessionsFull, edits: Vec::new() }),
         Some(Admission::Repeated(Outcome::Written(first))) => return Ok(unchanged(first.into(), None)),
+        Some(Admission::Repeated(Outcome::Added(first))) => {
+            return Ok(unchanged(if command.has_adds() { Reply::from(&*first) } else { Reply::SessionStale }, None));
+        }
         Some(Admission::Repeated(Outcome::Refused)) => true,
         Some(Admission::Fresh) | None => false,
     };
@@ -137,6 +140,11 @@ pub(crate) fn decide<'a, V: View>(
     if let Some(refusal) = refusal.filter(|_| otherwise.is_none()) {
         return Ok(unchanged(refusal, Some(Outcome::Refused)));
     }
+    if command.has_adds()
+        && let Some(decision) = counter::check_adds(view, commit, command)?
+    {
+        return Ok(decision);
+    }
     if was_refused {
         // The client may have seen the refusal, so the retry must not apply even though its conditions now hold.
         return Ok(unchanged(Reply::SessionStale, None));
@@ -147,9 +155,9 @@ pub(crate) fn decide<'a, V: View>(
     }
     let (mut edits, deleted) = operate(view, commit, if is_refused { otherwise.unwrap_or_default() } else { then })?;
     edits.extend(snapshot_pin(command));
-    let written = StoredReply { commit, deleted, otherwise: is_refused };
-    edits.extend(settle(Some(Outcome::Written(written))));
-    Ok(Decision { reply: written.into(), edits })
+    let (reply, outcome) = counter::applied(command, StoredReply { commit, deleted, otherwise: is_refused });
+    edits.extend(settle(Some(outcome)));
+    Ok(Decision { reply, edits })
 }
 
 /// Returns the edit that pins a snapshot, if the command requests one.
@@ -231,8 +239,14 @@ pub(super) fn operate<'a, V: View>(
             Operation::Expire { key, expiry } => {
                 changes.expire(key, expiry.map(|expiry| changes.ends(expiry)).unwrap_or_default())?;
             }
-            Operation::SetCounter { key, value: Some(value), expiry } => changes.set_counter(key, value, expiry)?,
-            Operation::SetCounter { value: None, .. } => {}
+            Operation::SetCounter { key, value: Some(value), expiry } => {
+                let is_new = !changes.found(key)?.is_some_and(|found| found.is_alive(commit));
+                changes.set_counter(key, value, expiry, is_new)?;
+            }
+            Operation::Add { key, sum: Some(sum), expiry, is_new, .. } => {
+                changes.set_counter(key, sum, expiry, is_new)?
+            }
+            Operation::SetCounter { value: None, .. } | Operation::Add { sum: None, .. } | Operation::Assume(_) => {}
             // Keep keys that a transaction has locked.
             Operation::Collect { key, .. } | Operation::Release { key, .. }
                 if view.transactions().is_locked(key, Access::Write) => {}
@@ -252,7 +266,7 @@ pub(super) fn operate<'a, V: View>(
     Ok((changes.edits, deleted))
 }
 
-fn holds<V: View>(view: &V, at: Timestamp, condition: &Condition<'_>) -> Result<bool, V::Error> {
+pub(super) fn holds<V: View>(view: &V, at: Timestamp, condition: &Condition<'_>) -> Result<bool, V::Error> {
     let stamp = || Ok(view.stamp(condition.key)?.filter(|stamp| stamp.is_alive(at)));
     Ok(match condition.expected {
         Expected::Value(value) => {
@@ -351,9 +365,16 @@ impl<'a, V: View> EditBuilder<'a, '_, V> {
         self.edits.push(Edit::Put { key, value, ends, revisions: KeyRevisions::NONE });
     }
 
-    /// Writes a key and keeps its expiry. A new key gets `expiry`.
-    fn set_counter(&mut self, key: &'a [u8], value: &'a [u8], expiry: Option<Expiry>) -> Result<(), V::Error> {
-        let ends = match self.found(key)?.filter(|found| found.is_alive(self.commit)) {
+    /// Writes a key and keeps its expiry, even one that has passed since a transaction prepared the sum. A new key gets
+    /// `expiry`.
+    fn set_counter(
+        &mut self,
+        key: &'a [u8],
+        value: &'a [u8],
+        expiry: Option<Expiry>,
+        is_new: bool,
+    ) -> Result<(), V::Error> {
+        let ends = match self.found(key)?.filter(|_| !is_new) {
             Some(found) => found.ends,
             None => {
                 self.unmark(key)?;

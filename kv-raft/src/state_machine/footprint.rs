@@ -72,7 +72,7 @@ impl<'c, 's> Footprint<'c, 's> {
             return Ok(bytes);
         }
         let mut bytes = 0;
-        for condition in &command.conditions {
+        for condition in command.conditions.iter().chain(command.assumptions()) {
             if matches!(condition.expected, Expected::Value(_) | Expected::EncryptedAs(_)) {
                 // A command compares one value at a time.
                 bytes = bytes.max(self.state.large_value_bytes(condition.key)?);
@@ -116,6 +116,7 @@ impl<'c, 's> Footprint<'c, 's> {
                 | Operation::Delete { key }
                 | Operation::Collect { key, .. }
                 | Operation::Release { key, .. }
+                | Operation::Add { key, .. }
                 | Operation::SetCounter { key, .. } => self.replaced(key)?,
                 Operation::DeleteRange { .. } => self.replaced_unknown(),
                 // An etcd call takes effect only as the sole operation of its command.
@@ -126,6 +127,7 @@ impl<'c, 's> Footprint<'c, 's> {
                 | Operation::Since { .. }
                 | Operation::HeldBy { .. }
                 | Operation::Unpin { .. }
+                | Operation::Assume(_)
                 | Operation::Ingest => 0,
             };
         }

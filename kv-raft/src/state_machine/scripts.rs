@@ -3,6 +3,7 @@
 //!
 //! Arguments of `write`:
 //! - operations: `put.K=V`, `delete=K`, and `counter.K=V`, which refuses the increment if V is `none`;
+//! - adds: first `assume.K=V`, where V may be `absent`, then `add.K=SUM`, which refuses the batch if SUM is `none`;
 //! - conditions: `is.K=V`, `at.K=TIMESTAMP`, `exists=K`, `absent=K`, `alone.FROM=BEFORE`;
 //! - the session, `client=N seq=N low=N`, and the leader's timestamp, `time=MILLIS`;
 //! - expiry: `ttl=MILLIS` applies to later puts, `expire=K` sets it (or removes it without `ttl`), and
@@ -35,7 +36,9 @@ use super::decide::{Decision, Edit, Version, View, decide};
 use super::session::{Outcome, Sessions};
 use super::steps::finish;
 use super::transactions::Transactions;
-use crate::command::{Command, Condition, Expected, Expiry, LEASED, Lifetime, NO_OWNER, Operation, Reply, SessionTag};
+use crate::command::{
+    Command, Condition, Expected, Expiry, LEASED, Lifetime, NO_OWNER, Operation, Reply, SessionTag, Sums,
+};
 use crate::data_engine::rows::VersionHeader;
 use crate::data_engine::{RowValue, TransactionRecord};
 use crate::transaction::{Commit, Prepared, Step, encode_participants};
@@ -135,6 +138,17 @@ impl Model {
                     let value = (value != "none").then_some(value.as_bytes());
                     command.operations.push(Operation::SetCounter { key, value, expiry });
                 }
+                "assume" => {
+                    let expected =
+                        if value == "absent" { Expected::Exists(false) } else { Expected::Value(value.as_bytes()) };
+                    command.operations.push(Operation::Assume(condition(expected)));
+                }
+                "add" => {
+                    let sum = (value != "none").then_some(value.as_bytes());
+                    let is_new = command.operations.contains(&Operation::Assume(condition(Expected::Exists(false))));
+                    let position = (command.operations.len() - command.assumptions().count()).try_into()?;
+                    command.operations.push(Operation::Add { key, sum, expiry, is_new, position });
+                }
                 "ttl" => expiry = Some(Expiry::After(value.parse()?)),
                 "until" => expiry = Some(Expiry::At(value.parse()?)),
                 "lease" if key == value.as_bytes() => expiry = Some(Expiry::Lease(value.parse()?)),
@@ -214,6 +228,8 @@ impl Model {
         let (commit, Decision { reply, edits }) = self.decide(command, prepared.as_ref());
         let mut out = String::new();
         let text = |bytes: &[u8]| bytes.escape_ascii().to_string();
+        let list =
+            |sums: Sums| sums.iter().map(|(at, sum)| format!("{at}:{}", text(sum))).collect::<Vec<_>>().join(" ");
         let _ = match reply {
             Reply::Written { commit, deleted } => writeln!(out, "{} written, {deleted} deleted", stamp(commit)),
             Reply::Otherwise { commit, deleted } => {
@@ -228,6 +244,14 @@ impl Model {
                 writeln!(out, "refused by condition {condition}: it is {value}, written at {written}")
             }
             Reply::Counted { commit, value } => writeln!(out, "{} counted to {}", stamp(commit), text(&value)),
+            Reply::Added { commit, deleted, sums } => {
+                writeln!(out, "{} written, {deleted} deleted, sums {}", stamp(commit), list(sums))
+            }
+            Reply::PreparedAdds(prepared, sums) => {
+                writeln!(out, "prepared at {}, sums {}", stamp(prepared.commit), list(sums))
+            }
+            Reply::AddRefused => writeln!(out, "refused by an add"),
+            Reply::Outdated => writeln!(out, "outdated"),
             Reply::SessionStale => writeln!(out, "session is stale"),
             Reply::SessionsFull => writeln!(out, "sessions are full"),
             Reply::Locked => writeln!(out, "locked"),
@@ -273,7 +297,7 @@ impl Model {
                 Edit::Settle { tag, outcome } => {
                     self.sessions.settle(&tag, outcome.clone());
                     let what = match outcome {
-                        Some(Outcome::Written(_) | Outcome::Counted(_)) => "remember the reply to",
+                        Some(Outcome::Written(_) | Outcome::Counted(_) | Outcome::Added(_)) => "remember the reply to",
                         Some(Outcome::Refused) => "remember the refusal of",
                         None => "note the use of",
                     };
@@ -345,6 +369,11 @@ fn run(name: &str) {
 #[test]
 fn increments_are_applied_once_and_keep_the_expiry() {
     run("counters");
+}
+
+#[test]
+fn adds_are_applied_or_refused_once_and_only_in_the_assumed_state() {
+    run("adds");
 }
 
 #[test]

@@ -5,7 +5,7 @@
 //! is never applied, because the client may have seen the refusal.
 //!
 //! When the table is full, the least recently used session loses the older half of its replies. A retry of such a write
-//! is rejected as stale.
+//! is rejected as stale. Towards that limit, a reply with many sums counts as several.
 //!
 //! Invariants: sessions depend only on the applied entries, not on timing or batching; there are at most
 //! [`CLIENTS_MAX`] sessions, [`REPLIES_MAX`] replies per session and [`TOTAL_MAX`] replies in total; a client that
@@ -24,7 +24,7 @@ use kv_proto::limits::{SESSION_REPLIES_MAX, SHARD_CLIENTS_MAX, SHARD_REPLIES_MAX
 use kv_proto::timestamp::Timestamp;
 
 use crate::clock::millis;
-use crate::command::{Reply, SessionTag};
+use crate::command::{Reply, SessionTag, Sums};
 use crate::data_engine::DataError;
 use crate::data_engine::session_clock::{SessionClock, SessionTime};
 use crate::data_engine::{format1, rows};
@@ -32,6 +32,9 @@ use crate::data_engine::{format1, rows};
 const CLIENTS_MAX: usize = SHARD_CLIENTS_MAX;
 const REPLIES_MAX: usize = SESSION_REPLIES_MAX;
 const TOTAL_MAX: usize = SHARD_REPLIES_MAX;
+
+/// The approximate memory of a reply without sums.
+const REPLY_BYTES: usize = 40;
 
 /// An unused session expires after this time on the session clock.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -73,6 +76,19 @@ impl From<&CounterReply> for Reply {
     }
 }
 
+/// The stored reply to a batch with adds.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct AddedReply {
+    pub(crate) written: StoredReply,
+    pub(crate) sums: Sums,
+}
+
+impl From<&AddedReply> for Reply {
+    fn from(AddedReply { written, sums }: &AddedReply) -> Self {
+        Self::Added { commit: written.commit, deleted: written.deleted, sums: sums.clone() }
+    }
+}
+
 /// The stored outcome of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
@@ -82,6 +98,8 @@ pub(crate) enum Outcome {
     Refused,
     /// Applied as an increment. The reply is behind a pointer to keep the other outcomes small.
     Counted(Arc<CounterReply>),
+    /// Applied as a batch with adds.
+    Added(Arc<AddedReply>),
 }
 
 impl Outcome {
@@ -90,8 +108,21 @@ impl Outcome {
         match self {
             Self::Written(reply) => Some(*reply),
             Self::Counted(reply) => Some(StoredReply { commit: reply.commit, deleted: 0, otherwise: false }),
+            Self::Added(reply) => Some(reply.written),
             Self::Refused => None,
         }
+    }
+
+    /// Returns the number of replies that the outcome counts as.
+    fn weight(&self) -> usize {
+        if let Self::Added(reply) = self { 1 + reply.sums.0.len() / REPLY_BYTES } else { 1 }
+    }
+
+    /// Adds the sums that another shard has stored for its part of the same write.
+    fn with_sums_of(self, other: Option<&Self>) -> Self {
+        let (Some(written), Some(Self::Added(other))) = (self.written(), other) else { return self };
+        let sums = if let Self::Added(own) = &self { own.sums.union(&other.sums) } else { other.sums.clone() };
+        Self::Added(Arc::new(AddedReply { written, sums }))
     }
 }
 
@@ -115,6 +146,8 @@ struct Session {
     /// When its last write was applied.
     last_use: SessionTime,
     outcomes: BTreeMap<u64, Outcome>,
+    /// Invariant: the total weight of the outcomes.
+    weight: usize,
 }
 
 /// All sessions of a shard.
@@ -126,7 +159,7 @@ pub(crate) struct Sessions {
     by_use: BTreeSet<(SessionTime, ClientId)>,
     /// Invariant: one entry per session that has outcomes.
     with_outcomes: BTreeSet<(SessionTime, ClientId)>,
-    /// Invariant: the number of outcomes in all sessions.
+    /// Invariant: the weight of all sessions.
     total: usize,
     /// The clients whose stored row is out of date.
     changed: BTreeSet<ClientId>,
@@ -179,17 +212,18 @@ impl Sessions {
         let mut is_new = false;
         let session = self.by_client.entry(client).or_insert_with(|| {
             is_new = true;
-            Session { floor, last_use, outcomes: BTreeMap::new() }
+            Session::new(floor, last_use, BTreeMap::new())
         });
-        let before = (session.last_use, session.outcomes.len());
+        let before = (session.last_use, session.weight);
         session.last_use = last_use;
         // A transaction may be resolved here after its client has declared it finished.
         if let Some(outcome) = outcome.filter(|_| tag.sequence.0 >= session.floor) {
-            session.outcomes.insert(tag.sequence.0, outcome);
+            session.weight += outcome.weight();
+            session.weight -= session.outcomes.insert(tag.sequence.0, outcome).map_or(0, |old| old.weight());
         }
         session.raise(floor);
         session.evict_oldest(session.outcomes.len().saturating_sub(REPLIES_MAX));
-        let held = session.outcomes.len();
+        let held = session.weight;
         self.total = self.total + held - before.1;
         // Writes at the same session time do not change the LRU order.
         if (before.0, before.1 > 0) != (last_use, held > 0) || is_new {
@@ -205,7 +239,7 @@ impl Sessions {
         let session = self.by_client.remove(&client)?;
         self.by_use.remove(&(session.last_use, client));
         self.with_outcomes.remove(&(session.last_use, client));
-        self.total -= session.outcomes.len();
+        self.total -= session.weight;
         Some(session)
     }
 
@@ -214,7 +248,7 @@ impl Sessions {
         if !session.outcomes.is_empty() {
             self.with_outcomes.insert((session.last_use, client));
         }
-        self.total += session.outcomes.len();
+        self.total += session.weight;
         self.by_client.insert(client, session);
     }
 
@@ -269,14 +303,16 @@ impl Sessions {
         let other = Session::decode(row)?;
         let age = then.0.saturating_sub(other.last_use.0);
         let last_use = SessionTime(self.clock.now().0.saturating_sub(age));
-        let own = self.take(client).unwrap_or(Session { floor: 0, last_use, outcomes: BTreeMap::new() });
+        let own = self.take(client).unwrap_or(Session::new(0, last_use, BTreeMap::new()));
         let floor = own.floor.max(other.floor);
         let last_use = own.last_use.max(last_use);
         let mut outcomes = other.outcomes;
-        // If both shards know a write, each stored its own part's outcome. Keep this shard's.
-        outcomes.extend(own.outcomes);
+        // If both shards know a write, each stored its own part's outcome. Keep this shard's, with the sums of both.
+        for (sequence, outcome) in own.outcomes {
+            outcomes.insert(sequence, outcome.with_sums_of(outcomes.get(&sequence)));
+        }
         outcomes.retain(|sequence, _| *sequence >= floor);
-        let mut session = Session { floor, last_use, outcomes };
+        let mut session = Session::new(floor, last_use, outcomes);
         session.evict_oldest(session.outcomes.len().saturating_sub(REPLIES_MAX));
         self.put(client, session);
         self.changed.insert(client);
@@ -308,26 +344,33 @@ struct SessionRow {
     outcomes: Vec<(u64, Option<ReplyRow>)>,
 }
 
-/// The results of increments by sequence number. They follow the [`SessionRow`] only if there are any, so all other
-/// rows keep their format.
+/// The results of increments and adds by sequence number. They follow the [`SessionRow`] only if there are any, so all
+/// other rows keep their format.
 type CounterRows<Value> = Vec<(u64, Value)>;
 
 #[derive(Encode, Decode)]
 struct ReplyRow {
     age: u64,
-    /// The number of deleted keys, combined with the [`OTHERWISE`] flag.
+    /// The number of deleted keys, combined with the [`OTHERWISE`] and [`ADDED`] flags.
     deleted: u32,
 }
 
 /// Marks a reply of the failure branch. No count of deleted keys reaches this bit.
 const OTHERWISE: u32 = 1 << 31;
 
+/// Marks a reply whose entry in [`CounterRows`] holds [`Sums`].
+const ADDED: u32 = 1 << 30;
+
 impl Session {
+    fn new(floor: u64, last_use: SessionTime, outcomes: BTreeMap<u64, Outcome>) -> Self {
+        Self { floor, last_use, weight: outcomes.values().map(Outcome::weight).sum(), outcomes }
+    }
+
     fn raise(&mut self, floor: u64) {
         if floor > self.floor {
             self.floor = floor;
             while let Some(oldest) = self.outcomes.first_entry().filter(|oldest| *oldest.key() < floor) {
-                oldest.remove();
+                self.weight -= oldest.remove().weight();
             }
         }
     }
@@ -335,7 +378,8 @@ impl Session {
     /// Evicts the oldest outcomes, which makes their sequence numbers stale.
     fn evict_oldest(&mut self, count: usize) {
         for _ in 0..count {
-            let Some((oldest, _)) = self.outcomes.pop_first() else { return };
+            let Some((oldest, outcome)) = self.outcomes.pop_first() else { return };
+            self.weight -= outcome.weight();
             self.floor = oldest.saturating_add(1);
         }
     }
@@ -349,14 +393,17 @@ impl Session {
             before = *sequence;
             let reply = outcome.written().map(|StoredReply { commit, deleted, otherwise }| {
                 let deleted = if otherwise { deleted | OTHERWISE } else { deleted };
+                let deleted = if matches!(outcome, Outcome::Added(_)) { deleted | ADDED } else { deleted };
                 ReplyRow { age: newest.0 - commit.0, deleted }
             });
             (distance, reply)
         };
         let outcomes = self.outcomes.iter().map(outcome).collect();
         let row = SessionRow { floor: self.floor, last_use: self.last_use, newest, outcomes };
-        let counters = self.outcomes.iter().filter_map(|(sequence, outcome)| {
-            if let Outcome::Counted(reply) = outcome { Some((*sequence, reply.value.as_ref())) } else { None }
+        let counters = self.outcomes.iter().filter_map(|(sequence, outcome)| match outcome {
+            Outcome::Counted(reply) => Some((*sequence, reply.value.as_ref())),
+            Outcome::Added(reply) => Some((*sequence, reply.sums.0.as_ref())),
+            Outcome::Written(_) | Outcome::Refused => None,
         });
         let counters: CounterRows<&[u8]> = counters.collect();
         if counters.is_empty() { format1::encode(&row) } else { format1::encode(&(row, counters)) }
@@ -384,10 +431,16 @@ impl Session {
             outcomes.insert(sequence, outcome);
         }
         for (sequence, value) in counters {
-            let commit = outcomes.get(&sequence).and_then(Outcome::written).ok_or_else(damaged)?.commit;
-            outcomes.insert(sequence, Outcome::Counted(Arc::new(CounterReply { commit, value: value.into() })));
+            let written = outcomes.get(&sequence).and_then(Outcome::written).ok_or_else(damaged)?;
+            let outcome = if written.deleted & ADDED == 0 {
+                Outcome::Counted(Arc::new(CounterReply { commit: written.commit, value: value.into() }))
+            } else {
+                let written = StoredReply { deleted: written.deleted & !ADDED, ..written };
+                Outcome::Added(Arc::new(AddedReply { written, sums: Sums(value.into()) }))
+            };
+            outcomes.insert(sequence, outcome);
         }
-        Ok(Self { floor, last_use, outcomes })
+        Ok(Self::new(floor, last_use, outcomes))
     }
 }
 
@@ -496,10 +549,40 @@ mod tests {
         assert_eq!(changed, [0, clients]);
     }
 
+    fn added(positions: std::ops::Range<u32>) -> Option<Outcome> {
+        let written = StoredReply { commit: at(1), deleted: 3, otherwise: false };
+        let sums = positions.map(|position| (position, &[b'1'; REPLY_BYTES][..])).collect();
+        Some(Outcome::Added(Arc::new(AddedReply { written, sums })))
+    }
+
+    #[test]
+    fn a_merge_keeps_the_sums_of_both_parts() {
+        let plain = added(0..0).and_then(|outcome| outcome.written()).map(Outcome::Written);
+        for parts in [[added(0..2), added(1..3)], [plain.clone(), added(0..3)], [added(0..3), plain]] {
+            let [mut own, other] = parts.map(|outcome| {
+                let mut sessions = Sessions::default();
+                sessions.settle(&tag(1, 1, 1), outcome);
+                sessions
+            });
+            other.rows().for_each(|(client, row)| own.absorb(client, &row, SessionTime(0)).unwrap());
+            assert_eq!(own.admit(&tag(1, 1, 1)), Admission::Repeated(added(0..3).unwrap()));
+        }
+    }
+
+    #[test]
+    fn sums_count_towards_the_shard_limit() {
+        let mut sessions = Sessions::default();
+        let outcome = added(0..64);
+        for client in 0..TOTAL_MAX as u128 / 64 {
+            sessions.settle(&tag(client, 1, 1), outcome.clone());
+        }
+        assert_eq!(sessions.admit(&tag(0, 1, 1)), Admission::Stale);
+    }
+
     proptest! {
         #[test]
         fn stored_sessions_are_loaded_as_they_were(
-            uses in proptest::collection::vec((0u128..4, 1u64..50, 0u64..40, 0u8..4), 1..60),
+            uses in proptest::collection::vec((0u128..4, 1u64..50, 0u64..40, 0u8..5), 1..60),
         ) {
             let mut sessions = Sessions::default();
             let mut stored = BTreeMap::new();
@@ -509,7 +592,8 @@ mod tests {
                 sessions.advance(commit);
                 if sessions.admit(&tag) != Admission::Stale {
                     let counted = Arc::new(CounterReply { commit, value: step.to_string().into() });
-                    let outcome = [written(commit), Some(Outcome::Counted(counted)), Some(Outcome::Refused), None];
+                    let counted = Some(Outcome::Counted(counted));
+                    let outcome = [written(commit), counted, added(0..9), Some(Outcome::Refused), None];
                     sessions.settle(&tag, outcome[usize::from(kind)].clone());
                 }
                 for (client, row) in sessions.take_changed() {
@@ -523,7 +607,8 @@ mod tests {
             for (client, row) in &stored {
                 loaded.load(*client, row).unwrap();
             }
-            prop_assert_eq!(loaded.total, loaded.by_client.values().map(|session| session.outcomes.len()).sum::<usize>());
+            let outcomes = loaded.by_client.values().flat_map(|session| session.outcomes.values());
+            prop_assert_eq!(loaded.total, outcomes.map(Outcome::weight).sum::<usize>());
             prop_assert_eq!(loaded.total, sessions.total);
             prop_assert_eq!(loaded.by_client, sessions.by_client);
             prop_assert_eq!(loaded.by_use, sessions.by_use);

@@ -8,6 +8,7 @@
 
 use kv_proto::timestamp::Timestamp;
 
+use super::counter;
 use super::decide::{Decision, Edit, View, denial, operate, refusal, snapshot_pin};
 use super::session::{Admission, Outcome, StoredReply};
 use crate::command::{Command, EncodedCommand, Operation, Reply, SessionTag};
@@ -47,7 +48,8 @@ pub(super) fn unchanged<'a>(reply: Reply) -> Decision<'a> {
     Decision { reply, edits: Vec::new() }
 }
 
-/// Returns whether `command` repeats the prepared command, with the same participants, conditions and writes.
+/// Returns whether `command` repeats the prepared command, with the same participants, conditions and writes. The
+/// leader may have computed other sums for the same adds.
 fn is_same(prepared: &[u8], command: &Command<'_>) -> bool {
     let participants = |command: &Command<'_>| {
         if let Some(Step::Prepare { participants, .. }) = command.step() { participants.to_vec() } else { Vec::new() }
@@ -55,7 +57,12 @@ fn is_same(prepared: &[u8], command: &Command<'_>) -> bool {
     let is_change = |operation: &&Operation<'_>| {
         !matches!(
             operation,
-            Operation::Step(_) | Operation::PinSnapshot { .. } | Operation::Since { .. } | Operation::HeldBy { .. }
+            Operation::Step(_)
+                | Operation::PinSnapshot { .. }
+                | Operation::Since { .. }
+                | Operation::HeldBy { .. }
+                | Operation::Assume(_)
+                | Operation::Add { .. }
         )
     };
     Command::decode(prepared).is_ok_and(|before| {
@@ -63,25 +70,43 @@ fn is_same(prepared: &[u8], command: &Command<'_>) -> bool {
         participants(&before) == participants(command)
             && before.conditions == command.conditions
             && changes.eq(command.operations.iter().filter(is_change))
+            && counter::adds(&before)
+                .map(|(position, _)| position)
+                .eq(counter::adds(command).map(|(position, _)| position))
     })
 }
 
 /// Returns the transaction's recorded state as a reply, or `None` if this shard has not seen it.
 fn known<V: View>(view: &V, tag: SessionTag) -> Option<Reply> {
+    let admission = view.sessions().admit(&tag);
     match view.transactions().txn_record(tag.transaction()) {
-        Some(TransactionRecord::Prepared { prepared, .. }) => return Some(Reply::Prepared(*prepared)),
+        Some(TransactionRecord::Prepared { prepared, command, .. }) => {
+            return Some(Command::decode(command).map_or(Reply::Prepared(*prepared), |part| vote(&part, *prepared)));
+        }
+        // Only the session has the sums.
+        Some(TransactionRecord::Committed { .. }) if matches!(admission, Admission::Repeated(Outcome::Added(_))) => {}
         Some(TransactionRecord::Committed { commit, deleted, .. }) => {
             let Commit { at: commit, otherwise } = *commit;
             return Some(StoredReply { commit, deleted: *deleted, otherwise }.into());
         }
         None => {}
     }
-    match view.sessions().admit(&tag) {
+    match admission {
         Admission::Repeated(Outcome::Written(written)) => Some(written.into()),
+        Admission::Repeated(Outcome::Added(added)) => Some(Reply::from(&*added)),
         Admission::Repeated(Outcome::Refused) => Some(Reply::Aborted),
         Admission::Stale | Admission::Repeated(Outcome::Counted(_)) => Some(Reply::SessionStale),
         Admission::Full => Some(Reply::SessionsFull),
         Admission::Fresh => None,
+    }
+}
+
+/// Returns the reply of a part that has prepared.
+fn vote(part: &Command<'_>, prepared: Prepared) -> Reply {
+    if part.has_adds() {
+        Reply::PreparedAdds(prepared, counter::adds(part).collect())
+    } else {
+        Reply::Prepared(prepared)
     }
 }
 
@@ -108,6 +133,11 @@ fn prepare<'a, V: View>(
     if let Some(refusal) = refusal.filter(|_| otherwise.is_none()) {
         let refused = Edit::Settle { tag, outcome: Some(Outcome::Refused) };
         return Ok(Decision { reply: refusal, edits: vec![refused] });
+    }
+    if command.has_adds()
+        && let Some(decision) = counter::check_adds(view, commit, command)?
+    {
+        return Ok(decision);
     }
     if known.is_some() {
         // The client may have seen the abort, so the transaction must not prepare now.
@@ -136,7 +166,7 @@ fn prepare<'a, V: View>(
         .into_iter()
         .chain([Edit::SetTransaction { id: tag.transaction(), txn_record: Some(Box::new(txn_record)) }])
         .collect();
-    Ok(Decision { reply: Reply::Prepared(prepared), edits })
+    Ok(Decision { reply: vote(command, prepared), edits })
 }
 
 /// Counts the keys that `operations` will delete. The keys are locked, so the count still holds at commit.
@@ -182,7 +212,7 @@ pub(super) fn finish<'a, V: View>(
         _ => None,
     };
     edits.push(Edit::SetTransaction { id, txn_record: decided });
-    let written = StoredReply { commit: at, deleted, otherwise };
-    edits.push(Edit::Settle { tag, outcome: Some(Outcome::Written(written)) });
-    Ok(Decision { reply: written.into(), edits })
+    let (reply, outcome) = counter::applied(prepared, StoredReply { commit: at, deleted, otherwise });
+    edits.push(Edit::Settle { tag, outcome: Some(outcome) });
+    Ok(Decision { reply, edits })
 }

@@ -36,6 +36,10 @@ pub(crate) fn log() -> Vec<Entry> {
         vec![Operation::PutUntil { key: b"c", value: b"3", expiry: Expiry::With(LeaseId(1)) }],
         vec![Operation::Ingest, Operation::Put { key: b"g", value: b"5" }],
         vec![Operation::DeleteRange { start: b"g", end: b"h" }],
+        vec![
+            Operation::Assume(Condition { key: b"n", expected: Expected::Exists(false) }),
+            Operation::Add { key: b"n", sum: Some(b"1"), expiry: None, is_new: true, position: 0 },
+        ],
         // A compaction to revision 0.
         vec![Operation::Etcd(EtcdOperation::Call { encoded: b"\x10\0", generation: 0, is_small: true })],
         vec![Operation::PinSnapshot { keep_ms: 9000 }],

@@ -2,6 +2,7 @@
 //!
 //! Not here: the same calls under faults (nemesis, languages), and in each client (tests/clients).
 
+mod adds;
 mod bounded_work;
 mod counters;
 mod deletions;

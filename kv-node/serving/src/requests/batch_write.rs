@@ -1,4 +1,4 @@
-//! The `BatchWrite` request: atomically writes and deletes several keys if all its conditions hold.
+//! The `BatchWrite` request: atomically writes, deletes and adds to several keys if all its conditions hold.
 
 use std::time::Duration;
 
@@ -45,10 +45,6 @@ fn copied_version(operation: &WriteOperation) -> Option<EtcdVersion> {
     if let Some(WireOperation::Put(put)) = &operation.operation { put.etcd } else { None }
 }
 
-fn has_copied_entries(request: &BatchWriteRequest) -> bool {
-    request.operations.iter().any(|operation| copied_version(operation).is_some())
-}
-
 /// Makes a batch that copies into an etcd keyspace keep the source's attributes, and pause the keyspace's leases.
 /// `operations` ends with one element for each operation of the request.
 pub(super) fn mark_etcd_copy(
@@ -56,7 +52,7 @@ pub(super) fn mark_etcd_copy(
     call: &Call<'_>,
     operations: &mut Vec<Operation<'_>>,
 ) -> Result<(), ServiceError> {
-    if has_copied_entries(request) {
+    if request.operations.iter().any(|operation| copied_version(operation).is_some()) {
         call.check_level(ETCD_COPIES)?;
     } else if header_of(&request.header).link == 0
         || request.operations.is_empty()
@@ -118,10 +114,9 @@ impl Kind for BatchWriteRequest {
     }
 
     fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
-        if has_copied_entries(self) {
-            touch(Verb::Write, KeyScope::Range(KeyRange::all()))?;
-        }
-        writes(self).check_access(touch)
+        writes(self).check_access(touch, |put| {
+            put.etcd.map_or(Ok(()), |_| touch(Verb::Write, KeyScope::Range(KeyRange::all())))
+        })
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {
@@ -195,6 +190,8 @@ impl Write for BatchWriteRequest {
 impl KindResponse for BatchWriteResponse {
     fn bytes(&self) -> usize {
         self.current.as_ref().map_or(0, entry_bytes)
+            + self.bound_violation.as_ref().map_or(0, |violation| violation.key.len())
+            + size_of_val(self.values.as_slice())
     }
 }
 

@@ -24,6 +24,7 @@ impl<'r> KeyWrite<'r> {
         match operation.operation.as_ref()? {
             WireOperation::Put(put) => Some(Self::new(&put.key, Some(put.value.len()), put.expiry.as_ref())),
             WireOperation::Expire(expire) => Some(Self::new(&expire.key, None, expire.expiry.as_ref())),
+            WireOperation::Add(add) => Some(Self::new(&add.key, Some(0), add.expiry.as_ref())),
             WireOperation::Delete(_) => None,
         }
     }

@@ -87,7 +87,7 @@ fn conflict<'r>(request: &'r Request, response: &Response) -> Option<Observation
             write.condition.as_ref()
         }
         (Request::BatchWrite(write), Response::BatchWrite(result)) if !result.succeeded => {
-            write.conditions.get(result.failed_condition as usize)
+            write.conditions.get(result.failed_condition as usize).filter(|_| result.bound_violation.is_none())
         }
         // This response does not say which condition failed.
         (Request::Transact(write), Response::Transact(result)) if !result.succeeded && write.otherwise.is_empty() => {

@@ -13,7 +13,7 @@ use kv_proto::pb::v1::pipeline_reply::Response;
 use kv_proto::pb::v1::{ParticipateRequest, ParticipateResponse, ResponseHeader, TransactionState, TransactionStep};
 use kv_proto::timestamp::Timestamp;
 use kv_raft::clock::Clock;
-use kv_raft::command::{Operation, Versioned};
+use kv_raft::command::{Operation, Sums, Versioned};
 use kv_raft::transaction::{Commit, Prepared, Step, is_staged};
 
 use super::key_writes::KeyWrites;
@@ -233,9 +233,17 @@ fn committed(header: ResponseHeader, Commit { at, otherwise }: Commit, deleted: 
     })
 }
 
+/// Passes the results of a part's adds on to the coordinator.
+pub(super) fn with_sums(mut response: Response, sums: Sums) -> Response {
+    if let Response::Participate(vote) = &mut response {
+        vote.sums = sums.0;
+    }
+    response
+}
+
 impl KindResponse for ParticipateResponse {
     fn bytes(&self) -> usize {
-        self.current.as_ref().map_or(0, entry_bytes)
+        self.current.as_ref().map_or(0, entry_bytes) + self.sums.len()
     }
 }
 

@@ -20,8 +20,9 @@ use kv_proto::keys;
 use kv_proto::limits::TRANSACTION_SHARDS_MAX;
 use kv_proto::pb::v1::condition::Expected;
 use kv_proto::pb::v1::pipeline_call::Request;
+use kv_proto::pb::v1::write_operation::Operation;
 use kv_proto::pb::v1::{
-    BatchWriteResponse, Condition, KeptRange, KeyValue, ParticipateResponse, ResponseHeader, SnapshotPin,
+    BatchWriteResponse, Condition, KeptRange, KeyValue, ParticipateResponse, RefusedAdd, ResponseHeader, SnapshotPin,
     TakeSnapshotRequest, TransactionState, WriteOperation,
 };
 use kv_proto::timestamp::Timestamp;
@@ -79,10 +80,14 @@ pub fn parts(
         }
     }
     let mut primary = None;
-    for operation in operations {
+    for (operation, position) in operations.iter().zip(0..) {
         let shard = shard_of(operation.key())?;
         primary.get_or_insert(shard);
-        parts.entry(shard).or_default().operations.push(operation.clone());
+        let mut operation = operation.clone();
+        if let Some(Operation::Add(add)) = &mut operation.operation {
+            add.position = position;
+        }
+        parts.entry(shard).or_default().operations.push(operation);
     }
     for operation in otherwise {
         let shard = shard_of(operation.key())?;
@@ -154,6 +159,8 @@ pub enum Verdict {
         /// The current entry of that condition's key.
         current: Option<KeyValue>,
     },
+    /// All conditions hold, but an add is impossible.
+    AddRefused(RefusedAdd),
     /// A participant has aborted the transaction.
     Aborted,
     /// A participant will not prepare the transaction, and no longer remembers its outcome.
@@ -173,7 +180,7 @@ impl Verdict {
     pub fn label(&self) -> &'static str {
         match self {
             Self::Committed { .. } => "committed",
-            Self::Refused { .. } => "refused",
+            Self::Refused { .. } | Self::AddRefused(_) => "refused",
             Self::Aborted => "yielded",
             Self::Forgotten | Self::Undecided { .. } => "failed",
         }
@@ -192,6 +199,7 @@ pub fn combine_votes(answers: Vec<Result<ParticipateResponse, ServiceError>>) ->
     let mut aborted = false;
     let mut forgotten = false;
     let mut refused: Option<(u32, Option<KeyValue>)> = None;
+    let mut refused_add: Option<RefusedAdd> = None;
     let mut open: Option<ServiceError> = None;
     for answer in answers {
         let answer = match answer {
@@ -219,7 +227,9 @@ pub fn combine_votes(answers: Vec<Result<ParticipateResponse, ServiceError>>) ->
                 deleted_otherwise += answer.deleted;
             }
             TransactionState::Refused => {
-                if refused.as_ref().is_none_or(|(first, _)| answer.failed_condition < *first) {
+                if let Some(add) = answer.refused_add {
+                    refused_add = refused_add.filter(|first| first.position < add.position).or(Some(*add));
+                } else if refused.as_ref().is_none_or(|(first, _)| answer.failed_condition < *first) {
                     refused = Some((answer.failed_condition, answer.current));
                 }
             }
@@ -231,6 +241,11 @@ pub fn combine_votes(answers: Vec<Result<ParticipateResponse, ServiceError>>) ->
         commit,
         deleted: if commit.otherwise { deleted_otherwise } else { deleted },
     };
+    // A bound is reported only once all conditions are known to hold. Otherwise the duplicate of a completed transfer
+    // could be reported as an overdraft. A participant that answers a prepare with "aborted" has checked its conditions.
+    if let (Some(add), None, None, None, false) = (refused_add, committed, &refused, &open, forgotten) {
+        return Verdict::AddRefused(add);
+    }
     match (committed, refused, open) {
         // The response needs the delete counts of all participants.
         (Some(_), _, Some(error)) => Verdict::Undecided { error, prepared: true },
@@ -256,7 +271,8 @@ pub fn combine_snapshot_votes(answers: Vec<Result<ParticipateResponse, ServiceEr
     if committed == 0 || committed == answers.len() { combine_votes(answers) } else { Verdict::Aborted }
 }
 
-/// Converts a verdict into the client's response. `began` is the timestamp of the first attempt.
+/// Converts a verdict into the client's response, without the results of adds. `began` is the timestamp of the first
+/// attempt.
 pub fn response(
     verdict: Verdict,
     header: ResponseHeader,
@@ -271,6 +287,7 @@ pub fn response(
         Verdict::Refused { condition, current } => {
             Ok(BatchWriteResponse { failed_condition: condition, current, ..response })
         }
+        Verdict::AddRefused(_) => Ok(response),
         Verdict::Aborted => Err(yielded(began)),
         Verdict::Forgotten => Err(ServiceError::SessionStale { sequence }),
         Verdict::Undecided { error, .. } => Err(error),
@@ -280,6 +297,21 @@ pub fn response(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bound_is_reported_only_if_all_conditions_are_known_to_hold() {
+        use TransactionState::{Aborted, Forgotten, Prepared, Refused};
+        let add = |position| RefusedAdd { position, current: Some(0) };
+        let vote = |state: TransactionState| ParticipateResponse { state: state.into(), ..Default::default() };
+        let bound = |position| ParticipateResponse { refused_add: Some(Box::new(add(position))), ..vote(Refused) };
+        let beside = |other| combine_votes(vec![Ok(bound(1)), other]);
+        for (other, first) in [(vote(Prepared), 1), (vote(Aborted), 1), (bound(2), 1), (bound(0), 0)] {
+            assert_eq!(beside(Ok(other)), Verdict::AddRefused(add(first)));
+        }
+        assert_eq!(beside(Ok(vote(Refused))), Verdict::Refused { condition: 0, current: None });
+        assert_eq!(beside(Ok(vote(Forgotten))), Verdict::Forgotten);
+        assert_eq!(beside(Err(no_shard())), Verdict::Undecided { error: no_shard(), prepared: false });
+    }
 
     #[test]
     fn a_snapshot_repeats_an_earlier_commit_only_if_every_shard_has_it() {

@@ -29,9 +29,12 @@ pub fn mark(request: &mut Request, may_manage: impl FnOnce() -> bool) {
 /// Every batch of a replication stores the bookmark. Returns whether a batch stores nothing else, or is part of an
 /// administrator's rollback, whose size the undo log bounds.
 fn unblocks_standby(batch: &BatchWriteRequest, may_manage: impl FnOnce() -> bool) -> bool {
+    if batch.operations.iter().any(|one| one.as_add().is_some()) {
+        return false;
+    }
     let mut puts = batch.operations.iter().filter_map(|one| match &one.operation {
         Some(Operation::Put(put)) => Some(put),
-        Some(Operation::Delete(_) | Operation::Expire(_)) | None => None,
+        Some(Operation::Delete(_) | Operation::Expire(_) | Operation::Add(_)) | None => None,
     });
     let is_rollback = |put: &PutOperation| put.key == KEY && put.value.ends_with(ROLLBACK_SUFFIX);
     puts.clone().all(|put| put.key == KEY) || (puts.any(is_rollback) && may_manage())

@@ -27,6 +27,12 @@ impl Kind for TransactRequest {
         violations.count("conditions", self.conditions.len());
         violations.count("operations", self.operations.len() + self.otherwise.len());
         writes(self).check(violations);
+        for (field, operations) in [("operations", &self.operations), ("otherwise", &self.otherwise)] {
+            if let Some(position) = operations.iter().position(|operation| operation.as_add().is_some()) {
+                violations
+                    .add(format!("{field}[{position}].add"), "is not allowed in an if/else transaction: use a batch");
+            }
+        }
     }
 
     fn bytes(&self) -> usize {
@@ -38,7 +44,7 @@ impl Kind for TransactRequest {
     }
 
     fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
-        writes(self).check_access(touch)
+        writes(self).check_access(touch, |_| Ok(()))
     }
 
     fn audit_keys(&self) -> Vec<&[u8]> {

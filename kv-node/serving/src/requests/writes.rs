@@ -6,7 +6,7 @@ use kv_node_state::security::tenants::cipher::ENCRYPTION_OVERHEAD_BYTES;
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::ShardId;
 use kv_proto::key_range::KeyRange;
-use kv_proto::levels::{EXPIRY, FIRST, TRANSACTIONS};
+use kv_proto::levels::{BOUNDED_ADD, EXPIRY, FIRST, TRANSACTIONS};
 use kv_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use kv_proto::pb::v1::condition::Expected as WireExpected;
 use kv_proto::pb::v1::write_operation::Operation as WireOperation;
@@ -14,6 +14,7 @@ use kv_proto::pb::v1::{Condition as WireCondition, PutOperation, WriteOperation}
 use kv_proto::redis_rows::{Sort, ValueId, database};
 use kv_raft::command::{Condition, Expected, Operation};
 
+use super::counters::check_adds;
 use super::{
     AccessCheck, AccessError, Changes, ExpiryVisitor, KeyScope, Keys, RouteInput, Routed, Verb, condition,
     condition_bytes, expiry, kind_mismatch, level_of, level_of_condition, put,
@@ -43,10 +44,15 @@ impl<'a> Writes<'a> {
             }
         }
         self.check_overlaps(violations);
+        let mut has_adds = false;
         for (field, operations) in [("operations", self.operations), ("otherwise", self.otherwise)] {
             for (position, operation) in operations.iter().enumerate() {
                 check_operation(field, position, operation, violations);
+                has_adds |= operation.as_add().is_some();
             }
+        }
+        if has_adds {
+            check_adds(self.operations, violations);
         }
         violations.at_most("operations", self.bytes(), BATCH_BYTES_MAX);
     }
@@ -84,18 +90,20 @@ impl<'a> Writes<'a> {
 
     /// Returns whether either branch may increase the storage that `keyspace` uses.
     pub(super) fn adds_data(&self, keyspace: &str) -> bool {
-        self.any_put(|put| !frees_pages(put, keyspace))
+        self.any_add_or_put(|put| !frees_pages(put, keyspace))
     }
 
     /// Like [`Self::adds_data`], but ignores the replies that every Redis write stores for its retries, even `DEL`.
     pub(super) fn stores_values(&self, keyspace: &str) -> bool {
         let is_reply = |put: &PutOperation| Sort::Answers.matches(&put.key) && database(keyspace).is_some();
-        self.any_put(|put| !frees_pages(put, keyspace) && !is_reply(put))
+        self.any_add_or_put(|put| !frees_pages(put, keyspace) && !is_reply(put))
     }
 
-    fn any_put(&self, predicate: impl Fn(&PutOperation) -> bool) -> bool {
+    fn any_add_or_put(&self, predicate: impl Fn(&PutOperation) -> bool) -> bool {
         let mut operations = self.operations.iter().chain(self.otherwise);
-        operations.any(|one| matches!(&one.operation, Some(WireOperation::Put(put)) if predicate(put)))
+        operations.any(|one| {
+            one.as_add().is_some() || matches!(&one.operation, Some(WireOperation::Put(put)) if predicate(put))
+        })
     }
 
     /// Returns the shard that owns all keys, and the encoded keys.
@@ -115,8 +123,13 @@ impl<'a> Writes<'a> {
         Ok((shard, if ends.is_empty() { Keys::Many(keys) } else { Keys::WithRanges { keys, ends } }))
     }
 
-    /// Reports each key access. A condition counts as a read, because its failure returns the current value.
-    pub(super) fn check_access(&self, touch: AccessCheck<'_>) -> Result<(), AccessError> {
+    /// Reports each key access. A condition counts as a read, because its failure returns the current value, and so does
+    /// an add. `check_put` authorizes the other fields of each put.
+    pub(super) fn check_access(
+        &self,
+        touch: AccessCheck<'_>,
+        check_put: impl Fn(&PutOperation) -> Result<(), AccessError>,
+    ) -> Result<(), AccessError> {
         for condition in self.conditions {
             touch(
                 Verb::Read,
@@ -129,7 +142,14 @@ impl<'a> Writes<'a> {
             )?;
         }
         let mut operations = self.operations.iter().chain(self.otherwise);
-        operations.try_for_each(|operation| touch(Verb::Write, KeyScope::Key(operation.key())))
+        operations.try_for_each(|operation| {
+            touch(Verb::Write, KeyScope::Key(operation.key()))?;
+            match &operation.operation {
+                Some(WireOperation::Put(put)) => check_put(put),
+                Some(WireOperation::Add(add)) => touch(Verb::Read, KeyScope::Key(&add.key)),
+                Some(WireOperation::Delete(_) | WireOperation::Expire(_)) | None => Ok(()),
+            }
+        })
     }
 
     /// Returns the minimum feature level for the whole batch.
@@ -137,6 +157,7 @@ impl<'a> Writes<'a> {
         let of = |operation: &WriteOperation| match &operation.operation {
             Some(WireOperation::Put(put)) => level_of(put.expiry.as_ref()),
             Some(WireOperation::Expire(expire)) => level_of(expire.expiry.as_ref()).max(EXPIRY),
+            Some(WireOperation::Add(_)) => BOUNDED_ADD,
             Some(WireOperation::Delete(_)) | None => FIRST,
         };
         let goes_by = self.conditions.iter().map(level_of_condition).max().unwrap_or(FIRST);
@@ -195,7 +216,8 @@ fn check_operation(field: &str, position: usize, operation: &WriteOperation, vio
         Some(WireOperation::Put(put)) => ("put", &put.key, &put.value, put.expiry.as_ref()),
         Some(WireOperation::Delete(delete)) => ("delete", &delete.key, &[], None),
         Some(WireOperation::Expire(expire)) => ("expire", &expire.key, &[], expire.expiry.as_ref()),
-        None => return violations.add(format!("{field}[{position}]"), "is neither put nor delete nor expire"),
+        Some(WireOperation::Add(add)) => ("add", &add.key, &[], add.expiry.as_ref()),
+        None => return violations.add(format!("{field}[{position}]"), "is neither put nor delete nor expire nor add"),
     };
     violations.expiry(&format_args!("{field}[{position}].{kind}.expiry"), expiry);
     // Format the field's path only if there is a violation.
@@ -212,15 +234,20 @@ fn operation<'k>(wire: &'k WriteOperation, key: &'k [u8]) -> Option<Operation<'k
         WireOperation::Put(wire) => put(key, &wire.value, wire.expiry.as_ref()),
         WireOperation::Delete(_) => Operation::Delete { key },
         WireOperation::Expire(expire) => Operation::Expire { key, expiry: expiry(expire.expiry.as_ref()) },
+        // The leader fills in the rest (`counters`).
+        WireOperation::Add(add) => {
+            Operation::Add { key, expiry: expiry(add.expiry.as_ref()), sum: None, is_new: false, position: 0 }
+        }
     })
 }
 
-/// Visits the expiry of every put and TTL change.
+/// Visits the expiry of every put, add and TTL change.
 pub(super) fn for_each_expiry(operations: &mut [WriteOperation], visit: ExpiryVisitor<'_>) {
     for operation in operations {
         match &mut operation.operation {
             Some(WireOperation::Put(put)) => visit(&mut put.expiry),
             Some(WireOperation::Expire(expire)) => visit(&mut expire.expiry),
+            Some(WireOperation::Add(add)) => visit(&mut add.expiry),
             Some(WireOperation::Delete(_)) | None => {}
         }
     }

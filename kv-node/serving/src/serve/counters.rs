@@ -1,23 +1,25 @@
-//! Serves increments at a shard's leader, in rounds: one task per key reads the counter, and proposes all queued
-//! increments together.
+//! Serves increments and batches with adds at a shard's leader, in rounds: one task per shard reads the counters, and
+//! proposes all queued writes together.
 //!
-//! Invariants: a key has a queue exactly while its task runs; correctness does not depend on the read, because each
-//! command checks the state that it was computed from.
+//! Invariants: a shard has a queue exactly while its task runs; correctness does not depend on the reads, because each
+//! command checks the state that it was computed from; repeated writes go first, so new ones cannot outdate them.
 //!
-//! Not here: building the commands (`requests::increment`); waiting for transactions (`txn::wait`).
+//! Not here: building the commands (`requests::counters`); waiting for transactions (`txn::wait`).
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_node_state::errors::{self, internal};
+use futures::future::join_all;
+use kv_node_state::errors;
+use kv_node_state::security::tenants::cipher::TenantCipher;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::ShardId;
 use kv_proto::pb::v1::pipeline_call::Request;
 use kv_proto::pb::v1::pipeline_reply::Response;
-use kv_proto::pb::v1::{Consistency, IncrementRequest, ReadOptions};
+use kv_proto::pb::v1::{Consistency, ReadOptions, RefusedAdd};
 use kv_raft::command::{Reply, Versioned};
 use kv_raft::data_engine::ReadKeys;
 use kv_raft::panics::{Scope, contain_future};
@@ -27,163 +29,216 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::{LocalTarget, Server, check_write};
-use crate::requests::increment::Counter;
-use crate::requests::{self, local};
+use crate::requests::counters::chain::{Chain, Counter, Counters};
+use crate::requests::{self, Keys, counters, local};
 
-/// The maximum number of increments in a round. It bounds the work that one wrong assumption wastes.
-const ROUND_INCREMENTS_MAX: usize = 512;
+/// A round is full with this many writes, keys or bytes. They bound the work that one wrong assumption wastes.
+const ROUND_WRITES_MAX: usize = 1024;
+const ROUND_KEYS_MAX: usize = 4096;
+const ROUND_BYTES_MAX: u64 = 1 << 20;
 
-/// A counter's shard and encoded key.
-type CounterId = (ShardId, Bytes);
+/// The lowest limit on the writes of a round, while assumptions keep failing.
+const ROUND_WRITES_MIN: usize = 16;
 
-struct QueuedIncrement {
+/// A write is starving once it was outdated this often. The first time usually follows a duplicate or a failed
+/// condition earlier in its round.
+const STARVING_AFTER: u32 = 2;
+
+struct QueuedWrite {
     request: Request,
+    keys: Keys,
     target: LocalTarget,
     deadline: Instant,
+    times_outdated: u32,
     respond: oneshot::Sender<Result<Response, ServiceError>>,
 }
 
-impl QueuedIncrement {
+impl QueuedWrite {
     fn finish(self, result: Result<Response, ServiceError>) {
         // The request may have timed out.
         let _ = self.respond.send(result);
     }
+
+    /// Returns the encoded key and the user key of each add.
+    fn counters(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+        counters::keys(&self.request, &self.keys)
+    }
+
+    /// Returns whether the leader's assumption was wrong. An increment has no other condition.
+    fn is_outdated(&self, result: &ProposeResult) -> bool {
+        matches!((&self.request, result), (_, Ok(Reply::Outdated)) | (Request::Increment(_), Ok(Reply::Refused { .. })))
+    }
 }
 
-/// The increments that wait for a round. Admission control bounds their number.
+/// The writes that wait for a round. Admission control bounds their number.
 #[derive(Default)]
-pub(super) struct CounterQueues(Mutex<HashMap<CounterId, VecDeque<QueuedIncrement>>>);
+pub(super) struct CounterQueues(Mutex<HashMap<ShardId, VecDeque<QueuedWrite>>>);
 
 impl CounterQueues {
-    /// Queues an increment. Returns whether the caller must start the key's task.
-    fn push(&self, id: CounterId, increment: QueuedIncrement) -> bool {
+    /// Queues a write. Returns whether the caller must start the shard's task.
+    fn push(&self, shard: ShardId, write: QueuedWrite) -> bool {
         let mut queues = self.0.lock();
-        let entry = queues.entry(id);
+        let entry = queues.entry(shard);
         let is_first = matches!(entry, Entry::Vacant(_));
-        entry.or_default().push_back(increment);
+        entry.or_default().push_back(write);
         is_first
     }
 
-    /// Fills `round` from the queue. If it stays empty, removes the queue and returns false.
-    fn fill(&self, id: &CounterId, round: &mut Vec<QueuedIncrement>) -> bool {
+    /// Returns the next round, which starts with the `outdated` writes. If there is none, removes the queue.
+    fn next_round(&self, shard: ShardId, outdated: Vec<QueuedWrite>, writes_max: usize) -> Option<Vec<QueuedWrite>> {
         let mut queues = self.0.lock();
-        if let Some(queue) = queues.get_mut(id) {
-            round.extend(queue.drain(..queue.len().min(ROUND_INCREMENTS_MAX - round.len())));
+        let queue = queues.get_mut(&shard)?;
+        outdated.into_iter().rev().for_each(|write| queue.push_front(write));
+        let mut round = Vec::with_capacity(queue.len().min(writes_max));
+        let mut keys = 0;
+        let mut bytes = 0;
+        while round.len() < writes_max
+            && keys < ROUND_KEYS_MAX
+            && bytes < ROUND_BYTES_MAX
+            && let Some(write) = queue.pop_front()
+        {
+            if !write.respond.is_closed() {
+                keys += write.keys.as_slice().len();
+                bytes += requests::cost(&write.request);
+                round.push(write);
+            }
         }
         if round.is_empty() {
-            queues.remove(id);
+            queues.remove(&shard);
+            return None;
         }
-        !round.is_empty()
+        Some(round)
     }
 }
 
 impl Server {
-    /// Applies an increment of the encoded `key` on the local replica.
-    pub(super) async fn increment(
+    /// Applies an increment, or a batch or prepare with adds, on the local replica.
+    pub(super) async fn add_to_counters(
         &self,
         target: &LocalTarget,
         request: &Request,
-        key: &Bytes,
+        keys: &Keys,
         deadline: Instant,
     ) -> Result<Response, ServiceError> {
         let (respond, response) = oneshot::channel();
-        let id = (target.shard.id(), key.clone());
-        let queued = QueuedIncrement { request: request.clone(), target: target.clone(), deadline, respond };
-        if self.counters.push(id.clone(), queued) {
-            self.coordinator.spawn(self.clone().run_counter(id));
+        let shard = target.shard.id();
+        let write = QueuedWrite {
+            request: request.clone(),
+            keys: keys.clone(),
+            target: target.clone(),
+            deadline,
+            times_outdated: 0,
+            respond,
+        };
+        if self.counters.push(shard, write) {
+            self.coordinator.spawn(self.clone().run_counter_rounds(shard));
         }
         match timeout_at(deadline, response).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(errors::outcome_unknown(target.shard.id())),
+            Ok(Err(_)) => Err(errors::outcome_unknown(shard)),
             Err(_) => Err(errors::deadline("propose", Outcome::Unknown)),
         }
     }
 
-    /// Runs rounds until the key's queue is empty.
-    async fn run_counter(self, id: CounterId) {
-        let (_, key) = &id;
-        let mut round = Vec::new();
-        let mut reservation = None;
-        while self.counters.fill(&id, &mut round) {
-            round.retain(|queued| !queued.respond.is_closed());
-            round = contain_future(Scope::Request, self.counter_round(key, round)).await.unwrap_or_default();
-            if !round.is_empty() {
-                // Other writes changed the key. Make them wait, so that they cannot starve the increments.
-                self.shared.reservations.hold(key, *reservation.get_or_insert_with(rand::random));
-            } else if let Some(owner) = reservation.take() {
-                self.shared.reservations.release(std::iter::once(key.as_ref()), owner);
+    /// Runs rounds until the shard's queue is empty.
+    async fn run_counter_rounds(self, shard: ShardId) {
+        let reservations = &self.shared.reservations;
+        let owner = rand::random();
+        let mut reserved = BTreeSet::<Bytes>::new();
+        let mut outdated = Vec::new();
+        let mut writes_max = ROUND_WRITES_MAX;
+        while let Some(round) = self.counters.next_round(shard, outdated, writes_max) {
+            let count = round.len();
+            outdated = contain_future(Scope::Request, self.counter_round(round)).await.unwrap_or_default();
+            // Other writes keep changing these counters. Make them wait, and risk less work meanwhile.
+            let starving = outdated.iter().filter(|write| write.times_outdated >= STARVING_AFTER);
+            let contended: BTreeSet<Bytes> =
+                starving.flat_map(QueuedWrite::counters).map(|(key, _)| key.clone()).collect();
+            contended.iter().for_each(|key| reservations.hold(key, owner));
+            if !reserved.is_empty() {
+                reservations.release(reserved.difference(&contended).map(|key| &key[..]), owner);
             }
+            let proven = if contended.is_empty() { writes_max } else { count - outdated.len() };
+            writes_max = (2 * proven).clamp(ROUND_WRITES_MIN, ROUND_WRITES_MAX);
+            reserved = contended;
         }
     }
 
-    /// Responds to the increments of one round. Returns those that must be repeated.
-    async fn counter_round(&self, key: &Bytes, mut round: Vec<QueuedIncrement>) -> Vec<QueuedIncrement> {
-        if let Err(error) = self.try_counter_round(key, &mut round).await {
-            round.drain(..).for_each(|queued| queued.finish(Err(error.clone())));
+    /// Responds to the writes of one round. Returns those that must be repeated.
+    async fn counter_round(&self, mut round: Vec<QueuedWrite>) -> Vec<QueuedWrite> {
+        if let Err(error) = self.try_counter_round(&mut round).await {
+            round.drain(..).for_each(|write| write.finish(Err(error.clone())));
         }
         round
     }
 
-    /// Leaves in `round` the increments that were not applied. Fails only before it has proposed any.
-    async fn try_counter_round(&self, key: &Bytes, round: &mut Vec<QueuedIncrement>) -> Result<(), ServiceError> {
-        let Some(last) = round.iter().max_by_key(|queued| queued.deadline) else { return Ok(()) };
-        let user_key = as_increment(&last.request)?.key.clone();
+    /// Leaves in `round` the writes that were outdated. Fails only before it has proposed any.
+    async fn try_counter_round(&self, round: &mut Vec<QueuedWrite>) -> Result<(), ServiceError> {
+        let Some(last) = round.iter().max_by_key(|write| write.deadline) else { return Ok(()) };
+        requests::refuse_redis(&last.target.view, &last.target.space, "INCRBY or a script")?;
         let cipher = self.shared.cipher(last.target.space.id.0)?;
-        let current = read(&self.local(&last.target, last.deadline), key).await?;
-        let mut counter = Counter::new(&user_key, key, cipher.as_deref(), current)?;
+        let cipher = cipher.as_deref();
+        let mut chain = Chain::new(cipher, read_all(&self.local(&last.target, last.deadline), round, cipher).await);
         let mut results = ProposeResults::default();
+        let mut proposals = Vec::with_capacity(round.len());
+        for (number, write) in round.iter().enumerate() {
+            proposals.push(self.propose_in_chain(&mut chain, write, results.slot(number)));
+        }
+        drop(chain);
         let mut proposed = HashMap::with_capacity(round.len());
-        for (number, queued) in round.drain(..).enumerate() {
-            match self.propose_increment(&mut counter, &queued, results.slot(number)) {
-                Ok(()) => _ = proposed.insert(number, queued),
-                Err(error) => queued.finish(Err(error)),
+        for (number, (write, proposal)) in round.drain(..).zip(proposals).enumerate() {
+            match proposal {
+                Ok(impossible) => _ = proposed.insert(number, (write, impossible)),
+                Err(error) => write.finish(Err(error)),
             }
         }
         while !proposed.is_empty() {
             for (number, result) in poll_fn(|context| results.poll_some(context)).await {
-                let Some(queued) = proposed.remove(&number) else { continue };
-                if matches!(result, Ok(Reply::Refused { .. })) {
-                    round.push(queued);
-                } else {
-                    let response = self.increment_response(&counter, &queued, result);
-                    queued.finish(response);
+                let Some((mut write, impossible)) = proposed.remove(&number) else { continue };
+                if write.is_outdated(&result) {
+                    write.times_outdated += 1;
+                    round.push(write);
+                    continue;
                 }
+                let response = self.local(&write.target, write.deadline).reply(result).and_then(|(header, reply)| {
+                    counters::response(&write.request, header, reply, impossible, cipher, &self.shared.clock)
+                });
+                write.finish(response);
             }
         }
         Ok(())
     }
 
-    fn propose_increment(
+    /// Proposes the next write of a chain. Returns its first impossible add, if any.
+    fn propose_in_chain<'r>(
         &self,
-        counter: &mut Counter<'_>,
-        queued: &QueuedIncrement,
+        chain: &mut Chain<'r>,
+        write: &'r QueuedWrite,
         slot: ResultSlot<'_>,
-    ) -> Result<(), ServiceError> {
-        let call = self.local(&queued.target, queued.deadline);
-        check_write(&call, &queued.request)?;
-        call.follow(requests::header(&queued.request));
-        call.propose(counter.add(as_increment(&queued.request)?)?, slot, Duration::ZERO)
-    }
-
-    fn increment_response(
-        &self,
-        counter: &Counter<'_>,
-        queued: &QueuedIncrement,
-        result: ProposeResult,
-    ) -> Result<Response, ServiceError> {
-        match self.local(&queued.target, queued.deadline).reply(result)? {
-            (header, Reply::Counted { commit, value }) => counter.response(header, commit, &value),
-            (_, Reply::Aborted) => Err(counter.refusal()),
-            (header, reply) => requests::response(&queued.request, header, reply, &self.shared.clock),
-        }
+    ) -> Result<Option<RefusedAdd>, ServiceError> {
+        let QueuedWrite { request, keys, target, deadline, .. } = write;
+        let call = self.local(target, *deadline);
+        check_write(&call, request)?;
+        call.follow(requests::header(request));
+        let evaluation = chain.push(request, keys)?;
+        call.propose(evaluation.command(&call, request, keys)?, slot, Duration::ZERO)?;
+        Ok(evaluation.impossible)
     }
 }
 
-fn as_increment(request: &Request) -> Result<&IncrementRequest, ServiceError> {
-    let Request::Increment(increment) = request else {
-        return Err(internal("another request was queued as an increment", Outcome::NotApplied));
-    };
-    Ok(increment)
+/// Reads each counter of a round once. Reads from disk run concurrently.
+async fn read_all<'r>(call: &local::Call<'_>, round: &'r [QueuedWrite], cipher: Option<&TenantCipher>) -> Counters<'r> {
+    let mut keys = BTreeMap::new();
+    for write in round {
+        keys.extend(write.counters());
+    }
+    let mut reads = Vec::with_capacity(keys.len());
+    for (key, user_key) in keys {
+        reads.push(
+            async move { (&key[..], read(call, key).await.and_then(|found| Counter::new(cipher, user_key, found))) },
+        );
+    }
+    join_all(reads).await.into_iter().collect()
 }
 
 /// Reads the replica's current version of a key, without confirming leadership.

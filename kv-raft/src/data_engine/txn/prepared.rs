@@ -142,6 +142,7 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
         | Operation::Delete { key }
         | Operation::PutUntil { key, .. }
         | Operation::Patch { key, .. }
+        | Operation::Add { key, .. }
         | Operation::SetCounter { key, .. }
         | Operation::DeleteRange { start: key, .. }
         | Operation::Expire { key, .. } => Some(key),
@@ -152,6 +153,7 @@ pub(crate) fn accesses<'c>(command: &'c Command<'_>) -> impl Iterator<Item = (&'
         | Operation::Since { .. }
         | Operation::HeldBy { .. }
         | Operation::Unpin { .. }
+        | Operation::Assume(_)
         | Operation::Ingest
         | Operation::Etcd(_)
         | Operation::Otherwise => None,

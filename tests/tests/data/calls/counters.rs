@@ -1,4 +1,4 @@
-//! Counters are atomic, and a retried increment is applied exactly once, even after a failover, a split or a merge.
+//! Counters are atomic, and a retried increment or add is applied exactly once, even after a failover, split or merge.
 //!
 //! Both hold in plain and in encrypted keyspaces. An increment keeps the key's expiry, and refuses overflows and values
 //! that are not integers.
@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use kv_client::{Keyspace, Outcome, ServiceError, TimeToLive};
-use kv_proto::pb::v1::IncrementRequest;
+use kv_proto::pb::v1::{BatchWriteRequest, IncrementRequest};
 use kv_tests::clients::raw;
 use kv_tests::cluster::Cluster;
 use kv_tests::cluster::settings::Settings;
@@ -17,13 +17,14 @@ use kv_tests::files::files_below;
 use kv_tests::wait;
 use kv_tier::{HANG_TIMEOUT, choose};
 
+use super::adds::add;
 use super::in_session;
 use crate::combinations::site::{HOUR, Site, await_deleted, events, keys, report};
 
 /// The names and kvctl options of a plain and an encrypted keyspace.
-const KEYSPACES: [(&str, &str); 2] = [("plain", ""), ("encrypted", " --tenant acme")];
+pub(super) const KEYSPACES: [(&str, &str); 2] = [("plain", ""), ("encrypted", " --tenant acme")];
 
-fn settings() -> Settings {
+pub(super) fn settings() -> Settings {
     Settings::default().secure().shards(1).line("flush_interval = \"500ms\"")
 }
 
@@ -91,6 +92,7 @@ async fn the_first_expiry_stays(keyspace: &Keyspace) -> Result<()> {
     let first = expiry("timed").await?;
     keyspace.increment("timed", 1).ttl(2 * HOUR).await?;
     keyspace.increment("timed", 1).await?;
+    keyspace.batch().add("timed", 1, ..).await?;
     ensure!(first != 0 && expiry("timed").await? == first, "the expiry time has changed");
     keyspace.expire("timed", Duration::from_millis(1)).await?;
     await_deleted(keyspace, "timed").await?;
@@ -101,6 +103,7 @@ async fn the_first_expiry_stays(keyspace: &Keyspace) -> Result<()> {
     let lease = keyspace.lease(HOUR).grant().await?;
     keyspace.put("attached", "5").lease(lease).await?;
     ensure!(keyspace.increment("attached", 1).await?.value == 6);
+    ensure!(keyspace.batch().add("attached", 1, ..).with_values().await?.values == [7]);
     ensure!(keyspace.revoke_lease(lease).await?);
     await_deleted(keyspace, "attached").await
 }
@@ -109,7 +112,8 @@ async fn the_maximum_age_applies(keyspace: &Keyspace) -> Result<()> {
     for _ in 0..2 {
         keyspace.increment("unlimited", 1).await?;
         keyspace.increment("longer", 1).ttl(2 * HOUR).await?;
-        for key in ["unlimited", "longer"] {
+        keyspace.batch().add("added", 1, ..).await?;
+        for key in ["unlimited", "longer", "added"] {
             let ttl = keyspace.ttl(key).await?;
             ensure!(matches!(ttl, Some(TimeToLive::Left(left)) if left <= HOUR), "{key}: {ttl:?}");
         }
@@ -178,6 +182,8 @@ async fn no_file_holds_an_encrypted_counter(site: &Site) -> Result<()> {
     keyspace.increment("secret", DELTA).await?;
     site.run("tenant rotate acme").await?;
     ensure!(keyspace.increment("secret", DELTA).await?.value == 2 * DELTA);
+    let across_shards = keys("secret/").iter().fold(keyspace.batch(), |batch, key| batch.add(key, DELTA, DELTA..));
+    ensure!(across_shards.await?.applied());
     site.client.increment("control", CONTROL).await?;
     wait::until("a file to hold the unencrypted counter", HANG_TIMEOUT, || async {
         ensure!(is_on_disk(&site.cluster, CONTROL)?);
@@ -190,7 +196,18 @@ async fn no_file_holds_an_encrypted_counter(site: &Site) -> Result<()> {
     Ok(())
 }
 
-/// Sends the same increment to each keyspace through each running node. Returns each keyspace's value and version.
+/// Sends a transfer between keys on either side of the split point, and checks the balances in its response.
+async fn send_transfer(address: &str, keyspace: &str, sequence: u64, expected: i64) -> Result<()> {
+    let operations = vec![add("y", 5), add("a", -5)];
+    let request = BatchWriteRequest { header: in_session(keyspace, sequence), conditions: Vec::new(), operations };
+    let send = || async { Ok(raw::kv(address).await?.batch_write(request.clone()).await?.into_inner()) };
+    let response = wait::until(&format!("a transfer in {keyspace}"), HANG_TIMEOUT, send).await?;
+    ensure!(response.values == [expected, -expected], "transfer {sequence} in {keyspace}: {response:?}");
+    Ok(())
+}
+
+/// Sends the same increment and transfer to each keyspace through each running node. Returns the increment's value and
+/// version in each keyspace.
 async fn send_increment(cluster: &Cluster) -> Result<Vec<(i64, u64)>> {
     let mut results = Vec::new();
     for (name, _) in KEYSPACES {
@@ -199,6 +216,7 @@ async fn send_increment(cluster: &Cluster) -> Result<Vec<(i64, u64)>> {
         for node in cluster.nodes().filter(|node| node.is_started()) {
             let send = || async { Ok(raw::kv(&node.address()).await?.increment(request.clone()).await?.into_inner()) };
             let response = wait::until(&format!("an increment in {name}"), HANG_TIMEOUT, send).await?;
+            send_transfer(&node.address(), name, 3, 5).await?;
             of_nodes.push((response.value, response.commit_timestamp));
         }
         of_nodes.dedup();
@@ -277,7 +295,13 @@ async fn a_retried_increment_returns_its_first_result_after_overwrites_failovers
         let address = site.cluster.node(1).address();
         let send = || async { Ok(raw::kv(&address).await?.increment(second.clone()).await?.into_inner().value) };
         ensure!(wait::until("an increment in the new shard", HANG_TIMEOUT, send).await? == 101);
+        // Each shard stores one sum of this transfer.
+        for _ in 0..2 {
+            send_transfer(&address, keyspace.name(), 4, 10).await?;
+        }
         admin.merge_and_wait(*shard).await?;
+        send_transfer(&address, keyspace.name(), 4, 10).await?;
+        ensure!(keyspace.get("y").await?.is_some_and(|entry| entry.value == "10"), "a retry changed a balance");
         repeat(&site.cluster, "a merge").await?;
         ensure!(wait::until("an increment in the merged shard", HANG_TIMEOUT, send).await? == 101);
         ensure!(keyspace.get("z").await?.is_some_and(|entry| entry.value == "101"), "a retry changed the counter");

@@ -25,6 +25,7 @@ const NO_RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 #[derive(Clone, Copy, Debug)]
 enum Call {
     Increment,
+    Add,
     Delete,
     DryRun,
     Count,
@@ -33,10 +34,10 @@ enum Call {
 }
 
 impl Call {
-    const WRITES: [Self; 2] = [Self::Increment, Self::Delete];
+    const WRITES: [Self; 3] = [Self::Increment, Self::Add, Self::Delete];
 
-    fn all(version: Timestamp) -> [Self; 6] {
-        [Self::Increment, Self::Delete, Self::DryRun, Self::Count, Self::Reverse, Self::WatchAfter(version)]
+    fn all(version: Timestamp) -> [Self; 7] {
+        [Self::Increment, Self::Add, Self::Delete, Self::DryRun, Self::Count, Self::Reverse, Self::WatchAfter(version)]
     }
 
     async fn send(self, keyspace: &Keyspace, prefix: &str, timeout: Duration) -> Result<()> {
@@ -44,6 +45,7 @@ impl Call {
         let delete = keyspace.delete_prefix(prefix).timeout(timeout);
         match self {
             Self::Increment => keyspace.increment(prefix, 1).timeout(timeout).await.map(drop)?,
+            Self::Add => keyspace.batch().add(prefix, 1, ..).timeout(timeout).await.map(drop)?,
             Self::Delete => delete.await.map(drop)?,
             Self::DryRun => delete.dry_run().await.map(drop)?,
             Self::Count => scan.count().await.map(drop)?,
@@ -102,6 +104,7 @@ async fn counters_and_range_calls_stay_within_a_roles_prefix_in_an_encrypted_key
         reads_show_secrets(&reader, version).await,
     ])?;
     ensure!(owner.increment("app/counter", 5).await?.value == 5);
+    ensure!(owner.batch().add("app/counter", -5, 0..).with_values().await?.values == [0]);
     let result = owner.delete_prefix("app/").await?;
     ensure!(result.atomic && result.deleted == keys("").len() as u64 + 1, "{result:?}");
     let left = content(&operator, "").await?;
@@ -123,12 +126,13 @@ async fn a_space_quota_stops_only_increments_and_rate_limits_also_count_range_ca
         expect_refusal(Call::Increment.send(&keyspace, "counter", NO_RETRY_TIMEOUT).await, "space of tenant")
     })
     .await?;
+    expect_refusal(Call::Add.send(&keyspace, "counter", NO_RETRY_TIMEOUT).await, "space of tenant")?;
     reads_show_secrets(&keyspace, version).await?;
     ensure!(keyspace.delete_prefix("app/").await?.deleted == keys("").len() as u64);
 
     site.run("tenant update acme --bytes 1GiB --ops 3").await?;
     ensure!(keyspace.delete_prefix("many/").await?.deleted == 500);
-    for call in [Call::Increment, Call::Delete, Call::DryRun, Call::Count, Call::Reverse] {
+    for call in [Call::Increment, Call::Add, Call::Delete, Call::DryRun, Call::Count, Call::Reverse] {
         wait::until(&format!("a burst of {call:?} to meet the limit"), HANG_TIMEOUT, || async {
             let burst = join_all((0..12).map(|_| call.send(&keyspace, "app/", Duration::from_millis(250)))).await;
             ensure!(burst.into_iter().any(|result| expect_refusal(result, "operations/s").is_ok()));

@@ -23,16 +23,17 @@ use kv_proto::pb::v1::{
     TransactResponse, TransactionState, TransactionStep,
 };
 use kv_proto::timestamp::Timestamp;
+use kv_raft::command::Sums;
 use kv_raft::failpoint;
 use kv_raft::transaction::encode_participants;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::reference::TransactionRef;
 use super::resolve::Resolution;
-use crate::requests;
 use crate::requests::parts::{
     TransactionPart, Verdict, combine_snapshot_votes, combine_votes, parts, parts_of_snapshot, response,
 };
+use crate::requests::{self, counters};
 use crate::serve::{RouteStep, Server};
 
 /// Backoff after a stale route, while this node's catalog catches up with the shard's new range.
@@ -48,6 +49,8 @@ struct PrepareOutcome {
     began: Timestamp,
     /// The highest commit timestamp that a participant reported, including this transaction's own.
     seen: u64,
+    /// The results of the adds of all parts.
+    sums: Sums,
 }
 
 impl Server {
@@ -102,7 +105,8 @@ impl Server {
             return Box::pin(self.take_snapshot(header, &parts, deadline)).await;
         }
         let parts = parts(request, &routing, &space)?;
-        let PrepareOutcome { verdict, transaction, began, seen } =
+        let cipher = if counters::has_adds(request) { self.shared.cipher(space.id.0)? } else { None };
+        let PrepareOutcome { verdict, transaction, began, seen, sums } =
             Box::pin(self.try_to_commit(header, &parts, deadline)).await?;
         let mut succeeded = false;
         if let Verdict::Committed { commit, .. } = &verdict {
@@ -110,7 +114,13 @@ impl Server {
             self.spawn_resolution(transaction.clone(), Resolution::Commit(*commit));
         }
         let answered_by = self.header_of(&transaction, seen);
-        let done = response(verdict, answered_by, transaction.session.sequence, began)?;
+        if let Verdict::AddRefused(add) = verdict {
+            return counters::refusal(request, answered_by, add);
+        }
+        let mut done = response(verdict, answered_by, transaction.session.sequence, began)?;
+        if done.succeeded {
+            done.values = counters::values(request, &sums, cipher.as_deref())?;
+        }
         if matches!(request, Request::BatchWrite(_)) {
             return Ok(Response::BatchWrite(done));
         }
@@ -128,7 +138,8 @@ impl Server {
         // Writers wait longer for an older snapshot. A snapshot that cannot succeed must not gain that priority.
         let began = if self.have_quorum(parts.iter().map(|(shard, _)| *shard)) { header.began } else { 0 };
         let header = &RequestHeader { began, ..header.clone() };
-        let PrepareOutcome { verdict, transaction, began, seen } = self.try_to_commit(header, parts, deadline).await?;
+        let PrepareOutcome { verdict, transaction, began, seen, .. } =
+            self.try_to_commit(header, parts, deadline).await?;
         let Verdict::Committed { commit, .. } = verdict else {
             // A snapshot changes no data, so aborting is safe whatever other participants decided.
             self.spawn_resolution(transaction.clone(), Resolution::Abort);
@@ -221,6 +232,8 @@ impl Server {
         let reported = answers.iter().flatten().filter_map(|answer| answer.header.as_ref());
         let seen = reported.map(|header| header.timestamp).max().unwrap_or(0);
         let has_committed = answers.iter().flatten().any(|answer| answer.state() == TransactionState::Committed);
+        let with_sums = answers.iter().flatten().filter(|answer| !answer.sums.is_empty());
+        let sums = with_sums.fold(Sums::default(), |all, answer| all.union(&Sums(answer.sums.clone())));
         let is_snapshot = parts.iter().any(|(_, part)| part.keep_ms > 0);
         let mut verdict = if is_snapshot { combine_snapshot_votes(answers) } else { combine_votes(answers) };
         if let Verdict::Undecided { error, prepared: true } = verdict {
@@ -231,13 +244,13 @@ impl Server {
                 self.try_abort(&transaction, &missing, error, began, deadline).await
             };
         }
-        if matches!(verdict, Verdict::Refused { .. } | Verdict::Aborted) {
+        if matches!(verdict, Verdict::Refused { .. } | Verdict::AddRefused(_) | Verdict::Aborted) {
             self.spawn_resolution(transaction.clone(), Resolution::Abort);
         }
         self.metrics.transactions.get_or_create(&[("outcome", verdict.label())]).inc();
         // Recovery resolves an undecided transaction, unless the client resends it first.
         let committed = if let Verdict::Committed { commit, .. } = &verdict { commit.at.0 } else { 0 };
-        Ok(PrepareOutcome { verdict, transaction, began, seen: seen.max(committed) })
+        Ok(PrepareOutcome { verdict, transaction, began, seen: seen.max(committed), sums })
     }
 
     /// Prepares one part, and translates the index of a failed condition to its index in the batch.

@@ -183,7 +183,7 @@ impl Server {
                 let ask = |step| self.participate(step, self.step_deadline());
                 match combine_votes(join_all(transaction.steps(TransactionStep::Inquire).map(ask)).await) {
                     Verdict::Committed { commit, .. } => (Some(commit), false),
-                    Verdict::Refused { .. } | Verdict::Aborted => (None, true),
+                    Verdict::Refused { .. } | Verdict::AddRefused(_) | Verdict::Aborted => (None, true),
                     // It may have committed long ago. The primary remembers a commit until every participant has
                     // applied it.
                     Verdict::Forgotten => (None, false),

@@ -31,7 +31,7 @@ use kv_raft::transaction::{UnresolvedTransaction, is_staged};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::heartbeats::is_heartbeat;
-use crate::requests::{self, Keys, validate};
+use crate::requests::{self, Keys, counters, validate};
 use crate::serve::{LocalTarget, Server, pacing};
 
 /// How long a transaction waits for a younger lock holder, plus [`ROUND_TRIPS`] round trips, before it resolves the
@@ -67,10 +67,10 @@ pub(in crate::serve) struct Waiter<'q> {
 impl Server {
     /// Returns whether a write must go through [`Server::wait`] instead of being proposed at once.
     pub(in crate::serve) fn is_blocked(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> bool {
-        // Only the slow path releases reservations, serves increments and waits for flow control.
+        // Only the slow path releases reservations, serves counters and waits for flow control.
         let has_reservations = requests::header(request).reserve != 0;
         has_reservations
-            || matches!(request, Request::Increment(_))
+            || counters::has_adds(request)
             || pacing::is_paced(target, request)
             || is_heartbeat(request)
             || self.is_reserved(request, keys)
@@ -160,12 +160,14 @@ impl Server {
 
     /// Returns whether a waiting write may be proposed right behind the step that releases its locks.
     fn accepts_handoff(&self, target: &LocalTarget, request: &Request, keys: &Keys) -> bool {
-        if is_prepare(request) {
+        if counters::has_adds(request) {
+            // An add first reads the value that the holder has yet to write.
+            false
+        } else if is_prepare(request) {
             let is_paused = self.shared.clock.millis_or_wall() % HANDOFF_PERIOD_MS < HANDOFF_PAUSE_MS;
             !is_paused && !self.must_yield(target, request, keys)
         } else {
-            // An increment first reads the value that the holder has yet to write.
-            !matches!(request, Request::Increment(_))
+            true
         }
     }
 

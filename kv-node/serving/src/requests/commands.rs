@@ -1,0 +1,73 @@
+//! Encodes a write as a Raft command, with the additions that its header, its keyspace and the feature level call for.
+//!
+//! Not here: the conditions and operations of each kind of write (its own file); proposing (`local`).
+
+use kv_proto::errors::ServiceError;
+use kv_proto::keys::Layout;
+use kv_proto::levels::{INGESTION, PATCHES, SNAPSHOT_RELEASE};
+use kv_proto::pb::v1::pipeline_call::Request;
+use kv_raft::command::{Command, EncodedCommand, Operation};
+
+use super::local::Call;
+use super::{
+    Changes, Keys, PageEncoding, batch_write, changes, etcd, header, lease_access, page_patches, pins, validate,
+};
+
+/// Encodes a write as a Raft command that the cluster's feature level allows.
+pub fn command(
+    call: &Call<'_>,
+    request: &Request,
+    keys: &Keys,
+    pages: PageEncoding,
+) -> Result<EncodedCommand, ServiceError> {
+    if let Request::Etcd(etcd) = request {
+        return etcd::command(etcd, call);
+    }
+    encode(call, request, keys, pages, changes(request, keys)?)
+}
+
+/// Like [`command`], with changes that the caller has completed.
+#[inline]
+pub(super) fn encode(
+    call: &Call<'_>,
+    request: &Request,
+    keys: &Keys,
+    pages: PageEncoding,
+    changes: Changes<'_>,
+) -> Result<EncodedCommand, ServiceError> {
+    let context = call.shared.host.context();
+    let layout = call.space.layout;
+    let is_batch = matches!(request, Request::BatchWrite(_));
+    let mut deltas = Vec::new();
+    let session = validate::session_tag(header(request));
+    let holder = pins::holder(request).filter(|_| context.level() >= SNAPSHOT_RELEASE);
+    // The new binding may borrow from `holder` and `deltas`.
+    let mut changes: Changes<'_> = changes;
+    if let Some(holder) = &holder {
+        changes.1.push(Operation::HeldBy { id: holder.id, name: &holder.name });
+    }
+    if let Some(caller) = &header(request).lease_caller {
+        lease_access::enforce(caller, layout, keys.as_slice(), &mut changes);
+    }
+    if header(request).ingest && is_batch && context.level() >= INGESTION {
+        batch_write::mark_for_ingestion(&mut changes);
+    }
+    if call.space.is_etcd
+        && let Request::BatchWrite(batch) = request
+    {
+        batch_write::mark_etcd_copy(batch, call, &mut changes.1)?;
+    }
+    if is_batch
+        && pages == PageEncoding::Patches
+        && layout == Layout::Hash
+        && context.level() >= PATCHES
+        && page_patches::is_patchable(&changes)
+        // Two ciphertexts have nothing in common.
+        && matches!(call.shared.cipher(call.space.id.0), Ok(None))
+        && let Ok(view) = context.data().view(call.shard.id())
+    {
+        page_patches::replace_puts(&mut changes.1, |key| view.get_recent(key), &mut deltas);
+    }
+    let (conditions, operations) = changes;
+    Ok(EncodedCommand::new(&Command { session, conditions, operations }))
+}
