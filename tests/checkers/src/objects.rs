@@ -1,9 +1,10 @@
-//! Linearizability checkers for counters, queues, locks and key ranges.
+//! Linearizability checkers for banks, counters, queues, locks and key ranges.
 //!
 //! Each checker looks for the few anomalies of its data type instead of searching for a linearization. Callers leave
 //! operations that were certainly not applied out of the history. An operation of unknown outcome never completes: it
 //! may take effect at any time after its invocation, or never.
 
+pub mod bank;
 pub mod counter;
 pub mod lock;
 pub mod queue;

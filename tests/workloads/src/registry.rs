@@ -13,7 +13,9 @@ mod consumers;
 pub mod counters;
 mod deletes;
 pub mod etcd;
+pub mod lease_reads;
 pub mod leases;
+mod ledger;
 pub mod locks;
 pub mod ranges;
 mod reads;
@@ -59,11 +61,13 @@ impl Workload {
 pub const ALL: &[Workload] = &[
     Workload::new("deletes", |context| Box::pin(deletes::run(context))),
     Workload::new("counters", |context| Box::pin(counters::run(context))),
+    Workload::new("ledger", |context| Box::pin(ledger::run(context))),
     // The storm on data calls runs the same rounds, through the drivers of all clients.
     Workload::new("ranges", |context| Box::pin(ranges::run(context))).not_in_storms(),
     // A shard with a pinned snapshot refuses a merge, and a storm attempts only a few merges.
     Workload::new("snapshots", |context| Box::pin(reads::snapshots(context))).not_in_storms(),
     Workload::new("stale_reads", |context| Box::pin(reads::stale(context))),
+    Workload::new(lease_reads::NAME, |context| Box::pin(lease_reads::run(context))),
     // Storms run the holders of these two on their main history, where watchers and a cache also follow guarded keys.
     Workload::new("leases", |context| Box::pin(leases::run(context))).not_in_storms(),
     Workload::new("locks", |context| Box::pin(locks::run(context))).not_in_storms(),
