@@ -122,7 +122,7 @@ pub trait Node: Send + Sync {
     /// Returns the slot map of database 0, sorted and without gaps. Creates the database if necessary.
     async fn slots(&self) -> Result<Vec<ShardSlots>, ServiceError>;
 
-    /// Returns the last known leader of a slot of database 0.
+    /// Returns the last known leader of a slot of database 0, unless it seems to have failed.
     fn leader(&self, slot: Slot) -> Option<u64>;
 
     /// Returns the numbers of the databases that exist.

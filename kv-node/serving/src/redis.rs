@@ -42,7 +42,6 @@ use kv_node_base::panics::supervise;
 use kv_node_base::refusals::{not_ready, refused};
 use kv_node_state::node::NodeShared;
 use kv_proto::errors::{Outcome, ServiceError};
-use kv_proto::ids::{NodeId, ShardId};
 use kv_redis::Frontend;
 use kv_values::rows::keyspace;
 use kv_values::version::RedisVersion;
@@ -160,14 +159,6 @@ fn announced_version(shared: &NodeShared) -> RedisVersion {
     let text = set.map_or(&shared.config.redis_version, |setting| &setting.value);
     let chosen = Some(text).filter(|text| !text.is_empty()).and_then(|text| text.parse().ok());
     chosen.unwrap_or_else(|| RedisVersion::at_level(shared.host.context().level()))
-}
-
-/// Returns the shard's leader as far as this node knows.
-fn known_leader(shared: &NodeShared, shard: ShardId) -> Option<NodeId> {
-    match shared.host.replica(shard) {
-        Some(replica) => replica.leader().map(|leader| leader.node),
-        None => shared.leaders.leader(shard).map(|leader| leader.node),
-    }
 }
 
 fn check_size(bytes: usize, bytes_max: u64) -> Result<(), ServiceError> {

@@ -3,7 +3,8 @@
 //!
 //! Invariants:
 //! - a request ends by its deadline, and is not started if it arrives too late;
-//! - a write is sent to another node only after an error that proves it was not applied;
+//! - a write is sent to another node only if it has a session, or after an error that proves it was not applied;
+//! - once an attempt may have applied a write, any error of that write reports an unknown outcome;
 //! - a request's resources are released when its future, its [`Write`] or its response's charge is dropped.
 //!
 //! Not here: validation (`requests::validate`); routing decisions (`router`); execution on a replica
@@ -38,6 +39,7 @@ use kv_memory::Charge;
 use kv_node_base::refusals::not_ready;
 use kv_node_catalog::{CatalogView, ShardInfo};
 use kv_node_state::admission::Permit;
+use kv_node_state::cluster::locator::LeaderSearch;
 use kv_node_state::errors;
 use kv_node_state::node::NodeShared;
 use kv_node_state::observe::metrics::EdgeMetrics;
@@ -55,6 +57,7 @@ use kv_raft::replica::{ProposeResult, ProposeResults, Replica, ResultSlot};
 use tokio::time::Instant;
 
 use self::counters::CounterQueues;
+use self::forward::{ForwardFailure, RemoteTarget};
 pub use self::policy::RequestUsage;
 use self::proposal::{check_write, propose, response};
 use self::queries::QueryOrigin;
@@ -63,9 +66,6 @@ use self::txn::resolve::Coordinator;
 use self::txn::wait::Waiter;
 use crate::requests::lease_access::LeaseCheck;
 use crate::requests::{self, Keys, PageEncoding, local};
-
-/// Routing attempts per request on one node. This allows for one leader change and one stale leader hint.
-const ATTEMPTS: usize = 3;
 
 /// Serves a node's key-value requests. Cheap to clone.
 #[derive(Clone)]
@@ -79,6 +79,8 @@ pub struct Server {
     client_address: Option<IpAddr>,
     /// The connection that reads the responses, or `None` if the caller charges them to the memory account itself.
     reader: Option<u32>,
+    /// Whether this handle serves the repetition of a REST read, which the rate limits have already counted.
+    is_repeated_read: bool,
 }
 
 /// The local replica that serves a request, with the routing state that selected it.
@@ -95,7 +97,9 @@ enum RouteStep {
     /// To this node's own replica.
     Local(LocalTarget, Keys),
     /// To another node.
-    Forward { shard: Arc<ShardInfo>, node: NodeId, address: String, tenant: u32 },
+    Forward(RemoteTarget),
+    /// Wait for the shard to elect a leader, then route again. Fail with `refusal` if it elects none.
+    Hold { shard: Arc<ShardInfo>, refusal: ServiceError },
     /// To the leaders of several shards.
     MultiShard,
     /// Wait for a catalog newer than version `known`, then route again.
@@ -156,6 +160,7 @@ impl Server {
             counters: Arc::default(),
             client_address: None,
             reader: None,
+            is_repeated_read: false,
         }
     }
 
@@ -205,20 +210,13 @@ impl Server {
         };
         panic_failpoint!("request.admitted", call.request);
         if !requests::is_write(&call.request)
-            || call.admission.lease_check.as_deref().is_some_and(LeaseCheck::needs_owners)
+            || call.admission.lease_check.as_deref().is_some_and(LeaseCheck::reads_leases)
         {
             return ControlFlow::Continue(PendingCall::Runs(self.dispatch(call, Vec::new())));
         }
         let (target, keys) = match self.step(&call.request, &[], true) {
             Ok(RouteStep::Local(target, keys)) if !self.is_blocked(&target, &call.request, &keys) => (target, keys),
-            Ok(
-                RouteStep::Local(..) | RouteStep::Forward { .. } | RouteStep::CatchUp { .. } | RouteStep::MultiShard,
-            ) => {
-                return ControlFlow::Continue(PendingCall::Runs(self.dispatch(call, Vec::new())));
-            }
-            Err(error) if self.split_child(&error).is_some() => {
-                return ControlFlow::Continue(PendingCall::Runs(self.dispatch(call, Vec::new())));
-            }
+            Ok(_) => return ControlFlow::Continue(PendingCall::Runs(self.dispatch(call, Vec::new()))),
             Err(error) => return ControlFlow::Break(self.failed(&call, error)),
         };
         match propose(&self.local(&target, call.admission.deadline), &call.request, &keys, PageEncoding::Patches, slot)
@@ -340,12 +338,16 @@ impl Server {
         };
         let shard = Arc::clone(shard);
         let replica = self.shared.host.replica(shard.id());
-        let hosted = replica.as_deref().map(forward::hosted);
         let tenant = space.tenant;
         let is_quiet = self.shared.disk_reads.work().record_request(tenant, keys.as_slice().len());
-        match (self.plan(&routing, request, &shard, hosted, tried), replica) {
+        let plan =
+            self.shared.locator.plan(&routing, header, &shard, requests::need(request), replica.as_deref(), tried);
+        match (plan, replica) {
+            (RoutePlan::Hold(refusal), _) => Ok(RouteStep::Hold { shard, refusal }),
             (RoutePlan::Refuse(error), _) => Err(error),
-            (RoutePlan::Forward { node, address }, _) => Ok(RouteStep::Forward { shard, node, address, tenant }),
+            (RoutePlan::Forward { node, address }, _) => {
+                Ok(RouteStep::Forward(RemoteTarget { shard, node, address, tenant }))
+            }
             (RoutePlan::Serve, Some(replica)) => {
                 replica.set_quiet(is_quiet);
                 Ok(RouteStep::Local(LocalTarget { view, space, shard, replica }, keys))
@@ -360,18 +362,21 @@ impl Server {
         local::Call { shared: &self.shared, catalog: view, space: *space, shard, replica, deadline }
     }
 
-    /// Routes and executes a request until it has a result or no attempts remain.
+    /// Routes and executes a request until it has a result, or no node is left to try and it can be held no longer.
     async fn execute(
         &self,
         request: &Request,
         deadline: Instant,
-        mut tried: Vec<NodeId>,
+        tried: Vec<NodeId>,
     ) -> Result<Response, ServiceError> {
-        for attempt in tried.len() + 1.. {
-            let last = attempt >= ATTEMPTS;
-            let step = match self.step(request, &tried, attempt == 1) {
-                Err(error) if !last && self.await_split_child(&error, deadline).await => continue,
-                step => step?,
+        let mut is_first = tried.is_empty();
+        let mut search = LeaderSearch::new(deadline, tried);
+        // The shard at which an earlier attempt may have applied the write.
+        let mut in_doubt = None;
+        let result = loop {
+            let step = match self.step(request, &search.tried, std::mem::take(&mut is_first)) {
+                Ok(step) => step,
+                Err(error) => break Err(error),
             };
             match step {
                 RouteStep::CatchUp { known } => {
@@ -379,47 +384,44 @@ impl Server {
                     // The keyspace's policy was unknown at admission, so the client must retry.
                     if requests::header(request).hops == 0 && self.shared.view.load().policies().is_any() {
                         let why = "it has only just learned of the keyspace".to_owned();
-                        return Err(not_ready(why, Duration::ZERO));
+                        break Err(not_ready(why, Duration::ZERO));
                     }
                 }
-                RouteStep::MultiShard => return self.span_shards(request, deadline).await,
+                RouteStep::MultiShard => break self.span_shards(request, deadline).await,
                 RouteStep::Local(target, keys) => match self.run(&target, request, &keys, deadline).await {
                     // A follower may not have applied a range change that the catalog already shows.
-                    Err(ServiceError::StaleRoute { .. }) if !last && !target.replica.is_leader() => {
-                        tried.push(self.shared.node());
+                    Err(ServiceError::StaleRoute { .. }) if !target.replica.is_leader() => {
+                        search.tried.push(self.shared.node());
                     }
                     Err(ServiceError::StaleRoute { .. }) if Instant::now() < deadline => {
                         if !self.await_range(&target.shard, deadline).await && target.replica.is_frozen() {
                             let why = format!("shard {} is being merged with another one", target.shard.id());
-                            return Err(not_ready(why, Duration::ZERO));
+                            break Err(not_ready(why, Duration::ZERO));
                         }
                     }
-                    Err(error) if !last && self.may_move(&error, requests::header(request)) => {
-                        tried.push(self.shared.node());
+                    Err(error) if self.may_move(&error, requests::header(request)) => {
+                        search.tried.push(self.shared.node());
                     }
-                    answer => return answer,
+                    answer => break answer,
                 },
-                RouteStep::Forward { shard, node, address, tenant } => {
-                    let began = Instant::now();
-                    let connection = self.shared.pool.get(&address);
-                    // The call is boxed to keep the future small, since forwarding is rare.
-                    let onward = |cluster| forward::onward(request.clone(), cluster, deadline);
-                    let forwarded = connection.call_for_tenant(tenant, self.shared.cluster_id(), onward, deadline);
-                    let answer = Box::pin(forwarded).await;
-                    self.metrics.forward.observe(began.elapsed().as_secs_f64());
-                    let error = match answer {
-                        Ok(response) => return Ok(response),
-                        Err(error) => errors::forward(error, &shard, requests::is_write(request)),
-                    };
-                    tried.push(node);
-                    self.learn(&shard, node, &error);
-                    if last || !forward::moved(&error) {
-                        return Err(error);
+                // These calls are boxed to keep the future small for local requests.
+                RouteStep::Forward(target) => match Box::pin(self.forward(&target, request, deadline)).await {
+                    Ok(response) => break Ok(response),
+                    Err(ForwardFailure::Final(error)) => break Err(error),
+                    Err(ForwardFailure::Reroute(outcome)) => {
+                        search.tried.push(target.node);
+                        in_doubt = in_doubt.or((outcome == Outcome::Unknown).then(|| target.shard.id()));
+                    }
+                },
+                RouteStep::Hold { shard, refusal } => {
+                    let header = requests::header(request);
+                    if !Box::pin(self.shared.locator.hold(&mut search, header, &shard, requests::cost(request))).await {
+                        break Err(refusal);
                     }
                 }
             }
-        }
-        Err(ServiceError::Internal { why: "a request was never routed".to_owned(), outcome: Outcome::NotApplied })
+        };
+        result.map_err(|error| in_doubt.map_or(error, errors::outcome_unknown))
     }
 
     /// Executes a request on the local replica, once no transaction blocks it.
@@ -444,8 +446,8 @@ impl Server {
         let mut pages = PageEncoding::Patches;
         loop {
             self.wait(target, request, keys, deadline, &mut waiter).await?;
-            let result = if let (Request::Increment(_), Keys::One(key)) = (request, keys) {
-                Box::pin(self.increment(target, request, key, deadline)).await
+            let result = if requests::counters::has_adds(request) {
+                Box::pin(self.add_to_counters(target, request, keys, deadline)).await
             } else {
                 let answers = ProposeResults::default();
                 propose(&call, request, keys, pages, answers.slot(0))?;

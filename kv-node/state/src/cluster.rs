@@ -3,5 +3,6 @@
 pub mod membership;
 pub mod controller;
 pub mod editor;
+pub mod locator;
 pub mod host;
 pub mod peers;

@@ -125,6 +125,7 @@ impl Node {
         log::info!("stopping: transferring leadership");
         failpoint!("stop.hand_over");
         self.shared.host.hand_over(self.shared.config.shutdown_timeout / LEADER_TRANSFER_DIVISOR).await;
+        self.shared.locator.close();
     }
 
     /// Stops the controller, the replicas and the network, then flushes and closes the engines. Call after the last

@@ -1,12 +1,13 @@
-//! Routing decisions: finds the shard for a request, and decides whether this node serves, forwards or rejects the
-//! request. Does no I/O.
+//! Routing decisions: finds the shard for a request, and decides whether this node serves, forwards, holds or rejects
+//! the request. Does no I/O.
 //!
 //! Invariants:
 //! - decisions depend only on the arguments;
 //! - a request that has been forwarded [`HOPS_MAX`] times is never forwarded again;
+//! - a request is forwarded only to a node that is up;
 //! - requests for the system keyspace are rejected.
 //!
-//! Not here: carrying out the decision (`serve`); stateless validation (`requests::validate`).
+//! Not here: carrying out the decision (`serve`, `cluster::locator`); stateless validation (`requests::validate`).
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use kv_proto::ids::{Epoch, KeyspaceId, NodeId, SYSTEM_KEYSPACE, ShardId};
 use kv_proto::key_range::KeyRange;
 use kv_proto::keys::{self, Layout};
 use kv_proto::limits::HOPS_MAX;
+use kv_proto::pb::admin::v1::ReplicaRole;
 use kv_proto::pb::v1::{RequestHeader, RouteHint, WrongNode};
 
 /// Retry delay while a shard has no leader. Elections end within a second, and faster retries only add load.
@@ -83,6 +85,30 @@ pub struct LocalLeadership {
     pub leader: Option<NodeId>,
 }
 
+/// The state of a peer, as this node's Raft transport sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Liveness {
+    /// It is connected and sends heartbeats.
+    Up,
+    /// Its heartbeats have recently stopped, or this node has just started or stalled.
+    Silent,
+    /// Its connections have recently closed, and cannot be reopened.
+    Suspected,
+    /// It has not been heard for longer than an election takes. If it still leads, other nodes probably reach it.
+    Down,
+}
+
+/// The inputs of a routing decision that change between the attempts of a request.
+#[derive(Clone, Copy)]
+pub struct Observations<'a> {
+    /// The view of the local replica, if there is one.
+    pub hosted: Option<LocalLeadership>,
+    /// The nodes that have failed to serve the request.
+    pub tried: &'a [NodeId],
+    /// Returns a node's state. It is not called for a request that is served locally.
+    pub liveness: &'a dyn Fn(NodeId) -> Liveness,
+}
+
 /// The replicas that may serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaRequirement {
@@ -104,6 +130,8 @@ pub enum RoutePlan {
         /// The target node's address.
         address: String,
     },
+    /// Hold it until a leader is known, and reject it with this error if that takes too long.
+    Hold(ServiceError),
     /// Reject it with this error.
     Refuse(ServiceError),
 }
@@ -225,7 +253,7 @@ impl RoutingState<'_> {
         }
     }
 
-    /// Decides how to handle a request for `shard`. `tried` lists the nodes that turned out not to lead it.
+    /// Decides how to handle a request for `shard`.
     #[must_use]
     #[inline]
     pub fn plan(
@@ -233,39 +261,69 @@ impl RoutingState<'_> {
         header: &RequestHeader,
         shard: &ShardInfo,
         need: ReplicaRequirement,
-        hosted: Option<LocalLeadership>,
-        tried: &[NodeId],
+        seen: Observations<'_>,
     ) -> RoutePlan {
-        if hosted.is_some_and(|hosted| hosted.leads || need == ReplicaRequirement::Any) && !tried.contains(&self.node) {
+        let may_serve = seen.hosted.is_some_and(|hosted| hosted.leads || need == ReplicaRequirement::Any);
+        if may_serve && !seen.tried.contains(&self.node) {
             return RoutePlan::Serve;
         }
         let heard = || self.leaders.leader(shard.id()).map(|leader| leader.node);
-        let leader = hosted.and_then(|hosted| hosted.leader).or_else(heard);
-        let leader = leader.filter(|leader| *leader != self.node && !tried.contains(leader));
-        let redirects = header.wrong_node == i32::from(WrongNode::Redirect) || header.hops >= HOPS_MAX;
-        match leader {
-            _ if redirects => RoutePlan::Refuse(self.not_leader(shard, leader)),
-            // If even the local replica knows no leader, an election is in progress.
-            None if hosted.is_some() => RoutePlan::Refuse(no_leader(shard)),
-            None => self.guess(shard, tried),
-            Some(leader) => match self.view.address(leader) {
-                Some(address) => RoutePlan::Forward { node: leader, address: address.to_owned() },
-                None => RoutePlan::Refuse(no_leader(shard)),
-            },
+        let leader = seen.hosted.and_then(|hosted| hosted.leader).or_else(heard);
+        let leader = leader.filter(|leader| *leader != self.node && !seen.tried.contains(leader));
+        if header.wrong_node == i32::from(WrongNode::Redirect) || header.hops >= HOPS_MAX {
+            self.plan_redirect(shard, leader, seen)
+        } else {
+            self.plan_forward(shard, leader, header.hops, seen)
+        }
+    }
+
+    /// Names the leader, unless an election is about to replace it. The client may reach a node that this one cannot.
+    fn plan_redirect(&self, shard: &ShardInfo, leader: Option<NodeId>, seen: Observations<'_>) -> RoutePlan {
+        let is_settled = matches!(leader.map(seen.liveness), Some(Liveness::Up | Liveness::Down));
+        if is_settled || !has_quorum(shard, |node| (seen.liveness)(node) == Liveness::Up) {
+            RoutePlan::Refuse(self.not_leader(shard, leader))
+        } else if seen.hosted.is_some() {
+            RoutePlan::Hold(self.not_leader(shard, leader))
+        } else {
+            RoutePlan::Refuse(self.not_leader(shard, None))
+        }
+    }
+
+    fn plan_forward(&self, shard: &ShardInfo, leader: Option<NodeId>, hops: u32, seen: Observations<'_>) -> RoutePlan {
+        let state = leader.map(seen.liveness);
+        if state == Some(Liveness::Up)
+            && let Some(plan) = leader.and_then(|leader| self.forward_to(leader))
+        {
+            return plan;
+        }
+        // A leader that has not been replaced by now may be cut off from this node alone.
+        let needs_relay = seen.hosted.is_none() || (state == Some(Liveness::Down) && hops == 0);
+        if needs_relay && let Some(plan) = self.guess(shard, seen) {
+            return plan;
+        }
+        // All peers seem silent for a moment after this node has started or stalled.
+        let may_be_led = state.map_or(seen.hosted.is_none(), |state| state == Liveness::Silent);
+        let worst = if may_be_led { Liveness::Silent } else { Liveness::Up };
+        if has_quorum(shard, |node| (seen.liveness)(node) <= worst) {
+            RoutePlan::Hold(no_leader(shard))
+        } else {
+            RoutePlan::Refuse(no_leader(shard))
         }
     }
 
     /// Forwards to a node with a replica, which is better informed about the leader. Tries the preferred leader first.
-    fn guess(&self, shard: &ShardInfo, tried: &[NodeId]) -> RoutePlan {
+    fn guess(&self, shard: &ShardInfo, seen: Observations<'_>) -> Option<RoutePlan> {
         let preferred = shard.descriptor.preferred_leader_replica_id;
         let mut replicas: Vec<_> = shard.descriptor.replicas.iter().collect();
         replicas.sort_by_key(|replica| replica.replica_id != preferred);
         let nodes = replicas.into_iter().map(|replica| NodeId(replica.node_id));
-        let reachable = nodes
-            .filter(|node| *node != self.node && !tried.contains(node))
-            .find_map(|node| Some((node, self.view.address(node)?.to_owned())));
-        reachable
-            .map_or_else(|| RoutePlan::Refuse(no_leader(shard)), |(node, address)| RoutePlan::Forward { node, address })
+        nodes
+            .filter(|node| *node != self.node && !seen.tried.contains(node) && (seen.liveness)(*node) == Liveness::Up)
+            .find_map(|node| self.forward_to(node))
+    }
+
+    fn forward_to(&self, node: NodeId) -> Option<RoutePlan> {
+        Some(RoutePlan::Forward { node, address: self.view.address(node)?.to_owned() })
     }
 
     /// Returns the error that redirects the client to the shard's leader.
@@ -282,6 +340,16 @@ impl RoutingState<'_> {
         let rest = KeyRange::new(from.clone(), keys::keyspace_range(space.id).end().clone());
         rest.is_some_and(|rest| !from.is_empty() && !self.view.shards_in(&rest).is_empty())
     }
+}
+
+/// Returns the nodes of a shard's voters.
+pub(crate) fn voters(shard: &ShardInfo) -> impl Iterator<Item = NodeId> {
+    let voters = shard.descriptor.replicas.iter().filter(|replica| replica.role() != ReplicaRole::Learner);
+    voters.map(|replica| NodeId(replica.node_id))
+}
+
+fn has_quorum(shard: &ShardInfo, counts: impl Fn(NodeId) -> bool) -> bool {
+    voters(shard).filter(|node| counts(*node)).count() * 2 > voters(shard).count()
 }
 
 /// Returns the error for a shard that currently has no leader.

@@ -34,12 +34,6 @@ impl Replica {
         Ok((progress.range.clone(), progress.range_epoch))
     }
 
-    /// Returns whether this is a split child that has applied no entry yet.
-    #[must_use]
-    pub fn is_new_split_child(&self) -> bool {
-        self.context.data.replica_state(self.shard).is_ok_and(|held| held.progress().is_new_split_child())
-    }
-
     /// A key that has half of the shard's data on either side, or nearly; None if there are fewer than two keys.
     pub async fn middle(&self) -> Result<Option<Bytes>, DataError> {
         let view = self.context.data.view(self.shard)?;

@@ -1,6 +1,8 @@
 //! Nodes crash or pause under load. No acknowledged write is lost, no write is applied twice, and a failover delays
 //! requests only briefly. A minority acknowledges no write.
 
+mod held_requests;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

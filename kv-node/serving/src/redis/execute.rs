@@ -33,7 +33,7 @@ use self::threads::Threads;
 use super::database::{Database, Databases};
 use super::queues::Queues;
 use super::tasks::Tasks;
-use super::{announced_version, known_leader, notifications, stopping};
+use super::{announced_version, notifications, stopping};
 use crate::serve::Server;
 
 /// One response per job of a batch. `None` means that the job was not evaluated and must be sent again.
@@ -159,7 +159,7 @@ impl Executor {
         let view = self.shared().view.load();
         let Some(shard) = queue_id.shard.id().and_then(|shard| view.shard(shard)) else { return Ok(None) };
         let Some(replica) = shared.host.replica(shard.id()).filter(|replica| replica.is_leader()) else {
-            return Err(shared.routing(&view).not_leader(shard, known_leader(shared, shard.id())));
+            return Err(shared.routing(&view).not_leader(shard, shared.locator.known_leader(shard.id())));
         };
         Ok(Some(replica))
     }

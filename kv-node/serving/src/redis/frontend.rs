@@ -35,7 +35,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{COMMAND_TIMEOUT, LARGE_REQUESTS_FACTOR, Redis, announced_version, availability, known_leader};
+use super::{COMMAND_TIMEOUT, LARGE_REQUESTS_FACTOR, Redis, announced_version, availability};
 use crate::watch::stream::run;
 
 struct NodeAdapter {
@@ -176,13 +176,12 @@ impl Node for NodeAdapter {
         let space = self.redis.databases.open(0, Instant::now() + COMMAND_TIMEOUT).await?.space;
         let shards = self.redis.shared().view.load().shards_of(space.id);
         let ends = shards.iter().skip(1).map(|next| first_slot(next)).chain([SLOTS]);
-        let others = self.reachable_nodes();
+        let locator = &self.redis.shared().locator;
         let slots = |(shard, end): (&Arc<ShardInfo>, u16)| {
-            let leader = known_leader(self.redis.shared(), shard.id());
-            let own = self.redis.shared().node();
+            let leader = locator.known_leader(shard.id());
             let mut nodes: Vec<_> = shard.nodes().collect();
             // List live replicas first: during an election they accept commands and hold them until there is a leader.
-            nodes.sort_by_key(|node| (*node != own && !others.contains(&node.0), Some(*node) != leader));
+            nodes.sort_by_cached_key(|node| (!locator.is_up(*node), Some(*node) != leader));
             let nodes = nodes.into_iter().map(|node| node.0).collect();
             (first_slot(shard) < end).then(|| ShardSlots { slots: first_slot(shard)..=end - 1, nodes })
         };
@@ -190,7 +189,9 @@ impl Node for NodeAdapter {
     }
 
     fn leader(&self, slot: Slot) -> Option<u64> {
-        Some(known_leader(self.redis.shared(), self.queue_id(0, slot).shard.id()?)?.0)
+        let locator = &self.redis.shared().locator;
+        let leader = locator.known_leader(self.queue_id(0, slot).shard.id()?)?;
+        locator.is_up(leader).then_some(leader.0)
     }
 
     fn databases(&self) -> Vec<u32> {

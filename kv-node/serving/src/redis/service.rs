@@ -9,6 +9,7 @@ use futures::FutureExt as _;
 use kv_memory::{Charge, Class, Owner};
 use kv_node_base::refusals::{not_ready, refused};
 use kv_node_base::time::now_ms;
+use kv_node_state::cluster::locator::LeaderSearch;
 use kv_node_state::connections::limits::Peer;
 use kv_node_state::errors::{deadline, internal, overloaded};
 use kv_node_state::router::NO_LEADER_RETRY;
@@ -21,6 +22,7 @@ use kv_proto::pb::redis::v1::redis_service_server::{RedisService, RedisServiceSe
 use kv_proto::pb::redis::v1::{
     EvaluateRequest, EvaluateResponse, ExecuteRequest, ExecuteResponse, Job, RelayRequest, RelayResponse,
 };
+use kv_proto::pb::v1::{RequestHeader, WrongNode};
 use kv_redis::Frontend;
 use kv_redis::node::{QueueShard, ShardQueueId};
 use kv_resp::{Reply, error_code, is_temporary_error};
@@ -230,6 +232,12 @@ impl RedisPeerService for Api {
         };
         let until = Instant::now() + Duration::from_millis(timeout_ms.into());
         let queue_id = ShardQueueId::new(database, QueueShard::from_wire(shard_id));
+        let shared = self.redis.shared();
+        if let Some(shard) = queue_id.shard.id().and_then(|shard| shared.view.load().shard(shard).cloned()) {
+            // Wait out an election, which a sender without a replica cannot observe. The executor redirects to its winner.
+            let header = RequestHeader { wrong_node: WrongNode::Redirect.into(), ..RequestHeader::default() };
+            shared.locator.route(&mut LeaderSearch::new(until, Vec::new()), &header, &shard, 0).await;
+        }
         let job_batch = JobBatch { jobs, name: Some(name), is_repeat };
         let answers =
             timeout_at(until + LARGE_JOB_TIMEOUT, self.redis.executor.evaluate(queue_id, Arc::new(job_batch), until))

@@ -1,56 +1,85 @@
-//! Prepares a request for forwarding to another node, and learns from its refusals.
+//! Forwards a request to another node, and learns from its refusals.
 //!
 //! Invariants: the session is unchanged, so a write that is sent twice is applied once; each hop reduces the timeout
 //! and increments the hop count.
 //!
 //! Not here: choosing the target (`router`); the connection (kv-client).
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use kv_node_catalog::{LeaderRecord, ShardInfo};
-use kv_node_state::router::{LocalLeadership, ReplicaRequirement, RoutePlan, RoutingState};
+use kv_node_state::errors;
+use kv_node_state::router::no_leader;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::NodeId;
 use kv_proto::pb::v1::RequestHeader;
 use kv_proto::pb::v1::pipeline_call::Request;
-use kv_raft::replica::Replica;
+use kv_proto::pb::v1::pipeline_reply::Response;
 use tokio::time::Instant;
 
 use super::Server;
 use crate::requests;
 
-impl Server {
-    /// Routes an operation to the shard's leader, excluding the nodes in `tried`.
-    #[must_use]
-    pub fn leader_of(&self, shard: &ShardInfo, tried: &[NodeId]) -> RoutePlan {
-        let own = self.shared.host.replica(shard.id()).as_deref().map(hosted);
-        self.shared.routing(&self.shared.view.load()).plan(
-            &RequestHeader::default(),
-            shard,
-            ReplicaRequirement::Leader,
-            own,
-            tried,
-        )
-    }
+/// The node to which a request is forwarded.
+pub(super) struct RemoteTarget {
+    pub(super) shard: Arc<ShardInfo>,
+    pub(super) node: NodeId,
+    pub(super) address: String,
+    pub(super) tenant: u32,
+}
 
-    /// Routes a request, excluding the nodes in `tried`. An etcd call also avoids nodes that send no heartbeats: its
-    /// frontend retries a refusal, whereas a silent node would take all its time.
-    #[inline]
-    pub(super) fn plan(
+/// Why a forwarded request failed.
+pub(super) enum ForwardFailure {
+    /// The node does not lead or has failed, and the request can safely be routed again.
+    Reroute(Outcome),
+    /// An error to return to the client.
+    Final(ServiceError),
+}
+
+impl Server {
+    /// Sends a request to another node, and waits until that node responds or is superseded as the leader.
+    pub(super) async fn forward(
         &self,
-        routing: &RoutingState<'_>,
+        target: &RemoteTarget,
         request: &Request,
-        shard: &ShardInfo,
-        hosted: Option<LocalLeadership>,
-        tried: &[NodeId],
-    ) -> RoutePlan {
-        let plan = routing.plan(requests::header(request), shard, requests::need(request), hosted, tried);
-        if let (Request::Etcd(_), RoutePlan::Forward { node, .. }) = (request, &plan)
-            && !self.shared.host.context().transport().alive(*node)
-            // A removed node gets no heartbeats at all.
-            && routing.view.members().any(|member| member.node_id == routing.node.0)
-        {
-            return self.plan(routing, request, shard, hosted, &[tried, &[*node]].concat());
+        deadline: Instant,
+    ) -> Result<Response, ForwardFailure> {
+        let RemoteTarget { shard, node, address, tenant } = target;
+        let began = Instant::now();
+        let is_write = requests::is_write(request);
+        let has_session = requests::header(request).session.is_some();
+        let may_be_applied = AtomicBool::new(false);
+        // The connection asks for the message only once it is open.
+        let message = |cluster| {
+            may_be_applied.store(is_write, Ordering::Relaxed);
+            onward(request.clone(), cluster, deadline)
+        };
+        let may_resend = || has_session || !may_be_applied.load(Ordering::Relaxed);
+        let connection = self.shared.pool.get(address);
+        let answer = tokio::select! {
+            biased;
+            answer = connection.call_for_tenant(*tenant, self.shared.cluster_id(), message, deadline) => Some(answer),
+            () = self.shared.locator.superseded(shard.id(), *node, may_resend) => None,
+        };
+        let elapsed = began.elapsed();
+        self.metrics.forward.observe(elapsed.as_secs_f64());
+        let has_responded = matches!(&answer, Some(Err(failure)) if failure.service().is_some());
+        let error = match answer {
+            Some(Ok(response)) => return Ok(response),
+            Some(Err(failure)) => errors::forward(failure, shard, is_write),
+            None if may_be_applied.load(Ordering::Relaxed) => errors::outcome_unknown(shard.id()),
+            None => no_leader(shard),
+        };
+        self.learn(shard, *node, &error);
+        let is_safe = moved(&error) || (has_session && matches!(error, ServiceError::OutcomeUnknown { .. }));
+        // Otherwise each replica in turn would hold the request.
+        let was_held = has_responded && elapsed >= self.shared.locator.hold_timeout();
+        if is_safe && !was_held && Instant::now() < deadline {
+            Err(ForwardFailure::Reroute(error.outcome()))
+        } else {
+            Err(ForwardFailure::Final(error))
         }
-        plan
     }
 
     /// Returns whether to forward a request that the local replica rejected.
@@ -71,21 +100,14 @@ impl Server {
 }
 
 /// Returns whether the request was not applied and another node may be the leader.
-pub(super) fn moved(error: &ServiceError) -> bool {
+fn moved(error: &ServiceError) -> bool {
     error.outcome() == Outcome::NotApplied
         && matches!(error, ServiceError::NotLeader { .. } | ServiceError::NoLeader { .. })
 }
 
-#[inline]
-pub(super) fn hosted(replica: &Replica) -> LocalLeadership {
-    let leader = replica.leader();
-    let leads = leader.is_some_and(|leader| leader.replica == replica.replica());
-    LocalLeadership { leads, leader: leader.map(|leader| leader.node) }
-}
-
 /// Updates a request's header for the next hop within `cluster`.
 #[must_use]
-pub(super) fn onward(mut request: Request, cluster: String, deadline: Instant) -> Request {
+fn onward(mut request: Request, cluster: String, deadline: Instant) -> Request {
     let header = requests::header_mut(&mut request);
     header.cluster_id = cluster;
     header.hops += 1;

@@ -1,15 +1,10 @@
-//! Bounded waits of a request for this node to catch up with a change: a newer catalog, a shard's new range, or the
-//! first leader of a shard that was just split off.
+//! Bounded waits of a request for this node to catch up with a change: a newer catalog, or a shard's new range.
 //!
 //! Not here: routing the request again afterwards (serve).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use kv_node_catalog::ShardInfo;
-use kv_proto::errors::ServiceError;
-use kv_proto::ids::ShardId;
-use kv_raft::replica::Replica;
 use tokio::time::Instant;
 
 use super::Server;
@@ -34,25 +29,5 @@ impl Server {
         let is_shown = || self.shared.view.load().shard(shard.id()).is_none_or(|now| now.range != shard.range);
         let shown = async { while !is_shown() && version.changed().await.is_ok() {} };
         tokio::time::timeout_at(deadline.min(Instant::now() + CATCH_UP_TIMEOUT), shown).await.is_ok()
-    }
-
-    /// Returns the local replica if `error` reports that a new split child has no leader yet.
-    pub(super) fn split_child(&self, error: &ServiceError) -> Option<Arc<Replica>> {
-        let shard = if let ServiceError::NoLeader { shard, .. } = error {
-            *shard
-        } else if let ServiceError::NotLeader { hint } = error {
-            ShardId(hint.shard.as_ref().filter(|route| route.leader_node_id == 0)?.shard_id)
-        } else {
-            return None;
-        };
-        self.shared.host.replica(shard).filter(|replica| replica.is_new_split_child())
-    }
-
-    /// If `error` concerns a new split child, waits for its first leader. Returns whether one was elected.
-    pub(super) async fn await_split_child(&self, error: &ServiceError, deadline: Instant) -> bool {
-        let Some(replica) = self.split_child(error) else { return false };
-        let mut leader = replica.watch_leader();
-        let until = deadline.min(Instant::now() + self.shared.config.election_timeout_max);
-        matches!(tokio::time::timeout_at(until, leader.wait_for(Option::is_some)).await, Ok(Ok(_)))
     }
 }

@@ -4,7 +4,7 @@ use kv_node_state::security::access::caller::{Caller, KeyScope, NamedKeyspace};
 use kv_node_state::timeouts::GrpcTimeout;
 use kv_proto::errors::ServiceError;
 use kv_proto::pb::access::v1::Verb;
-use kv_proto::pb::v1::{ListRoutesRequest, ListRoutesResponse};
+use kv_proto::pb::v1::{ListRoutesRequest, ListRoutesResponse, ShardRoute};
 
 use super::Server;
 use crate::requests::validate;
@@ -29,6 +29,12 @@ impl Server {
             let actor = self.shared.actor(caller, self.client_address);
             self.shared.audit_keyspace_denial(&actor, "ListRoutes", &keyspace, denied.clone());
         })?;
+        let routes = shards.iter().map(|shard| {
+            let route = view.route(shard, &self.shared.leaders);
+            // A local replica learns of an election before the leader cache does.
+            let leader = self.shared.locator.known_leader(shard.id());
+            ShardRoute { leader_node_id: leader.map_or(route.leader_node_id, |leader| leader.0), ..route }
+        });
         Ok(ListRoutesResponse {
             cluster_id: self.shared.cluster_id().to_owned(),
             catalog_version: view.version(),
@@ -37,7 +43,7 @@ impl Server {
             hashed: space.layout == kv_proto::keys::Layout::Hash,
             is_redis_copy: space.is_redis_copy,
             is_etcd: space.is_etcd,
-            shards: shards.iter().map(|shard| view.route(shard, &self.shared.leaders)).collect(),
+            shards: routes.collect(),
         })
     }
 }

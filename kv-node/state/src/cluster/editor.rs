@@ -11,33 +11,29 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use kv_node_catalog::store::{self, StoreError};
-use kv_node_catalog::{CatalogView, Change, Leaders, Records};
+use kv_node_catalog::{CatalogView, Change, Records};
 use kv_proto::errors::ServiceError;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD};
+use kv_proto::limits::HOPS_MAX;
+use kv_proto::pb::v1::RequestHeader;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::cluster::host::Host;
-use crate::errors::cause;
+use crate::cluster::locator::{LeaderLocator, LeaderSearch};
+use crate::cluster::peers::Peers;
+use crate::errors::{cause, outcome_unknown};
+use crate::router::RoutePlan;
 
 /// Maximum attempts per edit. More conflicts than this indicate a bug rather than a busy catalog.
 const ATTEMPTS_MAX: usize = 16;
 
-/// Delay between attempts to reach the leader.
+/// Delay between attempts while no election is expected.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// How long a node that is cut off from the catalog holds a request. The client needs the rest of its timeout to try
 /// another node.
 const CUT_OFF_WAIT: Duration = Duration::from_secs(2);
-
-/// Where shard 1's leader is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LeaderLocation {
-    /// On this node.
-    Local,
-    /// On another node.
-    Remote(NodeId),
-}
 
 /// Why a change was not made here.
 #[derive(Debug)]
@@ -72,15 +68,16 @@ pub enum ForwardError {
 #[derive(Clone)]
 pub struct Editor {
     host: Arc<Host>,
-    leaders: Arc<Leaders>,
+    locator: Arc<LeaderLocator>,
+    peers: Peers,
     changed: Arc<Notify>,
 }
 
 impl Editor {
     /// Creates an editor that notifies `changed` of each of its changes, so that the node's view is updated at once.
     #[must_use]
-    pub fn new(host: Arc<Host>, leaders: Arc<Leaders>, changed: Arc<Notify>) -> Self {
-        Self { host, leaders, changed }
+    pub fn new(host: Arc<Host>, locator: Arc<LeaderLocator>, peers: Peers, changed: Arc<Notify>) -> Self {
+        Self { host, locator, peers, changed }
     }
 
     /// Applies an edit if this node leads shard 1, and forwards it otherwise. Returns the result and a catalog version
@@ -93,37 +90,81 @@ impl Editor {
         forward: impl Fn(NodeId) -> BoxFuture<'a, Result<(T, u64), ForwardError>>,
     ) -> Result<(T, u64), ServiceError> {
         let began = Instant::now();
+        let hops = if may_forward { 0 } else { HOPS_MAX };
+        let header = RequestHeader { hops, ..RequestHeader::default() };
+        let new_search = || LeaderSearch::new(until.min(Instant::now() + CUT_OFF_WAIT), Vec::new());
+        let mut search = new_search();
+        let mut error = no_leader();
         loop {
-            let leader = self.locate_leader(&view.load());
-            let is_cut_off = self.is_cut_off(&view.load(), leader);
-            let error = match leader {
-                _ if is_cut_off && began.elapsed() >= CUT_OFF_WAIT => return Err(no_leader()),
-                None => no_leader(),
-                Some(LeaderLocation::Local) => match self.edit(&decide, is_dry).await {
+            let shard = view.load().shard(SYSTEM_SHARD).cloned();
+            let plan = match shard {
+                Some(shard) => self.locator.route(&mut search, &header, &shard, 0).await,
+                // The node that creates the cluster leads before it has loaded a catalog.
+                None if search.tried.is_empty() => RoutePlan::Serve,
+                None => RoutePlan::Refuse(no_leader()),
+            };
+            match plan {
+                RoutePlan::Serve => match self.edit(&decide, is_dry).await {
                     Ok(made) => return Ok(made),
                     Err(EditError::Service(error)) => return Err(error),
-                    Err(EditError::NotLeader) => no_leader(),
+                    Err(EditError::NotLeader) => search.tried.push(self.host.context().transport().node()),
                 },
-                // The forwarding node retries, possibly at another node.
-                Some(LeaderLocation::Remote(_)) if !may_forward => return Err(no_leader()),
-                Some(LeaderLocation::Remote(_)) if is_cut_off => no_leader(),
-                Some(LeaderLocation::Remote(leader)) => match forward(leader).await {
+                RoutePlan::Forward { node, address } => match self.send(node, &address, until, forward(node)).await {
                     Ok(made) => return Ok(made),
                     Err(ForwardError::Failed(error)) => return Err(error),
-                    Err(ForwardError::NotApplied(error)) => error,
+                    Err(ForwardError::NotApplied(refusal)) => {
+                        search.tried.push(node);
+                        error = refusal;
+                    }
                 },
-            };
+                // The forwarding node retries, possibly at another node.
+                RoutePlan::Hold(_) | RoutePlan::Refuse(_) if !may_forward => return Err(no_leader()),
+                RoutePlan::Hold(_) | RoutePlan::Refuse(_) => {
+                    tokio::time::sleep_until(until.min(Instant::now() + RETRY_BACKOFF)).await;
+                    search = new_search();
+                }
+            }
+            if self.is_cut_off(&view.load()) {
+                error = no_leader();
+                if began.elapsed() >= CUT_OFF_WAIT {
+                    return Err(error);
+                }
+            }
             if Instant::now() + RETRY_BACKOFF > until {
                 return Err(error);
             }
-            tokio::time::sleep(RETRY_BACKOFF).await;
+        }
+    }
+
+    /// Forwards an edit, unless `node` is replaced first. Edits have no session, so the connection is opened separately:
+    /// until it is open, the edit is certainly unsent.
+    async fn send<T>(
+        &self,
+        node: NodeId,
+        address: &str,
+        until: Instant,
+        forwarded: BoxFuture<'_, Result<T, ForwardError>>,
+    ) -> Result<T, ForwardError> {
+        let connected = tokio::select! {
+            biased;
+            channel = self.peers.channel(address, until.saturating_duration_since(Instant::now())) => channel.map(drop),
+            () = self.locator.superseded(SYSTEM_SHARD, node, || true) => Err(no_leader()),
+        };
+        connected.inspect_err(|_| self.forget(node)).map_err(ForwardError::NotApplied)?;
+        tokio::select! {
+            biased;
+            result = forwarded => result,
+            () = self.locator.superseded(SYSTEM_SHARD, node, || false) => {
+                Err(ForwardError::Failed(outcome_unknown(SYSTEM_SHARD)))
+            }
         }
     }
 
     /// Returns whether this node hears neither a remote leader nor a majority of shard 1.
-    fn is_cut_off(&self, view: &CatalogView, leader: Option<LeaderLocation>) -> bool {
+    fn is_cut_off(&self, view: &CatalogView) -> bool {
         let transport = self.host.context().transport();
-        let hears_leader = matches!(leader, Some(LeaderLocation::Remote(node)) if transport.alive(node));
+        let leader = self.locator.known_leader(SYSTEM_SHARD);
+        let hears_leader = leader.is_some_and(|node| node != transport.node() && transport.alive(node));
         !hears_leader && self.lacks_quorum(view)
     }
 
@@ -135,23 +176,9 @@ impl Editor {
         view.shard(SYSTEM_SHARD).is_some_and(|catalog| cause::no_quorum(catalog, transport.node(), is_alive).is_some())
     }
 
-    /// Locates the leader of shard 1; `None` if it is unknown.
-    fn locate_leader(&self, view: &CatalogView) -> Option<LeaderLocation> {
-        if let Some(replica) = self.host.replica(SYSTEM_SHARD) {
-            if replica.is_leader() {
-                return Some(LeaderLocation::Local);
-            }
-            return replica.leader().map(|leader| LeaderLocation::Remote(leader.node));
-        }
-        let known = self.leaders.leader(SYSTEM_SHARD).map(|leader| leader.node);
-        // Any node with a replica of the shard knows its leader better than this node does.
-        let holder = || view.shard(SYSTEM_SHARD).and_then(|info| info.nodes().next());
-        known.or_else(holder).map(LeaderLocation::Remote)
-    }
-
     /// Removes an unreachable leader from the cache.
     pub fn forget(&self, node: NodeId) {
-        self.leaders.forget(SYSTEM_SHARD, node);
+        self.locator.forget(SYSTEM_SHARD, node);
     }
 
     /// Decides and applies an edit, retrying on conflicts.

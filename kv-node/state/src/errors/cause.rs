@@ -6,7 +6,6 @@
 
 use kv_node_catalog::ShardInfo;
 use kv_proto::ids::{NodeId, SYSTEM_SHARD, ShardId};
-use kv_proto::pb::admin::v1::ReplicaRole;
 use kv_proto::words::nodes;
 
 /// Explains why a shard has no leader. `answers` reports whether a node is reachable from this node, `own`.
@@ -42,8 +41,7 @@ fn missed(unreachable: &[NodeId], own: NodeId) -> String {
 }
 
 fn voters(shard: &ShardInfo) -> Vec<NodeId> {
-    let voters = shard.descriptor.replicas.iter().filter(|replica| replica.role() != ReplicaRole::Learner);
-    let mut nodes: Vec<NodeId> = voters.map(|replica| NodeId(replica.node_id)).collect();
+    let mut nodes: Vec<NodeId> = crate::router::voters(shard).collect();
     nodes.sort_unstable();
     nodes
 }
@@ -51,7 +49,7 @@ fn voters(shard: &ShardInfo) -> Vec<NodeId> {
 #[cfg(test)]
 mod tests {
     use kv_proto::key_range::KeyRange;
-    use kv_proto::pb::admin::v1::{Replica, Shard};
+    use kv_proto::pb::admin::v1::{Replica, ReplicaRole, Shard};
 
     use super::*;
 

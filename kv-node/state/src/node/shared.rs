@@ -34,6 +34,7 @@ use super::backup_runs::BackupRuns;
 use crate::admission::Admission;
 use crate::cluster::editor::Editor;
 use crate::cluster::host::Host;
+use crate::cluster::locator::LeaderLocator;
 use crate::cluster::peers::Peers;
 use crate::connections::limits::ConnectionLimiter;
 use crate::contention::lock_queue::LockQueue;
@@ -77,6 +78,8 @@ pub struct NodeShared {
     pub current: Arc<CurrentCatalog>,
     /// The cache of shard leaders.
     pub leaders: Arc<Leaders>,
+    /// Finds leaders for requests, and holds requests during elections.
+    pub locator: Arc<LeaderLocator>,
     /// The replicas of this node.
     pub host: Arc<Host>,
     /// Connections to other nodes.

@@ -57,6 +57,7 @@ use crate::admission::Admission;
 use crate::cluster::controller::run::Controller;
 use crate::cluster::editor::Editor;
 use crate::cluster::host::Host;
+use crate::cluster::locator::LeaderLocator;
 use crate::cluster::membership::bootstrap::{self, FIRST_NODE};
 use crate::cluster::membership::members::Members;
 use crate::cluster::peers::Peers;
@@ -213,7 +214,8 @@ impl Node {
         // Local splits must be in the view before any request is routed.
         host.publish_split_children(&current);
         let changed = Arc::new(Notify::new());
-        let editor = Editor::new(Arc::clone(&host), Arc::clone(&leaders), Arc::clone(&changed));
+        let locator = Arc::new(LeaderLocator::new(host.clone(), leaders.clone(), current.view().clone(), &config));
+        let editor = Editor::new(Arc::clone(&host), Arc::clone(&locator), peers.clone(), Arc::clone(&changed));
         let disk_reads = Arc::new(DiskReads::new(multi_get, config.worker_threads(), admission.memory().clone()));
         let shared = Arc::new(NodeShared {
             activity: Activity::new(&config),
@@ -239,6 +241,7 @@ impl Node {
             disk_reads,
             peers,
             editor,
+            locator,
             clock,
             audit,
             encryption: encryption.into(),

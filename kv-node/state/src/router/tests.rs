@@ -108,10 +108,18 @@ impl goldenscript::Runner for Runner {
                 };
                 let tried = list(args.take_key("tried"));
                 let tried: Result<Vec<NodeId>, _> = tried.iter().map(|node| node.parse().map(NodeId)).collect();
+                let states =
+                    [("silent", Liveness::Silent), ("suspected", Liveness::Suspected), ("down", Liveness::Down)];
+                let states = states.map(|(name, state)| (list(args.take_key(name)), state));
+                let liveness = |node: NodeId| {
+                    let named = states.iter().find(|(nodes, _)| nodes.contains(&node.to_string()));
+                    named.map_or(Liveness::Up, |(_, state)| *state)
+                };
+                let seen = Observations { hosted, tried: &tried?, liveness: &liveness };
                 args.reject_next()?;
                 let view = view();
                 let routing = RoutingState { view: &view, leaders: &self.leaders, node: NodeId(1) };
-                Ok(route(&routing, &header, &keys, (need, hosted, &tried?)).unwrap_or_else(|error| describe(&error)))
+                Ok(route(&routing, &header, &keys, need, seen).unwrap_or_else(|error| describe(&error)))
             }
             other => Err(format!("{other} is no command").into()),
         }
@@ -122,14 +130,16 @@ fn route(
     routing: &RoutingState<'_>,
     header: &RequestHeader,
     keys: &[String],
-    (need, hosted, tried): (ReplicaRequirement, Option<LocalLeadership>, &[NodeId]),
+    need: ReplicaRequirement,
+    seen: Observations<'_>,
 ) -> Result<String, ServiceError> {
     let space = routing.space(header)?;
     let encoded: Vec<Bytes> = keys.iter().map(|key| space.encode(key.as_bytes())).collect();
     let shard = routing.shard_of_all(header, &encoded)?;
-    let plan = match routing.plan(header, shard, need, hosted, tried) {
+    let plan = match routing.plan(header, shard, need, seen) {
         RoutePlan::Serve => "serve".to_owned(),
         RoutePlan::Forward { address, .. } => format!("forward to {address}"),
+        RoutePlan::Hold(error) => format!("hold, then {}", describe(&error)),
         RoutePlan::Refuse(error) => describe(&error),
     };
     Ok(format!("shard {}: {plan}", shard.id()))
@@ -148,7 +158,7 @@ fn describe(error: &ServiceError) -> String {
 #[test]
 fn scripts_of_the_router() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/router/scripts");
-    for name in ["keyspaces", "routes", "wrong_node"] {
+    for name in ["failover", "keyspaces", "routes", "wrong_node"] {
         goldenscript::run(&mut Runner::default(), folder.join(name)).unwrap();
     }
 }

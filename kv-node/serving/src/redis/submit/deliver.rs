@@ -12,13 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_node_catalog::ShardInfo;
+use kv_node_state::cluster::locator::LeaderSearch;
 use kv_node_state::cluster::peers::{STATUS_TIMEOUT, timed};
-use kv_node_state::errors::deadline;
+use kv_node_state::errors::{deadline, outcome_unknown};
 use kv_node_state::router::RoutePlan;
 use kv_proto::errors::{Outcome, ServiceError};
 use kv_proto::ids::{NodeId, ShardId};
 use kv_proto::pb::redis::v1::EvaluateRequest;
 use kv_proto::pb::redis::v1::redis_peer_service_client::RedisPeerServiceClient;
+use kv_proto::pb::v1::RequestHeader;
 use kv_proto::slot::Slot;
 use kv_redis::node::ShardQueueId;
 use kv_values::round::{JobBatch, JobResponse, first_key, job_batch_name};
@@ -29,10 +31,13 @@ use super::Submitter;
 use crate::redis::database::check_level;
 use crate::redis::execute::JobResponses;
 use crate::redis::large_messages::{self, LargeMessages};
-use crate::redis::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, known_leader, unknown};
+use crate::redis::{COMMAND_TIMEOUT, LARGE_JOB_TIMEOUT, unknown};
 
-/// The delay between attempts. Polling for a leader change uses a multiple of it.
+/// The delay after a failure that no change of leader explains.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
+
+/// How often a forwarded batch checks that its leader is still at work, which extends its deadline.
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the slot that determines where a job batch is evaluated and where its responses are stored.
 pub(in crate::redis) fn slot_of(job_batch: &JobBatch) -> Slot {
@@ -48,35 +53,42 @@ impl Submitter {
         mut until: Instant,
     ) -> JobResponses {
         let until_max = until + LARGE_JOB_TIMEOUT;
-        let mut tried = Vec::new();
+        let locator = &self.shared().locator;
+        // Followers do not relay job batches, so the batch is routed like a request that has used its relay.
+        let header = RequestHeader { hops: 1, ..RequestHeader::default() };
+        let mut search = LeaderSearch::new(until, Vec::new());
         let mut is_unknown = false;
         loop {
             let shard = queue_id.shard.id().and_then(|shard| self.shared().view.load().shard(shard).cloned());
-            let answered = match shard.map(|shard| (self.server.leader_of(&shard, &tried), shard)) {
+            let plan = match shard {
+                // The batch occupies no pipelined stream, so its size does not matter.
+                Some(shard) => Some((locator.route(&mut search, &header, &shard, 0).await, shard)),
+                None => None,
+            };
+            let mut failed_node = None;
+            let answered = match plan {
                 // If the shard no longer exists, as after a merge, any node can evaluate the batch.
                 None | Some((RoutePlan::Serve, _)) => {
                     self.executor.evaluate(queue_id, Arc::clone(&job_batch), until).await
                 }
-                Some((RoutePlan::Refuse(error), _)) => {
-                    tried.clear();
-                    Err(error)
-                }
+                Some((RoutePlan::Hold(error) | RoutePlan::Refuse(error), _)) => Err(error),
                 Some((RoutePlan::Forward { node, address }, shard)) => {
                     if job_batch.name.is_none() {
                         let name = job_batch_name(slot_of(&job_batch), &[&rand::random::<u128>().to_be_bytes()]);
                         Arc::make_mut(&mut job_batch).name = Some(name);
                     }
-                    tried.push(node);
                     let mut last_seen = Instant::now();
                     let sent = last_seen;
                     let answered = tokio::select! {
                         answered = self.forward(queue_id, &job_batch, &address, until) => answered,
-                        () = self.replaced(&shard, node, until, &mut last_seen) => Err(kv_node_state::errors::outcome_unknown(shard.id())),
+                        () = locator.superseded(shard.id(), node, || true) => Err(outcome_unknown(shard.id())),
+                        () = self.overdue(&shard, node, until, &mut last_seen) => Err(outcome_unknown(shard.id())),
                     };
                     if matches!(answered, Err(ServiceError::OutcomeUnknown { .. })) {
                         // The time that the leader worked before it failed does not count against the failover.
                         until = until_max.min(until + (last_seen - sent));
                     }
+                    failed_node = answered.as_ref().is_err_and(is_leader_failure).then_some(node);
                     answered.inspect_err(|error| self.server.learn(&shard, node, error))
                 }
             };
@@ -93,7 +105,12 @@ impl Submitter {
             if is_unknown && !job_batch.is_repeat {
                 Arc::make_mut(&mut job_batch).is_repeat = true;
             }
-            sleep(RETRY_BACKOFF).await;
+            if let Some(node) = failed_node {
+                search.tried.push(node);
+            } else {
+                sleep(RETRY_BACKOFF).await;
+                search = LeaderSearch::new(until, Vec::new());
+            }
         }
     }
 
@@ -123,28 +140,33 @@ impl Submitter {
             Ok(Err(status)) => {
                 let error = ServiceError::from_status(&status);
                 let is_broken = matches!(error, ServiceError::Foreign { .. });
-                Err(if is_broken {
-                    kv_node_state::errors::outcome_unknown(ShardId(queue_id.shard.to_wire()))
-                } else {
-                    error
-                })
+                Err(if is_broken { outcome_unknown(ShardId(queue_id.shard.to_wire())) } else { error })
             }
             Err(_) => Err(deadline("forward", Outcome::Unknown)),
         }
     }
 
-    /// Waits until a node other than `node` is known to lead the shard or, after `until`, `node` is not a live leader.
-    /// Sets `last_seen` to the last time at which it was one.
-    async fn replaced(&self, shard: &ShardInfo, node: NodeId, until: Instant, last_seen: &mut Instant) {
-        while known_leader(self.shared(), shard.id()).is_none_or(|leader| leader == node) {
-            sleep(5 * RETRY_BACKOFF).await;
-            if known_leader(self.shared(), shard.id()) == Some(node)
-                && self.shared().host.context().transport().alive(node)
-            {
+    /// Waits until `until` has passed and `node` is not a live leader. Sets `last_seen` to the last time at which it was one.
+    async fn overdue(&self, shard: &ShardInfo, node: NodeId, until: Instant, last_seen: &mut Instant) {
+        let shared = self.shared();
+        loop {
+            sleep(PROGRESS_POLL_INTERVAL).await;
+            if shared.locator.known_leader(shard.id()) == Some(node) && shared.host.context().transport().alive(node) {
                 *last_seen = Instant::now();
             } else if Instant::now() >= until {
                 return;
             }
         }
     }
+}
+
+/// Returns whether an error shows that a node does not lead, or cannot be reached.
+fn is_leader_failure(error: &ServiceError) -> bool {
+    matches!(
+        error,
+        ServiceError::NotLeader { .. }
+            | ServiceError::NoLeader { .. }
+            | ServiceError::NotReady { .. }
+            | ServiceError::OutcomeUnknown { .. }
+    )
 }
