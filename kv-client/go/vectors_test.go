@@ -264,6 +264,17 @@ func TestTimeoutsGrowAfterSlowAttemptsAndWithTheSizeOfARequest(t *testing.T) {
 	}
 }
 
+func TestSilentStreamsAreCheckedAtTheSameTimes(t *testing.T) {
+	for _, c := range vectors[struct {
+		Silence int64 `json:"silence_ms"`
+		Delay   int64 `json:"delay_ms"`
+	}](t, "silence") {
+		if got := timeouts.SilenceCheckDelay(time.Duration(c.Silence) * time.Millisecond); got.Milliseconds() != c.Delay {
+			t.Errorf("%+v: got %v", c, got)
+		}
+	}
+}
+
 func TestConsumersReceiveTheSameKeys(t *testing.T) {
 	for i, c := range vectors[struct{ Commit, Delivered []string }](t, "consumers") {
 		var commit []Event

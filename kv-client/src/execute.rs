@@ -319,7 +319,8 @@ impl Scope {
             return Err(AttemptError::UserChanged(route.shard()));
         }
         let until = CallDeadline { at: deadline, extension: state.attempt_timeout, limit: operation.deadline.at };
-        match link.call(cluster, message, until).await {
+        let check = choice.node.and_then(|asked| self.routes.leader_check(&route, asked, state.number));
+        match link.call(cluster, message, until, check).await {
             Ok(response) => {
                 if let Some(header) = response.header() {
                     self.core.note_seen(header.timestamp);

@@ -1,35 +1,44 @@
 //! Caches the shard routes of one keyspace. Routes are fetched on demand and corrected by hints in redirects.
 //!
-//! Invariants: at most one fetch per keyspace runs at a time, and concurrent callers share it.
+//! Invariants: at most one fetch per keyspace runs at a time, and concurrent callers share it. The same holds for a
+//! lookup of the successors of a silent leader.
 //!
 //! Not here: the routing table (`routes`), and when to refresh it (`retry`, `execute`).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use kv_proto::errors::{Explained, ServiceError};
+use kv_proto::ids::NodeId;
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use kv_proto::pb::v1 as pb;
 use kv_proto::pb::v1::kv_service_client::KvServiceClient;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
 use crate::connection::timeouts::next_setup_timeout;
-use crate::connection::{CallFailure, ConnectionError};
+use crate::connection::{CallFailure, ConnectionError, LeaderCheck, Successors};
 use crate::core::{Core, header};
 use crate::membership::reject_foreign_node;
 use crate::root_cause::{FailureHistory, all_unreachable};
-use crate::routes::{Merged, Routes};
+use crate::routes::{Merged, Routes, ShardRoute};
 
 /// The timeout for one node to list routes, before the next node is tried. It grows after a slow, failed fetch.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout of one fetch over all nodes, in node timeouts. A caller with a later deadline starts another.
 const NODE_TIMEOUTS_PER_FETCH: u32 = 3;
+
+/// The pause between two lookups of the successors of a silent leader.
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(40);
+
+/// Later attempts never leave a silent leader early, so that a replica with a wrong view cannot starve a slow request.
+const CHECKED_ATTEMPTS_MAX: u32 = 2;
 
 type Fetch = Shared<BoxFuture<'static, Result<Arc<Routes>, CallFailure>>>;
 
@@ -40,6 +49,7 @@ pub(crate) struct RouteCache {
     routes: Arc<ArcSwapOption<Routes>>,
     fetch: Mutex<Option<Fetch>>,
     node_timeout: Arc<Mutex<Duration>>,
+    is_looking_up: AtomicBool,
 }
 
 impl RouteCache {
@@ -50,6 +60,7 @@ impl RouteCache {
             routes: Arc::default(),
             fetch: Mutex::default(),
             node_timeout: Arc::new(Mutex::new(NODE_TIMEOUT)),
+            is_looking_up: AtomicBool::new(false),
         }
     }
 
@@ -108,6 +119,55 @@ impl RouteCache {
             Some(Merged::Changed(next)) => Some(Arc::new(next)),
             Some(Merged::InPlace) | None => routes.clone(),
         });
+    }
+
+    /// Returns the check that ends an attempt early if `asked` is the shard's leader, falls silent and is replaced.
+    pub(crate) fn leader_check(
+        self: &Arc<Self>,
+        route: &ShardRoute,
+        asked: NodeId,
+        attempt: u32,
+    ) -> Option<LeaderCheck> {
+        (attempt <= CHECKED_ATTEMPTS_MAX && route.leader() == Some(asked)).then(|| LeaderCheck {
+            successors: self.clone(),
+            position: route.range().start().clone(),
+            leader: asked,
+        })
+    }
+
+    /// Asks the node at `address` for the successors of `silent`. Its view of other leaders may be older than ours.
+    async fn look_up(self: Arc<Self>, address: Arc<str>, silent: NodeId) {
+        let answer = fetch_from(&self.core, &address, &self.name, Instant::now() + NODE_TIMEOUT).await;
+        if let (Ok(answer), Some(routes)) = (answer, self.known()) {
+            for listed in &answer.shards {
+                if let Some(route) = routes.at(&listed.start)
+                    && route.shard().0 == listed.shard_id
+                    && route.leader().is_none_or(|leader| leader == silent)
+                    && listed.leader_node_id != silent.0
+                {
+                    route.learn_leader(NodeId(listed.leader_node_id));
+                }
+            }
+        }
+        sleep(LOOKUP_INTERVAL).await;
+        self.is_looking_up.store(false, Ordering::Relaxed);
+    }
+}
+
+impl Successors for RouteCache {
+    /// While no successor is known, asks another replica in the background.
+    fn has_successor(self: Arc<Self>, position: &[u8], silent: NodeId) -> bool {
+        let Some(route) = self.known().and_then(|routes| routes.at(position).cloned()) else { return false };
+        if route.leader().is_some_and(|leader| leader != silent) {
+            return true;
+        }
+        let others = route.replicas().iter().filter(|replica| replica.node != silent);
+        if let Some(other) = others.min_by_key(|_| rand::random::<u16>())
+            && !self.is_looking_up.swap(true, Ordering::Relaxed)
+        {
+            self.core.pool.spawn(self.clone().look_up(other.address.clone(), silent));
+        }
+        false
     }
 }
 

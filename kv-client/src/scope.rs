@@ -16,7 +16,7 @@ pub(crate) const DEFAULT: &str = "default";
 pub(crate) struct Scope {
     pub(crate) core: Arc<Core>,
     pub(crate) name: Arc<str>,
-    pub(crate) routes: RouteCache,
+    pub(crate) routes: Arc<RouteCache>,
     pub(crate) hot_keys: HotKeys,
     /// The id of the cross-cluster replication link that writes belong to, or 0 for ordinary writes.
     pub(crate) link: u64,
@@ -24,7 +24,7 @@ pub(crate) struct Scope {
 
 impl Scope {
     pub(crate) fn new(core: Arc<Core>, name: Arc<str>, link: u64) -> Arc<Self> {
-        let routes = RouteCache::new(core.clone(), name.clone());
+        let routes = Arc::new(RouteCache::new(core.clone(), name.clone()));
         Arc::new(Self { core, name, routes, hot_keys: HotKeys::default(), link })
     }
 

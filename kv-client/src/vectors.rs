@@ -26,7 +26,7 @@ use tonic::Code;
 
 use crate::budget::Budget;
 use crate::connection::circuit::{Admission, Circuit};
-use crate::connection::timeouts::{next_setup_timeout, next_timeout, size_allowance};
+use crate::connection::timeouts::{next_setup_timeout, next_timeout, silence_check_delay, size_allowance};
 use crate::connection::{CallFailure, ConnectionError};
 use crate::data::Entry;
 use crate::lock::read_claims;
@@ -362,6 +362,8 @@ fn timeouts() {
     keep("timeouts", attempts.map(case));
     let case = |bytes: usize| json!({"bytes": bytes, "allowance_ms": size_allowance(bytes).as_millis()});
     keep("sizes", [0, (256 << 10) - 1, 256 << 10, 1_000_000, 2 << 20, 8 << 20].map(case));
+    let case = |ms| json!({"silence_ms": ms, "delay_ms": silence_check_delay(Duration::from_millis(ms)).as_millis()});
+    keep("silence", [0_u64, 300, 690, 700, 1000, 1050, 1200, 2000, 60_000].map(case));
 }
 
 #[test]

@@ -75,6 +75,15 @@ final class VectorsTest {
     }
 
     @Test
+    void silentStreamsAreCheckedAtTheSameTimes() throws IOException {
+        for (JsonObject one : cases("silence")) {
+            assertEquals(
+                    number(one, "delay_ms"),
+                    Timeouts.silenceCheckDelay(number(one, "silence_ms")).toMillis());
+        }
+    }
+
+    @Test
     void patternsMatchTheSameKeys() throws IOException {
         for (JsonObject one : cases("patterns")) {
             Glob glob = new Glob(bytes(one, "pattern").wire);

@@ -7,7 +7,7 @@ from typing import Any
 from kv_client import Entry, Event
 from kv_client._budget import Budget
 from kv_client._connection.circuit import Circuit
-from kv_client._connection.timeouts import next_setup_timeout, next_timeout, size_allowance
+from kv_client._connection.timeouts import next_setup_timeout, next_timeout, silence_check_delay, size_allowance
 from kv_client._consumer.group import deliverable
 from kv_client._failure import Failure, Silence, decode, silent
 from kv_client._generated import messages as pb
@@ -128,3 +128,8 @@ def test_timeouts_grow_after_slow_attempts_and_with_the_size_of_a_request() -> N
         assert next_setup_timeout(timeout, elapsed) * 1000 == case["next_setup_ms"]
     for case in cases("sizes"):
         assert size_allowance(case["bytes"]) * 1000 == case["allowance_ms"]
+
+
+def test_silent_streams_are_checked_at_the_same_times() -> None:
+    for case in cases("silence"):
+        assert round(silence_check_delay(case["silence_ms"] / 1000) * 1000) == case["delay_ms"]

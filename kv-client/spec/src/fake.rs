@@ -48,6 +48,8 @@ pub enum Act {
     Late(wire::Explained),
     /// Never answers.
     Hold,
+    /// Applies the call, but never answers.
+    HoldAfter,
     /// Breaks the stream without having applied the call.
     DropBefore,
     /// Applies the call, then breaks the stream.

@@ -64,6 +64,7 @@ fn act(what: &str, hint: u64) -> Result<Act> {
         "drop_before" => Act::DropBefore,
         "drop_after" => Act::DropAfter,
         "hold" => Act::Hold,
+        "hold_after" => Act::HoldAfter,
         "serve" => Act::Serve,
         other => bail!("{other:?} is nothing a node does"),
     })
@@ -90,6 +91,11 @@ impl Stage {
                 return Ok(json!({"endpoints": endpoints}));
             }
             "sent" => return Ok(json!({"sent": self.sent(words.at(1).unwrap_or("0").parse()?).await?})),
+            "listed" => {
+                let fake = self.fake()?;
+                let total = fake.with(|inner| inner.routes_asked) + words.at(1)?.parse::<usize>()?;
+                fake.until(|inner| inner.routes_asked >= total).await;
+            }
             "reply" => {
                 let act = act(words.at(2)?, words.option("hint").map_or(Ok(0), node)?)?;
                 self.fake()?.script(subject()?, [act]);

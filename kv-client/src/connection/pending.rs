@@ -1,7 +1,8 @@
 //! The unanswered calls of one stream, and their deadlines.
 //!
 //! Invariants: a call ends by the limit of its [`CallDeadline`]. Until then, it does not time out while bulk data moves
-//! on its connection, because the call or its response may be waiting behind that data.
+//! on its connection, because the call or its response may be waiting behind that data. A call to a leader times out
+//! early if the stream is silent and the shard has another leader; the stream and its other calls continue.
 //!
 //! Not here: sending and receiving (`pipeline`).
 
@@ -10,14 +11,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use kv_proto::errors::{Explained, ServiceError};
+use kv_proto::ids::NodeId;
 use kv_proto::pb::v1::{PipelineCall, PipelineResponse, pipeline_reply};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Code;
 
 use super::error::{CallFailure, ConnectionError};
+use super::timeouts::{SILENCE_TIMEOUT, silence_check_delay};
 
 pub(super) type CallResult = Result<pipeline_reply::Response, CallFailure>;
 
@@ -53,7 +57,22 @@ impl From<Instant> for CallDeadline {
     }
 }
 
+/// Finds out whether silent leaders have been replaced.
+pub(crate) trait Successors: Send + Sync {
+    /// Returns whether the shard at an encoded key is known to have another leader than `silent`. Does not block.
+    fn has_successor(self: Arc<Self>, position: &[u8], silent: NodeId) -> bool;
+}
+
+/// The arguments with which a call to a shard's leader asks for a successor.
+#[derive(Clone)]
+pub(crate) struct LeaderCheck {
+    pub(crate) successors: Arc<dyn Successors>,
+    pub(crate) position: Bytes,
+    pub(crate) leader: NodeId,
+}
+
 struct PendingCall {
+    check: Option<LeaderCheck>,
     sent: bool,
     deadline: CallDeadline,
     /// The connection's progress when the call started or was last extended.
@@ -78,6 +97,8 @@ struct State {
     /// When the reader next checks for timeouts: no later than the earliest deadline.
     next_timeout: Option<Instant>,
     closed: Option<Closed>,
+    /// Since when the node has owed a response without sending any.
+    silent_since: Option<Instant>,
     /// The number of unanswered calls from which writes are held back, and until when.
     window: Option<(usize, Instant)>,
 }
@@ -111,6 +132,7 @@ impl Calls {
         id: u64,
         is_limited: bool,
         deadline: CallDeadline,
+        check: Option<LeaderCheck>,
         answer: oneshot::Sender<CallResult>,
     ) -> Result<(), CallFailure> {
         let is_first = {
@@ -124,7 +146,8 @@ impl Calls {
                 return Err(ServiceError::Overloaded { queue, retry_after: WINDOW_RETRY }.into());
             }
             let progress = self.progress.load(Ordering::Relaxed);
-            state.waiting.insert(id, PendingCall { sent: false, deadline, progress, answer });
+            state.waiting.insert(id, PendingCall { check, sent: false, deadline, progress, answer });
+            state.silent_since.get_or_insert_with(Instant::now);
             let is_first = state.next_timeout.is_none_or(|at| deadline.at < at);
             if is_first {
                 state.next_timeout = Some(deadline.at);
@@ -173,6 +196,7 @@ impl Calls {
                     answers.push((waiting.answer, reply.response));
                 }
             }
+            state.silent_since = (!state.waiting.is_empty()).then(Instant::now);
         }
         for (answer, response) in answers {
             // A caller that just gave up does not listen any more.
@@ -193,8 +217,8 @@ impl Calls {
             state.next_timeout = state.waiting.values().map(|waiting| waiting.deadline.at).min();
             (expired, state.next_timeout)
         };
-        for PendingCall { sent, answer, .. } in expired {
-            let _ = answer.send(Err(ConnectionError::TimedOut { address: self.address.clone(), sent }.into()));
+        for call in expired {
+            self.time_out(call);
         }
         next_timeout
     }
@@ -210,6 +234,35 @@ impl Calls {
                 },
             }
         }
+    }
+
+    /// Times out the calls of a silent stream whose shards have other leaders.
+    pub(super) async fn monitor_silence(&self) {
+        loop {
+            let silence = self.state.lock().silent_since.map_or(Duration::ZERO, |since| since.elapsed());
+            if silence >= SILENCE_TIMEOUT {
+                self.expire_superseded();
+            }
+            sleep(silence_check_delay(silence)).await;
+        }
+    }
+
+    fn expire_superseded(&self) {
+        // The checks use the pool, whose locks come before this one.
+        let checks =
+            Vec::from_iter(self.state.lock().waiting.iter().filter_map(|(id, call)| Some((*id, call.check.clone()?))));
+        for (id, LeaderCheck { successors, position, leader }) in checks {
+            if successors.has_successor(&position, leader) {
+                let call = self.state.lock().waiting.remove(&id);
+                if let Some(call) = call {
+                    self.time_out(call);
+                }
+            }
+        }
+    }
+
+    fn time_out(&self, PendingCall { sent, answer, .. }: PendingCall) {
+        let _ = answer.send(Err(ConnectionError::TimedOut { address: self.address.clone(), sent }.into()));
     }
 
     pub(crate) fn close(&self, failed: bool, why: String) {
@@ -252,7 +305,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_full_window_holds_back_writes_until_it_is_lifted_or_expires() {
         let calls = Calls::new(Arc::from("nowhere"), Arc::default());
-        let enter = |id, is_write| calls.enter(id, is_write, Instant::now().into(), oneshot::channel().0).is_ok();
+        let enter = |id, is_write| calls.enter(id, is_write, Instant::now().into(), None, oneshot::channel().0).is_ok();
         let reply = |id, calls_max| {
             calls.complete(PipelineResponse { replies: vec![PipelineReply { id, response: None }], calls_max });
         };
@@ -268,6 +321,45 @@ mod tests {
         assert!(enter(7, true));
     }
 
+    /// Only the shard at `moved` has a successor.
+    struct OneSuccessor;
+
+    impl Successors for OneSuccessor {
+        fn has_successor(self: Arc<Self>, position: &[u8], _: NodeId) -> bool {
+            position == b"moved"
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_ends_early_only_if_its_stream_is_silent_and_its_leader_has_a_successor() {
+        let calls = Calls::new(Arc::from("nowhere"), Arc::default());
+        let enter = |id, position: &'static str| {
+            let (sender, answer) = oneshot::channel();
+            let check =
+                LeaderCheck { successors: Arc::new(OneSuccessor), position: position.into(), leader: NodeId(1) };
+            calls.enter(id, false, Instant::now().into(), Some(check), sender).unwrap();
+            answer
+        };
+        let story = async {
+            sleep(SILENCE_TIMEOUT * 3).await;
+            let (moved, _stays) = (enter(1, "moved"), enter(2, "stays"));
+            for _ in 0..5 {
+                sleep(Duration::from_millis(600)).await;
+                calls.complete(PipelineResponse::default());
+            }
+            let last_response = Instant::now();
+            assert!(moved.await.unwrap().unwrap_err().is_timeout());
+            assert_eq!(last_response.elapsed(), SILENCE_TIMEOUT);
+            assert!(enter(3, "moved").await.unwrap().is_err());
+            assert_eq!(last_response.elapsed(), Duration::from_millis(725), "a later call does not wait as long again");
+            assert!(calls.count() == 1 && calls.closed().is_none());
+        };
+        tokio::select! {
+            () = story => {}
+            () = calls.monitor_silence() => panic!("the monitor never ends"),
+        }
+    }
+
     #[tokio::test]
     async fn progress_extends_a_call_up_to_its_limit_and_silence_ends_it() {
         let start = Instant::now();
@@ -276,7 +368,7 @@ mod tests {
         let [mut short, mut long] = [(1, 5), (2, 60)].map(|(id, limit)| {
             let (sender, answer) = oneshot::channel();
             let deadline = CallDeadline { at: at(2), extension: Duration::from_secs(2), limit: at(limit) };
-            calls.enter(id, false, deadline, sender).unwrap();
+            calls.enter(id, false, deadline, None, sender).unwrap();
             answer
         });
         for (now, next) in [(2, 4), (4, 5), (5, 6), (6, 8)] {

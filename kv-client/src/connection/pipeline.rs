@@ -36,7 +36,7 @@ use super::calls::header_mut;
 use super::compression::stream_client;
 use super::credentials::Credentials;
 use super::error::{CallFailure, ConnectionError};
-use super::pending::{CallDeadline, CallResult, Calls, Closed};
+use super::pending::{CallDeadline, CallResult, Calls, Closed, LeaderCheck};
 use super::timeouts::size_allowance;
 use super::token::Token;
 use super::write_window;
@@ -216,13 +216,14 @@ impl Link {
         cluster: &str,
         request: impl FnOnce(String) -> pipeline_call::Request,
         deadline: CallDeadline,
+        check: Option<LeaderCheck>,
     ) -> CallResult {
         if let Some((why, _)) = &self.denied {
             return Err(why.clone().into());
         }
         // A block, so that the future keeps no space for the answer while it waits for a token.
         let refused = {
-            let StartedCall { give_up, mut answer, unsent, names } = self.begin(cluster, request, deadline)?;
+            let StartedCall { give_up, mut answer, unsent, names } = self.begin(cluster, request, deadline, check)?;
             let ended = match unsent {
                 // Boxed, so that this rare path does not enlarge the future of every call.
                 Some(unsent) => Box::pin(self.send(*unsent, &mut answer)).await,
@@ -266,6 +267,7 @@ impl Link {
         cluster: &str,
         request: impl FnOnce(String) -> pipeline_call::Request,
         mut deadline: CallDeadline,
+        check: Option<LeaderCheck>,
     ) -> Result<StartedCall<'_>, CallFailure> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let named = if self.is_confirmed() { "" } else { cluster };
@@ -287,7 +289,7 @@ impl Link {
         }
         let (sender, answer) = oneshot::channel();
         let is_limited = queued.call.request.as_mut().is_some_and(write_window::is_limited);
-        self.calls.enter(id, is_limited, deadline, sender)?;
+        self.calls.enter(id, is_limited, deadline, check, sender)?;
         let give_up = CancelGuard { calls: &self.calls, id };
         let unsent = match self.queue.try_send(queued) {
             Ok(()) => None,
@@ -365,6 +367,7 @@ impl Reader {
         tokio::select! {
             () = self.read() => {}
             () = calls.keep_deadlines() => {}
+            () = calls.monitor_silence() => {}
         }
     }
 
@@ -429,7 +432,7 @@ mod tests {
     }
 
     async fn call(link: &Link, deadline: Instant) -> ConnectionError {
-        match link.call("", |_| pipeline_call::Request::Get(GetRequest::default()), deadline.into()).await {
+        match link.call("", |_| pipeline_call::Request::Get(GetRequest::default()), deadline.into(), None).await {
             Err(CallFailure::Connection(error)) => error,
             other => panic!("{other:?}"),
         }
@@ -472,10 +475,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_full_window_does_not_hold_back_renewals_and_releases() {
         let (link, _queue) = stuck();
-        link.calls.enter(0, false, Instant::now().into(), oneshot::channel().0).unwrap();
+        link.calls.enter(0, false, Instant::now().into(), None, oneshot::channel().0).unwrap();
         link.calls
             .complete(PipelineResponse { replies: vec![pb::PipelineReply { id: 99, response: None }], calls_max: 1 });
-        let is_admitted = |request| link.begin("", |_| request, Instant::now().into()).is_ok();
+        let is_admitted = |request| link.begin("", |_| request, Instant::now().into(), None).is_ok();
         let header = || Some(pb::RequestHeader { session: Some(pb::Session::default()), ..Default::default() });
         let delete =
             |key: &'static str| pipeline_call::Request::Delete(pb::DeleteRequest { header: header(), key: key.into() });
@@ -505,7 +508,7 @@ mod tests {
         let calls = Calls::new(Arc::from("nowhere"), Arc::default());
         let now = Instant::now();
         let (sender, mut answer) = oneshot::channel();
-        calls.enter(1, false, now.into(), sender).unwrap();
+        calls.enter(1, false, now.into(), None, sender).unwrap();
         let mut message = vec![PipelineCall { id: 1, request: None }];
         calls.send(&mut message, now);
         assert!(message.is_empty());

@@ -295,7 +295,7 @@ impl NodeConnection {
         deadline: Instant,
     ) -> Result<wire::pipeline_reply::Response, CallFailure> {
         let link = self.link(deadline).await?;
-        link.call(cluster, request, deadline.into()).await
+        link.call(cluster, request, deadline.into(), None).await
     }
 
     /// A channel for calls that are not pipelined (admin, routes); it shares the connection.
@@ -317,6 +317,7 @@ impl NodeConnection {
     /// Returns the node's reachability, and starts a probe if one is due.
     pub(crate) fn reachability(&self) -> Reachability {
         let mut state = self.0.state.lock();
+        state.note_failure();
         if !state.circuit.is_open() {
             match &state.link {
                 LinkState::Up(_) => return Reachability::Up,
@@ -362,10 +363,8 @@ impl NodeConnection {
     /// Returns the number of calls in flight.
     #[must_use]
     pub fn pending(&self) -> usize {
-        match &self.0.state.lock().link {
-            LinkState::Up(link) => link.pending(),
-            LinkState::Down | LinkState::Connecting(_) => 0,
-        }
+        let first = if let LinkState::Up(link) = &self.0.state.lock().link { link.pending() } else { 0 };
+        first + self.0.tenant_streams.lock().pending()
     }
 
     pub(crate) async fn link(&self, deadline: Instant) -> Connected {
@@ -398,6 +397,15 @@ enum Acquired {
 }
 
 impl NodeState {
+    /// Opens the circuit if the stream has broken.
+    fn note_failure(&mut self) {
+        let LinkState::Up(link) = &self.link else { return };
+        if let Some(closed) = link.closed().filter(|closed| closed.failed) {
+            self.reached = Some(closed.at);
+            self.fail(closed.at, closed.why);
+        }
+    }
+
     fn fail(&mut self, at: Instant, why: String) {
         self.circuit.failed(at, rand::random());
         self.link = LinkState::Down;
@@ -421,9 +429,7 @@ impl Node {
                 None => return Ok(Acquired::Up(link.clone())),
                 Some(closed) => {
                     state.reached = Some(closed.at);
-                    if closed.failed {
-                        state.fail(closed.at, closed.why);
-                    }
+                    state.note_failure();
                 }
             },
             LinkState::Connecting(_) if state.circuit.is_open() => return Err(self.open(WAIT_MIN)),

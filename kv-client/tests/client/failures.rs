@@ -313,6 +313,30 @@ async fn a_request_that_is_dropped_leaves_no_pending_call() {
 }
 
 #[tokio::test]
+async fn pending_calls_are_counted_on_the_streams_of_all_tenants() {
+    let cluster = Fake::hashed(1, 1);
+    let pool = NodePool::new(options(NEVER));
+    let node = pool.get(&cluster.address(1));
+    cluster.script(1, [Act::Hold, Act::Hold, Act::Hold]);
+    let ask = |tenant| node.call_for_tenant(tenant, fake::CLUSTER, |cluster| get(cluster, "a").into(), soon());
+    let mut asked = Box::pin(join_all((0..3).map(ask)));
+    tokio::select! {
+        results = &mut asked => panic!("the node holds the calls, but answered {results:?}"),
+        () = cluster.until(|inner| inner.sent.len() == 3) => assert_eq!(node.pending(), 3),
+    }
+}
+
+#[tokio::test]
+async fn a_node_is_unavailable_as_soon_as_its_stream_breaks() {
+    let mut cluster = Fake::hashed(1, 1);
+    let pool = NodePool::new(options(NEVER));
+    let node = pool.get(&cluster.address(1));
+    call(&node, "a", soon()).await.unwrap();
+    cluster.kill(1);
+    eventually("the circuit opens without another call", || !node.is_available()).await;
+}
+
+#[tokio::test]
 async fn each_call_has_its_own_deadline() {
     let cluster = Fake::hashed(1, 1);
     let pool = NodePool::new(options(NEVER));

@@ -200,6 +200,7 @@ class Course implements Progress {
             until,
             extensionMs,
             limit: deadline.at,
+            hasSuccessor: this.#scope.routes.leaderCheck(route, choice.nodeId, this.attempts),
             signal,
         });
         if (response instanceof Failure) {

@@ -9,7 +9,8 @@ import { nextSetupTimeoutMs } from "./connection/timeouts.js";
 import type { Core } from "./core.js";
 import { CLOSED, ErrorResponse, Failure, hasReason } from "./failure.js";
 import type * as pb from "./generated/kv/v1/kv.js";
-import { Routes } from "./routes.js";
+import { type Binary, toBinary } from "./keys.js";
+import { type Route, Routes } from "./routes.js";
 import { Troubles } from "./trouble.js";
 import { Deadline, race } from "./waiting.js";
 
@@ -22,6 +23,12 @@ const NODE_TIMEOUTS_PER_FETCH = 3;
 /** Once one endpoint has answered, the others get so long to say that they are of the same cluster. */
 const GRACE_MS = 200;
 
+/** The pause between two lookups of the successors of a silent leader. */
+const LOOKUP_INTERVAL_MS = 40;
+
+/** Later attempts never leave a silent leader early, so that a replica with a wrong view cannot starve a request. */
+const CHECKED_ATTEMPTS_MAX = 2;
+
 type Listed = pb.ListRoutesResponse | Failure;
 
 export class RouteCache {
@@ -29,6 +36,7 @@ export class RouteCache {
     readonly #core: Core;
     readonly #keyspace: string;
     #nodeMs = NODE_MS;
+    #nextLookupAt = 0;
     #fetching: Promise<Routes | Failure> | undefined;
 
     constructor(core: Core, keyspace: string) {
@@ -42,6 +50,44 @@ export class RouteCache {
             this.#fetching = undefined;
         });
         return (await race(this.#fetching, until, [signal])) ?? this.#nobody();
+    }
+
+    /** The check that ends an attempt early if `asked` is the shard's leader, falls silent and is replaced. */
+    leaderCheck(route: Route, asked: bigint | undefined, attempt: number): (() => boolean) | undefined {
+        if (attempt > CHECKED_ATTEMPTS_MAX || asked === undefined || route.leader !== asked) {
+            return undefined;
+        }
+        return () => this.#hasSuccessor(route.start, asked);
+    }
+
+    /** Whether the shard is known to have another leader. If not, asks another replica in the background. */
+    #hasSuccessor(position: Binary, silent: bigint): boolean {
+        const route = this.known?.at(position);
+        if (!route) {
+            return false;
+        }
+        if (isSuccessor(route.leader, silent)) {
+            return true;
+        }
+        const others = route.replicas.filter(({ nodeId }) => nodeId !== silent);
+        const other = others[Math.floor(Math.random() * others.length)];
+        if (other && performance.now() >= this.#nextLookupAt) {
+            void this.#lookUp(other.address, silent);
+        }
+        return false;
+    }
+
+    /** Asks a node for the successors of `silent`. Its view of other leaders may be older than ours. */
+    async #lookUp(address: string, silent: bigint): Promise<void> {
+        this.#nextLookupAt = Number.POSITIVE_INFINITY;
+        const answer = await this.#ask(address, performance.now() + NODE_MS);
+        this.#nextLookupAt = performance.now() + LOOKUP_INTERVAL_MS;
+        for (const { shardId, start, leaderNodeId } of answer instanceof Failure ? [] : answer.shards) {
+            const route = this.known?.at(toBinary(start));
+            if (route?.shard === shardId && isSuccessor(leaderNodeId, silent) && !isSuccessor(route.leader, silent)) {
+                route.leader = leaderNodeId;
+            }
+        }
     }
 
     async #fetch(): Promise<Routes | Failure> {
@@ -158,4 +204,8 @@ export class RouteCache {
         }
         return troubles.tell();
     }
+}
+
+function isSuccessor(leader: bigint, silent: bigint): boolean {
+    return leader !== 0n && leader !== silent;
 }

@@ -7,7 +7,7 @@ import { test } from "node:test";
 import { Budget } from "#internal/budget";
 import { readClaims } from "#internal/claims";
 import { Circuit } from "#internal/connection/circuit";
-import { nextSetupTimeoutMs, nextTimeoutMs, sizeAllowanceMs } from "#internal/connection/timeouts";
+import { nextSetupTimeoutMs, nextTimeoutMs, silenceCheckDelayMs, sizeAllowanceMs } from "#internal/connection/timeouts";
 import { deliverable } from "#internal/consumer/group";
 import { ErrorResponse, Silence, type SilenceKind } from "#internal/failure";
 import * as pb from "#internal/generated/kv/v1/kv";
@@ -165,5 +165,11 @@ test("timeouts grow after slow attempts and with the size of a request", () => {
     }
     for (const one of cases<{ bytes: number; allowance_ms: number }>("sizes")) {
         assert.equal(sizeAllowanceMs(one.bytes), one.allowance_ms);
+    }
+});
+
+test("silent streams are checked at the same times", () => {
+    for (const one of cases<{ silence_ms: number; delay_ms: number }>("silence")) {
+        assert.equal(silenceCheckDelayMs(one.silence_ms), one.delay_ms);
     }
 });

@@ -182,6 +182,7 @@ func (l *Link) serve() {
 	if l.denied == nil {
 		tasks.Go(l.send)
 		tasks.Go(l.receive)
+		tasks.Go(l.monitorSilence)
 		l.keepAlive()
 	} else {
 		select {

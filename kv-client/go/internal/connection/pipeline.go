@@ -2,7 +2,8 @@
 //
 // Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled while queued is
 // never sent; when the stream ends, all its calls fail and it accepts no more. Until its limit, a call does not time out
-// while bulk data moves on the connection, because it may be waiting behind that data.
+// while bulk data moves on the connection, because it may be waiting behind that data. A call to a leader times out
+// early if the stream is silent and the shard has another leader.
 
 package connection
 
@@ -11,6 +12,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"maps"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -54,6 +56,8 @@ type pipeline struct {
 	// window is the number of unanswered calls from which writes are held back, until windowEnd. 0 is no limit.
 	window    uint32
 	windowEnd time.Time
+	// silentSince is since when the node has owed a response without sending any; zero if it owes none.
+	silentSince time.Time
 }
 
 type call struct {
@@ -61,8 +65,9 @@ type call struct {
 	encoded []byte
 	// queued is nil once it is sent.
 	queued *list.Element
-	// answer gets one reply; nil if the link has ended.
-	answer chan *pb.PipelineReply
+	// answer gets one reply; nil if the link has ended or the call times out early.
+	answer       chan *pb.PipelineReply
+	hasSuccessor func() bool
 }
 
 // Deadline is when a call times out.
@@ -72,6 +77,8 @@ type Deadline struct {
 	Extension time.Duration
 	// Limit is the latest time to which At may move.
 	Limit time.Time
+	// HasSuccessor, if set, is polled while the stream is silent. The call times out once it returns true.
+	HasSuccessor func() bool
 }
 
 func (d *Deadline) moveTo(at time.Time) {
@@ -125,7 +132,7 @@ func (l *Link) Call(ctx context.Context, request *pb.PipelineCall, header *pb.Re
 }
 
 func (l *Link) await(ctx context.Context, id uint64, encoded []byte, isLimited bool, deadline Deadline) (*pb.PipelineReply, *fault.Fault) {
-	c := &call{encoded: encoded, answer: make(chan *pb.PipelineReply, 1)}
+	c := &call{encoded: encoded, answer: make(chan *pb.PipelineReply, 1), hasSuccessor: deadline.HasSuccessor}
 	if f := l.enter(id, c, isLimited); f != nil {
 		return nil, f
 	}
@@ -134,10 +141,12 @@ func (l *Link) await(ctx context.Context, id uint64, encoded []byte, isLimited b
 	for progress := l.progress.Load(); ; {
 		select {
 		case reply := <-c.answer:
-			if reply == nil {
-				return nil, fault.Broken(l.address, l.ended.Load().why, l.leave(id, c))
+			if reply != nil {
+				return reply, nil
 			}
-			return reply, nil
+			if ended := l.ended.Load(); ended != nil {
+				return nil, fault.Broken(l.address, ended.why, l.leave(id, c))
+			}
 		case <-ctx.Done():
 		case <-late.C:
 			if latest := l.progress.Load(); latest != progress && deadline.At.Before(deadline.Limit) {
@@ -162,6 +171,9 @@ func (l *Link) enter(id uint64, c *call, isLimited bool) *fault.Fault {
 		return fault.WindowFull(l.address)
 	}
 	l.waiting[id], c.queued = c, l.queue.PushBack(c)
+	if l.silentSince.IsZero() {
+		l.silentSince = time.Now()
+	}
 	if l.queue.Len() == 1 {
 		select {
 		case l.wake <- struct{}{}:
@@ -245,14 +257,12 @@ func (l *Link) receive() {
 
 // complete passes the replies of a response to their callers, and sets or lifts the window.
 func (l *Link) complete(response *pb.PipelineResponse) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
 	if len(response.GetReplies()) == 0 {
 		// A receipt: the node is receiving this client's requests.
 		l.progress.Add(1)
-		return
-	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.window = response.GetCallsMax(); l.window > 0 {
+	} else if l.window = response.GetCallsMax(); l.window > 0 {
 		l.windowEnd = time.Now().Add(windowLifetime)
 	}
 	for _, reply := range response.GetReplies() {
@@ -260,6 +270,49 @@ func (l *Link) complete(response *pb.PipelineResponse) {
 			delete(l.waiting, reply.GetId())
 			c.answer <- reply
 		}
+	}
+	l.silentSince = time.Time{}
+	if len(l.waiting) > 0 {
+		l.silentSince = time.Now()
+	}
+}
+
+// monitorSilence times out the calls of a silent stream whose shards have other leaders, until the link ends.
+func (l *Link) monitorSilence() {
+	for {
+		silence, calls := l.silence()
+		for id, c := range calls {
+			if c.hasSuccessor != nil && c.hasSuccessor() {
+				l.timeOut(id)
+			}
+		}
+		select {
+		case <-time.After(timeouts.SilenceCheckDelay(silence)):
+		case <-l.ctx.Done():
+			return
+		}
+	}
+}
+
+// silence returns how long the node has owed a response, and the calls to check.
+func (l *Link) silence() (silence time.Duration, calls map[uint64]*call) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if !l.silentSince.IsZero() {
+		silence = time.Since(l.silentSince)
+	}
+	if silence >= timeouts.Silence {
+		calls = maps.Clone(l.waiting)
+	}
+	return silence, calls
+}
+
+func (l *Link) timeOut(id uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if c := l.waiting[id]; c != nil {
+		delete(l.waiting, id)
+		c.answer <- nil
 	}
 }
 

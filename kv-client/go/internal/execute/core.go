@@ -73,6 +73,8 @@ type Scope struct {
 	fetching *fetch
 	// grownNodeTimeout replaces nodeTimeout after failed fetches; zero after a successful one.
 	grownNodeTimeout time.Duration
+	// isLookingUp is set during a lookup of the successors of a silent leader.
+	isLookingUp atomic.Bool
 }
 
 // NewCore connects to nothing yet.

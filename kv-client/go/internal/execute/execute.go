@@ -188,7 +188,9 @@ func (r *request) send(ctx context.Context, route *routes.Route, asked choice, d
 	if r.kind == Write {
 		header.Session, header.SeenTimestamp = r.write.Session(), r.seen.Load()
 	}
-	reply, f := link.Call(ctx, r.call, header, connection.Deadline{At: deadline, Extension: r.attemptTimeout, Limit: r.deadline})
+	until := connection.Deadline{At: deadline, Extension: r.attemptTimeout, Limit: r.deadline}
+	until.HasSuccessor = r.leaderCheck(route, asked.replica, r.attempts)
+	reply, f := link.Call(ctx, r.call, header, until)
 	if f != nil {
 		return nil, asked.node.WithoutStrangers(f)
 	}

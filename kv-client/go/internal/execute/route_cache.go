@@ -5,6 +5,8 @@ package execute
 
 import (
 	"context"
+	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 	"unicode/utf8"
@@ -23,6 +25,10 @@ const (
 	nodeTimeoutsPerFetch = 2
 	// Once one endpoint has answered, the others get grace to say that they are of the same cluster.
 	grace = 200 * time.Millisecond
+	// lookupInterval is the pause between two lookups of the successors of a silent leader.
+	lookupInterval = 40 * time.Millisecond
+	// Later attempts never leave a silent leader early, so that a replica with a wrong view cannot starve a slow request.
+	checkedAttemptsMax = 2
 )
 
 type fetch struct {
@@ -99,6 +105,49 @@ func (s *Scope) merge(hint *pb.RouteHint) {
 	if known := s.routes.Load(); known != nil {
 		s.routes.Store(known.Merge(hint))
 	}
+}
+
+// leaderCheck returns the check that ends an attempt early if asked is the shard's leader, falls silent and is replaced.
+func (s *Scope) leaderCheck(route *routes.Route, asked uint64, attempt int) func() bool {
+	if attempt > checkedAttemptsMax || asked == 0 || route.Leader.Load() != asked {
+		return nil
+	}
+	return func() bool { return s.hasSuccessor(route.Range.Start, asked) }
+}
+
+// hasSuccessor tells whether the shard is known to have another leader. If not, it asks a replica in the background.
+func (s *Scope) hasSuccessor(position string, silent uint64) bool {
+	route := s.routes.Load().At(position)
+	if route == nil {
+		return false
+	}
+	if isSuccessor(route.Leader.Load(), silent) {
+		return true
+	}
+	others := slices.DeleteFunc(slices.Clone(route.Replicas), func(one *pb.RouteReplica) bool { return one.GetNodeId() == silent })
+	if len(others) > 0 && !s.isLookingUp.Swap(true) {
+		s.Pool.Go(func(ctx context.Context) { s.lookUp(ctx, others[rand.N(len(others))].GetAddress(), silent) })
+	}
+	return false
+}
+
+// lookUp asks a node for the successors of silent. Its view of other leaders may be older than ours.
+func (s *Scope) lookUp(ctx context.Context, address string, silent uint64) {
+	defer s.isLookingUp.Store(false)
+	// After a failure the answer is empty, and the next check asks again.
+	answer, _ := s.listRoutes(ctx, s.Pool.Get(address), time.Now().Add(nodeTimeout))
+	for _, listed := range answer.GetShards() {
+		route := s.routes.Load().At(string(listed.GetStart()))
+		if route != nil && route.Shard == listed.GetShardId() &&
+			isSuccessor(listed.GetLeaderNodeId(), silent) && !isSuccessor(route.Leader.Load(), silent) {
+			route.Leader.Store(listed.GetLeaderNodeId())
+		}
+	}
+	s.Pool.Sleep(ctx, lookupInterval)
+}
+
+func isSuccessor(leader, silent uint64) bool {
+	return leader != 0 && leader != silent
 }
 
 // checkName spares the transport a name that it cannot encode, which would look like a broken connection.

@@ -30,3 +30,17 @@ func NextSetup(timeout, elapsed time.Duration) time.Duration {
 func SizeAllowance(bytes int) time.Duration {
 	return time.Duration(bytes/bytesPerExtraSecond) * time.Second
 }
+
+const (
+	// Silence is the time without a response on a stream after which its calls check for other leaders.
+	Silence = 700 * time.Millisecond
+	// silenceCheckInterval is the shortest interval between two such checks.
+	silenceCheckInterval = 25 * time.Millisecond
+	// Shards replace a silent leader within electionTime. A node that still leads afterwards is probably just slow.
+	electionTime = time.Second
+)
+
+// SilenceCheckDelay returns the time until the next check of a stream that has owed a response for so long.
+func SilenceCheckDelay(silence time.Duration) time.Duration {
+	return min(max(Silence-silence, (silence-electionTime)/2, silenceCheckInterval), Silence)
+}

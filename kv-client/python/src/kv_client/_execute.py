@@ -81,7 +81,7 @@ class Request:
             while True:
                 attempts += 1
                 began = monotonic()
-                answer = await self._attempt(header, kind, min(began + timeout, self._deadline.at), timeout)
+                answer = await self._attempt(header, kind, min(began + timeout, self._deadline.at), timeout, attempts)
                 if not isinstance(answer, Failure):
                     self._succeeded(answer, name, kind)
                     break
@@ -107,7 +107,7 @@ class Request:
         return self._choice.node.address if self._choice else ""
 
     async def _attempt(
-        self, header: pb.RequestHeader, kind: Kind, until: float, timeout: float
+        self, header: pb.RequestHeader, kind: Kind, until: float, timeout: float, attempt: int
     ) -> pb.PipelineReply | Failure:
         scope, core = self._scope, self._scope.core
         self._choice = None
@@ -141,7 +141,8 @@ class Request:
             header.epoch = route.epoch
             header.wrong_node = pb.WRONG_NODE_REDIRECT if choice.replica else pb.WRONG_NODE_FORWARD
         header.timeout_ms = timeout_ms(until)
-        answer = await link.call(scope.wait, self._message, header, core.cluster, (until, timeout, self._deadline.at))
+        deadline = until, timeout, self._deadline.at, scope.routes.leader_check(route, choice.replica, attempt)
+        answer = await link.call(scope.wait, self._message, header, core.cluster, deadline)
         return choice.node.without_strangers(answer) if isinstance(answer, Failure) else answer
 
     def _locate(self, routes: Routes | None) -> Route | Failure | None:

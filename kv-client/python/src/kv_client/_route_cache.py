@@ -7,15 +7,17 @@ Not here: the table itself (routes), when to refresh it (retry).
 """
 
 import asyncio
+import random
 import threading
 from time import monotonic
 
 from ._background import Job
+from ._connection.pipeline import LeaderCheck
 from ._connection.timeouts import next_setup_timeout
 from ._core import Core, timeout_ms
 from ._failure import CLOSED, Failure, Silence, Troubles, silent
 from ._generated import messages as pb
-from ._routes import Routes
+from ._routes import Route, Routes
 from ._waiting import ASYNCIO, Wait
 
 NODE_SECONDS = 1.0
@@ -24,6 +26,10 @@ NODE_TIMEOUTS_PER_FETCH = 2
 """For one fetch over all nodes, beside the time to connect; callers with a later deadline begin another."""
 GRACE = 0.2
 """Once one endpoint has answered, the others get so long to say that they are of the same cluster."""
+LOOKUP_INTERVAL = 0.04
+"""The pause between two lookups of the successors of a silent leader."""
+CHECKED_ATTEMPTS_MAX = 2
+"""Later attempts never leave a silent leader early, so that a replica with a wrong view cannot starve a request."""
 
 
 class RouteCache:
@@ -36,6 +42,7 @@ class RouteCache:
         self._lock = threading.Lock()
         self._fetching: Job[Routes | Failure] | None = None
         self._node_timeout = NODE_SECONDS
+        self._lookup: Job[None] | None = None
 
     async def refresh(self, wait: Wait, until: float) -> Routes | Failure:
         """Fetches again, or joins a fetch that is under way."""
@@ -60,6 +67,35 @@ class RouteCache:
             for told in (hint.shard, *hint.current):
                 if self.known is not None and told.shard_id:
                     self.known = self.known.merged(told)
+
+    def leader_check(self, route: Route, asked: int, attempt: int) -> LeaderCheck | None:
+        """The check that ends an attempt early if `asked` is the shard's leader, falls silent and is replaced."""
+        if attempt > CHECKED_ATTEMPTS_MAX or not asked or route.leader != asked:
+            return None
+        return lambda: self._has_successor(route.range.start, asked)
+
+    def _has_successor(self, position: bytes, leader: int) -> bool:
+        """Whether the shard is known to have another leader. If not, asks another replica in the background."""
+        route = self.known.at(position) if self.known else None
+        if route is None:
+            return False
+        if route.leader not in (0, leader):
+            return True
+        others = [replica.address for replica in route.replicas if replica.node != leader]
+        if others and (self._lookup is None or self._lookup.future.done()):
+            self._lookup = self._core.background.spawn(self._look_up(random.choice(others), leader))
+        return False
+
+    async def _look_up(self, address: str, leader: int) -> None:
+        """Asks a node for the successors of a silent leader. Its view of other leaders may be older than ours."""
+        answer = await self._ask(address, monotonic() + NODE_SECONDS)
+        if self.known and not isinstance(answer, Failure):
+            for listed in answer.shards:
+                route = self.known.at(listed.start)
+                is_successor = listed.leader_node_id not in (0, leader)
+                if is_successor and route and route.shard == listed.shard_id and route.leader in (0, leader):
+                    route.leader = listed.leader_node_id
+        await asyncio.sleep(LOOKUP_INTERVAL)
 
     async def _fetch(self) -> Routes | Failure:
         began, timeout = monotonic(), self._node_timeout

@@ -150,6 +150,10 @@ fn answer(node: u64, state: &State, call: Call) -> Done {
             }
             Some(Act::NotLeader(leader)) => return failure(&not_leader(inner, shard.id, leader)),
             Some(Act::Hold) => return Done::Nothing,
+            Some(Act::HoldAfter) => {
+                inner.store.serve(inner.hashed, &shard.range, &header, call);
+                return Done::Nothing;
+            }
             Some(Act::DropBefore) => return Done::Break,
             Some(Act::DropAfter) => {
                 inner.store.serve(inner.hashed, &shard.range, &header, call);

@@ -7,6 +7,7 @@
 // Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled while queued is
 // never sent; when the stream ends, all its calls fail and it accepts no more. A call's promise never rejects. Until its
 // limit, a call does not time out while bulk data moves on the connection, because it may be waiting behind that data.
+// A call to a leader times out early if the stream is silent and the shard has another leader.
 //
 // Not here: when to connect (pool).
 
@@ -15,6 +16,7 @@ import type * as pb from "../generated/kv/v1/kv.js";
 import { PIPELINE_CALLS_MAX } from "../limits.js";
 import { onAbort } from "../waiting.js";
 import { describe, type Stream } from "./channel.js";
+import { SILENCE_TIMEOUT_MS, silenceCheckDelayMs } from "./timeouts.js";
 import type { Watchdog } from "./watchdog.js";
 
 /** A message that holds several calls stays around this size: more only delays the first of them. */
@@ -44,6 +46,8 @@ export interface Call {
     readonly extensionMs: number;
     /** The latest time to which it may be extended. */
     readonly limit: number;
+    /** Polled while the stream is silent. The call times out once it returns true. */
+    readonly hasSuccessor?: (() => boolean) | undefined;
     readonly signal: AbortSignal | undefined;
 }
 
@@ -84,6 +88,9 @@ export class Pipeline {
     /** One timer for all deadlines, which is due at the first. */
     #timer: NodeJS.Timeout | undefined;
     #timerAt = Number.POSITIVE_INFINITY;
+    /** Since when the node has owed a response without sending any. */
+    #silentSince: number | undefined;
+    #silenceTimer: NodeJS.Timeout | undefined;
     #ending: Ending | undefined;
 
     constructor(
@@ -96,7 +103,11 @@ export class Pipeline {
         this.#stream = stream;
         this.#watchdog = watchdog;
         this.#onEnd = onEnd;
-        stream.on("data", (response: pb.PipelineResponse) => this.#complete(response));
+        this.#monitorSilence();
+        stream.on("data", (response: pb.PipelineResponse) => {
+            this.#complete(response);
+            this.#silentSince = this.isIdle ? undefined : performance.now();
+        });
         stream.on("status", (status) => {
             // The status may overtake the last replies, which are waited for. Nothing more is written meanwhile.
             this.#hasStatus = true;
@@ -131,6 +142,7 @@ export class Pipeline {
             };
             this.#waiting.set(waiting.id, waiting);
             this.#unsent.add(waiting);
+            this.#silentSince ??= performance.now();
             if (call.signal) {
                 const abort = (): void => this.#settle(waiting, new Silence("aborted", "", this.#isSent(waiting)));
                 waiting.unlisten = onAbort(call.signal, abort);
@@ -148,6 +160,7 @@ export class Pipeline {
             return;
         }
         this.#ending = { isFailure, why, at: performance.now() };
+        clearTimeout(this.#silenceTimer);
         clearTimeout(this.#timer);
         for (const waiting of this.#waiting.values()) {
             this.#settle(waiting, lost(this.#address, why, this.#isSent(waiting)));
@@ -255,6 +268,19 @@ export class Pipeline {
                 this.#settle(waiting, new ErrorResponse("", `${this.#address} sent a response of the wrong type`));
             }
         }
+    }
+
+    /** Times out the calls of a silent stream whose shards have other leaders. */
+    #monitorSilence(): void {
+        const silenceMs = this.#silentSince === undefined ? 0 : performance.now() - this.#silentSince;
+        if (silenceMs >= SILENCE_TIMEOUT_MS) {
+            for (const waiting of this.#waiting.values()) {
+                if (waiting.call.hasSuccessor?.()) {
+                    this.#settle(waiting, timedOut(this.#address, this.#isSent(waiting)));
+                }
+            }
+        }
+        this.#silenceTimer = setTimeout(() => this.#monitorSilence(), silenceCheckDelayMs(silenceMs)).unref();
     }
 
     #lookBy(deadline: number): void {

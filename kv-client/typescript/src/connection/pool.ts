@@ -103,6 +103,10 @@ export class Node {
 
     /** Begins a probe where one is due, so that a node that nobody calls any more is still found alive again. */
     standing(): Standing {
+        if (this.#link?.pipeline.ending?.isFailure) {
+            // Opens the circuit.
+            this.current();
+        }
         if (this.#link) {
             return "up";
         }

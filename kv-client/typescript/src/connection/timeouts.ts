@@ -28,3 +28,18 @@ export function nextSetupTimeoutMs(timeoutMs: number, elapsedMs: number): number
 export function sizeAllowanceMs(bytes: number): number {
     return Math.floor(bytes / BYTES_PER_EXTRA_SECOND) * 1000;
 }
+
+/** After this long without a response on a stream, its calls check whether their shards have other leaders. */
+export const SILENCE_TIMEOUT_MS = 700;
+
+/** The shortest interval between two such checks. */
+const SILENCE_CHECK_INTERVAL_MS = 25;
+
+/** Shards replace a silent leader within this time. A node that still leads afterwards is probably just slow. */
+const ELECTION_MS = 1000;
+
+/** The time until the next check of a stream that has owed a response for `silenceMs`. */
+export function silenceCheckDelayMs(silenceMs: number): number {
+    const backoffMs = (silenceMs - ELECTION_MS) / 2;
+    return Math.min(Math.max(SILENCE_TIMEOUT_MS - silenceMs, backoffMs, SILENCE_CHECK_INTERVAL_MS), SILENCE_TIMEOUT_MS);
+}

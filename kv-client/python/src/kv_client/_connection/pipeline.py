@@ -5,21 +5,24 @@ bounds the queue.
 
 Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled while queued is never
 sent; when the stream ends, all its calls fail and it accepts no more. Until its limit, a call does not time out while
-bulk data moves on the stream, because it may be waiting behind that data.
+bulk data moves on the stream, because it may be waiting behind that data. A call to a leader times out early if the
+stream is silent and the shard has another leader.
 
 Not here: when to connect (pool).
 """
 
+import asyncio
 import itertools
 import queue
 import threading
+from collections.abc import Callable
 from time import monotonic
 from typing import NamedTuple, TypeAlias
 
 from .._failure import UNIMPLEMENTED, Failure, Retry, Silence, decode, silent
 from .._generated import messages as pb
 from .._waiting import Cell, Wait, Waker, wake
-from .timeouts import size_allowance
+from .timeouts import SILENCE_TIMEOUT, silence_check_delay, size_allowance
 from .wire import MESSAGE_BYTES_MAX
 
 CALLS_MAX = 4096
@@ -42,8 +45,10 @@ LEASED_PREFIXES = (b"lease:", b"lock:{", b"consumer:{")
 """The key prefixes of leases, and of the claims of locks and consumer groups."""
 
 Answer: TypeAlias = pb.PipelineReply | Failure
-CallDeadline: TypeAlias = tuple[float, float, float]
-"""The `until`, `extension` and `limit` of `Pipeline.call`. A plain tuple, because every request builds one."""
+LeaderCheck: TypeAlias = Callable[[], bool]
+"""Polled while the stream is silent: whether the call's shard has another leader."""
+CallDeadline: TypeAlias = tuple[float, float, float, LeaderCheck | None]
+"""The `until`, `extension`, `limit` and `check` of `Pipeline.call`. A plain tuple, because every request builds one."""
 
 
 class Closed(NamedTuple):
@@ -70,12 +75,21 @@ class Pipeline:
         self._window = 0
         """The number of unanswered calls from which writes are held back, until `_window_end`. 0 is no limit."""
         self._window_end = 0.0
+        self._checks: dict[int, tuple[LeaderCheck, Cell[Answer]]] = {}
+        self._silent_since: float | None = None
+        """Since when the node has owed a response without sending any."""
 
     def pending(self) -> int:
         return len(self._unsent) + len(self._sent)
 
     async def call(
-        self, wait: Wait, message: pb.PipelineRequest, until: float, extension: float = 0.0, limit: float = 0.0
+        self,
+        wait: Wait,
+        message: pb.PipelineRequest,
+        until: float,
+        extension: float = 0.0,
+        limit: float = 0.0,
+        check: LeaderCheck | None = None,
     ) -> Answer:
         """Sends the one call of the message.
 
@@ -94,7 +108,7 @@ class Pipeline:
             header.timeout_ms = min(header.timeout_ms + int(extra * 1000), TIMEOUT_MS_MAX)
             encoded = message.SerializeToString()
         answer: Cell[Answer] = Cell()
-        is_sent, progress = False, self._progress
+        progress = self._progress
         try:
             with self._lock:
                 if self.closed is not None:
@@ -102,6 +116,9 @@ class Pipeline:
                 if self._window and self._holds_back(message):
                     return WINDOW_FULL
                 self._unsent[number] = encoded, answer, limit
+                self._silent_since = self._silent_since or monotonic()
+                if check:
+                    self._checks[number] = check, answer
                 if self._is_idle:
                     self._bell.put(None)
                     self._is_idle = False
@@ -114,12 +131,29 @@ class Pipeline:
                 progress = self._progress
                 await wait(min(monotonic() + extension, limit), answer)
         finally:
-            if answer.value is None:
-                with self._lock:
-                    self._unsent.pop(number, None)
-                    is_sent = self._sent.pop(number, None) is not None
-        # Answers are given under the lock, so one that came at the last moment is here by now.
-        return answer.value or silent(Silence.TIMED_OUT, "no response in time", sent=is_sent)
+            self._checks.pop(number, None)
+            result = answer.value or self._time_out(number, answer)
+        return result
+
+    def _time_out(self, number: int, answer: Cell[Answer]) -> Answer:
+        """Ends a call. Answers are given under the lock, so one that came at the last moment is kept."""
+        with self._lock:
+            self._unsent.pop(number, None)
+            is_sent = self._sent.pop(number, None) is not None
+            result = answer.value or silent(Silence.TIMED_OUT, "no response in time", sent=is_sent)
+            answer.set(result)
+        return result
+
+    async def monitor_silence(self) -> None:
+        """Times out the calls of a silent stream whose shards have other leaders."""
+        while True:
+            since = self._silent_since
+            silence = monotonic() - since if since else 0.0
+            if silence >= SILENCE_TIMEOUT:
+                for number, (has_successor, answer) in self._checks.copy().items():
+                    if has_successor():
+                        self._time_out(number, answer)
+            await asyncio.sleep(silence_check_delay(silence))
 
     def _holds_back(self, message: pb.PipelineRequest) -> bool:
         """Whether the message is a write that does not fit into the window. The caller holds the lock."""
@@ -167,6 +201,7 @@ class Pipeline:
                 if (answer := self._sent.pop(number, None)) is not None:
                     answer.value = told
                     wakers += answer.wakers.copy()
+            self._silent_since = monotonic() if self.pending() else None
         wake(wakers)
 
     def close(self, why: str, *, failed: bool) -> None:

@@ -107,9 +107,13 @@ class Node:
 
     def standing(self) -> Standing:
         """Begins a probe where one is due, so that a node that nobody calls since it failed is found alive again."""
-        if self.up is not None:
+        link = self.up
+        if link is not None and link.pipeline.closed is None:
             return Standing.UP
         with self._lock:
+            self._note_failure()
+            if self.up is not None:
+                return Standing.UP
             now = monotonic()
             if not self._circuit.is_open:
                 if self._connecting is None or now - self._since < PATIENCE:
@@ -166,14 +170,19 @@ class Node:
         if self.up is not None:
             if (closed := self.up.closed()) is None:
                 return self.up
+            self._note_failure()
             self.up, self._reached = None, closed.at
-            if closed.failed:
-                self._fail(closed.at, closed.why)
         if not self._circuit.is_open:
             return self._connecting or self._connect()
         if self._circuit.admit(monotonic()) is Admission.PROBE:
             self._connect()
         return silent(Silence.CIRCUIT_OPEN, self.trouble)
+
+    def _note_failure(self) -> None:
+        """Opens the circuit if the stream has broken."""
+        if self.up is not None and (closed := self.up.pipeline.closed) and closed.failed:
+            self._reached = closed.at
+            self._fail(closed.at, closed.why)
 
     def _fail(self, at: float, why: str) -> None:
         self._circuit.failed(at, random.random())
@@ -223,6 +232,7 @@ class Node:
         """Why it has ended."""
         credentials, pipeline = self._pool.credentials, Pipeline()
         timer = self._pool.background.spawn(_cut_after(wire, self._connect_timeout))
+        monitor = self._pool.background.spawn(pipeline.monitor_silence())
         try:
             token = credentials.source.current() if credentials.source else ""
             said = credentials.authorize(wire, token)
@@ -245,6 +255,7 @@ class Node:
             return "the server is not a kv node"
         finally:
             timer.cancel()
+            monitor.cancel()
 
 
 async def _cut_after(wire: Wire, seconds: float) -> None:

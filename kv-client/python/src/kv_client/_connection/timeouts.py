@@ -9,6 +9,12 @@ GROWN_MAX = 30.0
 GROWN_SETUP_MAX = 8.0
 """A long attempt to reach a dead host delays the discovery that the host is back."""
 BYTES_PER_EXTRA_SECOND = 256 << 10
+SILENCE_TIMEOUT = 0.7
+"""After this long without a response on a stream, its calls check whether their shards have other leaders."""
+SILENCE_CHECK_INTERVAL = 0.025
+"""The shortest interval between two such checks."""
+ELECTION_TIME = 1.0
+"""Shards replace a silent leader within this time. A node that still leads afterwards is probably just slow."""
 
 
 def next_timeout(timeout: float, elapsed: float) -> float:
@@ -28,3 +34,8 @@ def next_setup_timeout(timeout: float, elapsed: float) -> float:
 def size_allowance(size: int) -> float:
     """The additional time for an attempt whose request has this many bytes."""
     return size // BYTES_PER_EXTRA_SECOND
+
+
+def silence_check_delay(silence: float) -> float:
+    """The time until the next check of a stream that has owed a response for `silence`."""
+    return min(max(SILENCE_TIMEOUT - silence, (silence - ELECTION_TIME) / 2, SILENCE_CHECK_INTERVAL), SILENCE_TIMEOUT)

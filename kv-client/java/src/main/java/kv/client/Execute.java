@@ -113,6 +113,7 @@ final class Execute {
                             write != null,
                             deadline,
                             operation.deadline());
+                    sent.hasSuccessor = scope.leaderCheck(route, choice.id(), attempts);
                     call = sent;
                     return job.own(sent.reply);
                 })

@@ -15,7 +15,9 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
 import java.util.function.BiFunction;
+import java.util.function.BooleanSupplier;
 import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
@@ -24,7 +26,8 @@ import org.jspecify.annotations.Nullable;
  * sent immediately. Confined to the client's event loop.
  *
  * <p>Invariants: a call is tracked until it completes, fails or is cancelled; a call that is cancelled while queued is
- * never sent; when the stream ends, all its calls fail and it accepts no more.
+ * never sent; when the stream ends, all its calls fail and it accepts no more. A call to a leader times out early if
+ * the stream is silent and the shard has another leader.
  */
 final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     private static final int CALLS_MAX = 4096;
@@ -63,6 +66,9 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         private Runnable dropTimer = () -> {};
         boolean sent;
 
+        /** Polled while the stream is silent. The call times out once it returns true. */
+        BooleanSupplier hasSuccessor = () -> false;
+
         /** Set while the call, whose token was refused, waits for another token. */
         private @Nullable Silence late;
 
@@ -100,6 +106,9 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
     private boolean isFlushDue;
     private boolean isRetired;
 
+    /** Since when the node has owed a response without sending any, by {@link System#nanoTime}. */
+    private @Nullable Long silentSince;
+
     /** Identifies the token's user; null if the node did not report it. */
     private @Nullable String userId;
 
@@ -135,6 +144,22 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         headers.put(RECEIPTS, "1");
         stream.start(this, headers);
         stream.request(2);
+        monitorSilence();
+    }
+
+    /** Times out the calls of a silent stream whose shards have other leaders, until the stream ends. */
+    private void monitorSilence() {
+        long silenceMs = silentSince == null ? 0 : TimeUnit.NANOSECONDS.toMillis(System.nanoTime() - silentSince);
+        if (silenceMs >= Timeouts.SILENCE_TIMEOUT_MS) {
+            for (Call call : List.copyOf(waiting.values())) {
+                if (call.hasSuccessor.getAsBoolean()) {
+                    call.reply.completeExceptionally(call.timedOut());
+                }
+            }
+        }
+        if (ended == null) {
+            loop.schedule(Timeouts.silenceCheckDelay(silenceMs).toNanos(), this::monitorSilence);
+        }
     }
 
     /**
@@ -170,6 +195,9 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
         }
         waiting.put(id, call);
         unsent.add(call);
+        if (silentSince == null) {
+            silentSince = System.nanoTime();
+        }
         pings.need();
         expire(call, until, deadline.timeout(), limit);
         Futures.whenEnded(call.reply, () -> {
@@ -313,6 +341,7 @@ final class Pipeline extends ClientCall.Listener<Kv.PipelineResponse> {
                 answer(call, reply);
             }
         }
+        silentSince = waiting.isEmpty() ? null : System.nanoTime();
     }
 
     private void answer(Call call, Kv.PipelineReply reply) {

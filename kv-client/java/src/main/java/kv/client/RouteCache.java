@@ -9,7 +9,9 @@ import java.util.Iterator;
 import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.BooleanSupplier;
 import kv.v1.Kv;
 import org.jspecify.annotations.Nullable;
 
@@ -26,6 +28,12 @@ final class RouteCache {
     /** Most time for one fetch over all nodes, in node timeouts; callers with a later deadline begin another. */
     private static final int NODE_TIMEOUTS_PER_FETCH = 3;
 
+    /** The pause between two lookups of the successors of a silent leader. */
+    private static final Duration LOOKUP_INTERVAL = Duration.ofMillis(40);
+
+    /** Later attempts never leave a silent leader early, so that a replica with a wrong view cannot starve them. */
+    private static final int CHECKED_ATTEMPTS_MAX = 2;
+
     final Core core;
     final String name;
 
@@ -37,6 +45,7 @@ final class RouteCache {
 
     private @Nullable CompletableFuture<Routes> fetch;
     private Duration nodeTimeout = NODE_TIMEOUT;
+    private Deadline nextLookup = Deadline.after(Duration.ZERO);
 
     RouteCache(Core core, String name) {
         this.core = core;
@@ -73,6 +82,53 @@ final class RouteCache {
             }
             return job.share(fetch, deadline, () -> Meeting.nobody(core));
         });
+    }
+
+    /** The check that ends an attempt early if {@code asked} is the shard's leader, falls silent and is replaced. */
+    BooleanSupplier leaderCheck(Routes.Route route, long asked, int attempt) {
+        boolean isChecked = attempt <= CHECKED_ATTEMPTS_MAX && asked != 0 && route.leader == asked;
+        return () -> isChecked && hasSuccessor(route.range.start(), asked);
+    }
+
+    /** Whether the shard is known to have another leader. If not, asks another replica in the background. */
+    private boolean hasSuccessor(Bytes position, long silent) {
+        Routes.Route route = known == null ? null : known.at(position);
+        if (route == null) {
+            return false;
+        }
+        if (isSuccessor(route.leader, silent)) {
+            return true;
+        }
+        List<Kv.RouteReplica> others = new ArrayList<>(route.replicas);
+        others.removeIf(replica -> replica.getNodeId() == silent);
+        if (!others.isEmpty() && nextLookup.isOver()) {
+            Kv.RouteReplica other = others.get(ThreadLocalRandom.current().nextInt(others.size()));
+            lookUp(core.pool.get(other.getAddress()), silent);
+        }
+        return false;
+    }
+
+    /** Asks a node for the successors of {@code silent}. Its view of other leaders may be older than ours. */
+    private void lookUp(Node node, long silent) {
+        Deadline deadline = Deadline.after(NODE_TIMEOUT);
+        nextLookup = deadline;
+        var lookup = core.jobs.shared(job -> list(job, node, deadline)).thenAccept(answer -> {
+            for (Kv.ShardRoute listed : answer.getShardsList()) {
+                Bytes start = KeyRange.of(listed.getStart(), listed.getEnd()).start();
+                Routes.Route route = known == null ? null : known.at(start);
+                if (route != null
+                        && route.shard == listed.getShardId()
+                        && isSuccessor(listed.getLeaderNodeId(), silent)
+                        && !isSuccessor(route.leader, silent)) {
+                    route.leader = listed.getLeaderNodeId();
+                }
+            }
+        });
+        Futures.whenEnded(lookup, () -> nextLookup = Deadline.after(LOOKUP_INTERVAL));
+    }
+
+    private static boolean isSuccessor(long leader, long silent) {
+        return leader != 0 && leader != silent;
     }
 
     private CompletableFuture<Routes> fetch(Job job) {

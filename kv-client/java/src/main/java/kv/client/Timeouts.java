@@ -15,6 +15,15 @@ final class Timeouts {
 
     private static final int BYTES_PER_EXTRA_SECOND = 256 << 10;
 
+    /** After this long without a response on a stream, its calls check whether their shards have other leaders. */
+    static final long SILENCE_TIMEOUT_MS = 700;
+
+    /** The shortest interval between two such checks. */
+    private static final long SILENCE_CHECK_INTERVAL_MS = 25;
+
+    /** Shards replace a silent leader within this time. A node that still leads afterwards is probably just slow. */
+    private static final long ELECTION_MS = 1000;
+
     private Timeouts() {}
 
     /**
@@ -33,6 +42,12 @@ final class Timeouts {
     /** Returns the additional time for an attempt whose request has this size. */
     static Duration sizeAllowance(int bytes) {
         return Duration.ofSeconds(bytes / BYTES_PER_EXTRA_SECOND);
+    }
+
+    /** Returns the time until the next check of a stream that has owed a response for {@code silenceMs}. */
+    static Duration silenceCheckDelay(long silenceMs) {
+        long delayMs = Math.max(SILENCE_TIMEOUT_MS - silenceMs, (silenceMs - ELECTION_MS) / 2);
+        return Duration.ofMillis(Math.min(Math.max(delayMs, SILENCE_CHECK_INTERVAL_MS), SILENCE_TIMEOUT_MS));
     }
 
     private static Duration grown(Duration timeout, Duration elapsed, Duration most) {
