@@ -100,7 +100,7 @@ func Delete(key string) Operation {
 
 func (o Operation) addTo(b *batch) error {
 	if o.message == nil {
-		return invalid("operations", "an operation is empty: create it with Put or Delete")
+		return invalid("operations", "an operation is empty: create it with Put, Delete or Add")
 	}
 	b.operations, b.written = append(b.operations, o.message), append(b.written, o.key)
 	return o.err
@@ -110,22 +110,23 @@ func (o Operation) addTo(b *batch) error {
 // 4,096 conditions, 4 MiB of keys and values, and 64 shards. A single-shard batch is cheapest; keys with the same {tag}
 // share a shard.
 func (c *Client) Batch(ctx context.Context, steps ...Step) (Result, error) {
-	return c.batch(ctx, 0, steps)
+	added, err := c.batch(ctx, 0, steps)
+	return added.Result, err
 }
 
-func (c *Client) batch(ctx context.Context, reserve uint64, steps []Step) (Result, error) {
+func (c *Client) batch(ctx context.Context, reserve uint64, steps []Step) (Added, error) {
 	var b batch
 	for i, step := range steps {
 		if step == nil {
-			return Result{}, invalid("steps", "number %d is nil", i)
+			return Added{}, invalid("steps", "number %d is nil", i)
 		}
 		if err := step.addTo(&b); err != nil {
-			return Result{}, err
+			return Added{}, err
 		}
 	}
 	keys := append(b.keys, b.written...)
 	if len(keys) == 0 {
-		return Result{}, invalid("operations", "a batch needs at least one operation")
+		return Added{}, invalid("operations", "a batch needs at least one operation")
 	}
 	target := execute.Target{Key: keys[0], Others: keys[1:]}
 	response, err := ask(ctx, c, execute.Write, target, (*pb.PipelineReply).GetBatchWrite, func(header *pb.RequestHeader) *pb.PipelineCall {
@@ -133,11 +134,15 @@ func (c *Client) batch(ctx context.Context, reserve uint64, steps []Step) (Resul
 		request := &pb.BatchWriteRequest{Header: header, Conditions: b.conditions, Operations: b.operations}
 		return &pb.PipelineCall{Request: &pb.PipelineCall_BatchWrite{BatchWrite: request}}
 	})
-	return Result{
+	if violation := response.GetBoundViolation(); violation != nil {
+		return Added{}, outOfBounds(violation, b.operations)
+	}
+	result := Result{
 		Applied:         response.GetSucceeded(),
 		Version:         Version(response.GetCommitTimestamp()),
 		Deleted:         int(response.GetDeleted()),
 		FailedCondition: int(response.GetFailedCondition()),
 		Current:         entryOf(response.GetCurrent()),
-	}, err
+	}
+	return Added{result, response.GetValues()}, err
 }

@@ -79,7 +79,9 @@ func TestConsumerGroups(t *testing.T) {
 			equal(t, must(delivery.AcknowledgeWith(ctx, kv.IfExists("missing"))).Applied, false)
 			break
 		}
-		must(receive(t, member, "b{x}1").AcknowledgeWith(ctx, kv.Put("result:b", []byte("done"))))
+		first := receive(t, member, "b{x}1")
+		fails(t, errorOf(first.AcknowledgeWith(ctx, kv.Add("stock", -1, kv.AtLeast(0)))), kv.ErrOutOfBounds, kv.NotApplied)
+		must(first.AcknowledgeWith(ctx, kv.Put("result:b", []byte("done"))))
 		equal(t, string(must(client.Get(ctx, "result:b")).Value), "done")
 		second := receive(t, member, "b{x}2")
 		fails(t, errorOf(client.Keyspace("other").Transact(ctx, second.AcknowledgeIn)), kv.ErrInvalidRequest, kv.NotApplied)

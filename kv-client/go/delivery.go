@@ -7,6 +7,7 @@ package kv
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 )
@@ -39,9 +40,12 @@ func (d *Delivery) Acknowledge(ctx context.Context) error {
 }
 
 // AcknowledgeWith acknowledges the changes atomically with a batch, so that their processing takes effect exactly once.
-// If a condition of the batch fails, nothing is written: try another batch, or release the delivery.
+// If a condition or a bound of the batch fails, nothing is written: try another batch, or release the delivery.
 func (d *Delivery) AcknowledgeWith(ctx context.Context, steps ...Step) (Result, error) {
 	result, err := d.lock.kept.client.Batch(ctx, advance(steps, d.before, d.after)...)
+	if errors.Is(err, ErrOutOfBounds) {
+		return result, err
+	}
 	if err == nil && !result.Applied {
 		if result.FailedCondition < countConditions(steps) {
 			return result, nil

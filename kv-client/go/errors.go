@@ -76,6 +76,8 @@ const (
 	ErrClosed Reason = fault.ClientClosed
 	// ErrLockHeld means that the lock was not acquired within the WaitAtMost duration.
 	ErrLockHeld Reason = "LOCK_HELD"
+	// ErrOutOfBounds means that a bound of an Add refused the batch. The error is an [*OutOfBoundsError].
+	ErrOutOfBounds Reason = "OUT_OF_BOUNDS"
 )
 
 // Common reasons returned by nodes. Retrying does not help with these.

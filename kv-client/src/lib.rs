@@ -86,11 +86,11 @@ pub use crate::lease::{Lease, LeaseInfo, LeaseRequest, Validity};
 pub use crate::lock::{Lock, LockClaim, LockMode, LockRequest};
 pub use crate::redis::{Redis, RedisError, Reply};
 pub use crate::requests::{
-    Batch, BatchGet, BatchResult, CasResult, Commit, CompareAndSet, ConditionalWrite, Cursor, Delete, DeleteRange,
-    DeleteRangeError, Deleted, Either, EitherResult, Event, Expecting, Expire, Get, GetTimeToLive, Increment,
-    Incremented, Page, Put, RangeDeleted, ReleaseSnapshot, RunTransaction, Scan, ScanPageRequest, ScanStream, Snapshot,
-    SnapshotGuard, SpreadBatch, SpreadPart, TakeSnapshot, Transaction, TransactionScan, Watch, WatchPosition,
-    WatchStream,
+    AddError, Added, Batch, BatchGet, BatchResult, CasResult, Commit, CompareAndSet, ConditionalWrite, Cursor, Delete,
+    DeleteRange, DeleteRangeError, Deleted, Either, EitherResult, Event, Expecting, Expire, Get, GetTimeToLive,
+    Increment, Incremented, OutOfBounds, Page, Put, RangeDeleted, ReleaseSnapshot, RunTransaction, Scan,
+    ScanPageRequest, ScanStream, Snapshot, SnapshotGuard, SpreadBatch, SpreadPart, TakeSnapshot, Transaction,
+    TransactionScan, Watch, WatchPosition, WatchStream,
 };
 pub use crate::routes::{ReplicaRoute, Routes, ShardRoute};
 pub use crate::service_error::ServiceError;

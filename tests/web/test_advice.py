@@ -120,6 +120,12 @@ class Advice(unittest.TestCase):
         self.expect("conflicts", key="stock", requests=120)
         with self.remedy("increment"):
             repeat(60, lambda n: self.rest(n, "POST increment/stock", {}))
+        with self.remedy("bounded adds"):
+            sale = {
+                "conditions": [{"key": "stock", "value": "67"}],
+                "operations": [{"op": "add", "key": "stock", "delta": -99, "min": 0}],
+            }
+            repeat(60, lambda n: self.rest(n, "POST batch", sale, 412))
 
     def batches(self, template: str, size: int) -> None:
         def send(turn: int) -> None:

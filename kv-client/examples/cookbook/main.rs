@@ -3,6 +3,7 @@
 mod cache;
 mod configuration;
 mod leaderboard;
+mod ledger;
 mod lock;
 mod outbox;
 mod queue;
@@ -21,7 +22,8 @@ async fn main() -> Result<()> {
         "leaderboard" => leaderboard::run(&client).await,
         "configuration" => configuration::run(&client).await,
         "outbox" => outbox::run(&client).await,
-        _ => bail!("name a recipe: lock, queue, cache, leaderboard, configuration or outbox"),
+        "ledger" => ledger::run(&client).await,
+        _ => bail!("name a recipe: lock, queue, cache, leaderboard, configuration, outbox or ledger"),
     }
 }
 

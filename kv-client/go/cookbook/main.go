@@ -25,12 +25,13 @@ var recipes = map[string]recipe{
 	"leaderboard":   {leaderboard, []kv.Keys{kv.Prefix("{board}:")}},
 	"configuration": {configuration, []kv.Keys{kv.Key("config:timeout")}},
 	"outbox":        {outbox, []kv.Keys{kv.Key("order:1001"), kv.Key("order:1002"), kv.Prefix("{outbox}:")}},
+	"ledger":        {ledger, []kv.Keys{kv.Key("{bank}:account:ann"), kv.Key("{bank}:account:bob"), kv.Key("{bank}:transfer:t1")}},
 }
 
 func main() {
 	log.SetFlags(0)
 	if len(os.Args) != 2 || recipes[os.Args[1]].run == nil {
-		log.Fatal("say one of: lock queue cache leaderboard configuration outbox")
+		log.Fatal("say one of: lock queue cache leaderboard configuration outbox ledger")
 	}
 	if err := cook(context.Background(), recipes[os.Args[1]]); err != nil {
 		log.Fatal(err)

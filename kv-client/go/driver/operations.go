@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"strings"
 
 	"example.com/kv"
 )
@@ -142,7 +143,7 @@ func (d *driver) data(ctx context.Context, client *kv.Client, c *command) (objec
 		result, err := deleteRange(ctx, client, c)
 		return object{"deleted": result.Deleted, "atomic": result.Atomic, "version": decimal(result.Version)}, err
 	case "increment":
-		counter, err := client.Increment(ctx, c.key(), c.Delta, d.expiry(c))
+		counter, err := client.Increment(ctx, c.key(), *c.Delta, d.expiry(c))
 		return object{"value": fmt.Sprint(counter.Value), "version": decimal(counter.Version)}, err
 	case "put":
 		version, err := client.Put(ctx, c.key(), c.value(), d.expiry(c))
@@ -237,18 +238,41 @@ func (d *driver) batch(ctx context.Context, client *kv.Client, c *command) (obje
 		steps = append(steps, d.locks.get(c.Guard).Guard())
 	}
 	for _, operation := range c.Operations {
-		if operation.Value == nil {
+		if operation.Delta != nil {
+			steps = append(steps, d.add(&operation))
+		} else if operation.Value == nil {
 			steps = append(steps, kv.Delete(operation.key()))
 		} else {
 			steps = append(steps, kv.Put(operation.key(), operation.value(), d.expiry(&operation)))
 		}
 	}
-	result, err := client.Batch(ctx, steps...)
-	done := shownResult(result)
-	if !result.Applied {
+	result, err := client.BatchWithValues(ctx, steps...)
+	if bound, ok := errors.AsType[*kv.OutOfBoundsError](err); ok {
+		message := strings.TrimPrefix(err.Error(), "kv: ")
+		return object{"applied": false, "key": text(bound.Key), "operation": bound.Operation, "current": fmt.Sprint(bound.Current), "message": message}, nil
+	}
+	done := shownResult(result.Result)
+	if result.Applied {
+		values := []string{}
+		for _, value := range result.Values {
+			values = append(values, fmt.Sprint(value))
+		}
+		done["values"] = values
+	} else {
 		done["failed_condition"] = result.FailedCondition
 	}
 	return done, err
+}
+
+func (d *driver) add(c *command) kv.Operation {
+	options := []kv.AddOption{d.expiry(c)}
+	if c.Min != nil {
+		options = append(options, kv.AtLeast(*c.Min))
+	}
+	if c.Max != nil {
+		options = append(options, kv.AtMost(*c.Max))
+	}
+	return kv.Add(c.key(), *c.Delta, options...)
 }
 
 func (d *driver) watch(ctx context.Context, c *command) (object, error) {

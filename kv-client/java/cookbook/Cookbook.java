@@ -19,7 +19,9 @@ public final class Cookbook {
             "configuration",
             Configuration::run,
             "outbox",
-            Outbox::run);
+            Outbox::run,
+            "ledger",
+            Ledger::run);
 
     private Cookbook() {}
 

@@ -17,6 +17,7 @@ import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import kv.client.Added;
 import kv.client.AsyncKeyspace;
 import kv.client.AsyncKvClient;
 import kv.client.AsyncTransaction;
@@ -241,16 +242,7 @@ public final class Driver {
                         : Fields.answer("applied", false, "current", result.current()));
             }
             case "batch" ->
-                kv.batch(batch(request))
-                        .thenApply(result -> result.applied()
-                                ? applied(result)
-                                : Fields.answer(
-                                        "applied",
-                                        false,
-                                        "failed_condition",
-                                        result.failedCondition(),
-                                        "current",
-                                        result.current()));
+                kv.batchWithValues(batch(request)).thenApply(Driver::added).exceptionallyCompose(Driver::outOfBounds);
             case "expire" -> kv.expire(key, expiry(request)).thenApply(exists -> Fields.answer("exists", exists));
             case "time_to_live" ->
                 kv.timeToLive(key).thenApply(ttl -> Fields.answer("exists", ttl.exists(), "ttl_ms", ttl.left()));
@@ -303,6 +295,25 @@ public final class Driver {
         return Fields.answer("applied", true, "version", result.version());
     }
 
+    private static JsonObject added(Added added) {
+        WriteResult result = added.result();
+        return result.applied()
+                ? Fields.answer("applied", true, "version", result.version(), "values", added.values())
+                : Fields.answer(
+                        "applied", false, "failed_condition", result.failedCondition(), "current", result.current());
+    }
+
+    private static CompletableFuture<JsonObject> outOfBounds(Throwable error) {
+        if (!(error.getCause() instanceof KvException.OutOfBounds bound)) {
+            return CompletableFuture.failedFuture(error);
+        }
+        JsonObject fields =
+                Fields.answer("key", bound.key(), "operation", bound.operation(), "current", bound.current());
+        fields.addProperty("applied", false);
+        fields.addProperty("message", bound.getMessage());
+        return completedFuture(fields);
+    }
+
     private Batch batch(Fields request) {
         Batch batch = new Batch();
         request.list("conditions").forEach(item -> batch.require(new Fields(item.getAsJsonObject()).condition()));
@@ -312,7 +323,11 @@ public final class Driver {
         request.list("operations")
                 .map(item -> new Fields(item.getAsJsonObject()))
                 .forEach(write -> {
-                    if (write.has("value")) {
+                    if (write.has("delta")) {
+                        long min = write.maybe("min").map(Long::parseLong).orElse(Long.MIN_VALUE);
+                        long max = write.maybe("max").map(Long::parseLong).orElse(Long.MAX_VALUE);
+                        batch.add(write.bytes("key"), Long.parseLong(write.text("delta")), min, max, expiry(write));
+                    } else if (write.has("value")) {
                         batch.put(write.bytes("key"), write.bytes("value"), expiry(write));
                     } else {
                         batch.delete(write.bytes("key"));

@@ -123,7 +123,9 @@ final class ConsumersTest {
             assertFalse(first.acknowledgeWith(new Batch().require(Condition.exists("missing")))
                     .applied());
         }
-        receive(member, "b{x}1").acknowledgeWith(new Batch().put("result:b", "done"));
+        Delivery again = receive(member, "b{x}1");
+        assertThrows(KvException.OutOfBounds.class, () -> again.acknowledgeWith(new Batch().add("stock", -1, 0, 9)));
+        again.acknowledgeWith(new Batch().put("result:b", "done"));
         assertEquals("done", kv.get("result:b").orElseThrow().text());
         try (Delivery second = receive(member, "b{x}2")) {
             Transaction.Body<Boolean, RuntimeException> acknowledge = tx -> {

@@ -10,6 +10,7 @@ use crate::commands::data::txn;
 pub use crate::commands::transfer::import::fuzzing::Import;
 use crate::commands::transfer::redis::address::Address;
 use crate::commands::transfer::redis::import::changes::{self, ReplicatedCommand};
+use crate::io::add_format::Add;
 use crate::io::batch_format::{self, Encodings};
 use crate::io::ignored::IgnoredNames;
 use crate::io::values::Encoding;
@@ -27,12 +28,13 @@ pub fn batch_write(line: &str) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
     Some((key.to_vec(), value.map(<[u8]>::to_vec)))
 }
 
-/// Returns whether `kvctl txn` accepts a line, with keys and values as text or else in hex and base64.
+/// Returns whether a line is a command of `kvctl txn` or an add, with keys and values as text or else in hex and base64.
 pub fn is_transaction_step(line: &str) -> bool {
     let binary = Encodings { key: Encoding::Hex, value: Encoding::Base64 };
-    [Encodings::default(), binary]
-        .into_iter()
-        .any(|encodings| txn::read_step(line, encodings, &mut IgnoredNames::default()).is_ok())
+    [Encodings::default(), binary].into_iter().any(|encodings| {
+        txn::read_step(line, encodings, &mut IgnoredNames::default()).is_ok()
+            || matches!(Add::parse(line, encodings), Ok(Some(_)))
+    })
 }
 
 /// Returns whether the text is a TTL or an expiry time.

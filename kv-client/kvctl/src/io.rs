@@ -1,5 +1,6 @@
 //! Input and output shared by all commands: files, terminals, text formats, errors and exit codes.
 
+pub(crate) mod add_format;
 pub(crate) mod batch_format;
 pub(crate) mod expiry_fields;
 pub(crate) mod json_object;

@@ -63,6 +63,8 @@ def test_changes_are_redelivered_until_they_commit_with_the_callers_writes(clien
             delivery.transaction(lambda _: 1 / 0)
         delivery = receive(consumer, b"1")
         assert not delivery.acknowledge([kv.Put("out", "0")], when=[kv.Condition("out", exists=True)])
+        with pytest.raises(kv.OutOfBoundsError):
+            delivery.acknowledge([kv.Add("stock", -1, min=0)])
         assert delivery.acknowledge([kv.Put("out", "1")])
         with pytest.raises(kv.KvError, match="already ended"):
             delivery.transaction(lambda run: run.put("out", "twice"))

@@ -6,6 +6,8 @@
 //!   and its result. `timeout=MS` sets the timeout, and `calls=no` prints only the result.
 //! - `increment KEY DELTA`, `delete_range PREFIX [dry_run=yes]`, `count PREFIX` and `scan reverse=yes` do the same.
 //!   `scan` and `count` take `pattern=GLOB`, and `scan` takes `limit=N`.
+//! - `transfer ID FROM TO AMOUNT [min=N] [max=N]` sends a batch that creates the key ID, and has two adds. `min` bounds
+//!   FROM, and `max` bounds TO.
 //! - `start put KEY VALUE` waits only until the call arrives, and `finish` waits for its result.
 //! - `applied` prints the number of applied writes, and `seen` the `seen_timestamp` of the last call.
 //!
@@ -120,7 +122,7 @@ impl Player<'_> {
                 self.connect(words.at(1).ok().map(node).transpose()?).await?;
                 String::new()
             }
-            "put" | "get" | "add" | "scan" | "increment" | "delete_range" | "count" => {
+            "put" | "get" | "add" | "scan" | "increment" | "transfer" | "delete_range" | "count" => {
                 let result = result(self.request(&words).await?);
                 let mut lines = self.stage.sent(0).await?;
                 // How often a node is polled until another one is found alive again depends on time.
@@ -215,9 +217,30 @@ impl Player<'_> {
                     self.driver.ask("count", json!({"client": client, "prefix": key?, "pattern": pattern})).await;
                 result.map(|result| listed(&result, &["count"]))
             }
+            "transfer" => self.transfer(words).await?,
             "add" => self.add(key?).await,
             other => bail!("{other:?} is no request"),
         })
+    }
+
+    async fn transfer(&self, words: &Words<'_>) -> Result<Answer<String>> {
+        let id = words.at(1)?;
+        let amount = words.at(4)?;
+        let bound = |name| words.option(name).map(|number| number.trim_matches(['"', '\'']));
+        let fields = json!({
+            "client": self.name,
+            "conditions": [{"key": id, "exists": false}],
+            "operations": [
+                {"key": id, "value": amount},
+                {"key": words.at(2)?, "delta": format!("-{amount}"), "min": bound("min")},
+                {"key": words.at(3)?, "delta": amount, "max": bound("max")},
+            ],
+        });
+        Ok(self.driver.ask("batch", fields).await.map(|result| match text(&result, "/message") {
+            Some(message) => format!("{}\n{message}", listed(&result, &["key", "operation", "current"])),
+            None if result.get("values").is_some() => listed(&result, &["values"]),
+            None => listed(&result, &["failed_condition"]),
+        }))
     }
 
     async fn add(&self, key: &str) -> Answer<String> {

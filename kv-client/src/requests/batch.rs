@@ -1,5 +1,6 @@
 //! Builders of batch writes: the atomic, conditional [`Batch`], and [`SpreadBatch`], which is split by shard.
 
+use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -16,6 +17,7 @@ use kv_proto::pb::v1::write_operation::Operation as Write;
 use kv_proto::timestamp::Timestamp;
 
 use super::FAN_OUT_MAX;
+use super::add::{self, AddError, OutOfBounds};
 use super::by_shard::by_shard;
 use super::either::Either;
 use super::expiry::{after, at, with};
@@ -83,6 +85,15 @@ impl BatchResult {
             Self::Refused { .. } => false,
         }
     }
+}
+
+/// The result of [`Batch::with_values`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Added {
+    /// Whether the conditions held.
+    pub result: BatchResult,
+    /// The counter's value after each add, in the order of the adds. Empty if a condition failed.
+    pub values: Vec<i64>,
 }
 
 impl Batch {
@@ -163,6 +174,40 @@ impl Batch {
         self.operations
             .push(pb::WriteOperation { operation: Some(Write::Delete(pb::DeleteOperation { key: key.into().0 })) });
         self
+    }
+
+    /// Adds to a [counter](crate::Increment) without conflicting with other adds. If the conditions hold but the sum is
+    /// outside `bounds`, the whole batch fails. Requires feature level 24.
+    ///
+    /// ```no_run
+    /// # async fn run(client: kv_client::Client) -> Result<(), kv_client::Error> {
+    /// use kv_client::AddError;
+    ///
+    /// match client.batch().add("{bank}:ann", -30, 0..).add("{bank}:bob", 30, ..).with_values().await {
+    ///     Ok(added) => println!("the new balances are {:?}", added.values),
+    ///     Err(AddError::OutOfBounds(account)) => println!("ann has only {}", account.current),
+    ///     Err(AddError::Failed(error)) => return Err(error),
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn add(mut self, key: impl Into<Data>, delta: i64, bounds: impl RangeBounds<i64>) -> Self {
+        self.operations.push(add::operation(key.into().0, delta, &bounds, None));
+        self
+    }
+
+    /// Like [`Batch::add`], and sets the key's TTL if the add creates it. An existing key keeps its expiry.
+    pub fn add_for(mut self, key: impl Into<Data>, delta: i64, bounds: impl RangeBounds<i64>, ttl: Duration) -> Self {
+        self.operations.push(add::operation(key.into().0, delta, &bounds, Some(after(ttl))));
+        self
+    }
+
+    /// Sends the batch, and also returns the new values of its counters.
+    ///
+    /// # Errors
+    /// Distinguishes a violated bound from other errors. Awaiting the batch itself reports it as `REFUSED`.
+    pub async fn with_values(self) -> Result<Added, AddError> {
+        let deadline = self.scope.deadline(self.timeout);
+        Box::pin(write_with_values(&self.scope, Spans::Any, 0, &self.conditions, &self.operations, deadline)).await
     }
 
     /// Adds an else branch, as in an etcd transaction: `other` is applied atomically if a condition fails.
@@ -247,10 +292,21 @@ pub(super) async fn write(
     operations: &[pb::WriteOperation],
     deadline: Deadline,
 ) -> Result<BatchResult> {
+    Ok(write_with_values(scope, spans, reserve, conditions, operations, deadline).await?.result)
+}
+
+async fn write_with_values(
+    scope: &Scope,
+    spans: Spans,
+    reserve: u64,
+    conditions: &[pb::Condition],
+    operations: &[pb::WriteOperation],
+    deadline: Deadline,
+) -> Result<Added, AddError> {
     let read = conditions.iter().flat_map(|condition| [&condition.key].into_iter().chain(end_of_range(condition)));
     let keys: Vec<&Bytes> = read.chain(operations.iter().map(pb::WriteOperation::key)).collect();
     if keys.is_empty() {
-        return Err(Error::foreseen(ServiceError::invalid("operations", "a batch needs at least one operation")));
+        return Err(Error::foreseen(ServiceError::invalid("operations", "a batch needs at least one operation")).into());
     }
     let message = |header| {
         let conditions = conditions.to_vec();
@@ -263,12 +319,16 @@ pub(super) async fn write(
     let answer = scope.execute(operation).await;
     let answer = if operations.is_empty() { answer.map_err(Error::of_no_write) } else { answer }?;
     let response = super::response!(answer.response, BatchWrite)?;
-    Ok(if response.succeeded {
+    if let Some(violation) = response.bound_violation {
+        return Err(AddError::OutOfBounds(OutOfBounds::of(*violation, operations)));
+    }
+    let result = if response.succeeded {
         BatchResult::Applied { version: Timestamp(response.commit_timestamp), deleted: response.deleted }
     } else {
         let condition = usize::try_from(response.failed_condition).unwrap_or(usize::MAX);
         BatchResult::Refused { condition, current: response.current.map(Entry::from) }
-    })
+    };
+    Ok(Added { result, values: response.values })
 }
 
 /// A batch that is atomic only within each part. Resolves to the result of each part. The parts of one shard are
@@ -311,6 +371,9 @@ impl SpreadBatch {
             return Err(Error::usage(
                 "a spread batch takes no conditions: they could hold in one shard and not in another",
             ));
+        }
+        if operations.iter().any(|write| write.as_add().is_some()) {
+            return Err(Error::usage("a spread batch takes no adds: a bound must be able to refuse the whole batch"));
         }
         let scope = &scope;
         let deadline = scope.deadline(timeout);

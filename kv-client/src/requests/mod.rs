@@ -6,6 +6,7 @@
 //! Not here: routing and retries (`execute`).
 
 mod batch;
+mod add;
 mod batch_get;
 mod by_shard;
 mod compare_and_set;
@@ -24,7 +25,8 @@ mod release_snapshot;
 mod transaction;
 mod watch;
 
-pub use batch::{Batch, BatchResult, SpreadBatch, SpreadPart};
+pub use add::{AddError, OutOfBounds};
+pub use batch::{Added, Batch, BatchResult, SpreadBatch, SpreadPart};
 pub use batch_get::BatchGet;
 pub use compare_and_set::{CasResult, CompareAndSet, ConditionalWrite, Expecting};
 pub use delete::{Delete, Deleted};

@@ -4,12 +4,13 @@ import { type Client, connect } from "kv-client";
 import { cache } from "./cache.mjs";
 import { configuration } from "./configuration.mjs";
 import { leaderboard } from "./leaderboard.mjs";
+import { ledger } from "./ledger.mjs";
 import { lock } from "./lock.mjs";
 import { outbox } from "./outbox.mjs";
 import { queue } from "./queue.mjs";
 
 const recipes = new Map<string | undefined, (kv: Client) => Promise<void>>(
-    Object.entries({ lock, queue, cache, leaderboard, configuration, outbox }),
+    Object.entries({ lock, queue, cache, leaderboard, configuration, outbox, ledger }),
 );
 
 const recipe = recipes.get(process.argv[2]);

@@ -4,7 +4,7 @@
 // so all attempts send the same data even if the caller modifies its buffer.
 
 import { isUint8Array } from "node:util/types";
-import type { Batch, Bounds, Condition, Data, Entry, Lifetime, Operation, Read } from "./data.js";
+import type { Add, Batch, Bounds, Condition, Data, Entry, Lifetime, Operation, Read } from "./data.js";
 import { invalid } from "./errors.js";
 import { FIELDS } from "./fields.js";
 import * as pb from "./generated/kv/v1/kv.js";
@@ -130,10 +130,10 @@ export function checkSignal(signal: AbortSignal | undefined): AbortSignal | unde
     return signal;
 }
 
-export function toDelta(delta: number | bigint): bigint {
-    const amount = Number.isSafeInteger(delta) ? BigInt(delta) : delta;
+export function toInt64(field: string, given: number | bigint): bigint {
+    const amount = Number.isSafeInteger(given) ? BigInt(given) : given;
     if (typeof amount !== "bigint" || BigInt.asIntN(64, amount) !== amount) {
-        throw invalid("delta", "must be a safe integer, or a bigint from -2^63 to 2^63 - 1");
+        throw invalid(field, "must be a safe integer, or a bigint from -2^63 to 2^63 - 1");
     }
     return amount;
 }
@@ -216,9 +216,28 @@ export function toWrites(writes: Batch): { conditions: pb.Condition[]; operation
     };
 }
 
-function toOperation(operation: Operation, field: string): pb.WriteOperation {
+function isAdd(operation: Operation | Add): operation is Add {
+    return "add" in Object(operation);
+}
+
+function toAdd(operation: Add, field: string): pb.AddOperation {
+    const { add, delta, min, max } = checkObject(field, operation, FIELDS.add);
+    return {
+        key: toKey(add, `${field}.add`),
+        delta: toInt64(`${field}.delta`, delta),
+        min: min === undefined ? undefined : toInt64(`${field}.min`, min),
+        max: max === undefined ? undefined : toInt64(`${field}.max`, max),
+        expiry: toExpiry(operation),
+        position: 0,
+    };
+}
+
+function toOperation(operation: Operation | Add, field: string): pb.WriteOperation {
+    if (isAdd(operation)) {
+        return { operation: { $case: "add", value: toAdd(operation, field) } };
+    }
     if ("put" in checkObject(field, operation, FIELDS.operation) === "delete" in operation) {
-        throw invalid(field, "needs either put and value, or delete");
+        throw invalid(field, "needs either put and value, or delete, or add and delta");
     }
     if ("delete" in operation) {
         checkObject(field, operation, FIELDS.deletion);

@@ -18,7 +18,7 @@ export interface Entry {
 export type Read =
     /** Sees every write that was acknowledged before it began. The default. */
     | { readonly mode: "linearizable" }
-    /** Linearizable as long as clock drift stays within the documented bound. Saves a quorum round trip. */
+    /** Linearizable while clock drift stays within its bound. Saves a quorum round trip if fast failover is off. */
     | { readonly mode: "lease" }
     /** Reads any replica that is at most `maxMs` out of date. 0 or undefined allows any staleness. */
     | { readonly mode: "stale"; readonly maxMs?: number | undefined }
@@ -82,10 +82,22 @@ export type Condition =
 
 export type Operation = ({ readonly put: Data; readonly value: Data } & Lifetime) | { readonly delete: Data };
 
+/**
+ * Adds to the counter `add` in a batch, without conflicting with other adds. If the conditions hold but the sum is below
+ * `min` or above `max`, the whole batch throws an `OutOfBoundsError`. A missing key counts as 0, and only a new key gets
+ * the lifetime. Integers beyond 2^53 must be bigints. Needs feature level 24.
+ */
+export interface Add extends Lifetime {
+    readonly add: Data;
+    readonly delta: number | bigint;
+    readonly min?: number | bigint | undefined;
+    readonly max?: number | bigint | undefined;
+}
+
 /** Operations that are applied atomically if all conditions hold, and otherwise not at all. */
 export interface Batch {
     readonly conditions?: readonly Condition[] | undefined;
-    readonly operations: readonly Operation[];
+    readonly operations: readonly (Operation | Add)[];
 }
 
 export interface Deleted {
@@ -116,5 +128,11 @@ export type CompareAndSetResult =
 
 /** `failedCondition` is the index of the first failed condition, and `current` is the current entry of its key. */
 export type BatchResult =
-    | { readonly applied: true; readonly version: bigint; readonly deleted: number }
+    | {
+          readonly applied: true;
+          readonly version: bigint;
+          readonly deleted: number;
+          /** If the batch has adds: the counter's value after each, in order. */
+          readonly values?: readonly bigint[];
+      }
     | { readonly applied: false; readonly failedCondition: number; readonly current: Entry | undefined };

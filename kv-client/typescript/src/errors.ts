@@ -55,6 +55,24 @@ export class AlreadyExistsError extends ServiceError {
     override readonly name: string = "AlreadyExistsError";
 }
 
+/** The sum of an add would have been outside its bounds, so the batch wrote nothing. */
+export class OutOfBoundsError extends ServiceError {
+    override readonly name: string = "OutOfBoundsError";
+    /** The key of the first such add. */
+    readonly key: Buffer;
+    /** The add's index among the operations of the batch. */
+    readonly operation: number;
+    /** The counter's value before this add. */
+    readonly current: bigint;
+
+    constructor(message: string, violation: Pick<OutOfBoundsError, "key" | "operation" | "current">) {
+        super("OUT_OF_BOUNDS", message, { outcome: "NOT_APPLIED", attempts: 1 });
+        this.key = violation.key;
+        this.operation = violation.operation;
+        this.current = violation.current;
+    }
+}
+
 /** A range deletion failed after it had deleted keys. `reason` and `cause` are those of the failed step. */
 export class PartialDeleteError extends KvError {
     override readonly name: string = "PartialDeleteError";

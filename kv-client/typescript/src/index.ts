@@ -20,6 +20,7 @@ export {
     KeyspaceNotFoundError,
     KvError,
     type Outcome,
+    OutOfBoundsError,
     PartialDeleteError,
     ServiceError,
     UnreachableError,

@@ -21,5 +21,9 @@ function toJsonField([name, value]: [string, unknown]): [string, unknown] {
     if (Buffer.isBuffer(value)) {
         return isUtf8(value) ? [name, value.toString()] : [`${name}Base64`, value.toString("base64")];
     }
-    return [name, typeof value === "bigint" ? value.toString() : value];
+    return [name, Array.isArray(value) ? value.map(withoutBigint) : withoutBigint(value)];
+}
+
+function withoutBigint(value: unknown): unknown {
+    return typeof value === "bigint" ? value.toString() : value;
 }

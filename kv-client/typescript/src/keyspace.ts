@@ -9,9 +9,9 @@ import {
     checkOptions,
     toBytes,
     toCondition,
-    toDelta,
     toEntry,
     toExpiry,
+    toInt64,
     toKey,
     toRead,
     toValue,
@@ -165,7 +165,7 @@ export class Keyspace {
      */
     async increment(key: Data, delta: number | bigint = 1, options?: PutOptions): Promise<Incremented> {
         checkOptions(options, FIELDS.put);
-        const change = { key: toKey(key), delta: toDelta(delta), expiry: toExpiry(options) };
+        const change = { key: toKey(key), delta: toInt64("delta", delta), expiry: toExpiry(options) };
         return await increment(this.#scope, change, this.#scope.deadline(options));
     }
 

@@ -105,6 +105,9 @@ test("changes are redelivered until they commit with the caller's writes", async
     const delivery = await receive(consumer, "1");
     const operations = [{ put: "out", value: "1" }];
     assert.ok(!(await delivery.acknowledge({ conditions: [{ key: "out", exists: true }], operations })).applied);
+    await assert.rejects(delivery.acknowledge({ operations: [{ add: "stock", delta: -1, min: 0 }] }), {
+        reason: "OUT_OF_BOUNDS",
+    });
     assert.ok((await delivery.acknowledge({ operations })).applied);
     await assert.rejects(
         delivery.transaction((tx) => tx.put("out", "twice")),

@@ -64,6 +64,8 @@ test("a key that comes into a range between two scans of it has the function run
             failedCondition: 0,
             current: undefined,
             deleted: 0,
+            values: [],
+            boundViolation: undefined,
         };
         return $case === "batchWrite" ? { $case, value } : { $case: "failure", value: failure("REFUSED") };
     };
@@ -108,6 +110,8 @@ test("whoever aborts its wait for a lock takes its claim back", async (t) => {
             failedCondition: 0,
             current: undefined,
             deleted: 0,
+            values: [],
+            boundViolation: undefined,
         };
         return $case === "batchWrite" ? { $case, value } : { $case: "delete", value: { ...value, deleted: true } };
     };

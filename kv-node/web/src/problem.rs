@@ -3,17 +3,19 @@
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use kv_client::OutOfBounds;
 use kv_proto::errors::{Explained, Outcome, ServiceError};
-use kv_view::entries::EntryView;
+use kv_view::entries::{EntryView, KeyView};
 use schemars::JsonSchema;
 use serde::Serialize;
 use tonic::Code;
 
 /// Maps gRPC field names to their REST names in validation errors.
-const RENAMED: [(&str, &str); 8] = [
+const RENAMED: [(&str, &str); 9] = [
     ("header.keyspace", "keyspace"),
     ("page_size", "limit"),
     ("expiry.after_ms", "ttl"),
+    (".add.", "."),
     ("new_value", "value"),
     ("condition.key", "key"),
     ("start.after_timestamp", "after_version"),
@@ -49,12 +51,25 @@ pub(crate) struct Details {
     /// For CONDITION_FAILED: the key's current state, or null if it does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) current: Option<Option<EntryView>>,
+    /// For OUT_OF_BOUNDS: the first add whose sum would have been outside its bounds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bound_violation: Option<BoundViolation>,
     /// For a range deletion that failed midway: at least this many keys were deleted.
     #[serde(skip_serializing_if = "Option::is_none")]
     deleted: Option<u64>,
     /// The error of the gRPC call, if one failed.
     #[serde(skip)]
     pub(crate) cause: Option<ServiceError>,
+}
+
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+struct BoundViolation {
+    #[serde(flatten)]
+    key: KeyView,
+    /// The add's index among all operations of the batch.
+    operation: usize,
+    /// The counter's value before this add, in decimal.
+    current: String,
 }
 
 /// Error reasons that have no gRPC equivalent.
@@ -67,6 +82,7 @@ pub(crate) enum Reason {
     Method,
     BodyLate,
     ConditionFailed,
+    OutOfBounds,
     TooLarge,
     MediaType,
 }
@@ -81,6 +97,7 @@ impl Reason {
             Self::Method => (StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED"),
             Self::BodyLate => (StatusCode::REQUEST_TIMEOUT, "BODY_LATE"),
             Self::ConditionFailed => (StatusCode::PRECONDITION_FAILED, "CONDITION_FAILED"),
+            Self::OutOfBounds => (StatusCode::PRECONDITION_FAILED, "OUT_OF_BOUNDS"),
             Self::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "TOO_LARGE"),
             Self::MediaType => (StatusCode::UNSUPPORTED_MEDIA_TYPE, "MEDIA_TYPE"),
         };
@@ -167,6 +184,16 @@ impl From<ServiceError> for Problem {
     fn from(error: ServiceError) -> Self {
         let outcome = error.outcome();
         Self::of(error.into(), outcome)
+    }
+}
+
+impl From<OutOfBounds> for Problem {
+    fn from(error: OutOfBounds) -> Self {
+        let mut problem = Reason::OutOfBounds.with(error.to_string());
+        let OutOfBounds { key, operation, current, .. } = error;
+        problem.0.bound_violation =
+            Some(BoundViolation { key: KeyView::of(&key), operation, current: current.to_string() });
+        problem
     }
 }
 

@@ -1107,6 +1107,7 @@ type CreateKeyspaceRequest struct {
 	IsRedisCopy        bool                   `protobuf:"varint,12,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
 	ReplacesKeyspaceId uint32                 `protobuf:"varint,13,opt,name=replaces_keyspace_id,json=replacesKeyspaceId,proto3" json:"replaces_keyspace_id,omitempty"`
 	IsFirstUse         bool                   `protobuf:"varint,14,opt,name=is_first_use,json=isFirstUse,proto3" json:"is_first_use,omitempty"`
+	FastFailover       *bool                  `protobuf:"varint,15,opt,name=fast_failover,json=fastFailover,proto3,oneof" json:"fast_failover,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1235,6 +1236,13 @@ func (x *CreateKeyspaceRequest) GetReplacesKeyspaceId() uint32 {
 func (x *CreateKeyspaceRequest) GetIsFirstUse() bool {
 	if x != nil {
 		return x.IsFirstUse
+	}
+	return false
+}
+
+func (x *CreateKeyspaceRequest) GetFastFailover() bool {
+	if x != nil && x.FastFailover != nil {
+		return *x.FastFailover
 	}
 	return false
 }
@@ -2725,6 +2733,7 @@ type Keyspace struct {
 	Lineage               *KeyspaceLineage       `protobuf:"bytes,16,opt,name=lineage,proto3" json:"lineage,omitempty"`
 	Etcd                  *EtcdKeyspace          `protobuf:"bytes,17,opt,name=etcd,proto3" json:"etcd,omitempty"`
 	IsRedisCopy           bool                   `protobuf:"varint,18,opt,name=is_redis_copy,json=isRedisCopy,proto3" json:"is_redis_copy,omitempty"`
+	FastFailover          bool                   `protobuf:"varint,19,opt,name=fast_failover,json=fastFailover,proto3" json:"fast_failover,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -2881,6 +2890,13 @@ func (x *Keyspace) GetEtcd() *EtcdKeyspace {
 func (x *Keyspace) GetIsRedisCopy() bool {
 	if x != nil {
 		return x.IsRedisCopy
+	}
+	return false
+}
+
+func (x *Keyspace) GetFastFailover() bool {
+	if x != nil {
+		return x.FastFailover
 	}
 	return false
 }
@@ -4361,6 +4377,8 @@ type BatchWriteResponse struct {
 	FailedCondition uint32                 `protobuf:"varint,4,opt,name=failed_condition,json=failedCondition,proto3" json:"failed_condition,omitempty"`
 	Current         *KeyValue              `protobuf:"bytes,5,opt,name=current,proto3" json:"current,omitempty"`
 	Deleted         uint32                 `protobuf:"varint,6,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	Values          []int64                `protobuf:"zigzag64,7,rep,packed,name=values,proto3" json:"values,omitempty"`
+	BoundViolation  *BoundViolation        `protobuf:"bytes,8,opt,name=bound_violation,json=boundViolation,proto3" json:"bound_violation,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -4435,6 +4453,20 @@ func (x *BatchWriteResponse) GetDeleted() uint32 {
 		return x.Deleted
 	}
 	return 0
+}
+
+func (x *BatchWriteResponse) GetValues() []int64 {
+	if x != nil {
+		return x.Values
+	}
+	return nil
+}
+
+func (x *BatchWriteResponse) GetBoundViolation() *BoundViolation {
+	if x != nil {
+		return x.BoundViolation
+	}
+	return nil
 }
 
 type ScanResponse struct {
@@ -4531,6 +4563,8 @@ type ParticipateResponse struct {
 	Current          *KeyValue              `protobuf:"bytes,6,opt,name=current,proto3" json:"current,omitempty"`
 	Otherwise        bool                   `protobuf:"varint,7,opt,name=otherwise,proto3" json:"otherwise,omitempty"`
 	DeletedOtherwise uint32                 `protobuf:"varint,8,opt,name=deleted_otherwise,json=deletedOtherwise,proto3" json:"deleted_otherwise,omitempty"`
+	Sums             []byte                 `protobuf:"bytes,9,opt,name=sums,proto3" json:"sums,omitempty"`
+	RefusedAdd       *RefusedAdd            `protobuf:"bytes,10,opt,name=refused_add,json=refusedAdd,proto3" json:"refused_add,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -4619,6 +4653,20 @@ func (x *ParticipateResponse) GetDeletedOtherwise() uint32 {
 		return x.DeletedOtherwise
 	}
 	return 0
+}
+
+func (x *ParticipateResponse) GetSums() []byte {
+	if x != nil {
+		return x.Sums
+	}
+	return nil
+}
+
+func (x *ParticipateResponse) GetRefusedAdd() *RefusedAdd {
+	if x != nil {
+		return x.RefusedAdd
+	}
+	return nil
 }
 
 type TakeSnapshotResponse struct {
@@ -6028,6 +6076,7 @@ type WriteOperation struct {
 	//	*WriteOperation_Put
 	//	*WriteOperation_Delete
 	//	*WriteOperation_Expire
+	//	*WriteOperation_Add
 	Operation     isWriteOperation_Operation `protobuf_oneof:"operation"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -6097,6 +6146,15 @@ func (x *WriteOperation) GetExpire() *ExpireOperation {
 	return nil
 }
 
+func (x *WriteOperation) GetAdd() *AddOperation {
+	if x != nil {
+		if x, ok := x.Operation.(*WriteOperation_Add); ok {
+			return x.Add
+		}
+	}
+	return nil
+}
+
 type isWriteOperation_Operation interface {
 	isWriteOperation_Operation()
 }
@@ -6113,11 +6171,17 @@ type WriteOperation_Expire struct {
 	Expire *ExpireOperation `protobuf:"bytes,3,opt,name=expire,proto3,oneof"`
 }
 
+type WriteOperation_Add struct {
+	Add *AddOperation `protobuf:"bytes,4,opt,name=add,proto3,oneof"`
+}
+
 func (*WriteOperation_Put) isWriteOperation_Operation() {}
 
 func (*WriteOperation_Delete) isWriteOperation_Operation() {}
 
 func (*WriteOperation_Expire) isWriteOperation_Operation() {}
+
+func (*WriteOperation_Add) isWriteOperation_Operation() {}
 
 type KeptRange struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -6451,6 +6515,118 @@ func (x *KeyValue) GetEtcd() *EtcdVersion {
 	return nil
 }
 
+type BoundViolation struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Operation     uint32                 `protobuf:"varint,1,opt,name=operation,proto3" json:"operation,omitempty"`
+	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Current       int64                  `protobuf:"zigzag64,3,opt,name=current,proto3" json:"current,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BoundViolation) Reset() {
+	*x = BoundViolation{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BoundViolation) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BoundViolation) ProtoMessage() {}
+
+func (x *BoundViolation) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BoundViolation.ProtoReflect.Descriptor instead.
+func (*BoundViolation) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{76}
+}
+
+func (x *BoundViolation) GetOperation() uint32 {
+	if x != nil {
+		return x.Operation
+	}
+	return 0
+}
+
+func (x *BoundViolation) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *BoundViolation) GetCurrent() int64 {
+	if x != nil {
+		return x.Current
+	}
+	return 0
+}
+
+type RefusedAdd struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Position      uint32                 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
+	Current       *int64                 `protobuf:"zigzag64,2,opt,name=current,proto3,oneof" json:"current,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RefusedAdd) Reset() {
+	*x = RefusedAdd{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RefusedAdd) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RefusedAdd) ProtoMessage() {}
+
+func (x *RefusedAdd) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RefusedAdd.ProtoReflect.Descriptor instead.
+func (*RefusedAdd) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{77}
+}
+
+func (x *RefusedAdd) GetPosition() uint32 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *RefusedAdd) GetCurrent() int64 {
+	if x != nil && x.Current != nil {
+		return *x.Current
+	}
+	return 0
+}
+
 type EtcdReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Unused        []*EtcdReply           `protobuf:"bytes,2047,rep,name=unused,proto3" json:"unused,omitempty"`
@@ -6460,7 +6636,7 @@ type EtcdReply struct {
 
 func (x *EtcdReply) Reset() {
 	*x = EtcdReply{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6472,7 +6648,7 @@ func (x *EtcdReply) String() string {
 func (*EtcdReply) ProtoMessage() {}
 
 func (x *EtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[76]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6485,7 +6661,7 @@ func (x *EtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdReply.ProtoReflect.Descriptor instead.
 func (*EtcdReply) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{76}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *EtcdReply) GetUnused() []*EtcdReply {
@@ -6507,7 +6683,7 @@ type PutOperation struct {
 
 func (x *PutOperation) Reset() {
 	*x = PutOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6519,7 +6695,7 @@ func (x *PutOperation) String() string {
 func (*PutOperation) ProtoMessage() {}
 
 func (x *PutOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[77]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6532,7 +6708,7 @@ func (x *PutOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutOperation.ProtoReflect.Descriptor instead.
 func (*PutOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{77}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *PutOperation) GetKey() []byte {
@@ -6572,7 +6748,7 @@ type DeleteOperation struct {
 
 func (x *DeleteOperation) Reset() {
 	*x = DeleteOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6584,7 +6760,7 @@ func (x *DeleteOperation) String() string {
 func (*DeleteOperation) ProtoMessage() {}
 
 func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[78]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6597,7 +6773,7 @@ func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteOperation.ProtoReflect.Descriptor instead.
 func (*DeleteOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{78}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *DeleteOperation) GetKey() []byte {
@@ -6617,7 +6793,7 @@ type ExpireOperation struct {
 
 func (x *ExpireOperation) Reset() {
 	*x = ExpireOperation{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6629,7 +6805,7 @@ func (x *ExpireOperation) String() string {
 func (*ExpireOperation) ProtoMessage() {}
 
 func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[79]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6642,7 +6818,7 @@ func (x *ExpireOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireOperation.ProtoReflect.Descriptor instead.
 func (*ExpireOperation) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{79}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *ExpireOperation) GetKey() []byte {
@@ -6659,6 +6835,90 @@ func (x *ExpireOperation) GetExpiry() *Expiry {
 	return nil
 }
 
+type AddOperation struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Delta         int64                  `protobuf:"zigzag64,2,opt,name=delta,proto3" json:"delta,omitempty"`
+	Min           *int64                 `protobuf:"zigzag64,3,opt,name=min,proto3,oneof" json:"min,omitempty"`
+	Max           *int64                 `protobuf:"zigzag64,4,opt,name=max,proto3,oneof" json:"max,omitempty"`
+	Expiry        *Expiry                `protobuf:"bytes,5,opt,name=expiry,proto3" json:"expiry,omitempty"`
+	Position      uint32                 `protobuf:"varint,6,opt,name=position,proto3" json:"position,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AddOperation) Reset() {
+	*x = AddOperation{}
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AddOperation) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AddOperation) ProtoMessage() {}
+
+func (x *AddOperation) ProtoReflect() protoreflect.Message {
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[82]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AddOperation.ProtoReflect.Descriptor instead.
+func (*AddOperation) Descriptor() ([]byte, []int) {
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{82}
+}
+
+func (x *AddOperation) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *AddOperation) GetDelta() int64 {
+	if x != nil {
+		return x.Delta
+	}
+	return 0
+}
+
+func (x *AddOperation) GetMin() int64 {
+	if x != nil && x.Min != nil {
+		return *x.Min
+	}
+	return 0
+}
+
+func (x *AddOperation) GetMax() int64 {
+	if x != nil && x.Max != nil {
+		return *x.Max
+	}
+	return 0
+}
+
+func (x *AddOperation) GetExpiry() *Expiry {
+	if x != nil {
+		return x.Expiry
+	}
+	return nil
+}
+
+func (x *AddOperation) GetPosition() uint32 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
 type EtcdVersion struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	CreateRevision int64                  `protobuf:"varint,1,opt,name=create_revision,json=createRevision,proto3" json:"create_revision,omitempty"`
@@ -6669,7 +6929,7 @@ type EtcdVersion struct {
 
 func (x *EtcdVersion) Reset() {
 	*x = EtcdVersion{}
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6681,7 +6941,7 @@ func (x *EtcdVersion) String() string {
 func (*EtcdVersion) ProtoMessage() {}
 
 func (x *EtcdVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[80]
+	mi := &file_example_com_kv_internal_pb_messages_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6694,7 +6954,7 @@ func (x *EtcdVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdVersion.ProtoReflect.Descriptor instead.
 func (*EtcdVersion) Descriptor() ([]byte, []int) {
-	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{80}
+	return file_example_com_kv_internal_pb_messages_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *EtcdVersion) GetCreateRevision() int64 {
@@ -6755,7 +7015,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\rLoginResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x1d\n" +
 	"\n" +
-	"expires_ms\x18\x02 \x01(\x04R\texpiresMs\"\x88\x04\n" +
+	"expires_ms\x18\x02 \x01(\x04R\texpiresMs\"\xc4\x04\n" +
 	"\x15CreateKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\x04kind\x18\x02 \x01(\x0e2!.example.kv.internal.KeyspaceKindR\x04kind\x12\x1a\n" +
@@ -6773,7 +7033,9 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\ris_redis_copy\x18\f \x01(\bR\visRedisCopy\x120\n" +
 	"\x14replaces_keyspace_id\x18\r \x01(\rR\x12replacesKeyspaceId\x12 \n" +
 	"\fis_first_use\x18\x0e \x01(\bR\n" +
-	"isFirstUse\"S\n" +
+	"isFirstUse\x12(\n" +
+	"\rfast_failover\x18\x0f \x01(\bH\x00R\ffastFailover\x88\x01\x01B\x10\n" +
+	"\x0e_fast_failover\"S\n" +
 	"\x16CreateKeyspaceResponse\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\"\x16\n" +
 	"\x14ListKeyspacesRequest\"[\n" +
@@ -6884,7 +7146,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\aFailure\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\x05R\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12.\n" +
-	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"\xb0\x06\n" +
+	"\adetails\x18\x03 \x03(\v2\x14.google.protobuf.AnyR\adetails\"\xd5\x06\n" +
 	"\bKeyspace\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\rR\n" +
 	"keyspaceId\x12\x12\n" +
@@ -6906,7 +7168,8 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x04link\x18\x0f \x01(\v2!.example.kv.internal.KeyspaceLinkR\x04link\x12>\n" +
 	"\alineage\x18\x10 \x01(\v2$.example.kv.internal.KeyspaceLineageR\alineage\x125\n" +
 	"\x04etcd\x18\x11 \x01(\v2!.example.kv.internal.EtcdKeyspaceR\x04etcd\x12\"\n" +
-	"\ris_redis_copy\x18\x12 \x01(\bR\visRedisCopyB\x1a\n" +
+	"\ris_redis_copy\x18\x12 \x01(\bR\visRedisCopy\x12#\n" +
+	"\rfast_failover\x18\x13 \x01(\bR\ffastFailoverB\x1a\n" +
 	"\x18_first_retention_seconds\"d\n" +
 	"\x0fKeyspaceListing\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.example.kv.internal.KeyspaceR\bkeyspace\x12\x16\n" +
@@ -7038,14 +7301,16 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\acurrent\x18\x04 \x01(\v2\x1d.example.kv.internal.KeyValueR\acurrent\"\x88\x01\n" +
 	"\x10BatchGetResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x127\n" +
-	"\aentries\x18\x02 \x03(\v2\x1d.example.kv.internal.KeyValueR\aentries\"\x98\x02\n" +
+	"\aentries\x18\x02 \x03(\v2\x1d.example.kv.internal.KeyValueR\aentries\"\xfe\x02\n" +
 	"\x12BatchWriteResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x12\x1c\n" +
 	"\tsucceeded\x18\x02 \x01(\bR\tsucceeded\x12)\n" +
 	"\x10commit_timestamp\x18\x03 \x01(\x04R\x0fcommitTimestamp\x12)\n" +
 	"\x10failed_condition\x18\x04 \x01(\rR\x0ffailedCondition\x127\n" +
 	"\acurrent\x18\x05 \x01(\v2\x1d.example.kv.internal.KeyValueR\acurrent\x12\x18\n" +
-	"\adeleted\x18\x06 \x01(\rR\adeleted\"\xf7\x01\n" +
+	"\adeleted\x18\x06 \x01(\rR\adeleted\x12\x16\n" +
+	"\x06values\x18\a \x03(\x12R\x06values\x12L\n" +
+	"\x0fbound_violation\x18\b \x01(\v2#.example.kv.internal.BoundViolationR\x0eboundViolation\"\xf7\x01\n" +
 	"\fScanResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x127\n" +
 	"\aentries\x18\x02 \x03(\v2\x1d.example.kv.internal.KeyValueR\aentries\x12\x16\n" +
@@ -7053,7 +7318,7 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x05count\x18\x04 \x01(\x04H\x00R\x05count\x88\x01\x01\x12\x18\n" +
 	"\areverse\x18\x05 \x01(\bR\areverse\x12\x1a\n" +
 	"\bexamined\x18\x06 \x01(\rR\bexaminedB\b\n" +
-	"\x06_count\"\x83\x03\n" +
+	"\x06_count\"\xd9\x03\n" +
 	"\x13ParticipateResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x12;\n" +
 	"\x05state\x18\x02 \x01(\x0e2%.example.kv.internal.TransactionStateR\x05state\x12)\n" +
@@ -7062,7 +7327,11 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x10failed_condition\x18\x05 \x01(\rR\x0ffailedCondition\x127\n" +
 	"\acurrent\x18\x06 \x01(\v2\x1d.example.kv.internal.KeyValueR\acurrent\x12\x1c\n" +
 	"\totherwise\x18\a \x01(\bR\totherwise\x12+\n" +
-	"\x11deleted_otherwise\x18\b \x01(\rR\x10deletedOtherwise\"\x82\x01\n" +
+	"\x11deleted_otherwise\x18\b \x01(\rR\x10deletedOtherwise\x12\x12\n" +
+	"\x04sums\x18\t \x01(\fR\x04sums\x12@\n" +
+	"\vrefused_add\x18\n" +
+	" \x01(\v2\x1f.example.kv.internal.RefusedAddR\n" +
+	"refusedAdd\"\x82\x01\n" +
 	"\x14TakeSnapshotResponse\x12;\n" +
 	"\x06header\x18\x01 \x01(\v2#.example.kv.internal.ResponseHeaderR\x06header\x12-\n" +
 	"\x12snapshot_timestamp\x18\x02 \x01(\x04R\x11snapshotTimestamp\"O\n" +
@@ -7160,11 +7429,12 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x10no_others_before\x18\x05 \x01(\fH\x00R\x0enoOthersBefore\x12\x1d\n" +
 	"\tsealed_as\x18\x06 \x01(\fH\x00R\bsealedAsB\n" +
 	"\n" +
-	"\bexpected\"\xd4\x01\n" +
+	"\bexpected\"\x8b\x02\n" +
 	"\x0eWriteOperation\x125\n" +
 	"\x03put\x18\x01 \x01(\v2!.example.kv.internal.PutOperationH\x00R\x03put\x12>\n" +
 	"\x06delete\x18\x02 \x01(\v2$.example.kv.internal.DeleteOperationH\x00R\x06delete\x12>\n" +
-	"\x06expire\x18\x03 \x01(\v2$.example.kv.internal.ExpireOperationH\x00R\x06expireB\v\n" +
+	"\x06expire\x18\x03 \x01(\v2$.example.kv.internal.ExpireOperationH\x00R\x06expire\x125\n" +
+	"\x03add\x18\x04 \x01(\v2!.example.kv.internal.AddOperationH\x00R\x03addB\v\n" +
 	"\toperation\"3\n" +
 	"\tKeptRange\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
@@ -7193,7 +7463,17 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"leaseOwner\x88\x01\x01\x124\n" +
 	"\x04etcd\x18\b \x01(\v2 .example.kv.internal.EtcdVersionR\x04etcdB\t\n" +
 	"\a_ttl_msB\x0e\n" +
-	"\f_lease_owner\"D\n" +
+	"\f_lease_owner\"Z\n" +
+	"\x0eBoundViolation\x12\x1c\n" +
+	"\toperation\x18\x01 \x01(\rR\toperation\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\x12\x18\n" +
+	"\acurrent\x18\x03 \x01(\x12R\acurrent\"S\n" +
+	"\n" +
+	"RefusedAdd\x12\x1a\n" +
+	"\bposition\x18\x01 \x01(\rR\bposition\x12\x1d\n" +
+	"\acurrent\x18\x02 \x01(\x12H\x00R\acurrent\x88\x01\x01B\n" +
+	"\n" +
+	"\b_current\"D\n" +
 	"\tEtcdReply\x127\n" +
 	"\x06unused\x18\xff\x0f \x03(\v2\x1e.example.kv.internal.EtcdReplyR\x06unused\"\xa1\x01\n" +
 	"\fPutOperation\x12\x10\n" +
@@ -7205,7 +7485,16 @@ const file_example_com_kv_internal_pb_messages_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\fR\x03key\"X\n" +
 	"\x0fExpireOperation\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x123\n" +
-	"\x06expiry\x18\x02 \x01(\v2\x1b.example.kv.internal.ExpiryR\x06expiry\"P\n" +
+	"\x06expiry\x18\x02 \x01(\v2\x1b.example.kv.internal.ExpiryR\x06expiry\"\xc5\x01\n" +
+	"\fAddOperation\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
+	"\x05delta\x18\x02 \x01(\x12R\x05delta\x12\x15\n" +
+	"\x03min\x18\x03 \x01(\x12H\x00R\x03min\x88\x01\x01\x12\x15\n" +
+	"\x03max\x18\x04 \x01(\x12H\x01R\x03max\x88\x01\x01\x123\n" +
+	"\x06expiry\x18\x05 \x01(\v2\x1b.example.kv.internal.ExpiryR\x06expiry\x12\x1a\n" +
+	"\bposition\x18\x06 \x01(\rR\bpositionB\x06\n" +
+	"\x04_minB\x06\n" +
+	"\x04_max\"P\n" +
 	"\vEtcdVersion\x12'\n" +
 	"\x0fcreate_revision\x18\x01 \x01(\x03R\x0ecreateRevision\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x03R\aversion*^\n" +
@@ -7272,7 +7561,7 @@ func file_example_com_kv_internal_pb_messages_proto_rawDescGZIP() []byte {
 }
 
 var file_example_com_kv_internal_pb_messages_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 81)
+var file_example_com_kv_internal_pb_messages_proto_msgTypes = make([]protoimpl.MessageInfo, 84)
 var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(KeyspaceKind)(0),               // 0: example.kv.internal.KeyspaceKind
 	(AuditLevel)(0),                 // 1: example.kv.internal.AuditLevel
@@ -7359,12 +7648,15 @@ var file_example_com_kv_internal_pb_messages_proto_goTypes = []any{
 	(*EtcdCall)(nil),                // 82: example.kv.internal.EtcdCall
 	(*ResponseHeader)(nil),          // 83: example.kv.internal.ResponseHeader
 	(*KeyValue)(nil),                // 84: example.kv.internal.KeyValue
-	(*EtcdReply)(nil),               // 85: example.kv.internal.EtcdReply
-	(*PutOperation)(nil),            // 86: example.kv.internal.PutOperation
-	(*DeleteOperation)(nil),         // 87: example.kv.internal.DeleteOperation
-	(*ExpireOperation)(nil),         // 88: example.kv.internal.ExpireOperation
-	(*EtcdVersion)(nil),             // 89: example.kv.internal.EtcdVersion
-	(*anypb.Any)(nil),               // 90: google.protobuf.Any
+	(*BoundViolation)(nil),          // 85: example.kv.internal.BoundViolation
+	(*RefusedAdd)(nil),              // 86: example.kv.internal.RefusedAdd
+	(*EtcdReply)(nil),               // 87: example.kv.internal.EtcdReply
+	(*PutOperation)(nil),            // 88: example.kv.internal.PutOperation
+	(*DeleteOperation)(nil),         // 89: example.kv.internal.DeleteOperation
+	(*ExpireOperation)(nil),         // 90: example.kv.internal.ExpireOperation
+	(*AddOperation)(nil),            // 91: example.kv.internal.AddOperation
+	(*EtcdVersion)(nil),             // 92: example.kv.internal.EtcdVersion
+	(*anypb.Any)(nil),               // 93: google.protobuf.Any
 }
 var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	24,  // 0: example.kv.internal.PipelineRequest.calls:type_name -> example.kv.internal.PipelineCall
@@ -7426,7 +7718,7 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	70,  // 56: example.kv.internal.WatchStarted.positions:type_name -> example.kv.internal.WatchPosition
 	72,  // 57: example.kv.internal.WatchChanges.changes:type_name -> example.kv.internal.KeyChange
 	70,  // 58: example.kv.internal.WatchChanges.position:type_name -> example.kv.internal.WatchPosition
-	90,  // 59: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
+	93,  // 59: example.kv.internal.Failure.details:type_name -> google.protobuf.Any
 	0,   // 60: example.kv.internal.Keyspace.kind:type_name -> example.kv.internal.KeyspaceKind
 	3,   // 61: example.kv.internal.Keyspace.state:type_name -> example.kv.internal.KeyspaceState
 	1,   // 62: example.kv.internal.Keyspace.audit:type_name -> example.kv.internal.AuditLevel
@@ -7481,37 +7773,41 @@ var file_example_com_kv_internal_pb_messages_proto_depIdxs = []int32{
 	84,  // 111: example.kv.internal.BatchGetResponse.entries:type_name -> example.kv.internal.KeyValue
 	83,  // 112: example.kv.internal.BatchWriteResponse.header:type_name -> example.kv.internal.ResponseHeader
 	84,  // 113: example.kv.internal.BatchWriteResponse.current:type_name -> example.kv.internal.KeyValue
-	83,  // 114: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 115: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
-	83,  // 116: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
-	6,   // 117: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
-	84,  // 118: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
-	83,  // 119: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	83,  // 120: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
-	83,  // 121: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
-	83,  // 122: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
-	83,  // 123: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
-	83,  // 124: example.kv.internal.EtcdResponse.header:type_name -> example.kv.internal.ResponseHeader
-	85,  // 125: example.kv.internal.EtcdResponse.reply:type_name -> example.kv.internal.EtcdReply
-	83,  // 126: example.kv.internal.ReleaseSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
-	84,  // 127: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
-	84,  // 128: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
-	7,   // 129: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
-	8,   // 130: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
-	86,  // 131: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
-	87,  // 132: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
-	88,  // 133: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
-	82,  // 134: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
-	89,  // 135: example.kv.internal.KeyValue.etcd:type_name -> example.kv.internal.EtcdVersion
-	85,  // 136: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
-	77,  // 137: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
-	89,  // 138: example.kv.internal.PutOperation.etcd:type_name -> example.kv.internal.EtcdVersion
-	77,  // 139: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
-	140, // [140:140] is the sub-list for method output_type
-	140, // [140:140] is the sub-list for method input_type
-	140, // [140:140] is the sub-list for extension type_name
-	140, // [140:140] is the sub-list for extension extendee
-	0,   // [0:140] is the sub-list for field type_name
+	85,  // 114: example.kv.internal.BatchWriteResponse.bound_violation:type_name -> example.kv.internal.BoundViolation
+	83,  // 115: example.kv.internal.ScanResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 116: example.kv.internal.ScanResponse.entries:type_name -> example.kv.internal.KeyValue
+	83,  // 117: example.kv.internal.ParticipateResponse.header:type_name -> example.kv.internal.ResponseHeader
+	6,   // 118: example.kv.internal.ParticipateResponse.state:type_name -> example.kv.internal.TransactionState
+	84,  // 119: example.kv.internal.ParticipateResponse.current:type_name -> example.kv.internal.KeyValue
+	86,  // 120: example.kv.internal.ParticipateResponse.refused_add:type_name -> example.kv.internal.RefusedAdd
+	83,  // 121: example.kv.internal.TakeSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	83,  // 122: example.kv.internal.TakeTurnResponse.header:type_name -> example.kv.internal.ResponseHeader
+	83,  // 123: example.kv.internal.TransactResponse.header:type_name -> example.kv.internal.ResponseHeader
+	83,  // 124: example.kv.internal.DeleteRangeResponse.header:type_name -> example.kv.internal.ResponseHeader
+	83,  // 125: example.kv.internal.IncrementResponse.header:type_name -> example.kv.internal.ResponseHeader
+	83,  // 126: example.kv.internal.EtcdResponse.header:type_name -> example.kv.internal.ResponseHeader
+	87,  // 127: example.kv.internal.EtcdResponse.reply:type_name -> example.kv.internal.EtcdReply
+	83,  // 128: example.kv.internal.ReleaseSnapshotResponse.header:type_name -> example.kv.internal.ResponseHeader
+	84,  // 129: example.kv.internal.KeyChange.entry:type_name -> example.kv.internal.KeyValue
+	84,  // 130: example.kv.internal.KeyChange.previous:type_name -> example.kv.internal.KeyValue
+	7,   // 131: example.kv.internal.KeyspaceLink.role:type_name -> example.kv.internal.LinkRole
+	8,   // 132: example.kv.internal.ReadOptions.consistency:type_name -> example.kv.internal.Consistency
+	88,  // 133: example.kv.internal.WriteOperation.put:type_name -> example.kv.internal.PutOperation
+	89,  // 134: example.kv.internal.WriteOperation.delete:type_name -> example.kv.internal.DeleteOperation
+	90,  // 135: example.kv.internal.WriteOperation.expire:type_name -> example.kv.internal.ExpireOperation
+	91,  // 136: example.kv.internal.WriteOperation.add:type_name -> example.kv.internal.AddOperation
+	82,  // 137: example.kv.internal.EtcdCall.unused:type_name -> example.kv.internal.EtcdCall
+	92,  // 138: example.kv.internal.KeyValue.etcd:type_name -> example.kv.internal.EtcdVersion
+	87,  // 139: example.kv.internal.EtcdReply.unused:type_name -> example.kv.internal.EtcdReply
+	77,  // 140: example.kv.internal.PutOperation.expiry:type_name -> example.kv.internal.Expiry
+	92,  // 141: example.kv.internal.PutOperation.etcd:type_name -> example.kv.internal.EtcdVersion
+	77,  // 142: example.kv.internal.ExpireOperation.expiry:type_name -> example.kv.internal.Expiry
+	77,  // 143: example.kv.internal.AddOperation.expiry:type_name -> example.kv.internal.Expiry
+	144, // [144:144] is the sub-list for method output_type
+	144, // [144:144] is the sub-list for method input_type
+	144, // [144:144] is the sub-list for extension type_name
+	144, // [144:144] is the sub-list for extension extendee
+	0,   // [0:144] is the sub-list for field type_name
 }
 
 func init() { file_example_com_kv_internal_pb_messages_proto_init() }
@@ -7528,6 +7824,7 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*WatchResponse_Changes)(nil),
 		(*WatchResponse_Ended)(nil),
 	}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[9].OneofWrappers = []any{}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[15].OneofWrappers = []any{
 		(*PipelineCall_Get)(nil),
 		(*PipelineCall_Put)(nil),
@@ -7589,15 +7886,18 @@ func file_example_com_kv_internal_pb_messages_proto_init() {
 		(*WriteOperation_Put)(nil),
 		(*WriteOperation_Delete)(nil),
 		(*WriteOperation_Expire)(nil),
+		(*WriteOperation_Add)(nil),
 	}
 	file_example_com_kv_internal_pb_messages_proto_msgTypes[75].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[77].OneofWrappers = []any{}
+	file_example_com_kv_internal_pb_messages_proto_msgTypes[82].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_example_com_kv_internal_pb_messages_proto_rawDesc), len(file_example_com_kv_internal_pb_messages_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   81,
+			NumMessages:   84,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -1,6 +1,7 @@
 //! Commands that read, write and watch keys, and the leases, locks and consumer groups built on them.
 
 pub(crate) mod batch;
+mod atomic_batch;
 pub(crate) mod txn;
 pub(crate) mod cas;
 pub(crate) mod incr;

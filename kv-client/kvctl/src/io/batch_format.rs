@@ -20,6 +20,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_client::Batch;
 use kv_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use kv_proto::timestamp;
 
@@ -35,6 +36,9 @@ const PUT: &str = "put takes a key, a value and optionally --ttl DURATION; quote
 
 /// The error for a delete in a file that may contain only entries.
 pub(crate) const DELETES: &str = "the line deletes a key: use kvctl batch for such files";
+
+/// The error for an add outside an atomic batch. A bulk load may repeat writes, which would add twice.
+const ADDS: &str = "add is only allowed in kvctl batch --atomic, which also takes is, exists and absent";
 
 /// The fields of a JSON line that state the operation, the key and the value.
 pub(crate) const ENTRY_FIELDS: [&str; 5] = ["op", KEY, KEY_BASE64, VALUE, VALUE_BASE64];
@@ -54,6 +58,16 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
+    /// Appends this write to a batch.
+    pub(crate) fn append_to(&self, batch: Batch) -> Batch {
+        match self {
+            Self::Put { key, value, expiry: None } => batch.put(key, value),
+            Self::Put { key, value, expiry: Some(Expiry::After(ttl)) } => batch.put_for(key, value, *ttl),
+            Self::Put { key, value, expiry: Some(Expiry::At(time)) } => batch.put_expiring(key, value, *time),
+            Self::Delete { key } => batch.delete(key),
+        }
+    }
+
     /// Returns the key, and the value of a put.
     pub(crate) fn row(&self) -> (&[u8], Option<&[u8]>) {
         match self {
@@ -159,6 +173,7 @@ fn parse_words(line: &str, encodings: Encodings) -> Result<Operation, String> {
             })
         }
         [b"del", key] => Ok(Operation::Delete { key: encodings.key(key)? }),
+        [b"add", ..] => Err(ADDS.to_owned()),
         [b"put", ..] => Err(PUT.to_owned()),
         [b"del", ..] => Err("del takes one key; quote words that contain spaces".to_owned()),
         [first, ..] if first.starts_with(b"[") => {
@@ -198,11 +213,13 @@ pub(crate) fn take_entry(object: &JsonObject<'_>) -> Result<(Bytes, Bytes), Stri
             Ok((key, usable_value(value)?))
         }
         Some("del") => Err(DELETES.to_owned()),
+        Some("add") => Err(ADDS.to_owned()),
         Some(_) => Err("op must be put or del".to_owned()),
     }
 }
 
-fn take_key(object: &JsonObject<'_>) -> Result<Bytes, String> {
+/// Extracts and validates the key of a JSON line.
+pub(crate) fn take_key(object: &JsonObject<'_>) -> Result<Bytes, String> {
     if object.get(KEY).is_some_and(|key| key.get().starts_with(['{', '[', 't', 'f'])) {
         return Err("key must be a string or a number".to_owned());
     }

@@ -178,7 +178,9 @@ impl Fake {
                             let found = state.data.get_mut(&expire.key);
                             found.into_iter().for_each(|row| (row.1, row.2) = (next, ttl_ms(expire.expiry)));
                         }
-                        None => return Err(ServiceError::invalid("operations", "must be set")),
+                        Some(pb::write_operation::Operation::Add(_)) | None => {
+                            return Err(ServiceError::invalid("operations", "is neither put nor delete nor expire"));
+                        }
                     }
                 }
                 state.writes += 1;

@@ -18,6 +18,7 @@ from .aio import (
 )
 from .blocking import Client, Consumer, Delivery, Election, Keyspace, LeaderWatch, Lease, Lock, Transaction, Watch
 from .data import (
+    Add,
     Among,
     Claim,
     Condition,
@@ -34,6 +35,7 @@ from .data import (
     KeyspaceKind,
     Leader,
     LockMode,
+    Operation,
     Put,
     RangeDeleted,
     Read,
@@ -51,6 +53,7 @@ from .errors import (
     KvError,
     LockBusyError,
     Outcome,
+    OutOfBoundsError,
     PartialDeleteError,
     PermissionDeniedError,
     PositionCollectedError,
@@ -64,6 +67,7 @@ VERSION = __version__
 
 __all__ = [
     "VERSION",
+    "Add",
     "AlreadyExistsError",
     "Among",
     "AsyncClient",
@@ -106,6 +110,8 @@ __all__ = [
     "Lock",
     "LockBusyError",
     "LockMode",
+    "Operation",
+    "OutOfBoundsError",
     "Outcome",
     "PartialDeleteError",
     "PermissionDeniedError",

@@ -28,11 +28,10 @@ from ._shared import (
 from .data import (
     Condition,
     Data,
-    Delete,
     Entry,
     Event,
     Leader,
-    Put,
+    Operation,
     Seconds,
     Written,
 )
@@ -185,7 +184,7 @@ class AsyncDelivery(DeliveryBase):
     """
 
     async def acknowledge(
-        self, operations: Iterable[Put | Delete] = (), *, when: Iterable[Condition] = (), timeout: Seconds | None = None
+        self, operations: Iterable[Operation] = (), *, when: Iterable[Condition] = (), timeout: Seconds | None = None
     ) -> Written:
         """Acknowledges the changes, atomically with the operations, which therefore take effect exactly once.
 

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from ._generated import messages as pb
 from ._keys import KeyRange, prefix_end
-from .data import Condition, Data, Delete, Entry, HasId, Put, Read, Seconds, Snapshot, Stale
+from .data import Add, Condition, Data, Delete, Entry, HasId, Put, Read, Seconds, Snapshot, Stale
 from .errors import InvalidRequestError
 
 T = TypeVar("T")
@@ -87,6 +87,10 @@ def number(given: object, field: str, least: int = 0, most: int = UINT64_MAX) ->
     return found
 
 
+def int64(given: object, field: str) -> int:
+    return int(number(given, field, -INT64_MAX - 1, INT64_MAX))
+
+
 def seconds(given: object, field: str, most: float = TTL_MAX, *, may_be_zero: bool = False) -> float:
     found = given.total_seconds() if isinstance(given, timedelta) else given
     if not isinstance(found, int | float):
@@ -159,7 +163,16 @@ def operation(given: object) -> pb.WriteOperation:
         return pb.WriteOperation(put=put)
     if isinstance(given, Delete):
         return pb.WriteOperation(delete=pb.DeleteOperation(key=key(given.key)))
-    raise invalid("operations", f"each must be a Put or a Delete, not {type(given).__name__}")
+    if isinstance(given, Add):
+        add = pb.AddOperation(
+            key=key(given.key),
+            delta=int64(given.delta, "delta"),
+            min=None if given.min is None else int64(given.min, "min"),
+            max=None if given.max is None else int64(given.max, "max"),
+            expiry=expiry(given.ttl, given.lease),
+        )
+        return pb.WriteOperation(add=add)
+    raise invalid("operations", f"each must be a Put, a Delete or an Add, not {type(given).__name__}")
 
 
 def entry(told: pb.KeyValue) -> Entry:

@@ -27,11 +27,10 @@ from ._waiting import run
 from .data import (
     Condition,
     Data,
-    Delete,
     Entry,
     Event,
     Leader,
-    Put,
+    Operation,
     Seconds,
     Written,
 )
@@ -168,7 +167,7 @@ class Delivery(DeliveryBase):
     """
 
     def acknowledge(
-        self, operations: Iterable[Put | Delete] = (), *, when: Iterable[Condition] = (), timeout: Seconds | None = None
+        self, operations: Iterable[Operation] = (), *, when: Iterable[Condition] = (), timeout: Seconds | None = None
     ) -> Written:
         """Acknowledges the changes, atomically with the operations, which therefore take effect exactly once.
 

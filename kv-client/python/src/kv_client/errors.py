@@ -95,6 +95,19 @@ class PartialDeleteError(KvError):
     """The number of keys that are known to be deleted. The failed step may have deleted more."""
 
 
+class OutOfBoundsError(KvError):
+    """The sum of an `Add` would have been outside its bounds, so the batch wrote nothing."""
+
+    reason = "OUT_OF_BOUNDS"
+
+    key = b""
+    """The key of the first such add."""
+    operation = 0
+    """The add's index among the operations of the batch."""
+    current = 0
+    """The counter's value before this add."""
+
+
 class LockBusyError(KvError):
     """The lock was not acquired within the `wait` time."""
 

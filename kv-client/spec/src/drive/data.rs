@@ -1,9 +1,10 @@
 //! The reads and writes that the Rust client's conformance test driver executes outside transactions.
 
+use std::ops::Bound;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use kv_client::{Batch, BatchResult, CasResult, Keyspace, LeaseId, Lock, Scan, TimeToLive};
+use kv_client::{AddError, Added, Batch, BatchResult, CasResult, Keyspace, LeaseId, Lock, Scan, TimeToLive};
 use serde_json::json;
 
 use super::request::{Condition, Expected, Operation, Request, entry, given};
@@ -110,16 +111,40 @@ async fn batch(batch: Batch, request: &Request) -> Answer {
         Expected::Exists(true) => batch.require_exists(key),
         Expected::Exists(false) => batch.require_absent(key),
     });
-    let batch =
-        request.operations.iter().fold(batch, |batch, Operation { key, value, ttl_ms }| match (value, ttl_ms) {
-            (Some(value), Some(ms)) => batch.put_for(key, value, Duration::from_millis(*ms)),
-            (Some(value), None) => batch.put(key, value),
-            (None, _) => batch.delete(key),
-        });
-    Ok(match with!(batch, timeout = request.timeout()).await? {
-        BatchResult::Applied { version, .. } => json!({"applied": true, "version": version.0.to_string()}),
+    let batch = request.operations.iter().try_fold(batch, with_operation)?;
+    let Added { result, values } = match with!(batch, timeout = request.timeout()).with_values().await {
+        Ok(added) => added,
+        Err(AddError::Failed(error)) => return Err(error.into()),
+        Err(AddError::OutOfBounds(error)) => {
+            return Ok(json!({
+                "applied": false,
+                "key": error.key.iter().copied().map(char::from).collect::<String>(),
+                "operation": error.operation,
+                "current": error.current.to_string(),
+                "message": error.to_string(),
+            }));
+        }
+    };
+    let values: Vec<_> = values.iter().map(i64::to_string).collect();
+    Ok(match result {
+        BatchResult::Applied { version, .. } => {
+            json!({"applied": true, "version": version.0.to_string(), "values": values})
+        }
         BatchResult::Refused { condition, current } => {
             json!({"applied": false, "failed_condition": condition, "current": current.map(entry)})
         }
+    })
+}
+
+fn with_operation(batch: Batch, Operation { key, value, ttl_ms, delta, min, max }: &Operation) -> Answer<Batch> {
+    let integer = |text: &String| given(text.parse::<i64>().ok());
+    let bound = |text: Option<&String>| text.map_or(Ok(Bound::Unbounded), |text| integer(text).map(Bound::Included));
+    let bounds = (bound(min.as_ref())?, bound(max.as_ref())?);
+    Ok(match (delta, value, ttl_ms.map(Duration::from_millis)) {
+        (Some(delta), _, Some(ttl)) => batch.add_for(key, integer(delta)?, bounds, ttl),
+        (Some(delta), _, None) => batch.add(key, integer(delta)?, bounds),
+        (None, Some(value), Some(ttl)) => batch.put_for(key, value, ttl),
+        (None, Some(value), None) => batch.put(key, value),
+        (None, None, _) => batch.delete(key),
     })
 }

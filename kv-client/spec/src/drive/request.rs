@@ -106,6 +106,9 @@ pub(super) struct Operation {
     pub(super) key: Latin,
     pub(super) value: Option<Latin>,
     pub(super) ttl_ms: Option<u64>,
+    pub(super) delta: Option<String>,
+    pub(super) min: Option<String>,
+    pub(super) max: Option<String>,
 }
 
 impl Request {

@@ -46,6 +46,11 @@ fn layout(hashed: bool) -> Layout {
     if hashed { Layout::Hash } else { Layout::Range }
 }
 
+fn impossible_sum() -> Reply {
+    let why = "the value is not an integer, or would overflow".to_owned();
+    Reply::Failure(ServiceError::Refused { why, force: String::new() }.to_failure())
+}
+
 impl Store {
     pub fn serve(&mut self, hashed: bool, range: &KeyRange, header: &pb::RequestHeader, call: Call) -> Reply {
         let session = header.session.as_ref().map(|session| (session.client_id.clone(), session.sequence));
@@ -131,6 +136,22 @@ impl Store {
                 });
             }
         }
+        let mut sums = BTreeMap::new();
+        let mut values = Vec::new();
+        for (operation, write) in (0..).zip(&request.operations) {
+            let Some(add) = write.as_add() else { continue };
+            let current = sums.get(&add.key).copied().or_else(|| self.counter(&encode(&add.key)));
+            let Some((current, sum)) = current.and_then(|current| Some((current, current.checked_add(add.delta)?)))
+            else {
+                return impossible_sum();
+            };
+            if add.min.is_some_and(|min| sum < min) || add.max.is_some_and(|max| sum > max) {
+                let bound_violation = Some(Box::new(pb::BoundViolation { operation, key: add.key.clone(), current }));
+                return Reply::BatchWrite(pb::BatchWriteResponse { bound_violation, ..Default::default() });
+            }
+            sums.insert(add.key.clone(), sum);
+            values.push(sum);
+        }
         let commit_timestamp = self.tick();
         let mut deleted = 0;
         for operation in request.operations {
@@ -142,24 +163,36 @@ impl Store {
                     let found = self.entries.get_mut(&encode(&expire.key));
                     found.into_iter().for_each(|row| (row.1, row.2) = (commit_timestamp, ttl_ms(expire.expiry)));
                 }
+                Operation::Add(add) => self.set_counter(encode(&add.key), *sums.get(&add.key).unwrap(), add.expiry),
                 Operation::Delete(delete) => deleted += u32::from(self.entries.remove(&encode(&delete.key)).is_some()),
             }
         }
-        Reply::BatchWrite(pb::BatchWriteResponse { succeeded: true, commit_timestamp, deleted, ..Default::default() })
+        Reply::BatchWrite(pb::BatchWriteResponse {
+            succeeded: true,
+            commit_timestamp,
+            deleted,
+            values,
+            ..Default::default()
+        })
     }
 
     fn increment(&mut self, encoded: Bytes, request: &pb::IncrementRequest) -> Reply {
-        let (before, ttl) = match self.entries.get(&encoded) {
-            Some((value, _, ttl)) => (String::from_utf8_lossy(value).parse::<i64>().ok(), *ttl),
-            None => (Some(0), ttl_ms(request.expiry)),
-        };
-        let Some(value) = before.and_then(|before| before.checked_add(request.delta)) else {
-            let why = "the value is not an integer, or would overflow".to_owned();
-            return Reply::Failure(ServiceError::Refused { why, force: String::new() }.to_failure());
+        let Some(value) = self.counter(&encoded).and_then(|before| before.checked_add(request.delta)) else {
+            return impossible_sum();
         };
         let commit_timestamp = self.tick();
-        self.entries.insert(encoded, (value.to_string().into(), commit_timestamp, ttl));
+        self.set_counter(encoded, value, request.expiry);
         Reply::Increment(pb::IncrementResponse { header: None, commit_timestamp, value })
+    }
+
+    /// Returns 0 for a missing key, and `None` for a value that is no integer.
+    fn counter(&self, encoded: &Bytes) -> Option<i64> {
+        self.entries.get(encoded).map_or(Some(0), |(value, ..)| String::from_utf8_lossy(value).parse().ok())
+    }
+
+    fn set_counter(&mut self, encoded: Bytes, value: i64, expiry: Option<pb::Expiry>) {
+        let ttl = self.entries.get(&encoded).map_or(ttl_ms(expiry), |(.., ttl)| *ttl);
+        self.entries.insert(encoded, (value.to_string().into(), self.clock, ttl));
     }
 
     /// Even steps only list, and odd steps delete. The cursor is the number of the step.

@@ -5,7 +5,7 @@
 
 import { checkOptions, putting, toCondition, toWrites } from "../arguments.js";
 import type { Batch, BatchResult, CallOptions, Entry } from "../data.js";
-import { ServiceError } from "../errors.js";
+import { OutOfBoundsError, ServiceError } from "../errors.js";
 import { FIELDS } from "../fields.js";
 import type { Lock } from "../lock.js";
 import { type TransactionFunction, transact } from "../requests/transaction.js";
@@ -48,8 +48,8 @@ export class Delivery implements Disposable {
     }
 
     /**
-     * Acknowledges the changes, atomically with the batch, which therefore takes effect exactly once. If a condition of
-     * the batch fails, nothing is written or acknowledged, and the caller may try again.
+     * Acknowledges the changes, atomically with the batch, which therefore takes effect exactly once. If a condition or
+     * a bound of the batch fails, nothing is written or acknowledged, and the caller may try again.
      */
     async acknowledge(writes: Batch = { operations: [] }, options?: CallOptions): Promise<BatchResult> {
         const { scope, checkpoint, after, settle } = this.#receipt;
@@ -66,7 +66,9 @@ export class Delivery implements Disposable {
             }
             return result;
         } catch (error) {
-            this.release();
+            if (!(error instanceof OutOfBoundsError)) {
+                this.release();
+            }
             throw error;
         }
     }

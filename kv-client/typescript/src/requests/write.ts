@@ -2,7 +2,7 @@
 
 import { NO_BYTES, toEntry } from "../arguments.js";
 import type { BatchResult, CompareAndSetResult, Deleted, Incremented } from "../data.js";
-import { invalid } from "../errors.js";
+import { invalid, OutOfBoundsError } from "../errors.js";
 import { execute } from "../execute.js";
 import type * as pb from "../generated/kv/v1/kv.js";
 import { withJson } from "../json.js";
@@ -101,10 +101,22 @@ export async function batch(scope: Scope, writes: Writes, deadline: Deadline): P
             value: { header: { ...header, reserve }, conditions, operations },
         }),
     });
-    const { succeeded, commitTimestamp, deleted, failedCondition, current } = response;
+    const { succeeded, commitTimestamp, deleted, failedCondition, current, values, boundViolation } = response;
+    if (boundViolation) {
+        throw outOfBounds(boundViolation, operations);
+    }
     return succeeded
-        ? withJson({ applied: true, version: commitTimestamp, deleted })
+        ? withJson({ applied: true, version: commitTimestamp, deleted, ...(values.length > 0 && { values }) })
         : { applied: false, failedCondition, current: current && toEntry(current) };
+}
+
+function outOfBounds(violation: pb.BoundViolation, operations: pb.WriteOperation[]): OutOfBoundsError {
+    const { key, current } = violation;
+    const operation = operations[violation.operation]?.operation;
+    const { delta = 0n, min, max } = operation?.$case === "add" ? operation.value : {};
+    const bound = min !== undefined && current + delta < min ? `minimum is ${min}` : `maximum is ${max}`;
+    const message = `cannot add ${delta} to key ${JSON.stringify(key.toString())}: it holds ${current}, and the ${bound}`;
+    return withJson(new OutOfBoundsError(message, violation));
 }
 
 /** Changes when a key ceases to exist; whether there is such a key. */

@@ -93,6 +93,8 @@ pub(super) fn remedies(finding: &Finding<'_>) -> &'static [&'static str] {
         ],
         (Rule::Conflicts, false) => &[
             "for a counter, use increment (kvctl incr), which does not conflict",
+            "for balances or stock, replace the transaction with a batch of bounded adds under one hash tag: \
+             see the ledger in docs/develop/cookbook.md",
             "otherwise give each writer a key of its own, or let the writers take turns with a lock (kvctl lock)",
         ],
         (Rule::CrossShardBatch, _) if group.kind() == QueryKind::RelatedBatch => &[

@@ -7,6 +7,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use futures::TryFutureExt as _;
 use futures::stream::{self, StreamExt as _};
+use kv_client::OutOfBounds;
 use kv_proto::errors::ServiceError;
 use kv_proto::limits::{ANSWER_BYTES_MAX, BATCH_GET_BYTES_MAX};
 use kv_proto::pb::v1 as pb;
@@ -79,7 +80,7 @@ inputs! {
         exists: Option<bool>,
     }
     struct Operation {
-        /// Defaults to put. The expire operation changes only the key's expiry.
+        /// Defaults to put. The expire operation changes only the key's expiry. Only a batch can add to a counter.
         op: Option<Op>,
         key: Option<String>,
         key_base64: Option<String>,
@@ -94,8 +95,17 @@ inputs! {
         lease: Option<String>,
         /// Make the key a lease with this TTL. Renew it with an expire operation that sets this field.
         lease_ms: Option<u64>,
+        /// For add: the amount, which may be negative. A missing key counts as 0, and only a new key gets the expiry.
+        delta: Option<Int64>,
+        /// For add: the lowest permitted sum. A lower sum refuses the whole batch.
+        min: Option<Int64>,
+        /// For add: the highest permitted sum. A higher sum refuses the whole batch.
+        max: Option<Int64>,
     }
-    enum Op { Put, #[serde(alias = "delete")] Del, Expire }
+    /// A signed 64-bit integer, as a number or in decimal. JavaScript rounds numbers beyond 2^53.
+    #[serde(untagged, expecting = "delta, min and max must be signed 64-bit integers, as numbers or decimal strings")]
+    enum Int64 { Number(i64), Decimal(String) }
+    enum Op { Put, #[serde(alias = "delete")] Del, Expire, Add }
     struct Keys {
         keyspace: String,
         #[serde(default)]
@@ -124,6 +134,9 @@ outputs! {
         deleted: u32,
         atomic: bool,
         version: String,
+        /// If the batch has adds: the counter's value after each, in decimal.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        values: Option<Vec<String>>,
     }
     struct Decided {
         /// Whether all conditions held.
@@ -169,6 +182,16 @@ fn conditions(given: Vec<Condition>) -> RestResult<Vec<pb::Condition>> {
     given.into_iter().enumerate().map(one).collect()
 }
 
+fn integer(field: impl FnOnce() -> String, given: Option<Int64>) -> RestResult<Option<i64>> {
+    match given {
+        None => Ok(None),
+        Some(Int64::Number(number)) => Ok(Some(number)),
+        Some(Int64::Decimal(text)) => {
+            text.parse().map(Some).map_err(|_| invalid(field(), "must be a signed 64-bit integer in decimal"))
+        }
+    }
+}
+
 fn operations(call: &Call, keyspace: &str, list: &str, given: Vec<Operation>) -> RestResult<Vec<pb::WriteOperation>> {
     let one = |(at, given): (usize, Operation)| {
         let name = |field| format!("{list}[{at}].{field}");
@@ -176,7 +199,18 @@ fn operations(call: &Call, keyspace: &str, list: &str, given: Vec<Operation>) ->
         let expiry = fields::expiry(&name(""), given.ttl, given.ttl_ms, given.expires_ms, given.lease, given.lease_ms)?;
         let value = fields::bytes(&name("value"), given.value, given.value_base64)?;
         redis::check_write(call, &name("key"), keyspace, &key, value.as_deref())?;
+        let delta = integer(|| name("delta"), given.delta)?;
+        let min = integer(|| name("min"), given.min)?;
+        let max = integer(|| name("max"), given.max)?;
         let does = match (given.op.unwrap_or(Op::Put), value) {
+            (Op::Add, None) => {
+                let delta = delta.ok_or_else(|| invalid(name("delta"), "is required"))?;
+                Does::Add(pb::AddOperation { key, delta, min, max, expiry, position: 0 })
+            }
+            (Op::Add, Some(_)) => return Err(invalid(name("value"), "is not accepted by add: use delta")),
+            _ if delta.or(min).or(max).is_some() => {
+                return Err(invalid(name("op"), "must be add if delta, min or max is set"));
+            }
             (Op::Put, Some(value)) => Does::Put(pb::PutOperation { key, value, expiry, etcd: None }),
             (Op::Expire, None) => Does::Expire(pb::ExpireOperation { key, expiry }),
             (Op::Del, None) if expiry.is_none() => Does::Delete(pb::DeleteOperation { key }),
@@ -197,6 +231,9 @@ async fn batch_write(call: Arc<Call>, input: Batch) -> RestResult<Applied> {
         operations: operations(&call, &input.keyspace, "operations", input.operations)?,
     };
     let done = call.write(&input.keyspace, |header| pb::BatchWriteRequest { header, ..batch.clone() }).await?;
+    if let Some(violation) = done.bound_violation {
+        return Err(OutOfBounds::of(*violation, &batch.operations).into());
+    }
     if !done.succeeded {
         let failed = batch.conditions.get(done.failed_condition as usize).cloned().unwrap_or_default();
         return Err(refused(done.failed_condition, &failed.key, done.current));
@@ -205,6 +242,7 @@ async fn batch_write(call: Arc<Call>, input: Batch) -> RestResult<Applied> {
         applied: batch.operations.len(),
         deleted: done.deleted,
         atomic: true,
+        values: (!done.values.is_empty()).then(|| done.values.iter().map(i64::to_string).collect()),
         version: done.commit_timestamp.to_string(),
     })
 }

@@ -34,7 +34,7 @@ const ERRORS: [(&str, &str); 12] = [
 /// Additional errors of the routes that access keys.
 const ERRORS_OF_KEYS: [(&str, &str); 3] = [
     ("410", "The snapshot or watch position has been compacted."),
-    ("412", "A condition failed."),
+    ("412", "A condition failed, or an add would violate its bounds."),
     ("507", "The disks are full."),
 ];
 

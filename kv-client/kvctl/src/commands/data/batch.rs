@@ -1,26 +1,25 @@
-//! `kvctl batch`: applies the puts and deletes in a file or on standard input, in bulk or as one atomic batch.
+//! `kvctl batch`: applies the puts and deletes in a file or on standard input, in bulk.
 //!
 //! Invariants:
 //! - writes to the same key are applied in line order;
 //! - a failure names the first line that is not known to be applied, from which the file can be resumed.
 //!
 //! Not here: the line format (`batch_format`), decoding the file (`lines`), sending groups of writes (kv-client's
-//! `bulk`).
+//! `bulk`), `--atomic` (`atomic_batch`).
 
 use std::path::PathBuf;
 
+use kv_client::Batch;
 use kv_client::latest::bulk::{GroupFailure, Limiter, WriteGroup};
-use kv_client::{Batch, BatchResult};
-use kv_proto::limits::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 use kv_view::human;
 use serde_json::json;
 
+use crate::commands::data::atomic_batch::NOTHING_APPLIED;
 use crate::commands::write_rules::WriteRules;
 use crate::context::Context;
 use crate::io::batch_format::{Encodings, Operation, parse};
 use crate::io::exit::{Exit, Explain as _, Failure};
 use crate::io::ignored::IgnoredNames;
-use crate::io::lifetime::Expiry;
 use crate::io::lines::Lines;
 use crate::io::progress::Progress;
 
@@ -30,7 +29,7 @@ use crate::io::progress::Progress;
 pub(crate) struct BatchArgs {
     /// A file of writes; `-` for standard input
     file: PathBuf,
-    /// Apply all writes atomically; the keys may span shards
+    /// Apply all writes atomically, with conditions and adds; the keys may span shards
     #[arg(long)]
     atomic: bool,
     /// Skip to this line, to resume after a failure
@@ -47,20 +46,19 @@ Each line is one write, as words or as JSON:
   {\"op\": \"del\", \"key\": \"a\"}
 Quote words that contain spaces: '...' is literal, and \"...\" supports \\n, \\t and \\xNN for any
 byte. A VALUE that is a JSON object or array needs no quotes. Empty lines and lines that begin
-with # are skipped. Each entry of scan -o json is a valid line.";
+with # are skipped. Each entry of scan -o json is a valid line.
+
+With --atomic, conditions may precede the writes, and a write may add to a counter:
+  is KEY VALUE, exists KEY, absent KEY
+  add KEY N [--min N] [--max N] [--ttl 10s]
+  {\"op\": \"add\", \"key\": \"a\", \"delta\": -5, \"min\": 0}
+If a condition fails or a sum is out of bounds, nothing is written.";
 
 /// Consecutive writes, each with its line number.
 type Group = WriteGroup<(u64, Operation)>;
 
 fn add_write(batch: Batch, (_, operation): &(u64, Operation)) -> Batch {
-    match operation {
-        Operation::Put { key, value, expiry } => match *expiry {
-            None => batch.put(key.clone(), value.clone()),
-            Some(Expiry::After(ttl)) => batch.put_for(key.clone(), value.clone(), ttl),
-            Some(Expiry::At(time)) => batch.put_expiring(key.clone(), value.clone(), time),
-        },
-        Operation::Delete { key } => batch.delete(key.clone()),
-    }
+    operation.append_to(batch)
 }
 
 /// Counts of the writes applied so far.
@@ -75,6 +73,9 @@ impl Context {
     pub(crate) async fn batch(&self, args: &BatchArgs) -> Result<Exit, Failure> {
         let mut lines = Lines::open(&args.file).await?;
         let encodings = Encodings { key: self.global.key_encoding, value: self.global.value_encoding };
+        if args.atomic {
+            return self.atomic_batch(lines, encodings).await;
+        }
         let progress = match lines.length() {
             Some(whole) => Progress::bytes(&self.output, whole),
             None => Progress::endless(&self.output),
@@ -100,27 +101,20 @@ impl Context {
             checked.map_err(|why| invalid_line(lines.error(&why), &counts, not_applied))?;
             let bytes = operation.len();
             group.push((lines.number, operation), bytes);
-            if args.atomic {
-                within_one_batch(&group)?;
-            } else if group.is_full() {
+            if group.is_full() {
                 self.apply_group(&limiter, &std::mem::take(&mut group), &mut counts).await?;
                 progress.set(lines.read, format!("{} writes", human::grouped(counts.applied)));
             }
         }
-        if args.atomic {
-            self.apply_atomically(&group, &mut counts).await?;
-        } else {
-            self.apply_group(&limiter, &group, &mut counts).await?;
-        }
+        self.apply_group(&limiter, &group, &mut counts).await?;
         drop(progress);
         let json = json!({
             "applied": counts.applied,
             "deleted": counts.deletes_that_found_a_key,
-            "atomic": args.atomic,
+            "atomic": false,
             "warnings": warnings,
         });
-        let together = if args.atomic { " together" } else { "" };
-        self.output.show(json, |_| format!("{} applied{together}", human::count(count(counts.applied), "write")))?;
+        self.output.show(json, |_| format!("{} applied", human::count(count(counts.applied), "write")))?;
         Ok(Exit::Ok)
     }
 
@@ -128,15 +122,6 @@ impl Context {
     pub(super) fn report_ignored_fields(&self, ignored: &mut IgnoredNames, lines: &Lines) -> Option<String> {
         let warning = ignored.take_warning("field").map(|names| format!("{}: {names}", lines.location()));
         warning.inspect(|warning| self.output.note(warning))
-    }
-
-    async fn apply_atomically(&self, group: &Group, counts: &mut BatchCounts) -> Result<(), Failure> {
-        if group.writes().is_empty() {
-            return Ok(());
-        }
-        let result = self.write("atomic batch", group.writes().iter().fold(self.here().batch(), add_write)).await?;
-        add(counts, &result, group.writes().len());
-        Ok(())
     }
 
     async fn apply_group(&self, limiter: &Limiter, group: &Group, counts: &mut BatchCounts) -> Result<(), Failure> {
@@ -162,18 +147,11 @@ fn count(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
-fn add(counts: &mut BatchCounts, result: &BatchResult, operations: usize) {
-    if let BatchResult::Applied { deleted, .. } = result {
-        counts.applied += operations as u64;
-        counts.deletes_that_found_a_key += u64::from(*deleted);
-    }
-}
-
 /// Adds a hint to the error for an invalid line, so that the user does not skip the unsent lines before it when
 /// resuming.
 fn invalid_line(failure: Failure, counts: &BatchCounts, line: u64) -> Failure {
     if counts.applied == 0 {
-        return failure.advise("nothing was applied, including the preceding lines");
+        return failure.advise(NOTHING_APPLIED);
     }
     with_resume_hint(failure, counts, line)
 }
@@ -187,18 +165,6 @@ fn with_resume_hint(failure: Failure, counts: &BatchCounts, line: u64) -> Failur
     failure.advise(format!("at least {applied} applied; writes are idempotent: resume with --from-line {line}"))
 }
 
-/// Checks the cluster's batch limits before the whole file is read.
-fn within_one_batch(group: &Group) -> Result<(), Failure> {
-    let operations = group.writes().len();
-    let bytes = group.bytes();
-    if operations > BATCH_OPERATIONS_MAX || bytes > BATCH_BYTES_MAX {
-        let limit = format!("{BATCH_OPERATIONS_MAX} writes and {}", human::size(BATCH_BYTES_MAX as u64));
-        return Err(Failure::usage(format!("an atomic batch holds at most {limit}"))
-            .advise("omit --atomic to apply the writes in several batches"));
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -209,14 +175,5 @@ mod tests {
         let failure = with_resume_hint(Failure::unavailable("no leader"), &counts, 1001);
         assert!(failure.json().to_string().contains("at least 1,000 writes applied"));
         assert!(failure.json().to_string().contains("--from-line 1001"));
-    }
-
-    #[test]
-    fn an_atomic_batch_over_the_limit_is_refused_before_it_is_sent() {
-        let mut group = Group::default();
-        for line in 0..=BATCH_OPERATIONS_MAX as u64 {
-            group.push((line, Operation::Delete { key: "k".into() }), 1);
-        }
-        assert_eq!(within_one_batch(&group).unwrap_err().exit, Exit::Usage);
     }
 }

@@ -98,13 +98,29 @@ enum TxnError {
 }
 
 /// A condition that did not hold.
-struct UnmetCondition {
+pub(super) struct UnmetCondition {
     line: u64,
     key: Bytes,
     /// The key's current entry; `None` if it does not exist.
     current: Option<Entry>,
     /// The condition, worded to follow "must".
     expected: String,
+}
+
+impl UnmetCondition {
+    /// Returns `None` if the step is no condition, or holds for the key's current entry.
+    pub(super) fn of(line: u64, step: &Step, current: Option<&Entry>, encoding: Encoding) -> Option<Self> {
+        let value = current.map(|entry| &entry.value);
+        let (key, expected) = match step {
+            Step::Is(key, expected) if value != Some(expected) => (key, format!("be {}", brief(encoding, expected))),
+            Step::Exists(key) if value.is_none() => (key, "exist".to_owned()),
+            Step::Absent(key) if value.is_some() => (key, "not exist".to_owned()),
+            Step::Is(..) | Step::Exists(_) | Step::Absent(_) | Step::Get(_) | Step::Write(_) | Step::Expire(..) => {
+                return None;
+            }
+        };
+        Some(Self { line, key: key.clone(), current: current.cloned(), expected })
+    }
 }
 
 impl From<Error> for TxnError {
@@ -166,7 +182,11 @@ impl Context {
         Ok(Exit::Ok)
     }
 
-    fn refuse(&self, lines: &Lines, UnmetCondition { line, key, current, expected }: &UnmetCondition) -> Failure {
+    pub(super) fn refuse(
+        &self,
+        lines: &Lines,
+        UnmetCondition { line, key, current, expected }: &UnmetCondition,
+    ) -> Failure {
         let is = current
             .as_ref()
             .map_or_else(|| "does not exist".to_owned(), |entry| format!("is {}", self.brief(&entry.value)));
@@ -232,24 +252,10 @@ async fn run(
             }
             Step::Write(_) => None,
         };
-        let value = found.as_ref().map(|entry| &entry.value);
-        let unmet = match step {
-            Step::Is(key, expected) if value != Some(expected) => {
-                Some((key, format!("be {}", brief(encoding, expected))))
-            }
-            Step::Exists(key) if value.is_none() => Some((key, "exist".to_owned())),
-            Step::Absent(key) if value.is_some() => Some((key, "not exist".to_owned())),
-            Step::Is(..) | Step::Exists(_) | Step::Absent(_) | Step::Get(_) | Step::Write(_) | Step::Expire(..) => None,
-        };
-        if let Some((key, expected)) = unmet {
-            return Err(TxnError::UnmetCondition(Box::new(UnmetCondition {
-                line: *line,
-                key: key.clone(),
-                current: found,
-                expected,
-            })));
+        if let Some(unmet) = UnmetCondition::of(*line, step, found.as_ref(), encoding) {
+            return Err(TxnError::UnmetCondition(Box::new(unmet)));
         }
-        match (step, value) {
+        match (step, found.as_ref().map(|entry| &entry.value)) {
             (Step::Write(Operation::Put { key, value, expiry: None }), _) | (Step::Expire(key, None), Some(value)) => {
                 transaction.put(key, value);
             }
@@ -271,7 +277,7 @@ async fn run(
 /// Parses one line, and adds its unused JSON fields to `ignored`. Returns `None` for empty lines and comments.
 pub(crate) fn read_step(line: &str, encodings: Encodings, ignored: &mut IgnoredNames) -> Result<Option<Step>, String> {
     let first = line.split_whitespace().next().unwrap_or_default();
-    if matches!(first, "" | "put" | "del") || first.starts_with(['#', '{']) {
+    if matches!(first, "" | "put" | "del" | "add") || first.starts_with(['#', '{']) {
         return Ok(parse(line, encodings, ignored)?.map(Step::Write));
     }
     let words = words::split_bytes(line.trim())?;

@@ -16,8 +16,8 @@ from .._requests.lease import Kept
 from .._requests.transaction import Run
 from .._scope import Scope
 from .._waiting import Cell
-from ..data import Condition, Delete, Entry, Event, Put, Written
-from ..errors import KvError
+from ..data import Condition, Entry, Event, Operation, Put, Written
+from ..errors import KvError, OutOfBoundsError
 
 
 @dataclass
@@ -34,7 +34,7 @@ class PendingDelivery:
     """The version of the acknowledgement, or 0 if only the stored position shows whether there was one."""
 
     async def acknowledge(
-        self, operations: Iterable[Put | Delete], when: Iterable[Condition], scope: Scope, deadline: Deadline
+        self, operations: Iterable[Operation], when: Iterable[Condition], scope: Scope, deadline: Deadline
     ) -> Written:
         key, _, version = self.checkpoint
         try:
@@ -43,6 +43,9 @@ class PendingDelivery:
             written = await writes.batch(scope, changes, conditions, deadline)
             if written.failed_condition == len(conditions) - 1:
                 raise self._outdated()
+        except OutOfBoundsError:
+            # As after a failed condition, the caller may try another batch.
+            raise
         except BaseException:
             self.release()
             raise

@@ -416,14 +416,16 @@ class BatchGetResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ...) -> None: ...
 
 class WriteOperation(_message.Message):
-    __slots__ = ("put", "delete", "expire")
+    __slots__ = ("put", "delete", "expire", "add")
     PUT_FIELD_NUMBER: _ClassVar[int]
     DELETE_FIELD_NUMBER: _ClassVar[int]
     EXPIRE_FIELD_NUMBER: _ClassVar[int]
+    ADD_FIELD_NUMBER: _ClassVar[int]
     put: PutOperation
     delete: DeleteOperation
     expire: ExpireOperation
-    def __init__(self, put: _Optional[_Union[PutOperation, _Mapping]] = ..., delete: _Optional[_Union[DeleteOperation, _Mapping]] = ..., expire: _Optional[_Union[ExpireOperation, _Mapping]] = ...) -> None: ...
+    add: AddOperation
+    def __init__(self, put: _Optional[_Union[PutOperation, _Mapping]] = ..., delete: _Optional[_Union[DeleteOperation, _Mapping]] = ..., expire: _Optional[_Union[ExpireOperation, _Mapping]] = ..., add: _Optional[_Union[AddOperation, _Mapping]] = ...) -> None: ...
 
 class PutOperation(_message.Message):
     __slots__ = ("key", "value", "expiry", "etcd")
@@ -451,6 +453,32 @@ class DeleteOperation(_message.Message):
     key: bytes
     def __init__(self, key: _Optional[bytes] = ...) -> None: ...
 
+class AddOperation(_message.Message):
+    __slots__ = ("key", "delta", "min", "max", "expiry", "position")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    DELTA_FIELD_NUMBER: _ClassVar[int]
+    MIN_FIELD_NUMBER: _ClassVar[int]
+    MAX_FIELD_NUMBER: _ClassVar[int]
+    EXPIRY_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    delta: int
+    min: int
+    max: int
+    expiry: Expiry
+    position: int
+    def __init__(self, key: _Optional[bytes] = ..., delta: _Optional[int] = ..., min: _Optional[int] = ..., max: _Optional[int] = ..., expiry: _Optional[_Union[Expiry, _Mapping]] = ..., position: _Optional[int] = ...) -> None: ...
+
+class BoundViolation(_message.Message):
+    __slots__ = ("operation", "key", "current")
+    OPERATION_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    CURRENT_FIELD_NUMBER: _ClassVar[int]
+    operation: int
+    key: bytes
+    current: int
+    def __init__(self, operation: _Optional[int] = ..., key: _Optional[bytes] = ..., current: _Optional[int] = ...) -> None: ...
+
 class BatchWriteRequest(_message.Message):
     __slots__ = ("header", "conditions", "operations")
     HEADER_FIELD_NUMBER: _ClassVar[int]
@@ -462,20 +490,24 @@ class BatchWriteRequest(_message.Message):
     def __init__(self, header: _Optional[_Union[RequestHeader, _Mapping]] = ..., conditions: _Optional[_Iterable[_Union[Condition, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[WriteOperation, _Mapping]]] = ...) -> None: ...
 
 class BatchWriteResponse(_message.Message):
-    __slots__ = ("header", "succeeded", "commit_timestamp", "failed_condition", "current", "deleted")
+    __slots__ = ("header", "succeeded", "commit_timestamp", "failed_condition", "current", "deleted", "values", "bound_violation")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     COMMIT_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     FAILED_CONDITION_FIELD_NUMBER: _ClassVar[int]
     CURRENT_FIELD_NUMBER: _ClassVar[int]
     DELETED_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    BOUND_VIOLATION_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     succeeded: bool
     commit_timestamp: int
     failed_condition: int
     current: KeyValue
     deleted: int
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., succeeded: _Optional[bool] = ..., commit_timestamp: _Optional[int] = ..., failed_condition: _Optional[int] = ..., current: _Optional[_Union[KeyValue, _Mapping]] = ..., deleted: _Optional[int] = ...) -> None: ...
+    values: _containers.RepeatedScalarFieldContainer[int]
+    bound_violation: BoundViolation
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., succeeded: _Optional[bool] = ..., commit_timestamp: _Optional[int] = ..., failed_condition: _Optional[int] = ..., current: _Optional[_Union[KeyValue, _Mapping]] = ..., deleted: _Optional[int] = ..., values: _Optional[_Iterable[int]] = ..., bound_violation: _Optional[_Union[BoundViolation, _Mapping]] = ...) -> None: ...
 
 class TakeSnapshotRequest(_message.Message):
     __slots__ = ("header", "keep_ms", "since", "pin")
@@ -586,7 +618,7 @@ class KeptRange(_message.Message):
     def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ...) -> None: ...
 
 class ParticipateResponse(_message.Message):
-    __slots__ = ("header", "state", "commit_timestamp", "deleted", "failed_condition", "current", "otherwise", "deleted_otherwise")
+    __slots__ = ("header", "state", "commit_timestamp", "deleted", "failed_condition", "current", "otherwise", "deleted_otherwise", "sums", "refused_add")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     COMMIT_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
@@ -595,6 +627,8 @@ class ParticipateResponse(_message.Message):
     CURRENT_FIELD_NUMBER: _ClassVar[int]
     OTHERWISE_FIELD_NUMBER: _ClassVar[int]
     DELETED_OTHERWISE_FIELD_NUMBER: _ClassVar[int]
+    SUMS_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_ADD_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     state: TransactionState
     commit_timestamp: int
@@ -603,7 +637,17 @@ class ParticipateResponse(_message.Message):
     current: KeyValue
     otherwise: bool
     deleted_otherwise: int
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., commit_timestamp: _Optional[int] = ..., deleted: _Optional[int] = ..., failed_condition: _Optional[int] = ..., current: _Optional[_Union[KeyValue, _Mapping]] = ..., otherwise: _Optional[bool] = ..., deleted_otherwise: _Optional[int] = ...) -> None: ...
+    sums: bytes
+    refused_add: RefusedAdd
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., commit_timestamp: _Optional[int] = ..., deleted: _Optional[int] = ..., failed_condition: _Optional[int] = ..., current: _Optional[_Union[KeyValue, _Mapping]] = ..., otherwise: _Optional[bool] = ..., deleted_otherwise: _Optional[int] = ..., sums: _Optional[bytes] = ..., refused_add: _Optional[_Union[RefusedAdd, _Mapping]] = ...) -> None: ...
+
+class RefusedAdd(_message.Message):
+    __slots__ = ("position", "current")
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    CURRENT_FIELD_NUMBER: _ClassVar[int]
+    position: int
+    current: int
+    def __init__(self, position: _Optional[int] = ..., current: _Optional[int] = ...) -> None: ...
 
 class TransactRequest(_message.Message):
     __slots__ = ("header", "conditions", "operations", "otherwise")
@@ -1053,7 +1097,7 @@ class LoginResponse(_message.Message):
     def __init__(self, token: _Optional[str] = ..., expires_ms: _Optional[int] = ...) -> None: ...
 
 class CreateKeyspaceRequest(_message.Message):
-    __slots__ = ("name", "kind", "replicas", "retention_seconds", "shards", "split_keys", "tenant", "audit", "max_age_seconds", "etcd", "is_restoring", "is_redis_copy", "replaces_keyspace_id", "is_first_use")
+    __slots__ = ("name", "kind", "replicas", "retention_seconds", "shards", "split_keys", "tenant", "audit", "max_age_seconds", "etcd", "is_restoring", "is_redis_copy", "replaces_keyspace_id", "is_first_use", "fast_failover")
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
@@ -1068,6 +1112,7 @@ class CreateKeyspaceRequest(_message.Message):
     IS_REDIS_COPY_FIELD_NUMBER: _ClassVar[int]
     REPLACES_KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
     IS_FIRST_USE_FIELD_NUMBER: _ClassVar[int]
+    FAST_FAILOVER_FIELD_NUMBER: _ClassVar[int]
     name: str
     kind: KeyspaceKind
     replicas: int
@@ -1082,7 +1127,8 @@ class CreateKeyspaceRequest(_message.Message):
     is_redis_copy: bool
     replaces_keyspace_id: int
     is_first_use: bool
-    def __init__(self, name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., shards: _Optional[int] = ..., split_keys: _Optional[_Iterable[bytes]] = ..., tenant: _Optional[str] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., etcd: _Optional[bool] = ..., is_restoring: _Optional[bool] = ..., is_redis_copy: _Optional[bool] = ..., replaces_keyspace_id: _Optional[int] = ..., is_first_use: _Optional[bool] = ...) -> None: ...
+    fast_failover: bool
+    def __init__(self, name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., shards: _Optional[int] = ..., split_keys: _Optional[_Iterable[bytes]] = ..., tenant: _Optional[str] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., etcd: _Optional[bool] = ..., is_restoring: _Optional[bool] = ..., is_redis_copy: _Optional[bool] = ..., replaces_keyspace_id: _Optional[int] = ..., is_first_use: _Optional[bool] = ..., fast_failover: _Optional[bool] = ...) -> None: ...
 
 class CreateKeyspaceResponse(_message.Message):
     __slots__ = ("keyspace",)
@@ -1113,7 +1159,7 @@ class DeleteKeyspaceResponse(_message.Message):
     def __init__(self, keyspace: _Optional[_Union[Keyspace, _Mapping]] = ...) -> None: ...
 
 class Keyspace(_message.Message):
-    __slots__ = ("keyspace_id", "name", "kind", "replicas", "retention_seconds", "state", "epoch", "tenant_id", "audit", "max_age_seconds", "split", "split_bytes", "leader_zones", "first_retention_seconds", "link", "lineage", "etcd", "is_redis_copy")
+    __slots__ = ("keyspace_id", "name", "kind", "replicas", "retention_seconds", "state", "epoch", "tenant_id", "audit", "max_age_seconds", "split", "split_bytes", "leader_zones", "first_retention_seconds", "link", "lineage", "etcd", "is_redis_copy", "fast_failover")
     KEYSPACE_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -1132,6 +1178,7 @@ class Keyspace(_message.Message):
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     ETCD_FIELD_NUMBER: _ClassVar[int]
     IS_REDIS_COPY_FIELD_NUMBER: _ClassVar[int]
+    FAST_FAILOVER_FIELD_NUMBER: _ClassVar[int]
     keyspace_id: int
     name: str
     kind: KeyspaceKind
@@ -1150,7 +1197,8 @@ class Keyspace(_message.Message):
     lineage: KeyspaceLineage
     etcd: EtcdKeyspace
     is_redis_copy: bool
-    def __init__(self, keyspace_id: _Optional[int] = ..., name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., epoch: _Optional[int] = ..., tenant_id: _Optional[int] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., split: _Optional[_Union[SplitMode, str]] = ..., split_bytes: _Optional[int] = ..., leader_zones: _Optional[_Iterable[str]] = ..., first_retention_seconds: _Optional[int] = ..., link: _Optional[_Union[KeyspaceLink, _Mapping]] = ..., lineage: _Optional[_Union[KeyspaceLineage, _Mapping]] = ..., etcd: _Optional[_Union[EtcdKeyspace, _Mapping]] = ..., is_redis_copy: _Optional[bool] = ...) -> None: ...
+    fast_failover: bool
+    def __init__(self, keyspace_id: _Optional[int] = ..., name: _Optional[str] = ..., kind: _Optional[_Union[KeyspaceKind, str]] = ..., replicas: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., epoch: _Optional[int] = ..., tenant_id: _Optional[int] = ..., audit: _Optional[_Union[AuditLevel, str]] = ..., max_age_seconds: _Optional[int] = ..., split: _Optional[_Union[SplitMode, str]] = ..., split_bytes: _Optional[int] = ..., leader_zones: _Optional[_Iterable[str]] = ..., first_retention_seconds: _Optional[int] = ..., link: _Optional[_Union[KeyspaceLink, _Mapping]] = ..., lineage: _Optional[_Union[KeyspaceLineage, _Mapping]] = ..., etcd: _Optional[_Union[EtcdKeyspace, _Mapping]] = ..., is_redis_copy: _Optional[bool] = ..., fast_failover: _Optional[bool] = ...) -> None: ...
 
 class KeyspaceListing(_message.Message):
     __slots__ = ("keyspace", "shards")

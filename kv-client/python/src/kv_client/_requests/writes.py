@@ -1,5 +1,6 @@
 """Single-key writes and atomic batches."""
 
+import json
 from collections.abc import Iterable, Sequence
 
 from .. import _arguments as arguments
@@ -7,7 +8,8 @@ from .._core import Deadline
 from .._execute import Kind, Request
 from .._generated import messages as pb
 from .._scope import Scope
-from ..data import Condition, Data, Delete, Deleted, Incremented, Put, Written
+from ..data import Condition, Data, Deleted, Incremented, Operation, Written
+from ..errors import OutOfBoundsError
 
 
 async def put(scope: Scope, key: Data, value: Data, expiry: pb.Expiry | None, deadline: Deadline) -> int:
@@ -31,7 +33,7 @@ async def delete(scope: Scope, key: Data, deadline: Deadline) -> Deleted:
 
 async def increment(scope: Scope, key: Data, delta: int, expiry: pb.Expiry | None, deadline: Deadline) -> Incremented:
     encoded = arguments.key(key)
-    amount = int(arguments.number(delta, "delta", -arguments.INT64_MAX - 1, arguments.INT64_MAX))
+    amount = arguments.int64(delta, "delta")
     request = Request(scope, deadline, (encoded,))
     request.call.increment.CopyFrom(pb.IncrementRequest(key=encoded, delta=amount, expiry=expiry))
     answer = (await request.execute("increment", Kind.WRITE)).increment
@@ -49,7 +51,7 @@ async def compare_and_set(
 
 
 async def batch(
-    scope: Scope, operations: Iterable[Put | Delete], when: Iterable[Condition], deadline: Deadline
+    scope: Scope, operations: Iterable[Operation], when: Iterable[Condition], deadline: Deadline
 ) -> Written:
     conditions = [arguments.condition(condition) for condition in arguments.several(when, "when")]
     changes = [arguments.operation(operation) for operation in arguments.several(operations, "operations")]
@@ -75,7 +77,7 @@ async def write(
         # The end of a range tells whether other shards are concerned.
         if condition.HasField("no_others_before"):
             keys.append(condition.no_others_before or b"\xff")
-    keys += [operation.put.key or operation.delete.key or operation.expire.key for operation in operations]
+    keys += [change.put.key or change.delete.key or change.expire.key or change.add.key for change in operations]
     if not keys:
         raise arguments.invalid("operations", "a batch needs at least one operation")
     request = Request(scope, deadline, keys)
@@ -84,10 +86,25 @@ async def write(
     call.operations.extend(operations)
     call.header.reserve = reserve
     answer = (await request.execute("batch_write", Kind.WRITE)).batch_write
-    return _written(answer, answer.failed_condition)
+    if answer.HasField("bound_violation"):
+        raise _out_of_bounds(answer.bound_violation, operations[answer.bound_violation.operation].add)
+    return _written(answer, answer.failed_condition, tuple(answer.values))
 
 
-def _written(answer: pb.CompareAndSetResponse | pb.BatchWriteResponse, failed: int) -> Written:
+def _out_of_bounds(violation: pb.BoundViolation, add: pb.AddOperation) -> OutOfBoundsError:
+    is_low = add.HasField("min") and violation.current + add.delta < add.min
+    bound = f"minimum is {add.min}" if is_low else f"maximum is {add.max}"
+    key = json.dumps(violation.key.decode(errors="replace"), ensure_ascii=False)
+    error = OutOfBoundsError(f"cannot add {add.delta} to key {key}: it holds {violation.current}, and the {bound}")
+    error.key = violation.key
+    error.operation = violation.operation
+    error.current = violation.current
+    return error
+
+
+def _written(
+    answer: pb.CompareAndSetResponse | pb.BatchWriteResponse, failed: int, values: tuple[int, ...] = ()
+) -> Written:
     if answer.succeeded:
-        return Written(True, answer.commit_timestamp)
+        return Written(True, answer.commit_timestamp, values=values)
     return Written(False, 0, failed, arguments.entry(answer.current) if answer.HasField("current") else None)

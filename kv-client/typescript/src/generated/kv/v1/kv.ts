@@ -203,10 +203,12 @@ export interface BatchGetResponse {
 }
 
 export interface WriteOperation {
-  operation: { $case: "put"; value: PutOperation } | { $case: "delete"; value: DeleteOperation } | {
-    $case: "expire";
-    value: ExpireOperation;
-  } | undefined;
+  operation:
+    | { $case: "put"; value: PutOperation }
+    | { $case: "delete"; value: DeleteOperation }
+    | { $case: "expire"; value: ExpireOperation }
+    | { $case: "add"; value: AddOperation }
+    | undefined;
 }
 
 export interface PutOperation {
@@ -225,6 +227,21 @@ export interface DeleteOperation {
   key: Buffer;
 }
 
+export interface AddOperation {
+  key: Buffer;
+  delta: bigint;
+  min?: bigint | undefined;
+  max?: bigint | undefined;
+  expiry: Expiry | undefined;
+  position: number;
+}
+
+export interface BoundViolation {
+  operation: number;
+  key: Buffer;
+  current: bigint;
+}
+
 export interface BatchWriteRequest {
   header: RequestHeader | undefined;
   conditions: Condition[];
@@ -238,6 +255,8 @@ export interface BatchWriteResponse {
   failedCondition: number;
   current: KeyValue | undefined;
   deleted: number;
+  values: bigint[];
+  boundViolation: BoundViolation | undefined;
 }
 
 export interface TakeSnapshotRequest {
@@ -2532,6 +2551,9 @@ export const WriteOperation: MessageFns<WriteOperation> = {
       case "expire":
         ExpireOperation.encode(message.operation.value, writer.uint32(26).fork()).join();
         break;
+      case "add":
+        AddOperation.encode(message.operation.value, writer.uint32(34).fork()).join();
+        break;
     }
     return writer;
   },
@@ -2571,6 +2593,14 @@ export const WriteOperation: MessageFns<WriteOperation> = {
             }
 
             message.operation = { $case: "expire", value: ExpireOperation.decode(reader, reader.uint32()) };
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.operation = { $case: "add", value: AddOperation.decode(reader, reader.uint32()) };
             continue;
           }
         }
@@ -2768,6 +2798,187 @@ export const DeleteOperation: MessageFns<DeleteOperation> = {
   },
 };
 
+function createBaseAddOperation(): AddOperation {
+  return { key: Buffer.alloc(0), delta: 0n, min: undefined, max: undefined, expiry: undefined, position: 0 };
+}
+
+export const AddOperation: MessageFns<AddOperation> = {
+  encode(message: AddOperation, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key.length !== 0) {
+      writer.uint32(10).bytes(message.key);
+    }
+    if (message.delta !== 0n) {
+      if (BigInt.asIntN(64, message.delta) !== message.delta) {
+        throw new globalThis.Error("value provided for field message.delta of type sint64 too large");
+      }
+      writer.uint32(16).sint64(message.delta);
+    }
+    if (message.min !== undefined) {
+      if (BigInt.asIntN(64, message.min) !== message.min) {
+        throw new globalThis.Error("value provided for field message.min of type sint64 too large");
+      }
+      writer.uint32(24).sint64(message.min);
+    }
+    if (message.max !== undefined) {
+      if (BigInt.asIntN(64, message.max) !== message.max) {
+        throw new globalThis.Error("value provided for field message.max of type sint64 too large");
+      }
+      writer.uint32(32).sint64(message.max);
+    }
+    if (message.expiry !== undefined) {
+      Expiry.encode(message.expiry, writer.uint32(42).fork()).join();
+    }
+    if (message.position !== 0) {
+      writer.uint32(48).uint32(message.position);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): AddOperation {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseAddOperation();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.delta = reader.sint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.min = reader.sint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.max = reader.sint64() as bigint;
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.expiry = Expiry.decode(reader, reader.uint32());
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.position = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
+function createBaseBoundViolation(): BoundViolation {
+  return { operation: 0, key: Buffer.alloc(0), current: 0n };
+}
+
+export const BoundViolation: MessageFns<BoundViolation> = {
+  encode(message: BoundViolation, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.operation !== 0) {
+      writer.uint32(8).uint32(message.operation);
+    }
+    if (message.key.length !== 0) {
+      writer.uint32(18).bytes(message.key);
+    }
+    if (message.current !== 0n) {
+      if (BigInt.asIntN(64, message.current) !== message.current) {
+        throw new globalThis.Error("value provided for field message.current of type sint64 too large");
+      }
+      writer.uint32(24).sint64(message.current);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): BoundViolation {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseBoundViolation();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.operation = reader.uint32();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.key = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.current = reader.sint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+};
+
 function createBaseBatchWriteRequest(): BatchWriteRequest {
   return { header: undefined, conditions: [], operations: [] };
 }
@@ -2844,6 +3055,8 @@ function createBaseBatchWriteResponse(): BatchWriteResponse {
     failedCondition: 0,
     current: undefined,
     deleted: 0,
+    values: [],
+    boundViolation: undefined,
   };
 }
 
@@ -2869,6 +3082,19 @@ export const BatchWriteResponse: MessageFns<BatchWriteResponse> = {
     }
     if (message.deleted !== 0) {
       writer.uint32(48).uint32(message.deleted);
+    }
+    if (message.values.length !== 0) {
+      writer.uint32(58).fork();
+      for (const v of message.values) {
+        if (BigInt.asIntN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field values of type sint64 is too large");
+        }
+        writer.sint64(v);
+      }
+      writer.join();
+    }
+    if (message.boundViolation !== undefined) {
+      BoundViolation.encode(message.boundViolation, writer.uint32(66).fork()).join();
     }
     return writer;
   },
@@ -2932,6 +3158,32 @@ export const BatchWriteResponse: MessageFns<BatchWriteResponse> = {
             }
 
             message.deleted = reader.uint32();
+            continue;
+          }
+          case 7: {
+            if (tag === 56) {
+              message.values.push(reader.sint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 58) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.values.push(reader.sint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 8: {
+            if (tag !== 66) {
+              break;
+            }
+
+            message.boundViolation = BoundViolation.decode(reader, reader.uint32());
             continue;
           }
         }

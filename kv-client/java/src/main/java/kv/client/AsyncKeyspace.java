@@ -174,6 +174,11 @@ public sealed class AsyncKeyspace implements Puts<CompletableFuture<Long>> permi
         return write(batch);
     }
 
+    /** Like {@link #batch}, and also returns the sum of each add. */
+    public CompletableFuture<Added> batchWithValues(Batch batch) {
+        return requests.jobs().start(requests.writeWithValues(batch));
+    }
+
     /** Sets or removes a key's expiry, which creates a new version. Returns whether the key exists. */
     public CompletableFuture<Boolean> expire(Bytes key, Expiry expiry) {
         return requests.jobs().start(requests.expire(key, expiry));

@@ -39,6 +39,42 @@ public final class Batch implements Puts<Batch> {
         return delete(Bytes.of(key));
     }
 
+    /**
+     * Adds to a counter without conflicting with other adds. If the conditions hold but the sum is below {@code min} or
+     * above {@code max}, the whole batch fails with {@link KvException.OutOfBounds}. A missing key counts as 0, and only
+     * a new key gets the expiry. Needs feature level 24.
+     */
+    public Batch add(Bytes key, long delta, long min, long max, Expiry expiry) {
+        var add = Kv.AddOperation.newBuilder()
+                .setKey(requireNonNull(key, "key").wire)
+                .setDelta(delta)
+                .setMin(min)
+                .setMax(max);
+        expiry.into(add::setExpiry);
+        wire.addOperations(Kv.WriteOperation.newBuilder().setAdd(add));
+        return this;
+    }
+
+    public Batch add(Bytes key, long delta, long min, long max) {
+        return add(key, delta, min, max, Expiry.NEVER);
+    }
+
+    public Batch add(Bytes key, long delta) {
+        return add(key, delta, Long.MIN_VALUE, Long.MAX_VALUE);
+    }
+
+    public Batch add(String key, long delta, long min, long max, Expiry expiry) {
+        return add(Bytes.of(key), delta, min, max, expiry);
+    }
+
+    public Batch add(String key, long delta, long min, long max) {
+        return add(Bytes.of(key), delta, min, max);
+    }
+
+    public Batch add(String key, long delta) {
+        return add(Bytes.of(key), delta);
+    }
+
     Batch expire(Bytes key, Expiry expiry) {
         var expire = Kv.ExpireOperation.newBuilder().setKey(key.wire);
         expiry.into(expire::setExpiry);

@@ -91,7 +91,10 @@ public final class Delivery implements AutoCloseable {
                 });
         return job -> write.run(job).whenComplete((result, error) -> {
             if (error != null) {
-                close();
+                // After a violated bound, as after a failed condition, the caller may try another batch.
+                if (!(Futures.unwrap(error) instanceof KvException.OutOfBounds)) {
+                    close();
+                }
             } else if (result.applied()) {
                 settled.complete(before.advanced(result, after));
             }

@@ -177,6 +177,11 @@ public sealed class Keyspace implements Puts<Long> permits KvClient {
         return write(batch);
     }
 
+    /** Like {@link #batch}, and also returns the sum of each add. */
+    public Added batchWithValues(Batch batch) {
+        return requests.jobs().await(requests.writeWithValues(batch));
+    }
+
     /** Sets or removes a key's expiry, which creates a new version. Returns whether the key exists. */
     public boolean expire(Bytes key, Expiry expiry) {
         return requests.jobs().await(requests.expire(key, expiry));

@@ -1,5 +1,7 @@
 package kv.client;
 
+import kv.v1.Kv;
+
 /** The final error of a call, after any retries. Common errors have subclasses; all have a {@link #reason()}. */
 public sealed class KvException extends RuntimeException {
     private static final long serialVersionUID = 1;
@@ -35,6 +37,15 @@ public sealed class KvException extends RuntimeException {
 
     static KvException refused(String why) {
         return of("REFUSED", Outcome.NOT_APPLIED, why);
+    }
+
+    static KvException outOfBounds(Kv.BoundViolation violation, Kv.AddOperation add) {
+        long current = violation.getCurrent();
+        boolean isLow = current + add.getDelta() < add.getMin();
+        String bound = isLow ? "minimum is " + add.getMin() : "maximum is " + add.getMax();
+        String message = "cannot add %s to key \"%s\": it holds %s, and the %s"
+                .formatted(add.getDelta(), new Bytes(violation.getKey()), current, bound);
+        return new OutOfBounds(message, violation);
     }
 
     /** The error for an option that an older node has ignored. */
@@ -146,6 +157,39 @@ public sealed class KvException extends RuntimeException {
 
         private PositionCollected(Outcome outcome, String message) {
             super("POSITION_COLLECTED", outcome, message);
+        }
+    }
+
+    /** The sum of an add would have been outside its bounds, so the batch wrote nothing. */
+    public static final class OutOfBounds extends KvException {
+        private static final long serialVersionUID = 1;
+
+        private final Kv.BoundViolation violation;
+
+        private OutOfBounds(String message, Kv.BoundViolation violation) {
+            super("OUT_OF_BOUNDS", Outcome.NOT_APPLIED, message);
+            this.violation = violation;
+        }
+
+        /** Returns the key of the first such add. */
+        public Bytes key() {
+            return new Bytes(violation.getKey());
+        }
+
+        /** Returns the add's index among the writes of the batch. */
+        public int operation() {
+            return violation.getOperation();
+        }
+
+        /** Returns the counter's value before this add. */
+        public long current() {
+            return violation.getCurrent();
+        }
+
+        /** The node's refusal covers all attempts, so the outcome stays. */
+        @Override
+        KvException with(Outcome other) {
+            return new OutOfBounds(getMessage(), violation);
         }
     }
 

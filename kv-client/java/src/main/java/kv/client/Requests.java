@@ -152,6 +152,10 @@ record Requests(
     }
 
     Job.Work<WriteResult> write(Batch batch) {
+        return writeWithValues(batch).map(Added::result);
+    }
+
+    Job.Work<Added> writeWithValues(Batch batch) {
         Kv.BatchWriteRequest request = batch.build();
         List<Bytes> keys = keysOf(request);
         if (keys.isEmpty()) {
@@ -162,11 +166,19 @@ record Requests(
                         keys,
                         Operation.Kind.WRITE,
                         header -> call().setBatchWrite(request.toBuilder().setHeader(header)))
-                .map(answer -> answer.reply().getBatchWrite())
-                .map(done -> done.getSucceeded()
-                        ? WriteResult.appliedAt(done.getCommitTimestamp())
-                        : WriteResult.refused(
-                                done.getFailedCondition(), Entry.of(done.hasCurrent(), done.getCurrent())));
+                .map(answer -> resultOf(request, answer.reply().getBatchWrite()));
+    }
+
+    private static Added resultOf(Kv.BatchWriteRequest request, Kv.BatchWriteResponse done) {
+        if (done.hasBoundViolation()) {
+            Kv.BoundViolation violation = done.getBoundViolation();
+            throw KvException.outOfBounds(
+                    violation, request.getOperations(violation.getOperation()).getAdd());
+        }
+        WriteResult result = done.getSucceeded()
+                ? WriteResult.appliedAt(done.getCommitTimestamp())
+                : WriteResult.refused(done.getFailedCondition(), Entry.of(done.hasCurrent(), done.getCurrent()));
+        return new Added(result, done.getValuesList());
     }
 
     private static List<Bytes> keysOf(Kv.BatchWriteRequest request) {
@@ -184,6 +196,7 @@ record Requests(
                     switch (write.getOperationCase()) {
                         case PUT -> write.getPut().getKey();
                         case DELETE -> write.getDelete().getKey();
+                        case ADD -> write.getAdd().getKey();
                         default -> write.getExpire().getKey();
                     }));
         }

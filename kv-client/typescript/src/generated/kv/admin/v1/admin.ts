@@ -78,6 +78,7 @@ export interface Keyspace {
   lineage: KeyspaceLineage | undefined;
   etcd: EtcdKeyspace | undefined;
   isRedisCopy: boolean;
+  fastFailover: boolean;
 }
 
 export interface EtcdKeyspace {
@@ -116,6 +117,7 @@ export interface CreateKeyspaceRequest {
   isRedisCopy: boolean;
   replacesKeyspaceId: number;
   isFirstUse: boolean;
+  fastFailover?: boolean | undefined;
 }
 
 export interface CreateKeyspaceResponse {
@@ -162,6 +164,7 @@ function createBaseKeyspace(): Keyspace {
     lineage: undefined,
     etcd: undefined,
     isRedisCopy: false,
+    fastFailover: false,
   };
 }
 
@@ -238,6 +241,9 @@ export const Keyspace: MessageFns<Keyspace> = {
     }
     if (message.isRedisCopy !== false) {
       writer.uint32(144).bool(message.isRedisCopy);
+    }
+    if (message.fastFailover !== false) {
+      writer.uint32(152).bool(message.fastFailover);
     }
     return writer;
   },
@@ -397,6 +403,14 @@ export const Keyspace: MessageFns<Keyspace> = {
             }
 
             message.isRedisCopy = reader.bool();
+            continue;
+          }
+          case 19: {
+            if (tag !== 152) {
+              break;
+            }
+
+            message.fastFailover = reader.bool();
             continue;
           }
         }
@@ -680,6 +694,7 @@ function createBaseCreateKeyspaceRequest(): CreateKeyspaceRequest {
     isRedisCopy: false,
     replacesKeyspaceId: 0,
     isFirstUse: false,
+    fastFailover: undefined,
   };
 }
 
@@ -732,6 +747,9 @@ export const CreateKeyspaceRequest: MessageFns<CreateKeyspaceRequest> = {
     }
     if (message.isFirstUse !== false) {
       writer.uint32(112).bool(message.isFirstUse);
+    }
+    if (message.fastFailover !== undefined) {
+      writer.uint32(120).bool(message.fastFailover);
     }
     return writer;
   },
@@ -859,6 +877,14 @@ export const CreateKeyspaceRequest: MessageFns<CreateKeyspaceRequest> = {
             }
 
             message.isFirstUse = reader.bool();
+            continue;
+          }
+          case 15: {
+            if (tag !== 120) {
+              break;
+            }
+
+            message.fastFailover = reader.bool();
             continue;
           }
         }
