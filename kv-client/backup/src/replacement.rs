@@ -81,8 +81,20 @@ impl Replacements {
         Ok(())
     }
 
+    /// Returns the warnings about replacing a destination with a backup of this size, if the destination is replaced.
+    pub(crate) fn warnings(&self, destination: &str, bytes: u64) -> Vec<String> {
+        let locks = self.by_name.contains_key(destination).then(|| {
+            format!(
+                "the locks and elections of keyspace {destination} return to their restored state while leases still \
+                 renew, so a later holder is not told that it has lost its lock: stop programs that use etcd's locks \
+                 or elections before the restore ends, and start them afterwards"
+            )
+        });
+        locks.into_iter().chain(self.quota_warning(destination, bytes)).collect()
+    }
+
     /// Warns if a backup of this size may not fit the quota of the keyspace that it replaces.
-    pub(crate) fn quota_warning(&self, destination: &str, bytes: u64) -> Option<String> {
+    fn quota_warning(&self, destination: &str, bytes: u64) -> Option<String> {
         let tenant_id = self.by_name.get(destination)?.keyspace.tenant_id;
         let Tenant { name, bytes: quota, .. } = self.tenants.iter().find(|tenant| tenant.tenant_id == tenant_id)?;
         (1..bytes).contains(quota).then(|| {

@@ -27,14 +27,14 @@ use crate::listing::{BackupSelector, baselines, chain, file, find};
 use crate::manifest::{KeyspaceBackup, Manifest};
 use crate::missing_keys::KeyCheck;
 pub use crate::new_keyspace::{create, create_copy};
-use crate::new_keyspace::{create_and_wait, mark_redis_copy};
+use crate::new_keyspace::{create_and_wait, mark_redis_copy, turn_off_fast_failover};
 use crate::omissions;
 use crate::progress::Progress;
 use crate::replacement::{Replacements, Swap};
 use crate::resume::{Marker, Markers, Origin, SourceState};
 use crate::selection::{Inventory, Request, Selected, Selection};
 use crate::shards::with_shards;
-use crate::source::{Source, copy, source};
+use crate::source::{Source, copy, levels, source};
 use crate::target::Target;
 use crate::users::Users;
 use crate::verify::{KeySpans, verify_decrypting};
@@ -205,6 +205,24 @@ pub async fn starting_point(
     }
 }
 
+/// Returns the warnings that a user must see before the keyspaces of a backup replace existing ones. The [`Report`]
+/// repeats them.
+///
+/// # Errors
+/// If the cluster or the target fails.
+pub async fn replacement_warnings(
+    client: &Client,
+    target: &Target,
+    start: &Manifest,
+    options: &Options,
+) -> Result<Vec<String>> {
+    let replacements = Replacements::read(client, options.replace).await?;
+    let chain = chain(target, start.clone()).await?;
+    let bytes = |from: &str| levels(&chain, from).iter().map(|(_, backup)| backup.bytes).fold(0, u64::saturating_add);
+    let names = start.keyspaces.keys().filter(|_| options.keyspaces.is_empty()).chain(&options.keyspaces);
+    Ok(names.flat_map(|from| replacements.warnings(options.destination(from), bytes(from))).collect())
+}
+
 /// Like [`restore_with_report`], but the restore can be resumed until the caller has done its own remaining steps and
 /// calls [`PendingRestore::finish`]. `command` is the user's command, by which a later attempt recognises this one.
 ///
@@ -309,9 +327,13 @@ pub async fn restore_keyspaces<'c>(
     warnings.extend(omissions::warnings(target, &request, &selected, archive).await);
     let restored = write_all(client, &jobs, options, &mut markers, progress).await?;
     warnings.extend(jobs.iter().filter_map(|job| mixture_warning(job, &existing)));
-    for Job { source, .. } in &jobs {
-        warnings.extend(source.sweep_warning().or_else(|| source.renumbering_warning()));
-        warnings.extend(replacements.quota_warning(options.destination(source.from), source.bytes()));
+    for Job { source, work, .. } in &jobs {
+        // A dry run has not marked the copies that it would fill.
+        if !options.is_dry_run || *work == Work::Overwrite {
+            warnings.extend(source.sweep_warning(client).await);
+        }
+        warnings.extend(source.renumbering_warning());
+        warnings.extend(replacements.warnings(options.destination(source.from), source.bytes()));
     }
     let resumed = jobs.iter().filter(|job| matches!(job.work, Work::Resume | Work::Skip));
     let resumed = resumed.map(|job| options.destination(job.source.from).to_owned()).collect();
@@ -446,7 +468,9 @@ async fn write(client: &Client, job: &Job<'_>, progress: &Progress) -> Result<Wr
     }
     let is_sorted = work != Work::Overwrite && may_ingest(client).await;
     let written = copy(source, &writer, is_sorted.then_some(&keyspace)).await?;
-    if destination != Destination::Configured && !job.is_staged {
+    if destination == Destination::OtherFailover && !job.is_staged {
+        turn_off_fast_failover(client, source.to).await?;
+    } else if destination != Destination::Configured && !job.is_staged {
         let mut request = source.last.settings.complete(source.to);
         // A backup without retention must not take the keyspace out of this cluster's archive.
         request.retention_seconds.take_if(|seconds| *seconds == 0);

@@ -4,13 +4,14 @@
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kv_client::latest::bulk::is_worth_sorting;
-use kv_client::{Keyspace, Timestamp};
+use kv_client::{Client, Keyspace, Timestamp};
 use kv_proto::levels::ETCD_COPIES;
 
 use crate::encryption::KeyspaceFiles;
 use crate::error::{BackupError, Result};
 use crate::fill::Fill;
 use crate::forward::ArchivedChanges;
+use crate::keyspaces::catalog;
 use crate::manifest::{KeyspaceBackup, Manifest};
 use crate::verify::{KeySpans, read_listed};
 use crate::write::{Writer, Written};
@@ -49,12 +50,23 @@ impl Source<'_> {
         self.levels.iter().map(|(_, backup)| backup.bytes).fold(0, u64::saturating_add)
     }
 
-    /// Warns if Redis values are restored outside the Redis databases, where no sweep frees their pages.
-    pub(crate) fn sweep_warning(&self) -> Option<String> {
+    /// Warns if Redis values are in a keyspace that is neither a database nor marked as a copy, and so has no sweep.
+    pub(crate) async fn sweep_warning(&self, client: &Client) -> Option<String> {
+        if !self.holds_redis_rows() || kv_proto::redis_rows::database(self.to).is_some() {
+            return None;
+        }
+        let keyspaces = catalog(&client.admin().latest()).await.map(|catalog| catalog.keyspaces).unwrap_or_default();
+        let is_marked = keyspaces.iter().any(|keyspace| keyspace.name == self.to && keyspace.is_redis_copy);
         let limit = "deleted and expired large values keep their space until you delete the keyspace";
-        (self.holds_redis_rows() && kv_proto::redis_rows::database(self.to).is_none())
-            .then(|| format!("keyspace {} is not a Redis database, so {limit}", self.to))
+        (!is_marked).then(|| format!("keyspace {} is not a Redis database, so {limit}", self.to))
     }
+}
+
+/// Returns the last full backup of the keyspace `from` in a chain, and the incremental backups after it.
+pub(crate) fn levels<'a>(chain: &'a [Manifest], from: &str) -> Vec<(&'a Manifest, &'a KeyspaceBackup)> {
+    let mut all: Vec<_> = chain.iter().filter_map(|manifest| Some((manifest, manifest.keyspaces.get(from)?))).collect();
+    let full = all.iter().rposition(|(_, keyspace)| !keyspace.is_incremental);
+    full.map(|full| all.split_off(full)).unwrap_or_default()
 }
 
 /// Finds the backups of the keyspace `from` in a chain.
@@ -65,10 +77,8 @@ pub(crate) fn source<'a>(
     files: KeyspaceFiles<'a>,
     spans: &'a KeySpans,
 ) -> Result<Source<'a>> {
-    let levels: Vec<_> = chain.iter().filter_map(|manifest| Some((manifest, manifest.keyspaces.get(from)?))).collect();
+    let levels = levels(chain, from);
     let missing = || BackupError::damaged(format!("there is no full backup of keyspace {from}"));
-    let whole = levels.iter().rposition(|(_, keyspace)| !keyspace.is_incremental).ok_or_else(missing)?;
-    let levels = levels.get(whole..).unwrap_or_default().to_vec();
     let (manifest, last) = *levels.last().ok_or_else(missing)?;
     Ok(Source { from, to, levels, last, at: manifest.timestamp(), archived: None, files, spans })
 }

@@ -3,11 +3,12 @@
 //! Not here: a restore after a deletion (`recovery`); tenants and grants (`stores`).
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
-use kv_client::latest::admin::{ListKeyspacesRequest, UpdateKeyspaceRequest};
+use kv_client::latest::admin::{CreateKeyspaceRequest, ListKeyspacesRequest, UpdateKeyspaceRequest};
 use kv_proto::datetime;
+use kv_proto::levels::ETCD_COPIES;
 use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::wait;
@@ -214,5 +215,88 @@ async fn the_name_of_a_deleted_store_never_serves_a_lower_revision() -> Result<(
     cluster.node_mut(1).start().await?;
     await_closed(&cluster.etcd_client(1, STORE).await?, "does not exist").await?;
     ensure!(compacted_for(&create(&cluster, "").await?, seen + 1).await? > seen + 1);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replacement_warns_of_locks_and_the_quota_before_it_changes_anything() -> Result<()> {
+    let cluster = Cluster::start(one_node()).await?;
+    run(&cluster, "tenant create shop", 0).await?;
+    let etcd = create(&cluster, "--tenant shop").await?;
+    let directory = tempfile::tempdir()?;
+    let target = directory.path().display();
+    // Each backup alone fits the quota.
+    for key in ["/full", "/incremental"] {
+        etcd.put(key, vec![7; 3000]).await?;
+        run(&cluster, &format!("backup create {target} --only store --incremental"), 0).await?;
+    }
+    etcd.put("/lost", "v").await?;
+    run(&cluster, "tenant update shop --bytes 5000", 0).await?;
+    for (options, code, count) in [("", 2, 1), ("--dry-run", 0, 1), ("--yes --rename store=new", 0, 0), ("--yes", 0, 1)]
+    {
+        ensure!(contents(&etcd).await?.len() == 3);
+        let output = run(&cluster, &format!("backup restore {target} --replace {options}"), code).await?;
+        let remedies = ["stop programs that use etcd's locks", "kvctl tenant update shop"];
+        ensure!(remedies.iter().all(|remedy| output.matches(remedy).count() == count), "{options}: {output}");
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pause_without_a_swap_expires_and_then_allows_no_swap() -> Result<()> {
+    let cluster = Cluster::start(one_node()).await?;
+    let etcd = create(&cluster, "").await?;
+    let seen = etcd.put("/kept", "v").await?;
+    let client = cluster.client().await?;
+    let admin = client.admin().latest();
+    let replaces_keyspace_id = client.keyspace(STORE).routes().await?.keyspace().0;
+    let staging = CreateKeyspaceRequest {
+        name: "staging".to_owned(),
+        etcd: true,
+        replicas: 1,
+        replaces_keyspace_id,
+        ..Default::default()
+    };
+    let staging_id = admin.create_keyspace(staging).await?.keyspace.map(|created| created.keyspace_id);
+    let unchanged = UpdateKeyspaceRequest { name: STORE.to_owned(), ..Default::default() };
+    let pause = UpdateKeyspaceRequest { pause_for_keyspace_id: staging_id, ..unchanged.clone() };
+    let paused = admin.update_keyspace(pause).await?.keyspace.and_then(|store| store.etcd).context("no store")?;
+    let end = UNIX_EPOCH + Duration::from_millis(paused.paused_until_ms);
+
+    let etcd = connect(&cluster, 1).await?;
+    ensure!(end > UNIX_EPOCH && SystemTime::now() >= end, "a read was served during the pause");
+    let swap = UpdateKeyspaceRequest { replace_with_keyspace_id: staging_id, ..unchanged };
+    let refusal = admin.update_keyspace(swap).await.err().context("the late swap succeeded")?;
+    ensure!(refusal.to_string().contains("is not paused"), "{refusal}");
+    ensure!(etcd.put("/next", "v").await? == seen + 1);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_backup_after_an_upgrade_is_full_so_that_it_restores_versions_and_lease_ids() -> Result<()> {
+    let mut cluster = Cluster::start(one_node()).await?;
+    cluster.node_mut(1).kill().await?;
+    cluster.node(1).wipe()?;
+    cluster.node_mut(1).set_known_level(Some(ETCD_COPIES - 1));
+    cluster.restart(1).await?;
+    fill(&create(&cluster, "").await?).await?;
+    let directory = tempfile::tempdir()?;
+    let target = directory.path().display();
+    let backup = format!("-o json backup create {target} --only store --incremental");
+    let copied_entries = async |cluster: &Cluster| {
+        let created: serde_json::Value = serde_json::from_str(&run(cluster, &backup, 0).await?)?;
+        created.pointer("/backup/entries").and_then(serde_json::Value::as_u64).with_context(|| created.to_string())
+    };
+    ensure!(copied_entries(&cluster).await? >= 3 && copied_entries(&cluster).await? == 0);
+
+    cluster.node_mut(1).stop().await?;
+    cluster.node_mut(1).set_known_level(None);
+    cluster.restart(1).await?;
+    wait::until("the upgrade to finish", HANG_TIMEOUT, || run(&cluster, "upgrade finish", 0)).await?;
+    let etcd = connect(&cluster, 1).await?;
+    let expected = contents(&etcd).await?;
+    ensure!(copied_entries(&cluster).await? >= 3 && copied_entries(&cluster).await? == 0);
+    let output = run(&cluster, &format!("backup restore {target} --replace --yes"), 0).await?;
+    ensure!(!output.contains("predates") && contents(&etcd).await? == expected, "{output}");
     cluster.finish().await
 }

@@ -145,3 +145,20 @@ async fn a_node_without_a_replica_serves_a_snapshot() -> Result<()> {
     }
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_counts_as_one_operation_of_a_rate_limit() -> Result<()> {
+    let cluster = Cluster::start(one_node()).await?;
+    run(&cluster, "tenant create shop", 0).await?;
+    let etcd = create(&cluster, "--tenant shop").await?;
+    etcd.put("/small", "v").await?;
+    run(&cluster, "tenant update shop --ops 1", 0).await?;
+    wait::until("one of two snapshots to be refused", HANG_TIMEOUT, || async {
+        let (first, second) = tokio::join!(save(&etcd), save(&etcd));
+        let refusal = first.err().xor(second.err());
+        ensure!(refusal.as_ref().is_some_and(|error| error.to_string().contains("too many requests")), "{refusal:?}");
+        Ok(())
+    })
+    .await?;
+    cluster.finish().await
+}

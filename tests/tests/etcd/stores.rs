@@ -4,6 +4,7 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use kv_proto::etcd::DEFAULT_KEYSPACE;
+use kv_tests::clients::kvctl;
 use kv_tests::cluster::Cluster;
 use kv_tests::wait;
 use kv_tier::HANG_TIMEOUT;
@@ -171,6 +172,32 @@ async fn replaced_stores_keep_their_tenants_grants_and_users() -> Result<()> {
     await_alarm(&bob, true).await?;
     let over_quota = stores.run("backup restore DIR/backup --only store-b --replace --yes").await?;
     ensure!(over_quota.contains("tenant update bob") && !over_quota.contains("predates"), "{over_quota}");
+    stores.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replacement_needs_manage_and_access_to_all_keyspaces() -> Result<()> {
+    let stores = Stores::start().await?;
+    let (ann, _) = stores.ann_and_bob().await?;
+    stores.run("backup create DIR/backup --only store").await?;
+    ann.put("/later", "v").await?;
+    let [token, backup] = ["ann", "backup"].map(|name| stores.directory.path().join(name).display().to_string());
+    let ca = stores.cluster.secured().context("the cluster is not secure")?.fingerprint.to_string();
+    let variables = [("KV_TOKEN_FILE", token.as_str()), ("KV_TLS_CA", &ca)];
+    let restore = ["backup", "restore", &backup, "--replace", "--yes"];
+    for (verbs, code, text) in [
+        ("observe,manage,read", 1, "needs read and write on all keyspaces"),
+        ("observe,manage,write", 1, "needs read and write on all keyspaces"),
+        ("observe,read,write", 1, "may not"),
+        ("observe,manage,read,write", 0, "is restored"),
+    ] {
+        holds(&ann, "/later", "v").await?;
+        ensure!(!stores.run("keyspace list").await?.contains("staging"));
+        stores.run(&format!("role grant ann {verbs}")).await?;
+        let output = kvctl::expect_without_secret(&stores.cluster.endpoints(), &variables, &restore, code).await?;
+        ensure!(output.contains(text), "{verbs}: {output}");
+        stores.run(&format!("role revoke ann {verbs}")).await?;
+    }
     stores.cluster.finish().await
 }
 

@@ -61,11 +61,16 @@ async fn tools_count_list_and_delete_only_the_keys_of_a_renamed_database() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_warns_that_a_renamed_database_has_no_sweep() -> Result<()> {
+async fn a_restore_warns_that_a_copy_among_other_keys_has_no_sweep() -> Result<()> {
     let fixture = with_copy().await?;
-    for (name, warns) in [("other", true), ("redis1", false)] {
-        let ran = fixture.run(&format!("backup restore @/backups --rename redis0={name} --dry-run")).await?;
-        ensure!(ran.stderr.contains("keep their space") == warns, "{ran:?}");
+    fixture.run("put other value").await?;
+    for (name, warns) in
+        [("default --overwrite", true), ("before --overwrite", false), ("other", false), ("redis1", false)]
+    {
+        for dry_run in [" --dry-run", ""] {
+            let ran = fixture.run(&format!("backup restore @/backups --rename redis0={name}{dry_run}")).await?;
+            ensure!(ran.stderr.contains("keep their space") == warns, "{ran:?}");
+        }
     }
     fixture.cluster.finish().await
 }

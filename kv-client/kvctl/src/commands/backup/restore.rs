@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use kv_backup::error::BackupError;
 use kv_backup::listing::{BackupSelector, damaged_after, find};
 use kv_backup::progress::Progress;
-use kv_backup::restore::{self, At, Report, restore_keyspaces, starting_point};
+use kv_backup::restore::{self, At, Report, replacement_warnings, restore_keyspaces, starting_point};
 use kv_backup::users::{RestoredUsers, Users};
 use kv_proto::datetime;
 use kv_proto::timestamp::Timestamp;
@@ -183,8 +183,13 @@ impl Context {
         if args.users {
             options.users = Some(Users::read(&target, &manifest).await.map_err(failed)?);
         }
-        if args.replace && !args.dry_run && !args.yes {
-            self.confirm_replacement(&options, &id).await?;
+        let mut shown = Vec::new();
+        if args.replace && !args.dry_run {
+            shown = replacement_warnings(&self.client, &target, &manifest, &options).await.map_err(failed)?;
+            shown.iter().for_each(|warning| self.output.alert(&format!("warning: {warning}")));
+            if !args.yes {
+                self.confirm_replacement(&options, &id).await?;
+            }
         }
         if !args.dry_run {
             self.if_stopped(Failure::interrupted("interrupted").advise(RESUME_HINT));
@@ -242,7 +247,7 @@ impl Context {
             let verb = if args.dry_run { "would continue" } else { "continued" };
             self.output.note(&format!("this {verb} an interrupted restore of {}", resumed.join(", ")));
         }
-        for warning in warnings {
+        for warning in warnings.iter().filter(|warning| !shown.contains(warning)) {
             self.output.note(&format!("warning: {warning}"));
         }
         Ok(self.report_unrestored(&progress.incomplete_keys()))
